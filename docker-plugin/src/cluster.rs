@@ -15,6 +15,7 @@ use holdfast_volume::{
 };
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::pools::{Placement, Pools};
 use holdfast_wire::snapshot::split_name;
 use std::collections::BTreeMap;
@@ -98,6 +99,7 @@ impl<C: Cluster> ClusterVolumes<C> {
             size_bytes,
             replicas: facts.record.replicas(),
             pool: facts.record.pool(),
+            former: FormerPlaces::of(&facts.labels),
             access,
             read_only,
             open,

@@ -8,7 +8,8 @@ use holdfast_volume::describe_rates;
 use holdfast_wire::pools::Pools;
 use holdfast_wire::schedule::Schedule;
 
-/// Checks an existing volume against the requested options. Omitted options match any value.
+/// Checks an existing volume against the requested options. Omitted options match any value. So does a place from
+/// which the volume has moved, because the options of a Compose file or a service stay as they were.
 pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted, pools: &Pools) -> Result<(), CallError> {
     let differs = |option, has: String, wanted: String| {
         Err(CallError::Differs { name: present.name.clone(), option, present: has, wanted })
@@ -17,11 +18,15 @@ pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted, pools: &Pools) -> Res
     if let Some(bytes) = wanted.size_bytes.filter(|bytes| present.size_bytes != Some(*bytes)) {
         return differs("size", size(present.size_bytes), size(Some(bytes)));
     }
-    if let Some(copies) = wanted.replicas.filter(|_| present.replicas != wanted.replicas) {
+    if let Some(copies) =
+        wanted.replicas.filter(|copies| present.replicas != Some(*copies) && !present.former.has_replicas(*copies))
+    {
         let has = present.replicas.map_or_else(|| "the cluster's".into(), |has| has.to_string());
         return differs("replicas", has, copies.to_string());
     }
-    if let Some(pool) = wanted.pool.clone().filter(|pool| !pools.is_name_of(pool, present.pool)) {
+    if let Some(pool) =
+        wanted.pool.clone().filter(|pool| !pools.is_name_of(pool, present.pool) && !present.former.has_pool(pool))
+    {
         return differs("pool", pools.name_of(present.pool).unwrap_or("unknown").into(), pool);
     }
     if let Some(access) = wanted.access.filter(|access| present.access != *access) {

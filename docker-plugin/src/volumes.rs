@@ -5,6 +5,7 @@ use crate::options::{Access, Wanted};
 use holdfast_volume::PoolId;
 use holdfast_volume::VolumeError;
 use holdfast_wire::open::OpenRule;
+use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::pools::Pools;
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
@@ -23,6 +24,8 @@ pub struct Volume {
     pub replicas: Option<u32>,
     /// Its storage pool.
     pub pool: PoolId,
+    /// Where it was before it moved.
+    pub former: FormerPlaces,
     /// How many hosts may use the volume.
     pub access: Access,
     /// Containers cannot write.

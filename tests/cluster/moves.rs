@@ -192,6 +192,32 @@ fn an_interrupted_move_changes_nothing_and_a_cancelled_one_leaves_nothing() {
 }
 
 #[test]
+fn a_move_frees_its_volume_when_its_target_dies_and_ends_when_it_is_cancelled() {
+    if !can_mount("moves::a_move_frees_its_volume_when_its_target_dies_and_ends_when_it_is_cancelled", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    let added = lab.json(&format!("storage add 2 {} --pool hdd", free_address().expect("a port")));
+    lab.start_more("storage-2", added["config"].as_str().expect("a path")).expect("started");
+    until("the pool exists", LIMIT, || {
+        ensure!(lab.status()?["pools"][1]["nodes"] == 1);
+        Ok(())
+    })
+    .expect("in time");
+    let (mount, _) = lab.attach("main", "");
+    let mut mover = start_move(&lab, 1, "main --pool hdd");
+    await_text(&mover, READY);
+    lab.server("storage-2").expect("known").kill().expect("killed");
+    let sum = lab.script(mount, "head -c 99K /dev/urandom > table; md5sum table");
+    lab.detach(mount);
+    wait_for_finding(&lab, "volume_moving", "pool hdd take no writes");
+    assert_eq!(lab.within("main", "md5sum table"), sum);
+    lab.run("volume move main --cancel");
+    assert!(!mover.wait_ended(LIMIT).expect("it ends").success());
+    await_text(&mover, "has changed nothing");
+}
+
+#[test]
 fn the_last_step_of_a_move_waits_only_for_the_changes() {
     if !can_mount("moves::the_last_step_of_a_move_waits_only_for_the_changes", &[]) {
         return;

@@ -7,13 +7,13 @@ use super::progress::Progress;
 use super::schedule::describe;
 use crate::args::MoveArguments;
 use crate::signals;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use holdfast_backup::{Control, MoveStep, finish_move};
 use holdfast_client::{Cluster, ClusterFile, Moves, Snapshots, list_pools};
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{escape, readable};
 use holdfast_volume::Volumes;
-use holdfast_wire::moves::{Destination, retired_name};
+use holdfast_wire::moves::{Destination, Move, RENEWAL, retired_name};
 use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::upgrade::ClusterStatusV2;
@@ -100,6 +100,12 @@ pub async fn run(
         Control { progress: Some(Arc::new(move |at| reporter.report(at))), cancel: Some(signals::shutdown()?.1) };
     let moved = finish_move(file, cluster, &own, &announce, &control).await;
     display.end_step();
+    if moved.is_err() && was_cancelled(cluster, &own).await {
+        bail!(
+            "the move of volume {shown} was cancelled, and has changed nothing. The cluster does that if the target runs \
+             short of space or loses data; `holdfast admin events` has the cause"
+        );
+    }
     let moved = moved.with_context(|| {
         format!("the move of volume {shown} has stopped; repeat the command to continue it, or pass --cancel")
     })?;
@@ -113,7 +119,13 @@ pub async fn run(
     output.print(&json!({ "volume": name, "id": moved.id, "moved": true, "from": from, "to": to }), text)
 }
 
-/// Refuses a move that would fill the pool. The leader refuses one to a pool that lacks nodes.
+/// Whether a move has ended and left its volume in place.
+async fn was_cancelled(cluster: &Cluster, own: &Move) -> bool {
+    matches!(Moves::of(cluster, RENEWAL).find(own.volume.id).await, Ok(None))
+        && describe(cluster, &own.volume.name).await.is_ok_and(|now| now.record.id == own.volume.id)
+}
+
+/// Refuses a move that cannot fit. The leader cancels one that turns out not to, and refuses a pool that lacks nodes.
 async fn require_room(cluster: &Cluster, record: &VolumeRecord, files_bytes: u64, to: &Place) -> Result<()> {
     let pools = list_pools(cluster, LEADER_TIMEOUT).await?;
     if pools.named(&to.pool).is_none_or(|pool| pool.nodes < to.replicas || pool.space.is_none()) {
@@ -121,7 +133,7 @@ async fn require_room(cluster: &Cluster, record: &VolumeRecord, files_bytes: u64
     }
     let placement = Placement { pool: Some(to.pool.clone()), replicas: Some(to.replicas) };
     let available = Volumes::new(cluster.clone(), "").available_bytes(&placement).await?;
-    let used = files_bytes + snapshots_bytes(cluster, record).await?;
+    let used = bytes_needed(cluster, record, files_bytes).await?;
     ensure!(
         used <= available,
         "volume {} and its snapshots hold at least {}, and pool {} has room for {} with replicas={}; add disks, or free some space",
@@ -134,15 +146,19 @@ async fn require_room(cluster: &Cluster, record: &VolumeRecord, files_bytes: u64
     Ok(())
 }
 
-/// The space that single snapshots of a volume hold. It leaves out what only several hold together.
-async fn snapshots_bytes(cluster: &Cluster, record: &VolumeRecord) -> Result<u64> {
+/// A lower bound for the space of a volume's files and snapshots.
+async fn bytes_needed(cluster: &Cluster, record: &VolumeRecord, files_bytes: u64) -> Result<u64> {
     let own = names::snapshots_of(cluster, record.id).await?;
     if own.is_empty() {
-        return Ok(0);
+        return Ok(files_bytes);
     }
     let held = Snapshots::of(cluster, LEADER_TIMEOUT).measure(record.family(), SURVEY_PATIENCE).await?;
     let held = held.unwrap_or_default();
-    Ok(own.iter().filter_map(|snapshot| held.get(&snapshot.id)).sum())
+    let exclusive: u64 = own.iter().filter_map(|snapshot| held.get(&snapshot.id)).sum();
+    // That leaves out what several snapshots share. But whatever one holds beyond the size of the next is not in the next.
+    let sizes: Vec<u64> = own.iter().map(|snapshot| snapshot.bytes).chain([files_bytes]).collect();
+    let removed: u64 = sizes.windows(2).map(|pair| pair[0].saturating_sub(pair[1])).sum();
+    Ok(files_bytes + exclusive.max(removed))
 }
 
 /// Shows the steps of a move on standard error.

@@ -176,9 +176,9 @@ impl<C: Cluster> Volumes<C> {
                 InTheWay::Ending(ending) => self.end(&facts, ending).await?,
                 InTheWay::Same(attachment) => {
                     // The call that recorded it may have been interrupted before it fenced.
-                    self.fence_before(&facts, &attachment, attachment.generation).await?;
-                    self.publish(&facts, node).await?;
-                    return Ok(attachment);
+                    if self.put_in_force(&facts, &attachment).await? {
+                        return Ok(attachment);
+                    }
                 }
                 InTheWay::Nothing => {
                     ledger.put(&wanted);
@@ -186,13 +186,29 @@ impl<C: Cluster> Volumes<C> {
                         return Err(VolumeError::TooMany { name, nodes: count });
                     }
                     if self.relabel(&facts, ledger.clone()).await? {
-                        self.fence_before(&facts, &wanted, wanted.generation).await?;
-                        self.publish(&VolumeFacts { labels: ledger.into_labels(), ..facts }, node).await?;
-                        return Ok(wanted);
+                        let recorded = VolumeFacts { labels: ledger.into_labels(), ..facts };
+                        if self.put_in_force(&recorded, &wanted).await? {
+                            return Ok(wanted);
+                        }
                     }
                 }
             }
             facts = self.get(&name).await?;
+        }
+    }
+
+    /// Fences the predecessors of a recorded attachment, and gives its node the rights. Returns false if the volume no
+    /// longer has this id, because it has moved.
+    async fn put_in_force(&self, facts: &VolumeFacts, attachment: &Attachment) -> Result<bool, VolumeError> {
+        let steps = async {
+            self.fence_before(facts, attachment, attachment.generation).await?;
+            self.publish(facts, &attachment.node).await
+        };
+        match steps.await {
+            Err(VolumeError::NoVolume { .. }) if self.get(&facts.record.name).await?.record.id != facts.record.id => {
+                Ok(false)
+            }
+            done => done.map(|()| true),
         }
     }
 

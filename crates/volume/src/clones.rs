@@ -1,7 +1,7 @@
 //! Creates volumes from snapshots, and from other volumes through a temporary snapshot.
 //!
 //! Invariants:
-//! * A clone has none of its source's labels, and appears with its contents and its own labels in one step.
+//! * A clone has none of its source's labels but its former places, and appears with its contents and labels in one step.
 //! * Each attempt takes a temporary snapshot of its own, so it never clones what an abandoned attempt left.
 //! * Any process may delete a temporary snapshot at any time. The attempt that took it then takes another.
 
@@ -13,6 +13,7 @@ use crate::snapshots::{Snapshots, TEMPORARY, snapshot_size, taker};
 use crate::spec::{Source, VolumeSpec, volume_name};
 use holdfast_types::{SetId, VolumeId};
 use holdfast_wire::namespace::{Limits, VolumeFacts};
+use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::snapshot::Snapshot;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -81,9 +82,11 @@ impl<'a, C: Cluster> Clones<'a, C> {
             let reason = format!("the source has {} inodes; raise the limit of {inodes}", snapshot.inodes);
             return Err(VolumeError::Invalid { reason });
         }
-        self.check_placement(SetId::of(snapshot.family), spec).await?;
+        let former = FormerPlaces::of(&snapshot.labels);
+        self.check_placement(SetId::of(snapshot.family), &former, spec).await?;
         self.volumes.check_rates(&spec.rates).await?;
-        let labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();
+        let mut labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();
+        former.write(&mut labels);
         let limits = Limits { bytes, inodes: spec.inodes };
         match self.volumes.cluster().clone_volume(snapshot.id, name, limits, spec.open, labels).await {
             Ok(()) | Err(Refusal::Exists | Refusal::NoSnapshot) => Ok(()),
@@ -91,9 +94,14 @@ impl<'a, C: Cluster> Clones<'a, C> {
         }
     }
 
-    /// Refuses another pool or number of replicas than the source has.
-    async fn check_placement(&self, source: SetId, spec: &VolumeSpec) -> Result<(), VolumeError> {
-        if let Some(wanted) = spec.placement.replicas {
+    /// Refuses another pool or number of replicas than the source has, or had before a move.
+    async fn check_placement(
+        &self,
+        source: SetId,
+        former: &FormerPlaces,
+        spec: &VolumeSpec,
+    ) -> Result<(), VolumeError> {
+        if let Some(wanted) = spec.placement.replicas.filter(|wanted| !former.has_replicas(*wanted)) {
             let has = source.replicas().unwrap_or(self.volumes.usual_replicas(&spec.name).await?);
             if has != wanted {
                 let reason =
@@ -101,7 +109,9 @@ impl<'a, C: Cluster> Clones<'a, C> {
                 return Err(VolumeError::Invalid { reason });
             }
         }
-        let Some(wanted) = &spec.placement.pool else { return Ok(()) };
+        let Some(wanted) = spec.placement.pool.as_ref().filter(|wanted| !former.has_pool(wanted)) else {
+            return Ok(());
+        };
         let pools = self.volumes.cluster().pools().await.map_err(|refusal| refusal.about(&spec.name))?;
         if !pools.is_name_of(wanted, source.pool()) {
             let has = pools.name_of(source.pool()).unwrap_or("unknown");
@@ -118,7 +128,7 @@ impl<'a, C: Cluster> Clones<'a, C> {
         // No name of an orchestrator's other snapshots begins with a dot.
         let name = format!(".clone-{:016x}", RandomState::new().hash_one(clone));
         let labels = [(DRIVER.into(), self.volumes.driver().into()), (TEMPORARY.into(), clone.into())].into();
-        self.volumes.cluster().snapshot(volume, &name, labels).await.map_err(|refusal| refusal.about(volume))
+        Snapshots::of(self.volumes).create(volume, &name, labels).await.map_err(|refusal| refusal.about(volume))
     }
 
     /// Deletes the temporary snapshots of a volume: those for one clone, or all.

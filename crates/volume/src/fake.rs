@@ -10,9 +10,10 @@ use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionSt
 use holdfast_wire::credential::Publication;
 use holdfast_wire::health::Health;
 use holdfast_wire::level::Level;
-use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL};
+use holdfast_wire::lineage::{self, SNAPSHOT_LABEL, VOLUME_LABEL};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::pools::{Placement, PoolStatus, Pools};
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot};
 use parking_lot::Mutex;
@@ -171,6 +172,9 @@ impl State {
         }
         self.newest += 1;
         let new = VolumeId(self.newest);
+        let mut places = FormerPlaces::of(&facts.labels);
+        places.add(if facts.record.pool().0 == 0 { "default" } else { "hdd" }, facts.record.replicas().unwrap_or(3));
+        places.write(&mut facts.labels);
         let old = std::mem::replace(&mut facts.record.id, new);
         facts.labels.entry(VOLUME_LABEL.into()).or_insert(old.0.to_string());
         let own = moving.least.into_iter().filter(|((volume, _), _)| *volume == old);
@@ -180,9 +184,13 @@ impl State {
         self.snapshots = others;
         for (id, mut snapshot) in moved {
             self.newest += 1;
+            snapshot.labels.entry(VOLUME_LABEL.into()).or_insert(old.0.to_string());
+            places.write(&mut snapshot.labels);
             snapshot.labels.entry(SNAPSHOT_LABEL.into()).or_insert(id.0.to_string());
-            self.snapshots
-                .insert(VolumeId(self.newest), Snapshot { id: VolumeId(self.newest), source: new, ..snapshot });
+            self.snapshots.insert(
+                VolumeId(self.newest),
+                Snapshot { id: VolumeId(self.newest), source: new, family: new, ..snapshot },
+            );
         }
     }
 
@@ -330,7 +338,9 @@ impl Cluster for FakeCluster {
 
     async fn snapshot(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
         self.ask(|state| {
-            let record = state.volume(volume)?.record.clone();
+            let VolumeFacts { record, labels: of_volume, .. } = state.volume(volume)?.clone();
+            let mut labels = lineage::inherit(&labels, &of_volume);
+            FormerPlaces::of(&of_volume).write(&mut labels);
             let new = NewSnapshot { volume: record.id, name: name.into(), labels, nonce: 0 };
             new.check().map_err(Refusal::Invalid)?;
             if state.snapshots.values().any(|other| other.volume == volume && other.name == name) {
@@ -403,6 +413,9 @@ impl Cluster for FakeCluster {
         text: String,
     ) -> Result<(), Refusal> {
         self.ask(|state| {
+            if publication.is_some() && state.volumes.values().all(|facts| facts.record.id != volume) {
+                return Err(Refusal::NoVolume);
+            }
             if state.volumes.values().any(|facts| facts.record.id == volume && facts.labels.get(&key) == Some(&text)) {
                 match publication {
                     Some(publication) => state.publications.insert((volume, node.into()), publication),

@@ -11,6 +11,7 @@ use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use crate::turns::{Turn, Turns};
 use holdfast_wire::admin::SessionStatus;
 use holdfast_wire::level::Feature;
+use holdfast_wire::moves::COPY_LABEL;
 use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
@@ -409,7 +410,8 @@ impl<C: Cluster> Volumes<C> {
             for facts in page {
                 let is_unused = || self.attachments_readable(&facts).0.is_empty();
                 let is_others = self.other_driver(&facts).is_some() || (self.is_spared(&facts) && is_unused());
-                if facts.record.name.starts_with(NODES_PREFIX) || is_others {
+                let is_copy = facts.labels.contains_key(COPY_LABEL) && is_unused();
+                if facts.record.name.starts_with(NODES_PREFIX) || is_copy || is_others {
                     continue;
                 }
                 if count > 0 && found.len() == count {

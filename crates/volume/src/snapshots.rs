@@ -12,6 +12,8 @@ use crate::lifecycle::Volumes;
 use crate::spec::volume_name;
 use holdfast_types::VolumeId;
 use holdfast_wire::deletion::NAME_LABEL;
+use holdfast_wire::moves;
+use holdfast_wire::namespace::Labels;
 use holdfast_wire::snapshot::{Snapshot, split_name};
 use std::collections::BTreeMap;
 
@@ -32,6 +34,11 @@ pub fn snapshot_size(snapshot: &Snapshot) -> u64 {
 /// The orchestrator that took a snapshot.
 pub(crate) fn taker(snapshot: &Snapshot) -> Option<&str> {
     snapshot.labels.get(DRIVER).map(String::as_str)
+}
+
+/// Whether a snapshot only serves a clone or a move that is in progress.
+fn is_internal(snapshot: &Snapshot) -> bool {
+    snapshot.labels.contains_key(TEMPORARY) || moves::turn_of(snapshot).is_some()
 }
 
 /// The snapshots available to an orchestrator. Every method fails if the cluster does not answer.
@@ -61,9 +68,9 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
         let mut was_refused = false;
         loop {
             let named = self.all(None, Some(&name)).await?;
-            let source = self.volumes.usable(volume).await?.map(|facts| facts.record.id);
+            let source = self.volumes.usable(volume).await?.map(|facts| facts.first_id());
             if let Some(first) = named.iter().find(|snapshot| self.is_own(snapshot)) {
-                if source.map_or(first.volume == volume, |source| source == first.source) {
+                if source.map_or(first.volume == volume, |source| source == first.first_source()) {
                     return Ok(first.clone());
                 }
                 // Another process has used the name for another volume at the same time.
@@ -80,7 +87,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
                 return Err(exists(format!("was not taken by {}", self.volumes.driver())));
             }
             let labels = [(DRIVER.into(), self.volumes.driver().into()), (NAME_LABEL.into(), asked.into())].into();
-            match self.volumes.cluster().snapshot(volume, &name, labels).await {
+            match self.create(volume, &name, labels).await {
                 Ok(snapshot) => taken = Some(snapshot.id),
                 Err(Refusal::Exists) if was_refused => {
                     let reason = format!("a volume has the name \"{volume}@{name}\"; choose another for the snapshot");
@@ -90,6 +97,15 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
                 Err(Refusal::Exists) => was_refused = true,
                 Err(refusal) => return Err(refusal.about(volume)),
             }
+        }
+    }
+
+    /// Asks the cluster for a snapshot of the volume with this name.
+    pub(crate) async fn create(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
+        match self.volumes.cluster().snapshot(volume, name, labels.clone()).await {
+            // A move may have changed the volume's id during the request.
+            Err(Refusal::NoVolume) => self.volumes.cluster().snapshot(volume, name, labels).await,
+            done => done,
         }
     }
 
@@ -166,7 +182,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
         count: usize,
     ) -> Result<(Vec<Snapshot>, bool), VolumeError> {
         let source = match volume {
-            Some(name) => self.volumes.find(name).await?.map(|facts| facts.record.id),
+            Some(name) => self.volumes.find(name).await?.map(|facts| facts.first_id()),
             None => None,
         };
         let mut found = Vec::new();
@@ -177,7 +193,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
             let Some(last) = page.last() else { return Ok((found, false)) };
             after = last.id;
             for snapshot in page {
-                if snapshot.labels.contains_key(TEMPORARY) || source.is_some_and(|source| source != snapshot.source) {
+                if is_internal(&snapshot) || source.is_some_and(|source| source != snapshot.first_source()) {
                     continue;
                 }
                 let key = (snapshot.source, taker(&snapshot).map(str::to_owned));
@@ -230,7 +246,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
             Some(driver) => Some(driver.to_owned()),
             None => {
                 let source = self.volumes.find(&snapshot.volume).await?;
-                let source = source.filter(|facts| facts.record.id == snapshot.source);
+                let source = source.filter(|facts| facts.first_id() == snapshot.first_source());
                 source.and_then(|facts| Ledger::of(&facts).driver().map(str::to_owned))
             }
         };

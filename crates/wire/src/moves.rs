@@ -24,6 +24,8 @@ pub const MOVER_INSTANCE: &str = ".mover";
 pub const TURN_LABEL: &str = "holdfast.io/move-turn";
 /// A further label of the copy's snapshots. Its value is the id of the volume's snapshot with the same contents.
 pub const ORIGINAL_LABEL: &str = "holdfast.io/copy-of";
+/// The label of a copy. Its value is the id of its volume.
+pub const COPY_LABEL: &str = "holdfast.io/moving-from";
 /// The time between two renewals.
 pub const RENEWAL: Duration = Duration::from_secs(4);
 /// Without a renewal for this long, a move counts as interrupted, and its volume is not closed.
@@ -46,6 +48,12 @@ pub fn is_temporary(snapshot: &Snapshot) -> bool {
 /// The snapshot whose contents one of the copy has.
 pub fn original_of(snapshot: &Snapshot) -> Option<VolumeId> {
     snapshot.labels.get(ORIGINAL_LABEL)?.parse().ok().map(VolumeId)
+}
+
+/// The free bytes that a move leaves on a disk of this size, beyond the disk's reserve. That is more than the margin at
+/// which deleted volumes are purged early, and gives the leader a few heartbeats to stop a fast mover.
+pub fn headroom_bytes(capacity: u64) -> u64 {
+    (capacity / 10).min(2 << 30)
 }
 
 /// The name of a volume's copy.

@@ -43,6 +43,7 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         size_bytes: Some(1 << 30),
         replicas: Some(1),
         pool: holdfast_volume::PoolId(1),
+        former: Default::default(),
         access: Access::SingleWriter,
         read_only: true,
         open: OpenRule::Exclusive,
@@ -69,6 +70,7 @@ async fn admin_volumes_are_shared_and_other_orchestrators_volumes_are_foreign() 
         size_bytes: None,
         replicas: None,
         pool: Default::default(),
+        former: Default::default(),
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,
@@ -252,4 +254,18 @@ async fn a_guest_that_became_the_holder_is_not_detached() {
     b.take_over("db", guest.generation).await.expect("taken over");
     a.volumes.detach_guest("db", &guest).await.expect("answered");
     assert!(cluster.is_open(session));
+}
+
+#[tokio::test]
+async fn a_moved_volume_still_matches_the_options_that_created_it() {
+    let cluster = FakeCluster::default();
+    let host = host(&cluster, "a");
+    let wanted = Wanted { replicas: Some(1), pool: Some("hdd".into()), ..Wanted::default() };
+    host.create("db", &wanted).await.expect("answered");
+    cluster.move_after(0, "db");
+    let pools = host.pools().await.expect("answered");
+    let moved = host.find("db").await.expect("answered").expect("there");
+    assert_eq!((moved.pool.0, moved.replicas), (0, None));
+    as_wanted(&moved, &wanted, &pools).expect("it matches");
+    as_wanted(&moved, &Wanted { pool: Some("ssd".into()), ..wanted }, &pools).expect_err("it never was there");
 }

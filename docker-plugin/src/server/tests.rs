@@ -172,6 +172,7 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
         size_bytes: None,
         replicas: None,
         pool: Default::default(),
+        former: Default::default(),
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,

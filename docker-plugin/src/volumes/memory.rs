@@ -92,6 +92,7 @@ impl Volumes for Memory {
             size_bytes: wanted.size_bytes,
             replicas: wanted.replicas.filter(|copies| *copies != REPLICAS),
             pool: Default::default(),
+            former: Default::default(),
             access: wanted.access.unwrap_or(Access::Shared),
             read_only: wanted.read_only.unwrap_or(false),
             open: wanted.open.unwrap_or_default(),

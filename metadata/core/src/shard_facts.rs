@@ -80,6 +80,11 @@ impl<'a> ShardFacts<'a> {
         self.find(Subject::ShortOfRoom).is_some()
     }
 
+    /// Whether this one does.
+    pub(crate) fn is_short_of_room(self, shard: ShardId) -> bool {
+        self.get(shard, Subject::ShortOfRoom).is_some()
+    }
+
     /// Whether this server has not led shard 0 long enough to have heard from every shard that works.
     pub(crate) fn is_early(self) -> bool {
         self.tick < self.reports.unled + SILENT_TICKS

@@ -11,6 +11,7 @@ use crate::standby::Mirror;
 use holdfast_client::{Cluster, ClusterFile, Snapshots};
 use holdfast_types::VolumeId;
 use holdfast_wire::moves::Move;
+use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::snapshot::Snapshot;
 use std::sync::Arc;
 
@@ -57,6 +58,6 @@ impl<'a> Copier<'a> {
     }
 
     async fn open(&self, name: &str, id: VolumeId, read_only: bool) -> Result<Session> {
-        Session::of_mover(self.file, name, id, read_only, self.own.turn).await
+        Session::in_turn(self.file, name, id, read_only, OutsideWriter::Mover, self.own.turn).await
     }
 }

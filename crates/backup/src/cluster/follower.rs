@@ -19,6 +19,7 @@ use holdfast_client::{Client, ClientError, Cluster, ClusterFile, OpenMode, Reque
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{Attributes, Labels, NamespaceError, SetAttributes, SetTime};
+use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::snapshot::Snapshot;
 use holdfast_wire::standby::{Point, TURN_LABEL};
@@ -78,7 +79,7 @@ pub async fn take_turn(
     };
     let backup = &manifest.backup;
     let spare = spare_name(turn.number);
-    let open = || Session::follow(file, &status.name, status.volume, turn.number);
+    let open = || Session::in_turn(file, &status.name, status.volume, false, OutsideWriter::Follower, turn.number);
     let snapshot = async |prefix: &str| {
         let name = format!("{prefix}-{}", turn.number);
         let labels = [(TURN_LABEL.into(), turn.number.to_string())];

@@ -4,6 +4,7 @@ mod checksums;
 mod copier;
 mod follower;
 mod mover;
+mod pulse;
 mod reading;
 mod session;
 mod sink;

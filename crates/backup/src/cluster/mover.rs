@@ -8,6 +8,7 @@
 //! Invariant: the volume is only read, so a turn may end anywhere. The next one compares the copy with it again.
 
 use super::copier::Copier;
+use super::pulse::Pulse;
 use super::reading::delete_snapshot;
 use super::session::{LEADER_TIMEOUT, describe};
 use crate::control::Control;
@@ -21,7 +22,6 @@ use holdfast_wire::moves::{Activity, Move, ORIGINAL_LABEL, RENEWAL, TURN_LABEL, 
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::snapshot::Snapshot;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -43,7 +43,7 @@ pub enum MoveStep {
     Pass,
     /// Waits until these sessions on the volume and its snapshots have ended.
     AwaitUnmount(u32),
-    /// Cannot see all of the volume's contents, for this reason, and tries again later.
+    /// Cannot go on, for this reason, and tries again later.
     Blocked(String),
 }
 
@@ -62,12 +62,14 @@ pub fn finish_move<'a>(
     async move {
         let (activity, activities) = watch::channel(Activity::Copying);
         let copier = Copier::new(file, cluster, own);
-        let mut mover = Mover { cluster, own, copier, activity, announce, control, passes: 0 };
+        let pulse = &Pulse::start();
+        let control = &pulse.watching(control);
+        let mut mover = Mover { cluster, own, copier, activity, pulse, announce, control, passes: 0 };
         let moves = mover.moves();
         let turn = async {
             tokio::select! {
                 moved = mover.run() => moved,
-                never = renew(moves, own, activities) => match never {},
+                error = renew(moves, own, activities, pulse, announce) => Err(error),
             }
         };
         let error = match control.guard(turn).await {
@@ -87,12 +89,26 @@ pub fn finish_move<'a>(
     .boxed()
 }
 
-/// Ignores errors: the mover's next step meets the same ones, and a missed renewal only opens the volume.
-async fn renew(moves: Moves<'_>, own: &Move, mut activities: watch::Receiver<Activity>) -> Infallible {
+/// Renews the turn until the leader says that it is over, which also ends a mover that hangs. A missed renewal only
+/// opens the volume.
+async fn renew(
+    moves: Moves<'_>,
+    own: &Move,
+    mut activities: watch::Receiver<Activity>,
+    pulse: &Pulse,
+    announce: &(dyn Fn(MoveStep) + Sync),
+) -> Error {
     loop {
         let _ = tokio::time::timeout(RENEWAL, activities.changed()).await;
-        let activity = *activities.borrow_and_update();
-        let _ = moves.renew(own, activity).await;
+        let mut activity = *activities.borrow_and_update();
+        if activity == Activity::Ready && pulse.is_stalled(Instant::now()) {
+            activity = Activity::Copying;
+            let reason = "the move makes no progress, so the volume takes mounts again; see `holdfast admin status`";
+            announce(MoveStep::Blocked(reason.into()));
+        }
+        if let Err(error @ RequestError::Refused(MetadataError::Invalid { .. })) = moves.renew(own, activity).await {
+            return error.into();
+        }
     }
 }
 
@@ -101,6 +117,7 @@ struct Mover<'a> {
     own: &'a Move,
     copier: Copier<'a>,
     activity: watch::Sender<Activity>,
+    pulse: &'a Pulse,
     announce: &'a (dyn Fn(MoveStep) + Sync),
     control: &'a Control,
     passes: u64,
@@ -125,6 +142,7 @@ impl<'a> Mover<'a> {
             let started = Instant::now();
             let blocked = self.pass().await?;
             let took = started.elapsed();
+            self.pulse.end_pass(took);
             let pause = PASSES_APART.max(took * 4);
             // Further passes would not become much shorter.
             let has_caught_up = took <= PASS_SHORT || took > last_pass / 2;
@@ -158,6 +176,7 @@ impl<'a> Mover<'a> {
         let mut announced = 0;
         loop {
             let mounts = self.look().await?.mounts;
+            self.pulse.beat();
             if mounts == 0 || Instant::now() >= until {
                 return Ok(());
             }

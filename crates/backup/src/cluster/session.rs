@@ -8,9 +8,8 @@ use holdfast_client::{
 use holdfast_types::{InstanceGeneration, MapVersion, ShardId, VolumeId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::moves::MOVER_INSTANCE;
 use holdfast_wire::namespace::{Attributes, VolumeFacts, VolumeRecord};
-use holdfast_wire::standby::FOLLOWER_INSTANCE;
+use holdfast_wire::outside_writer::OutsideWriter;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -46,22 +45,22 @@ impl Session {
         Self::open_as(file, name, id, read_only, ClientRecord { mount_point, ..ClientRecord::default() }).await
     }
 
-    /// Opens a standby for one turn of its follower.
-    pub async fn follow(file: &ClusterFile, name: &str, id: VolumeId, turn: u64) -> Result<Self> {
-        let record = ClientRecord {
-            mount_point: FOLLOWER_MOUNT_POINT.into(),
-            instance: FOLLOWER_INSTANCE.into(),
-            instance_generation: InstanceGeneration(turn),
-            ..ClientRecord::default()
+    /// Opens a volume or a snapshot for one turn of an outside writer.
+    pub async fn in_turn(
+        file: &ClusterFile,
+        name: &str,
+        id: VolumeId,
+        read_only: bool,
+        writer: OutsideWriter,
+        turn: u64,
+    ) -> Result<Self> {
+        let mount_point = match writer {
+            OutsideWriter::Follower => FOLLOWER_MOUNT_POINT,
+            OutsideWriter::Mover => MOVER_MOUNT_POINT,
         };
-        Self::open_as(file, name, id, false, record).await
-    }
-
-    /// Opens a snapshot, or the copy of a volume, for one turn of a move.
-    pub async fn of_mover(file: &ClusterFile, name: &str, id: VolumeId, read_only: bool, turn: u64) -> Result<Self> {
         let record = ClientRecord {
-            mount_point: MOVER_MOUNT_POINT.into(),
-            instance: MOVER_INSTANCE.into(),
+            mount_point: mount_point.into(),
+            instance: writer.instance().into(),
             instance_generation: InstanceGeneration(turn),
             ..ClientRecord::default()
         };

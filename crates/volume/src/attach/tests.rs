@@ -332,3 +332,13 @@ async fn a_detachment_excludes_its_node_whenever_the_volume_moves() {
         assert!(late.is_err(), "after {requests} requests: {late:?}");
     }
 }
+
+#[tokio::test]
+async fn an_attachment_succeeds_whenever_the_volume_moves() {
+    for requests in 0..8 {
+        let (cluster, volumes) = world().await;
+        cluster.move_after(requests, "v");
+        let attached = volumes.publishing().attach("v", "a", Rwo, false).await.expect("attached");
+        assert_eq!(cluster.published(), [("a".into(), attached.generation)], "after {requests} requests");
+    }
+}

@@ -125,3 +125,22 @@ async fn a_volume_gets_its_pool_and_a_clone_cannot_leave_it() {
     assert!(error.contains("its source's pool (hdd)"), "{error}");
     clones.create(&within("clone", "hdd"), &source).await.expect("made");
 }
+
+#[tokio::test]
+async fn the_class_of_a_moved_volume_still_restores_and_clones_it_and_its_clones() {
+    let cluster = FakeCluster::default();
+    let volumes = Volumes::new(cluster.clone(), "csi");
+    let class = |name, replicas| VolumeSpec {
+        placement: Placement { pool: Some("hdd".into()), replicas: Some(replicas) },
+        ..spec(name, 0, 0)
+    };
+    volumes.create(&class("cold", 1)).await.expect("made");
+    let id = snapshot_id(&Snapshots::of(&volumes).take("cold", "s").await.expect("taken"));
+    cluster.move_after(0, "cold");
+    let clones = Clones::of(&volumes);
+    clones.create(&class("clone", 1), &Source::Volume("cold".into())).await.expect("made");
+    clones.create(&class("second", 1), &Source::Volume("clone".into())).await.expect("made");
+    volumes.delete("cold", &[]).await.expect("deleted");
+    clones.create(&class("other", 2), &Source::Snapshot(id.clone())).await.expect_err("it never had two replicas");
+    clones.create(&class("restored", 1), &Source::Snapshot(id)).await.expect("made");
+}

@@ -111,3 +111,25 @@ async fn deletions_take_effect_whenever_the_volume_moves() {
         assert_eq!((cluster.snapshot_names(), cluster.names()), (vec![], vec!["a".into()]), "after {requests}");
     }
 }
+
+#[tokio::test]
+async fn a_snapshot_is_taken_once_and_listed_whenever_the_volume_moves() {
+    for requests in 0..8 {
+        let (cluster, volumes) = world().await;
+        let snapshots = Snapshots::of(&volumes);
+        cluster.move_after(requests, "a");
+        let taken = snapshots.take("a", "nightly").await.expect("taken");
+        let (listed, _) = snapshots.list(Some("a"), 0, 0).await.expect("listed");
+        assert_eq!(listed.iter().map(snapshot_id).collect::<Vec<_>>(), [snapshot_id(&taken)], "after {requests}");
+    }
+}
+
+#[tokio::test]
+async fn the_copy_and_the_snapshots_of_a_mover_are_not_listed() {
+    let (cluster, volumes) = world().await;
+    let label = |name: &str| Labels::from([(name.into(), "1".into())]);
+    cluster.create("a.moving-1", Default::default(), Default::default(), label(moves::COPY_LABEL)).await.expect("made");
+    cluster.snapshot("a", "move-1-1", label(moves::TURN_LABEL)).await.expect("taken");
+    assert_eq!(volumes.list("", 0).await.expect("listed").0.len(), 2);
+    assert_eq!(Snapshots::of(&volumes).list(None, 0, 0).await.expect("listed").0, []);
+}

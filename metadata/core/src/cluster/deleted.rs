@@ -68,10 +68,17 @@ impl DeletedVolumes {
         txn.put(deleted::retention(), &self.retention);
     }
 
-    /// Keeps a volume for the current retention, from the reading `clock_ms` on.
-    pub(super) fn keep(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, entry: VolumeEntryRow, clock_ms: u64) {
+    /// Keeps a volume for so many seconds, from the reading `clock_ms` on.
+    pub(super) fn keep(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &Context<'_>,
+        entry: VolumeEntryRow,
+        clock_ms: u64,
+        seconds: u64,
+    ) {
         self.advance(txn, clock_ms);
-        let RetentionRow { seconds, clock_ms } = self.retention;
+        let clock_ms = self.retention.clock_ms;
         let id = entry.record.id;
         let row = DeletedRow {
             entry,

@@ -67,7 +67,7 @@ impl Families {
         self.trees.get(&family).is_some_and(|row| row.nonces.contains(&nonce))
     }
 
-    /// All snapshots, the pending ones too.
+    /// All snapshots, the pending and hidden ones too.
     pub(crate) fn snapshots(&self) -> &BTreeMap<VolumeId, SnapshotRow> {
         &self.snapshots
     }
@@ -82,9 +82,9 @@ impl Families {
         self.pending().find(|row| row.snapshot.id.shard() == shard && row.pending.is_some_and(|at| at.0 == pause))
     }
 
-    /// A snapshot that is not pending.
+    /// A snapshot that is neither pending nor hidden.
     pub(crate) fn listed(&self, id: VolumeId) -> Option<&Snapshot> {
-        self.snapshots.get(&id).filter(|row| row.pending.is_none()).map(|row| &row.snapshot)
+        self.snapshots.get(&id).filter(|row| row.pending.is_none() && !row.is_hidden()).map(|row| &row.snapshot)
     }
 
     pub(crate) fn named(&self, volume: &str, name: &str) -> Option<&SnapshotRow> {
@@ -148,7 +148,7 @@ impl Families {
         let Snapshot { id, volume, name, .. } = &row.snapshot;
         if row.pending.is_some() {
             self.pending.insert(*id);
-        } else {
+        } else if !row.is_hidden() {
             self.pending.remove(id);
             self.named.entry(volume.clone()).or_default().insert(name.clone(), *id);
         }

@@ -9,6 +9,7 @@ use super::fences::Fences;
 use super::growth;
 use super::heard::{Extras, Heard};
 use super::membership::{Membership, are_servers_on_record, awaits_founders, may_leave, may_replace};
+use super::move_guard::{self, Cancellations, MoveGuard, Verdict};
 use super::move_plan;
 use super::move_rules;
 use super::nodes::Nodes;
@@ -42,7 +43,7 @@ use holdfast_wire::history::Watermark;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
-use holdfast_wire::moves::MoveRequest;
+use holdfast_wire::moves::{Move, MoveRequest};
 use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::reach::PathReport;
@@ -67,6 +68,8 @@ enum Purpose {
     Enforce(Waiter, Option<VolumeId>),
     /// The leader's own work.
     Own(Work),
+    /// The leader cancels the move with this copy, or records that it has.
+    CancelMove(VolumeId),
 }
 
 /// The kinds of the leader's own commands. At most one of each kind is in flight.
@@ -123,6 +126,7 @@ pub(crate) struct ClusterLead {
     nodes: Nodes,
     membership: Membership,
     retention: Retention,
+    move_guard: MoveGuard,
     uptime: Uptime,
     auditor: Auditor,
     /// The next drive looks for a volume whose removal is complete.
@@ -444,12 +448,26 @@ impl ClusterLead {
                 MoveCommand::Begin { volume, labels_version, nonce, create: create.map(Box::new) }
             }
             MoveRequest::Change { volume, change } => {
-                MoveCommand::Change { volume, change, clock_ms: self.retention.clock_ms(cx) }
+                match self.move_guard.screen(cx, self.nodes.liveness(cx), volume, change)? {
+                    Verdict::Propose(change) => {
+                        MoveCommand::Change { volume, change, clock_ms: self.retention.clock_ms(cx) }
+                    }
+                    Verdict::Decline(status) => {
+                        cx.answer(asker, None, Ok(Response::Moves(vec![*status])));
+                        return Ok(());
+                    }
+                }
             }
             MoveRequest::Generations { .. } => unreachable!("never routed to shard 0"),
         };
         self.propose_for(cx, asker, ClusterCommand::Move(command));
         Ok(())
+    }
+
+    fn cancel_moves(&mut self, cx: &mut ClusterContext<'_>, cancellations: Cancellations) {
+        for (copy, command) in cancellations {
+            self.propose(cx, Purpose::CancelMove(copy), command);
+        }
     }
 
     /// Handles a storage node's heartbeat. At protocol level 1 it has no `extensions`.
@@ -497,9 +515,14 @@ impl ClusterLead {
 
     /// Restarts the groups that wait for an operator, if their recovery risks no more than `risk`.
     fn recover_groups(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, risk: Risk) {
-        let accepted = blocked_groups(self.nodes.liveness(cx), cx.replica.machine.groups.iter())
-            .filter(|(_, why)| why.risk <= risk);
-        let views: Vec<ViewChange> = accepted.map(|(change, _)| change).collect();
+        let accepted: Vec<_> = blocked_groups(self.nodes.liveness(cx), cx.replica.machine.groups.iter())
+            .filter(|(_, why)| why.risk <= risk)
+            .collect();
+        // First in the log, so that no switch comes between the loss and the cancellation.
+        let lossy = accepted.iter().filter(|(_, why)| why.risk == Risk::DataLoss).map(|(change, _)| change.group);
+        let cancellations = self.move_guard.cancel_damaged(cx, &lossy.collect::<Vec<_>>());
+        self.cancel_moves(cx, cancellations);
+        let views: Vec<ViewChange> = accepted.into_iter().map(|(change, _)| change).collect();
         let replaces =
             views.iter().flat_map(|change| &change.steps).any(|step| matches!(step, ViewStep::Replace { .. }));
         match cx.replica.machine.level().require(Feature::GroupRecovery) {
@@ -638,6 +661,11 @@ impl ClusterLead {
             }
             (Purpose::Enforce(waiter, _), Outcome::Applied(output)) => {
                 cx.refuse(waiter.asker, output.result.err().unwrap_or(MetadataError::NotLeader { hint: None }));
+            }
+            (Purpose::CancelMove(copy), _) => {
+                if let Some(record) = self.move_guard.settle(cx, copy) {
+                    self.propose(cx, Purpose::CancelMove(copy), record);
+                }
             }
             (Purpose::Own(Work::Age), Outcome::Applied(output)) => {
                 self.in_flight.remove(&Work::Age);
@@ -780,10 +808,14 @@ impl ClusterLead {
         let tasks = scheduling::all_statuses(machine, now);
         let standbys = scheduling::standby_statuses(machine, VolumeId(0), now).filter(|one| !one.is_deleted).collect();
         let shards = shard_choice::summaries(machine, cx.shards);
+        let with_outage = |moving: Move| {
+            let outage = move_guard::outage(self.nodes.liveness(cx), cx.shards, moving.copy.id);
+            (moving, outage)
+        };
         Observation {
             tasks,
             standbys,
-            moves: move_rules::statuses(machine, now.wall),
+            moves: move_rules::statuses(machine, now.wall).into_iter().map(with_outage).collect(),
             overfull: machine.overfull().map(|volume| machine.volumes[&volume].record.name.clone()).collect(),
             shards,
             scheduler: scheduling::busy_scheduler(cx.replica),
@@ -812,6 +844,7 @@ impl ClusterLead {
         self.nodes = Nodes::default();
         self.membership = Membership::default();
         self.retention = Retention::default();
+        self.move_guard = MoveGuard::default();
         self.auditor = Auditor::default();
         self.uptime.stop();
     }
@@ -824,6 +857,10 @@ impl ClusterLead {
             cx.refuse(asker, MetadataError::Unavailable { reason });
         }
         self.nodes.tick(cx);
+        if self.is_ready(cx) {
+            let cancellations = self.move_guard.cancel_crowded(cx, self.nodes.liveness(cx));
+            self.cancel_moves(cx, cancellations);
+        }
         if self.is_ready(cx)
             && !self.in_flight.contains(&Work::Retention)
             && let Some(command) = self.nodes.heard().and_then(|heard| self.retention.tick(cx, heard))

@@ -33,6 +33,7 @@ mod level;
 mod liveness;
 pub(crate) mod map;
 pub(crate) mod membership;
+mod move_guard;
 pub(crate) mod move_plan;
 mod move_rules;
 mod move_table;
@@ -49,6 +50,7 @@ mod progress;
 mod rates;
 mod rebuild;
 mod retention;
+mod retired;
 pub(crate) mod rights;
 mod runs;
 mod schedules;
@@ -69,6 +71,7 @@ mod steps;
 mod subscribers;
 #[cfg(test)]
 mod takeover_model;
+mod turns;
 mod uptime;
 pub(crate) mod views;
 mod volume_table;
@@ -157,7 +160,7 @@ impl Cluster {
 
     /// The snapshots of a volume that is in use, the pending ones too, oldest first.
     fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &SnapshotRow> {
-        let family = self.volumes.get(&volume).and_then(|entry| self.families.get(entry.record.family()));
+        let family = self.volume_or_deleted(volume).and_then(|record| self.families.get(record.family()));
         let all = family.into_iter().flat_map(|family| family.snapshots().keys());
         all.filter_map(|id| self.families.snapshots().get(id)).filter(move |row| row.snapshot.source == volume)
     }

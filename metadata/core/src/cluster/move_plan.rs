@@ -3,12 +3,12 @@
 use super::liveness::Liveness;
 use super::parameters::NewVolume;
 use super::pools::Pool;
-use super::{Cluster, growth, shard_choice};
+use super::{Cluster, growth, move_guard, shard_choice};
 use crate::command::ClusterCommand;
 use crate::shard_facts::ShardFacts;
 use holdfast_types::{SetId, ShardId, VolumeId};
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::moves::{Destination, copy_name};
+use holdfast_wire::moves::{COPY_LABEL, Destination, copy_name};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::pools::Placement;
 
@@ -42,11 +42,16 @@ pub(super) fn create_copy(
         require_open(machine, shards, shard)?;
     }
     let Placement { pool, replicas } = destination.placement.clone();
-    let pool = pool.or_else(|| Some(machine.pool_name(Pool::Numbered(record.pool()))));
-    let placement = Placement { pool, replicas: replicas.or(Some(replicas_of(machine, record))) };
+    let pool = pool.unwrap_or_else(|| machine.pool_name(Pool::Numbered(record.pool())));
+    if let Some(cause) = move_guard::shortage(live, shards, machine.pool_named(&pool).id(), shard) {
+        let reason = format!("{cause}; add disks, purge deleted volumes, or remove files there first");
+        return Err(MetadataError::Invalid { reason });
+    }
+    let placement = Placement { pool: Some(pool), replicas: replicas.or(Some(replicas_of(machine, record))) };
     let name = copy_name(&record.name, nonce);
+    let labels = Labels::from([(COPY_LABEL.into(), volume.0.to_string())]);
     // It has no limits, because a volume may hold more than its limits allow.
-    let new = NewVolume { name: &name, limits: Default::default(), open: Default::default(), labels: &Labels::new() };
+    let new = NewVolume { name: &name, limits: Default::default(), open: Default::default(), labels: &labels };
     Ok(Some(shard_choice::place(growth::create_volume(live, new, &placement)?, shard)))
 }
 

@@ -1,8 +1,6 @@
-//! Decides who may mount, snapshot and roll back a volume that is being moved, and its copy.
+//! Closes a moving volume for the last step, and tracks its changes. `turns.rs` keeps all but the mover from the copy.
 //!
-//! Invariants:
-//! * Only the mover's current turn has a session on the copy, or takes snapshots of it.
-//! * Whatever may change the volume's contents clears `unchanged_since`.
+//! Invariant: whatever may change the volume's contents clears `unchanged_since`.
 
 use super::Cluster;
 use crate::error::{Applied, Fail};
@@ -10,7 +8,7 @@ use crate::machine::Context;
 use crate::tables::moves::MoveRow;
 use crate::txn::Txn;
 use holdfast_types::{SessionId, Timestamp, VolumeId};
-use holdfast_wire::metadata::{ClientRecord, MetadataError};
+use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::moves::{Activity, MOVER_INSTANCE, Move, SILENCE_MAX, turn_of};
 use holdfast_wire::snapshot::Snapshot;
 
@@ -20,23 +18,10 @@ fn activity(row: &MoveRow, now: Timestamp) -> Activity {
     if is_silent { Activity::Stopped } else { row.activity }
 }
 
-pub(super) fn is_turn(row: &MoveRow, turn: u64) -> bool {
-    row.turn == turn && row.activity != Activity::Stopped
-}
-
-/// The sessions on a volume and its snapshots: the mover's, and the others.
-pub(super) fn sessions(cluster: &Cluster, volume: VolumeId) -> (Vec<SessionId>, Vec<SessionId>) {
-    let is_source = cluster.moves.get(volume).is_some();
-    let mut movers = Vec::new();
-    let mut others = Vec::new();
-    for id in cluster.snapshots_of(volume).map(|row| row.snapshot.id).chain([volume]) {
-        for (session, row) in cluster.live.of(id) {
-            // The mover reads only snapshots of the volume that it moves.
-            let is_movers = row.client.instance == MOVER_INSTANCE && !(is_source && id == volume);
-            if is_movers { movers.push(session) } else { others.push(session) }
-        }
-    }
-    (movers, others)
+/// The sessions on a moving volume and its snapshots, except the mover's. The mover reads only the snapshots.
+fn mounts(cluster: &Cluster, volume: VolumeId) -> usize {
+    let readers = cluster.snapshots_of(volume).flat_map(|row| cluster.live.of(row.snapshot.id));
+    readers.filter(|(_, row)| row.client.instance != MOVER_INSTANCE).count() + cluster.live.of(volume).count()
 }
 
 /// A move as its callers see it.
@@ -46,7 +31,7 @@ pub(super) fn status(cluster: &Cluster, volume: VolumeId, row: &MoveRow, now: Ti
         copy: cluster.volumes[&row.copy].record.clone(),
         turn: row.turn,
         activity: activity(row, now),
-        mounts: sessions(cluster, volume).1.len() as u32,
+        mounts: mounts(cluster, volume) as u32,
         unchanged_since: row.unchanged_since,
         last_writer: row.last_writer,
     }
@@ -57,63 +42,26 @@ pub(super) fn statuses(cluster: &Cluster, now: Timestamp) -> Vec<Move> {
     cluster.moves.all().map(|(volume, row)| status(cluster, volume, &row, now)).collect()
 }
 
-fn is_closed(cluster: &Cluster, volume: VolumeId, row: &MoveRow, now: Timestamp) -> bool {
-    activity(row, now) == Activity::Ready && sessions(cluster, volume).1.is_empty()
+/// Why a volume takes no new mounts and snapshots, if it is closed.
+fn closure(cluster: &Cluster, volume: VolumeId, now: Timestamp) -> Option<String> {
+    let is_closed = activity(&cluster.moves.get(volume)?, now) == Activity::Ready && mounts(cluster, volume) == 0;
+    is_closed.then(|| format!("volume {:?} is in the last step of a move", cluster.volumes[&volume].record.name))
 }
 
-fn closed(cluster: &Cluster, volume: VolumeId) -> String {
-    format!("volume {:?} is in the last step of a move", cluster.volumes[&volume].record.name)
-}
-
-fn is_copy(cluster: &Cluster, volume: VolumeId) -> Fail {
-    let name = &cluster.volumes[&volume].record.name;
-    invalid(format!(
-        "this is the unfinished copy of volume {name:?}, which is being moved. Finish that with `holdfast admin volume \
-         move`, or give it up with --cancel"
-    ))
-}
-
-/// Checks a new session on a volume or a snapshot.
-pub(super) fn admit(cluster: &Cluster, context: &Context<'_>, id: VolumeId, client: &ClientRecord) -> Applied<()> {
-    let owner = cluster.families.listed(id).map_or(id, |snapshot| snapshot.source);
-    let Some((volume, row)) = cluster.moves.involving(owner) else { return Ok(()) };
-    if client.instance == MOVER_INSTANCE && id != volume {
-        return if is_turn(&row, client.instance_generation.0) { Ok(()) } else { Err(turn_is_over()) };
+/// Makes a user's new session on a closed volume, or on one of its snapshots, wait.
+pub(super) fn require_open(cluster: &Cluster, context: &Context<'_>, id: VolumeId) -> Applied<()> {
+    let volume = cluster.families.listed(id).map_or(id, |snapshot| snapshot.source);
+    match closure(cluster, volume, context.stamp) {
+        Some(reason) => Err(Fail::Refused(MetadataError::Unavailable { reason })),
+        None => Ok(()),
     }
-    if owner == row.copy {
-        return Err(is_copy(cluster, volume));
-    }
-    if is_closed(cluster, volume, &row, context.stamp) {
-        return Err(Fail::Refused(MetadataError::Unavailable { reason: closed(cluster, volume) }));
-    }
-    Ok(())
 }
 
-/// Refuses a snapshot of a turn that is over, and one that would keep the mover from finishing.
+/// Refuses a snapshot that would keep the mover from finishing.
 pub(super) fn may_take(cluster: &Cluster, context: &Context<'_>, snapshot: &Snapshot) -> Applied<()> {
-    if is_outdated(cluster, snapshot) {
-        return Err(turn_is_over());
-    }
-    match cluster.moves.involving(snapshot.source).filter(|_| turn_of(snapshot).is_none()) {
-        Some((volume, row)) if snapshot.source == row.copy => Err(is_copy(cluster, volume)),
-        Some((volume, row)) if is_closed(cluster, volume, &row, context.stamp) => {
-            Err(Fail::Refused(MetadataError::SnapshotFailed { reason: closed(cluster, volume) }))
-        }
-        Some(_) | None => Ok(()),
-    }
-}
-
-/// Whether a snapshot is a mover's, and its turn is over.
-pub(super) fn is_outdated(cluster: &Cluster, snapshot: &Snapshot) -> bool {
-    let is_current = |turn| cluster.moves.involving(snapshot.source).is_some_and(|(_, row)| is_turn(&row, turn));
-    cluster.level().has(holdfast_wire::level::Feature::Moves) && turn_of(snapshot).is_some_and(|turn| !is_current(turn))
-}
-
-/// Refuses to delete, roll back or otherwise take over a copy.
-pub(super) fn require_no_copy(cluster: &Cluster, id: VolumeId) -> Applied<()> {
-    match cluster.moves.involving(id) {
-        Some((volume, row)) if row.copy == id => Err(is_copy(cluster, volume)),
-        Some(_) | None => Ok(()),
+    match closure(cluster, snapshot.source, context.stamp).filter(|_| turn_of(snapshot).is_none()) {
+        Some(reason) => Err(Fail::Refused(MetadataError::SnapshotFailed { reason })),
+        None => Ok(()),
     }
 }
 
@@ -154,12 +102,4 @@ pub(super) fn release(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Co
         let sessions: Vec<SessionId> = cluster.live.of(snapshot).map(|(session, _)| session).collect();
         cluster.fence(txn, context, &sessions);
     }
-}
-
-pub(super) fn turn_is_over() -> Fail {
-    invalid("the move was cancelled, or another command has taken it over".into())
-}
-
-pub(super) fn invalid(reason: String) -> Fail {
-    Fail::Refused(MetadataError::Invalid { reason })
 }

@@ -4,8 +4,9 @@
 //! * A move's volume and its copy are both in use, and neither is a standby or part of another move.
 //! * One command gives the copy everything that shard 0 knows of the volume. Until then, the volume has lost nothing.
 
-use super::move_rules::{self, invalid, is_turn, turn_is_over};
-use super::{Cluster, snapshots};
+use super::pools::Pool;
+use super::turns::{self, invalid};
+use super::{Cluster, move_rules, retired, snapshots};
 use crate::command::{ClusterCommand, MoveCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
@@ -13,14 +14,18 @@ use crate::tables::cluster::VolumeEntryRow;
 use crate::tables::moves::MoveRow;
 use crate::tables::snapshot::SnapshotRow;
 use crate::txn::Txn;
-use holdfast_types::{InjectedBug, SessionId, VolumeId};
+use holdfast_types::pool::DEFAULT_POOL;
+use holdfast_types::{InjectedBug, PoolId, SessionId, SetId, VolumeId};
 use holdfast_wire::deletion::INLINE_LABEL;
+use holdfast_wire::level::Feature;
 use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL, first_volume_id};
 use holdfast_wire::metadata::Response;
 use holdfast_wire::moves::{
     Activity, MOVES_MAX, MoveChange, ORIGINAL_LABEL, TURN_LABEL, is_temporary, original_of, retired_name,
 };
 use holdfast_wire::namespace::{Labels, VolumeRecord};
+use holdfast_wire::outside_writer::OutsideWriter::Mover;
+use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::snapshot::Snapshot;
 use std::collections::BTreeMap;
 
@@ -41,12 +46,12 @@ pub(super) fn apply(
             }
         }
         MoveCommand::Change { volume, change: MoveChange::Renew { turn, activity }, .. } => {
-            let row = cluster.moves.get(*volume).filter(|row| row.turn == *turn).ok_or_else(turn_is_over)?;
+            let row = cluster.moves.get(*volume).filter(|row| row.turn == *turn).ok_or_else(|| turns::ended(Mover))?;
             if row.activity != Activity::Stopped {
                 cluster.moves.put(txn, *volume, MoveRow { activity: *activity, renewed: context.stamp, ..row });
             }
             if *activity == Activity::Stopped {
-                end_turn(cluster, txn, context, *volume, row.copy);
+                end_turn(cluster, txn, context, *volume);
             }
             Ok(answer(cluster, context, *volume))
         }
@@ -55,8 +60,9 @@ pub(super) fn apply(
             change: MoveChange::Switch { turn, copy, holds, last_writer, labels_version },
             clock_ms,
         } => {
-            let Some(row) = cluster.moves.get(*volume).filter(|row| is_turn(row, *turn)) else {
-                return switched(cluster, *copy).map(Response::Volume).ok_or_else(turn_is_over);
+            let Some(row) = cluster.moves.get(*volume).filter(|_| turns::is_current(cluster, *volume, Mover, *turn))
+            else {
+                return switched(cluster, *copy).map(Response::Volume).ok_or_else(|| turns::ended(Mover));
             };
             let status = move_rules::status(cluster, *volume, &row, context.stamp);
             let is_current = status.is_current(*holds)
@@ -98,7 +104,7 @@ fn begin(
     nonce: u128,
     create: Option<&ClusterCommand>,
 ) -> Applied<Response> {
-    move_rules::require_no_copy(cluster, volume)?;
+    turns::require_unclaimed(cluster, volume, &[Mover])?;
     let copy = match (cluster.moves.get(volume), create) {
         (Some(row), _) => row.copy,
         (None, None) => return Ok(Response::Moves(Vec::new())),
@@ -121,7 +127,7 @@ fn begin(
         last_writer: SessionId::NONE,
     };
     cluster.moves.put(txn, volume, row);
-    end_turn(cluster, txn, context, volume, copy);
+    end_turn(cluster, txn, context, volume);
     let entry = cluster.volumes[&volume].clone();
     cluster.put_volume(txn, VolumeEntryRow { labels_version: entry.labels_version + 1, ..entry });
     Ok(answer(cluster, context, volume))
@@ -145,9 +151,8 @@ fn require_movable(cluster: &Cluster, volume: VolumeId) -> Applied<()> {
 }
 
 /// Fences the mover's sessions, and deletes its snapshots of the volume.
-fn end_turn(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId, copy: VolumeId) {
-    let sessions = [volume, copy].map(|id| move_rules::sessions(cluster, id).0).concat();
-    cluster.fence(txn, context, &sessions);
+fn end_turn(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
+    turns::fence(cluster, txn, context, volume, Mover);
     remove_snapshots(cluster, txn, context, volume, is_temporary);
 }
 
@@ -170,7 +175,7 @@ fn remove_snapshots(
 /// Ends a volume's move, if it has one, and purges the copy.
 pub(super) fn cancel(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
     let Some(MoveRow { copy, .. }) = cluster.moves.get(volume) else { return };
-    end_turn(cluster, txn, context, volume, copy);
+    end_turn(cluster, txn, context, volume);
     remove_snapshots(cluster, txn, context, copy, |_| true);
     cluster.moves.remove(txn, volume);
     cluster.put_volume(txn, VolumeEntryRow { deleting: true, ..cluster.volumes[&copy].clone() });
@@ -191,7 +196,20 @@ fn pair_snapshots(cluster: &Cluster, volume: VolumeId, copy: VolumeId) -> Option
         let snapshot = Snapshot { id, source, family, bytes, inodes, labels, ..original.clone() };
         Some((id, SnapshotRow { snapshot, nonce: row.nonce, pending: None }))
     };
-    cluster.snapshots_of(volume).filter(|row| !is_temporary(&row.snapshot)).map(pair).collect()
+    cluster.snapshots_of(volume).filter(|row| !is_temporary(&row.snapshot) && !row.is_hidden()).map(pair).collect()
+}
+
+/// A volume's former places, and its present one.
+fn places_so_far(cluster: &Cluster, volume: VolumeId) -> FormerPlaces {
+    let VolumeEntryRow { record, labels, .. } = &cluster.volumes[&volume];
+    let replicas = cluster.replicas(SetId::of(record.family()));
+    let mut places = FormerPlaces::of(labels);
+    places.add(&cluster.pool_name(Pool::Numbered(record.pool())), replicas);
+    if record.pool() == PoolId::DEFAULT {
+        // It may have a name of its own too.
+        places.add(DEFAULT_POOL, replicas);
+    }
+    places
 }
 
 fn switch(
@@ -204,11 +222,18 @@ fn switch(
     clock_ms: u64,
 ) -> Applied<Response> {
     ensure!(cluster.live.of(volume).next().is_none(), "a volume is mounted at the end of its move");
-    end_turn(cluster, txn, context, volume, copy);
+    end_turn(cluster, txn, context, volume);
     cluster.moves.remove(txn, volume);
-    remove_snapshots(cluster, txn, context, volume, |_| true);
+    let keeps_old = cluster.level().has(Feature::RetiredVolumes);
+    let places = if keeps_old { places_so_far(cluster, volume) } else { FormerPlaces::default() };
+    if keeps_old {
+        retired::hide_snapshots(cluster, txn, volume, copy);
+    } else {
+        remove_snapshots(cluster, txn, context, volume, |_| true);
+    }
     remove_snapshots(cluster, txn, context, copy, |snapshot| !pairs.contains_key(&snapshot.id));
-    for (id, row) in pairs {
+    for (id, mut row) in pairs {
+        places.write(&mut row.snapshot.labels);
         cluster.families.take_snapshot(txn, id);
         cluster.families.put_snapshot(txn, row);
     }
@@ -219,13 +244,19 @@ fn switch(
     // If the old volume is undeleted, no orchestrator, schedule or backup may take it for the moved one.
     let labels = Labels::from([(VOLUME_LABEL.into(), copy.0.to_string())]);
     let record = VolumeRecord { name: retired_name(&old.record.name), ..old.record.clone() };
-    cluster.retire_volume(txn, context, VolumeEntryRow { record, labels, ..old.clone() }, Some(clock_ms));
+    let entry = VolumeEntryRow { record, labels, ..old.clone() };
+    if keeps_old {
+        retired::keep(cluster, txn, context, entry, clock_ms);
+    } else {
+        cluster.retire_volume(txn, context, entry, Some(clock_ms));
+    }
     if context.bugs.has(InjectedBug::MovePurgesSharedChunks) {
         snapshots::dissolve(cluster, txn, context, old.record.family());
     }
 
     let VolumeEntryRow { record: VolumeRecord { name, bytes_max, inodes_max, open, .. }, mut labels, .. } = old;
     labels.insert(VOLUME_LABEL.into(), first_volume_id(&labels, volume).0.to_string());
+    places.write(&mut labels);
     let new = &cluster.volumes[&copy];
     let limits_version = new.record.limits_version + 1;
     let record = VolumeRecord { name, bytes_max, inodes_max, open, limits_version, ..new.record.clone() };

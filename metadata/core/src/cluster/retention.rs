@@ -6,10 +6,12 @@
 //!   wait. So the leader purges only when a disk is about to be full, and no writer is too fast for it.
 //! * It purges the oldest volumes that should suffice, and sees their effect before it purges more.
 //! * Each pool is short of space by itself, and costs only its own deleted volumes.
+//! * A move costs none: the leader cancels it instead (`move_guard.rs`), and waits for the space of its copy.
 
 use super::Cluster;
 use super::context::ClusterContext;
 use super::heard::Heard;
+use super::retired::{self, Backups};
 use super::space::shortfall;
 use crate::api::{Effect, TICK, ticks};
 use crate::command::{ClusterCommand, Purge};
@@ -154,10 +156,12 @@ impl Retention {
         for pool in pools {
             let room = self.pools.entry(pool).or_default();
             room.follow_purges(cx, heard);
-            room.holds_data = deleted_in(machine, pool).any(|row| cx.used(row.entry.record.id).0 > 0);
+            let copies = machine.moves.all().map(|(_, row)| row.copy);
+            room.await_volumes(cx, copies.filter(|copy| SetId::of(*copy).pool() == pool).collect());
+            room.holds_data = deleted_in(machine, pool).any(|row| held_bytes(cx, row) > 0);
         }
         self.examined = rows.len();
-        let expired = rows.values().filter(|row| row.left_ms(clock_ms) == 0);
+        let expired = purgeable(machine).filter(|row| row.left_ms(clock_ms) == 0);
         let purge = |rows: Vec<&DeletedRow>, cause| {
             let volumes: Vec<Purge> = rows.into_iter().take(PURGED_AT_ONCE).map(|row| purge(cx, row, cause)).collect();
             (!volumes.is_empty()).then_some(ClusterCommand::PurgeVolumes { volumes })
@@ -179,7 +183,7 @@ impl Retention {
         });
         let early = purge(for_space.collect(), Cause::PoolFull).or_else(|| purge(surplus(cx), Cause::TooMany));
         early.or_else(|| {
-            let shortest = rows.values().map(|row| row.left_ms(clock_ms)).min()?;
+            let shortest = rows.values().map(|row| row.left_ms(clock_ms)).filter(|left_ms| *left_ms > 0).min()?;
             let unrecorded = clock_ms.saturating_sub(machine.deleted.retention().clock_ms);
             let is_due = unrecorded >= (shortest / 100).clamp(RECORD_MS.0, RECORD_MS.1);
             is_due.then_some(ClusterCommand::AdvanceRetention { clock_ms })
@@ -205,9 +209,11 @@ impl PoolRoom {
             return Vec::new();
         }
         let mut oldest: Vec<&DeletedRow> = deleted_in(&cx.replica.machine, pool).collect();
-        oldest.sort_unstable_by_key(|row| row.order);
+        // A retired volume's data exists a second time, so it goes before any that a user has deleted.
+        oldest
+            .sort_by_cached_key(|row| (retired::backups(&cx.replica.machine, row) != Some(Backups::Taken), row.order));
         oldest.retain(|row| {
-            let bytes = cx.used(row.entry.record.id).0;
+            let bytes = held_bytes(cx, row);
             let is_needed = missing > 0 && bytes > 0;
             missing = missing.saturating_sub(bytes);
             is_needed
@@ -249,12 +255,24 @@ impl PoolRoom {
     }
 }
 
+/// An estimate of what a purge frees: the volume's files, or the largest of the snapshots that go with it.
+fn held_bytes(cx: &ClusterContext<'_>, row: &DeletedRow) -> u64 {
+    let volume = row.entry.record.id;
+    let hidden = retired::hidden_snapshots(&cx.replica.machine, volume);
+    hidden.iter().map(|row| row.snapshot.bytes).fold(cx.used(volume).0, u64::max)
+}
+
+/// The deleted volumes that the leader may purge.
+fn purgeable(machine: &Cluster) -> impl Iterator<Item = &DeletedRow> {
+    machine.deleted.rows().values().filter(|row| retired::backups(machine, row) != Some(Backups::Awaited))
+}
+
 fn deleted_in(machine: &Cluster, pool: PoolId) -> impl Iterator<Item = &DeletedRow> {
-    machine.deleted.rows().values().filter(move |row| row.entry.record.pool() == pool)
+    purgeable(machine).filter(move |row| row.entry.record.pool() == pool)
 }
 
 /// Whether a group of a set takes no writes, so that no purge in that set can end.
-fn is_blocked(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, set: SetId) -> bool {
+pub(super) fn is_blocked(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, set: SetId) -> bool {
     machine.groups.in_set(set).any(|(group, row)| {
         let primary = row.view.primary;
         row.view.in_sync.len() < machine.min_in_sync(group)
@@ -269,7 +287,7 @@ fn surplus<'a>(cx: &'a ClusterContext<'_>) -> Vec<&'a DeletedRow> {
     if rows.len() <= DELETED_MAX {
         return Vec::new();
     }
-    let mut first: Vec<&DeletedRow> = rows.values().collect();
+    let mut first: Vec<&DeletedRow> = purgeable(&cx.replica.machine).collect();
     first.sort_by_cached_key(|row| {
         (cx.shards.used(row.entry.record.id).is_none_or(|(_, inodes)| inodes > 1), row.order)
     });

@@ -5,7 +5,7 @@
 
 use super::deltas::Change;
 use super::parameters::{NewSession, NewVolume};
-use super::{Cluster, move_rules, standby_rules};
+use super::{Cluster, move_rules, standby_rules, turns};
 use crate::command::AccessCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -205,9 +205,14 @@ impl Cluster {
         let NewSession { volume, client, read_only, nonce } = new;
         let asked = self.mountable(volume).map(|record| record.id);
         self.may_mount(by, asked, client, read_only).map_err(Fail::Refused)?;
-        let volume = &standby_rules::admit(self, by, volume, client, read_only)?;
+        let volume = &standby_rules::resolve(self, volume, read_only)?;
         let id = self.mountable(volume).map(|record| record.id);
-        id.map_or(Ok(()), |id| move_rules::admit(self, context, id, client))?;
+        if let Some(id) = id {
+            let is_outside_writer = turns::admit(self, by, id, client)?;
+            if !is_outside_writer {
+                move_rules::require_open(self, context, id)?;
+            }
+        }
         let earlier = id.and_then(|id| self.live.of(id).find(|(_, row)| row.nonce == nonce));
         match earlier.map(|(session, _)| self.credentials.owner(session)) {
             Some(owner) if owner.map_or(by.is_issued(), |owner| owner.credential != by) => {

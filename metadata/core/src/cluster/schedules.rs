@@ -120,6 +120,16 @@ impl Schedules {
         }
     }
 
+    /// Makes a task's next run due at the uptime `at_ms`. It still waits for the end of an open one.
+    pub(super) fn bring_forward(&mut self, txn: &mut Txn<'_>, volume: VolumeId, task: Task, at_ms: u64) {
+        let Some(mut row) = self.progress.get(&(volume, task)).cloned() else { return };
+        row.revision += 1;
+        row.begin_ms = row.begin_ms.min(at_ms);
+        row.due_ms = row.due_ms.min(at_ms);
+        row.open = row.open.map(|(run, then_ms)| (run, then_ms.min(at_ms)));
+        self.advance(txn, volume, task, &row);
+    }
+
     /// Lets a volume's tasks go on with its copy.
     pub(super) fn hand_over(&mut self, txn: &mut Txn<'_>, volume: VolumeId, copy: VolumeId) {
         for task in Task::ALL {

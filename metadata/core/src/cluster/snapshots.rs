@@ -4,11 +4,11 @@
 //! Seal ──▶ pending ──shard 1 has committed it──▶ listed ──Delete──▶ gone
 //!             └──shard 1 has followed the family without it──▶ gone
 //! ```
-//! Invariant: a family's members are its pending and listed snapshots, and its volumes that are not being purged.
+//! Invariant: a family's members are its pending, listed and hidden snapshots, and its volumes that are not being purged.
 
 use super::deltas::Change;
 use super::parameters::NewVolume;
-use super::{Cluster, move_rules, standby_rules};
+use super::{Cluster, move_rules, retired, standby_rules, turns};
 use crate::command::SnapshotCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -17,8 +17,11 @@ use crate::tables::snapshot::SnapshotRow;
 use crate::txn::Txn;
 use holdfast_types::{MapVersion, SessionId, SnapshotNumber, VolumeId};
 use holdfast_wire::family::{Family, FamilyFull};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::outside_writer::OutsideWriter;
+use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::snapshot::{SNAPSHOTS_MAX, Seal, Snapshot};
 
 /// Applies a command.
@@ -55,6 +58,9 @@ pub(super) fn apply(
 pub(super) fn follow_purges(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>) {
     let purged = cluster.volumes.deleting().map(|row| (row.record.family(), row.record.id));
     for (family, volume) in purged.collect::<Vec<_>>() {
+        for row in retired::hidden_snapshots(cluster, volume) {
+            remove(cluster, txn, context, row.snapshot.id);
+        }
         leave(cluster, txn, context, family, volume);
         cluster.schedules.remove_standby(txn, volume);
     }
@@ -80,7 +86,7 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
         return Ok(());
     }
     let id = shard.volume(cluster.settings.volume_newest.next());
-    let snapshot = Snapshot {
+    let mut snapshot = Snapshot {
         id,
         source: record.id,
         volume: record.name.clone(),
@@ -93,7 +99,10 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
         open: record.open,
         labels: cluster.with_lineage(&new.labels, labels),
     };
-    standby_rules::may_take(cluster, &snapshot)?;
+    if cluster.level().has(Feature::RetiredVolumes) {
+        FormerPlaces::of(labels).write(&mut snapshot.labels);
+    }
+    turns::may_take(cluster, &snapshot)?;
     move_rules::may_take(cluster, context, &snapshot)?;
     require_free(cluster, &snapshot)?;
     if cluster.families.snapshots().len() >= SNAPSHOTS_MAX {
@@ -117,7 +126,8 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
 /// Lists a pending snapshot with its bytes and inodes, or drops it.
 fn settle(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId, used: Option<(u64, u64)>) {
     let Some(row) = cluster.families.snapshots().get(&id).filter(|row| row.pending.is_some()).cloned() else { return };
-    let is_wanted = require_free(cluster, &row.snapshot).is_ok() && !move_rules::is_outdated(cluster, &row.snapshot);
+    let is_wanted =
+        require_free(cluster, &row.snapshot).is_ok() && turns::outdated_taker(cluster, &row.snapshot).is_none();
     match used.filter(|_| is_wanted) {
         Some((bytes, inodes)) => {
             let snapshot = Snapshot { bytes, inodes, ..row.snapshot };
@@ -164,8 +174,7 @@ fn roll_back(
     if cluster.families.has_nonce(family.id, nonce) {
         return Ok(());
     }
-    standby_rules::may_roll_back(cluster, &snapshot)?;
-    move_rules::require_no_copy(cluster, snapshot.source)?;
+    turns::require_unclaimed(cluster, snapshot.source, &OutsideWriter::ALL)?;
     start_again(cluster, txn, context, id, Some((nonce, labels_version)))
 }
 

@@ -226,6 +226,16 @@ fn replicas(machine: &Cluster, range: GroupRange) -> u64 {
 
 /// The bytes of file data to remove from a pool so that none of its disks is about to refuse writes. 0 if none is.
 pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, pool: PoolId) -> u64 {
+    shortfall_of(machine, heard, pool, |capacity| (capacity / 100 * SHORT_PERCENT).min(SHORT_BYTES))
+}
+
+/// The bytes of file data to remove from a pool so that each disk has the `margin` for its capacity free above its reserve.
+pub(super) fn shortfall_of(
+    machine: &Cluster,
+    heard: &BTreeMap<NodeId, Heard>,
+    pool: PoolId,
+    margin: fn(u64) -> u64,
+) -> u64 {
     let kept = machine.groups.kept();
     let ranges = sets::all(machine).filter(|range| range.set.pool() == pool);
     let groups: u128 = ranges.map(|range| u128::from(range.groups)).sum();
@@ -233,7 +243,7 @@ pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, pool
     let disks = alive.filter_map(|(node, _)| Some(heard.get(node)?.disks.iter().map(move |disk| (*node, disk))));
     let missing = disks.flatten().filter(|(_, disk)| !disk.failed).filter_map(|(node, disk)| {
         let kept = kept.get(&(node, disk.id)).filter(|_| machine.pool_of((node, disk.id)) == Pool::Numbered(pool))?;
-        let missing = (disk.reserve + (disk.capacity / 100 * SHORT_PERCENT).min(SHORT_BYTES)).saturating_sub(disk.free);
+        let missing = (disk.reserve + margin(disk.capacity)).saturating_sub(disk.free);
         (u128::from(missing) * groups).checked_div(u128::from(kept.homes + kept.leaving))
     });
     missing.max().map_or(0, |bytes| u64::try_from(bytes).unwrap_or(u64::MAX))

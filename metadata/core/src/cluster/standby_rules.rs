@@ -1,17 +1,13 @@
-//! Decides who may mount, snapshot and roll back a standby.
+//! A standby's point, which its readers get. `turns.rs` keeps all but the follower from the standby itself.
 //!
-//! Invariants:
-//! * Only the follower's current turn has a session on a standby. Once a turn has begun, only it takes snapshots.
-//! * A point's snapshots cannot be deleted.
+//! Invariant: a point's snapshots cannot be deleted.
 
 use super::Cluster;
+use super::turns::invalid;
 use crate::error::{Applied, Fail};
 use holdfast_types::VolumeId;
-use holdfast_wire::credential::CredentialId;
-use holdfast_wire::metadata::{ClientRecord, MetadataError};
-use holdfast_wire::scheduler::CREDENTIAL;
 use holdfast_wire::snapshot::Snapshot;
-use holdfast_wire::standby::{FOLLOWER_INSTANCE, Point, Standby, turn_of};
+use holdfast_wire::standby::{Point, Standby, turn_of};
 
 /// A standby's point, if that has its snapshot.
 pub(super) fn point_of<'a>(cluster: &'a Cluster, standby: &'a Standby) -> Option<(&'a Point, &'a Snapshot)> {
@@ -30,52 +26,15 @@ fn no_point(name: &str) -> Fail {
 }
 
 /// The name of what a session gets that asks for `name`: a reader of a standby gets its point.
-pub(super) fn admit(
-    cluster: &Cluster,
-    by: CredentialId,
-    name: &str,
-    client: &ClientRecord,
-    read_only: bool,
-) -> Applied<String> {
+pub(super) fn resolve(cluster: &Cluster, name: &str, read_only: bool) -> Applied<String> {
     let standby = cluster.volume_named(name).and_then(|record| cluster.schedules.standbys().get(&record.id));
-    let is_scheduler = cluster.credentials.named(CREDENTIAL).is_some_and(|(id, _)| id == by);
-    let Some(standby) = standby else {
-        if is_scheduler && client.instance == FOLLOWER_INSTANCE {
-            return Err(invalid(format!("{name:?} no longer follows its source")));
-        }
-        return Ok(name.into());
-    };
-    if read_only {
-        return point_of(cluster, standby).map(|(_, snapshot)| snapshot.full_name()).ok_or_else(|| no_point(name));
-    }
-    if is_scheduler && is_turn(standby, client.instance_generation.0) {
-        return Ok(name.into());
-    }
-    Err(invalid(format!(
-        "{name:?} is a standby, which only its follower writes. Mount it read-only, or run: holdfast admin standby promote"
-    )))
-}
-
-pub(super) fn is_turn(standby: &Standby, turn: u64) -> bool {
-    standby.is_applying && !standby.is_stopped && standby.turn == turn
+    let Some(standby) = standby.filter(|_| read_only) else { return Ok(name.into()) };
+    point_of(cluster, standby).map(|(_, snapshot)| snapshot.full_name()).ok_or_else(|| no_point(name))
 }
 
 /// The volume whose rights apply to a session on `id`: for a point, its standby.
 pub(crate) fn rights_of(cluster: &Cluster, id: VolumeId) -> VolumeId {
     cluster.families.listed(id).filter(|snapshot| turn_of(snapshot).is_some()).map_or(id, |snapshot| snapshot.source)
-}
-
-/// Refuses a snapshot that could hold half of a backup.
-pub(super) fn may_take(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
-    let is_allowed = match (cluster.schedules.standbys().get(&snapshot.source), turn_of(snapshot)) {
-        (None, _) => true,
-        (Some(standby), Some(turn)) => is_turn(standby, turn),
-        (Some(standby), None) => standby.turn == 0,
-    };
-    let reason =
-        "the volume is a standby; use the snapshot of its last point, which `holdfast admin snapshot list` shows"
-            .into();
-    if is_allowed { Ok(()) } else { Err(invalid(reason)) }
 }
 
 /// Refuses to delete a snapshot of a point.
@@ -86,16 +45,4 @@ pub(super) fn may_delete(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> 
         return Err(invalid(format!("{name:?} belongs to the last point of a standby; promote or purge that volume")));
     }
     Ok(())
-}
-
-/// Refuses to roll a standby back.
-pub(super) fn may_roll_back(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
-    if cluster.schedules.standbys().contains_key(&snapshot.source) {
-        return Err(invalid("the volume is a standby; promote it first, or use `volume create NEW --from`".into()));
-    }
-    Ok(())
-}
-
-pub(super) fn invalid(reason: String) -> Fail {
-    Fail::Refused(MetadataError::Invalid { reason })
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a volume stops being a standby only before its first turn, or in the command that rolls it back to its point.
 
-use super::standby_rules::{invalid, is_turn, point_of, require_point};
+use super::standby_rules::{point_of, require_point};
+use super::turns::{self, invalid};
 use super::{Cluster, snapshots};
 use crate::error::Applied;
 use crate::machine::Context;
@@ -11,6 +12,7 @@ use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::metadata::Response;
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::outside_writer::OutsideWriter::Follower;
 use holdfast_wire::scheduler::ScheduleAnswer;
 use holdfast_wire::snapshot::Snapshot;
 use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Turn, turn_of};
@@ -39,7 +41,7 @@ pub(super) fn apply(
             if let Some(standby) = meant(number) {
                 require_point(cluster, &standby, &name)?;
                 cluster.schedules.put_standby(txn, volume, Standby { is_stopped: true, ..standby });
-                fence_follower(cluster, txn, context, volume);
+                turns::fence(cluster, txn, context, volume, Follower);
             }
         }
         StandbyChange::Promote { number } => {
@@ -60,7 +62,7 @@ pub(super) fn apply(
             Some(_) => cluster.schedules.remove_standby(txn, volume),
             None => {}
         },
-        StandbyChange::Fence => fence_follower(cluster, txn, context, volume),
+        StandbyChange::Fence => turns::fence(cluster, txn, context, volume, Follower),
         StandbyChange::Begin { number } => {
             let standby = meant(number).filter(|standby| !standby.is_stopped).ok_or_else(halted)?;
             let turn = begin(cluster, txn, context, volume, &name, standby)?;
@@ -70,7 +72,8 @@ pub(super) fn apply(
             if standby.as_ref().is_some_and(|standby| standby.point.as_ref() == Some(point)) {
                 return Ok(Response::Done);
             }
-            let standby = standby.clone().filter(|standby| is_turn(standby, point.turn)).ok_or_else(halted)?;
+            let is_current = turns::is_current(cluster, volume, Follower, point.turn);
+            let standby = standby.clone().filter(|_| is_current).ok_or_else(halted)?;
             let is_own = |found: &Snapshot| found.source == volume && turn_of(found) == Some(point.turn);
             if !cluster.families.listed(point.snapshot).is_some_and(is_own) {
                 return Err(invalid(format!("the new point of {name:?} has no snapshot")));
@@ -158,7 +161,7 @@ fn begin(
         }
     }
     // A killed follower may have been reading the inventory.
-    fence_follower(cluster, txn, context, volume);
+    turns::fence(cluster, txn, context, volume, Follower);
     let number = context.index.0;
     cluster.schedules.put_standby(txn, volume, Standby { turn: number, is_applying: true, ..standby });
     Ok(Turn { number, base: base.filter(|point| cluster.families.listed(point.inventory.0).is_some()) })
@@ -194,13 +197,4 @@ fn set_settings(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, limi
         record.limits_version += 1;
         cluster.put_volume(txn, entry);
     }
-}
-
-/// Fences the sessions on a standby and on its inventory. Does nothing to another volume.
-pub(super) fn fence_follower(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
-    let Some(standby) = cluster.schedules.standbys().get(&volume) else { return };
-    let inventory = standby.point.as_ref().map(|point| point.inventory.0);
-    let own = cluster.live.iter().filter(|(_, row)| row.grant.volume == volume || Some(row.grant.volume) == inventory);
-    let sessions: Vec<SessionId> = own.map(|(session, _)| *session).collect();
-    cluster.fence(txn, context, &sessions);
 }

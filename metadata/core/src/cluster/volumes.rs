@@ -1,7 +1,7 @@
 //! Shard 0's volume records: names, limits, and the labels set by management tools.
 
 use super::parameters::NewVolume;
-use super::{Cluster, move_rules, moves, standbys};
+use super::{Cluster, moves, retired, turns};
 use crate::command::Purge;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -16,6 +16,7 @@ use holdfast_wire::namespace::{
     Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name, labels_bytes,
 };
 use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy};
+use holdfast_wire::outside_writer::OutsideWriter;
 
 /// Version of the placement function `GroupId::of`.
 const PLACEMENT_VERSION: u32 = 1;
@@ -181,8 +182,8 @@ impl Cluster {
             return Ok(Response::VolumeFacts(vec![row.facts()]));
         }
         let entry = row.clone();
-        move_rules::require_no_copy(self, id)?;
-        standbys::fence_follower(self, txn, context, id);
+        turns::require_unclaimed(self, id, &[OutsideWriter::Mover])?;
+        turns::fence(self, txn, context, id, OutsideWriter::Follower);
         let sessions = self.live.of(id).count() as u32;
         if sessions > 0 {
             return Err(Fail::Refused(MetadataError::Busy { name: name.into(), sessions }));
@@ -200,15 +201,24 @@ impl Cluster {
         entry: VolumeEntryRow,
         clock_ms: Option<u64>,
     ) {
-        let id = entry.record.id;
         match clock_ms.filter(|_| self.is_retained(&entry)) {
-            Some(clock_ms) => {
-                self.volumes.remove(&id);
-                txn.remove(rows::volume(id));
-                self.deleted.keep(txn, context, entry, clock_ms);
-            }
+            Some(clock_ms) => self.keep_deleted(txn, context, entry, clock_ms, self.deleted.retention().seconds),
             None => self.put_volume(txn, VolumeEntryRow { deleting: true, ..entry }),
         }
+    }
+
+    /// Makes a volume without sessions a deleted one, for so many seconds from the reading `clock_ms` on.
+    pub(super) fn keep_deleted(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &Context<'_>,
+        entry: VolumeEntryRow,
+        clock_ms: u64,
+        seconds: u64,
+    ) {
+        self.volumes.remove(&entry.record.id);
+        txn.remove(rows::volume(entry.record.id));
+        self.deleted.keep(txn, context, entry, clock_ms, seconds);
     }
 
     /// Whether a volume would keep its data if it were deleted now.
@@ -237,6 +247,7 @@ impl Cluster {
         entry.labels_version += 1;
         let record = entry.record.clone();
         self.put_volume(txn, entry);
+        retired::revive(self, txn, volume);
         Ok(Response::Volume(record))
     }
 

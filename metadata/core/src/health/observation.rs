@@ -71,8 +71,8 @@ pub struct Observation {
     pub tasks: Vec<TaskStatus>,
     /// The standbys that are not deleted.
     pub standbys: Vec<StandbyStatus>,
-    /// The moves of volumes.
-    pub moves: Vec<Move>,
+    /// The moves of volumes, each with the reason for which its target takes no writes.
+    pub moves: Vec<(Move, Option<String>)>,
     /// The names of the volumes that are above their size ceilings.
     pub overfull: Vec<String>,
     /// The credential of this leader's scheduler, if that has work.

@@ -60,6 +60,10 @@ pub(super) fn rebuild(
             let now = newest.layer(member);
             let has_origin = |now| before.origin(member, &newest.ancestry(now)).is_some();
             match (machine.families.snapshots().get(&member), now) {
+                // No user knows it, and only the purge of its volume would remove it.
+                (Some(row), _) if row.is_hidden() && now.and(newest.layer(row.snapshot.source)).is_none() => {
+                    family.remove(member);
+                }
                 (Some(row), Some(_)) => {
                     // Shard 0's leader settles a pending one as usual.
                     let pending = row.pending.map(|(pause, _)| (pause, MapVersion(0)));

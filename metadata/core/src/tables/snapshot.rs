@@ -31,6 +31,13 @@ pub(crate) struct SnapshotRow {
     pub(crate) pending: Option<(u64, MapVersion)>,
 }
 
+impl SnapshotRow {
+    /// Whether a move has left it behind, without the name of a volume. Feature level 4.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.snapshot.volume.is_empty()
+    }
+}
+
 impl Row for SnapshotRow {}
 
 /// Key of a family.

@@ -1,5 +1,7 @@
 //! What a move of a volume admits, refuses and carries along.
 
+mod recovery;
+
 use super::levels::formed_with;
 use super::shards::TWO;
 use super::snapshots::{ask, finish, mount, new_snapshot, unmount};
@@ -16,6 +18,7 @@ use holdfast_wire::moves::{
     Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, SILENCE_MAX, TURN_LABEL,
 };
 use holdfast_wire::namespace::{Labels, Limits, NewNode, VolumeFacts, VolumeRecord};
+use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest};
@@ -131,7 +134,13 @@ fn label(world: &mut World, name: &str, change: impl FnOnce(&mut Labels)) {
 }
 
 fn snapshots(world: &World) -> Vec<Snapshot> {
-    cluster(world).families.snapshots().values().map(|row| row.snapshot.clone()).collect()
+    cluster(world)
+        .families
+        .snapshots()
+        .values()
+        .filter(|row| !row.is_hidden())
+        .map(|row| row.snapshot.clone())
+        .collect()
 }
 
 fn moving() -> (World, Move) {
@@ -189,12 +198,19 @@ fn the_copy_gets_the_name_the_snapshots_the_settings_and_the_rights() {
     assert_eq!([MAIN, id].map(|volume| credentials.publication(volume, "node")), [None, Some(&given)]);
     let tasks = world.admin(Request::Schedule(Box::new(ScheduleRequest::List { after: VolumeId(0) })));
     assert!(matches!(&tasks, Ok(Response::Schedules(ScheduleAnswer::Tasks(all))) if all[0].age_ms > 1000), "{tasks:?}");
-    assert_eq!(take(&mut world, id, &[]).unwrap().first_source(), MAIN);
+    let later = take(&mut world, id, &[]).unwrap();
+    assert_eq!(later.first_source(), MAIN);
+    for former in [&now.labels, &moved.labels, &later.labels].map(FormerPlaces::of) {
+        assert!(former.has_pool("default") && former.has_replicas(3) && !former.has_replicas(1), "{former:?}");
+    }
 
     world.admin(Request::UndeleteVolume { volume: MAIN, name: "before".into() }).unwrap();
     assert!(holds(&mut world, "before", "old"));
     let before = facts(&world, "before");
     assert!(before.first_id() != MAIN && Schedule::of(&before.labels).unwrap().is_empty(), "{before:?}");
+    let revived = cluster(&world).families.named("before", &original.name).unwrap().snapshot.clone();
+    assert!(revived.first_id() != original.id && revived.first_source() == before.first_id(), "{revived:?}");
+    assert!(holds(&mut world, &revived.full_name(), "old"));
     world.admin(Request::DeleteVolume { name: "before".into(), seen: None }).unwrap();
     world.admin(Request::PurgeVolume { volume: MAIN }).unwrap();
     world.run(200);
@@ -395,6 +411,7 @@ fn a_metadata_restore_keeps_both_volumes_of_a_move_that_may_have_ended_since() {
     let mut world = restore::restored(&restore::backup(&world, 1), &restore::plan(), &world);
     assert_eq!(listed(&mut world), []);
     assert!(holds(&mut world, "main", "old") && holds(&mut world, &own.copy.name, "copied"));
+    refuses(open(&mut world, &own.copy.name, Some(own.turn)), "taken it over");
     begin(&mut world, &own.copy.name, replicas(3)).unwrap().unwrap();
     assert_eq!(snapshots(&world).len(), 1, "a move of the former copy keeps its snapshots");
 }

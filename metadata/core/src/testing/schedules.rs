@@ -34,7 +34,7 @@ fn as_scheduler(world: &mut World, request: ScheduleRequest) -> Response {
     world.call_as(from, envelope(CLUSTER, SessionId::NONE, Request::Schedule(Box::new(request)))).result.unwrap()
 }
 
-fn jobs(world: &mut World) -> Vec<Job> {
+pub(super) fn jobs(world: &mut World) -> Vec<Job> {
     match as_scheduler(world, ScheduleRequest::Jobs) {
         Response::Schedules(ScheduleAnswer::Jobs(jobs)) => jobs,
         other => panic!("{other:?}"),
@@ -42,7 +42,7 @@ fn jobs(world: &mut World) -> Vec<Job> {
 }
 
 /// Lets the open runs succeed, and returns their number.
-fn work(world: &mut World) -> usize {
+pub(super) fn work(world: &mut World) -> usize {
     let jobs = jobs(world);
     for Job { volume, task, run, .. } in &jobs {
         let (volume, task, number) = (*volume, *task, run.number);

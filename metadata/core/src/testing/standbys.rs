@@ -148,6 +148,7 @@ fn a_promotion_gives_the_last_point_whatever_the_follower_has_done_since() {
     let promoted = |point| Ok(Response::Schedules(ScheduleAnswer::Promoted(point)));
     assert_eq!(change(&mut world, StandbyChange::Promote { number }), promoted(Some(point)));
     refuses(open(&mut world, scheduler, turn, false), "no longer follows");
+    refuses(take(&mut world, Some(turn)), "no longer follows");
 
     let (session, _) = mount(&mut world, "main");
     world.create(session, InodeId::ROOT, "own", NewNode::File);

@@ -30,9 +30,9 @@ use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
-use holdfast_wire::moves::MOVER_INSTANCE;
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
 use holdfast_wire::open::Access;
+use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::resume::{Claim, Resumable, USES_MAX, Use, UseReport};
 use std::collections::BTreeSet;
 
@@ -59,9 +59,10 @@ pub(super) fn ended(
         // A mount that did not leave by itself may have used the lease again after a report.
         volume_lease_ended(txn, context, row.volume, (*reason == EndReason::Detached).then_some(session))?;
     }
-    // The next turn of a move compares its copy again, and the moved volume must not wait for a dead mover.
-    let is_mover = row.client.instance == MOVER_INSTANCE && txn.level()?.has(Feature::Moves);
-    if reason.is_silence() && txn.level()?.has(Feature::Resume) && !is_mover {
+    // The next turn redoes its work, and the moved or promoted volume must not wait for a dead writer.
+    let level = txn.level()?;
+    let is_outside_writer = OutsideWriter::of(&row.client).is_some_and(|writer| level.has(writer.confined_from()));
+    if reason.is_silence() && level.has(Feature::Resume) && !is_outside_writer {
         begin_absence(txn, context, session, row)?;
     }
     stop_awaiting_replay(txn, session)

@@ -47,17 +47,12 @@ pub(super) async fn move_volume(hands: &mut Hands, volume: &Member, destination:
     hands.album().families.push(copy.id);
     hands.album().add(copy);
     let mut mover = Mover { hands, volume, own, copies: BTreeMap::new() };
-    while !mover.take_turn().await? {
-        if mover.hands.prng.chance(1, 6) {
-            return mover.cancel().await;
-        }
-        match begin(mover.hands, volume, &Destination::default()).await? {
-            Some(next) => mover.own = next,
-            // A late duplicate of a switch has succeeded.
-            None => break,
-        }
+    match mover.take_turns().await {
+        Ok(true) => mover.adopt().await,
+        Ok(false) => mover.cancel().await,
+        Err(_) if mover.was_cancelled().await? => mover.cancel().await,
+        Err(reason) => Err(reason),
     }
-    mover.adopt().await
 }
 
 async fn ask(hands: &mut Hands, request: MoveRequest) -> Result<Response, MetadataError> {
@@ -105,6 +100,29 @@ impl Mover<'_> {
         ask(self.hands, MoveRequest::Change { volume: self.volume.id, change }).await
     }
 
+    /// Returns false if the move is to be given up.
+    async fn take_turns(&mut self) -> Result<bool, String> {
+        while !self.take_turn().await? {
+            if self.hands.prng.chance(1, 6) {
+                return Ok(false);
+            }
+            match begin(self.hands, self.volume, &Destination::default()).await? {
+                Some(next) => self.own = next,
+                // Otherwise a late duplicate of a switch has succeeded.
+                None => return Ok(!self.was_cancelled().await?),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether the leader has cancelled the move, and may have had a reason: a full disk, or the loss of the only replica.
+    async fn was_cancelled(&mut self) -> Result<bool, String> {
+        let has_reason = self.hands.album().excuses.was_pool_full || self.own.copy.replicas() == Some(1);
+        Ok(has_reason
+            && find(self.hands, self.volume.id).await?.is_none()
+            && self.hands.describe(&self.volume.name).await?.record.id == self.volume.id)
+    }
+
     async fn snapshots_of(&mut self, volume: VolumeId) -> Result<Vec<Snapshot>, String> {
         match self.hands.ask_snapshots(SnapshotRequest::List { volume: None, name: None, after: VolumeId(0) }).await {
             Ok(Response::Snapshots(all)) => Ok(all.into_iter().filter(|one| one.source == volume).collect()),
@@ -129,8 +147,9 @@ impl Mover<'_> {
         let id = self.own.copy.id;
         let copy = self.hands.album().members[&id].clone();
         self.hands.turn = Some(self.own.turn);
-        self.hands.visit(&copy, 3).await?;
+        let written = self.hands.visit(&copy, 3).await;
         self.hands.turn = None;
+        written?;
         Ok(self.hands.album().members[&id].content.clone())
     }
 

@@ -1,0 +1,52 @@
+//! Outside writers: the clients that fill a volume on the cluster's behalf.
+//!
+//! Each run of one is a *turn*, which shard 0 numbers. The writer names its turn in each session, as the generation of its
+//! instance, and in each snapshot, as a label. So shard 0 can refuse a writer that was replaced and still runs.
+
+use crate::level::Feature;
+use crate::metadata::ClientRecord;
+use crate::snapshot::Snapshot;
+use crate::{moves, standby};
+
+/// A kind of outside writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutsideWriter {
+    /// Fills a [standby].
+    Follower,
+    /// Fills the copy of a volume that [moves].
+    Mover,
+}
+
+impl OutsideWriter {
+    /// Every kind.
+    pub const ALL: [Self; 2] = [Self::Follower, Self::Mover];
+
+    /// The writer that a client claims to be.
+    pub fn of(client: &ClientRecord) -> Option<Self> {
+        Self::ALL.into_iter().find(|writer| writer.instance() == client.instance)
+    }
+
+    /// The instance of its sessions.
+    pub fn instance(self) -> &'static str {
+        match self {
+            Self::Follower => standby::FOLLOWER_INSTANCE,
+            Self::Mover => moves::MOVER_INSTANCE,
+        }
+    }
+
+    /// The feature from which an ended turn leaves nothing behind: no late snapshot, and no session that may resume.
+    pub fn confined_from(self) -> Feature {
+        match self {
+            Self::Follower => Feature::StrictTurns,
+            Self::Mover => Feature::Moves,
+        }
+    }
+
+    /// The turn in which it took a snapshot, if it did.
+    pub fn turn_of(self, snapshot: &Snapshot) -> Option<u64> {
+        match self {
+            Self::Follower => standby::turn_of(snapshot),
+            Self::Mover => moves::turn_of(snapshot),
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! The leader's watch over the targets of moves. A copy can be made again, so it yields to everything else.
+//!
+//! | the target | the leader |
+//! | --- | --- |
+//! | takes no writes | keeps the volume open, and refuses the switch |
+//! | runs short of space | cancels the move |
+//! | loses data | cancels the move, because the mover would not notice what the copy lacks |
+//!
+//! These are decisions about which commands to propose, so they hold at every feature level and for every mover.
+
+use super::context::ClusterContext;
+use super::liveness::Liveness;
+use super::pools::Pool;
+use super::retention::is_blocked;
+use super::space::shortfall_of;
+use super::{Cluster, move_rules};
+use crate::api::{Effect, ticks};
+use crate::command::{ClusterCommand, MoveCommand};
+use crate::report::Report;
+use crate::shard_facts::ShardFacts;
+use holdfast_types::{GroupId, PoolId, SetId, ShardId, VolumeId, prng};
+use holdfast_wire::events::{Actor, ClusterEvent, Phase};
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::health::{Severity, volume_subject};
+use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::moves::{Activity, Move, MoveChange, headroom_bytes};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The time between two looks at the targets' space.
+const LOOK_TICKS: u64 = ticks(Duration::from_millis(250));
+
+/// Commands that cancel moves, each with the id of the copy. [`MoveGuard::settle`] must get their outcomes.
+pub(super) type Cancellations = Vec<(VolumeId, ClusterCommand)>;
+
+/// What becomes of a mover's request.
+pub(super) enum Verdict {
+    Propose(MoveChange),
+    /// The switch must not happen now. The mover gets the move's state, as for any other such switch.
+    Decline(Box<Move>),
+}
+
+/// The leader's in-memory state of the moves. Each has at most one entry in each map, by the id of its copy.
+#[derive(Debug, Default)]
+pub(super) struct MoveGuard {
+    /// The switches that wait for heartbeats, each with the tick of its first attempt.
+    switches: BTreeMap<VolumeId, (MoveChange, u64)>,
+    /// The events of the cancellations in flight.
+    unrecorded: BTreeMap<VolumeId, ClusterEvent>,
+}
+
+impl MoveGuard {
+    /// Checks a mover's request against the state of its target.
+    pub(super) fn screen(
+        &mut self,
+        cx: &ClusterContext<'_>,
+        live: Liveness<'_>,
+        volume: VolumeId,
+        change: MoveChange,
+    ) -> Result<Verdict, MetadataError> {
+        let Some(row) = live.machine.moves.get(volume) else { return Ok(Verdict::Propose(change)) };
+        let is_out = || outage(live, cx.shards, row.copy).is_some();
+        match change {
+            MoveChange::Renew { turn, activity: Activity::Ready } if is_out() => {
+                Ok(Verdict::Propose(MoveChange::Renew { turn, activity: Activity::Copying }))
+            }
+            MoveChange::Switch { turn, .. } if turn == row.turn => {
+                let earlier = self.switches.remove(&row.copy).filter(|(asked, _)| *asked == change);
+                if is_out() || shortage_for(live, cx.shards, row.copy).is_some() {
+                    let status = move_rules::status(live.machine, volume, &row, cx.clock.stamp());
+                    return Ok(Verdict::Decline(Box::new(status)));
+                }
+                // Earlier heartbeats show neither a node that has just died nor the space that the last pass took.
+                let since = earlier.map_or(live.ticks, |(_, tick)| tick);
+                if is_heard_after(live, SetId::of(row.copy), since) {
+                    return Ok(Verdict::Propose(change));
+                }
+                self.switches.insert(row.copy, (change, since));
+                Err(MetadataError::Unavailable { reason: "the move waits for the heartbeats of its target".into() })
+            }
+            MoveChange::Renew { .. } | MoveChange::Switch { .. } | MoveChange::Cancel { .. } => {
+                Ok(Verdict::Propose(change))
+            }
+        }
+    }
+
+    /// The commands that cancel the moves whose targets are short of space, if a look is due.
+    pub(super) fn cancel_crowded(&mut self, cx: &ClusterContext<'_>, live: Liveness<'_>) -> Cancellations {
+        if !live.ticks.is_multiple_of(LOOK_TICKS) {
+            return Vec::new();
+        }
+        self.switches.retain(|copy, _| live.machine.moves.involving(*copy).is_some());
+        self.cancel(cx, |copy| shortage_for(live, cx.shards, copy))
+    }
+
+    /// The commands that cancel the moves whose copies may have data in these groups.
+    pub(super) fn cancel_damaged(&mut self, cx: &ClusterContext<'_>, lost: &[GroupId]) -> Cancellations {
+        self.cancel(cx, |copy| {
+            let is_hit = lost.iter().any(|group| group.set() == SetId::of(copy));
+            is_hit.then(|| "data of its target was given up".into())
+        })
+    }
+
+    fn cancel(&mut self, cx: &ClusterContext<'_>, cause: impl Fn(VolumeId) -> Option<String>) -> Cancellations {
+        let mut commands = Vec::new();
+        for (volume, row) in cx.replica.machine.moves.all() {
+            if !self.unrecorded.contains_key(&row.copy)
+                && let Some(cause) = cause(row.copy)
+            {
+                self.unrecorded.insert(row.copy, cancellation(cx, volume, row.turn, cause));
+                let change = MoveChange::Cancel { copy: row.copy };
+                // Only a switch reads the clock.
+                commands.push((row.copy, ClusterCommand::Move(MoveCommand::Change { volume, change, clock_ms: 0 })));
+            }
+        }
+        commands
+    }
+
+    /// Takes the outcome of a cancellation. If it has taken effect, logs it and returns the command that records it.
+    pub(super) fn settle(&mut self, cx: &mut ClusterContext<'_>, copy: VolumeId) -> Option<ClusterCommand> {
+        let event = self.unrecorded.remove(&copy).filter(|_| is_purged(&cx.replica.machine, copy))?;
+        cx.out.push(Effect::Report(Report::Event(Box::new(event.clone()))));
+        Some(ClusterCommand::Record { events: vec![event] })
+    }
+}
+
+/// Why a copy takes no writes, if it takes none.
+pub(super) fn outage(live: Liveness<'_>, shards: ShardFacts<'_>, copy: VolumeId) -> Option<String> {
+    let set = SetId::of(copy);
+    if live.machine.is_sharded() && !shards.is_early() && shards.leader(copy.shard()).is_none() {
+        return Some(format!("metadata shard {} has no leader", copy.shard().0));
+    }
+    is_blocked(live.machine, live.heard(), set)
+        .then(|| format!("groups in pool {} take no writes", live.machine.pool_name(Pool::Numbered(set.pool()))))
+}
+
+/// Why a copy in this pool and shard would take space that other volumes need, if it would.
+pub(super) fn shortage(
+    live: Liveness<'_>,
+    shards: ShardFacts<'_>,
+    pool: Option<PoolId>,
+    shard: ShardId,
+) -> Option<String> {
+    if shards.is_short_of_room(shard) {
+        return Some(format!("the servers of metadata shard {} are short of space", shard.0));
+    }
+    let pool = pool.filter(|pool| shortfall_of(live.machine, live.heard(), *pool, headroom_bytes) > 0)?;
+    Some(format!("pool {} is short of space", live.machine.pool_name(Pool::Numbered(pool))))
+}
+
+fn shortage_for(live: Liveness<'_>, shards: ShardFacts<'_>, copy: VolumeId) -> Option<String> {
+    shortage(live, shards, Some(SetId::of(copy).pool()), copy.shard())
+}
+
+/// Whether every node that is in sync in a set, and is not known to be dead, has sent a heartbeat after a tick.
+fn is_heard_after(live: Liveness<'_>, set: SetId, tick: u64) -> bool {
+    let members = live.machine.groups.in_set(set).flat_map(|(_, row)| &row.view.in_sync);
+    let mut alive = members.filter(|member| live.machine.nodes.get(&member.node).is_some_and(|row| row.record.alive));
+    alive.all(|member| live.heard().get(&member.node).is_some_and(|heard| heard.tick > tick))
+}
+
+fn is_purged(machine: &Cluster, copy: VolumeId) -> bool {
+    machine.volumes.get(&copy).is_some_and(|row| row.deleting)
+}
+
+fn cancellation(cx: &ClusterContext<'_>, volume: VolumeId, turn: u64, cause: String) -> ClusterEvent {
+    let subject = volume_subject(&cx.replica.machine.volumes[&volume].record.name);
+    ClusterEvent {
+        // A turn is cancelled once.
+        id: prng::mix(prng::mix(turn) ^ volume.0),
+        at: cx.clock.stamp(),
+        code: "volume_move_cancelled".into(),
+        message: format!("{subject} is no longer being moved"),
+        subject,
+        phase: Phase::Once,
+        severity: Severity::Warning,
+        cause,
+        actor: Actor { role: "metadata".into(), name: Some(cx.config.id.0.to_string()) },
+        extensions: Extensions::default(),
+    }
+}
