@@ -217,7 +217,7 @@ impl Mover<'_> {
         Ok(())
     }
 
-    /// Gives the model's members their new ids and contents, and purges the old volume.
+    /// Gives the model's members their new ids and contents, and purges the old volume unless a backup needs it.
     async fn adopt(mut self) -> Result<(), String> {
         let (old, new) = (self.volume.id, self.own.copy.id);
         let facts = self.hands.describe(&self.volume.name).await?;
@@ -229,6 +229,9 @@ impl Mover<'_> {
             let gone = album.members_where(|member| member.id == old || member.source == Some(old));
             for member in gone {
                 album.members.remove(&member.id);
+                if let Some(retired) = &mut album.retired {
+                    retired.insert(member.id);
+                }
                 if member.id != old {
                     album.add(self.copies.remove(&member.id).ok_or("a snapshot has moved without a copy")?);
                 }
@@ -236,6 +239,9 @@ impl Mover<'_> {
             album.members.get_mut(&new).ok_or("the copy is no member")?.name = facts.record.name;
             if album.excuses.limited.contains(&old) {
                 album.excuses.limited.insert(new);
+            }
+            if album.retired.is_some() {
+                return Ok(());
             }
         }
         self.hands.ask(ShardId::CLUSTER, Request::PurgeVolume { volume: old }).await.map(drop).map_err(unexpected)

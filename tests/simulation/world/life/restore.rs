@@ -2,6 +2,7 @@
 //!
 //! * Whatever was in the backup and has not changed since is as it was.
 //! * A snapshot that was deleted since is gone, or is as it was.
+//! * A volume that has moved since is back in its old place, with its snapshots.
 //! * A file is unreadable only if it has changed, and `fsck` reports it.
 
 use super::desk::check_tables;
@@ -15,13 +16,17 @@ use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::lost_tail::FINDING_PREFIX;
 use holdfast_wire::metadata::Response;
 use holdfast_wire::snapshot::SnapshotRequest;
+use std::collections::BTreeSet;
 
 /// Backs the metadata up, goes on working, and restores it. The model returns to the backup.
 pub(crate) async fn lose_and_restore(mut hands: Hands) -> Result<(), String> {
+    // Without a schedule of metadata backups, a full pool may purge what a move has left.
+    hands.with(|sim| (0..sim.nodes.len()).for_each(|at| sim.free_disk(at))).await;
     hands.sleep(500, 1_000).await;
     let backup = hands.with(|sim| sim.back_up_metadata()).await?;
     let backed_up = hands.album().members.clone();
     hands.album().changed.clear();
+    hands.album().retired = Some(BTreeSet::new());
     let mut hands = volumes::work_after_backup(hands).await?;
     hands.sleep(1, 2_000).await;
     hands.with(move |sim| sim.restore_into_first_servers(&backup)).await?;
@@ -35,10 +40,11 @@ pub(crate) async fn lose_and_restore(mut hands: Hands) -> Result<(), String> {
         other => return Err(unexpected(other)),
     };
     let mut album = hands.album();
-    let kept = std::mem::take(&mut album.members);
+    let mut kept = album.retired.take().unwrap_or_default();
+    kept.extend(std::mem::take(&mut album.members).into_keys());
     for member in backed_up.into_values() {
         // A purged volume returns without its data, and is deleted as a stray.
-        if kept.contains_key(&member.id) || listed.iter().any(|snapshot| snapshot.id == member.id) {
+        if kept.contains(&member.id) || listed.iter().any(|snapshot| snapshot.id == member.id) {
             let changed = album.changed.iter().filter(|(volume, _)| *volume == member.id).map(|(_, inode)| *inode);
             let changed: Vec<_> = changed.collect();
             if reported.iter().any(|finding| finding.starts_with(&format!("{FINDING_PREFIX}{}:", member.name))) {

@@ -132,9 +132,11 @@ pub(crate) async fn use_schedule(mut hands: Hands) -> Result<(), String> {
 /// Gives a few commands whose effects a metadata restore undoes, or reports.
 pub(super) async fn work_after_backup(hands: Hands) -> Result<Hands, String> {
     use Command::*;
-    let mut keeper = Keeper { placements: placements(&hands, &[None]), hands, deleted: Vec::new(), may_expire: false };
+    let placements = placements(&hands, &[None, Some(2)]);
+    let mut keeper = Keeper { placements, hands, deleted: Vec::new(), may_expire: false };
     for _ in 0..keeper.hands.prng.between(2, 12) {
-        let command = *keeper.hands.prng.pick(&[Create, Change, Change, Snapshot, Clone, Remove, Remove, Schedule]);
+        let command =
+            *keeper.hands.prng.pick(&[Create, Change, Change, Snapshot, Clone, Move, Move, Remove, Remove, Schedule]);
         keeper.give(command).await.map_err(|reason| format!("{command:?}: {reason}"))?;
     }
     Ok(keeper.hands)

@@ -2,7 +2,7 @@
 //!
 //! 1. Every volume and snapshot equals its model, unless the status has reported its loss.
 //! 2. The checks of every run hold, and the status reports every lost block.
-//! 3. In half of the lives, the first check also holds after the metadata is lost and restored.
+//! 3. In half of the lives, the first check also holds after each of up to three losses and restores of the metadata.
 //! 4. Every group takes writes.
 //! 5. Once all files and snapshots are deleted, no volume counts any space, and no disk stores any.
 //! 6. The status is healthy.
@@ -26,6 +26,8 @@ use std::time::Duration;
 const SHARDS_ONE_IN: u64 = 5;
 /// One in this many lives has storage pools. It shares no factor with the periods of the seeds' other parameters.
 const POOLS_ONE_IN: u64 = 7;
+/// How often a life loses and restores its metadata: one of these.
+const RESTORES: [u32; 8] = [0, 0, 0, 0, 1, 2, 2, 3];
 
 /// As [`super::run`], with an operator that gives every administrative command.
 ///
@@ -116,7 +118,7 @@ impl Sim {
         self.check_end()?;
         self.complete(ending::require_losses_reported)?;
         self.complete(ending::adopt_main)?;
-        if self.prng.chance(1, 2) {
+        for _ in 0..*self.prng.pick(&RESTORES) {
             self.complete(restore::lose_and_restore)?;
             // The servers are replaced one at a time, and each gets all rows in parts of a few hundred bytes.
             while let Some(server) = self.hosts.retired.first().copied() {

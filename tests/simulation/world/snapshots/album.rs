@@ -119,6 +119,8 @@ pub(crate) struct Album {
     pub(crate) families: Vec<VolumeId>,
     /// The files that the operator has changed, by volume. A metadata backup clears it.
     pub(crate) changed: BTreeSet<(VolumeId, InodeId)>,
+    /// Between a metadata backup and its restore: the volumes and snapshots that have moved, by their old ids.
+    pub(crate) retired: Option<BTreeSet<VolumeId>>,
     pub(crate) counts: Counts,
     pub(crate) issued: Issued,
     pub(crate) excuses: Excuses,

@@ -30,6 +30,16 @@ impl Excuses {
         }
     }
 
+    /// A snapshot or a clone lacks what a restore has lost of its source.
+    pub(super) fn inherit(&mut self, source: VolumeId, new: VolumeId) {
+        let lost = self.lost_in_restore.iter().filter(|(volume, _)| *volume == source);
+        let inherited: Vec<_> = lost.map(|(_, inode)| (new, *inode)).collect();
+        self.lost_in_restore.extend(inherited);
+        if self.reported_in_restore.contains(&source) {
+            self.reported_in_restore.insert(new);
+        }
+    }
+
     /// Whether a restore has lost files of the mount.
     pub(super) fn has_lost_files(&self) -> bool {
         self.is_given_up() || self.mounted.as_ref().is_some_and(|volume| self.reported_in_restore.contains(&volume.id))

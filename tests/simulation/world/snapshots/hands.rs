@@ -160,6 +160,7 @@ impl Hands {
         let new = NewSnapshot { volume, name, labels: Default::default(), nonce };
         match self.ask_snapshots(SnapshotRequest::Create(new)).await {
             Ok(Response::Snapshots(one)) if one.len() == 1 => {
+                self.album().excuses.inherit(volume, one[0].id);
                 Ok(Some(Member { id: one[0].id, name: one[0].full_name(), source: Some(volume), content }))
             }
             Err(MetadataError::SnapshotFailed { .. }) => {
@@ -187,6 +188,7 @@ impl Hands {
         let request = SnapshotRequest::Clone { snapshot: snapshot.id, name: name.clone(), limits, open, labels, nonce };
         match self.ask_snapshots(request).await {
             Ok(Response::Volume(record)) => {
+                self.album().excuses.inherit(snapshot.id, record.id);
                 let member = Member { id: record.id, name, source: None, content: snapshot.content.clone() };
                 self.album().add(member.clone());
                 Ok(member)
