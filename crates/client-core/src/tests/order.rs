@@ -137,6 +137,19 @@ fn the_lease_of_a_lock_file_outlasts_the_writes_under_the_lock() {
 }
 
 #[test]
+fn the_next_owner_on_this_host_does_not_overtake_an_unlock() {
+    let mut world = shared();
+    let (inode, handle) = open_file(&mut world, "list");
+    world.ask(flock(inode, Some(Exclusive))).expect("locked");
+    world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+    world.start(flock(inode, None));
+    let lock = Lock { owner: 2, ..world.service.locks[0] };
+    world.ask(Call::SetLock { inode, lock, wait: false }).expect("locked");
+    let kinds: Vec<_> = world.service.locks.iter().map(|lock| lock.kind).collect();
+    assert_eq!(kinds, [Some(Exclusive), None, Some(Exclusive)]);
+}
+
+#[test]
 fn a_stream_does_not_hold_up_an_unlock() {
     let mut world = shared();
     let (token, _) = open_file(&mut world, "token");
