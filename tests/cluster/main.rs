@@ -20,6 +20,7 @@ mod durable_sync;
 mod exclusive;
 mod fsck;
 mod full_disk;
+mod given_up;
 mod health;
 mod holes;
 mod host_death;

@@ -221,3 +221,38 @@ fn a_backup_from_the_last_server_of_a_lost_shard_has_the_later_volumes_of_the_ot
     assert!(verified.contains("whole: 2 files and directories"), "{verified}");
     Ok(())
 }
+
+#[test]
+fn an_empty_shard_that_has_lost_its_server_is_left_out_of_a_backup_and_can_be_abandoned() -> Result<()> {
+    let options = Options { metadata: 1, storage: 1, replicas: 1, groups: Some(4), ..Options::default() };
+    let mut cluster = Cluster::start(&options)?;
+    let folder = cluster.folder().join("cluster");
+    let text = |name: &str| folder.join(name).display().to_string();
+    add_server(&mut cluster, 2)?;
+    cluster.server("metadata-2")?.kill()?;
+    cluster.admin(&["metadata", "replace", "2"])?;
+    cluster.start_more("metadata-3", "config.toml")?;
+    until("the remedy", LIMIT, || {
+        let findings = cluster.status()?["findings"].to_string();
+        ensure!(findings.contains("abandon the shard: holdfast admin metadata remove 2"), "{findings}");
+        ensure!(!findings.contains("metadata replace 2"), "{findings}");
+        Ok(())
+    })?;
+    let empty = cluster.admin(&["metadata", "backup", &text("empty"), "--unconfirmed", "3"]).expect_err("refused");
+    assert!(format!("{empty:#}").contains("no copy of metadata shard 2"), "{empty:#}");
+    cluster.admin(&["metadata", "backup", &text("last"), "--unconfirmed", "1"])?;
+    cluster.admin(&["metadata", "verify", &text("last")])?;
+
+    assert!(cluster.admin(&["metadata", "remove", "2"])?.contains("was abandoned"));
+    cluster.server("metadata-3")?.kill()?;
+    cluster.wait_healthy(LIMIT)?;
+    cluster.admin(&["metadata", "backup", &text("new")])?;
+
+    cluster.server("metadata-1")?.kill()?;
+    std::fs::remove_dir_all(folder.join("metadata-1/data"))?;
+    let said = cluster.admin(&["metadata", "restore", &text("last"), "--config", &text("metadata-1/config.toml")])?;
+    assert!(said.contains("metadata shard 2 had no volumes"), "{said}");
+    cluster.restart("metadata-1")?;
+    cluster.wait_healthy(LIMIT)?;
+    fsck(&cluster).map(drop)
+}

@@ -7,6 +7,7 @@
 mod authority;
 mod level_2;
 mod level_3;
+mod losses;
 mod moves;
 mod releases;
 mod samples;

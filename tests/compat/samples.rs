@@ -136,6 +136,7 @@ pub fn map() -> ClusterMap {
         servers: [(ServerId(1), "10.0.0.1:4101".to_owned())].into(),
         added: None,
         holders: [].into(),
+        unmarked: [].into(),
     }
 }
 

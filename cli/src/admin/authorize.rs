@@ -47,6 +47,7 @@ pub fn needs(command: &AdminCommand) -> (&'static str, Roles) {
             (if new.from.is_some() { "volume create --from" } else { "schedule set" }, Roles::PROVISION)
         }
         AdminCommand::Volume(VolumeCommand::Move(_)) => ("volume move", Roles::ADMINISTER),
+        AdminCommand::Volume(VolumeCommand::AcceptZeros { .. }) => ("volume accept-zeros", Roles::ADMINISTER),
         AdminCommand::Volume(VolumeCommand::Rollback(_)) => ("volume rollback", Roles::ADMINISTER),
         AdminCommand::Volume(VolumeCommand::Create(_)) => ("volume create", Roles::PROVISION.and(&[Role::Client])),
         AdminCommand::Volume(VolumeCommand::Limit { .. }) => ("volume limit", Roles::PROVISION),

@@ -218,6 +218,7 @@ async fn run_restore(
         "groups_compared": outcome.compared.len(),
         "groups_unknown": outcome.unknown.len(),
         "gone": outcome.gone,
+        "shards_dropped": outcome.shards_dropped,
         "rolled_back": outcome.rolled_back,
         "snapshots_verified": !outcome.are_snapshots_unverified,
         "files_compared": outcome.are_files_compared,
@@ -264,6 +265,9 @@ fn next_steps(outcome: &restore::Outcome, configs: &[Config], at: &[PathBuf]) ->
         ));
     }
     lines.extend(stored_data::changes(outcome));
+    for shard in &outcome.shards_dropped {
+        lines.push(format!("metadata shard {} had no volumes and has got no server, so it is dropped", shard.0));
+    }
     if outcome.deleted > 0 {
         lines.push(format!(
             "{} volumes are deleted, and their retention starts again: see `holdfast admin volume list --deleted`",

@@ -4,7 +4,7 @@ use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status};
 use crate::args::{AdminCommand, CaCommand, CredentialCommand, MetadataCommand, StorageCommand, VolumeCommand};
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
-use holdfast_types::{NodeId, ServerId, escape};
+use holdfast_types::{NodeId, ServerId, ShardId, escape};
 use holdfast_wire::admin::{AdminRequest, ServerPlace, StoragePlace};
 use std::io::IsTerminal;
 
@@ -47,6 +47,9 @@ impl Prompt {
             AdminCommand::Volume(VolumeCommand::Prune { node }) => {
                 Some(format!("This purges the inline volumes of node {node:?}. They cannot be undeleted."))
             }
+            AdminCommand::Volume(VolumeCommand::AcceptZeros { name }) => Some(format!(
+                "This makes the given-up data of {name:?} and its snapshots read as zeros. Later backups will hold them."
+            )),
             AdminCommand::Credential(CredentialCommand::Revoke { name }) => Some(format!(
                 "This revokes the credential {name:?} permanently. Its mounts lose their unsynced writes."
             )),
@@ -105,11 +108,22 @@ async fn of_removal(cluster: &Cluster, id: u64) -> Result<Option<String>> {
     let is_peer = |server: ServerId| shards.shard_of(server) == shards.shard_of(ServerId(id));
     let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter && is_peer(server.id));
     let (removed, others): (Vec<_>, Vec<_>) = voters.partition(|server| server.id.0 == id);
-    // The leader refuses to remove the last voter.
-    let Some(removed) = removed.first().filter(|_| !others.is_empty()) else { return Ok(None) };
+    let Some(removed) = removed.first() else { return Ok(None) };
     let mut up = 0;
     for server in &others {
         up += usize::from(cluster.ask_server(server.id, AdminRequest::ServerStatus, PROBE_TIMEOUT).await.is_some());
+    }
+    let shard = shards.shard_of(removed.id);
+    let is_empty = shard != ShardId::VOLUMES && shards.0.iter().any(|known| known.id == shard && known.volumes == 0);
+    if is_empty && up * 2 <= others.len() + 1 {
+        return Ok(Some(format!(
+            "This removes metadata server {id} ({}) permanently. If shard {} cannot go on without it, all its servers are removed.",
+            removed.address, shard.0
+        )));
+    }
+    // The leader refuses to remove the last voter.
+    if others.is_empty() {
+        return Ok(None);
     }
     if let Some(warning) = no_spare(others.len(), up) {
         eprintln!("holdfast: warning: without metadata server {id}, {warning}");

@@ -96,6 +96,11 @@ impl<'a> HeldTables<'a> {
         let backup = volumes.backup;
         // The shard 0 state that the volumes depend on was committed before them, so a leader confirmed now has it.
         let joined = async {
+            ensure!(
+                volumes.index > LogIndex(0),
+                "it has no copy of metadata shard {} yet; name another server",
+                shard.0
+            );
             let at_least = self.confirm(ShardId::CLUSTER, Request::ListVolumes).await?;
             self.until_held(server, AdminRequest::BackupJoin { backup, at_least }).await
         };
@@ -171,6 +176,10 @@ impl<'a> HeldTables<'a> {
                 }
             }
             if shard == ShardId::CLUSTER {
+                ensure!(
+                    table.index > LogIndex(0),
+                    "no server that answers has a copy of metadata shard 0; start another"
+                );
                 self.require_all(&survey)?;
             }
         }
@@ -178,9 +187,9 @@ impl<'a> HeldTables<'a> {
         Ok(writer.finish()?)
     }
 
-    /// Fails unless every shard that shard 0's rows name is held.
+    /// Fails unless every shard that a restore would need is held.
     fn require_all(&self, survey: &Survey) -> Result<()> {
-        match survey.shards()?.into_iter().find(|shard| !self.tables.contains_key(shard)) {
+        match survey.needed_shards()?.into_iter().find(|shard| !self.tables.contains_key(shard)) {
             Some(shard) => {
                 bail!("metadata shard {} would be missing; start one of its servers, and try again", shard.0)
             }
@@ -236,6 +245,8 @@ async fn furthest_servers(cluster: &Cluster, chosen: ServerId) -> Result<Sources
     let own = own.with_context(|| format!("no backup was taken: metadata server {}: it does not answer", chosen.0))?;
     let mut sources: Sources = [(ShardId::VOLUMES, Vec::new()), (own, vec![chosen])].into();
     let mut running = probe(cluster, cluster.servers()).await;
+    // A server that is still joining has an empty table.
+    running.retain(|server| server.shards.get(1).is_some_and(|shard| shard.applied > LogIndex(0)));
     running.sort_by_key(|server| Reverse(server.shards.get(1).map(|shard| shard.applied)));
     for server in running {
         if let Some(shard) = compat::shard_of(cluster, server.id, PROBE_TIMEOUT).await.filter(|shard| *shard != own) {

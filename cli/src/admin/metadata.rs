@@ -7,14 +7,14 @@ use super::remedies::{self, Replaced};
 use crate::args::MetadataCommand;
 use crate::setup::{layout, signing};
 use anyhow::{Result, bail, ensure};
-use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
+use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::disk;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::level::Feature;
-use holdfast_wire::metadata::Request;
+use holdfast_wire::metadata::{MetadataError, Request};
 use holdfast_wire::shards::{NewServer, ShardList};
 use serde_json::json;
 use std::path::Path;
@@ -57,10 +57,12 @@ pub async fn run(
             join(&directory, path, file, cluster, joining, output).await
         }
         MetadataCommand::Remove { id } => {
-            let request = Request::RemoveServer { server: ServerId(id) };
-            cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await?;
+            let shards = cluster.shards(LEADER_TIMEOUT).await?;
+            let shard = shards.shard_of(ServerId(id));
+            let is_abandoned = begin_removal(cluster, ServerId(id), shard).await?;
             let deadline = tokio::time::Instant::now() + LEAVE_TIMEOUT;
-            while records(cluster).await?.iter().any(|r| r.id.0 == id && r.place != ServerPlace::Gone) {
+            let leaves = |r: &ServerRecord| r.id.0 == id || (is_abandoned && shards.shard_of(r.id) == shard);
+            while records(cluster).await?.iter().any(|r| leaves(r) && r.place != ServerPlace::Gone) {
                 if tokio::time::Instant::now() > deadline {
                     bail!(
                         "metadata server {id} has not been removed yet; check the progress with `holdfast admin status`"
@@ -69,10 +71,13 @@ pub async fn run(
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
             update_local_files(&directory, path, file, &records(cluster).await?)?;
-            let text = format!(
+            let mut text = format!(
                 "metadata server {id} was removed permanently; if it still runs, it exits. You can delete its directory"
             );
-            output.print(&json!({ "id": id, "place": "gone" }), text)?;
+            if is_abandoned {
+                text += &format!("\nmetadata shard {} had no volumes, and was abandoned with all its servers", shard.0);
+            }
+            output.print(&json!({ "id": id, "place": "gone", "shard_abandoned": is_abandoned }), text)?;
             Ok(ExitCode::SUCCESS)
         }
         MetadataCommand::Proceed { .. }
@@ -82,6 +87,19 @@ pub async fn run(
             unreachable!("handled by the dispatcher or by `backup::run`")
         }
     }
+}
+
+/// Starts to remove a server, or its whole shard if that has no volumes and cannot go on. Returns whether it is the latter.
+async fn begin_removal(cluster: &Cluster, server: ServerId, shard: ShardId) -> Result<bool> {
+    if shard != ShardId::VOLUMES && ask_status_v2(cluster).await?.level.has(Feature::AbandonedShards) {
+        match cluster.request(ShardId::CLUSTER, Request::AbandonShard { server }, LEADER_TIMEOUT).await {
+            Ok(_) => return Ok(true),
+            Err(RequestError::Refused(MetadataError::Invalid { .. })) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    cluster.request(ShardId::CLUSTER, Request::RemoveServer { server }, LEADER_TIMEOUT).await?;
+    Ok(false)
 }
 
 /// The id and the address of the server that replaces `old`, where the operator has not given them.

@@ -40,6 +40,7 @@ mod token;
 mod upgrade;
 mod volume;
 mod volume_backup;
+mod zeros;
 
 pub use backup::write_metadata;
 pub use confirm::Prompt;

@@ -1,26 +1,44 @@
 //! `holdfast admin storage recover`: restarts groups that wait for an operator after all their members have stopped.
 
-use super::common::{LEADER_TIMEOUT, ask_status_v2};
+use super::common::{LEADER_TIMEOUT, ask_map, ask_status_v2};
 use super::output::Output;
 use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health;
 use holdfast_types::ShardId;
 use holdfast_wire::evidence::{BlockedGroups, DiskFaults, Risk};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use serde_json::json;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long the command waits for the marks of lost data. The cluster goes on without it.
+const MARKING_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Restarts the blocked groups whose recovery risks no more than `risk`.
 pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
-    let faults: DiskFaults = ask_status_v2(cluster).await?.extensions.get()?.unwrap_or_default();
+    let status = ask_status_v2(cluster).await?;
+    let faults: DiskFaults = status.extensions.get()?.unwrap_or_default();
     let (accepted, left): (Vec<_>, Vec<_>) = faults.blocked.iter().partition(|groups| groups.risk <= risk);
     if !accepted.is_empty() {
         cluster.request(ShardId::CLUSTER, Request::RecoverGroups { risk }, LEADER_TIMEOUT).await?;
+        let deadline = Instant::now() + MARKING_PATIENCE;
+        while !ask_map(cluster).await?.unmarked.is_empty() {
+            if Instant::now() > deadline {
+                eprintln!("holdfast: the groups serve once their lost data is marked; see `holdfast admin status`");
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
     let line = |BlockedGroups { risk, groups, .. }: &BlockedGroups| match risk {
         Risk::Unconfirmed => format!("{groups} groups restart with the members that are reachable"),
+        Risk::DataLoss if status.level.has(Feature::GivenUpBlocks) => format!(
+            "{groups} groups restart from their newest reachable copy. What that lacks reads as EIO; `holdfast admin fsck` lists the files"
+        ),
         Risk::DataLoss => format!(
-            "{groups} groups restart from their newest reachable copy; `holdfast admin fsck` lists the files whose last chunk is lost"
+            "{groups} groups restart from their newest reachable copy. What that lacks reads as zeros; `holdfast admin fsck` lists the files whose last chunk is lost"
         ),
     };
     let mut lines: Vec<String> = accepted.iter().copied().map(line).collect();

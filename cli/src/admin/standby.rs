@@ -187,6 +187,10 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
                 bail!("{name:?} cannot follow its source: {error}");
             }
             let point = status.point().with_context(|| format!("{name:?} holds no complete backup"))?;
+            ensure!(
+                !point.may_lack_data(),
+                "{name:?} has not fetched its lost data again; see `holdfast admin status`"
+            );
             let backup = BackupId(point.backup);
             let taken = date(point.taken);
             let text = format!("standby {} holds backup {backup} from {taken}", escape::name(name));
@@ -211,6 +215,11 @@ async fn promote(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) 
         if let Some(point) = status.point() {
             let taken = date(point.taken);
             let lag = readable::seconds(status.lag_ms / 1000);
+            if point.may_lack_data() {
+                eprintln!(
+                    "holdfast: warning: {shown} has not fetched its lost data again; `holdfast admin fsck` lists the files"
+                );
+            }
             prompt.ask(&format!("This makes {name:?} writable as its source was at {taken}, {lag} ago."))?;
             keep_contents(cluster, &status).await?;
         }

@@ -84,6 +84,9 @@ pub async fn run(
             let used = described(cluster, &named(cluster, &wanted.name).await?).await.bytes_used;
             super::moves::run(file, cluster, wanted, used, output).await?;
         }
+        VolumeCommand::AcceptZeros { name } => {
+            super::zeros::accept(cluster, &named(cluster, &name).await?, output).await?
+        }
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits, rates } => {
             let rates = Some(rates::change(cluster, &name, &rates.change()).await?);

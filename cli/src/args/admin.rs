@@ -225,6 +225,9 @@ pub enum MetadataCommand {
         shard: holdfast_types::ShardId,
     },
     /// Remove a metadata server permanently.
+    ///
+    /// A further shard without volumes is abandoned with all its servers if this is its last one, or if this one is
+    /// down and the shard has no majority.
     Remove {
         /// The server's id.
         id: u64,

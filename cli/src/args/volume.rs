@@ -226,6 +226,13 @@ pub enum VolumeCommand {
         #[arg(long)]
         id: Option<u64>,
     },
+    /// Let the data that `storage recover --accept-data-loss` has given up read as zeros. That cannot be undone.
+    ///
+    /// It applies to the volume and its snapshots, and not to its clones. `admin fsck` lists the files beforehand.
+    AcceptZeros {
+        /// The volume's name.
+        name: String,
+    },
     /// Show or set how long deleted volumes are kept. A change applies to later deletions.
     Retention {
         /// Such as `12h` or `7d`, up to 365 days. `0` purges volumes when they are deleted.

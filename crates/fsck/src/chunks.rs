@@ -3,7 +3,7 @@
 use crate::end_sums::EndSums;
 use crate::observation::{File, Observation, Replicas};
 use crate::retry::retry;
-use holdfast_client::Cluster;
+use holdfast_client::{Cluster, RequestError};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, GroupId, InodeId, MemberId, NodeId, ShardId, SnapshotNumber, VolumeId,
@@ -107,7 +107,7 @@ impl Chunks {
     }
 
     async fn members(&self) -> Result<Members, String> {
-        let map = self.cluster.map(LEADER_TIMEOUT).await.map_err(|error| error.to_string())?;
+        let map = self.cluster.map(LEADER_TIMEOUT).await.map_err(|error| explain(&error))?;
         let view = map.view(self.group).ok_or("the group has no view")?;
         let at = |member: &MemberId| {
             let address =
@@ -188,7 +188,7 @@ impl Chunks {
                 inodes: found.into_iter().map(|facts| vec![(SnapshotNumber(0), facts)]).collect(),
             },
             Ok(other) => return Err(format!("the leader sent an unexpected response: {other:?}")),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(explain(&error)),
         };
         let families: BTreeMap<_, _> =
             families.into_iter().map(|family| (family.id, Arc::new(Readers::new(family)))).collect();
@@ -247,6 +247,14 @@ impl Suspect {
     pub fn place(&self) -> String {
         format!("group {} chunk {}", self.chunks.group.0, self.observation.chunk())
     }
+}
+
+/// Why a request to a leader has failed.
+fn explain(error: &RequestError) -> String {
+    if matches!(error, RequestError::Unavailable { .. }) {
+        return format!("{error}; is the cluster up? see `holdfast admin status`");
+    }
+    error.to_string()
 }
 
 /// The address of a node.

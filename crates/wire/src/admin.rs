@@ -160,6 +160,14 @@ pub enum AdminRequest {
     ReportLaunches(Vec<crate::launch::Launched>),
     /// How these servers were last started, as far as a metadata server knows. Answer: `Launches`.
     Launches(Vec<crate::authority::Holder>),
+
+    // ---- protocol level 4 ----
+    /// A page of a storage node's chunks with [given-up](crate::loss) blocks. Answer: `Damage`, which is empty only if
+    /// there are no more.
+    ListGivenUp {
+        /// The previous page's last chunk.
+        after: Option<(DiskId, GroupId, ChunkKey)>,
+    },
 }
 
 /// Answers to [`AdminRequest`].

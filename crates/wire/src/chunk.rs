@@ -186,6 +186,14 @@ pub enum ChunkOp {
         /// Length in bytes, at most [`crate::copy::COPY_BYTES_MAX`].
         length: u32,
     },
+    // ---- feature level 4 ----
+    /// Changes which blocks of a chunk are [given up](crate::loss). Sent by the metadata service. Answer: `Done`.
+    MarkLost {
+        /// The chunk, in the layer of the volume or snapshot that is meant.
+        chunk: ChunkKey,
+        /// The change.
+        marks: crate::loss::Marks,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -210,6 +218,7 @@ impl ChunkOp {
             | Self::Cut { chunk, .. }
             | Self::Allocate { chunk, .. }
             | Self::Copy { chunk, .. }
+            | Self::MarkLost { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => Some(*chunk),
             Self::Delete { .. }
@@ -233,6 +242,7 @@ impl ChunkOp {
             | Self::DeleteVolume { .. }
             | Self::Allocate { .. }
             | Self::Copy { .. }
+            | Self::MarkLost { .. }
             | Self::Collect { .. } => true,
             Self::Read { .. }
             | Self::Made { .. }
@@ -252,6 +262,7 @@ impl ChunkOp {
             | Self::Cut { chunk, .. }
             | Self::Allocate { chunk, .. }
             | Self::Copy { chunk, .. }
+            | Self::MarkLost { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => chunk.volume,
             Self::Delete { volume, .. }

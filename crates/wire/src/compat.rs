@@ -1,4 +1,4 @@
-//! Compatibility with the releases that speak only protocol level 1 or 2. Needed while [`Build::THIS`] speaks those
+//! Compatibility with the releases that speak only protocol levels 1 to 3. Needed while [`Build::THIS`] speaks those
 //! levels.
 
 use crate::admin::ClusterStatus;
@@ -31,6 +31,14 @@ pub fn request_for(server: &Build, request: Request) -> Request {
 
 /// Converts a result to a form that `caller` can decode and act on. `None` if it needs no conversion.
 pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> Option<Result<Response, MetadataError>> {
+    if let Ok(Response::Map(MapUpdate::Full(map))) = result
+        && !map.unmarked.is_empty()
+        && !caller.speaks(Level::V4)
+    {
+        // The storage nodes make its requests wait.
+        let known = Ok(Response::Map(MapUpdate::Full(ClusterMap { unmarked: [].into(), ..(**map).clone() }.into())));
+        return result_for(caller, &known).or(Some(known));
+    }
     let first = result.as_ref().ok().filter(|_| !caller.speaks(Level::V3)).and_then(with_one_shard);
     for_level(caller, first.as_ref().unwrap_or(result)).or(first)
 }

@@ -432,4 +432,12 @@ pub enum GroupChange {
         /// The chunk's maximum length afterwards.
         length: u32,
     },
+    // ---- feature level 4 ----
+    /// Changes which blocks of a version are [given up](crate::loss).
+    MarkLost {
+        /// Which version.
+        chunk: ChunkKey,
+        /// The change.
+        marks: crate::loss::Marks,
+    },
 }

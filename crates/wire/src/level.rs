@@ -186,6 +186,10 @@ pub enum Feature {
     RetiredVolumes,
     /// A mover or a follower does nothing outside its turn, even where its move or standby has ended.
     StrictTurns,
+    /// Data that an operator gives up reads as an error.
+    GivenUpBlocks,
+    /// A metadata shard without volumes can be removed.
+    AbandonedShards,
 }
 
 impl Feature {
@@ -259,6 +263,8 @@ impl Feature {
             Self::RetiredVolumes => (Level::V4, "keeping a moved volume's old snapshots"),
             Self::StrictTurns => (Level::V4, "refusing a former mover or follower"),
             Self::Launches => (Level::V3, "a report of launches"),
+            Self::GivenUpBlocks => (Level::V4, "marking given-up data"),
+            Self::AbandonedShards => (Level::V4, "abandoning a metadata shard"),
         }
     }
 }

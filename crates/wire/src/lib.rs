@@ -47,6 +47,7 @@ pub mod lease;
 pub mod level;
 pub mod lineage;
 pub mod lock;
+pub mod loss;
 pub mod lost_tail;
 pub mod map;
 pub mod metadata;

@@ -159,6 +159,9 @@ pub struct ClusterMap {
     pub added: Option<AddedGroups>,
     /// The shards of those `servers` that do not hold shard 1. Feature level 3.
     pub holders: BTreeMap<ServerId, ShardId>,
+    /// The groups that serve no mount of a shard yet, because it has still to [mark](crate::loss) what they have lost.
+    /// Feature level 4.
+    pub unmarked: BTreeSet<(ShardId, GroupId)>,
 }
 
 impl ClusterMap {
@@ -306,13 +309,17 @@ impl ClusterMap {
 
 /// In the encoding of `replicas`: `added` follows the other fields. A map without it has the bytes of release 0.1.0.
 const HAS_ADDED: u32 = 1 << 31;
-/// Likewise for `holders`, which come last.
+/// Likewise for `holders`, which come next.
 const HAS_HOLDERS: u32 = 1 << 30;
+/// Likewise for `unmarked`, which comes last.
+const HAS_UNMARKED: u32 = 1 << 29;
 
 impl Serialize for ClusterMap {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let flag = |flag: u32, is_set: bool| if is_set { flag } else { 0 };
-        let flags = flag(HAS_ADDED, self.added.is_some()) | flag(HAS_HOLDERS, !self.holders.is_empty());
+        let flags = flag(HAS_ADDED, self.added.is_some())
+            | flag(HAS_HOLDERS, !self.holders.is_empty())
+            | flag(HAS_UNMARKED, !self.unmarked.is_empty());
         let replicas = self.replicas | flags;
         let mut fields = serializer.serialize_tuple(2 + flags.count_ones() as usize)?;
         fields.serialize_element(&(self.version, self.feature_level, replicas, self.min_in_sync))?;
@@ -324,13 +331,16 @@ impl Serialize for ClusterMap {
         if !self.holders.is_empty() {
             fields.serialize_element(&self.holders)?;
         }
+        if !self.unmarked.is_empty() {
+            fields.serialize_element(&self.unmarked)?;
+        }
         fields.end()
     }
 }
 
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_tuple(4, MapVisitor)
+        deserializer.deserialize_tuple(5, MapVisitor)
     }
 }
 
@@ -352,10 +362,15 @@ impl<'de> Visitor<'de> for MapVisitor {
         let added = if flagged & HAS_ADDED == 0 { None } else { Some(parts.next_element()?.ok_or_else(|| short(2))?) };
         let holders =
             if flagged & HAS_HOLDERS == 0 { BTreeMap::new() } else { parts.next_element()?.ok_or_else(|| short(3))? };
+        let unmarked = if flagged & HAS_UNMARKED == 0 {
+            BTreeSet::new()
+        } else {
+            parts.next_element()?.ok_or_else(|| short(4))?
+        };
         Ok(ClusterMap {
             version,
             feature_level,
-            replicas: flagged & !(HAS_ADDED | HAS_HOLDERS),
+            replicas: flagged & !(HAS_ADDED | HAS_HOLDERS | HAS_UNMARKED),
             min_in_sync,
             nodes,
             views,
@@ -366,6 +381,7 @@ impl<'de> Visitor<'de> for MapVisitor {
             servers,
             added,
             holders,
+            unmarked,
         })
     }
 }

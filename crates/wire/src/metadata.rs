@@ -458,6 +458,18 @@ pub enum Request {
     // ---- protocol level 3, any shard ----
     /// A request about moving a volume.
     Move(Box<crate::moves::MoveRequest>),
+
+    // ---- protocol level 4, any shard ----
+    /// A request about data that an operator has given up.
+    Loss(Box<crate::loss::LossRequest>),
+
+    // ---- protocol level 4, shard 0 ----
+    /// Starts removing all servers of a further shard without volumes, if `RemoveServer` cannot remove this one.
+    /// Answer: `Done`.
+    AbandonShard {
+        /// The shard's last server, or a lost one without which it has no majority.
+        server: ServerId,
+    },
 }
 
 /// The request that creates a volume, in the oldest form that can express its placement.

@@ -6,6 +6,7 @@
 use crate::admin::AdminRequest;
 use crate::authority::AuthorityRequest;
 use crate::credential::Role;
+use crate::loss::LossRequest;
 use crate::metadata::Request;
 use crate::moves::MoveRequest;
 pub use crate::roles::{Roles, denial, is_denial};
@@ -44,6 +45,10 @@ impl Request {
                 | ScheduleRequest::Purged
                 | ScheduleRequest::Forget { .. } => Roles::ADMINISTER,
             },
+            Self::Loss(request) => match **request {
+                LossRequest::Marked { .. } => Roles::METADATA,
+                LossRequest::AcceptZeros { .. } => Roles::ADMINISTER,
+            },
             Self::Move(request) => match **request {
                 MoveRequest::List => Roles::INSPECT,
                 MoveRequest::Begin { .. } | MoveRequest::Change { .. } | MoveRequest::Generations { .. } => {
@@ -78,6 +83,7 @@ impl Request {
             | Self::RemoveServer { .. }
             | Self::PlaceStorage { .. }
             | Self::RecoverGroups { .. }
+            | Self::AbandonShard { .. }
             | Self::RaiseLevel { .. }
             | Self::UndeleteVolume { .. }
             | Self::PurgeVolume { .. }
@@ -109,7 +115,9 @@ impl AdminRequest {
             | Self::Findings
             | Self::Usage { .. }
             | Self::Launches(_) => Roles::INSPECT,
-            Self::Events { .. } | Self::Traffic | Self::ScrubStatus | Self::ListDamage => Roles::OBSERVE,
+            Self::Events { .. } | Self::Traffic | Self::ScrubStatus | Self::ListDamage | Self::ListGivenUp { .. } => {
+                Roles::OBSERVE
+            }
             Self::CheckBegin
             | Self::CheckPoll { .. }
             | Self::ListChunks { .. }

@@ -208,9 +208,9 @@ impl StandbyStatus {
         self.task.as_ref()?.error.as_deref()
     }
 
-    /// Whether its lag is above its limit.
+    /// Whether its lag is above its limit, or it has yet to fetch lost data again.
     pub fn is_behind(&self) -> bool {
-        self.lag_ms / 1000 > self.standby.following.lag_seconds_max
+        self.lag_ms / 1000 > self.standby.following.lag_seconds_max || self.point().is_some_and(Point::may_lack_data)
     }
 }
 

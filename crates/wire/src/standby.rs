@@ -84,6 +84,19 @@ pub struct Point {
     pub settings: (Limits, OpenPolicy),
 }
 
+impl Point {
+    /// Whether an operator has given up data in the standby's groups since it was reached. Feature level 4.
+    pub fn may_lack_data(&self) -> bool {
+        self.inventory.0 == VolumeId(0)
+    }
+
+    /// The point after data was given up. It has no inventory, so the next turn reads every file.
+    #[must_use]
+    pub fn after_data_loss(self) -> Self {
+        Self { inventory: (VolumeId(0), self.inventory.1), ..self }
+    }
+}
+
 /// The state of a standby.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standby {

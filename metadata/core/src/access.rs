@@ -225,6 +225,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         | Request::AddServer { .. }
         | Request::AddToShard(_)
         | Request::RemoveServer { .. }
+        | Request::AbandonShard { .. }
         | Request::PlaceStorage { .. }
         | Request::RecoverGroups { .. }
         | Request::RaiseLevel { .. }
@@ -237,6 +238,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         | Request::ListHolders { .. }
         | Request::ListLocks { .. }
         | Request::Move(_)
+        | Request::Loss(_)
         | Request::ListResumable => Ok(()),
     }
 }

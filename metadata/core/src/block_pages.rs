@@ -70,6 +70,25 @@ impl BlockMap {
         Ok(edited)
     }
 
+    /// The used parts of a range, and the start of the first used range after it.
+    pub(crate) fn used(self, txn: &Txn<'_>, wanted: ByteRange) -> Applied<(RangeSet, Option<u64>)> {
+        let mut used = RangeSet::default();
+        let mut from = wanted.start;
+        while let Some((key, value)) = txn.prefix_after(self.prefix().done(), self.key(from), 1)?.first() {
+            for range in decode::<PageRow>(key, value)?.0 {
+                used.insert(range.within(wanted));
+                if range.end > wanted.end {
+                    return Ok((used, Some(range.start.max(wanted.end))));
+                }
+            }
+            from = number_at(key, 2);
+            if from == u64::MAX {
+                break;
+            }
+        }
+        Ok((used, None))
+    }
+
     /// The end of the last used range below `limit`, or 0.
     pub(crate) fn used_end(self, txn: &Txn<'_>, limit: u64) -> Applied<u64> {
         let mut end = 0;

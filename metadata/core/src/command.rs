@@ -263,6 +263,18 @@ pub(crate) enum ClusterCommand {
     RecordAudit { volume: VolumeId, found: crate::tables::ceiling::CeilingRow },
     /// Concerns the move of a volume. Feature level 3.
     Move(MoveCommand),
+    // ---- feature level 4 ----
+    /// Concerns data that an operator gives up.
+    Loss(LossCommand),
+}
+
+/// Shard 0's commands about given-up data. Feature level 4.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LossCommand {
+    /// Restarts groups, of which those in `lost` may lack acknowledged writes.
+    GiveUp { views: Vec<ViewChange>, lost: Vec<GroupId> },
+    /// A shard's leader has marked what these groups lack.
+    Marked { shard: ShardId, term: Term, groups: Vec<(GroupId, Epoch)> },
 }
 
 /// Shard 0's commands about moves. Their fields are those of the requests.
@@ -283,6 +295,9 @@ pub(crate) enum ShardCommand {
     Leads { shard: ShardId, term: Term },
     /// Applies a command that creates a volume, and puts the volume into this shard.
     Place { shard: ShardId, create: Box<ClusterCommand> },
+    // ---- feature level 4 ----
+    /// Starts removing all servers of a shard that has no volumes.
+    Abandon { shard: ShardId },
 }
 
 /// Shard 0's commands about sets of groups. Feature level 2.

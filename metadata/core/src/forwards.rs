@@ -3,9 +3,10 @@
 use crate::api::{Effect, ticks};
 use crate::cluster::Cluster;
 use crate::replica::Replica;
-use holdfast_types::{ServerId, SessionId, ShardId, Term};
+use holdfast_types::{Epoch, GroupId, ServerId, SessionId, ShardId, Term};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::credential::CredentialId;
+use holdfast_wire::loss::LossRequest;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::snapshot::{Seal, SnapshotRequest};
@@ -29,6 +30,8 @@ pub(crate) enum ShardRequest {
     Bind(SessionId, CredentialId),
     /// End a volume's layer for a snapshot. A refusal ends this request too.
     Seal(Box<Seal>),
+    /// Let groups of one set serve again, which the sender has marked in this term.
+    Marked(Term, Vec<(GroupId, Epoch)>),
 }
 
 /// What a request is about. At most one request about each subject is in flight.
@@ -39,6 +42,7 @@ enum Subject {
     Server(ServerId),
     Bind(SessionId, CredentialId),
     Pause(u64),
+    Marked(Option<GroupId>),
 }
 
 impl ShardRequest {
@@ -49,6 +53,7 @@ impl ShardRequest {
             Self::Arrived(server, _) => Subject::Server(*server),
             Self::Bind(session, credential) => Subject::Bind(*session, *credential),
             Self::Seal(seal) => Subject::Pause(seal.pause),
+            Self::Marked(_, groups) => Subject::Marked(groups.first().map(|(group, _)| *group)),
         }
     }
 
@@ -56,6 +61,7 @@ impl ShardRequest {
         let request = match self {
             Self::Fence(session) => Request::FenceSession { session },
             Self::Seal(seal) => Request::Snapshot(Box::new(SnapshotRequest::Seal(*seal))),
+            Self::Marked(term, groups) => Request::Loss(Box::new(LossRequest::Marked { term, groups })),
             Self::Lead(term) => Request::LeadVolumes { term },
             Self::Arrived(server, place) => Request::ServerArrived { server, place },
             Self::Bind(session, credential) => Request::BindSession { session, credential },
@@ -146,7 +152,10 @@ impl Forwards {
             (_, Err(MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. })) => None,
             (ShardRequest::Seal(_), _)
             | (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
-            | (ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..), Ok(Response::Done)) => {
+            | (
+                ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..) | ShardRequest::Marked(..),
+                Ok(Response::Done),
+            ) => {
                 let request = self.waiting.remove(&id)?.request;
                 self.ids.remove(&request.subject());
                 Some(request)

@@ -78,6 +78,7 @@ fn check_client(client: &ClientRecord) -> Result<(), String> {
 pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
     match request {
         Request::Snapshot(request) => Some(request.shard()),
+        Request::Loss(request) => Some(request.shard()),
         Request::Move(request) => Some(request.shard()),
         Request::OpenSession { .. }
         | Request::FenceSession { .. }
@@ -93,6 +94,7 @@ pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
         | Request::AddServer { .. }
         | Request::AddToShard(_)
         | Request::RemoveServer { .. }
+        | Request::AbandonShard { .. }
         | Request::PlaceStorage { .. }
         | Request::CreateVolume { .. }
         | Request::CreateReplicated { .. }

@@ -110,6 +110,7 @@ pub fn survey(path: &Path, progress: Progress<'_>) -> Result<(Head, Survey, Tota
         }
         progress(reader.totals().bytes);
     }
+    survey.shards().map_err(|source| RestoreError::Core { path: path.into(), source })?;
     Ok((head, survey, reader.totals()))
 }
 

@@ -143,6 +143,7 @@ impl Desk for Parts {
             }
             AdminRequest::ListChunks { .. }
             | AdminRequest::ListDamage
+            | AdminRequest::ListGivenUp { .. }
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::ListVersions { .. }

@@ -5,6 +5,8 @@ use std::ops::Range;
 
 /// CRC-32 of a block of zeros, and so of a hole.
 pub const ZERO_SUM: u32 = 0xc71c_0011;
+/// The checksum of a block that an operator has given up. Any constant but [`ZERO_SUM`] would do.
+pub const GIVEN_UP_SUM: u32 = u32::from_be_bytes(*b"gone");
 
 /// The blocks that a range of bytes touches.
 pub fn touched(offset: u32, length: u32) -> Range<u32> {
@@ -25,6 +27,11 @@ impl BlockSet {
     /// The ranges, in order.
     pub fn ranges(&self) -> &[Range<u32>] {
         &self.0
+    }
+
+    /// The blocks, in order.
+    pub fn blocks(&self) -> impl Iterator<Item = u32> + '_ {
+        self.0.iter().flat_map(Range::clone)
     }
 
     /// Whether it has no block.
@@ -62,7 +69,7 @@ impl BlockSet {
     /// The blocks that `other` lacks.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
-        self.0.iter().flat_map(Range::clone).filter(|block| !other.contains(*block)).collect()
+        self.blocks().filter(|block| !other.contains(*block)).collect()
     }
 
     /// The bytes that go into the chunk's digest, if this is its reservation.

@@ -48,6 +48,7 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         }
         ChunkOp::Delete { volume, inode, generation, from } => Change::Delete { volume, inode, generation, from },
         ChunkOp::DeleteVolume { volume } => Change::DeleteVolume { volume },
+        ChunkOp::MarkLost { chunk, ref marks } => Change::MarkLost { chunk, marks: marks.clone() },
         // The primary numbers the deletions that it finds before this mark.
         ChunkOp::Collect { .. } => Change::Mark,
         ChunkOp::Survey { .. }
@@ -87,6 +88,7 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
             let contenders = contenders.list().to_vec();
             return (GroupChange::Replace { chunk, length, shared: shared.clone(), runs, contenders }, payload);
         }
+        Change::MarkLost { chunk, ref marks } => GroupChange::MarkLost { chunk, marks: marks.clone() },
         Change::Mark => GroupChange::Mark,
         Change::RepairBlocks { .. } => unreachable!("a disk repairs its own blocks in place"),
     };
@@ -170,6 +172,7 @@ pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
             }
             Change::Copy { chunk, length, runs, lost, contenders: Contenders::from_list(contenders)? }
         }
+        GroupChange::MarkLost { chunk, marks } => marks.is_valid().then_some(Change::MarkLost { chunk, marks })?,
         GroupChange::Mark => Change::Mark,
         GroupChange::Fork { chunk, from, moves_reservation } => {
             (from < chunk.born).then_some(Change::Fork { chunk, from, moves_reservation })?

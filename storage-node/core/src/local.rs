@@ -34,6 +34,8 @@
 //! * *Lost* blocks, which a copy could not bring. Each is stored as a damaged block: its checksum, over bytes that do not
 //!   match it. A block that has this checksum already keeps its bytes, which may be the last good ones. So does an intact
 //!   block that has its complement.
+//! * *Given-up* blocks: lost ones with the checksum [`crate::blocks::GIVEN_UP_SUM`]. They take no space, and their
+//!   checksum is reported as it is, because no member can repair them.
 //!
 //! Readers cannot tell an empty chunk (`Cut` to 0) from an absent one. `Highest` omits empty chunks, and so do `List`
 //! and `BlockSums` unless the chunk has contenders. `Cut` and `Zero` of an absent chunk change only numbers and
@@ -53,6 +55,7 @@ use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::family::Ancestry;
 use holdfast_wire::group::SharedBlocks;
 pub use holdfast_wire::group::{KeyRange, Origin};
+use holdfast_wire::loss::Marks;
 use std::ops::Range;
 
 /// A numbered change of one group.
@@ -195,6 +198,13 @@ pub enum Change {
         /// The maximum remaining length.
         length: u32,
     },
+    /// Changes which blocks are given up.
+    MarkLost {
+        /// Which version.
+        chunk: ChunkKey,
+        /// The change.
+        marks: Marks,
+    },
 }
 
 /// Bytes of a copy.
@@ -221,6 +231,7 @@ impl Change {
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
             | Self::CutLost { chunk, .. }
+            | Self::MarkLost { chunk, .. }
             | Self::Copy { chunk, .. }
             | Self::Fork { chunk, .. }
             | Self::Replace { chunk, .. }
@@ -239,6 +250,7 @@ impl Change {
         if let Self::Write { chunk, .. }
         | Self::Zero { chunk, .. }
         | Self::Cut { chunk, .. }
+        | Self::MarkLost { chunk, .. }
         | Self::Allocate { chunk, .. } = &mut change
         {
             chunk.born = born;
@@ -251,6 +263,7 @@ impl Change {
     pub fn as_requested(&self) -> Self {
         match *self {
             Self::CutLost { chunk, length } => Self::Cut { chunk: chunk.at(SnapshotNumber(0)), length },
+            Self::MarkLost { .. } => self.clone(),
             _ => self.in_layer(SnapshotNumber(0)),
         }
     }
@@ -264,6 +277,7 @@ impl Change {
             Self::Zero { .. }
             | Self::Cut { .. }
             | Self::CutLost { .. }
+            | Self::MarkLost { .. }
             | Self::Delete { .. }
             | Self::DeleteChunk { .. }
             | Self::DeleteVolume { .. }

@@ -22,6 +22,11 @@ fn find(versions: &[Version], layer: Layer) -> Option<&Version> {
     versions.iter().find(|version| version.chunk.born == layer)
 }
 
+/// Whether a layer is on the path of any member. A volume without a family has only layer 0.
+pub(crate) fn is_read(readers: Option<&Readers>, layer: Layer) -> bool {
+    readers.map_or(layer == Layer(0), |readers| readers.of(&[layer]).next().is_some())
+}
+
 /// The layer in which the volume at `head` may change a chunk, and the fork that must come first.
 pub(crate) fn writable(readers: &Readers, head: Layer, versions: &[Version]) -> (Layer, Option<Change>) {
     let layers = layers(versions);

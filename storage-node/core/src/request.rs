@@ -4,7 +4,7 @@ use crate::change::within_chunk;
 use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
-use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId};
+use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId, SnapshotNumber};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
@@ -34,6 +34,9 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     if lacks_homes && !request.session.is_service() && request.op.is_change() {
         return Err(Refusal::NotServing { reason: "the group has fewer disks than a write needs".into() });
     }
+    if !request.session.is_service() && ctx.map.unmarked.contains(&(request.op.volume().shard(), request.group)) {
+        return Err(Refusal::NotServing { reason: "the data that the group has lost is being marked".into() });
+    }
     let groups = ctx.map.formed();
     let here = |chunk: ChunkKey| {
         chunk.born.0 == 0
@@ -50,6 +53,9 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
             let is_within = [*offset, *source_offset].iter().all(|start| within_chunk(*start, u64::from(*length)));
             let is_bounded = is_within && (1..=COPY_BYTES_MAX).contains(length) && payload.is_empty();
             ctx.has(Feature::Copies) && here(*chunk) && source.volume == chunk.volume && is_bounded
+        }
+        ChunkOp::MarkLost { chunk, marks } => {
+            ctx.has(Feature::GivenUpBlocks) && here(chunk.at(SnapshotNumber(0))) && marks.is_valid()
         }
         ChunkOp::Delete { .. } | ChunkOp::DeleteVolume { .. } => true,
         ChunkOp::Survey { range } | ChunkOp::Collect { range } | ChunkOp::List { range } => {
@@ -93,11 +99,15 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
     let Some(grant) = ctx.map.session(request.session) else { return Err(Refusal::SessionEnded) };
     let foreign = !ctx.node_state.families.is_keyed(grant.volume, request.op.volume())
         || !ctx.node_state.access.owns(from, request.session);
-    let whole_volume = matches!(
+    let is_for_service = matches!(
         request.op,
-        ChunkOp::DeleteVolume { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. } | ChunkOp::List { .. }
+        ChunkOp::DeleteVolume { .. }
+            | ChunkOp::Survey { .. }
+            | ChunkOp::Collect { .. }
+            | ChunkOp::List { .. }
+            | ChunkOp::MarkLost { .. }
     );
-    if foreign || whole_volume || (grant.read_only && request.op.is_change()) {
+    if foreign || is_for_service || (grant.read_only && request.op.is_change()) {
         return Err(Refusal::Forbidden);
     }
     Ok(())

@@ -40,6 +40,7 @@ impl Span {
             | Change::DeleteVolume { .. }
             | Change::Copy { .. }
             | Change::Fork { .. }
+            | Change::MarkLost { .. }
             | Change::Reserve { .. }
             | Change::Replace { .. }
             | Change::RepairBlocks { .. } => {

@@ -15,10 +15,11 @@ use crate::owner::Owner;
 use holdfast_rpc::Responder;
 use holdfast_storage_core::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Version};
 use holdfast_storage_core::{Input, NotPermitted};
-use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, OpNumber};
+use holdfast_types::{ChunkKey, DiskId, GroupId, Incarnation, MemberId, NodeId, OpNumber};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::Caller;
+use holdfast_wire::loss::LISTED_MAX;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -130,6 +131,21 @@ impl Inspector {
         answer(reader).unwrap_or_else(|error| AdminAnswer::Refused(format!("{member}: {error}")))
     }
 
+    /// A page of the chunks with given-up blocks, in the order of the disks' ids.
+    fn given_up(&self, after: Option<(DiskId, GroupId, ChunkKey)>) -> Vec<DamagedChunk> {
+        let mut disks: Vec<_> =
+            self.disks.iter().filter(|(disk, ..)| after.is_none_or(|last| last.0 <= *disk)).collect();
+        disks.sort_by_key(|(disk, ..)| *disk);
+        let mut page = Vec::new();
+        for (disk, _, reader) in disks {
+            let after = after.filter(|last| last.0 == *disk).map(|(_, group, chunk)| (group, chunk));
+            for (group, chunk, blocks) in reader.given_up(after, LISTED_MAX - page.len()) {
+                page.extend(describe(*disk, reader, group, chunk, blocks.blocks().collect()));
+            }
+        }
+        page
+    }
+
     fn answer(&self, request: &AdminRequest) -> AdminAnswer {
         match *request {
             AdminRequest::ListChunks { member, group, range, limit, verify } => {
@@ -156,6 +172,7 @@ impl Inspector {
             AdminRequest::ListDamage => {
                 AdminAnswer::Damage(self.disks.iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
             }
+            AdminRequest::ListGivenUp { after } => AdminAnswer::Damage(self.given_up(after)),
             AdminRequest::ScrubNow => self.scrubs(true),
             AdminRequest::ScrubStatus => self.scrubs(false),
             AdminRequest::HeldMap => match self.owner.get().and_then(Weak::upgrade) {
@@ -187,6 +204,7 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::HeldFamilies
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ListDamage
+            | AdminRequest::ListGivenUp { .. }
             | AdminRequest::ListNumberedChunks { .. }
     )
 }
@@ -196,12 +214,23 @@ fn damage(disk: DiskId, reader: &Reader<Medium>) -> Vec<DamagedChunk> {
     let damaged = reader.damaged(DAMAGED_BLOCKS_MAX);
     let chunks = damaged.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)).filter_map(|blocks| {
         let (group, chunk, _) = blocks[0];
-        let command = LocalCommand::Versions { group, range: KeyRange::versions(chunk), limit: 1, measures: false };
-        let Ok(LocalOutcome::Versions { versions, .. }) = reader.serve(&command) else { return None };
-        let layers = versions.iter().map(|version| version.chunk.born).collect();
-        Some(DamagedChunk { disk, group, chunk, layers, blocks: blocks.iter().map(|(.., block)| *block).collect() })
+        describe(disk, reader, group, chunk, blocks.iter().map(|(.., block)| *block).collect())
     });
     chunks.take(CHUNKS_MAX as usize).collect()
+}
+
+/// Adds the layers of all the chunk's versions. `None` on a failed disk.
+fn describe(
+    disk: DiskId,
+    reader: &Reader<Medium>,
+    group: GroupId,
+    chunk: ChunkKey,
+    blocks: Vec<u32>,
+) -> Option<DamagedChunk> {
+    let command = LocalCommand::Versions { group, range: KeyRange::versions(chunk), limit: 1, measures: false };
+    let Ok(LocalOutcome::Versions { versions, .. }) = reader.serve(&command) else { return None };
+    let layers = versions.iter().map(|version| version.chunk.born).collect();
+    Some(DamagedChunk { disk, group, chunk, layers, blocks })
 }
 
 fn list(
@@ -215,11 +244,7 @@ fn list(
     for summary in chunks {
         let chunk = summary.chunk;
         let length = summary.length;
-        let damaged = match verify.then(|| reader.serve(&LocalCommand::Read { group, chunk, offset: 0, length })) {
-            None | Some(Ok(_)) => false,
-            Some(Err(LocalError::BadBlock)) => true,
-            Some(Err(error)) => return Err(error),
-        };
+        let damaged = verify && reader.is_damaged(group, chunk, length)?;
         facts.push((ChunkFacts { chunk, length, digest: summary.digest, damaged }, summary.number));
     }
     Ok(facts)

@@ -15,6 +15,7 @@ use holdfast_wire::credential::{AuditReport, Caller, CredentialId, NewCredential
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::level::Level;
+use holdfast_wire::loss::{LossRequest, Marks};
 use holdfast_wire::metadata::{Heartbeat, Request};
 use holdfast_wire::moves::{MoveChange, MoveRequest};
 use holdfast_wire::namespace::{Mutation, Query, VolumeRecord};
@@ -85,6 +86,8 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::PlaceStorage { node, place: StoragePlace::Draining }),
         ("a", Request::RaiseLevel { to: Level::V2 }),
         ("a", Request::RecoverGroups { risk: Risk::DataLoss }),
+        ("a", Request::AbandonShard { server }),
+        ("M", Request::Loss(Box::new(LossRequest::Marked { term: Term(99), groups: Vec::new() }))),
         ("apnc", Request::CreateVolume { name: "new".into(), limits, open, labels: labels() }),
         ("ap", Request::CreateReplicated { name: "new".into(), limits, open, labels: labels(), replicas: 1 }),
         (
@@ -172,6 +175,7 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("ao", Request::ListHolders { volume, path: Vec::new() }),
         ("ao", Request::ListLocks { volume, after: InodeId(0), limit: 1 }),
         ("a", Request::Move(Box::new(MoveRequest::Generations { volume }))),
+        ("a", Request::Loss(Box::new(LossRequest::AcceptZeros { volume, cleared: Vec::new(), forked: Vec::new() }))),
         ("ao", Request::ListResumable),
         ("ap", snapshots(SnapshotRequest::Create(new_snapshot(record)))),
         ("aopc", snapshots(SnapshotRequest::Measure { family: volume, age_ms_max: 0 })),
@@ -212,6 +216,7 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("-", "a", AdminRequest::ListNumberedChunks { member: MEMBER, group: GroupId(0), range, limit: 1 }),
         ("-", "a", AdminRequest::ListVersions { member: MEMBER, group: GroupId(0), range }),
         ("-", "ao", AdminRequest::ListDamage),
+        ("-", "ao", AdminRequest::ListGivenUp { after: None }),
         ("a", "-", AdminRequest::FindPaths { volume: record.id, inodes: Vec::new(), after: None }),
     ]
 }
@@ -253,5 +258,6 @@ pub fn to_chunks(chunk: ChunkKey, data: &[u8]) -> Vec<ChunkOp> {
         ChunkOp::Collect { range: KeyRange::versions(chunk) },
         ChunkOp::List { range: KeyRange::versions(chunk) },
         ChunkOp::Copy { chunk, offset: 4096, source: chunk, source_offset: 0, length: 4096 },
+        ChunkOp::MarkLost { chunk, marks: Marks::zeros() },
     ]
 }

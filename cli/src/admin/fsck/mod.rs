@@ -88,10 +88,16 @@ pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options
 /// Names the files whose damaged blocks no replica has. Reading the data has made the nodes find those.
 async fn lost_files(cluster: &Cluster, map: &ClusterMap, report: &mut Report) {
     match lost::find(cluster, map, PATHS_TIMEOUT).await {
-        Ok(files) => {
-            for file in files {
-                let what =
+        Ok(found) => {
+            if let Some(reason) = found.omission {
+                report.not_checked(format!("the files with lost blocks: {reason}"));
+            }
+            for file in found.files {
+                let mut what =
                     format!("no replica has {}; reads there give EIO; restore or remove the file", file.extent());
+                if file.cause == lost::Cause::GivenUp {
+                    what += ", or see `holdfast admin volume accept-zeros`";
+                }
                 report.found("lost", format!("{}:{}", file.volume, file.name()), what);
             }
         }

@@ -6,6 +6,7 @@ use crate::setup::host::Managed;
 use crate::setup::layout::kind_and_id;
 use crate::setup::pods::Pods;
 use crate::shell::quote;
+use holdfast_metadata_server::health::WITHOUT_MAJORITY;
 use holdfast_metadata_server::health::{Code, shard_subject};
 use holdfast_types::ShardId;
 use holdfast_types::shards::SHARDS_MAX;
@@ -133,6 +134,7 @@ fn tasks(finding: &Finding) -> &'static [Task] {
     match Code::named(&finding.code) {
         // Its data is elsewhere already.
         Some(Code::NodeDown) if is_minor => &[Task::ReadLog, Task::Start],
+        Some(Code::MetadataServerDown) if finding.action == WITHOUT_MAJORITY => &[Task::ReadLog, Task::Start],
         Some(Code::NodeDown | Code::MetadataServerDown) => &[Task::ReadLog, Task::Start, Task::Replace],
         Some(Code::MetadataServerHalted) => &[Task::ReadLog, Task::Restart, Task::Replace],
         Some(Code::DiskFailed | Code::DiskEmpty) => &[Task::ReadLog, Task::Restart],

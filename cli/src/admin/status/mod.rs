@@ -99,7 +99,7 @@ async fn with_leader(
     health.findings = health::merge(health.findings, seen_here);
     if health.findings.iter().any(|finding| Code::BlocksDamaged.matches(finding)) {
         // Only an administrator may see the names of files. The leader's findings tell the others what to do.
-        health.findings = health::merge(health.findings, lost::findings(cluster).await.unwrap_or_default());
+        let _ = lost::explain(cluster, &mut health.findings).await;
     }
     crate::setup::host::explain(&mut health.findings, file, &status.status);
     let standbys = match status.level.has(Feature::Standbys) {

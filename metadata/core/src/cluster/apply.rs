@@ -7,7 +7,7 @@ use super::families::Families;
 use super::parameters::{NewSession, NewVolume};
 use super::schedules::Schedules;
 use super::shard_table::Shards;
-use super::{Cluster, moves, sets, snapshots};
+use super::{Cluster, losses, moves, sets, snapshots};
 use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
@@ -17,7 +17,8 @@ use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View as TableView};
 use holdfast_types::{GroupId, NodeId, ServerId, SessionId, ShardId, Term};
-use holdfast_wire::metadata::Response;
+use holdfast_wire::level::Feature;
+use holdfast_wire::metadata::{MetadataError, Response};
 
 impl Machine for Cluster {
     fn load(view: &dyn TableView) -> Applied<Self> {
@@ -28,6 +29,7 @@ impl Machine for Cluster {
         machine.ceilings = super::ceiling_table::Ceilings::load(view)?;
         machine.shards = Shards::load(view)?;
         machine.moves = super::move_table::Moves::load(view)?;
+        machine.unmarked = super::loss_table::Unmarked::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -125,6 +127,7 @@ impl Cluster {
             ClusterCommand::Access(command) => self.apply_access(txn, context, command, shard)?,
             ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
             ClusterCommand::Move(command) => moves::apply(self, txn, context, command)?,
+            ClusterCommand::Loss(command) => losses::apply(self, txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done
@@ -191,6 +194,21 @@ impl Cluster {
         match command {
             ShardCommand::AddServer(new) => self.add_to_shard(txn, context, new),
             ShardCommand::Leads { shard, term } => Ok(self.service_leads(txn, context, *shard, *term)),
+            ShardCommand::Abandon { shard } => {
+                self.abandon_shard(txn, context, *shard)?;
+                // No server is left to finish these purges.
+                let purged = self.volumes.deleting().map(|row| row.record.id).filter(|id| id.shard() == *shard);
+                for volume in purged.collect::<Vec<_>>() {
+                    self.apply_command(txn, context, &ClusterCommand::VolumeGone { volume })?;
+                }
+                Ok(Response::Done)
+            }
+            ShardCommand::Place { shard, .. }
+                if self.level().has(Feature::AbandonedShards) && self.voters_of(*shard).is_empty() =>
+            {
+                let reason = format!("metadata shard {} has just been abandoned; try again", shard.0);
+                Err(Fail::Refused(MetadataError::Unavailable { reason }))
+            }
             ShardCommand::Place { shard, create } => {
                 ensure!(
                     self.has_shard(*shard) && create.creates_family(),

@@ -8,7 +8,7 @@ use super::context::ClusterContext;
 use super::fences::Fences;
 use super::growth;
 use super::heard::{Extras, Heard};
-use super::membership::{Membership, are_servers_on_record, awaits_founders, may_leave, may_replace};
+use super::membership::{Membership, abandonment, are_servers_on_record, awaits_founders, may_leave, may_replace};
 use super::move_guard::{self, Cancellations, MoveGuard, Verdict};
 use super::move_plan;
 use super::move_rules;
@@ -24,7 +24,8 @@ use super::subscribers::{Known, Part, Subscribers};
 use super::uptime::Uptime;
 use crate::api::Caller;
 use crate::command::{
-    AccessCommand, ClusterCommand, Command, MoveCommand, ShardCommand, SnapshotCommand, ViewChange, ViewStep,
+    AccessCommand, ClusterCommand, Command, LossCommand, MoveCommand, ShardCommand, SnapshotCommand, ViewChange,
+    ViewStep,
 };
 use crate::health::Observation;
 use crate::replica::members::Wanted;
@@ -41,6 +42,7 @@ use holdfast_wire::evidence::{NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::Watermark;
 use holdfast_wire::level::{Feature, Level};
+use holdfast_wire::loss::LossRequest;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::moves::{Move, MoveRequest};
@@ -285,6 +287,7 @@ impl ClusterLead {
             Request::HeartbeatV2 { heartbeat, extensions } => self.heartbeat(cx, asker, heartbeat, Some(extensions)),
             Request::RaiseLevel { to } => self.raise_level(cx, asker, to),
             Request::RecoverGroups { risk } => self.recover_groups(cx, asker, risk),
+            Request::Loss(request) => self.loss_request(cx, asker, from, *request),
             Request::Promote { group, epoch, member } => {
                 let view = view_at(&cx.replica.machine, group, epoch)
                     .filter(|view| from == Caller::Storage(view.primary.node));
@@ -329,6 +332,10 @@ impl ClusterLead {
             }
             Request::RemoveServer { server } => match may_leave(cx.replica, server) {
                 Ok(()) => self.propose_for(cx, asker, ClusterCommand::RemoveServer { server }),
+                Err(error) => cx.refuse(asker, error),
+            },
+            Request::AbandonShard { server } => match abandonment(cx.replica, server) {
+                Ok(command) => self.propose_for(cx, asker, command),
                 Err(error) => cx.refuse(asker, error),
             },
             Request::PlaceStorage { node, place } => {
@@ -515,19 +522,34 @@ impl ClusterLead {
 
     /// Restarts the groups that wait for an operator, if their recovery risks no more than `risk`.
     fn recover_groups(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, risk: Risk) {
-        let accepted: Vec<_> = blocked_groups(self.nodes.liveness(cx), cx.replica.machine.groups.iter())
-            .filter(|(_, why)| why.risk <= risk)
-            .collect();
+        let blocked = blocked_groups(self.nodes.liveness(cx), cx.replica.machine.groups.iter());
+        let accepted: Vec<_> = blocked.filter(|(_, why)| why.risk <= risk).collect();
+        let lost = accepted.iter().filter(|(_, why)| why.risk == Risk::DataLoss);
+        let lost: Vec<GroupId> = lost.map(|(change, _)| change.group).collect();
         // First in the log, so that no switch comes between the loss and the cancellation.
-        let lossy = accepted.iter().filter(|(_, why)| why.risk == Risk::DataLoss).map(|(change, _)| change.group);
-        let cancellations = self.move_guard.cancel_damaged(cx, &lossy.collect::<Vec<_>>());
+        let cancellations = self.move_guard.cancel_damaged(cx, &lost);
         self.cancel_moves(cx, cancellations);
         let views: Vec<ViewChange> = accepted.into_iter().map(|(change, _)| change).collect();
+        if !lost.is_empty() && cx.replica.machine.level().has(Feature::GivenUpBlocks) {
+            return self.propose_for(cx, asker, ClusterCommand::Loss(LossCommand::GiveUp { views, lost }));
+        }
         let replaces =
             views.iter().flat_map(|change| &change.steps).any(|step| matches!(step, ViewStep::Replace { .. }));
         match cx.replica.machine.level().require(Feature::GroupRecovery) {
             Err(error) if replaces => cx.refuse(asker, error.into()),
             Ok(()) | Err(_) => self.propose_for(cx, asker, ClusterCommand::Update { nodes: Vec::new(), views }),
+        }
+    }
+
+    fn loss_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, from: Caller, request: LossRequest) {
+        let machine = &cx.replica.machine;
+        match (machine.level().require(Feature::GivenUpBlocks), from, request) {
+            (Err(error), ..) => cx.refuse(asker, error.into()),
+            (Ok(()), Caller::Server(server), LossRequest::Marked { term, groups }) => {
+                let shard = machine.shard_of(server);
+                self.propose_for(cx, asker, ClusterCommand::Loss(LossCommand::Marked { shard, term, groups }));
+            }
+            (Ok(()), ..) => cx.refuse(asker, MetadataError::Invalid { reason: "the request names no volume".into() }),
         }
     }
 
@@ -818,6 +840,11 @@ impl ClusterLead {
             moves: move_rules::statuses(machine, now.wall).into_iter().map(with_outage).collect(),
             overfull: machine.overfull().map(|volume| machine.volumes[&volume].record.name.clone()).collect(),
             shards,
+            unmarked: machine.unmarked_groups().into_iter().map(|(_, group)| group).collect(),
+            empty_shards: machine
+                .shards_in_use()
+                .filter(|id| *id != ShardId::VOLUMES && !machine.holds_data(*id))
+                .collect(),
             scheduler: scheduling::busy_scheduler(cx.replica),
             ..self.nodes.observe(cx)
         }

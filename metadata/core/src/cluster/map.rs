@@ -1,7 +1,7 @@
 //! Publishes the cluster map, either whole or as the changes since a version.
 
 use super::Cluster;
-use holdfast_types::{GroupId, MapVersion, SessionId, SetId, VolumeId};
+use holdfast_types::{GroupId, MapVersion, SessionId, SetId, ShardId, VolumeId};
 use holdfast_wire::map::{AddedGroups, ClusterMap, GroupSet};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,13 @@ impl Cluster {
             servers: self.addresses(),
             added: self.has_grown().then(|| AddedGroups { formed: self.settings.groups, sets: others.collect() }),
             holders: self.further_servers(),
+            unmarked: self.unmarked_groups(),
         }
+    }
+
+    /// See [`ClusterMap::unmarked`].
+    pub(super) fn unmarked_groups(&self) -> BTreeSet<(ShardId, GroupId)> {
+        self.shards_in_use().flat_map(|shard| self.unmarked.of(shard).map(move |(group, _)| (shard, group))).collect()
     }
 
     /// The groups whose view or homes changed after map version `have`, or `None` if that is no longer known.

@@ -3,11 +3,12 @@
 
 use super::Cluster;
 use crate::api::Config;
-use crate::command::ClusterCommand;
+use crate::command::{ClusterCommand, ShardCommand};
 use crate::replica::Replica;
 use crate::replica::members::Wanted;
-use holdfast_types::ServerId;
+use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +63,7 @@ impl Membership {
 
     /// Whether a server's own shard has carried out its joining or leaving.
     fn has_arrived(&self, machine: &Cluster, server: ServerId, place: ServerPlace) -> bool {
-        // No leader reports on a first server that never arrived.
+        // No leader reports on a first server that never arrived, or on those of an abandoned shard.
         let is_unfounded = place == ServerPlace::Leaving && machine.voters_of(machine.shard_of(server)).is_empty();
         is_unfounded || self.arrived.get(&server) == Some(&place)
     }
@@ -79,10 +80,10 @@ impl Membership {
                 Some(Wanted::In(server, replaces))
             }
             ServerPlace::Joining { .. } => Some(Wanted::Member(server)),
+            // It has had a vote if a third shard was abandoned.
+            ServerPlace::Voter if !machine.votes_in_cluster(server) => Some(Wanted::NoVote(server)),
             // It may have joined as a learner, or a replacement that was cancelled may have removed it.
-            ServerPlace::Voter => {
-                (machine.votes_in_cluster(server) && !machine.is_replaced(server)).then_some(Wanted::In(server, None))
-            }
+            ServerPlace::Voter => (!machine.is_replaced(server)).then_some(Wanted::In(server, None)),
             ServerPlace::Leaving => has_arrived().then_some(Wanted::Out(server)),
             ServerPlace::Gone => Some(Wanted::Out(server)),
         }
@@ -103,6 +104,32 @@ fn voters_beside(cluster: &Replica<Cluster>, server: ServerId) -> Vec<ServerId> 
         return machine.voters_of(machine.shard_of(server));
     }
     cluster.members().voters.into_iter().map(ServerId).collect()
+}
+
+/// The command that abandons a server's shard. The server must be its last, or one of so many lost ones that the shard
+/// cannot change its members.
+pub(super) fn abandonment(cluster: &Replica<Cluster>, server: ServerId) -> Result<ClusterCommand, MetadataError> {
+    let machine = &cluster.machine;
+    machine.level().require(Feature::AbandonedShards)?;
+    let shard = machine.shard_of(server);
+    // A leaving server votes until the others have agreed that it has left.
+    let voters = machine.servers_of(shard).filter(|(_, row)| !matches!(row.place, ServerPlace::Joining { .. }));
+    let voters: Vec<ServerId> = voters.map(|(id, _)| id).collect();
+    let heard = voters.iter().filter(|id| cluster.hears(id.0)).count();
+    let is_stranded = !cluster.hears(server.0) && heard * 2 <= voters.len();
+    let is_last = machine.servers_of(shard).count() == 1;
+    if shard == ShardId::VOLUMES || machine.holds_data(shard) {
+        return Err(MetadataError::Invalid { reason: format!("metadata shard {} is in use", shard.0) });
+    }
+    if !voters.contains(&server) || !(is_stranded || is_last) {
+        let reason = format!("metadata shard {} can go on without server {}; remove only that", shard.0, server.0);
+        return Err(MetadataError::Invalid { reason });
+    }
+    if !is_stranded && machine.is_purging(shard) {
+        let reason = format!("metadata shard {} is still purging volumes; try again later", shard.0);
+        return Err(MetadataError::Unavailable { reason });
+    }
+    Ok(ClusterCommand::Shards(ShardCommand::Abandon { shard }))
 }
 
 /// Checks that removing a server leaves a reachable majority.

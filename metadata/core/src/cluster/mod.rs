@@ -31,6 +31,8 @@ pub(crate) mod homes;
 pub(crate) mod lead;
 mod level;
 mod liveness;
+mod loss_table;
+mod losses;
 pub(crate) mod map;
 pub(crate) mod membership;
 mod move_guard;
@@ -126,6 +128,7 @@ pub(crate) struct Cluster {
     pub(crate) credentials: Credentials,
     pub(crate) schedules: Schedules,
     pub(crate) moves: move_table::Moves,
+    pub(crate) unmarked: loss_table::Unmarked,
     pub(crate) pool_names: rows::PoolNamesRow,
     ceilings: ceiling_table::Ceilings,
     last_writable: BTreeMap<GroupId, LastWritableRow>,

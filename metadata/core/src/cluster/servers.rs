@@ -9,6 +9,7 @@
 //!
 //! * An id is used once: its row is permanent.
 //! * One change runs at a time in each shard, and none may leave a shard without a reachable majority.
+//! * A shard without volumes can be *abandoned*: all its servers leave at once, and only shard 0 carries that out.
 //! * A server is identified by its log's incarnation. A server that lost its log has lost its votes and
 //!   acknowledgements, and is refused.
 
@@ -113,6 +114,18 @@ impl Cluster {
         self.put_server(txn, server, ServerRow { place: ServerPlace::Leaving, ..row });
         self.publish_servers(txn, context);
         Ok(Response::Done)
+    }
+
+    /// Starts removing all servers of a shard.
+    pub(super) fn abandon_shard(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, shard: ShardId) -> Applied<()> {
+        if self.holds_data(shard) {
+            return Err(invalid(format!("metadata shard {} has just got a volume, so it keeps its servers", shard.0)));
+        }
+        for (server, row) in self.servers_of(shard).map(|(id, row)| (id, row.clone())).collect::<Vec<_>>() {
+            self.put_server(txn, server, ServerRow { place: ServerPlace::Leaving, ..row });
+        }
+        self.publish_servers(txn, context);
+        Ok(())
     }
 
     /// Completes a membership change that both shards have carried out.

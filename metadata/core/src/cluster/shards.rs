@@ -74,9 +74,20 @@ impl Cluster {
         self.servers_of(shard).filter(|(_, row)| row.place == ServerPlace::Voter).map(|(id, _)| id).collect()
     }
 
-    /// The shards that exist and were not lost in a restore, ascending. Each has a voter, once the founders are on record.
+    /// The shards that exist and still have a server, ascending. The others were abandoned, or lost in a restore.
     pub(crate) fn shards_in_use(&self) -> impl Iterator<Item = ShardId> + '_ {
         self.shard_ids().filter(|shard| *shard == ShardId::VOLUMES || self.servers_of(*shard).next().is_some())
+    }
+
+    /// Whether a shard has a volume or a snapshot that a user can still get at.
+    pub(crate) fn holds_data(&self, shard: ShardId) -> bool {
+        let in_use = self.volumes.values().filter(|row| !row.deleting).map(|row| &row.record.id);
+        in_use.chain(self.deleted.rows().keys()).chain(self.families.snapshots().keys()).any(|id| id.shard() == shard)
+    }
+
+    /// Whether a shard has yet to remove the chunks of a purged volume.
+    pub(crate) fn is_purging(&self, shard: ShardId) -> bool {
+        self.volumes.deleting().any(|row| row.record.id.shard() == shard)
     }
 
     /// Whether a server is to vote in shard 0, and not only to follow it.
@@ -113,7 +124,7 @@ impl Cluster {
             format!("a cluster has at most {SHARDS_MAX} metadata shards, numbered from 1")
         } else if self.has_shard(*shard) && !has_servers {
             format!(
-                "metadata shard {number} was lost in a restore, and its number cannot be used again; choose another"
+                "metadata shard {number} was lost in a restore or abandoned, and its number cannot be used again; choose another"
             )
         } else if *founds == has_servers && !self.servers.contains_key(server) {
             format!("the servers of metadata shard {number} have just changed; run the command again")

@@ -22,7 +22,7 @@ pub use certificates::{Expiry, expiries};
 pub use code::Code;
 pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation, PoolChange};
 pub use observation::{disk_subject, node_subject, server_subject};
-pub use servers::{Probe, of_probes, shard_subject};
+pub use servers::{Probe, WITHOUT_MAJORITY, of_probes, shard_subject};
 pub(crate) use servers::{halted, waiting};
 pub use storage::{of_blocked, rebuild_summary};
 

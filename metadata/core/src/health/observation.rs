@@ -1,6 +1,6 @@
 //! The input of the health model, and the names of its subjects.
 
-use holdfast_types::{DiskId, GroupId, NodeId, PoolId, ServerId};
+use holdfast_types::{DiskId, GroupId, NodeId, PoolId, ServerId, ShardId};
 use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
@@ -29,6 +29,8 @@ pub struct Observation {
     pub groups: Vec<GroupState>,
     /// The blocked groups outside the default set, ascending.
     pub blocked_elsewhere: Vec<GroupId>,
+    /// The groups whose given-up data is being marked.
+    pub unmarked: BTreeSet<GroupId>,
     /// The default pool's space.
     pub pool: Option<PoolSpace>,
     /// The pools.
@@ -55,6 +57,8 @@ pub struct Observation {
     pub low_on_space: BTreeSet<ServerId>,
     /// The shards of volumes, if there are several.
     pub shards: ShardList,
+    /// The further shards without volumes and snapshots.
+    pub empty_shards: BTreeSet<ShardId>,
     /// Whether a shard refuses growth, because too few of its servers have space.
     pub metadata_full: bool,
     /// The volumes.
@@ -87,6 +91,7 @@ impl Observation {
             faults: DiskFaults::default(),
             groups: Vec::new(),
             blocked_elsewhere: Vec::new(),
+            unmarked: BTreeSet::new(),
             pool: None,
             pools: Pools::default(),
             pool_changes: Vec::new(),
@@ -100,6 +105,7 @@ impl Observation {
             unpromoted: BTreeSet::new(),
             low_on_space: BTreeSet::new(),
             shards: ShardList::default(),
+            empty_shards: BTreeSet::new(),
             metadata_full: false,
             volumes: Vec::new(),
             deleted: DeletedUse::default(),

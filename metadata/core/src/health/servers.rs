@@ -5,11 +5,15 @@ use super::observation::{Observation, server_subject, some_of};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, ServerRecord, ServerStatus};
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
+use holdfast_wire::level::Feature;
 use holdfast_wire::shards::ShardSummary;
 use std::collections::BTreeSet;
 
 /// The effect of any server's fault while there is no leader.
 const WITHOUT_QUORUM: &str = "Mounts wait until a majority of the metadata servers works again.";
+/// The action for a server that is down, if its shard could never finish a replacement.
+pub const WITHOUT_MAJORITY: &str =
+    "Read the end of its log, and start it. Its shard needs a majority to replace a server.";
 
 /// A metadata server as a caller finds it.
 #[derive(Clone, Debug)]
@@ -34,7 +38,7 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
         Code::MetadataMembershipChange.finding(subject, summary, "Start it if it is not running.")
     }));
     findings.extend(availability(&servers, &|id| seen.shards.shard_of(id), &|id| seen.unheard.contains(&id)));
-    findings.extend(seen.shards.0.iter().filter_map(|shard| leaderless(shard, &servers)));
+    findings.extend(seen.shards.0.iter().filter_map(|shard| leaderless(seen, shard, &servers)));
     for server in servers.iter().filter(|server| seen.low_on_space.contains(&server.id)) {
         let summary = format!("{} is low on disk space", named(server));
         let action = "Free or add space on the file system of its data directory.";
@@ -121,14 +125,25 @@ fn without_leader(probes: &[&Probe], error: &str) -> Finding {
 }
 
 /// One of several shards that has no leader.
-fn leaderless(shard: &ShardSummary, servers: &[&ServerRecord]) -> Option<Finding> {
+fn leaderless(seen: &Observation, shard: &ShardSummary, servers: &[&ServerRecord]) -> Option<Finding> {
     let is_voter = |server: &&&ServerRecord| shard.servers.contains(&server.id) && server.place == ServerPlace::Voter;
     let voters: Vec<String> = servers.iter().filter(is_voter).map(|server| named(server)).collect();
     if shard.leader.is_some() || voters.is_empty() {
         return None;
     }
     let subject = shard_subject(shard.id);
-    let action = format!("Start a majority of {}, and follow the findings about single servers.", some_of(&voters));
+    let mut action = format!("Start a majority of {}, and follow the findings about single servers.", some_of(&voters));
+    let has_voted = |server: &&&ServerRecord| {
+        shard.servers.contains(&server.id) && !matches!(server.place, ServerPlace::Joining { .. })
+    };
+    match servers.iter().filter(has_voted).find(|server| seen.unheard.contains(&server.id)) {
+        Some(lost) if seen.empty_shards.contains(&shard.id) && seen.level.has(Feature::AbandonedShards) => {
+            action += " The shard has no volumes. If that majority is lost, abandon the shard: ";
+            action += &format!("holdfast admin metadata remove {}", lost.id.0);
+        }
+        Some(_) => action += " If that majority is lost, restore a metadata backup.",
+        None => {}
+    }
     Some(Code::ShardUnavailable.finding(&subject, format!("{subject} has no leader"), action))
 }
 
@@ -144,17 +159,22 @@ fn availability(
     is_down: &dyn Fn(ServerId) -> bool,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for server in servers.iter().filter(|server| is_down(server.id)) {
-        let summary = format!("{} is unreachable", named(server));
-        let action = "Read the end of its log, and start it. If its data is damaged or lost, replace it.";
-        findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
-    }
     let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter);
     let shards = shards_with_voters(servers, shard_of);
     let count = |votes: &dyn Fn(ShardId) -> bool| {
         let voters = voters.clone().filter(|server| votes(shard_of(server.id)));
         Quorum { all: voters.clone().count(), up: voters.filter(|server| !is_down(server.id)).count() }
     };
+    for server in servers.iter().filter(|server| is_down(server.id)) {
+        let summary = format!("{} is unreachable", named(server));
+        let Quorum { all, up } = count(&|shard| shard == shard_of(server.id));
+        let action = if shards.len() > 1 && up * 2 <= all {
+            WITHOUT_MAJORITY
+        } else {
+            "Read the end of its log, and start it. If its data is damaged or lost, replace it."
+        };
+        findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
+    }
     let cluster = redundancy(None, count(&|shard| shard.votes_among(shards.len())));
     if shards.len() > 1 {
         findings.extend(shards.iter().filter_map(|own| redundancy(Some(*own), count(&|shard| shard == *own))));

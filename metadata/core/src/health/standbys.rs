@@ -5,6 +5,7 @@ use super::observation::Observation;
 use holdfast_types::readable;
 use holdfast_wire::health::{Finding, volume_subject};
 use holdfast_wire::scheduler::StandbyStatus;
+use holdfast_wire::standby::Point;
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     seen.standbys.iter().filter_map(|status| of_standby(status, seen.certificates.is_some())).collect()
@@ -14,6 +15,9 @@ fn of_standby(status: &StandbyStatus, can_sign: bool) -> Option<Finding> {
     let subject = volume_subject(&status.name);
     let lag = readable::seconds(status.lag_ms / 1000);
     let state = match status.point() {
+        Some(point) if point.may_lack_data() => {
+            "may lack data that was given up, until it has applied a backup again".into()
+        }
         Some(_) => format!("is {lag} behind its source"),
         None => format!("holds no complete backup after {lag}"),
     };
@@ -33,6 +37,9 @@ fn of_standby(status: &StandbyStatus, can_sign: bool) -> Option<Finding> {
             Code::StandbyBehind,
             format!("the standby {subject} {state}"),
             match can_sign {
+                true if status.point().is_some_and(Point::may_lack_data) => {
+                    "Wait. The follower fetches the data again by itself."
+                }
                 true => "Check that the source still makes backups. If they are rarer than --max-lag, raise that.",
                 false => {
                     "The follower needs a certificate. Give the metadata servers the signing key: holdfast admin ca import"

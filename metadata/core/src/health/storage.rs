@@ -17,6 +17,12 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
             findings.extend(damage(seen, node, disk.id));
         }
     }
+    if !seen.unmarked.is_empty() {
+        let summary =
+            format!("{} groups were given up, and the data that they lack is being marked", seen.unmarked.len());
+        let action = "Wait. If this lasts, follow the findings about these groups and the metadata shards.";
+        findings.push(Code::GroupsNeedRecovery.finding("given-up groups", summary, action));
+    }
     for (node, reason) in &seen.faults.refused {
         findings.push(Code::NodeRefused.finding(
             node_subject(*node),

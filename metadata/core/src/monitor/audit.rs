@@ -11,6 +11,7 @@ use holdfast_wire::authority::Holder;
 use holdfast_wire::credential::{AuditReport, Caller, CredentialId, Scope};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::health::{CLUSTER, Severity, volume_subject};
+use holdfast_wire::loss::LossRequest;
 use holdfast_wire::metadata::Request;
 
 /// The subject of an event about a credential.
@@ -42,6 +43,15 @@ pub(super) fn of_request(from: Caller, request: &Request, cluster: &Cluster) -> 
             let message = format!("the restart of groups that wait for members was requested{accepted}");
             ("recovery_requested", CLUSTER.into(), message)
         }
+        // The command begins with an empty request, so that it makes one event however many follow.
+        Request::Loss(request) => match &**request {
+            LossRequest::AcceptZeros { volume, cleared, forked } if cleared.is_empty() && forked.is_empty() => {
+                let subject = volume_subject(&cluster.volumes.get(volume)?.record.name);
+                let message = format!("the given-up data of {subject} is to read as zeros");
+                ("zeros_accepted", subject, message)
+            }
+            LossRequest::AcceptZeros { .. } | LossRequest::Marked { .. } => return None,
+        },
         Request::LeaveViews { node } if from.credential().is_some() => {
             ("node_leave_requested", node_subject(*node), format!("{} is to leave its views", node_subject(*node)))
         }

@@ -7,7 +7,7 @@ use super::audit::{credential_subject, is_administrator};
 use super::draft::Draft;
 use crate::api::{Caller, ticks};
 use crate::cluster::{Cluster, move_plan, snapshots};
-use crate::health::{node_subject, server_subject};
+use crate::health::{node_subject, server_subject, shard_subject};
 use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::credential::{NewCredential, Scope, Standing};
@@ -109,6 +109,7 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
         }
         Request::AddServer { server, .. } => cluster.servers.contains_key(server),
         Request::AddToShard(new) => cluster.servers.contains_key(&new.server),
+        Request::AbandonShard { server } => cluster.voters_of(cluster.shard_of(*server)).is_empty(),
         Request::RemoveServer { server } => {
             cluster.servers.get(server).is_some_and(|row| matches!(row.place, ServerPlace::Leaving | ServerPlace::Gone))
         }
@@ -234,6 +235,9 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             server_subject(new.server),
             format!("({}) was added to shard {}", new.address, new.shard.0),
         ),
+        Request::AbandonShard { server } => {
+            ("shard_abandoned", shard_subject(cluster.shard_of(*server)), "is to be removed with its servers".into())
+        }
         Request::RemoveServer { server } => {
             let subject = cluster.servers.get(server).map(|_| server_subject(*server))?;
             ("server_removal_started", subject, "is to be removed".into())

@@ -33,6 +33,8 @@ pub(crate) enum Wanted {
     In(ServerId, Option<ServerId>),
     /// The server follows the log, as a learner unless it votes already.
     Member(ServerId),
+    /// The server becomes a learner if it votes.
+    NoVote(ServerId),
     /// The server leaves the configuration.
     Out(ServerId),
 }
@@ -70,6 +72,7 @@ impl<M: Machine> Replica<M> {
                 state.voters.contains(&server.0) && other.is_none_or(|other| !is_member(state, other))
             }
             Wanted::Member(server) => is_member(state, server),
+            Wanted::NoVote(server) => !state.voters.contains(&server.0),
             Wanted::Out(server) => !is_member(state, server),
         }
     }
@@ -114,7 +117,7 @@ impl<M: Machine> Replica<M> {
         }
         for (_, goal) in wanted.iter().filter(|(_, goal)| !self.is_as_wanted(*goal)) {
             if let Some(changes) = self.next_changes(&state, *goal) {
-                if changes.iter().any(|(change, id)| *change == ConfChangeType::RemoveNode && *id == self.config.id) {
+                if changes.iter().any(|(change, id)| *change != ConfChangeType::AddNode && *id == self.config.id) {
                     // A sole voter goes on to the goals that give it a successor.
                     if state.voters.len() == 1 {
                         continue;
@@ -139,8 +142,7 @@ impl<M: Machine> Replica<M> {
         for (kind, server) in changes {
             match kind {
                 ConfChangeType::AddNode => drop(voters.insert(server.0)),
-                ConfChangeType::RemoveNode => drop(voters.remove(&server.0)),
-                ConfChangeType::AddLearnerNode => {}
+                ConfChangeType::RemoveNode | ConfChangeType::AddLearnerNode => drop(voters.remove(&server.0)),
             }
         }
         voters.iter().filter(|id| self.hears(**id)).count() * 2 > voters.len()
@@ -161,7 +163,9 @@ impl<M: Machine> Replica<M> {
                 let goes = other.filter(|other| is_member(state, *other) && state.voters != [other.0]);
                 ready.then(|| std::iter::once((ConfChangeType::AddNode, server)).chain(goes.map(leaves)).collect())
             }
-            Wanted::In(server, _) | Wanted::Member(server) => Some(vec![(ConfChangeType::AddLearnerNode, server)]),
+            Wanted::In(server, _) | Wanted::Member(server) | Wanted::NoVote(server) => {
+                Some(vec![(ConfChangeType::AddLearnerNode, server)])
+            }
         }
     }
 

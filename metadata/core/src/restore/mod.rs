@@ -167,12 +167,26 @@ impl Survey {
         })
     }
 
-    /// The shards of volumes, according to the rows of shard 0.
+    /// The shards of volumes that a restore can bring back. A shard without volumes may be missing from the backup.
+    ///
+    /// # Errors
+    /// [`RestoreError::Rows`] if the backup lacks a table that a restore needs.
+    pub fn shards(&self) -> Result<Vec<ShardId>, RestoreError> {
+        let has_table = |shard: &ShardId| self.applied.get(shard).is_some_and(|row| row.index.0 > 0);
+        if let Some(shard) =
+            std::iter::once(ShardId::CLUSTER).chain(self.needed_shards()?).find(|shard| !has_table(shard))
+        {
+            return Err(RestoreError::Rows(format!("metadata shard {} has no applied index", shard.0)));
+        }
+        Ok(Cluster::load(&self.cluster)?.shards_in_use().filter(has_table).collect())
+    }
+
+    /// The shards of volumes that a restore cannot do without, according to the rows of shard 0.
     ///
     /// # Errors
     /// [`RestoreError::Rows`]
-    pub fn shards(&self) -> Result<Vec<ShardId>, RestoreError> {
-        Ok(Cluster::load(&self.cluster)?.shards_in_use().collect())
+    pub fn needed_shards(&self) -> Result<Vec<ShardId>, RestoreError> {
+        Ok(servers::needed(&Cluster::load(&self.cluster)?).collect())
     }
 
     /// The number of volumes, and their total number of inodes.
@@ -186,11 +200,8 @@ impl Survey {
     /// [`RestoreError`]. Nothing has been written.
     pub fn plan(self, plan: &Plan) -> Result<Restoration, RestoreError> {
         let machine = Cluster::load(&self.cluster)?;
-        let all = || std::iter::once(ShardId::CLUSTER).chain(machine.shards_in_use());
-        if all().any(|shard| self.applied.get(&shard).is_none_or(|row| row.index.0 == 0)) {
-            return Err(RestoreError::Rows("a shard has no applied index".into()));
-        }
-        servers::check(&machine, plan)?;
+        let all = || std::iter::once(ShardId::CLUSTER).chain(plan.servers.keys().copied());
+        servers::check(&machine, self.shards()?, plan)?;
         let leap = Leap::between(plan.created, plan.now)
             .ok_or(RestoreError::Clock { created: plan.created.seconds, now: plan.now.seconds })?;
         let newer = |held: &&HeldByNode| {
@@ -225,6 +236,7 @@ impl Survey {
             outcome: Outcome {
                 learned_from: newest.map(|(node, _)| *node),
                 sessions: self.attached,
+                shards_dropped: machine.shards_in_use().filter(|shard| !plan.servers.contains_key(shard)).collect(),
                 ..Outcome::default()
             },
         };

@@ -1,6 +1,6 @@
 //! What a restore reports.
 
-use holdfast_types::{GroupId, NodeId};
+use holdfast_types::{GroupId, NodeId, ShardId};
 use holdfast_wire::level::Level;
 
 /// The result of a restore, for the operator.
@@ -34,4 +34,6 @@ pub struct Outcome {
     pub files_dropped: u64,
     /// The level to which the restore has raised the cluster, to mark lost files.
     pub raised_to: Option<Level>,
+    /// The shards without volumes that have got no server.
+    pub shards_dropped: Vec<ShardId>,
 }

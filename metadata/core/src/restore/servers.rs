@@ -11,11 +11,19 @@ use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::ServerPlace;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks that the plan has one server for each shard, and that none of them had been removed.
-pub(super) fn check(machine: &Cluster, plan: &Plan) -> Result<(), RestoreError> {
-    let shards: Vec<ShardId> = machine.shards_in_use().collect();
+/// The shards that a restore cannot drop.
+pub(super) fn needed(machine: &Cluster) -> impl Iterator<Item = ShardId> + '_ {
+    machine
+        .shards_in_use()
+        .filter(|shard| *shard == ShardId::VOLUMES || machine.holds_data(*shard) || machine.is_purging(*shard))
+}
+
+/// Checks that the plan has one server for each needed shard, none for a shard that is not among the backup's `shards`,
+/// and none that had been removed.
+pub(super) fn check(machine: &Cluster, shards: Vec<ShardId>, plan: &Plan) -> Result<(), RestoreError> {
     let ids: BTreeSet<ServerId> = plan.servers.values().map(|server| server.id).collect();
-    if !plan.servers.keys().eq(&shards) || ids.len() != shards.len() {
+    let is_complete = needed(machine).all(|shard| plan.servers.contains_key(&shard));
+    if !is_complete || plan.servers.keys().any(|shard| !shards.contains(shard)) || ids.len() != plan.servers.len() {
         return Err(RestoreError::Shards(shards));
     }
     // A server that was removed after the backup may have a successor at its address.

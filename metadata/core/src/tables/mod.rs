@@ -67,6 +67,7 @@
 //! | 0x4d | 0 | volume | [`holdfast_wire::standby::Standby`] |
 //! | 0x5a | 0 | volume | [`ceiling::CeilingRow`] |
 //! | 0x5b | 0 | volume | [`moves::MoveRow`] |
+//! | 0x5e | 0 | shard, group | [`loss::UnmarkedRow`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -83,6 +84,7 @@ pub(crate) mod inode;
 pub(crate) mod lease;
 pub(crate) mod level;
 pub(crate) mod lock;
+pub(crate) mod loss;
 pub(crate) mod mark;
 pub(crate) mod members;
 pub(crate) mod moves;

@@ -25,6 +25,7 @@ mod leases;
 mod levels;
 mod limits;
 mod locks;
+mod losses;
 mod members;
 mod model;
 mod moves;

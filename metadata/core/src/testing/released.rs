@@ -360,6 +360,23 @@ fn commands_and_rows_of_level_3_keep_their_bytes() {
 }
 
 #[test]
+fn commands_and_rows_about_losses_keep_their_bytes() {
+    use crate::command::{LossCommand, ShardCommand};
+    use crate::tables::loss;
+    let mut lines = Lines::default();
+    let (shard, group, epoch) = (ShardId(2), GroupId(3), Epoch(4));
+    for command in [
+        ClusterCommand::Loss(LossCommand::GiveUp { views: Vec::new(), lost: vec![group] }),
+        ClusterCommand::Loss(LossCommand::Marked { shard, term: Term(5), groups: vec![(group, epoch)] }),
+        ClusterCommand::Shards(ShardCommand::Abandon { shard }),
+    ] {
+        lines.command(Command::Cluster(command));
+    }
+    lines.row("unmarked", loss::key(shard, group), loss::UnmarkedRow { epoch });
+    lines.assert_are(include_str!("fixtures/0.4.0-losses.txt"));
+}
+
+#[test]
 fn rows_of_a_replay_keep_their_bytes() {
     let mut lines = Lines::default();
     let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)], held_writable: true };

@@ -406,3 +406,26 @@ fn a_shard_has_one_founder_which_may_be_called_off() {
     let mut old = World::new(3, 3, |config| config.build = Build::RELEASE_0_2).when_formed();
     assert!(refusal(old.announce(TWO, 21, true)).contains("upgrade finalize"));
 }
+
+#[test]
+fn only_an_empty_shard_that_cannot_go_on_is_abandoned() {
+    let (mut world, session, _) = with_volume_in_two(|_| {});
+    let abandon = |world: &mut World, id| world.admin(Request::AbandonShard { server: ServerId(id) });
+    [31, 32].into_iter().for_each(|id| world.add_to_shard(id));
+    world.until("all vote in shard 0", |world| world.core(1).cluster.members().voters.len() == 8);
+    assert!(refusal(abandon(&mut world, 32)).contains("can go on"));
+    assert!(refusal(abandon(&mut world, 21)).contains("in use"));
+    world.crash(32, 1);
+    world.run(40);
+    // The other voter cannot carry this out alone.
+    world.admin(Request::RemoveServer { server: ServerId(32) }).unwrap();
+    assert!(refusal(abandon(&mut world, 31)).contains("can go on"));
+    abandon(&mut world, 32).unwrap();
+    world.until("shard 2 only follows shard 0 again", |world| {
+        let members = world.core(1).cluster.members();
+        members.voters == [1, 2, 3] && members.learners == [21, 22, 23]
+    });
+    assert_eq!(world.shard_list().ids(), [ShardId::VOLUMES, TWO]);
+    assert!(refusal(world.announce(ShardId(3), 33, true)).contains("cannot be used again"));
+    world.create(session, ROOT, "after", NewNode::File);
+}

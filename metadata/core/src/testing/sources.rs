@@ -13,6 +13,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 pub(super) fn evidence(node: &Storage, groups: impl Iterator<Item = GroupId>) -> Extensions {
     let Some(count) = node.holds else { return Extensions::default() };
     let earlier = (1..node.incarnation)
+        .filter(|_| node.has_history)
         .map(|record| IncarnationRecord { incarnation: Incarnation(record), closed: false })
         .collect();
     let last = OpNumber { epoch: Epoch(1), count: OpCount(count) };

@@ -24,6 +24,8 @@ pub(crate) struct Storage {
     pub(crate) incarnation: u64,
     /// The count of its last operation in every group; `None` for a node that sends no evidence.
     pub(crate) holds: Option<u64>,
+    /// Its disk descends from its earlier incarnations.
+    pub(crate) has_history: bool,
     /// It ignores newer maps.
     pub(crate) deaf: bool,
     pub(crate) acknowledged: MapVersion,
@@ -55,6 +57,7 @@ impl Storage {
             alive: true,
             incarnation: 1,
             holds: Some(1),
+            has_history: true,
             deaf: false,
             acknowledged: MapVersion(0),
             stuck: None,

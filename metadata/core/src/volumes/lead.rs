@@ -70,6 +70,10 @@ impl VolumesLead {
         if let Request::Snapshot(request) = request {
             return self.snapshot_request(cx, waiter, *request);
         }
+        if let Request::Loss(request) = request {
+            let result = self.cleaner.accept_zeros(cx, *request).map(|()| Response::Done);
+            return cx.answer(waiter.asker, None, result);
+        }
         if let Request::EndSession { session } = request {
             return self.end_session(cx, waiter, session);
         }

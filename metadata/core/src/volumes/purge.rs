@@ -1,5 +1,5 @@
 //! Removes the chunks of deleted inodes, truncated tails and deleted volumes. Also asks for the length of an ended
-//! session's files (`lengths.rs`) before their tails are trimmed.
+//! session's files (`lengths.rs`) before their tails are trimmed, and marks given-up data (`marker.rs`).
 //!
 //! The queues are replicated. The leader works through them, and a later leader repeats whatever was not committed as
 //! done.
@@ -19,9 +19,12 @@
 
 mod dispatch;
 mod jobs;
+mod marker;
+mod marks;
 
 use self::dispatch::{Answered, Dispatcher};
 use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
+use self::marker::{Marker, Requests};
 use super::context::VolumesContext;
 use super::leases::{MutationId, MutationRequest};
 use super::lengths;
@@ -38,10 +41,15 @@ use crate::tables::purge::{self, PurgeRow, TrimRow};
 use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
-use holdfast_types::{GroupId, GroupRange, InjectedBug, InodeId, Instant, SessionId, SetId, SnapshotNumber, VolumeId};
-use holdfast_wire::chunk::{ChunkAnswer, Refusal};
+use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
+use holdfast_types::{
+    ChunkKey, GroupId, GroupRange, InjectedBug, InodeId, Instant, SessionId, SetId, SnapshotNumber, VolumeId,
+};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
+use holdfast_wire::level::Feature;
+use holdfast_wire::loss::{ACCEPTED_MAX, LossRequest, Marks};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,6 +76,7 @@ pub(super) struct Cleaner {
     dispatcher: Dispatcher,
     done: BTreeMap<Target, Job>,
     surveys: Surveys,
+    marker: Marker,
     /// The targets of the `Cleaned` command in flight.
     reported: BTreeSet<Target>,
     /// Whether a tick has passed, so that the next burst of purges may go.
@@ -125,7 +134,7 @@ impl Cleaner {
 
     /// Handles an applied mutation, which may have released a reservation that another one waits for.
     pub(super) fn mutation_applied(&mut self) {
-        self.look |= !self.held.is_empty();
+        self.look |= !self.held.is_empty() || self.marker.watches_tails();
     }
 
     /// Queues a mutation that has to wait.
@@ -184,13 +193,65 @@ impl Cleaner {
                 if ticked {
                     self.skip_dormant_groups(cx);
                 }
+                // Marks leave nothing to commit in this shard.
+                self.done.retain(|target, _| !matches!(target, Target::Marks(_)));
+                let requests = self.marker.advance(cx, |set| self.jobs.contains_key(&Target::Marks(set)));
+                self.queue_marks(cx, requests);
                 let is_behind = self.jobs.len() > BACKLOG_JOBS && self.dispatcher.is_idle();
                 self.dispatcher.send(cx, &self.jobs, ticked || is_behind);
-            } else if said < term && !self.jobs.is_empty() {
+            } else if said < term
+                && (!self.jobs.is_empty() || cx.cluster.machine.unmarked.of(cx.volumes.shard).next().is_some())
+            {
                 cx.forward_lead(term);
             }
         }
         self.report_done(cx, ticked);
+    }
+
+    /// Starts to turn given-up blocks into holes, once the marks before them are stored.
+    pub(super) fn accept_zeros(&mut self, cx: &VolumesContext<'_>, request: LossRequest) -> Result<(), MetadataError> {
+        let LossRequest::AcceptZeros { volume, cleared, forked } = request else {
+            unreachable!("only shard 0 gets the other requests")
+        };
+        cx.require(Feature::GivenUpBlocks)?;
+        let machine = &cx.cluster.machine;
+        let invalid = |reason: &str| Err(MetadataError::Invalid { reason: reason.into() });
+        let Some(family) = machine.volumes.get(&volume).map(|row| row.record.family()) else {
+            return invalid("the volume does not exist; see `holdfast admin volume list`");
+        };
+        if machine.schedules.standbys().contains_key(&volume) {
+            return invalid(
+                "the volume is a standby, which fetches lost data again; see `holdfast admin standby list`",
+            );
+        }
+        let is_foreign = |chunk: &ChunkKey| chunk.volume != family || chunk.index.0 > FILE_BYTES_MAX / CHUNK_BYTES;
+        if cleared.len() + forked.len() > ACCEPTED_MAX || cleared.iter().chain(&forked).any(is_foreign) {
+            return invalid("the request names too many chunks, or those of another volume");
+        }
+        let set = SetId::of(family);
+        if self.jobs.contains_key(&Target::Marks(set))
+            || machine.unmarked.of(cx.volumes.shard).any(|(group, _)| group.set() == set)
+        {
+            let reason = "marks of lost data are still being stored; see `holdfast admin status`".into();
+            return Err(MetadataError::Unavailable { reason });
+        }
+        let forks = forked.into_iter().map(|chunk| (chunk, Marks::NONE));
+        self.queue_marks(cx, forks.chain(cleared.into_iter().map(|chunk| (chunk, Marks::zeros()))).collect());
+        self.look = true;
+        Ok(())
+    }
+
+    /// Adds requests to the jobs of their sets. Like a trim, each group's last one changes nothing.
+    fn queue_marks(&mut self, cx: &VolumesContext<'_>, requests: Requests) {
+        let group_of =
+            |chunk: &ChunkKey| GroupId::of(chunk.volume, chunk.inode, chunk.index, cx.cluster.machine.settings.groups);
+        let last: BTreeMap<GroupId, ChunkKey> = requests.iter().map(|(chunk, _)| (group_of(chunk), *chunk)).collect();
+        for (chunk, marks) in requests.into_iter().chain(last.into_values().map(|chunk| (chunk, Marks::NONE))) {
+            let group = group_of(&chunk);
+            let job =
+                self.jobs.entry(Target::Marks(group.set())).or_insert_with(|| ask_each([], &[], Finding::Nothing));
+            job.left.entry(group).or_default().push_back(ChunkOp::MarkLost { chunk, marks });
+        }
     }
 
     /// Starts jobs for the queue rows that have none. The jobs that clients wait for have their own room, so that a
@@ -395,7 +456,7 @@ impl Cleaner {
                         self.surveys.finish(id, survey, cx.volumes.machine.level(), |id| families.contains_key(id));
                     swept.extend(releases.map(|releases| (id, releases)));
                 }
-                (Target::Trim(..) | Target::Length(..) | Target::Family(_), _) => {}
+                (Target::Marks(_) | Target::Trim(..) | Target::Length(..) | Target::Family(_), _) => {}
                 (Target::Purge(content, SnapshotNumber(0)), _) => purged.push(content),
                 (Target::Purge(content, layer), _) => layered.push((content, layer)),
                 (Target::Volume(volume), _) => dropped.push(volume),

@@ -253,10 +253,13 @@ impl Pipeline {
 
     /// Whether the window and the view allow another operation.
     pub(crate) fn may_number(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
+        base.view.in_sync.len() >= ctx.min_in_sync(base.group) && self.has_room(ctx)
+    }
+
+    /// Whether the window allows another operation.
+    pub(crate) fn has_room(&self, ctx: &Ctx<'_>) -> bool {
         let limits = &ctx.config.limits;
-        base.view.in_sync.len() >= ctx.min_in_sync(base.group)
-            && self.ops.len() < limits.window_ops
-            && self.window_bytes < limits.window_bytes
+        self.ops.len() < limits.window_ops && self.window_bytes < limits.window_bytes
     }
 
     /// Whether a primary without peers must pause. No peer can refuse it, so it needs recent contact with the leader.
@@ -407,10 +410,11 @@ impl Pipeline {
             let (count, op) = first.remove_entry();
             assert!(count > self.committed, "{count} was committed before");
             self.committed = count;
-            if too_few.is_none() {
+            let refusal = too_few.clone().filter(|_| needs_writable_view(base, ctx, &op.change));
+            if refusal.is_none() {
                 acknowledged(op.origin);
             }
-            self.finish_op(ctx, op, too_few.clone());
+            self.finish_op(ctx, op, refusal);
         }
         if self.ops.is_empty() {
             // Nothing is pending, so unassigned counts are committed too.
@@ -765,6 +769,12 @@ pub(crate) fn repeats(retry: &Change, earlier: &Change) -> bool {
         }
         (_, requested) => requested == retry || *earlier == Change::Mark,
     }
+}
+
+/// Whether a change must wait for `min_in_sync` members. The marks of a group that was just given up need not: its reads
+/// wait for them, and it may have no second disk.
+pub(crate) fn needs_writable_view(base: &Base, ctx: &Ctx<'_>, change: &Change) -> bool {
+    !matches!(change, Change::MarkLost { chunk, .. } if ctx.map.unmarked.contains(&(chunk.volume.shard(), base.group)))
 }
 
 /// The refusal of a request whose retry has arrived.

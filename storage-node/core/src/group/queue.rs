@@ -16,7 +16,7 @@ use crate::families::Requester;
 use crate::group::asker::Asker;
 use crate::group::base::{Base, Tag};
 use crate::group::edges::{Edges, LostBlocks};
-use crate::group::pipeline::{NewOp, Pipeline, refusal, repeats, superseded};
+use crate::group::pipeline::{NewOp, Pipeline, needs_writable_view, refusal, repeats, superseded};
 use crate::group::repair::Repairs;
 use crate::group::rounds::skips_round;
 use crate::group::versions::{Goal, Intent, Step, Versions};
@@ -24,11 +24,13 @@ use crate::group::waiting::{Lookup, Waiting, Wanted};
 use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
+use crate::plan::is_read;
 use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, OpCount, Sequence, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::level::Feature;
+use holdfast_wire::loss::Marks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -314,8 +316,12 @@ impl RequestQueue {
         let mut at = 0;
         // The sessions that have a change which waits for its volume's turn, or for one of its pieces.
         let mut delayed = BTreeSet::new();
-        while at < self.waiting.len() && pipeline.may_number(base, ctx) {
-            let Wanted::Change(_, span) = &self.waiting[at].wanted else { break };
+        while at < self.waiting.len() && pipeline.has_room(ctx) {
+            let Wanted::Change(change, span) = &self.waiting[at].wanted else { break };
+            if !pipeline.may_number(base, ctx) && needs_writable_view(base, ctx, change) {
+                at += 1;
+                continue;
+            }
             let held = span.keys().is_some_and(|keys| repairs.holds_any(keys));
             let blocked = held && !ctx.config.bugs.has(InjectedBug::CopyNotHeld);
             if blocked || self.waiting[at].lookup != Lookup::Done {
@@ -378,6 +384,11 @@ impl RequestQueue {
         // In a volume without snapshots or clones, the change is the only operation.
         let only = |change| Ok(Some(Step { leading: Vec::new(), last: Some(change), reshapes: true }));
         let family = span.keys().and_then(|keys| Some((keys, ctx.node_state.families.get(keys.first.volume)?)));
+        if let Change::MarkLost { chunk, .. } = *change
+            && !is_read(family.as_ref().map(|(_, readers)| &**readers), chunk.born)
+        {
+            return only(Change::MarkLost { chunk, marks: Marks::NONE });
+        }
         let Some((keys, readers)) = family else { return only(change.clone()) };
         // Otherwise it goes to the volume's newest layer, its `head`, and may need a new version of the chunk first.
         let requester = asker.requester;
@@ -385,6 +396,7 @@ impl RequestQueue {
         let is_service = requester.session.is_service();
         let intent = match (&*change, head.copied()) {
             (Change::Mark, _) => Intent::Collect,
+            (Change::MarkLost { chunk, .. }, _) => Intent::Change(chunk.born),
             (Change::DeleteVolume { .. }, _) => return Err(Refusal::Forbidden),
             (Change::Delete { from, .. }, _) if is_service && from.0 == 0 => {
                 Intent::Erase { layer: requester.layer, keeps_contenders: false }

@@ -13,7 +13,7 @@ use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::rounds::Rounds;
-use crate::group::verification::Verified;
+use crate::group::verification::{Verified, are_given_up};
 use crate::group::waiting::{Waiting, Wanted};
 use crate::local::{BadBlock, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Version};
 use crate::node_state::Ctx;
@@ -106,6 +106,7 @@ impl Reads {
                 (LocalCommand::Versions { group, range, limit: LISTED_MAX, measures: false }, Span::Nothing)
             }
             ChunkOp::Collect { .. }
+            | ChunkOp::MarkLost { .. }
             | ChunkOp::Allocate { .. }
             | ChunkOp::Copy { .. }
             | ChunkOp::Write { .. }
@@ -269,7 +270,7 @@ impl Reads {
     fn worth_waiting(&mut self, base: &Base, ctx: &Ctx<'_>, verified: &Verified) -> bool {
         let some_away = !verified.silent.is_empty() || base.view.members().count() < ctx.map.replicas_of(base.group);
         let away = &mut self.away;
-        if verified.left.is_empty() || !some_away {
+        if are_given_up(&verified.left) || !some_away {
             away.remove(&verified.chunk);
             return false;
         }

@@ -13,6 +13,7 @@
 //! * In-sync members are asked first. Syncing members follow, because one of them may have the only good copy.
 //! * A block that no in-sync member has is *lost*. Every verification asks for it again.
 
+use crate::blocks::GIVEN_UP_SUM;
 use crate::group::base::{Base, Tag};
 use crate::local::{BadBlock, Change, Checked, LocalCommand, LocalError, LocalOp, LocalOutcome, Origin};
 use crate::node_state::Ctx;
@@ -176,7 +177,7 @@ impl Verifications {
             verification.bad = verification.wanted.len() as u32;
         }
         verification.found = found;
-        if verification.wanted.is_empty() || verification.looks >= LOOKS_MAX {
+        if are_given_up(&verification.wanted) || verification.looks >= LOOKS_MAX {
             return self.verified(base, ctx, chunk);
         }
         self.ask_next(base, ctx, chunk)
@@ -296,6 +297,11 @@ impl Verifications {
         }
         given_up.into_iter().filter_map(|chunk| self.ask_next(base, ctx, chunk)).collect()
     }
+}
+
+/// Whether none of these blocks is worth asking or waiting for.
+pub(crate) fn are_given_up(blocks: &[BadBlock]) -> bool {
+    blocks.iter().all(|(_, sum)| *sum == GIVEN_UP_SUM)
 }
 
 /// Reads blocks for a member whose own are damaged.

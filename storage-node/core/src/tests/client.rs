@@ -445,6 +445,7 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
         | ChunkOp::Copy { .. }
         | ChunkOp::Survey { .. }
         | ChunkOp::Collect { .. }
+        | ChunkOp::MarkLost { .. }
         | ChunkOp::List { .. } => {
             unreachable!("not requested")
         }

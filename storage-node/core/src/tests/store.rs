@@ -115,7 +115,9 @@ pub(crate) fn apply(chunks: &mut BTreeMap<ChunkKey, Vec<u8>>, change: &Change) {
         }
         // The model already holds a damaged block's correct content: see `FakeStore::damaged`.
         Change::RepairBlocks { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => {}
-        Change::Fork { .. } | Change::Replace { .. } => unreachable!("the simulator covers versions"),
+        Change::Fork { .. } | Change::Replace { .. } | Change::MarkLost { .. } => {
+            unreachable!("the simulator covers versions and marks")
+        }
     }
 }
 
@@ -143,7 +145,9 @@ fn note(all: &mut BTreeMap<ChunkKey, Contenders>, op: &LocalOp) {
         }
         Change::Copy { chunk, contenders, .. } => drop(all.insert(*chunk, contenders.clone())),
         Change::RepairBlocks { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => {}
-        Change::Fork { .. } | Change::Replace { .. } => unreachable!("the simulator covers versions"),
+        Change::Fork { .. } | Change::Replace { .. } | Change::MarkLost { .. } => {
+            unreachable!("the simulator covers versions and marks")
+        }
     }
     all.retain(|_, contenders| !contenders.is_empty());
 }

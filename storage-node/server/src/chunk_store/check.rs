@@ -13,6 +13,7 @@ use super::rows::ChunkRow;
 use super::versions;
 use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile};
+use holdfast_storage_core::blocks::{BlockSet, GIVEN_UP_SUM};
 use holdfast_storage_core::local::{Checked, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
@@ -49,7 +50,7 @@ impl<D: Disk> Reader<D> {
         let mut buffer = Buffer::new(RUN_BLOCKS as usize);
         let mut at = 0;
         while at < row.blocks() {
-            if stored[at as usize].is_none() {
+            if stored[at as usize].is_none() || row.given_up.contains(at) {
                 at += 1;
                 continue;
             }
@@ -80,6 +81,7 @@ impl<D: Disk> Reader<D> {
         found.hash = *hash.finalize().as_bytes();
         self.shared.damage.lock().only(group, chunk, &found.bad);
         self.find_shared_damage(group, chunk, found.bad.iter().map(|(block, _)| *block))?;
+        found.bad.extend(row.given_up.blocks().map(|block| (block, GIVEN_UP_SUM)));
         let sums = self.reported_sums(self.shared.table.as_ref(), group, chunk, &row)?;
         found.digest = row.digest(&sums);
         Ok(LocalOutcome::Checked { found: Some(found) })
@@ -161,6 +163,28 @@ impl<D: Disk> Reader<D> {
         self.shared.damage.lock().iter().take(limit).collect()
     }
 
+    /// The first chunks after a key that have given-up blocks.
+    pub fn given_up(&self, after: Option<(GroupId, ChunkKey)>, limit: usize) -> Vec<(GroupId, ChunkKey, BlockSet)> {
+        self.shared.damage.lock().given_up().page(after, limit)
+    }
+
+    /// Reads a version, and returns whether a block fails its checksum. Given-up blocks do not count.
+    ///
+    /// # Errors
+    /// [`LocalError::Failed`]
+    pub fn is_damaged(&self, group: GroupId, chunk: ChunkKey, length: u32) -> Result<bool, LocalError> {
+        let has_marks = self.shared.damage.lock().given_up().of(group, chunk).is_some();
+        let read = LocalCommand::Read { group, chunk, offset: 0, length };
+        match self.serve(&if has_marks { LocalCommand::Check { group, chunk } } else { read }) {
+            Ok(LocalOutcome::Checked { found: Some(found) }) => {
+                Ok(found.bad.iter().any(|(_, sum)| *sum != GIVEN_UP_SUM))
+            }
+            Ok(_) => Ok(false),
+            Err(LocalError::BadBlock) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
     /// See [`LocalCommand::Blocks`].
     pub(super) fn blocks(&self, group: GroupId, chunk: ChunkKey, blocks: &[u32]) -> Result<LocalOutcome, LocalError> {
         let mut found = Vec::with_capacity(blocks.len());
@@ -201,5 +225,5 @@ impl<D: Disk> Reader<D> {
 fn run_of(row: &ChunkRow, stored: &[Option<u32>], at: u32) -> u32 {
     let Some(extent) = row.extent_of(at) else { return 0 };
     let most = extent.end().min(row.blocks()).min(at + RUN_BLOCKS);
-    (at..most).take_while(|block| stored[*block as usize].is_some()).count() as u32
+    (at..most).take_while(|block| stored[*block as usize].is_some() && !row.given_up.contains(*block)).count() as u32
 }

@@ -1,8 +1,11 @@
 //! Tracks damaged blocks until they are fully overwritten, and falsifies their reported checksums meanwhile.
 //!
 //! The list is only a hint, and is not durable: a block is damaged if its bytes do not match its checksum.
+//! Given-up blocks are kept apart: their rows name them, and no repair concerns them.
 
-use holdfast_storage_core::local::{Change, KeyRange, LocalOp, Origin};
+use super::given_up::GivenUp;
+use holdfast_storage_core::blocks::GIVEN_UP_SUM;
+use holdfast_storage_core::local::{BlockSet, Change, KeyRange, LocalOp, Origin};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Damage {
     blocks: BTreeMap<(GroupId, ChunkKey), BTreeSet<u32>>,
     totals: DamageTotals,
+    given_up: GivenUp,
 }
 
 /// A block of one version of a chunk.
@@ -26,7 +30,22 @@ pub struct DamageTotals {
 }
 
 impl Damage {
+    pub fn given_up(&self) -> &GivenUp {
+        &self.given_up
+    }
+
+    /// Follows the marks in a row. A read may have met them first.
+    pub fn set_given_up(&mut self, group: GroupId, chunk: ChunkKey, blocks: BlockSet) {
+        if self.blocks.contains_key(&(group, chunk)) {
+            blocks.blocks().for_each(|block| self.remove((group, chunk, block)));
+        }
+        self.given_up.set(group, chunk, blocks);
+    }
+
     pub fn add(&mut self, group: GroupId, chunk: ChunkKey, block: u32) {
+        if self.given_up.of(group, chunk).is_some_and(|blocks| blocks.contains(block)) {
+            return;
+        }
         self.totals.found += u64::from(self.blocks.entry((group, chunk)).or_default().insert(block));
     }
 
@@ -85,7 +104,8 @@ impl Damage {
             _ => return BTreeSet::new(),
         };
         let shared = in_any_version(chunk).filter(|_| shares).map(|(_, block)| block);
-        lost.iter().map(|(block, _)| *block).chain(shared).map(|block| (group, chunk, block)).collect()
+        let lost = lost.iter().filter(|(_, sum)| *sum != GIVEN_UP_SUM);
+        lost.map(|(block, _)| *block).chain(shared).map(|block| (group, chunk, block)).collect()
     }
 
     /// Inverts the checksums of damaged blocks, so that they differ from every other member's.
@@ -148,6 +168,10 @@ fn replaces(change: &Change, at: u32) -> bool {
             !is_shared && lost.iter().all(|(block, _)| *block != at)
         }
         Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => true,
-        Change::Fork { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => false,
+        Change::Fork { .. }
+        | Change::Allocate { .. }
+        | Change::Reserve { .. }
+        | Change::Mark
+        | Change::MarkLost { .. } => false,
     }
 }

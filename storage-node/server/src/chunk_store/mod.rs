@@ -40,6 +40,7 @@ mod damage;
 mod deferred;
 mod error;
 mod extents;
+mod given_up;
 mod history;
 mod holes;
 mod identity;
@@ -334,7 +335,13 @@ impl<D: Disk> ChunkStore<D> {
         let mut damage = self.shared.damage.lock();
         let doubts = damage.doubts(op);
         damage.heal(op);
+        let affected = damage.given_up().affected(op);
         drop(damage);
+        for chunk in affected {
+            if let Ok(row) = self.reader().or_fail(lookup::chunk_row(self.shared.table.as_ref(), op.group, &chunk)) {
+                self.shared.damage.lock().set_given_up(op.group, chunk, row.unwrap_or_default().given_up);
+            }
+        }
         if !doubts.is_empty() {
             self.reader().recheck(doubts);
         }

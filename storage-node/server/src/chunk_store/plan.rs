@@ -48,6 +48,8 @@ pub(super) struct Plan<F> {
     blocks: Range<u32>,
     /// Sums of the blocks as stored.
     stored: Vec<Option<u32>>,
+    /// The first of the blocks that is given up.
+    given_up: Option<u32>,
 }
 
 impl<F: DiskFile> Plan<F> {
@@ -56,9 +58,18 @@ impl<F: DiskFile> Plan<F> {
         let Wanted { group, chunk, offset, length } = wanted;
         let end = offset.saturating_add(length).min(row.length);
         if offset >= end {
-            return Ok(Self { wanted, pieces: Vec::new(), end: offset, blocks: 0..0, stored: Vec::new() });
+            return Ok(Self {
+                wanted,
+                pieces: Vec::new(),
+                end: offset,
+                blocks: 0..0,
+                stored: Vec::new(),
+                given_up: None,
+            });
         }
         let blocks = offset / BLOCK as u32..end.div_ceil(BLOCK as u32);
+        // A stale block under a reservation could match any checksum.
+        let given_up = blocks.clone().find(|block| row.given_up.contains(*block));
         let stored = stored_sums(view, group, &chunk, blocks.clone())?;
         let mut pieces = Vec::with_capacity(1);
         for (at, run) in row.runs(blocks.clone()) {
@@ -71,7 +82,7 @@ impl<F: DiskFile> Plan<F> {
                 is_direct: false,
             });
         }
-        Ok(Self { wanted, pieces, end, blocks, stored })
+        Ok(Self { wanted, pieces, end, blocks, stored, given_up })
     }
 
     /// Decides which pieces bypass the page cache. Call it once for each read, because it counts as a use.
@@ -106,6 +117,9 @@ impl<F: DiskFile> Plan<F> {
 
     /// Verifies a buffer whose pieces were all read, and zeroes the unwritten blocks.
     pub fn finish(&self, mut buffer: Buffer) -> Result<LocalOutcome, Miss> {
+        if let Some(block) = self.given_up {
+            return Err(Miss::Block(block));
+        }
         let offset = self.wanted.offset;
         let mut sums = Vec::with_capacity(self.blocks.len());
         if self.blocks.is_empty() {

@@ -226,9 +226,10 @@ impl<D: Disk> Reader<D> {
         self.shared.damage.lock().totals()
     }
 
-    /// How many blocks are known to be damaged.
+    /// How many blocks are known to be damaged, or are given up.
     pub fn blocks_damaged(&self) -> usize {
-        self.shared.damage.lock().count()
+        let damage = self.shared.damage.lock();
+        damage.count() + damage.given_up().count()
     }
 
     pub(super) fn or_fail<T>(&self, result: Result<T, Miss>) -> Result<T, LocalError> {

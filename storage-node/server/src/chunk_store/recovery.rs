@@ -87,7 +87,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
         for position in positions.into_iter().filter(|position| position.0 >= from) {
             replay(&journal, position, table.as_ref(), &mut extents)?;
         }
-        let (mut free, shares) = find_free(table.as_ref(), &extents)?;
+        let mut damage = Damage::default();
+        let (mut free, shares) = find_free(table.as_ref(), &extents, &mut damage)?;
         extents.adopt(&mut free)?;
         let groups = load_groups(table.as_ref())?;
         let touched = load_touched(table.as_ref())?;
@@ -100,7 +101,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
             unplaced: AtomicU64::new(0),
             files: Arc::clone(extents.files()),
             placing: RwLock::new(()),
-            damage: Mutex::new(Damage::default()),
+            damage: Mutex::new(damage),
             checkpoint: Mutex::new(from),
             refused: Mutex::default(),
             refuses: AtomicBool::new(false),
@@ -255,11 +256,17 @@ fn load<T>(table: &dyn Table, kind: u8, mut take: impl FnMut(&[u8], &[u8]) -> Op
     Ok(rows)
 }
 
-/// The free space, and how many further versions share each used block.
-fn find_free<D: Disk>(table: &dyn Table, extents: &Extents<D>) -> Result<(FreeSpace, Counts), OpenError> {
+/// The free space, and how many further versions share each used block. The same scan finds the given-up blocks.
+fn find_free<D: Disk>(
+    table: &dyn Table,
+    extents: &Extents<D>,
+    damage: &mut Damage,
+) -> Result<(FreeSpace, Counts), OpenError> {
     let chunks = load(table, b'c', |key, value| {
         let (group, chunk) = keys::parse_chunk(key)?;
-        Some(((group, KeyRange::versions(chunk).first), ChunkRow::decode(key, value).ok()?))
+        let row = ChunkRow::decode(key, value).ok()?;
+        damage.set_given_up(group, chunk, row.given_up.clone());
+        Some(((group, KeyRange::versions(chunk).first), row))
     })?;
     let mut used = Vec::<Run>::new();
     let mut shares = Counts::default();

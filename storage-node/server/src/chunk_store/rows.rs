@@ -9,6 +9,7 @@
 //!                                                                     | { session u64 | last u64 | cut u64 | end u32 }
 //!                                                                     | { at u16 | blocks u16 | file u32 | start u32 }
 //!                                                                     | in format 2, the reservation: { at u16 | end u16 }
+//!                                                                     | in format 3, that, 0 u32, and the given-up blocks likewise
 //! 'g' group                                                  group:   format u8 | last 16 | settled 16 | 0 u8
 //! 'h' group epoch count                                      touched: codec version u8 | ranges of chunk keys
 //! 's' group volume inode generation index born row           sums:    format u8 | written u64 | { crc32 u32 per bit }
@@ -34,6 +35,8 @@ use holdfast_wire::group::Contender;
 const FORMAT: u8 = 1;
 /// Format of a chunk row with a reservation. Feature level 2.
 const FORMAT_RESERVED: u8 = 2;
+/// Format of a chunk row with given-up blocks. Feature level 4.
+const FORMAT_GIVEN_UP: u8 = 3;
 /// Blocks of one sums row.
 pub(crate) const ROW_BLOCKS: u32 = 64;
 /// Sums rows of a chunk.
@@ -81,6 +84,8 @@ pub(crate) struct ChunkRow {
     pub contenders: Contenders,
     /// Blocks that keep their space, written or not. Each has an extent.
     pub reserved: BlockSet,
+    /// Blocks that an operator has given up. Each has a checksum that fails its reads, and needs no extent.
+    pub given_up: BlockSet,
 }
 
 impl ChunkRow {
@@ -122,10 +127,19 @@ impl ChunkRow {
         self.length.div_ceil(BLOCK_BYTES as u32)
     }
 
+    /// The oldest format that can hold it.
+    fn format(&self) -> u8 {
+        match (self.given_up.is_empty(), self.reserved.is_empty()) {
+            (false, _) => FORMAT_GIVEN_UP,
+            (true, false) => FORMAT_RESERVED,
+            (true, true) => FORMAT,
+        }
+    }
+
     pub fn encode(&self) -> Bytes {
         let contenders = self.contenders.list();
         let mut out = BytesMut::with_capacity(25 + 12 * self.extents.len() + 28 * contenders.len());
-        out.put_u8(if self.reserved.is_empty() { FORMAT } else { FORMAT_RESERVED });
+        out.put_u8(self.format());
         out.put_u32_le(self.length);
         put_number(&mut out, self.number);
         out.put_u16_le(contenders.len() as u16);
@@ -142,7 +156,8 @@ impl ChunkRow {
             out.put_u32_le(extent.file);
             out.put_u32_le(extent.start);
         }
-        for blocks in self.reserved.ranges() {
+        let separator = (!self.given_up.is_empty()).then_some(0..0);
+        for blocks in self.reserved.ranges().iter().chain(&separator).chain(self.given_up.ranges()) {
             out.put_u16_le(blocks.start as u16);
             out.put_u16_le(blocks.end as u16);
         }
@@ -160,7 +175,7 @@ impl ChunkRow {
         let contending = value.get_u16_le() as usize;
         let count = value.get_u16_le() as usize;
         let rest = value.len().checked_sub(contending * 28 + count * 12).ok_or_else(bad)?;
-        if format != (if rest == 0 { FORMAT } else { FORMAT_RESERVED }) || !rest.is_multiple_of(4) {
+        if !rest.is_multiple_of(4) {
             return Err(bad());
         }
         let contender = |value: &mut &[u8]| Contender {
@@ -179,11 +194,14 @@ impl ChunkRow {
                 start: value.get_u32_le(),
             })
             .collect();
-        let reserved = (0..rest / 4).map(|_| u32::from(value.get_u16_le())..u32::from(value.get_u16_le())).collect();
+        let mut ranges = (0..rest / 4).map(|_| u32::from(value.get_u16_le())..u32::from(value.get_u16_le()));
+        let reserved = ranges.by_ref().take_while(|blocks| format != FORMAT_GIVEN_UP || blocks.end > 0).collect();
         let reserved = BlockSet::from_ranges(reserved).ok_or_else(bad)?;
+        let given_up = BlockSet::from_ranges(ranges.collect()).ok_or_else(bad)?;
         let ordered = extents.windows(2).all(|pair| pair[0].end() <= pair[1].at);
         let bounded = extents.iter().all(|extent| extent.blocks > 0 && extent.end() <= CHUNK_BLOCKS as u32);
-        if !ordered || !bounded { Err(bad()) } else { Ok(Self { length, number, extents, contenders, reserved }) }
+        let row = Self { length, number, extents, contenders, reserved, given_up };
+        if ordered && bounded && format == row.format() { Ok(row) } else { Err(bad()) }
     }
 }
 

@@ -5,6 +5,7 @@
 //! * No data is written here. Data for *fresh* extents, which no record refers to yet, is kept apart and written first.
 
 use super::extents::Extents;
+use super::given_up;
 use super::keys::{self, Keys};
 use super::layout::{self, BLOCK, BLOCKS, Piece};
 use super::record::{Placed, Record};
@@ -22,6 +23,7 @@ use holdfast_types::checksum::crc32;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, InjectedBugs, OpNumber, SnapshotNumber};
 use holdfast_wire::group::SharedBlocks;
+use holdfast_wire::loss::Marks;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -166,8 +168,26 @@ impl<D: Disk> Writer<D> {
                 let copied = Copied { chunk: *chunk, length: *length, runs, lost, contenders };
                 self.draft_replace(op, copied, shared.as_ref(), draft)
             }
+            Change::MarkLost { chunk, marks } => self.draft_marks(op, *chunk, marks, draft),
             Change::Mark => Ok(()),
         }
+    }
+
+    fn draft_marks(
+        &mut self,
+        op: &LocalOp,
+        chunk: ChunkKey,
+        marks: &Marks,
+        draft: &mut Draft,
+    ) -> Result<(), StageError> {
+        let old = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
+        let mut sums = self.sums(op.group, chunk);
+        let row = given_up::mark(&old, &mut sums, marks)?;
+        if row != old {
+            draft.rows = sums.into_rows();
+            draft.rows.push((keys::chunk(op.group, &chunk), Some(ChunkRow { number: op.number, ..row }.encode())));
+        }
+        Ok(())
     }
 
     /// Rewrites in place the blocks that match their stored checksum. A block overwritten since does not match.
@@ -234,6 +254,7 @@ impl<D: Disk> Writer<D> {
         pieces: &[Piece],
         draft: &mut Draft,
     ) -> Result<(), StageError> {
+        row.given_up.remove(blocks.clone());
         if bytes > self.inline_bytes_max {
             let runs = self.take(blocks.len() as u32, blocks.len() as u32, draft)?;
             draft.freed.extend(layout::carve(&mut row.extents, blocks.clone()));
@@ -356,12 +377,16 @@ impl<D: Disk> Writer<D> {
             }
         }
         let fillers = sums.lose(lost, &kept)?;
+        given_up::note_copied(&mut row, lost);
         if let Some(SharedBlocks { from, blocks, digest }) = shared {
             let base = self.chunk_row(op.group, &chunk.at(*from))?.unwrap_or_default();
             let mut base_sums = self.sums(op.group, chunk.at(*from));
             let mut found = Vec::new();
             for at in blocks.iter().flat_map(Range::clone) {
                 found.push(base_sums.get(at)?);
+                if base.given_up.contains(at) {
+                    row.given_up.insert(at..at + 1);
+                }
                 found[found.len() - 1].map_or(Ok(()), |sum| sums.set(at, sum))?;
             }
             if super::versions::digest(found.into_iter()) != *digest {
@@ -402,6 +427,7 @@ impl<D: Disk> Writer<D> {
             ends = sums.zero(&row, from, row.blocks() * block)?;
             draft.freed.extend(layout::carve(&mut row.extents, length.div_ceil(block)..BLOCKS));
             row.reserved.remove(length.div_ceil(block)..BLOCKS);
+            row.given_up.remove(length.div_ceil(block)..BLOCKS);
             row.length = length;
         }
         let mut pieces = Vec::with_capacity(runs.len());
@@ -410,6 +436,7 @@ impl<D: Disk> Writer<D> {
         }
         let kept = sums.matching(&row, lost)?;
         ends.extend(sums.lose(lost, &kept)?);
+        given_up::note_copied(&mut row, lost);
         let sums = sums.into_rows();
         self.place_each(&mut row, &ends, draft)?;
         // The copy is one record, so its total size decides whether the data goes through the journal.
@@ -463,6 +490,11 @@ impl<D: Disk> Writer<D> {
         let mut sums = self.sums(op.group, chunk);
         let zeroed = if from < to.min(row.length) { sums.zero(&row, from, to) } else { Ok(Vec::new()) };
         let pieces = match (zeroed, &op.change) {
+            // Nothing can bring the block back, so there is no repair to wait for.
+            (Err(StageError::BadBlock { block: at, .. }), _) if cut && row.given_up.contains(at) => {
+                sums.clear(at + 1..row.blocks())?;
+                Vec::new()
+            }
             (Err(StageError::BadBlock { block: at, .. }), Change::CutLost { .. }) => {
                 sums.clear(at + 1..row.blocks())?;
                 sums.lose(&[(at, UNKNOWN_SUM)], &[])?
@@ -471,6 +503,7 @@ impl<D: Disk> Writer<D> {
         };
         let sums = sums.into_rows();
         if !whole.is_empty() {
+            row.given_up.remove(whole.clone());
             draft.freed.extend(layout::carve(&mut row.extents, whole));
         }
         self.place_each(&mut row, &pieces, draft)?;
@@ -498,7 +531,7 @@ impl<D: Disk> Writer<D> {
                 return Err(StageError::corrupt(format!("index key {key:02x?} is malformed")));
             };
             draft.freed.extend(row.extents.iter().map(|e| Run { file: e.file, start: e.start, blocks: e.blocks }));
-            let blocks = row.extents.last().map_or(0, Extent::end);
+            let blocks = row.extents.last().map_or(0, Extent::end).max(row.blocks());
             draft
                 .removed
                 .extend((0..blocks.div_ceil(ROW_BLOCKS).min(CHUNK_ROWS)).map(|r| keys::sums(group, &chunk, r)));

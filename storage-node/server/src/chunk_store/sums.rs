@@ -9,6 +9,7 @@ use super::rows::{ChunkRow, ROW_BLOCKS, SumsRow};
 use super::staged::{StageError, Staged};
 use bytes::Bytes;
 use holdfast_journal::DiskFile;
+use holdfast_storage_core::blocks::GIVEN_UP_SUM;
 use holdfast_storage_core::local::{BadBlock, BlockSet};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
@@ -81,13 +82,17 @@ impl<'a, F: DiskFile> Sums<'a, F> {
         Ok(found)
     }
 
-    /// Sets the checksums of the lost blocks that are not `kept`, and returns bytes for them that do not match.
+    /// Sets the checksums of the lost blocks that are not `kept`, and returns bytes for them that do not match. A
+    /// given-up block needs none.
     pub fn lose(&mut self, lost: &[BadBlock], kept: &[BadBlock]) -> Result<Vec<Piece>, StageError> {
         let mut pieces = Vec::new();
         for (at, sum) in lost.iter().filter(|(block, _)| kept.iter().all(|(other, _)| other != block)) {
+            self.set(*at, *sum)?;
+            if *sum == GIVEN_UP_SUM {
+                continue;
+            }
             let mut bytes = b"lost".repeat(BLOCK / 4);
             bytes[0] ^= u8::from(crc32(&bytes) == *sum);
-            self.set(*at, *sum)?;
             pieces.push(Piece { at: *at, bytes: bytes.into() });
         }
         Ok(pieces)
@@ -152,6 +157,9 @@ impl<'a, F: DiskFile> Sums<'a, F> {
     fn old_block(&mut self, row: &ChunkRow, at: u32) -> Result<Vec<u8>, StageError> {
         let mut buffer = vec![0; BLOCK];
         let Some(sum) = self.get(at)? else { return Ok(buffer) };
+        if row.given_up.contains(at) {
+            return Err(StageError::BadBlock { chunk: self.chunk, block: at });
+        }
         let Some(extent) = row.extent_of(at) else {
             return Err(StageError::corrupt(format!("{}: block {at} was written but has no extent", self.chunk)));
         };

@@ -29,7 +29,7 @@ catalogue! {
             ServerStatus CheckBegin CheckPoll ListChunks ScrubStatus ScrubNow BackupBegin BackupJoin BackupRows
             BackupEnd ListFiles HeldMap UpgradeStatus ReportMount Admission Proceed ReportPaths Findings Events Usage
             ReportDisks Traffic Authority Authorize ReportAudit HeldFamilies ListVersions
-            ListDamage FindPaths ListNumberedChunks ReportLaunches Launches
+            ListDamage FindPaths ListNumberedChunks ReportLaunches Launches ListGivenUp
         ]
         others: []
     }
@@ -39,11 +39,11 @@ catalogue! {
             DescribeVolumes LimitVolume SetOpenPolicy DeleteVolume ListVolumes Status EndSession RaiseGeneration
             InspectInodes ListHolders ListLocks StatusV2 RaiseLevel RecoverGroups ListResumable ListDeleted
             UndeleteVolume PurgeVolume SetRetention CreateCredential ListCredentials RevokeCredential AwaitRevocation
-            PublishVolume InspectVersions CreateReplicated CreateInPool
+            PublishVolume InspectVersions CreateReplicated CreateInPool AbandonShard
         ]
         others: [
             OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew ReleaseVolume
-            Query Mutate HeartbeatV2 Resume ReportUses GetMapV2 BindSession Snapshot Schedule Move
+            Query Mutate HeartbeatV2 Resume ReportUses GetMapV2 BindSession Snapshot Schedule Move Loss
         ]
     }
     kind_of_snapshot(SnapshotRequest) {

@@ -106,6 +106,7 @@ impl Sim {
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::ListDamage
+            | AdminRequest::ListGivenUp { .. }
             | AdminRequest::ListNumberedChunks { .. }
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ScrubStatus
@@ -148,6 +149,17 @@ impl Sim {
                     DamagedChunk { disk: DISK, group, chunk, layers: vec![chunk.born], blocks: vec![block] }
                 });
                 Some(AdminAnswer::Damage(damaged.collect()))
+            }
+            AdminRequest::ListGivenUp { after } => {
+                let page = process.store.reader().given_up(after.map(|(_, group, chunk)| (group, chunk)), PAGE_ROWS);
+                let listed = page.into_iter().map(|(group, chunk, blocks)| DamagedChunk {
+                    disk: DISK,
+                    group,
+                    chunk,
+                    layers: vec![chunk.born],
+                    blocks: blocks.blocks().collect(),
+                });
+                Some(AdminAnswer::Damage(listed.collect()))
             }
             AdminRequest::ScrubStatus => Some(scrubs()),
             AdminRequest::ScrubNow => {

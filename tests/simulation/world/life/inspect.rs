@@ -53,8 +53,10 @@ pub(super) async fn fsck(hands: &mut Hands) -> Result<(), String> {
     let Some(AdminAnswer::Chunks(chunks)) = hands.ask_node(at, request).await else { return Ok(()) };
     let inodes: Vec<_> = chunks.iter().map(|facts| (facts.chunk.volume, facts.chunk.inode)).collect();
     let mut damaged: Vec<_> = chunks.iter().filter(|facts| facts.damaged).map(|facts| (group, facts.chunk)).collect();
-    if let Some(AdminAnswer::Damage(known)) = hands.ask_node(at, AdminRequest::ListDamage).await {
-        damaged.extend(known.into_iter().map(|known| (known.group, known.chunk)));
+    for request in [AdminRequest::ListDamage, AdminRequest::ListGivenUp { after: None }] {
+        if let Some(AdminAnswer::Damage(known)) = hands.ask_node(at, request).await {
+            damaged.extend(known.into_iter().map(|known| (known.group, known.chunk)));
+        }
     }
     if let Some(&(volume, inode)) = inodes.first() {
         hands.ask_server(server, AdminRequest::FindPaths { volume, inodes: vec![inode], after: None }).await;

@@ -5,7 +5,7 @@ use crate::tables::purge::{Content, PurgeRow, TrimRow};
 use crate::volumes::lengths::groups_of;
 use crate::volumes::surveys::Survey;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InodeId, SnapshotNumber, VolumeId};
+use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InodeId, SetId, SnapshotNumber, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,6 +17,8 @@ const NO_GENERATION: Generation = Generation(u64::MAX);
 /// The subject of a job. Those that clients wait for sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Target {
+    /// The marks of given-up blocks, which must precede the trims and purges of their files.
+    Marks(SetId),
     Length(VolumeId, InodeId),
     Trim(VolumeId, InodeId),
     /// With the layer in which the file was deleted.
@@ -28,7 +30,7 @@ pub(super) enum Target {
 impl Target {
     /// Whether a client may be waiting for the job.
     pub(super) fn is_waited_for(self) -> bool {
-        matches!(self, Self::Length(..) | Self::Trim(..))
+        matches!(self, Self::Marks(_) | Self::Length(..) | Self::Trim(..))
     }
 }
 

@@ -1,8 +1,10 @@
 //! Lost blocks: they never read as data, and only the right bytes or a whole overwrite end that.
 
 use super::*;
+use holdfast_storage_core::blocks::GIVEN_UP_SUM;
 use holdfast_storage_core::local::{BadBlock, Contenders, Run};
 use holdfast_types::checksum::crc32;
+use holdfast_wire::loss::Marks;
 
 const BLOCK: u32 = 4096;
 const RIGHT: [u8; 4096] = [2; 4096];
@@ -108,4 +110,35 @@ fn the_saved_list_of_damage_leaves_out_no_chunk() {
         apply(&mut store, copy(chunk, (1, crc32(&RIGHT)))).unwrap();
     }
     assert_eq!(store.reader().damaged_in_every_chunk(1), chunks.map(|chunk| (GroupId(0), chunk, 1)));
+}
+
+#[test]
+fn given_up_blocks_survive_forks_copies_and_restarts_until_they_are_replaced() {
+    let [old, new] = versions();
+    let copied = chunk(3, 0);
+    let (disk, table, mut store) = fresh(1);
+    apply(&mut store, write(old, 0, RIGHT.to_vec())).unwrap();
+    let marks = Marks { used: vec![0..3, 900..902], end: 902 * BLOCK, ..Marks::zeros() };
+    apply(&mut store, Change::MarkLost { chunk: old, marks }).unwrap();
+    apply(&mut store, Change::Fork { chunk: new, from: old.born, moves_reservation: false }).unwrap();
+    apply(&mut store, Change::Allocate { chunk: new, offset: 0, length: 4 * BLOCK }).unwrap();
+    assert_eq!(apply(&mut store, write(new, BLOCK, vec![5; 10])), Err(LocalError::BadBlock));
+    apply(&mut store, write(new, BLOCK, RIGHT.to_vec())).unwrap();
+    apply(&mut store, Change::Cut { chunk: new, length: 900 * BLOCK + 1 }).unwrap();
+    apply(&mut store, copy(copied, (1, GIVEN_UP_SUM))).unwrap();
+    let listed = store.reader().given_up(None, 9);
+    let blocks: Vec<Vec<u32>> = listed.iter().map(|(.., blocks)| blocks.blocks().collect()).collect();
+    assert_eq!(blocks, [vec![1, 2, 900, 901], vec![2, 900], vec![1]]);
+    drop(store);
+    let mut store = open(&disk, &table).unwrap();
+    assert_eq!(store.reader().given_up(None, 9), listed);
+    assert_eq!([0, 1, 2, 3, 900].map(|at| block(&store, new, at).is_ok()), [true, true, false, true, false]);
+    assert_eq!(store.reader().damaged(9), []);
+
+    apply(&mut store, Change::MarkLost { chunk: new, marks: Marks::zeros() }).unwrap();
+    assert_eq!([1, 2].map(|at| block(&store, new, at).unwrap()), [RIGHT.to_vec(), vec![0; 4096]]);
+    apply(&mut store, Change::DeleteChunk { chunk: old }).unwrap();
+    apply(&mut store, write(old, 903 * BLOCK, vec![1])).unwrap();
+    assert_eq!(block(&store, old, 900).unwrap(), vec![0; 4096], "no checksum outlives its chunk");
+    assert_eq!(store.reader().blocks_damaged(), 1);
 }

@@ -81,6 +81,7 @@ impl Model {
             Change::Zero { .. } | Change::Cut { .. } if !exists && !op.origin.contended => return,
             Change::Reserve { blocks, .. } if !exists && blocks.is_empty() => return,
             Change::RepairBlocks { .. } | Change::Mark => return,
+            Change::MarkLost { .. } => unreachable!("the model has no unreadable blocks"),
             Change::Delete { from, .. } => return self.delete(group, keys, from.0 > 0),
             Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => return self.delete(group, keys, false),
             Change::Write { offset, bytes, .. } => {

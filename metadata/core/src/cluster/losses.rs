@@ -1,0 +1,71 @@
+//! Applies the commands about groups whose data an operator gives up ([`holdfast_wire::loss`]).
+//!
+//! Invariants:
+//! * The map that restarts such a group also lists it as unmarked, so no mount reads a missing block as a hole.
+//! * No standby goes on believing that its volume in such a group holds what was written to it.
+
+use super::deltas::Change;
+use super::{Cluster, turns};
+use crate::command::{LossCommand, ViewChange};
+use crate::error::Applied;
+use crate::machine::Context;
+use crate::txn::Txn;
+use holdfast_types::{GroupId, SetId, ShardId, VolumeId};
+use holdfast_wire::metadata::Response;
+use holdfast_wire::outside_writer::OutsideWriter;
+use holdfast_wire::standby::{Point, Standby};
+use std::collections::BTreeSet;
+
+/// Applies a command.
+pub(super) fn apply(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &mut Context<'_>,
+    command: &LossCommand,
+) -> Applied<Response> {
+    match command {
+        LossCommand::GiveUp { views, lost } => give_up(cluster, txn, context, views, lost)?,
+        // A later leader is marking the groups again, and no mount may write meanwhile.
+        LossCommand::Marked { shard, term, .. } if cluster.service_term(*shard) != Some(*term) => {
+            return Ok(Response::Done);
+        }
+        LossCommand::Marked { shard, groups, .. } => {
+            for (group, epoch) in groups {
+                if cluster.unmarked.get(*shard, *group) == Some(*epoch) {
+                    cluster.unmarked.remove(txn, *shard, *group);
+                }
+            }
+            cluster.publish(txn, context, Change::default());
+        }
+    }
+    // No delta carries the unmarked groups.
+    cluster.deltas.forget();
+    Ok(Response::Done)
+}
+
+fn give_up(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &mut Context<'_>,
+    views: &[ViewChange],
+    lost: &[GroupId],
+) -> Applied<()> {
+    cluster.update(txn, context, &[], views)?;
+    let shards: Vec<ShardId> = cluster.shards_in_use().collect();
+    let mut sets = BTreeSet::new();
+    for group in lost {
+        // A member may have returned since the command was proposed.
+        let Some(row) = cluster.groups.get(*group).filter(|row| row.changed.0 == context.index.0) else { continue };
+        for shard in &shards {
+            cluster.unmarked.put(txn, *shard, *group, row.view.epoch);
+        }
+        sets.insert(group.set());
+    }
+    let is_affected = |volume: VolumeId| sets.contains(&SetId::of(volume));
+    for (volume, standby) in cluster.schedules.standbys().clone().into_iter().filter(|(id, _)| is_affected(*id)) {
+        turns::fence(cluster, txn, context, volume, OutsideWriter::Follower);
+        let point = standby.point.map(Point::after_data_loss);
+        cluster.schedules.put_standby(txn, volume, Standby { is_applying: false, point, ..standby });
+    }
+    Ok(())
+}

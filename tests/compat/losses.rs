@@ -1,0 +1,44 @@
+//! The messages about given-up data and abandoned shards. Storage nodes also store the map.
+
+use crate::{Fixtures, samples};
+use holdfast_types::{DiskId, Epoch, GroupId, ServerId, ShardId, Term, VolumeId};
+use holdfast_wire::admin::AdminRequest;
+use holdfast_wire::build::Build;
+use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::compat::result_for;
+use holdfast_wire::group::{GroupChange, KeyRange};
+use holdfast_wire::loss::{LossRequest, Marks};
+use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::metadata::{Request, Response};
+
+fn unmarked_map() -> ClusterMap {
+    ClusterMap { unmarked: [(ShardId(2), GroupId(5))].into(), ..ClusterMap::default() }
+}
+
+#[test]
+fn messages_about_losses_keep_their_encoding() {
+    let mut fixtures = Fixtures::load("0.4.0-losses");
+    let volume = VolumeId(1);
+    let KeyRange { first: chunk, last } = KeyRange::volume(volume);
+    let marks = Marks { used: vec![0..2, 4..5], clears_others: true, end: 20_000, is_dense: false };
+    fixtures.check("chunk-request", &ChunkOp::MarkLost { chunk, marks: marks.clone() });
+    fixtures.check("group-change", &GroupChange::MarkLost { chunk, marks });
+    let requests = [
+        Request::Loss(Box::new(LossRequest::Marked { term: Term(3), groups: vec![(GroupId(5), Epoch(6))] })),
+        Request::Loss(Box::new(LossRequest::AcceptZeros { volume, cleared: vec![chunk], forked: vec![last] })),
+        Request::AbandonShard { server: ServerId(4) },
+    ];
+    fixtures.check("requests", &requests.map(samples::envelope));
+    fixtures.check("admin", &AdminRequest::ListGivenUp { after: Some((DiskId(2), GroupId(5), chunk)) });
+    fixtures.check("map", &unmarked_map());
+    fixtures.finish();
+}
+
+#[test]
+fn earlier_releases_get_a_map_without_the_unmarked_groups() {
+    let answer = |map: ClusterMap| Ok(Response::Map(MapUpdate::Full(map.into())));
+    for release in [Build::RELEASE_0_1, Build::RELEASE_0_2, Build::RELEASE_0_3] {
+        assert_eq!(result_for(&release, &answer(unmarked_map())), Some(answer(ClusterMap::default())));
+    }
+    assert_eq!(result_for(&Build::THIS, &answer(unmarked_map())), None);
+}
