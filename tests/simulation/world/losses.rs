@@ -1,6 +1,7 @@
 //! Judges the errors for lost blocks, by what is on the disks.
 //!
 //! * A block is lost if damage was injected into it, and no in-sync member has it intact.
+//! * It is also lost if it is marked as given up. Only a group that had its one replica destroyed may have marks.
 //! * A read may fail only if it wants bytes of a block that was lost.
 //! * Any other call may fail only for a file in which a lost block has refused a change. Only the writes that the refused
 //!   change may have carried become optional.
@@ -13,6 +14,7 @@ use super::replicas::{list, rot_key};
 use holdfast_client_core::Call;
 use holdfast_journal::{Disk, DiskFile};
 use holdfast_sim::WorldTime;
+use holdfast_storage_core::blocks::GIVEN_UP_SUM;
 use holdfast_storage_core::local::{Change, LocalCommand, LocalOp, LocalOutcome};
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
@@ -83,6 +85,15 @@ fn is_damaged(node: &Node, group: GroupId, chunk: ChunkKey, block: u32) -> Optio
     node.disk.open(&file).and_then(|file| file.read_at(&mut bytes, offset)).ok()?;
     let reported = found.sums[block as usize];
     Some(![reported, !reported].contains(&crc32(&bytes)))
+}
+
+/// The blocks that a node has marked as given up.
+pub(super) fn given_up(node: &Node) -> BTreeSet<Block> {
+    let mut all = BTreeSet::new();
+    for (group, chunk, blocks) in node.process.iter().flat_map(|it| it.store.reader().given_up(None, usize::MAX)) {
+        all.extend(blocks.blocks().map(|block| (rot_key(group, chunk), block)));
+    }
+    all
 }
 
 impl Losses {
@@ -156,6 +167,9 @@ impl Sim {
         let injected = self.losses.injected.range((key, 0)..=(key, u32::MAX));
         let lost =
             injected.filter(|block| overlaps(&extent.bytes, offset(block), BLOCK_BYTES) && self.is_lost(at, **block));
+        let marked = given_up(&self.nodes[at]);
+        let marked = marked.range((key, 0)..=(key, u32::MAX));
+        let lost = lost.chain(marked.filter(|block| overlaps(&extent.bytes, offset(block), BLOCK_BYTES)));
         let lost: Vec<_> = lost.map(|block| (extent.chunk.inode, offset(block))).collect();
         if !lost.is_empty() {
             self.stats.lost_to_damage = 1;
@@ -168,11 +182,20 @@ impl Sim {
         }
     }
 
-    /// Checks that a node stores as lost only blocks with injected damage, and lets it have them.
+    /// Checks that a node stores as lost only blocks that are given up or have injected damage, and lets it have them.
     pub(super) fn check_lost_copy(&mut self, at: usize, op: &LocalOp) {
+        if let Change::MarkLost { chunk, .. } = op.change {
+            if op.group.set().replicas() != Some(1) {
+                return self.fail(format!("{chunk} is given up, although {} has lost no data", op.group));
+            }
+            // A resync may bring the marks to any node.
+            for node in &mut self.nodes {
+                node.rotten.insert(rot_key(op.group, chunk));
+            }
+        }
         let (Change::Copy { chunk, lost, .. } | Change::Replace { chunk, lost, .. }) = &op.change else { return };
         let key = rot_key(op.group, *chunk);
-        for (block, _) in lost {
+        for (block, _) in lost.iter().filter(|(_, sum)| *sum != GIVEN_UP_SUM) {
             if !self.losses.injected.contains(&(key, *block)) {
                 return self.fail(format!("block {block} of {chunk} is copied as lost without injected damage"));
             }

@@ -6,7 +6,7 @@ use super::life::hosts::with_membership;
 use super::net::Body;
 use super::node::fail_soon;
 use super::record::Moment;
-use super::slots::{SLOTS, first_in, shard_in, slot_of, slots_of};
+use super::slots::{SLOTS, first_in, shard_of, slot_of, slots_of};
 use super::truth::Truth;
 use super::{Local, Sim};
 use holdfast_journal::JournalConfig;
@@ -165,7 +165,7 @@ impl Server {
 
     /// The two shards that it holds.
     pub(super) fn shards(&self) -> [ShardId; 2] {
-        [ShardId::CLUSTER, shard_in(slot_of(self.id))]
+        [ShardId::CLUSTER, shard_of(self.id)]
     }
 
     pub(super) fn open(&self, shard: usize) -> Result<(LogStore<MemoryDisk>, RecoveredShard), String> {
@@ -353,7 +353,7 @@ impl Sim {
                 self.after_local(actor, CHUNK_PATIENCE, Local::CallTimeout { call });
             }
             Effect::Servers { .. } | Effect::Report(_) => {}
-            Effect::Stop { .. } if self.hosts.retired.contains(&self.servers[at].id) => self.switch_off(actor),
+            Effect::Stop { .. } if self.hosts.may_be_removed(self.servers[at].id) => self.switch_off(actor),
             Effect::Stop { reason } | Effect::Superseded { reason } => {
                 let reason = format!("{} halted: {reason}", self.servers[at].id);
                 self.fail(reason);

@@ -105,7 +105,8 @@ impl Sim {
                     map.view(group).is_some_and(|view| view.in_sync.iter().any(|member| member.node == node.id))
                 };
                 let left = node.rotten.iter().filter(|(group, _)| !member(*group)).copied();
-                let left = left.chain(self.lost_chunks(at)).collect();
+                let marked = super::losses::given_up(node).into_iter().map(|(chunk, _)| chunk);
+                let left = left.chain(self.lost_chunks(at)).chain(marked).collect();
                 scrub(&process.store, &left).map_err(|reason| format!("{} at the end: {reason}", node.id))?;
             }
         }

@@ -1,5 +1,6 @@
 //! Where the metadata servers run. Each shard of volumes has [`SLOTS`] consecutive slots. A server's successor runs in
 //! its slot, under the id that is [`SLOTS`] higher.
+//! A *false start* is a shard that runs in the slots of a later one, and is abandoned.
 
 use crate::Sim;
 use holdfast_store::MemoryTable;
@@ -10,15 +11,27 @@ use std::ops::Range;
 pub(crate) const SLOTS: usize = 3;
 /// The ids that each shard has for its servers.
 const IDS: u64 = 1_000;
+/// A false start's number is this much higher than that of the shard whose slots it uses.
+const FALSE_START: u64 = 4;
 
 /// The index of a server in the simulator.
 pub(crate) fn slot_of(server: ServerId) -> usize {
-    (server.0 / IDS) as usize * SLOTS + (server.0 % IDS - 1) as usize % SLOTS
+    ((server.0 / IDS) % FALSE_START) as usize * SLOTS + (server.0 % IDS - 1) as usize % SLOTS
 }
 
 /// The first server that runs in a slot.
 pub(crate) fn first_in(slot: usize) -> ServerId {
     ServerId((slot / SLOTS) as u64 * IDS + (slot % SLOTS) as u64 + 1)
+}
+
+/// The server of a false start that runs in a slot.
+pub(crate) fn false_starter_in(slot: usize) -> ServerId {
+    ServerId(first_in(slot).0 + FALSE_START * IDS)
+}
+
+/// The shard of volumes that a server holds.
+pub(crate) fn shard_of(server: ServerId) -> ShardId {
+    ShardId((server.0 / IDS) as u32 + 1)
 }
 
 pub(crate) fn successor_of(server: ServerId) -> ServerId {

@@ -2,7 +2,7 @@
 
 use crate::Sim;
 use crate::metadata::Server;
-use crate::slots::{slot_of, successor_of};
+use crate::slots::{shard_of, slot_of, successor_of};
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_metadata_core::Config;
@@ -28,6 +28,8 @@ pub(crate) struct Hosts {
     pub(crate) retired: Vec<ServerId>,
     /// The shards that the operator is still adding servers to.
     pub(crate) growing: BTreeSet<ShardId>,
+    /// The shard that loses a host while it grows, until it is abandoned.
+    pub(super) false_start: Option<ShardId>,
     /// The storage node whose disk is new, and which waits for the operator's consent to use it.
     pub(super) blank: Option<usize>,
     /// The storage nodes whose disks are full of other data, each with the last process that was told so.
@@ -38,6 +40,10 @@ pub(crate) struct Hosts {
 impl Hosts {
     pub(crate) fn is_off(&self, actor: Actor) -> bool {
         self.off.contains(&actor)
+    }
+
+    pub(crate) fn may_be_removed(&self, server: ServerId) -> bool {
+        self.retired.contains(&server) || self.false_start == Some(shard_of(server))
     }
 
     pub(crate) fn is_full(&self, node: usize) -> bool {
@@ -76,12 +82,18 @@ impl Sim {
     pub(super) fn start_successor(&mut self, old: ServerId) {
         let at = slot_of(old);
         if self.servers[at].id == old {
-            let actor = self.servers[at].actor;
-            self.switch_off(actor);
-            self.servers[at] = Server::new(successor_of(old).0, actor, self.seed, self.setup.bug);
-            self.upgrade.server_replaced(actor);
-            self.switch_on(actor);
+            self.install(successor_of(old));
+            self.switch_on(self.servers[at].actor);
         }
+    }
+
+    /// Puts a server with an empty directory into its slot, and leaves it off.
+    pub(super) fn install(&mut self, server: ServerId) {
+        let at = slot_of(server);
+        let actor = self.servers[at].actor;
+        self.switch_off(actor);
+        self.servers[at] = Server::new(server.0, actor, self.seed, self.setup.bug);
+        self.upgrade.server_replaced(actor);
     }
 
     /// Whether a node's disk can be destroyed without loss, except in groups with one replica.

@@ -5,7 +5,8 @@
 
 use super::hosts::{SPARE, address_of};
 use super::{pool, pools};
-use crate::slots::{shard_in, slot_of, successor_of};
+use crate::replicas::list;
+use crate::slots::{shard_of, slot_of, successor_of};
 use crate::snapshots::hands::Hands;
 use crate::{Phase, Sim};
 use holdfast_metadata_core::health::{Probe, node_subject, of_probes, server_subject, shard_subject};
@@ -14,6 +15,7 @@ use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord, StoragePlace};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::health::{CLUSTER, Finding, Health, State};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::shards::NewServer;
 use std::time::Duration;
@@ -74,7 +76,7 @@ pub(super) async fn status(hands: &mut Hands, servers: &mut Vec<ServerRecord>) -
     let mut probes = Vec::new();
     for record in servers.iter().filter(|record| record.place != ServerPlace::Gone) {
         let at = slot_of(record.id);
-        let mut probe = Probe { record: record.clone(), shard: shard_in(at), status: None, waiting: None };
+        let mut probe = Probe { record: record.clone(), shard: shard_of(record.id), status: None, waiting: None };
         if let Some(AdminAnswer::Server(status)) = hands.ask_server(at, AdminRequest::ServerStatus).await
             && status.id == record.id
         {
@@ -134,7 +136,7 @@ async fn mend_servers(hands: &mut Hands, finding: &Finding, is_impatient: bool) 
         }
     }
     let replaces = is_gone && says_to_replace(finding, &server_subject(old));
-    let shard = shard_in(slot_of(old));
+    let shard = shard_of(old);
     let is_about_shard = finding.subject == CLUSTER || finding.subject == shard_subject(shard);
     if replaces || is_about_shard && (text.ends_with("add two more.") || text.ends_with("Add a third server.")) {
         run(hands, NewServer { server, address, shard, founds: false }.request(replaces.then_some(old))).await;
@@ -166,8 +168,10 @@ async fn mend_storage(hands: &mut Hands, finding: &Finding) {
     if text.ends_with("holdfast admin storage recover") {
         run(hands, Request::RecoverGroups { risk: Risk::Unconfirmed }).await;
     } else if text.ends_with("holdfast admin storage recover --accept-data-loss") && hands.with(has_no_hope).await {
-        let families = hands.album().families.clone();
-        hands.album().excuses.given_up.extend(families);
+        if hands.with(|sim| sim.would_lose_unmarked()).await {
+            let families = hands.album().families.clone();
+            hands.album().excuses.unmarked.extend(families);
+        }
         run(hands, Request::RecoverGroups { risk: Risk::DataLoss }).await;
     }
     let nodes = if hands.album().has_pools { pools::HDD.end } else { SPARE + 1 };
@@ -182,6 +186,21 @@ async fn mend_storage(hands: &mut Hands, finding: &Finding) {
 }
 
 impl Sim {
+    /// Whether giving up now loses data that gets no mark: the upgrade is not finalized, or a group may restart from an
+    /// outdated copy, whose old bytes look like any others.
+    fn would_lose_unmarked(&self) -> bool {
+        let Some(map) = self.leaders_map().filter(|map| map.level().has(Feature::GivenUpBlocks)) else { return true };
+        let process_of = |node: NodeId| self.nodes[node.0 as usize - 1].process.as_ref();
+        let mut stopped = map.groups().filter(|(_, view)| {
+            !view.is_dormant()
+                && process_of(view.primary.node).is_none_or(|it| it.incarnation != view.primary.incarnation)
+        });
+        stopped.any(|(group, _)| {
+            let mut homes = map.homes_of(group).iter().filter_map(|(node, _)| process_of(*node));
+            homes.any(|process| list(&process.store, group).is_ok_and(|chunks| !chunks.is_empty()))
+        })
+    }
+
     /// A fault that a healthy cluster does not have.
     fn ailment(&self) -> Option<String> {
         if let Some(server) = self.servers.iter().find(|server| server.process.is_none())

@@ -144,7 +144,7 @@ async fn give(hands: &mut Hands, command: Command) -> Result<(), String> {
 }
 
 /// Sends a request that the cluster may refuse, with a reason. Returns whether it was accepted.
-async fn may_refuse(hands: &mut Hands, request: Request) -> Result<bool, String> {
+pub(super) async fn may_refuse(hands: &mut Hands, request: Request) -> Result<bool, String> {
     match hands.ask(ShardId::CLUSTER, request).await {
         Ok(_) => Ok(true),
         Err(MetadataError::Invalid { .. }) => Ok(false),
@@ -225,10 +225,11 @@ async fn use_credential(hands: &mut Hands) -> Result<(), String> {
 }
 
 impl Sim {
-    /// Marks a metadata server for replacement, unless another is being replaced or its shard is incomplete.
+    /// Marks a metadata server for replacement, unless another is being replaced or its shard is incomplete. An
+    /// incomplete shard cannot replace a server, so it loses one only in a false start (`shards.rs`).
     fn retire(&mut self, at: usize) -> Option<ServerId> {
-        let server = (self.hosts.retired.is_empty() && !self.hosts.growing.contains(&shard_in(at)))
-            .then_some(self.servers[at].id);
+        let is_only_loss = self.hosts.retired.is_empty() && self.hosts.false_start.is_none();
+        let server = (is_only_loss && !self.hosts.growing.contains(&shard_in(at))).then_some(self.servers[at].id);
         self.hosts.retired.extend(server);
         self.upgrade.removes(self.servers[at].actor);
         server

@@ -14,8 +14,8 @@ pub(crate) struct Excuses {
     pub(crate) lost_in_restore: BTreeSet<(VolumeId, InodeId)>,
     /// The volumes in which `fsck` reports lost files after a restore.
     pub(crate) reported_in_restore: BTreeSet<VolumeId>,
-    /// The families that existed when the status reported groups as lost, and a person gave those up.
-    pub(crate) given_up: BTreeSet<VolumeId>,
+    /// The families that existed when a person gave up groups below feature level 4, or for an outdated copy.
+    pub(crate) unmarked: BTreeSet<VolumeId>,
     /// What the operator has mounted last.
     pub(super) mounted: Option<VolumeRecord>,
 }
@@ -42,18 +42,19 @@ impl Excuses {
 
     /// Whether a restore has lost files of the mount.
     pub(super) fn has_lost_files(&self) -> bool {
-        self.is_given_up() || self.mounted.as_ref().is_some_and(|volume| self.reported_in_restore.contains(&volume.id))
+        self.has_unmarked_losses()
+            || self.mounted.as_ref().is_some_and(|volume| self.reported_in_restore.contains(&volume.id))
     }
 
     /// Whether a restore may have lost this file of the mount. It also marks the files whose only replica was given up.
     pub(super) fn is_lost(&self, inode: InodeId) -> bool {
-        self.is_given_up()
+        self.has_unmarked_losses()
             || self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.contains(&(volume.id, inode)))
     }
 
-    /// Whether the mount's data was reported as lost. A life destroys the last copy only of a volume with one replica.
-    pub(super) fn is_given_up(&self) -> bool {
+    /// Whether the mount may read lost data without an error. A life destroys the last copy only of a volume with one replica.
+    pub(super) fn has_unmarked_losses(&self) -> bool {
         let family = self.mounted.as_ref().map(VolumeRecord::family);
-        family.is_some_and(|family| self.given_up.contains(&family) && SetId::of(family).replicas() == Some(1))
+        family.is_some_and(|family| self.unmarked.contains(&family) && SetId::of(family).replicas() == Some(1))
     }
 }

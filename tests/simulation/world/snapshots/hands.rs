@@ -274,7 +274,7 @@ impl Hands {
     async fn stay(&mut self, member: &Member, changes: u64) -> Result<(), Stop> {
         let (_, root) = self.mount(member, changes == 0).await?;
         let (mut image, mut lost) = self.read_tree(root).await?;
-        if self.album().excuses.is_given_up() {
+        if self.album().excuses.has_unmarked_losses() {
             lost = image.files().map(|(inode, _)| Lost::whole(inode)).collect();
         }
         self.album().counts.reread += u64::from(member.content.get().is_some());
