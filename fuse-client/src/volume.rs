@@ -30,6 +30,10 @@ pub trait Volume: Send + Sync + 'static {
     }
     /// Cancels a call. Unless it has already completed, it completes now as interrupted.
     fn cancel(&self, id: CallId);
+    /// Whether calls cannot finish until the cluster is repaired.
+    fn has_outage(&self) -> bool;
+    /// Whether a call waits until another program releases a lock or closes a file.
+    fn awaits_program(&self, id: CallId) -> bool;
     /// The mount's session.
     fn session(&self) -> Option<SessionId>;
     /// How long the kernel may cache a reply sent now. Zero forbids caching.
@@ -87,6 +91,14 @@ impl Volume for Client {
 
     fn cancel(&self, id: CallId) {
         Client::cancel(self, id);
+    }
+
+    fn has_outage(&self) -> bool {
+        Client::has_outage(self)
+    }
+
+    fn awaits_program(&self, id: CallId) -> bool {
+        Client::awaits_program(self, id)
     }
 
     fn session(&self) -> Option<SessionId> {

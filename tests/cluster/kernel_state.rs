@@ -1,5 +1,5 @@
 //! What the kernel keeps or splits stays right when a second host acts: ACLs, working directories, names that are
-//! replaced, sizes, and calls of several requests. The checks are in `kernel_state.py`.
+//! replaced, sizes, and calls of several requests. The checks are in `kernel_state.py` and `unasked.py`.
 
 use std::process::Command;
 use std::time::Duration;
@@ -17,14 +17,24 @@ fn kill_worker(cluster: &mut Cluster, mount: usize) {
 
 #[test]
 fn the_kernel_acts_on_nothing_that_another_host_has_outdated() {
-    if !can_mount("kernel_state::the_kernel_acts_on_nothing_that_another_host_has_outdated", &["python3"]) {
-        return;
+    if can_mount("kernel_state::the_kernel_acts_on_nothing_that_another_host_has_outdated", &["python3"]) {
+        run_checks("kernel_state.py");
     }
+}
+
+#[test]
+fn copies_and_file_handles_follow_another_host_at_once() {
+    if can_mount("kernel_state::copies_and_file_handles_follow_another_host_at_once", &["python3"]) {
+        run_checks("unasked.py");
+    }
+}
+
+fn run_checks(script: &str) {
     let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
     let mut cluster = Cluster::start(&options).expect("cluster");
     let mounts = [cluster.mount().expect("mount"), cluster.prepare_mount().expect("prepared")];
     let paths = mounts.map(|mount| cluster.mounted(mount).path().to_path_buf());
-    let program = repository().join("tests/cluster/kernel_state.py");
+    let program = repository().join("tests/cluster").join(script);
     let mut checks = Told::start(Command::new("python3").arg("-I").arg(program).args(paths));
     loop {
         match checks.answers.recv_timeout(LIMIT).expect("it answers").as_str() {

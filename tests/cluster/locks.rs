@@ -205,6 +205,8 @@ fn is_in_its_call(child: &Child) -> anyhow::Result<()> {
 
 /// How soon a process that waits for the cluster must exit after Ctrl-C or `kill -9`, on top of the normal exit time.
 const ENDS_WITHIN: Duration = Duration::from_secs(1);
+/// How long the servers must be silent before a mount lets a handled signal end a call.
+const OUTAGE: Duration = Duration::from_secs(5);
 /// A call that blocks on a local disk: it waits for the other end of a pipe.
 const IDLE: &str = "ready(); os.open('pipe', os.O_RDONLY)";
 
@@ -277,6 +279,7 @@ fn signals_and_unmounts_work_during_an_outage() {
     for server in cluster.servers() {
         server.suspend().expect("stops");
     }
+    let outage_known = Instant::now() + OUTAGE;
     for (child, ..) in &mut waiting {
         writeln!(child.stdin.as_mut().expect("piped"), "go").expect("reads");
     }
@@ -296,8 +299,8 @@ fn signals_and_unmounts_work_during_an_outage() {
         let mut other = caller(cluster.folder(), before, IDLE);
         writeln!(other.stdin.as_mut().expect("piped"), "go").expect("reads");
         until("a call outside the mount", LIMIT, || is_in_its_call(&other)).expect("makes its call");
-        let took = [other, child].map(|child| end(child, call, signal));
-        late.push((took[1].saturating_sub(took[0]), format!("{call} after {signal:?}")));
+        let allowed = end(other, call, signal) + outage_known.saturating_duration_since(Instant::now());
+        late.push((end(child, call, signal).saturating_sub(allowed), format!("{call} after {signal:?}")));
     }
     let (longest, what) = late.into_iter().max().expect("there are calls");
     bound::check(&format!("the slowest exit ({what})"), longest, ENDS_WITHIN);

@@ -124,3 +124,30 @@ fn a_snapshot_and_a_stop_do_not_wait_for_the_kernels_dirty_pages() {
         assert!(stored >= written, "{name} has {stored} of {written} bytes");
     }
 }
+
+/// Python would repeat a call after `EINTR`, so this goes through the C library.
+const SIGNALLED: &str = "
+import ctypes, fcntl, os, signal, sys, threading, time
+libc, main = ctypes.CDLL(None), threading.get_ident()
+file = os.open(sys.argv[1], os.O_RDWR)
+signal.signal(signal.SIGTERM, lambda *_: None)
+def terminate():
+    while True: signal.pthread_kill(main, signal.SIGTERM); time.sleep(0.002)
+threading.Thread(target=terminate, daemon=True).start()
+locks = [libc.flock(file, kind) for kind in [fcntl.LOCK_EX, fcntl.LOCK_UN] * 5]
+writes = [libc.write(file, bytes(1 << 19), 1 << 19) for _ in range(4)]
+print(set(locks), set(writes), libc.fsync(file), libc.close(file), flush=True)
+os._exit(0)";
+
+#[test]
+fn a_handled_signal_fails_no_call_in_a_healthy_cluster() {
+    if !can_mount("rates::a_handled_signal_fails_no_call_in_a_healthy_cluster", &["python3"]) {
+        return;
+    }
+    let mut cluster = small_cluster();
+    limit(&cluster, &["--write-rate", "512KiB/s", "--burst", "0"]);
+    let [here, there] = mounts(&mut cluster).map(|mount| mount.join("f"));
+    let _shared = File::create(there).expect("made");
+    let output = Command::new("python3").args(["-I", "-c", SIGNALLED]).arg(here).output().expect("runs");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "{0} {524288} 0 0\n", "{output:?}");
+}

@@ -243,6 +243,11 @@ impl ClientCore {
         self.mount.cx.log.has_call(id)
     }
 
+    /// Whether a call waits until another program releases a lock or closes a file.
+    pub fn awaits_program(&self, id: CallId) -> bool {
+        self.mount.sharing.locks.is_waiting(id) || self.mount.cx.sink.calls.open_wait(id).is_some()
+    }
+
     /// The storage nodes that are down, if a group cannot serve without them.
     pub fn missing_nodes(&self, group: GroupId) -> BTreeSet<NodeId> {
         self.mount.cx.metadata.cluster.missing_nodes(group)

@@ -256,15 +256,13 @@ pub enum Notice {
     },
 }
 
-/// An open file that another host has extended.
+/// An open file that another host has extended, overwritten or truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrownFile {
     /// The file.
     pub inode: InodeId,
     /// Its committed size.
     pub size: u64,
-    /// It is open for writing here.
-    pub has_writers: bool,
 }
 
 /// What the kernel must stop using.

@@ -313,6 +313,17 @@ impl Client {
         self.shared.lock().core.is_over()
     }
 
+    /// Whether calls cannot finish until something is repaired. False during a rate limit, a recall or a failover.
+    pub fn has_outage(&self) -> bool {
+        let lacks_nodes = |group| !self.shared.lock().core.missing_nodes(group).is_empty();
+        self.is_over() || self.shared.waits.is_outage(std::time::Instant::now(), lacks_nodes)
+    }
+
+    /// Whether a call waits until another program releases a lock or closes a file.
+    pub fn awaits_program(&self, id: CallId) -> bool {
+        self.shared.lock().core.awaits_program(id)
+    }
+
     /// What would be lost if the session ended now.
     pub fn unflushed(&self) -> Vec<LostFile> {
         self.shared.lock().core.unflushed()

@@ -17,6 +17,9 @@ use tracing::field::Empty;
 
 /// Shorter waits are not reported. An election takes about half of this.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// Servers that fail for this long have an outage. It covers the time for which a leader holds a renewal and an
+/// election, or the replacement of a primary.
+const OUTAGE: Duration = Duration::from_secs(5);
 /// A failure that has not recurred for this long is over. The core retries more often.
 const STALE: Duration = Duration::from_secs(6);
 /// How often the waits are worked out.
@@ -67,6 +70,8 @@ struct State {
     /// Bounded by the requests that failed within [`STALE`].
     stalls: BTreeMap<Subject, Stall>,
     has_attached: bool,
+    /// When the leader of the volume's shard last served a request. Until it has, when the first request failed.
+    silent_since: Option<Instant>,
 }
 
 /// The state from which a mount's waits are worked out.
@@ -111,6 +116,25 @@ impl Waits {
         }
     }
 
+    /// Whether no leader serves the mount, or a group keeps failing it. A server that is merely slow is no outage.
+    pub fn is_outage(&self, now: Instant, lacks_nodes: impl Fn(GroupId) -> bool) -> bool {
+        let is_long = |since: Instant| now.saturating_duration_since(since) >= OUTAGE;
+        let overdue_group = |message: &Message| message.purpose.group().filter(|_| is_long(message.sent));
+        let state = self.state.lock();
+        // One failure may be that of a request that the core has not repeated, such as a prefetch.
+        let keeps_failing = |stall: &Stall| {
+            stall.message.purpose.group().is_some()
+                && stall.last.saturating_duration_since(stall.message.sent) >= OUTAGE
+        };
+        if state.silent_since.is_some_and(is_long) || state.stalls.values().any(keeps_failing) {
+            return true;
+        }
+        let overdue: BTreeSet<GroupId> = state.in_flight.values().filter_map(overdue_group).collect();
+        // Asking takes the client's lock.
+        drop(state);
+        overdue.into_iter().any(lacks_nodes)
+    }
+
     fn list(&self, now: Instant, missing_nodes: &impl Fn(GroupId) -> BTreeSet<NodeId>) -> Vec<Wait> {
         // Asking takes the client's lock, so it happens without this one.
         let stuck = self.state.lock().stuck_groups(now);
@@ -128,6 +152,9 @@ pub(crate) fn storage(node: NodeId) -> PeerIdentity {
 impl State {
     fn heard(&mut self, shard: ShardId, from: PeerIdentity, trouble: Option<&Trouble>, now: Instant) {
         self.has_attached |= shard == ShardId::VOLUMES && trouble.is_none();
+        if (shard == ShardId::VOLUMES && trouble.is_none()) || self.silent_since.is_none() {
+            self.silent_since = Some(now);
+        }
         let shard = self.shards.entry(shard).or_default();
         let Some(trouble) = trouble else {
             *shard = Shard { leader: Some((from, now)), ..Shard::default() };
@@ -298,6 +325,23 @@ mod tests {
         );
         world.end(5, Role::Metadata, 2, RENEWAL, None);
         assert_eq!(world.said(5), "");
+    }
+
+    #[test]
+    fn only_a_lasting_failure_of_servers_is_an_outage() {
+        let world = World::new();
+        let is_outage = |second| world.waits.is_outage(world.start + Duration::from_secs(second), |_| false);
+        for second in 0..20 {
+            world.end(second, Role::Metadata, 1, RENEWAL, None);
+            world.end(second, Role::Metadata, 1, Purpose::Namespace, Some(Trouble::Aborted));
+        }
+        assert!(!is_outage(22), "another host is slow to release a lease");
+        assert!(is_outage(25), "the leader is silent");
+        for second in 30..40 {
+            world.end(second, Role::Metadata, 1, RENEWAL, None);
+            world.end(second, Role::Storage, 1, Purpose::Read(GroupId(0)), Some(Trouble::Timeout));
+            assert_eq!(is_outage(second), second >= 35);
+        }
     }
 
     #[test]

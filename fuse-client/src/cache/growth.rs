@@ -1,7 +1,8 @@
-//! Raises the kernel's size of an open file that another host has extended.
+//! Updates the kernel's size and pages of an open file that another host has changed.
 //!
-//! The kernel takes the position after an append, and the end of an asynchronous read, from its own size, and sends no
-//! request first. `FUSE_NOTIFY_STORE` raises that size. It has two side effects:
+//! The kernel takes the position after an append, and the end of a copy or of an asynchronous read, from its own size.
+//! `splice` also uses its pages, and none of them sends a request first. `FUSE_NOTIFY_STORE` raises the size, and `ends`
+//! has a short read lower it. The notification has two side effects:
 //!
 //! | the kernel then | so the mount |
 //! | --- | --- |
@@ -22,8 +23,6 @@ use std::time::{Duration, Instant};
 
 /// How long an announcement waits for the requests in flight. An estimate of a few round trips.
 const REQUESTS_WAIT_MAX: Duration = Duration::from_millis(20);
-/// How long a reader's kernel has to ask for a new size itself, before it loses its pages to a notification.
-const POSTPONEMENT: Duration = Duration::from_millis(500);
 
 struct File {
     descriptors: u32,
@@ -64,8 +63,6 @@ pub enum Cause {
 struct Table {
     files: HashMap<InodeId, File>,
     handles: HashMap<u64, InodeId>,
-    /// The announced sizes that the kernel has not got, and when each is due.
-    postponed: HashMap<InodeId, (u64, Instant)>,
 }
 
 /// The open files, with the latest messages that carried their sizes.
@@ -91,7 +88,6 @@ impl Growth {
         file.descriptors -= 1;
         if file.descriptors == 0 {
             table.files.remove(&inode);
-            table.postponed.remove(&inode);
         }
     }
 
@@ -104,9 +100,6 @@ impl Growth {
     /// because the notification of a lower size may have overtaken the request. That would hide new permissions.
     pub fn replies(&self, attributes: &Attributes, thread: u32) -> bool {
         let mut table = self.0.lock();
-        if table.postponed.get(&attributes.inode).is_some_and(|(size, _)| *size <= attributes.size) {
-            table.postponed.remove(&attributes.inode);
-        }
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
         file.replied = Some(SentSize { size: attributes.size, at: Instant::now() });
         if file.permissions.replace(permissions(attributes)) != file.permissions {
@@ -125,19 +118,11 @@ impl Growth {
         }
     }
 
-    fn postpone(&self, inode: InodeId, size: u64) {
-        self.0.lock().postponed.entry(inode).or_insert((size, Instant::now() + POSTPONEMENT)).0 = size;
-    }
-
-    /// Whether any size is postponed.
-    pub fn has_postponed(&self) -> bool {
-        !self.0.lock().postponed.is_empty()
-    }
-
-    /// Takes the postponed sizes that are due.
-    pub fn take_due(&self, now: Instant) -> Vec<(InodeId, u64)> {
-        let mut table = self.0.lock();
-        table.postponed.extract_if(|_, (_, due)| *due <= now).map(|(inode, (size, _))| (inode, size)).collect()
+    /// Whether the last notification had this size, and no reply has lowered it.
+    pub fn has_raised_to(&self, inode: InodeId, size: u64) -> bool {
+        let table = self.0.lock();
+        let Some(File { raised: Some(raised), replied, .. }) = table.files.get(&inode) else { return false };
+        raised.size == size && replied.is_none_or(|replied| replied.size >= size || replied.at < raised.at)
     }
 
     fn take_new_permissions(&self, inode: InodeId) -> Option<Delivery> {
@@ -174,26 +159,11 @@ pub struct Raiser<'a> {
 }
 
 impl Raiser<'_> {
-    /// Gives the kernel the sizes that the leader has announced.
+    /// Drops the pages of the files that the leader has announced, and gives the kernel their sizes.
     pub fn announce(&self, files: &[GrownFile]) {
         let deadline = Instant::now() + REQUESTS_WAIT_MAX;
-        for GrownFile { inode, size, has_writers } in files.iter().copied() {
-            // A read from the page cache asks for the size, so a reader of pages rarely needs to lose them.
-            if !has_writers && (self.readers.has(inode) || self.pages.may_have(inode)) {
-                self.growth.postpone(inode, size);
-            } else {
-                self.raise_after_requests(inode, size, deadline);
-            }
-        }
-    }
-
-    /// Gives the kernel the sizes that no request has fetched. A mapping asks for none, and gets `SIGBUS` beyond the
-    /// kernel's size.
-    pub fn catch_up(&self, postponed: &[(InodeId, u64)]) {
-        for (inode, size) in postponed.iter().copied() {
-            self.raise_after_requests(inode, size, Instant::now() + REQUESTS_WAIT_MAX);
-            // Another host may have truncated the file since.
-            self.kernel.forget_attributes(inode);
+        for file in files {
+            self.raise_after_requests(file.inode, file.size, deadline);
         }
     }
 
@@ -206,9 +176,9 @@ impl Raiser<'_> {
         }
     }
 
-    /// Raises a size once the file has no request in flight, or at the deadline.
+    /// Raises a size once the file has no request or drop in flight, or at the deadline.
     fn raise_after_requests(&self, inode: InodeId, size: u64, deadline: Instant) {
-        while self.pages.has_requests(inode) && Instant::now() < deadline {
+        while self.pages.is_busy(inode) && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }
         self.raise(inode, size, Cause::Growth);
@@ -269,7 +239,7 @@ mod tests {
         Attributes { size, mode, links: 1, generation: Generation(1), ..deleted_file(A, Timestamp::default()) }
     }
 
-    fn announce(growth: &Growth, pages: &Pages, size: u64, has_writers: bool) -> Vec<Sent> {
+    fn announce(growth: &Growth, pages: &Pages, size: u64) -> Vec<Sent> {
         let (kernel, readers) = (Kernel::default(), Readers::default());
         let raiser = Raiser {
             kernel: &kernel,
@@ -279,33 +249,18 @@ mod tests {
             readers: &readers,
             learned: Instant::now(),
         };
-        raiser.announce(&[GrownFile { inode: A, size, has_writers }]);
+        raiser.announce(&[GrownFile { inode: A, size }]);
         std::mem::take(&mut kernel.0.lock())
     }
 
     #[test]
     fn the_size_never_rises_above_a_cached_last_page() {
         let (growth, pages) = (Growth::default(), Pages::default());
-        assert_eq!(announce(&growth, &pages, 10, false), [Sent::Raise(10)]);
+        assert_eq!(announce(&growth, &pages, 10), [Sent::Raise(10)]);
         pages.request_begins(A, Some(4096));
         pages.request_ended(A);
-        assert_eq!(announce(&growth, &pages, 20, false), [], "a reader keeps its pages");
-        assert_eq!(announce(&growth, &pages, 30, true), [Sent::Drop, Sent::Raise(30)]);
-        assert_eq!(announce(&growth, &pages, 40, true), [Sent::Raise(40)]);
-    }
-
-    #[test]
-    fn a_size_that_a_reader_does_not_ask_for_becomes_due() {
-        let (growth, pages) = (Growth::default(), Pages::default());
-        pages.request_begins(A, Some(4096));
-        pages.request_ended(A);
-        announce(&growth, &pages, 10, false);
-        growth.replies(&file(10, 0o644), 0);
-        assert!(!growth.has_postponed());
-        announce(&growth, &pages, 20, false);
-        announce(&growth, &pages, 30, false);
-        growth.replies(&file(20, 0o644), 0);
-        assert_eq!(growth.take_due(Instant::now() + POSTPONEMENT), [(A, 30)]);
+        assert_eq!(announce(&growth, &pages, 30), [Sent::Drop, Sent::Raise(30)]);
+        assert_eq!(announce(&growth, &pages, 40), [Sent::Raise(40)]);
     }
 
     #[test]
@@ -313,7 +268,7 @@ mod tests {
         let (growth, pages) = (Growth::default(), Pages::default());
         growth.opened(1, A, Some(&file(0, 0o644)));
         assert!(!growth.replies(&file(20, 0o644), 0));
-        assert_eq!(announce(&growth, &pages, 10, true), [Sent::Raise(20)], "the reply may not be applied yet");
+        assert_eq!(announce(&growth, &pages, 10), [Sent::Raise(20)], "the reply may not be applied yet");
         assert!(growth.replies(&file(30, 0o644), 0), "the request may be older than the notification");
         assert!(!growth.replies(&file(40, 0o600), 0), "the kernel must apply the new mode");
         growth.closed(1);

@@ -3,20 +3,19 @@
 //!
 //! `inodes`, `overtaken`, `acls` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where
 //! directories are, `directories` listings, `pages` file data, and `readers` the descriptors that read from pages.
-//! `growth` raises sizes. `invalidate` has the threads that may block in the kernel, and `callers` tells how far the
-//! kernel is with a request.
+//! `growth` raises sizes, and `ends` lowers them. `invalidate` has the threads that may block in the kernel, and
+//! `callers` tells how far the kernel is with a request.
 //!
 //! Invariants:
 //! * A reply with a timeout is recorded and sent under a [`Pass`]. An invalidation first waits for all passes, so it
 //!   misses no reply.
 //! * [`Cache::expire`] waits for no request and no other host, so recalls cannot deadlock.
-//!
-//! Known limit: mapped pages show another host's writes within a second, not immediately.
 
 mod acls;
 mod aliases;
 mod callers;
 mod directories;
+mod ends;
 mod growth;
 mod inodes;
 mod invalidate;
@@ -30,6 +29,7 @@ mod size;
 
 pub use aliases::Aliases;
 pub use callers::{is_past_path_walk, is_revalidating};
+pub use ends::PageRead;
 pub use inodes::Known;
 pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
 pub use overtaken::Recipient;
@@ -42,6 +42,7 @@ use crate::volume::Volume;
 use acls::{AclTimeouts, Invalidate};
 use callers::{Callers, Delivery, POLL};
 use directories::Directories;
+use ends::Ends;
 use growth::{Cause, Growth, Raiser};
 use holdfast_client::{Expired, GrownFile, PageLease};
 use holdfast_types::limits::LEASE_TTL;
@@ -58,6 +59,8 @@ use std::time::{Duration, Instant};
 /// A recall expires the names of at most this many directories at once, each on a thread. The names of the others are
 /// expired when a request waits for them.
 const EAGER_DIRECTORIES_MAX: usize = 8;
+/// How much longer pages without a lease stay while the kernel has yet to find a file's end. By eye: the time of a copy.
+const CUT_GRACE: Duration = Duration::from_secs(60);
 
 /// What the kernel caches of one mount.
 #[derive(Default)]
@@ -74,6 +77,7 @@ pub struct Cache {
     pages: Pages,
     readers: Readers,
     growth: Growth,
+    ends: Ends,
     /// The kernel, and the threads that may block in it. Tests may run without.
     invalidator: OnceLock<Invalidator>,
     /// Until then the kernel may cache what the previous worker sent under the volume lease, which it did not record.
@@ -115,6 +119,48 @@ pub struct Busy(Arc<Cache>, InodeId);
 impl Drop for Busy {
     fn drop(&mut self) {
         self.0.pages.request_ended(self.1);
+    }
+}
+
+/// Guard for an in-flight read into the page cache.
+pub struct Reading {
+    busy: Busy,
+    read: PageRead,
+    length: u64,
+}
+
+impl Reading {
+    /// Calls `answer` to send `length` bytes to a thread. The kernel lowers its size to the end of a short read.
+    pub fn finish(self, length: u64, thread: u32, answer: impl FnOnce() + Send + 'static) {
+        let cache = &self.busy.0;
+        if length == self.length {
+            return answer();
+        }
+        cache.known.told_size(self.read.inode, self.read.offset + length);
+        if cache.writes_back() || (length > 0 && !cache.ends.is_cut(self.read.inode)) {
+            return answer();
+        }
+        crate::pool::run(move || {
+            let ends = &self.busy.0.ends;
+            if length == 0 {
+                ends.await_lower_reads(self.read)
+            } else {
+                ends.settle(self.read.inode)
+            }
+            answer();
+            // The reply for a single page takes effect only when its caller runs.
+            let reply = Delivery::to(thread);
+            while ends.has_higher_reads(self.read) && !reply.is_applied() {
+                std::thread::sleep(POLL);
+            }
+            drop(self);
+        });
+    }
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        self.busy.0.ends.end(self.read);
     }
 }
 
@@ -201,6 +247,7 @@ impl Cache {
         // Lookup counts miss the previous worker's replies, so an open file may have pages even at zero.
         if self.known.forgotten(inode, count) && !is_open() {
             self.pages.forgotten(inode);
+            self.ends.settle(inode);
             self.directories.take(inode);
             self.places.remove(inode);
             self.aliases.remove(inode);
@@ -379,7 +426,7 @@ impl Cache {
         }
     }
 
-    /// Drops stale pages and ACLs and raises sizes that are due, and continues requests whose stale names have timed
+    /// Drops stale pages and ACLs that are due, and continues requests whose stale names have timed
     /// out. Call this a few times a second.
     pub fn sweep(self: &Arc<Self>, volume: &dyn Volume) {
         let now = Instant::now();
@@ -394,19 +441,11 @@ impl Cache {
             let cache = self.clone();
             crate::pool::run(move || cache.drop_acls(now));
         }
-        let sizes = self.growth.take_due(now);
-        if !sizes.is_empty() && !volume.is_over() {
-            self.with_raiser(move |raiser| raiser.catch_up(&sizes), || ());
-        }
     }
 
-    /// Whether stale pages, names, ACLs or sizes wait for [`Self::sweep`], or places for their check.
+    /// Whether stale pages, names or ACLs wait for [`Self::sweep`], or places for their check.
     pub fn needs_sweep(&self) -> bool {
-        self.pages.has_stale()
-            || self.acls.needs_sweep()
-            || self.names.needs_sweep()
-            || self.growth.has_postponed()
-            || self.places.is_in_doubt()
+        self.pages.has_stale() || self.acls.needs_sweep() || self.names.needs_sweep() || self.places.is_in_doubt()
     }
 
     fn drop_acls(&self, now: Instant) {
@@ -523,6 +562,12 @@ impl Cache {
         Busy(self.clone(), inode)
     }
 
+    /// Like [`Self::fill`], for a read.
+    pub fn read_pages(self: &Arc<Self>, volume: &dyn Volume, read: PageRead, length: u64) -> Reading {
+        self.ends.begin(read);
+        Reading { busy: self.fill(volume, read.inode, read.offset, length), read, length }
+    }
+
     /// Registers a request for attributes. Returns `None` if the inode is not open, and has never had cached pages.
     pub fn look(self: &Arc<Self>, inode: InodeId) -> Option<Busy> {
         (self.pages.knows(inode) || self.growth.has(inode)).then(|| {
@@ -535,7 +580,9 @@ impl Cache {
     fn is_leased(&self, volume: &dyn Volume, inode: InodeId) -> bool {
         let leased = self.writes_back() || volume.page_lease(inode) != PageLease::None;
         if !leased {
-            self.pages.unleased(inode, Instant::now());
+            // A drop would make the kernel ignore the short read. Announcements still drop the pages.
+            let grace = if self.ends.is_cut(inode) { CUT_GRACE } else { Duration::ZERO };
+            self.pages.unleased(inode, Instant::now() + grace);
             self.gone_stale.notify_one();
         }
         leased
@@ -636,16 +683,34 @@ impl Cache {
         self.growth.resized(attributes.inode);
     }
 
-    /// Gives the kernel the sizes that other hosts have committed, and then calls `then`.
-    pub fn announce_sizes(self: &Arc<Self>, files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
-        let cache = self.clone();
-        let announced = move || {
+    /// Tells the kernel of the changes that other hosts have committed, and then calls `then`.
+    pub fn announce_sizes(self: &Arc<Self>, mut files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
+        files.retain(|file| self.note_change(*file));
+        if files.is_empty() { then() } else { self.with_raiser(move |raiser| raiser.announce(&files), then) }
+    }
+
+    /// Calls `then` once the kernel has the size that an open has found. No announcement covers an append between the
+    /// kernel's request for the attributes and that open.
+    pub fn after_open(self: &Arc<Self>, volume: &dyn Volume, file: GrownFile, then: impl FnOnce() + Send + 'static) {
+        let kernel_size = self.known.kernel_size(file.inode);
+        let is_short = !kernel_size.may_be(file.size) && kernel_size.may_be_below(file.size);
+        if is_short && volume.page_lease(file.inode) != PageLease::Exclusive {
+            self.announce_sizes(vec![file], then);
+        } else {
             then();
-            if cache.needs_sweep() {
-                cache.gone_stale.notify_one();
-            }
-        };
-        self.with_raiser(move |raiser| raiser.announce(&files), announced);
+        }
+    }
+
+    /// Records another host's change of a file. Returns whether the kernel needs a notification.
+    fn note_change(&self, GrownFile { inode, size }: GrownFile) -> bool {
+        let kernel_size = self.known.kernel_size(inode);
+        if kernel_size.may_be_above(size) && (self.growth.has(inode) || self.known.is_known(inode)) {
+            self.ends.cut(inode, size);
+        } else {
+            self.ends.settle(inode);
+        }
+        let may_be_short = kernel_size.may_be_below(size) && !self.growth.has_raised_to(inode, size);
+        may_be_short || self.pages.may_have(inode) || self.pages.is_busy(inode)
     }
 
     fn raiser(&self, learned: Instant) -> Option<Raiser<'_>> {
@@ -734,6 +799,7 @@ impl Pass<'_> {
         let guards_acls = carrier == Carrier::Entry && known.has_outdated_acls(attributes);
         let valid =
             if may_cache && !guards_stale && !guards_acls { self.leased_for(attributes) } else { Duration::ZERO };
+        self.cache.ends.settle(inode);
         readers.extends(attributes.inode, attributes.size);
         match carrier {
             Carrier::Entry => known.looked_up(attributes, valid, Delivery::to(to.thread)),

@@ -158,9 +158,9 @@ impl Pages {
         self.0.lock().files.get(&inode).is_some_and(|file| file.filled || file.dropping > 0)
     }
 
-    /// Whether a request that fills pages or fetches attributes is in flight.
-    pub fn has_requests(&self, inode: InodeId) -> bool {
-        self.0.lock().files.get(&inode).is_some_and(|file| file.requests > 0)
+    /// Whether a request that fills pages or fetches attributes is in flight, or a drop.
+    pub fn is_busy(&self, inode: InodeId) -> bool {
+        self.0.lock().files.get(&inode).is_some_and(|file| file.requests + file.dropping > 0)
     }
 
     /// All files that have ever had pages.

@@ -44,6 +44,16 @@ impl KernelSize {
         (self.least..=self.most).contains(&offset)
     }
 
+    /// Whether the kernel's size may be less than this.
+    pub fn may_be_below(self, size: u64) -> bool {
+        self.least < size
+    }
+
+    /// Whether the kernel's size may be more than this.
+    pub fn may_be_above(self, size: u64) -> bool {
+        self.most > size
+    }
+
     /// Whether this is the largest size that the kernel has been given, as its size nearly always is.
     pub fn is_largest(self, size: u64) -> bool {
         size == self.most

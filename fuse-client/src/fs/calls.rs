@@ -11,7 +11,7 @@ use crate::cache::Cache;
 use crate::device::Reply;
 use crate::errno;
 use crate::volume::Volume;
-use holdfast_client::{Call, ClientError, Reply as Answered};
+use holdfast_client::{Call, CallId, ClientError, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::Attributes;
 use rustix::io::Errno;
@@ -38,12 +38,15 @@ impl Calls {
         cache: &Arc<Cache>,
         retries: &Arc<Retries>,
     ) -> Arc<Self> {
+        let asked = volume.clone();
+        let is_stuck =
+            move |call: Option<CallId>| asked.has_outage() || call.is_some_and(|call| asked.awaits_program(call));
         Arc::new(Self {
             volume: volume.clone(),
             view: view.clone(),
             cache: cache.clone(),
             retries: retries.clone(),
-            waiting: Waiting::default(),
+            waiting: Waiting::new(is_stuck),
         })
     }
 

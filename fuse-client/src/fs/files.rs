@@ -6,7 +6,7 @@ use super::common::Common;
 use super::locks::Locks;
 use super::mappings::Mappings;
 use super::waiting::Patience;
-use crate::cache::Cache;
+use crate::cache::{Cache, PageRead};
 use crate::device::{Answer, Reply};
 use crate::errno;
 use crate::handles::Handles;
@@ -52,21 +52,18 @@ impl Files {
 
     pub fn read(&self, reply: Reply, read: Read) {
         let Read { inode, handle, offset, size, fills } = read;
-        let fill = fills.then(|| self.cache.fill(&*self.volume, inode, offset, size.into()));
+        let pages = PageRead { inode, offset, request: reply.unique() };
+        let reading = fills.then(|| self.cache.read_pages(&*self.volume, pages, size.into()));
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
-        let cache = self.cache.clone();
         let volume = self.volume.clone();
         self.calls.ask(reply, call, move |reply, answered| {
             let Answered::Data(data) = answered else { return unexpected(reply) };
-            if fill.is_some() && data.len() < size as usize {
-                // The kernel lowers its size to the end of a short read.
-                cache.known().told_size(inode, offset + data.len() as u64);
-            }
-            if fills {
-                volume.paged(inode, offset, data.len() as u64);
-            }
-            reply.finish(Ok(Answer::Data(data.pieces)));
-            drop(fill);
+            let length = data.len() as u64;
+            let thread = reply.pid();
+            let answer = move || reply.finish(Ok(Answer::Data(data.pieces)));
+            let Some(reading) = reading else { return answer() };
+            volume.paged(inode, offset, length);
+            reading.finish(length, thread, answer);
         });
     }
 

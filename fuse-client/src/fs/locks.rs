@@ -6,9 +6,9 @@
 //! end silently with its last descriptor (RELEASE). So `lockers` records the handle through which each owner locked.
 //!
 //! Invariants:
-//! * A close returns once its locks are released, but waits only briefly for an unreachable cluster, because the caller
+//! * A close returns once its locks are released, but does not wait out an outage, because the caller
 //!   may have been killed. The locks are then released as soon as the cluster is reachable.
-//! * Any signal ends a wait for a lock, as on a local file system.
+//! * Any signal ends a wait for a lock that another owner holds, as on a local file system.
 //! * A possible lock holder stays in the recovery journal until the release is confirmed. Otherwise the next worker
 //!   would never release its locks.
 
@@ -85,8 +85,9 @@ impl Locks {
     }
 
     fn request_lock(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, lock: Lock, wait: bool) {
-        let call = Call::SetLock { inode, lock, wait: wait && lock.kind.is_some() };
-        let patience = if wait { Patience::None } else { Patience::Long };
+        let wait = wait && lock.kind.is_some();
+        let call = Call::SetLock { inode, lock, wait };
+        let patience = if wait { Patience::ForLock } else { Patience::Long };
         let this = self.clone();
         self.calls.ask_within(reply, call, patience, move |reply, answered| match answered {
             Answered::Locked { granted: true } if lock.kind.is_none() => reply.done(),
@@ -129,7 +130,7 @@ impl Locks {
         let Some((lock, handles)) = self.lockers.closed(inode, owner) else { return then(reply) };
         let call = Call::SetLock { inode, lock, wait: false };
         let this = self.clone();
-        self.calls.ask_all_within(reply, call, Patience::Short, move |reply, result| {
+        self.calls.ask_all_within(reply, call, Patience::UnlessStuck, move |reply, result| {
             if let Err(error) = result {
                 tracing::debug!(%inode, %error, "close returned before its locks were released");
             }

@@ -18,9 +18,8 @@
 //! Invariants:
 //! * No operation blocks. It is answered from memory before `serve` returns, or when a call completes.
 //! * A reply with a cache timeout is built and sent under a pass of `cache`, which chooses the timeout.
-//! * A signal cancels a waiting call: at once if the caller is being killed or waits for a lock, soon if the signal
-//!   asks it to terminate, and after [`INTERRUPT_PATIENCE`] if it is unknown or not handled. A program that merely runs
-//!   a timer does not expect `EINTR` from `mkdir`.
+//! * In a healthy cluster, a signal cancels a call only if it kills the caller, or if the call waits for another
+//!   program. Programs do not expect `EINTR` from a file.
 
 mod access_time;
 mod allocations;
@@ -65,5 +64,4 @@ pub use dispatch::Server;
 pub use file_system::{FileSystem, Shared};
 pub use invalidator::KernelInvalidator;
 pub use view::View;
-pub use waiting::INTERRUPT_PATIENCE;
 pub(crate) use waiting::is_being_killed;

@@ -20,7 +20,7 @@ use crate::device::{Answer, OpenHints, Reply};
 use crate::errno;
 use crate::handles::Handles;
 use crate::volume::Volume;
-use holdfast_client::{Call, ClientError, HandleId, OpenMode, Reply as Answered};
+use holdfast_client::{Call, ClientError, GrownFile, HandleId, OpenMode, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, NewNode};
 use std::sync::Arc;
@@ -174,7 +174,9 @@ impl Opens {
             let Answered::Opened { handle, keep_cache, attributes } = answered else { return unexpected(reply) };
             let opened = Opened { handle, flags, keep_cache };
             if flags & FMODE_EXEC == 0 {
-                this.answer_opened(reply, &attributes, &opened);
+                let file = GrownFile { inode, size: attributes.size };
+                let opens = this.clone();
+                this.cache.after_open(&*this.volume, file, move || opens.answer_opened(reply, &attributes, &opened));
             } else {
                 this.guard_program(reply, attributes, opened);
             }

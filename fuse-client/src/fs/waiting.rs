@@ -4,9 +4,11 @@
 //! request is answered. So this module inspects the waiting thread in `/proc`:
 //! * With SIGKILL pending, the call is cancelled at once. The kernel turns any unhandled fatal signal, including
 //!   Ctrl-C, into SIGKILL for each thread.
-//! * With a handled termination signal pending, it is cancelled soon.
-//! * Other handled signals do not cancel it. PostgreSQL runs timers, and takes `EINTR` from a file for an I/O error.
-//! * After a signal that stops the thread or dumps core, or if the thread is hidden, it is cancelled after a longer delay.
+//! * Any other signal cancels only a call that is *stuck*: the cluster has an outage, or the call waits for another
+//!   program. Programs take `EINTR` from a file for an I/O error, and `stdio` then drops its buffer.
+//! * With a handled termination signal pending, a stuck call is cancelled soon.
+//! * After a signal that stops the thread, or if the thread is hidden, it is cancelled after a longer delay.
+//! * Other handled signals, such as PostgreSQL's timers, end only a wait for a lock.
 //!
 //! A request may make several calls in sequence. Its state is kept until the last one ends.
 
@@ -16,11 +18,12 @@ use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// How long a call continues after a signal that is unknown, or not handled. It then fails with `EINTR`.
-pub const INTERRUPT_PATIENCE: Duration = Duration::from_secs(10);
-/// The same after a handled SIGINT, SIGTERM or SIGQUIT. With a healthy cluster the program sees no error, and otherwise
-/// it can exit within a second.
-const END_PATIENCE: Duration = Duration::from_millis(300);
+/// How long a stuck call continues after a signal that is unknown, or stops its caller. It then fails with `EINTR`.
+const INTERRUPT_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a call must be stuck before it is cancelled. A host that wakes from a pause hears from the cluster meanwhile.
+const STUCK_MIN: Duration = Duration::from_millis(300);
+/// A lock that is not granted within this time counts as held. Its holder may be a silent host with a write lease.
+const FREE_LOCK_MAX: Duration = Duration::from_secs(1);
 /// The deadline of a call whose caller should not wait for an unreachable cluster.
 const SHORT: Duration = Duration::from_millis(300);
 /// Limit on remembered interrupts that overtook their request on another thread.
@@ -29,12 +32,12 @@ const EARLY_MAX: usize = 256;
 /// When a waiting call is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
-    /// When its caller is being killed or asked to terminate.
+    /// When its caller is being killed, or is asked to terminate while the call is stuck.
     Long,
-    /// On the first signal, because the wait may never end.
-    None,
-    /// After a short deadline, even without a signal.
-    Short,
+    /// On any signal, unless the lock is free.
+    ForLock,
+    /// Like `LongUnlessKilled`, and also without a signal once it is stuck.
+    UnlessStuck,
     /// Like `Long`, but a call by `umount(8)` gets the short deadline. That program queries the mount point, and works
     /// without the result.
     LongUnlessUnmounting,
@@ -53,6 +56,8 @@ struct Request {
     /// When the current call began.
     begun: Instant,
     interrupted: Option<Instant>,
+    /// Since when every sweep has found it stuck.
+    stuck: Option<Instant>,
     /// A sweep is reading its caller's state, and may be blocked there.
     is_inspected: bool,
 }
@@ -60,30 +65,35 @@ struct Request {
 impl Request {
     /// Whether the periodic sweep must check this request.
     fn is_watched(&self) -> bool {
-        self.interrupted.is_some() || !matches!(self.patience, Patience::Long | Patience::None)
+        self.interrupted.is_some() || !matches!(self.patience, Patience::Long | Patience::ForLock)
     }
 
     /// Whether to cancel it now. May block while the caller is in `exec`, which may wait for this request.
     fn is_over(&self) -> bool {
-        match self.patience {
-            Patience::Short if self.begun.elapsed() >= SHORT => return true,
-            Patience::LongUnlessUnmounting if self.begun.elapsed() >= SHORT && unmounts(self.pid) => return true,
-            Patience::LongUnlessKilled if self.begun.elapsed() >= SHORT && was_killed(self.pid) => return true,
-            _ => {}
-        }
-        self.is_ended_by_signal()
+        let is_late = self.begun.elapsed() >= SHORT;
+        let is_given_up = match self.patience {
+            Patience::Long | Patience::ForLock => false,
+            Patience::UnlessStuck => self.stays_stuck() || (is_late && was_killed(self.pid)),
+            Patience::LongUnlessUnmounting => is_late && unmounts(self.pid),
+            Patience::LongUnlessKilled => is_late && was_killed(self.pid),
+        };
+        is_given_up || self.is_ended_by_signal()
+    }
+
+    fn stays_stuck(&self) -> bool {
+        self.stuck.is_some_and(|since| since.elapsed() >= STUCK_MIN)
     }
 
     /// Whether a signal cancels it now. Never waits for the caller.
     fn is_ended_by_signal(&self) -> bool {
         let Some(since) = self.interrupted.map(|at| at.elapsed()) else { return false };
-        if self.patience == Patience::None {
+        if self.patience == Patience::ForLock && (self.stuck.is_some() || self.begun.elapsed() >= FREE_LOCK_MAX) {
             return true;
         }
         match pending(self.pid) {
             Pending::Kill => true,
-            Pending::End => since >= END_PATIENCE,
-            Pending::Other => since >= INTERRUPT_PATIENCE,
+            Pending::End => self.stays_stuck(),
+            Pending::Other => self.stays_stuck() && since >= INTERRUPT_PATIENCE,
             Pending::Harmless => false,
         }
     }
@@ -108,14 +118,27 @@ impl State {
 }
 
 /// The waiting requests.
-#[derive(Debug, Default)]
 pub struct Waiting {
+    is_stuck: Box<dyn Fn(Option<CallId>) -> bool + Send + Sync>,
     state: Mutex<State>,
     /// Notified when the sweep gets a request to check.
     pub watch_begun: Notify,
 }
 
 impl Waiting {
+    /// `is_stuck` tells whether a request with this call, or without one, may wait without end.
+    pub fn new(is_stuck: impl Fn(Option<CallId>) -> bool + Send + Sync + 'static) -> Self {
+        Self { is_stuck: Box::new(is_stuck), state: Mutex::default(), watch_begun: Notify::new() }
+    }
+
+    /// Records whether a request is stuck now. Returns it, unless it was answered meanwhile.
+    fn note_stuck(&self, unique: u64, call: Option<CallId>) -> Option<Request> {
+        let is_stuck = (self.is_stuck)(call);
+        self.state.lock().change(unique, |request| {
+            request.stuck = is_stuck.then(|| request.stuck.unwrap_or_else(Instant::now));
+        })
+    }
+
     /// Registers the start of a request's next call. Returns true if an earlier signal cancels it at once.
     pub fn begin(&self, unique: u64, pid: u32, patience: Patience) -> bool {
         let mut state = self.state.lock();
@@ -128,6 +151,7 @@ impl Waiting {
             patience: Patience::Long,
             begun,
             interrupted: None,
+            stuck: None,
             is_inspected: false,
         };
         state.requests.entry(unique).or_insert(fresh);
@@ -194,6 +218,7 @@ impl Waiting {
         };
         drop(state);
         self.watch_begun.notify_one();
+        let request = self.note_stuck(unique, request.call)?;
         request.call.filter(|_| request.is_ended_by_signal())
     }
 
@@ -218,6 +243,7 @@ impl Waiting {
             request.is_inspected = true;
             *request
         };
+        let request = self.note_stuck(unique, request.call)?;
         let is_over = request.is_over();
         self.state.lock().change(unique, |request| request.is_inspected = false);
         request.call.filter(|_| is_over)
@@ -276,7 +302,11 @@ fn pending_in(status: &str) -> Pending {
     };
     let blocked = set("SigBlk:");
     let all = set("SigPnd:") | set("ShdPnd:");
-    if all & bit(libc::SIGKILL) != 0 {
+    // The kernel does not turn a signal that dumps core into SIGKILL.
+    let dumps_core =
+        [libc::SIGQUIT, libc::SIGABRT, libc::SIGSEGV, libc::SIGBUS, libc::SIGXCPU].map(bit).iter().sum::<u64>();
+    let fatal = bit(libc::SIGKILL) | (dumps_core & !blocked & !set("SigCgt:") & !set("SigIgn:"));
+    if all & fatal != 0 {
         Pending::Kill
     } else if all & !blocked & (bit(libc::SIGINT) | bit(libc::SIGTERM) | bit(libc::SIGQUIT)) != 0 {
         Pending::End
@@ -310,25 +340,25 @@ mod tests {
             "it is blocked"
         );
         assert_eq!(read("0000000000002000", "0000000000000000", "0000000000000000"), Pending::Harmless, "a timer");
-        assert_eq!(read("0000000000002020", "0000000000000000", "0000000000000000"), Pending::Other, "SIGABRT");
+        assert_eq!(read("0000000000002020", "0000000000000000", "0000000000000000"), Pending::Kill, "SIGABRT");
         assert_eq!(pending(std::process::id()), Pending::Harmless);
     }
 
     #[test]
     fn only_a_hidden_caller_is_cancelled_long_after_a_harmless_signal() {
-        let waiting = Waiting::default();
+        let waiting = Waiting::new(|_| true);
         for (unique, pid) in [(1, std::process::id()), (2, 0)] {
             waiting.begin(unique, pid, Patience::Long);
             waiting.started(unique, CallId(unique));
             let long_ago = Instant::now().checked_sub(INTERRUPT_PATIENCE);
-            waiting.state.lock().change(unique, |request| request.interrupted = long_ago);
+            waiting.state.lock().change(unique, |request| (request.interrupted, request.stuck) = (long_ago, long_ago));
         }
         assert_eq!(waiting.overdue(), [CallId(2)]);
     }
 
     #[test]
     fn only_a_dying_caller_is_cancelled_at_once() {
-        let waiting = Waiting::default();
+        let waiting = Waiting::new(|_| true);
         assert!(!waiting.begin(1, std::process::id(), Patience::Long));
         assert!(!waiting.begin(2, GONE, Patience::Long), "not interrupted");
         waiting.started(1, CallId(10));
@@ -344,7 +374,7 @@ mod tests {
 
     #[test]
     fn a_signal_between_two_calls_of_one_request_is_not_forgotten() {
-        let waiting = Waiting::default();
+        let waiting = Waiting::new(|_| true);
         assert!(!waiting.begin(1, GONE, Patience::Long));
         waiting.started(1, CallId(5));
         assert_eq!(waiting.interrupted(1), Some(CallId(5)));
@@ -359,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_sweep_that_is_blocked_on_one_caller_holds_up_no_other() {
-        let waiting = Waiting::default();
+        let waiting = Waiting::new(|_| true);
         for unique in [1, 2] {
             waiting.begin(unique, GONE, Patience::Long);
             waiting.started(unique, CallId(unique));
@@ -371,20 +401,20 @@ mod tests {
 
     #[test]
     fn a_wait_for_a_lock_ends_with_any_signal() {
-        let waiting = Waiting::default();
-        assert!(!waiting.begin(1, std::process::id(), Patience::None));
+        let waiting = Waiting::new(|_| true);
+        assert!(!waiting.begin(1, std::process::id(), Patience::ForLock));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
         assert_eq!(waiting.interrupted(1), Some(CallId(5)));
     }
 
     #[test]
-    fn a_call_with_a_short_timeout_is_cancelled_without_a_signal() {
-        let waiting = Waiting::default();
-        assert!(!waiting.begin(1, 0, Patience::Short));
+    fn a_stuck_unlock_is_cancelled_without_a_signal() {
+        let waiting = Waiting::new(|_| true);
+        assert!(!waiting.begin(1, 0, Patience::UnlessStuck));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
-        waiting.state.lock().change(1, |request| request.begun -= SHORT);
+        waiting.state.lock().change(1, |request| request.stuck = Instant::now().checked_sub(STUCK_MIN));
         assert_eq!(waiting.overdue(), [CallId(5)]);
         assert!(!waiting.begin(1, 0, Patience::Long), "what follows has time");
         waiting.end(1);
@@ -394,7 +424,7 @@ mod tests {
 
     #[test]
     fn an_interrupt_cancels_the_requests_current_call() {
-        let waiting = Waiting::default();
+        let waiting = Waiting::new(|_| true);
         waiting.begin(1, 0, Patience::Long);
         waiting.begin(1, 0, Patience::Long);
         waiting.end(1);

@@ -177,6 +177,14 @@ impl Volume for Memory {
         }
     }
 
+    fn has_outage(&self) -> bool {
+        matches!(self.state.lock().pace, Pace::Held | Pace::HeldButNames)
+    }
+
+    fn awaits_program(&self, id: CallId) -> bool {
+        matches!(self.state.lock().held.get(&id), Some((Call::SetLock { .. }, _)))
+    }
+
     fn session(&self) -> Option<SessionId> {
         Some(locks::SESSION)
     }

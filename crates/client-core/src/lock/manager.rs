@@ -150,6 +150,11 @@ impl Locks {
         self.busy.range(owners_of(inode)).next().is_some()
     }
 
+    /// Whether a call waits for a lock that another owner holds.
+    pub fn is_waiting(&self, id: CallId) -> bool {
+        self.remote_waits.contains_key(&id) || self.local_waits.iter().any(|call| call.id == id)
+    }
+
     /// Ends a call's wait. Returns the query to cancel, so that the service's deadlock detection forgets it too.
     pub fn cancel(&mut self, id: CallId) -> Option<u64> {
         self.local_waits.retain(|call| call.id != id);

@@ -1,6 +1,6 @@
-//! Passes on the sizes that other hosts have given to the files that are open here.
+//! Passes on the changes that other hosts have made to the files that are open here.
 //!
-//! The kernel takes the position after an append, and the end of an asynchronous read, from its own size, without a
+//! The kernel takes the position after an append from its own size, and a copy from that size and its pages, without a
 //! request. So a mount with files in use on a shared volume keeps one request at the leader:
 //! ```text
 //! AwaitGrowth ──Grown──▶ Notice::Grown ──Input::Raised──▶ AwaitGrowth, which confirms
@@ -57,6 +57,7 @@ pub(super) fn on_answer(
 
 /// What the kernel is to learn of an announced size. Under a write lease, it learns every change from its own calls.
 fn grown(leases: &Leases, files: &Files, inode: InodeId, size: u64) -> Option<GrownFile> {
-    let file = files.get(inode).filter(|file| file.open.is_open())?;
-    (size > 0 && leases.is_contended(inode)).then(|| GrownFile { inode, size, has_writers: file.open.has_writers() })
+    // The announcement may have overtaken the answer to an open.
+    let may_be_open = files.is_open(inode) || files.is_opening_any();
+    (may_be_open && leases.is_contended(inode)).then_some(GrownFile { inode, size })
 }

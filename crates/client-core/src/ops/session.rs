@@ -15,7 +15,7 @@ use crate::throttle::Throttle;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_types::{Instant, LogIndex, Term};
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::lease::{Recall, Scope};
+use holdfast_wire::lease::{Recall, Rights, Scope};
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::resume::Resume;
 use std::time::Duration;
@@ -176,6 +176,10 @@ fn renew_read_leases(
 ) -> bool {
     let now = cx.now();
     let Some(is_new_leader) = cx.leases.on_term(term) else { return false };
+    if is_new_leader && !cx.leases.has(Scope::Volume, Rights::EXCLUDE_SESSIONS) {
+        // Only the leader that has reserved a number knows whom to ask when another host opens its file handle.
+        cx.log.numbers.clear();
+    }
     if is_new_leader || cx.leases.read_ttl(now).is_none() {
         recall::on_read_leases_void(cx, &mut data.files, &mut sharing.guards);
     }

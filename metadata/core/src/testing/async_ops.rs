@@ -1,13 +1,16 @@
 //! Tests of asynchronous directory operations: they commit as predicted, and only under a volume lease.
 
-use super::{World, create, name};
-use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
+use super::sessions::two_sessions;
+use super::{World, create, envelope, name, outcome};
+use crate::api::Caller;
+use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, BOUND_FIRST, NUMBERS_MARGIN, NUMBERS_MAX, created};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     Limits, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit,
 };
 use holdfast_wire::open::Access;
+use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -225,4 +228,31 @@ fn a_backlog_of_purges_does_not_wait_for_ticks() {
     assert!(world.chunks.len() >= 192, "{} files were purged", world.chunks.len());
     world.until("all are purged", |world| world.chunks.len() as u64 == count);
     world.check();
+}
+
+#[test]
+fn a_query_by_number_waits_only_for_a_create_that_may_be_uncommitted() {
+    let mut world = World::formed(1, 3);
+    let (creator, other) = two_sessions(&mut world);
+    assert_eq!(world.mutate(creator, Mutation::Acquire { inodes: vec![ROOT] }), Ok(Outcome::Leases(vec![ROOT])));
+    let (first, _) = numbers(&mut world, creator);
+    let ask = |world: &mut World, inode| {
+        let query = envelope(ShardId::VOLUMES, other, Request::Query(Query::GetAttributes { inode: InodeId(inode) }));
+        let leader = world.leader(ShardId::VOLUMES).unwrap();
+        let request = world.ask_until(leader, Caller::Client, query, Duration::from_secs(10));
+        world.deliver();
+        request
+    };
+    let stale = Some(Err(NamespaceError::Stale.into()));
+    let new = ask(&mut world, first + 1);
+    let never_used = ask(&mut world, first + 2);
+    assert!(world.answer(new).is_none() && world.answer(never_used).is_none());
+
+    assert_eq!(make(&mut world, creator, vec![change(first + 1, 0, create(ROOT, "f", NewNode::File, false))]), []);
+    let passed = ask(&mut world, first);
+    assert_eq!(world.take(passed).map(outcome), stale);
+    world.mutate(creator, Mutation::Release { inodes: vec![(ROOT, None), (InodeId(first + 1), None)] }).unwrap();
+    world.run(1);
+    assert!(matches!(world.take(new).map(outcome), Some(Ok(Outcome::Attributes { .. }))));
+    assert_eq!(world.take(never_used).map(outcome), stale);
 }

@@ -100,8 +100,6 @@ fn growth_is_answered_once_the_other_writer_has_the_size() {
         shared.confirm(through);
         assert!(shared.is_answered(growth));
     }
-    let overwrite = shared.commit(20);
-    assert!(shared.is_answered(overwrite) && !shared.is_answered(shared.request));
 }
 
 #[test]
@@ -139,18 +137,29 @@ fn hosts_that_append_at_once_do_not_wait_for_announcements() {
 }
 
 #[test]
-fn a_reader_gets_one_announcement_for_many_appends_and_delays_only_a_truncation() {
+fn every_change_is_answered_once_a_reader_has_confirmed_it() {
     let mut shared = Shared::new(Access::Read);
-    for size in [10, 20, 30] {
-        let append = shared.append(size);
-        assert!(shared.is_answered(append) && !shared.is_answered(shared.request));
+    let append = Shared::append as fn(&mut Shared, u64) -> u64;
+    for (size, change) in [(10, append), (10, Shared::commit), (5, Shared::resize), (0, Shared::resize)] {
+        let request = change(&mut shared, size);
+        let through = shared.announced(size);
+        assert!(!shared.is_answered(request));
+        shared.confirm(through);
+        assert!(shared.is_answered(request) && !shared.is_answered(shared.request));
     }
-    shared.world.run(ticks(BACKGROUND_DELAY));
-    let through = shared.announced(30);
-    let truncation = shared.resize(5);
-    assert!(!shared.is_answered(truncation), "the reader's kernel may still get the old size");
-    shared.confirm(through);
-    assert!(shared.is_answered(truncation) && !shared.is_answered(shared.request));
+}
+
+#[test]
+fn a_reader_that_finds_the_new_leader_late_learns_what_it_has_missed() {
+    let mut shared = Shared::new(Access::Read);
+    let old = shared.world.leader(VOLUMES).unwrap();
+    shared.world.crash(old, 1);
+    shared.world.until("a new leader", |world| world.leader(VOLUMES).is_some());
+    shared.world.run(ticks(Duration::from_secs(5)));
+    let append = shared.append(10);
+    assert!(shared.is_answered(append), "a session that has not asked is not awaited");
+    shared.confirm(LogIndex(0));
+    shared.announced(10);
 }
 
 #[test]

@@ -1,16 +1,19 @@
-//! Announces a file's new size to the other mounts that have it open, so that they raise their kernels' sizes.
+//! Announces each change of a file's data, with the new size, to the other mounts that have the file open. Their kernels
+//! use cached sizes and pages without a request, as in `copy_file_range`, so the mounts must update those first.
 //!
 //! ```text
 //! AwaitGrowth ──another session commits a size──▶ Grown ──the kernel has it──▶ AwaitGrowth, which confirms
 //!                        └──the committer's answer is held─────────────────────────────┘
 //! ```
-//! * The leader holds an answer for the sessions that have the file open for writing. It tells readers in the
-//!   background, and writers too while one of them waits for the end of the file.
+//! * The leader holds an answer for the other sessions that have the file open. While one waits for the end of the
+//!   file, it tells them in the background, because that session's commit follows.
+//! * An overwrite does not wait for a session whose own answer is held for the same file. That session's kernel may keep
+//!   a page locked until it has the answer.
 //! * The answer to a truncation is held for every session with an unconfirmed size of that file, because a kernel that
 //!   gets the old size afterwards would keep it.
 //! * No answer is held longer than [`HOLD_MAX`]. A session that misses it is not awaited until it has caught up.
 //!
-//! All of this is advisory and in the leader's memory. No data depends on it.
+//! All of this is in the leader's memory. Neither `read` nor `write` depends on it.
 
 use super::context::VolumesContext;
 use super::leases::{LeaseTable, Place};
@@ -27,7 +30,6 @@ use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Response};
 use holdfast_wire::namespace::{Attributes, Outcome, Query};
-use holdfast_wire::open::Access;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -35,10 +37,10 @@ use std::time::Duration;
 pub(crate) const HOLD_MAX: Duration = Duration::from_millis(500);
 /// How long a size waits that no answer is held for. It bounds the messages that a stream of appends causes.
 pub(crate) const BACKGROUND_DELAY: Duration = Duration::from_millis(100);
-/// How often the leader forgets the sizes that it has announced. Forgetting costs one needless announcement.
+/// How often the leader forgets the sizes that it has announced. It then takes one overwrite for growth.
 const FORGET_EVERY: Duration = Duration::from_secs(10);
 
-/// A mutation that was just applied, and may have changed a file's size.
+/// A mutation that was just applied, and may have changed a file's data or size.
 pub(super) struct Resized<'a> {
     pub(super) by: SessionId,
     pub(super) at: LogIndex,
@@ -56,11 +58,13 @@ impl Resized<'_> {
 /// The request of each watcher that has one.
 type Requests = LongPolls<SessionId, ()>;
 
-/// A session that has asked for announcements in this term.
+/// A session that has asked for announcements in this term, or has a file open that has changed in it.
 #[derive(Debug)]
 struct Watcher {
     session: SessionId,
     volume: VolumeId,
+    /// Until it has, it may be looking for this leader, or have no kernel.
+    has_asked: bool,
     /// The files whose sizes it has not confirmed, each with the index of its last change.
     unconfirmed: BTreeMap<InodeId, LogIndex>,
     /// The tick from which its request is to be answered with those.
@@ -70,6 +74,10 @@ struct Watcher {
 }
 
 impl Watcher {
+    fn new(session: SessionId, volume: VolumeId) -> Self {
+        Self { session, volume, has_asked: false, unconfirmed: BTreeMap::new(), due: None, missed: None }
+    }
+
     /// Records a change. Returns false if the session has too many unconfirmed ones.
     fn add(&mut self, inode: InodeId, at: LogIndex) -> bool {
         let fits = self.unconfirmed.len() < GROWN_FILES_MAX || self.unconfirmed.contains_key(&inode);
@@ -109,6 +117,8 @@ impl Watcher {
 /// The answer to an applied mutation.
 #[derive(Debug)]
 struct Held {
+    /// The session that gets it, and the file that it has changed.
+    change: (SessionId, InodeId),
     waiters: Vec<Waiter>,
     answer: Answer,
     /// The sessions that must confirm, each with the index that it must name.
@@ -145,10 +155,9 @@ impl Announcements {
             // The refusal ends the mount. A deposed leader lacks the sessions that its successor has admitted.
             return cx.read(ReadFor::Query(waiter, session, Query::AwaitGrowth { seen }));
         }
-        let is_new = !self.watchers.contains_key(&session);
         let volume = cx.volumes.machine.sessions()[&session].volume;
-        let new = || Watcher { session, volume, unconfirmed: BTreeMap::new(), due: None, missed: None };
-        let watcher = self.watchers.entry(session).or_insert_with(new);
+        let watcher = self.watchers.entry(session).or_insert_with(|| Watcher::new(session, volume));
+        let is_new = !std::mem::replace(&mut watcher.has_asked, true);
         watcher.missed.take_if(|missed| *missed <= seen);
         watcher.unconfirmed.retain(|_, changed| *changed > seen);
         // A request that a retry has replaced.
@@ -188,7 +197,13 @@ impl Announcements {
         answer: Answer,
     ) {
         let awaited = self.announce(cx, leases, resized);
-        let held = Held { waiters, answer, awaited, until: cx.ticks + ticks(HOLD_MAX) };
+        let held = Held {
+            change: (resized.by, resized.file.inode),
+            waiters,
+            answer,
+            awaited,
+            until: cx.ticks + ticks(HOLD_MAX),
+        };
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
     }
 
@@ -202,52 +217,50 @@ impl Announcements {
         let file = resized.file;
         let mut awaited = BTreeMap::new();
         let Some(volume) = cx.volumes.machine.sessions().get(&resized.by).map(|row| row.volume) else { return awaited };
-        let openers = self.watching_openers(cx, leases, resized, volume);
+        let openers = Self::openers(cx, leases, resized, volume);
         let version = (file.generation, file.cuts, file.size);
-        let is_only_opener = openers.iter().all(|(session, _)| *session == resized.by);
-        let has_grown = !is_only_opener
-            && self.announced.insert((volume, file.inode), version) != Some(version)
-            && !resized.is_truncation();
-        for (session, access) in openers {
-            let Some(watcher) = self.watchers.get_mut(&session) else { continue };
-            let is_needed_now = if has_grown && session != resized.by {
-                if !watcher.add(file.inode, resized.at) {
-                    continue;
-                }
+        let is_shared = openers.iter().any(|session| *session != resized.by);
+        let is_overwrite = is_shared && self.announced.insert((volume, file.inode), version) == Some(version);
+        for session in openers {
+            let watcher = self.watchers.entry(session).or_insert_with(|| Watcher::new(session, volume));
+            let is_told = session != resized.by && watcher.add(file.inode, resized.at);
+            if is_told {
                 watcher.announce_by(cx.ticks + ticks(BACKGROUND_DELAY));
                 self.announcing.insert(session);
-                access == Access::Write && !resized.is_end_awaited
-            } else {
-                resized.is_truncation()
-            };
-            if let Some(changed) =
-                watcher.unconfirmed.get(&file.inode).filter(|_| is_needed_now && watcher.missed.is_none())
+            }
+            let is_needed_now = resized.is_truncation() || (is_told && !resized.is_end_awaited);
+            let is_listening = watcher.has_asked && watcher.missed.is_none();
+            if is_needed_now
+                && is_listening
+                && let Some(changed) = watcher.unconfirmed.get(&file.inode)
             {
-                awaited.insert(session, *changed);
+                if !(is_overwrite && self.held.iter().any(|held| held.change == (session, file.inode))) {
+                    awaited.insert(session, *changed);
+                }
+                watcher.announce_by(cx.ticks);
                 watcher.announce(cx, &mut self.requests);
             }
         }
         awaited
     }
 
-    /// The sessions that have a file open and ask for announcements.
-    fn watching_openers(
-        &self,
+    /// The sessions that have a file open, unless one has it alone.
+    fn openers(
         cx: &VolumesContext<'_>,
         leases: &LeaseTable,
         resized: &Resized<'_>,
         volume: VolumeId,
-    ) -> Vec<(SessionId, Access)> {
+    ) -> Vec<SessionId> {
         let inode = resized.file.inode;
         // The next read reports a table error.
         let is_turn = || cx.look(|txn| lease_rows::is_turn(txn, resized.by, volume, inode)).unwrap_or(false);
         let is_leased = leases.is_covered(&view(cx), Place { volume, inode }, Rights::BUFFER_DATA);
-        if self.watchers.is_empty() || (is_leased && !is_turn()) {
+        if is_leased && !is_turn() {
             return Vec::new();
         }
         let rows = cx.look(|txn| txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)).unwrap_or_default();
-        let openers = rows.iter().map(|(key, value)| mark::held(key, value));
-        openers.filter(|(session, _)| self.watchers.contains_key(session)).collect()
+        let openers = rows.iter().map(|(key, value)| mark::held(key, value).0);
+        openers.filter(|session| cx.volumes.machine.sessions().contains_key(session)).collect()
     }
 
     /// Sends the announcements that are due, and the answers that have waited long enough.

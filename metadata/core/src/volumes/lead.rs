@@ -9,12 +9,15 @@ use super::generations::{self, Superseded};
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
-use super::leases::{Change, LeaseManager, MutationId, MutationRequest, RenewalRequest, Visibility, WaitingQuery};
+use super::leases::{
+    Change, LeaseManager, MutationId, MutationRequest, Place, RenewalRequest, Visibility, WaitingQuery,
+};
 use super::leasing::{Leasing, view};
 use super::limits::LimitCopier;
 use super::liveness::Liveness;
 use super::locks::LockWaits;
 use super::measuring::Measuring;
+use super::numbers::UnusedNumbers;
 use super::opens::OpenWaits;
 use super::pending::{Leaving, Purpose, ReadFor, Work};
 use super::purge::Cleaner;
@@ -52,6 +55,7 @@ pub(crate) struct VolumesLead {
     lock_waits: LockWaits,
     open_waits: OpenWaits,
     announcements: Announcements,
+    numbers: UnusedNumbers,
     waiting: Waiting,
     cleaner: Cleaner,
     measuring: Measuring,
@@ -270,6 +274,7 @@ impl VolumesLead {
         if !gone.is_empty() {
             for session in &gone {
                 self.announcements.remove_session(cx, *session);
+                self.numbers.remove_session(*session);
                 self.leasing.meters().remove_session(*session);
             }
             self.leasing.with_leases(cx, |leases, _, _| leases.drop_ended_sessions(&gone));
@@ -337,6 +342,7 @@ impl VolumesLead {
         {
             self.leasing.with_leases(cx, |leases, view, _| leases.begin_turn(view, session, attributes.inode));
         }
+        self.numbers.follow(cx, session, change, output);
         let leased = match &output.result {
             // A release. `Acquire` has the same outcome, but it has a change, as it conflicts with read leases.
             Ok(Response::Outcome(namespace::Outcome::Leases(released))) if change.is_none() && !output.repeated => {
@@ -358,9 +364,8 @@ impl VolumesLead {
         let answer = replies::answer(cx.volumes, Some(output.at), output.result.clone());
         let answer = compat::leases::with_grants(answer, leased, delegation);
         match &output.result {
-            Ok(Response::Outcome(namespace::Outcome::Attributes { attributes: file }))
-                if may_resize && !output.repeated =>
-            {
+            // A repeated one too: the leader that applied it may have announced nothing.
+            Ok(Response::Outcome(namespace::Outcome::Attributes { attributes: file })) if may_resize => {
                 let is_end_awaited = self.is_end_awaited(cx, session, file.inode);
                 let resized = Resized { by: session, at: output.at, file, is_end_awaited };
                 self.announcements.answer_resized(cx, self.leasing.table(), &resized, waiters, answer);
@@ -381,7 +386,7 @@ impl VolumesLead {
             return cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         if let ReadFor::Query(_, _, query) = &read
-            && let Some(place) = self.leasing.manager().query_blocker(&view(cx), session, query)
+            && let Some(place) = self.query_blocker(cx, session, query)
         {
             return self.leasing.await_release(cx, waiter, session, query.clone(), place);
         }
@@ -431,6 +436,12 @@ impl VolumesLead {
                 self.answer_inspections(cx);
             }
         }
+    }
+
+    /// An inode whose lease another session must release before a query runs.
+    fn query_blocker(&self, cx: &VolumesContext<'_>, session: SessionId, query: &Query) -> Option<Place> {
+        let leased = self.leasing.manager().query_blocker(&view(cx), session, query);
+        leased.or_else(|| self.numbers.query_blocker(cx, session, query))
     }
 
     /// Answers the inspections that need not wait any longer.

@@ -60,10 +60,17 @@ impl LoggedLeases {
 
     /// The sessions that have `rights` through leases on inodes of a volume.
     pub(crate) fn inode_holders(&self, volume: VolumeId, rights: Rights) -> BTreeSet<SessionId> {
+        self.inodes_with(volume, rights).map(|(_, session)| session).collect()
+    }
+
+    /// The inodes of a volume whose leases have `rights`, each with the holder. The highest number comes first.
+    pub(crate) fn inodes_with(&self, volume: VolumeId, rights: Rights) -> impl Iterator<Item = (InodeId, SessionId)> {
         let first = (volume, Scope::Inode(InodeId(0)), Rights::NONE);
         let last = (volume, Scope::Inode(InodeId(u64::MAX)), Rights::VOLUME);
-        let leases = self.leases.range(first..=last).map(|(_, lease)| lease);
-        leases.filter(|lease| lease.rights.has(rights)).map(|lease| lease.session).collect()
+        self.leases.range(first..=last).rev().filter_map(move |((_, scope, _), lease)| match scope {
+            Scope::Inode(inode) => lease.rights.has(rights).then_some((*inode, lease.session)),
+            Scope::Volume => None,
+        })
     }
 
     /// Every lease, with its scope.

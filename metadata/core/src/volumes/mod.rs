@@ -26,6 +26,7 @@ mod locks;
 mod logged_leases;
 mod measuring;
 mod meters;
+mod numbers;
 mod opens;
 pub(crate) mod pending;
 mod purge;

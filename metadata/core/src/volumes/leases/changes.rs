@@ -19,7 +19,7 @@ pub(crate) struct Change {
     /// The entries that change. Their directories are in `inodes`.
     pub(super) names: Vec<(InodeId, FileName)>,
     /// Inodes of which the session may get the write lease or the delegation, so that no other may cache them.
-    pub(super) written: Vec<InodeId>,
+    pub(crate) written: Vec<InodeId>,
     /// The term in which the change began.
     term: u64,
 }
