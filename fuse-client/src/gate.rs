@@ -10,8 +10,8 @@
 //!   restarted worker finds it, and further requests stay in the kernel's queue. The plugin needs no answer from this
 //!   mount to reach its verdict, or to fence the holder.
 
+use crate::callers::{Callers, Pending};
 use crate::device::{Answer, Entry, Operation, Reply, Request, Service, Sink};
-use crate::fs::is_being_killed;
 use crate::options::Options;
 use holdfast_mounts::gate::{Gates, Question, Verdict};
 use parking_lot::Mutex;
@@ -74,11 +74,13 @@ impl<S: Service> Service for Gated<S> {
 impl<S> Gated<S> {
     /// Asks until the plugin answers, the caller is killed or the time is up.
     fn verdict(&self, question: &Question) -> Verdict {
-        if !question.changes && is_helper(question.thread) {
+        // A child of this worker makes the kernel write its pages back.
+        if !question.changes && Callers::host().is_our_child(question.thread) == Ok(true) {
             return Verdict::Pass;
         }
         let deadline = Instant::now() + VERDICT_TIMEOUT;
-        let waits = || Instant::now() < deadline && !is_being_killed(question.thread);
+        let waits =
+            || Instant::now() < deadline && Callers::host().pending_signals(question.thread) != Ok(Pending::Kill);
         loop {
             if self.gates.is_open(&self.name, self.generation) {
                 return Verdict::Open;
@@ -107,12 +109,6 @@ impl<S> Gated<S> {
             }
         }
     }
-}
-
-/// Whether a thread belongs to a child of this worker, such as the one that makes the kernel write its pages back.
-fn is_helper(thread: u32) -> bool {
-    let status = holdfast_mounts::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
-    status.lines().any(|line| line.strip_prefix("PPid:").is_some_and(|id| id.trim().parse() == Ok(std::process::id())))
 }
 
 /// Whether a request names no file, or uses a handle whose open has passed the gate.

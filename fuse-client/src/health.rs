@@ -1,6 +1,7 @@
 //! Answers a mount's health checks.
 
 use crate::activity::{Recorder, Source};
+use crate::callers::Callers;
 use holdfast_client::{Client, MountOptions};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::{Gauge, Registry};
@@ -22,6 +23,7 @@ impl MountHealth {
         let queues: Gauge = Gauge::default();
         let help = "Always 0: a mount reads the kernel's requests from /dev/fuse";
         registry.register("holdfast_client_io_uring_queues", help, queues);
+        Callers::host().register(registry);
         let activity = Source {
             volume: options.volume.clone(),
             recorder: Arc::new(Recorder::new(options.traces.clone())),

@@ -12,7 +12,8 @@
 //! * Worker restarts: `supervisor`, `survival`, `journal`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
 //! * Traces and `holdfast top`: `activity`.
-//! * Utilities: `attrs`, `blocking`, `credentials`, `errno`, `pool`, `sync`, `system_call`.
+//! * What FUSE does not say about a calling process: `callers`.
+//! * Utilities: `attrs`, `blocking`, `errno`, `pool`.
 
 pub mod activity;
 mod aftermath;
@@ -20,8 +21,8 @@ pub mod attrs;
 mod barrier;
 mod blocking;
 mod cache;
+mod callers;
 mod config;
-mod credentials;
 pub mod device;
 pub mod errno;
 mod error;
@@ -45,7 +46,6 @@ mod subdir;
 mod supervisor;
 mod survival;
 mod syncfs;
-mod system_call;
 mod upkeep;
 mod volume;
 mod watchdog;

@@ -5,6 +5,7 @@
 //!   operator compares and copies the data by hand; nothing is sent to the cluster automatically.
 //! * The folder's contents are durable before it gets its final name. A name that ends in `.partial` is incomplete.
 
+use crate::callers::Callers;
 use holdfast_client::LostFile;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -151,12 +152,12 @@ fn harmless(path: &[u8]) -> String {
 pub fn kill_users(device: &str) -> usize {
     let mut killed = BTreeSet::new();
     for _ in 0..KILL_ROUNDS {
-        let users = users(device);
+        let users = Callers::host().users_of(device).unwrap_or_default();
         if users.is_empty() {
             break;
         }
         for user in users {
-            if let Some(pid) = rustix::process::Pid::from_raw(user) {
+            if let Some(pid) = rustix::process::Pid::from_raw(user.cast_signed()) {
                 // The process may already have exited.
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
                 killed.insert(user);
@@ -167,50 +168,11 @@ pub fn kill_users(device: &str) -> usize {
     killed.len()
 }
 
-/// The other processes that have a file on `device` open or mapped. Never accesses the mount, which may hang.
-fn users(device: &str) -> Vec<i32> {
-    let mine = std::process::id();
-    let pids = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    pids.filter(|pid| *pid as u32 != mine && uses(&PathBuf::from(format!("/proc/{pid}")), device)).collect()
-}
-
-fn uses(process: &Path, device: &str) -> bool {
-    // Bind mounts share the device number, but each has its own mount id in each namespace.
-    let mounts = holdfast_mounts::read_proc(process.join("mountinfo")).unwrap_or_default();
-    let mounts: BTreeSet<&str> = mounts
-        .lines()
-        .filter_map(|line| {
-            let mut words = line.split(' ');
-            let id = words.next()?;
-            (words.nth(1)? == device).then_some(id)
-        })
-        .collect();
-    if mounts.is_empty() {
-        return false;
-    }
-    let opened = std::fs::read_dir(process.join("fdinfo")).into_iter().flatten().flatten().any(|entry| {
-        let info = holdfast_mounts::read_proc(entry.path()).unwrap_or_default();
-        let of = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
-        of.is_some_and(|id| mounts.contains(id.trim()))
-    });
-    opened || is_mapped(&std::fs::read(process.join("maps")).unwrap_or_default(), device)
-}
-
-/// Lines are `from-to access offset MAJOR:MINOR inode path`, with device numbers of at least two hex digits.
-fn is_mapped(maps: &[u8], device: &str) -> bool {
-    let Some((major, minor)) = device.split_once(':') else { return false };
-    let (Ok(major), Ok(minor)) = (major.parse::<u32>(), minor.parse::<u32>()) else { return false };
-    let wanted = format!("{major:02x}:{minor:02x}");
-    maps.split(|byte| *byte == b'\n').any(|line| line.split(|byte| *byte == b' ').nth(3) == Some(wanted.as_bytes()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use bytes::Bytes;
     use holdfast_types::InodeId;
-    use std::os::fd::AsRawFd;
 
     fn lost() -> Vec<LostFile> {
         let pieces = vec![
@@ -267,24 +229,5 @@ mod tests {
             assert!(about.contains(part), "{part:?} is not in {about}");
         }
         assert!(folder.file_name().expect("named").to_string_lossy().starts_with("ma_in-12-"));
-    }
-
-    #[test]
-    fn users_of_open_or_mapped_files_are_found_by_device() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let open = File::create(folder.path().join("f")).expect("made");
-        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", open.as_raw_fd())).expect("read");
-        let mount = info.lines().find_map(|line| line.strip_prefix("mnt_id:")).expect("told").trim();
-        let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("read");
-        let mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-        let device = mounts.filter(|words| words[0] == mount).map(|words| words[2].to_owned()).next().expect("mounted");
-        let mut child = std::process::Command::new("sleep").arg("60").stdin(open).spawn().expect("runs");
-        let found = users(&device).contains(&(child.id() as i32));
-        let not_elsewhere = !uses(&PathBuf::from(format!("/proc/{}", child.id())), "0:99999");
-        child.kill().expect("killed");
-        child.wait().expect("ended");
-        assert!(found && not_elsewhere);
-        assert!(is_mapped(b"55d0-55e0 r--p 00000000 fe:0a 123   /bin/x\n7f00-7f10 rw-p 00000000 00:00 0\n", "254:10"));
-        assert!(!is_mapped(b"55d0-55e0 r--p 00000000 fe:0a 123   /bin/x\n", "254:11"));
     }
 }

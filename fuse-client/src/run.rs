@@ -13,6 +13,7 @@ use crate::aftermath::Aftermath;
 use crate::barrier::Barriers;
 use crate::blocking::apart;
 use crate::cache::{Invalidator, block_inherited_names};
+use crate::callers::Callers;
 use crate::config::Config;
 use crate::device::{Notifier, is_cut_off};
 use crate::error::{Error, FLUSH_DEADLINE};
@@ -93,6 +94,7 @@ async fn mount_or_go_on(
     keeper: Option<Arc<Keeper>>,
     ready: impl FnOnce(&Path, Option<SocketAddr>) + Send,
 ) -> Result<(), Error> {
+    crate::pool::run(|| Callers::host().probe());
     if let Some(keeper) = &keeper {
         decline_io_uring(keeper)?;
         match Earlier::find(keeper) {

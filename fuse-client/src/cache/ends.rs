@@ -7,7 +7,7 @@
 //!
 //! Invariant: an empty reply is sent after the replies for all lower offsets.
 
-use super::callers::APPLY_TIME_MAX;
+use super::delivery::APPLY_TIME_MAX;
 use foldhash::HashMap;
 use holdfast_types::InodeId;
 use parking_lot::{Condvar, Mutex};

@@ -9,7 +9,7 @@
 //! | takes the zeros at the end of a cached last page for data | drops the pages first |
 //! | ignores the attribute replies in flight | lets those pass first, and raises the size for one that it overtook |
 
-use super::callers::{APPLY_TIME_MAX, Delivery, POLL};
+use super::delivery::{APPLY_TIME_MAX, Delivery, POLL};
 use super::inodes::Known;
 use super::pages::{Pages, Permissions, permissions};
 use super::readers::Readers;

@@ -4,7 +4,7 @@
 //! * An inode is tracked from the first reply that names it until the kernel has forgotten all its lookups.
 //! * A reply is recorded before it is sent. So [`Known::expire_all`] misses no attributes that the kernel may cache.
 
-use super::callers::Delivery;
+use super::delivery::Delivery;
 use super::invalidate::{TIMEOUT_MARGIN, TIMEOUT_MAX};
 use super::overtaken::{LastChange, Recipient};
 use super::size::KernelSize;

@@ -4,7 +4,7 @@
 //! `inodes`, `overtaken`, `acls` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where
 //! directories are, `directories` listings, `pages` file data, and `readers` the descriptors that read from pages.
 //! `growth` raises sizes, and `ends` lowers them. `invalidate` has the threads that may block in the kernel, and
-//! `callers` tells how far the kernel is with a request.
+//! `delivery` tells how far the kernel is with a request.
 //!
 //! Invariants:
 //! * A reply with a timeout is recorded and sent under a [`Pass`]. An invalidation first waits for all passes, so it
@@ -13,7 +13,7 @@
 
 mod acls;
 mod aliases;
-mod callers;
+mod delivery;
 mod directories;
 mod ends;
 mod growth;
@@ -28,7 +28,6 @@ mod readers;
 mod size;
 
 pub use aliases::Aliases;
-pub use callers::{is_past_path_walk, is_revalidating};
 pub use ends::PageRead;
 pub use inodes::Known;
 pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
@@ -36,11 +35,12 @@ pub use overtaken::Recipient;
 pub use places::{Place, Places};
 pub use readers::Asked;
 
+use crate::callers::Callers;
 use crate::device::{KernelCache, OpenHints};
 use crate::journal::Store;
 use crate::volume::Volume;
 use acls::{AclTimeouts, Invalidate};
-use callers::{Callers, Delivery, POLL};
+use delivery::{Delivery, POLL};
 use directories::Directories;
 use ends::Ends;
 use growth::{Cause, Growth, Raiser};
@@ -53,6 +53,7 @@ use names::{BLIND_TIMEOUT, GRACE, Names, Under};
 use pages::Pages;
 use parking_lot::{RwLock, RwLockReadGuard};
 use readers::Readers;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
@@ -67,7 +68,8 @@ const CUT_GRACE: Duration = Duration::from_secs(60);
 pub struct Cache {
     /// Whether the volume lease was recalled. Replies hold this lock for reading.
     stopped: RwLock<bool>,
-    callers: Callers,
+    /// A path walk has come from outside the mount's PID namespace.
+    has_hidden_caller: AtomicBool,
     known: Known,
     acls: AclTimeouts,
     names: Names,
@@ -233,6 +235,17 @@ impl Cache {
     /// Whether the kernel's write-back cache is enabled.
     pub fn writes_back(&self) -> bool {
         self.kernel().is_some_and(|kernel| kernel.writes_back())
+    }
+
+    fn saw_caller(&self, thread: u32) {
+        if thread == 0 {
+            self.has_hidden_caller.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the mount can read the stack and the system call of all callers so far.
+    fn sees_callers(&self) -> bool {
+        !self.has_hidden_caller.load(Ordering::Relaxed) && Callers::host().shows_stacks()
     }
 
     /// Begins a reply.
@@ -497,7 +510,7 @@ impl Cache {
 
     /// Runs a request for an inode's attributes, once no stale name is cached in that inode.
     pub fn after_names(self: &Arc<Self>, inode: InodeId, thread: u32, request: impl FnOnce() + Send + 'static) {
-        self.callers.saw(thread);
+        self.saw_caller(thread);
         match self.names.hold(inode, thread, request) {
             Some(request) => request(),
             None => {
@@ -784,10 +797,10 @@ impl Pass<'_> {
 
     /// Records attributes that are about to be sent, and returns their timeout. That is 0 unless `may_cache`.
     pub fn attributes(&self, attributes: &Attributes, may_cache: bool, to: Recipient, carrier: Carrier) -> Duration {
-        let Cache { callers, known, names, pages, places, readers, .. } = &**self.cache;
+        let Cache { known, names, pages, places, readers, .. } = &**self.cache;
         let inode = attributes.inode;
         if carrier == Carrier::Entry {
-            callers.saw(to.thread);
+            self.cache.saw_caller(to.thread);
             self.cache.detect_inherited(inode);
         }
         // The kernel must ask again before each read of stale pages, before each path walk past stale names or to a
@@ -816,7 +829,7 @@ impl Pass<'_> {
             (true, _) => (self.volume_lease_left, Under::Volume),
             (false, Some(true)) => match self.volume.leased_name(place.parent, &place.name) {
                 Some((known, left)) if known == inode => {
-                    let most = if self.cache.callers.are_visible() { LEASE_TTL } else { BLIND_TIMEOUT };
+                    let most = if self.cache.sees_callers() { LEASE_TTL } else { BLIND_TIMEOUT };
                     (left.min(most), Under::Directory)
                 }
                 _ => return Duration::ZERO,
@@ -853,8 +866,8 @@ impl Pass<'_> {
     /// The kernel splits a cached write at a page boundary, another host's write or read could land between the parts,
     /// and an open file cannot switch to direct I/O later. So appends bypass the cache on every mount that another host
     /// can join, and on a shared volume all descriptors that can write do: `fcntl` can make any of them append.
-    pub fn open(&self, handle: u64, file: &Attributes, flags: u32, keep: bool) -> OpenHints {
-        let Cache { callers, pages, readers, .. } = &**self.cache;
+    pub fn open(&self, handle: u64, file: &Attributes, flags: u32, keep: bool, thread: u32) -> OpenHints {
+        let Cache { pages, readers, .. } = &**self.cache;
         let access = flags.cast_signed() & libc::O_ACCMODE;
         let writes_back = self.cache.writes_back();
         let appends = access != libc::O_RDONLY && flags.cast_signed() & libc::O_APPEND != 0;
@@ -877,8 +890,11 @@ impl Pass<'_> {
             };
             // After a remote truncation, `readers` must tell `lseek` from `read`.
             let may_cache =
-                is_unshared && access == libc::O_RDONLY && (callers.are_visible() || file.mode & 0o222 == 0);
-            let direct = appends || wants_direct || (may_bypass && !may_cache);
+                is_unshared && access == libc::O_RDONLY && (self.cache.sees_callers() || file.mode & 0o222 == 0);
+            // On newer kernels, io_uring does not advance the position of a direct descriptor (`fuse_direct_IO`), so a
+            // program's writes would overwrite each other.
+            let uses_ring = || Callers::host().is_ring_worker(thread) == Ok(true);
+            let direct = appends || wants_direct || (may_bypass && !may_cache && !uses_ring());
             let keep_pages = is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode);
             OpenHints { direct, keep_pages, cache_listing: false }
         };

@@ -16,10 +16,11 @@
 //!   [`CONTENDED`] make that rare.
 //! * The table is bounded. When it is full, names get timeout 0 and need no record.
 
-use super::callers::{Delivery, is_past_path_walk};
+use super::delivery::Delivery;
 use super::invalidate::{Name, TIMEOUT_MARGIN};
 use super::name_log::{NameLog, Recorded};
 use super::places::Place;
+use crate::callers::Callers;
 use crate::device::KernelCache;
 use crate::journal::Store;
 use holdfast_types::InodeId;
@@ -286,7 +287,9 @@ impl Names {
     pub fn hold<F: FnOnce() + Send + 'static>(&self, directory: InodeId, thread: u32, request: F) -> Option<F> {
         let mut table = self.table.lock();
         // A caller that is past its path walk began before the barrier, and may hold the lock that the expiry needs.
-        let holds = |barrier: &&mut Barrier| Instant::now() >= barrier.from && !is_past_path_walk(thread);
+        let holds = |barrier: &&mut Barrier| {
+            Instant::now() >= barrier.from && Callers::host().is_past_path_walk(thread) != Ok(true)
+        };
         let Some(barrier) = table.barriers.get_mut(&directory).filter(holds) else {
             return Some(request);
         };
@@ -347,7 +350,9 @@ impl Names {
         table.barriers.retain(|_, barrier| {
             // A caller's stack shows only once it sleeps, which may be after its request was held.
             let is_over = barrier.until <= now;
-            let free = barrier.held.extract_if(.., |(thread, _)| is_over || is_past_path_walk(*thread));
+            let free = barrier
+                .held
+                .extract_if(.., |(thread, _)| is_over || Callers::host().is_past_path_walk(*thread) == Ok(true));
             held.extend(free.map(|(_, request)| request));
             !is_over || barrier.expiring || barrier.changes > 0
         });

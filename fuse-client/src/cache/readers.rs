@@ -15,8 +15,9 @@
 //!
 //! Invariant: one thread at a time works on a file, and replies in the order of arrival.
 
-use super::callers::{APPLY_TIME_MAX, Delivery, is_seeking};
+use super::delivery::{APPLY_TIME_MAX, Delivery};
 use super::pages::{Permissions, permissions};
+use crate::callers::Callers;
 use foldhash::HashMap;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
@@ -276,7 +277,9 @@ impl Readers {
             }
             let reads = self.0.lock().reads(asked);
             let mut step = self.with(inode, |file| file.plan(asked, reads, &attributes));
-            if step == Step::Cut && is_seeking(asked.thread) {
+            if step == Step::Cut
+                && Callers::host().system_call(asked.thread).is_ok_and(|call| call.number == libc::SYS_lseek)
+            {
                 // It reads no page, and needs the reply.
                 step = Step::Nothing;
             }

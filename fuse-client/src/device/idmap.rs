@@ -6,6 +6,7 @@
 
 use rustix::fd::AsRawFd;
 use rustix::fs::Dev;
+use std::fs::File;
 
 const SYS_STATMOUNT: libc::c_long = 457;
 const SYS_LISTMOUNT: libc::c_long = 458;
@@ -42,9 +43,9 @@ impl MountRequest {
 /// A mount's mappings of users and of groups, each in the format of `/proc/PID/uid_map`. Empty if it is not idmapped.
 pub type Mappings = [String; 2];
 
-/// The mappings of the mounts of a device that a thread can see. Empty if the kernel does not tell.
-pub fn of_mounts(thread: u32, device: Dev) -> Vec<Mappings> {
-    let Some(namespace) = namespace_of(thread) else { return Vec::new() };
+/// The mappings of a device's mounts in a mount namespace. `None` or empty if the kernel does not tell.
+pub fn of_mounts(namespace: &File, device: Dev) -> Option<Vec<Mappings>> {
+    let namespace = id_of(namespace)?;
     let mut found = Vec::new();
     let mut after = 0;
     let mut reply = vec![0; REPLY_BYTES];
@@ -54,17 +55,16 @@ pub fn of_mounts(thread: u32, device: Dev) -> Vec<Mappings> {
         // SAFETY: the call reads a `mnt_id_req` and writes at most `PAGE` ids; both outlive it.
         let count = unsafe { libc::syscall(SYS_LISTMOUNT, &raw const request, mounts.as_mut_ptr(), PAGE, 0) };
         let mounts = &mounts[..usize::try_from(count).unwrap_or(0)];
-        let Some(last) = mounts.last() else { return found };
+        let Some(last) = mounts.last() else { return Some(found) };
         after = *last;
         found.extend(mounts.iter().filter_map(|mount| of_mount(namespace, *mount, device, &mut reply)));
     }
 }
 
-fn namespace_of(thread: u32) -> Option<u64> {
-    let file = std::fs::File::open(format!("/proc/{thread}/ns/mnt")).ok()?;
+fn id_of(namespace: &File) -> Option<u64> {
     let mut id = 0u64;
     // SAFETY: the request writes one `u64`, and `id` outlives the call.
-    (unsafe { libc::ioctl(file.as_raw_fd(), NS_GET_MNTNS_ID, &raw mut id) } == 0).then_some(id)
+    (unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_MNTNS_ID, &raw mut id) } == 0).then_some(id)
 }
 
 fn of_mount(namespace: u64, mount: u64, device: Dev, reply: &mut [u8]) -> Option<Mappings> {

@@ -20,11 +20,11 @@ use super::common::Common;
 use super::split::{Piece, SplitCall, SplitCalls};
 use super::write_request::Write;
 use crate::cache::Cache;
+use crate::callers::{Callers, Question, SystemCall, WriteCall};
 use crate::device::NewAttributes;
 use crate::handles::Handles;
 use crate::journal::Store;
 use crate::pool;
-use crate::system_call::{SystemCall, WriteCall, writes_finished};
 use crate::volume::Volume;
 use bytes::Bytes;
 use holdfast_types::InodeId;
@@ -115,7 +115,7 @@ impl Appends {
                 return Some(self.place_unseen(write));
             }
         }
-        (write.caller.pid == 0).then(|| Placement::by_flag(write))
+        Callers::host().is_hidden(Question::Write, write.caller.pid).then(|| Placement::by_flag(write))
     }
 
     /// Places a request by its own flags, without knowing whether its call goes on.
@@ -131,10 +131,12 @@ impl Appends {
         let Write { inode, has_append_flag, .. } = *write;
         let thread = write.caller.pid;
         let earlier = self.split_calls.continued_by(inode, write.origin(), write.unique);
-        if let Some(split) = earlier.filter(|split| split.writes_finished == writes_finished(thread)) {
+        if let Some(split) =
+            earlier.filter(|split| split.writes_finished == Callers::host().writes_finished(thread).ok())
+        {
             return self.place_piece(write, split, None);
         }
-        let Some(call) = WriteCall::of(thread, inode) else {
+        let Ok(call) = Callers::host().write_call(thread, inode) else {
             tracing::debug!(%inode, thread, "cannot read the system call of a write");
             let end = write.offset + write.data.len() as u64;
             let is_appending =
@@ -164,18 +166,18 @@ impl Appends {
         // A cached write keeps a page of the file locked, so a fault on the caller's mapping of it would deadlock.
         let may_copy = !may_be_later_piece && (write.is_direct() || !call.may_map_its_file());
         let end = write.offset.saturating_add(call.length()).min(call.offset_limit());
-        let split = SplitCall::new(write.origin(), end, writes_finished(thread), may_copy);
+        let split = SplitCall::new(write.origin(), end, Callers::host().writes_finished(thread).ok(), may_copy);
         self.place_piece(write, split, Some(call))
     }
 
     /// Replaces the data of a piece by what is new in it, together with what follows it. Blocks.
-    fn place_piece(&self, write: &mut Write, mut split: SplitCall, call: Option<WriteCall>) -> Placement {
+    fn place_piece(&self, write: &mut Write, mut split: SplitCall, call: Option<WriteCall<'_>>) -> Placement {
         let end = write.offset + write.data.len() as u64;
         let mut data = write.data.slice((split.written_to.clamp(write.offset, end) - write.offset) as usize..);
         if !data.is_empty()
             && split.may_copy
             && end < split.end
-            && let Some(call) = call.or_else(|| WriteCall::of(write.caller.pid, write.inode))
+            && let Some(call) = call.or_else(|| Callers::host().write_call(write.caller.pid, write.inode).ok())
         {
             let copied_to = split.end.min(split.written_to + WHOLE_BYTES_MAX);
             let mut whole = data.to_vec();
@@ -253,7 +255,9 @@ impl Appends {
         if !may_undo || self.volume.is_exclusive() {
             return then(false);
         }
-        pool::run(move || then(SystemCall::of(thread).map_or(matches_failure && is_kernel_size, submits_writes)));
+        pool::run(move || {
+            then(Callers::host().system_call(thread).map_or(matches_failure && is_kernel_size, submits_writes))
+        });
     }
 
     /// Starts recording split appends in the recovery journal, and takes over those that are there.

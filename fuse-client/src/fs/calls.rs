@@ -8,6 +8,7 @@ use super::squash::Checks;
 use super::view::MountView;
 use super::waiting::{Patience, Waiting};
 use crate::cache::Cache;
+use crate::callers::Callers;
 use crate::device::Reply;
 use crate::errno;
 use crate::volume::Volume;
@@ -46,7 +47,7 @@ impl Calls {
             view: view.clone(),
             cache: cache.clone(),
             retries: retries.clone(),
-            waiting: Waiting::new(is_stuck),
+            waiting: Waiting::new(Callers::host(), is_stuck),
         })
     }
 

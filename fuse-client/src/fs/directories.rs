@@ -8,9 +8,9 @@ use super::calls::{Calls, unexpected};
 use super::common::Common;
 use super::replies::{Naming, Replies};
 use crate::cache::{Cache, Place};
+use crate::callers::Callers;
 use crate::device::{Answer, DirectoryBuffer, Listed, Reply};
 use crate::listings::{Listing, Listings};
-use crate::system_call::is_opening_handle;
 use crate::{errno, pool};
 use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::InodeId;
@@ -64,7 +64,11 @@ impl Directories {
         }
         let this = self.clone();
         pool::run(move || {
-            if is_opening_handle(reply.pid()) { reply.error(Errno::STALE) } else { this.answer_opened(reply, inode) }
+            if Callers::host().system_call(reply.pid()).is_ok_and(|call| call.number == libc::SYS_open_by_handle_at) {
+                reply.error(Errno::STALE)
+            } else {
+                this.answer_opened(reply, inode)
+            }
         });
     }
 

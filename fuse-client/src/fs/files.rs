@@ -7,6 +7,7 @@ use super::locks::Locks;
 use super::mappings::Mappings;
 use super::waiting::Patience;
 use crate::cache::{Cache, PageRead};
+use crate::callers::Callers;
 use crate::device::{Answer, Reply};
 use crate::errno;
 use crate::handles::Handles;
@@ -101,7 +102,8 @@ impl Files {
     fn flush_data(&self, reply: Reply, handle: u64) {
         // A child closes what it has inherited when it starts a program. The writer is not done with the file, so the
         // child neither waits for the data nor takes an error that the writer is to get.
-        if is_of_other_process(self.handles.writer(handle), reply.pid()) {
+        let writer = self.handles.writer(handle);
+        if writer != 0 && Callers::host().is_of_other_process(reply.pid(), writer) == Ok(true) {
             return reply.done();
         }
         let call = Call::Flush { handle: HandleId(handle) };
@@ -134,11 +136,4 @@ fn finish(reply: Reply, result: Outcome, earlier: Option<Errno>) {
         Some(errno) => reply.error(errno),
         None => reply.done(),
     }
-}
-
-/// Whether a thread is known to be alive, in another process than the caller.
-fn is_of_other_process(thread: u32, caller: u32) -> bool {
-    let is_in = |process: u32| std::path::Path::new(&format!("/proc/{process}/task/{thread}")).exists();
-    // In this order, a thread that ends meanwhile is not taken for another process.
-    thread != 0 && caller != 0 && thread != caller && !is_in(caller) && is_in(thread)
 }

@@ -10,8 +10,8 @@
 //! * A drop may wait for the cluster, but a caller that is being killed does not wait for the drop.
 
 use super::common::Common;
-use super::waiting::is_being_killed;
 use crate::cache::Cache;
+use crate::callers::{Callers, Pending};
 use crate::handles::Handles;
 use crate::pool;
 use crate::volume::Volume;
@@ -113,7 +113,7 @@ impl Mappings {
         });
         pool::run(move || {
             while finished.recv_timeout(SIGNAL_POLL) == Err(RecvTimeoutError::Timeout) {
-                if caller.is_some_and(is_being_killed) {
+                if caller.is_some_and(|caller| Callers::host().pending_signals(caller) == Ok(Pending::Kill)) {
                     break;
                 }
             }

@@ -64,4 +64,3 @@ pub use dispatch::Server;
 pub use file_system::{FileSystem, Shared};
 pub use invalidator::KernelInvalidator;
 pub use view::View;
-pub(crate) use waiting::is_being_killed;

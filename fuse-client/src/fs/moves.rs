@@ -15,18 +15,17 @@
 use super::common::Common;
 use super::retries::is_gone;
 use super::view::MountView;
-use crate::cache::{Cache, Place, is_past_path_walk};
+use crate::cache::{Cache, Place};
+use crate::callers::{Callers, WorkingDirectory};
 use crate::device::kernel;
 use crate::pool;
 use crate::volume::Volume;
 use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
-use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, CWD, Dev, Mode, OFlags, StatxFlags};
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, Dev, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
-use std::collections::BTreeSet;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -50,14 +49,6 @@ struct Step {
     place: Place,
     /// The kernel may have it elsewhere.
     has_moved: bool,
-}
-
-/// The working directory of some process.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct WorkingDirectory {
-    directory: InodeId,
-    /// The kernel may have dropped its name.
-    is_nameless: bool,
 }
 
 /// Corrects the places of the kernel's directories.
@@ -107,7 +98,7 @@ impl Moves {
         let this = self.clone();
         pool::run(move || {
             // Such a caller follows no `..` any more, and may hold locks.
-            if is_past_path_walk(thread) {
+            if Callers::host().is_past_path_walk(thread) == Ok(true) {
                 return then();
             }
             let (done, finished) = mpsc::channel::<()>();
@@ -134,7 +125,12 @@ impl Moves {
         }
         let this = self.clone();
         pool::run(move || {
-            let in_use = this.view.get().device.map(working_directories).unwrap_or_default();
+            let in_use = this
+                .view
+                .get()
+                .device
+                .and_then(|device| Callers::host().working_directories(device).ok())
+                .unwrap_or_default();
             for WorkingDirectory { directory, is_nameless } in in_use {
                 if is_nameless || !this.is_pinned_by_leases(directory) {
                     this.follow(directory, is_nameless);
@@ -292,7 +288,7 @@ impl Moves {
 /// Opens directories one below the other, from a mount point that still has this device. Returns the last one.
 fn open_path(point: &Path, device: Dev, names: &[&FileName]) -> Result<InodeId, Errno> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let inode_of = |directory: &OwnedFd| inode_on(device, directory, "").ok_or(Errno::XDEV);
+    let inode_of = |directory: &OwnedFd| inode_on(device, directory).ok_or(Errno::XDEV);
     let mut directory = rustix::fs::open(point, flags, Mode::empty())?;
     for name in names {
         inode_of(&directory)?;
@@ -301,22 +297,9 @@ fn open_path(point: &Path, device: Dev, names: &[&FileName]) -> Result<InodeId, 
     inode_of(&directory)
 }
 
-/// The working directories, on this device, of the processes that the mount can see.
-fn working_directories(device: Dev) -> BTreeSet<WorkingDirectory> {
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let of_process = |process: u32| {
-        let link = format!("/proc/{process}/cwd");
-        let directory = inode_on(device, CWD, &link)?;
-        let is_nameless = std::fs::read_link(link).ok()?.as_os_str().as_bytes().ends_with(b" (deleted)");
-        Some(WorkingDirectory { directory, is_nameless })
-    };
-    processes.filter_map(of_process).collect()
-}
-
-/// The inode of a path if it is on this device. Sends no request to any file system.
-fn inode_on(device: Dev, from: impl AsFd, path: &str) -> Option<InodeId> {
+/// The inode of a directory if it is on this device. Sends no request to any file system.
+fn inode_on(device: Dev, directory: &OwnedFd) -> Option<InodeId> {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH | AtFlags::NO_AUTOMOUNT;
-    let found = rustix::fs::statx(from, path, flags, StatxFlags::INO).ok()?;
+    let found = rustix::fs::statx(directory, "", flags, StatxFlags::INO).ok()?;
     (rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))
 }

@@ -135,7 +135,7 @@ impl Opens {
         if access != libc::O_RDONLY && !writes_back {
             self.handles.set_writer(number, reply.pid());
         }
-        let hints = pass.open(number, file, flags, keep_cache);
+        let hints = pass.open(number, file, flags, keep_cache, reply.pid());
         (number, self.access_times.watch_reads(number, file, flags, hints))
     }
 

@@ -8,7 +8,7 @@ use super::calls::Calls;
 use super::common::Common;
 use super::view::MountView;
 use crate::cache::{Cache, Place};
-use crate::credentials::{Capability, Credentials};
+use crate::callers::{Callers, Capability};
 use crate::device::{NewAttributes, Reply};
 use crate::volume::Volume;
 use holdfast_client::{Call, Reply as Answered};
@@ -73,7 +73,7 @@ impl OwnerChecks {
         let this = self.clone();
         self.calls.ask_all(reply, Call::GetAttributes { inode }, move |reply, result| match result {
             Ok(Answered::Attributes(now)) if this.cache.known().may_have_other_owner(&now) => {
-                let caller = Credentials::of(reply.caller());
+                let caller = Callers::host().credentials(reply.caller());
                 // The NFS server refreshes the attributes before each change, and its requests may name no user.
                 let is_allowed = caller.is_kernel_thread()
                     || caller.acts_as_owner(now.uid, this.view.get().device)

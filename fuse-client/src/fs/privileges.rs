@@ -11,7 +11,7 @@ use super::calls::Calls;
 use super::common::Common;
 use super::view::MountView;
 use crate::cache::Cache;
-use crate::credentials::{Capability, Credentials};
+use crate::callers::{Callers, Capability};
 use crate::device::{Caller, Reply};
 use crate::errno;
 use crate::volume::Volume;
@@ -36,7 +36,7 @@ pub(super) struct Changer {
 
 impl Changer {
     fn is_privileged(self) -> bool {
-        self.keeps_set_ids.unwrap_or_else(|| Credentials::of(self.caller).has(Capability::KeepSetIds))
+        self.keeps_set_ids.unwrap_or_else(|| Callers::host().credentials(self.caller).has(Capability::KeepSetIds))
     }
 
     /// The mode to set if the file must lose its set-group-id bit but is not group-executable. `clear_set_ids` leaves
@@ -46,7 +46,7 @@ impl Changer {
         let loses = left & SET_GROUP_ID != 0
             && self.caller.gid != file.gid
             && !self.is_privileged()
-            && !Credentials::of(self.caller).acts_as_member(file.gid, self.device);
+            && !Callers::host().credentials(self.caller).acts_as_member(file.gid, self.device);
         loses.then_some(left & !SET_GROUP_ID | ONLY_CLEARS_SET_IDS)
     }
 

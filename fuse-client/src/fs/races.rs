@@ -7,10 +7,10 @@
 
 use super::common::Common;
 use super::retries::Retries;
-use crate::cache::{Cache, Place, is_revalidating};
+use crate::cache::{Cache, Place};
+use crate::callers::{Callers, Question};
 use crate::device::Reply;
 use crate::pool;
-use crate::system_call::rename_target;
 use crate::volume::Volume;
 use holdfast_types::InodeId;
 use rustix::io::Errno;
@@ -38,16 +38,16 @@ impl RenameRaces {
         then: impl FnOnce(Reply, Place) + Send + 'static,
     ) {
         let thread = reply.pid();
-        let may_race = thread != 0 && self.volume.cache_ttl().is_zero();
-        if !(may_race && self.cache.aliases().has_other(found, &place) && self.retries.may_retry(thread)) {
+        let may_race = self.volume.cache_ttl().is_zero() && self.cache.aliases().has_other(found, &place);
+        if !may_race || Callers::host().is_hidden(Question::SystemCall, thread) || !self.retries.may_retry(thread) {
             self.cache.aliases().put(found, &place);
             return then(reply, place);
         }
         let this = self.clone();
         pool::run(move || {
-            let is_target = rename_target(thread).is_some_and(|target| target == place.name.as_bytes());
+            let is_target = Callers::host().renames_to(thread, place.name.as_bytes()) == Ok(true);
             // The kernel would ignore the error of a revalidation. If the inode differs, a lookup follows.
-            if is_target && is_revalidating(thread) {
+            if is_target && Callers::host().is_revalidating(thread) == Ok(true) {
                 return then(reply, place);
             }
             this.cache.aliases().put(found, &place);

@@ -15,8 +15,8 @@ use super::retries::{Hold, Retries, is_gone};
 use super::waiting::Patience;
 use crate::attrs::deleted_file;
 use crate::cache::{Cache, Place};
+use crate::callers::{Callers, SystemCall};
 use crate::device::{Answer, Caller, Reply};
-use crate::system_call::is_linking;
 use crate::volume::Volume;
 use crate::{errno, pool};
 use holdfast_client::{Call, ClientError, HandleId, OpenMode, Reply as Answered};
@@ -138,7 +138,7 @@ impl ReplacedNames {
         }
         let retries = self.retries.clone();
         pool::run(move || {
-            if !is_linking(reply.pid()) {
+            if !Callers::host().system_call(reply.pid()).is_ok_and(SystemCall::is_link) {
                 return reply.error(Errno::STALE);
             }
             retries.end(reply.pid());

@@ -13,7 +13,7 @@ use super::retries::{Retries, is_gone};
 use super::view::MountView;
 use crate::attrs::deleted_file;
 use crate::cache::Cache;
-use crate::credentials::Credentials;
+use crate::callers::Callers;
 use crate::device::{Answer, Caller, NewAttributes, Reply};
 use crate::errno;
 use holdfast_client::{Call, Reply as Answered};
@@ -151,7 +151,7 @@ impl AttributeChanges {
     fn change_no_owner(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId) {
         let this = self.clone();
         self.calls.ask_attributes(reply, inode, move |reply, attributes| {
-            if !Credentials::of(caller).acts_as_owner(attributes.uid, this.view.get().device) {
+            if !Callers::host().credentials(caller).acts_as_owner(attributes.uid, this.view.get().device) {
                 return this.replies.answer_attributes(reply, attributes);
             }
             let mut set = SetAttributes::default();

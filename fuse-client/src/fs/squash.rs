@@ -4,7 +4,7 @@
 //! Invariant: every other caller is held to the metadata service's rules ([`holdfast_wire::squash`]), so the service
 //! refuses no change that the mount has answered under a lease.
 
-use crate::credentials::Credentials;
+use crate::callers::Callers;
 use crate::device::Caller;
 use holdfast_client::Call;
 use holdfast_types::{FileName, InodeId};
@@ -71,7 +71,9 @@ impl Checks {
         // The mount's own lookups show nothing to any program.
         let mut left = if is_walker { Vec::new() } else { checks(call) };
         let is_root = caller.uid == 0
-            || (caller.uid == Caller::UNKNOWN_ID && !left.is_empty() && Credentials::of(caller).may_be_root());
+            || (caller.uid == Caller::UNKNOWN_ID
+                && !left.is_empty()
+                && Callers::host().credentials(caller).may_be_root());
         // The kernel has checked the others, and the service has no rule about reading.
         left.retain(|check| is_root || !matches!(check.need, Need::Bits(READ | SEARCH)));
         Ok(Self { is_root, left })

@@ -12,6 +12,7 @@
 //!
 //! A request may make several calls in sequence. Its state is kept until the last one ends.
 
+use crate::callers::{Callers, Pending, Unknown};
 use foldhash::{HashMap, HashSet};
 use holdfast_client::CallId;
 use parking_lot::Mutex;
@@ -69,15 +70,15 @@ impl Request {
     }
 
     /// Whether to cancel it now. May block while the caller is in `exec`, which may wait for this request.
-    fn is_over(&self) -> bool {
+    fn is_over(&self, callers: &Callers) -> bool {
         let is_late = self.begun.elapsed() >= SHORT;
         let is_given_up = match self.patience {
             Patience::Long | Patience::ForLock => false,
-            Patience::UnlessStuck => self.stays_stuck() || (is_late && was_killed(self.pid)),
-            Patience::LongUnlessUnmounting => is_late && unmounts(self.pid),
-            Patience::LongUnlessKilled => is_late && was_killed(self.pid),
+            Patience::UnlessStuck => self.stays_stuck() || (is_late && callers.was_killed(self.pid) == Ok(true)),
+            Patience::LongUnlessUnmounting => is_late && callers.is_umount(self.pid) == Ok(true),
+            Patience::LongUnlessKilled => is_late && callers.was_killed(self.pid) == Ok(true),
         };
-        is_given_up || self.is_ended_by_signal()
+        is_given_up || self.is_ended_by_signal(callers)
     }
 
     fn stays_stuck(&self) -> bool {
@@ -85,16 +86,16 @@ impl Request {
     }
 
     /// Whether a signal cancels it now. Never waits for the caller.
-    fn is_ended_by_signal(&self) -> bool {
+    fn is_ended_by_signal(&self, callers: &Callers) -> bool {
         let Some(since) = self.interrupted.map(|at| at.elapsed()) else { return false };
         if self.patience == Patience::ForLock && (self.stuck.is_some() || self.begun.elapsed() >= FREE_LOCK_MAX) {
             return true;
         }
-        match pending(self.pid) {
-            Pending::Kill => true,
-            Pending::End => self.stays_stuck(),
-            Pending::Other => self.stays_stuck() && since >= INTERRUPT_PATIENCE,
-            Pending::Harmless => false,
+        match callers.pending_signals(self.pid) {
+            Ok(Pending::Kill) => true,
+            Ok(Pending::End) => self.stays_stuck(),
+            Ok(Pending::Other) | Err(Unknown) => self.stays_stuck() && since >= INTERRUPT_PATIENCE,
+            Ok(Pending::Harmless) => false,
         }
     }
 }
@@ -119,6 +120,7 @@ impl State {
 
 /// The waiting requests.
 pub struct Waiting {
+    callers: &'static Callers,
     is_stuck: Box<dyn Fn(Option<CallId>) -> bool + Send + Sync>,
     state: Mutex<State>,
     /// Notified when the sweep gets a request to check.
@@ -127,8 +129,8 @@ pub struct Waiting {
 
 impl Waiting {
     /// `is_stuck` tells whether a request with this call, or without one, may wait without end.
-    pub fn new(is_stuck: impl Fn(Option<CallId>) -> bool + Send + Sync + 'static) -> Self {
-        Self { is_stuck: Box::new(is_stuck), state: Mutex::default(), watch_begun: Notify::new() }
+    pub fn new(callers: &'static Callers, is_stuck: impl Fn(Option<CallId>) -> bool + Send + Sync + 'static) -> Self {
+        Self { callers, is_stuck: Box::new(is_stuck), state: Mutex::default(), watch_begun: Notify::new() }
     }
 
     /// Records whether a request is stuck now. Returns it, unless it was answered meanwhile.
@@ -167,7 +169,7 @@ impl Waiting {
         if request.is_some_and(|request| request.is_watched()) {
             self.watch_begun.notify_one();
         }
-        request.is_some_and(|request| request.is_ended_by_signal())
+        request.is_some_and(|request| request.is_ended_by_signal(self.callers))
     }
 
     /// Records the call's id. A request's calls are sequential, so the highest id is the current call.
@@ -189,7 +191,7 @@ impl Waiting {
     /// Whether a request that has begun should stop waiting now.
     pub fn is_over(&self, unique: u64) -> bool {
         let request = self.state.lock().requests.get(&unique).copied();
-        request.is_some_and(|request| request.is_over())
+        request.is_some_and(|request| request.is_over(self.callers))
     }
 
     /// The number of waiting requests.
@@ -219,7 +221,7 @@ impl Waiting {
         drop(state);
         self.watch_begun.notify_one();
         let request = self.note_stuck(unique, request.call)?;
-        request.call.filter(|_| request.is_ended_by_signal())
+        request.call.filter(|_| request.is_ended_by_signal(self.callers))
     }
 
     /// Calls that have waited long enough, or whose callers are being killed. May block on a caller, which other
@@ -244,109 +246,43 @@ impl Waiting {
             *request
         };
         let request = self.note_stuck(unique, request.call)?;
-        let is_over = request.is_over();
+        let is_over = request.is_over(self.callers);
         self.state.lock().change(unique, |request| request.is_inspected = false);
         request.call.filter(|_| is_over)
-    }
-}
-
-/// The signals pending for a waiting thread.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pending {
-    /// The thread is being killed, or is gone.
-    Kill,
-    /// A termination signal that the thread handles.
-    End,
-    /// Only other signals that the thread handles, or none.
-    Harmless,
-    /// A signal that it does not handle, or nothing is known.
-    Other,
-}
-
-/// Whether a thread is being killed, or is gone.
-pub(crate) fn is_being_killed(pid: u32) -> bool {
-    pending(pid) == Pending::Kill
-}
-
-fn pending(pid: u32) -> Pending {
-    if pid == 0 {
-        return Pending::Other;
-    }
-    match holdfast_mounts::read_proc(format!("/proc/{pid}/status")) {
-        Ok(status) => pending_in(&status),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Pending::Kill,
-        Err(_) => Pending::Other,
-    }
-}
-
-/// Whether a process is `umount(8)`.
-fn unmounts(pid: u32) -> bool {
-    pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"umount\n")
-}
-
-/// Whether a thread is exiting because of a signal.
-fn was_killed(pid: u32) -> bool {
-    const PF_SIGNALED: u32 = 0x400;
-    let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The flags are the seventh field after the name, which is in parentheses and may contain any byte.
-    let fields = String::from_utf8_lossy(stat.rsplit(|byte| *byte == b')').next().unwrap_or_default());
-    let flags = fields.split_whitespace().nth(6).and_then(|flags| flags.parse::<u32>().ok());
-    flags.is_some_and(|flags| flags & PF_SIGNALED != 0)
-}
-
-fn pending_in(status: &str) -> Pending {
-    let bit = |signal: i32| 1u64 << (signal - 1);
-    let set = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        line.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).unwrap_or(0)
-    };
-    let blocked = set("SigBlk:");
-    let all = set("SigPnd:") | set("ShdPnd:");
-    // The kernel does not turn a signal that dumps core into SIGKILL.
-    let dumps_core =
-        [libc::SIGQUIT, libc::SIGABRT, libc::SIGSEGV, libc::SIGBUS, libc::SIGXCPU].map(bit).iter().sum::<u64>();
-    let fatal = bit(libc::SIGKILL) | (dumps_core & !blocked & !set("SigCgt:") & !set("SigIgn:"));
-    if all & fatal != 0 {
-        Pending::Kill
-    } else if all & !blocked & (bit(libc::SIGINT) | bit(libc::SIGTERM) | bit(libc::SIGQUIT)) != 0 {
-        Pending::End
-    } else if all & !blocked & !set("SigCgt:") != 0 {
-        Pending::Other
-    } else {
-        Pending::Harmless
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::callers::Fake;
 
     const GONE: u32 = u32::MAX - 7;
 
     #[test]
-    fn pending_signals_are_read_from_proc() {
-        let read = |own: &str, shared: &str, blocked: &str| {
-            pending_in(&format!(
-                "Name:\tdd\nSigPnd:\t{own}\nShdPnd:\t{shared}\nSigBlk:\t{blocked}\nSigCgt:\t0000000000002000\n"
-            ))
-        };
-        assert_eq!(read("0000000000000100", "0000000000000000", "0000000000000000"), Pending::Kill);
-        assert_eq!(read("0000000000000000", "0000000000000100", "0000000000000000"), Pending::Kill);
-        assert_eq!(read("0000000000000000", "0000000000004000", "0000000000000000"), Pending::End);
-        assert_eq!(read("0000000000000002", "0000000000000000", "0000000000000000"), Pending::End);
-        assert_eq!(
-            read("0000000000000002", "0000000000000000", "0000000000000002"),
-            Pending::Harmless,
-            "it is blocked"
+    fn a_signal_that_the_caller_survives_cancels_only_a_stuck_call() {
+        let kernel = Fake::permissive().with_thread(7, "status", "ShdPnd:\t4000\nSigCgt:\t4000\n").with_thread(
+            8,
+            "status",
+            "ShdPnd:\t80000\n",
         );
-        assert_eq!(read("0000000000002000", "0000000000000000", "0000000000000000"), Pending::Harmless, "a timer");
-        assert_eq!(read("0000000000002020", "0000000000000000", "0000000000000000"), Pending::Kill, "SIGABRT");
-        assert_eq!(pending(std::process::id()), Pending::Harmless);
+        let callers = Box::leak(Box::new(Callers::new(kernel)));
+        for (pid, what) in [(7, "a handled SIGTERM"), (8, "Ctrl-Z"), (9, "hidepid"), (0, "another PID namespace")] {
+            for is_stuck in [false, true] {
+                let waiting = Waiting::new(callers, move |_| is_stuck);
+                waiting.begin(1, pid, Patience::Long);
+                waiting.started(1, CallId(5));
+                assert_eq!(waiting.interrupted(1), None, "{what}");
+                let long_ago = Instant::now().checked_sub(INTERRUPT_PATIENCE);
+                waiting.state.lock().change(1, |request| (request.interrupted, request.stuck) = (long_ago, long_ago));
+                assert_eq!(waiting.overdue().len(), usize::from(is_stuck), "{what}");
+            }
+        }
     }
 
     #[test]
     fn only_a_hidden_caller_is_cancelled_long_after_a_harmless_signal() {
-        let waiting = Waiting::new(|_| true);
+        let waiting = Waiting::new(Callers::host(), |_| true);
         for (unique, pid) in [(1, std::process::id()), (2, 0)] {
             waiting.begin(unique, pid, Patience::Long);
             waiting.started(unique, CallId(unique));
@@ -358,7 +294,7 @@ mod tests {
 
     #[test]
     fn only_a_dying_caller_is_cancelled_at_once() {
-        let waiting = Waiting::new(|_| true);
+        let waiting = Waiting::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, std::process::id(), Patience::Long));
         assert!(!waiting.begin(2, GONE, Patience::Long), "not interrupted");
         waiting.started(1, CallId(10));
@@ -374,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_signal_between_two_calls_of_one_request_is_not_forgotten() {
-        let waiting = Waiting::new(|_| true);
+        let waiting = Waiting::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, GONE, Patience::Long));
         waiting.started(1, CallId(5));
         assert_eq!(waiting.interrupted(1), Some(CallId(5)));
@@ -389,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_sweep_that_is_blocked_on_one_caller_holds_up_no_other() {
-        let waiting = Waiting::new(|_| true);
+        let waiting = Waiting::new(Callers::host(), |_| true);
         for unique in [1, 2] {
             waiting.begin(unique, GONE, Patience::Long);
             waiting.started(unique, CallId(unique));
@@ -401,7 +337,7 @@ mod tests {
 
     #[test]
     fn a_wait_for_a_lock_ends_with_any_signal() {
-        let waiting = Waiting::new(|_| true);
+        let waiting = Waiting::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, std::process::id(), Patience::ForLock));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
@@ -410,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_stuck_unlock_is_cancelled_without_a_signal() {
-        let waiting = Waiting::new(|_| true);
+        let waiting = Waiting::new(Callers::host(), |_| true);
         assert!(!waiting.begin(1, 0, Patience::UnlessStuck));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
@@ -424,7 +360,7 @@ mod tests {
 
     #[test]
     fn an_interrupt_cancels_the_requests_current_call() {
-        let waiting = Waiting::new(|_| true);
+        let waiting = Waiting::new(Callers::host(), |_| true);
         waiting.begin(1, 0, Patience::Long);
         waiting.begin(1, 0, Patience::Long);
         waiting.end(1);

@@ -6,7 +6,7 @@ use super::owners::{OwnerChecks, Right};
 use super::replaced::{LINKABLE, ReplacedNames};
 use super::retries::is_gone;
 use crate::cache::Cache;
-use crate::credentials::{Capability, Credentials};
+use crate::callers::{Callers, Capability};
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
 use crate::volume::Volume;
@@ -139,7 +139,7 @@ impl Xattrs {
             Ok(Answered::Names(mut names)) => {
                 // The kernel guards the values of trusted attributes, but leaves their names to the file system.
                 let is_trusted = |name: &Bytes| name.starts_with(TRUSTED);
-                if names.iter().any(is_trusted) && !Credentials::of(caller).has(Capability::Administer) {
+                if names.iter().any(is_trusted) && !Callers::host().credentials(caller).has(Capability::Administer) {
                     names.retain(|name| !is_trusted(name));
                 }
                 let mut list = BytesMut::with_capacity(names.iter().map(|name| name.len() + 1).sum());

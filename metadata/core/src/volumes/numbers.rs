@@ -77,7 +77,8 @@ impl UnusedNumbers {
         if self.0.is_empty() || kind(inode).is_some() {
             return None;
         }
-        let has_number = |other| self.0.get(&other).is_some_and(|all| all.iter().any(|range| range.contains(&inode.0)));
+        let has_number =
+            |other: SessionId| self.0.get(&other).is_some_and(|all| all.iter().any(|range| range.contains(&inode.0)));
         let (owner, _) = machine.sessions().of(volume).find(|(other, _)| *other != session && has_number(*other))?;
         let mut leases = machine.logged_leases().inodes_with(volume, Rights::CHANGE);
         let (directory, _) =

@@ -6,9 +6,9 @@
 //!
 //! Every function here may block, so only threads of [`crate::pool`] call them.
 
-use crate::device::kernel::read_memory;
+use super::source::Thread;
+use super::status::field;
 use holdfast_types::InodeId;
-use rustix::fs::{AtFlags, CWD, StatxFlags};
 use std::time::{Duration, Instant};
 
 /// How long to wait for a caller that has sent its request and was preempted before it went to sleep.
@@ -32,10 +32,10 @@ pub struct SystemCall {
 
 impl SystemCall {
     /// The call of a thread that has sent a request, once it sleeps.
-    pub fn of(thread: u32) -> Option<Self> {
+    pub(super) fn of(thread: Thread<'_>) -> Option<Self> {
         let mut first_seen_running = None;
         loop {
-            let line = read(thread, "syscall")?;
+            let line = thread.read("syscall")?;
             if !line.starts_with("running") {
                 return Self::parse(&line);
             }
@@ -45,6 +45,15 @@ impl SystemCall {
                 return None;
             }
             std::thread::sleep(POLL);
+        }
+    }
+
+    /// Whether it is a `link(2)`.
+    pub fn is_link(self) -> bool {
+        match self.number {
+            #[cfg(target_arch = "x86_64")]
+            libc::SYS_link => true,
+            number => number == libc::SYS_linkat,
         }
     }
 
@@ -67,9 +76,8 @@ struct Segment {
 }
 
 /// A call of the `write` family.
-#[derive(Debug)]
-pub struct WriteCall {
-    thread: u32,
+pub struct WriteCall<'a> {
+    thread: Thread<'a>,
     inode: InodeId,
     /// The `RWF_*` flags.
     flags: i32,
@@ -78,9 +86,9 @@ pub struct WriteCall {
     pub kernel_size: u64,
 }
 
-impl WriteCall {
+impl<'a> WriteCall<'a> {
     /// The call in which a thread writes to `inode`, if it is one and can be read.
-    pub fn of(thread: u32, inode: InodeId) -> Option<Self> {
+    pub(super) fn of(thread: Thread<'a>, inode: InodeId) -> Option<Self> {
         let SystemCall { number, arguments: [descriptor, address, count, _, _, flags] } = SystemCall::of(thread)?;
         let segments = match number {
             libc::SYS_write | libc::SYS_pwrite64 => vec![Segment { address, length: count }],
@@ -88,10 +96,8 @@ impl WriteCall {
             _ => return None,
         };
         let flags = if number == libc::SYS_pwritev2 { flags as i32 } else { 0 };
-        // With this flag the kernel answers from its cache, and sends the mount no request.
-        let path = format!("/proc/{thread}/task/{thread}/fd/{}", descriptor as u32);
-        let file = rustix::fs::statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO | StatxFlags::SIZE).ok()?;
-        (file.stx_ino == inode.0).then_some(Self { thread, inode, flags, segments, kernel_size: file.stx_size })
+        let file = thread.source.target(&thread.path(&format!("fd/{}", descriptor as u32)))?;
+        (file.inode == inode).then_some(Self { thread, inode, flags, segments, kernel_size: file.size })
     }
 
     /// Whether it appends, through a descriptor that has `O_APPEND` or not.
@@ -105,8 +111,8 @@ impl WriteCall {
     }
 
     /// The offset at which the kernel cuts the caller's writes short (`RLIMIT_FSIZE`).
-    pub fn offset_limit(&self) -> u64 {
-        let limits = read(self.thread, "limits").unwrap_or_default();
+    pub(super) fn offset_limit(&self) -> u64 {
+        let limits = self.thread.read("limits").unwrap_or_default();
         let limit = limits.lines().find_map(|line| line.strip_prefix("Max file size")?.split_whitespace().next());
         limit.and_then(|limit| limit.parse().ok()).unwrap_or(u64::MAX)
     }
@@ -115,7 +121,7 @@ impl WriteCall {
     pub fn may_map_its_file(&self) -> bool {
         let inode = self.inode.0.to_string();
         let names_inode = |line: &str| line.split_whitespace().nth(4) == Some(inode.as_str());
-        read(self.thread, "maps").is_none_or(|maps| maps.lines().any(names_inode))
+        self.thread.read("maps").is_none_or(|maps| maps.lines().any(names_inode))
     }
 
     /// Whether the call's bytes begin with these.
@@ -130,7 +136,7 @@ impl WriteCall {
         for Segment { address, length } in cut(&self.segments, start, end) {
             let filled = data.len();
             data.resize(filled + length as usize, 0);
-            let copied = read_memory(self.thread, address, &mut data[filled..]).unwrap_or(0);
+            let copied = self.thread.memory(address, &mut data[filled..]).unwrap_or(0);
             data.truncate(filled + copied);
             if copied as u64 != length {
                 return;
@@ -139,22 +145,8 @@ impl WriteCall {
     }
 }
 
-/// Whether the thread is in a `link(2)`.
-pub fn is_linking(thread: u32) -> bool {
-    match SystemCall::of(thread).map(|call| call.number) {
-        #[cfg(target_arch = "x86_64")]
-        Some(libc::SYS_link) => true,
-        number => number == Some(libc::SYS_linkat),
-    }
-}
-
-/// Whether the thread is in an `open_by_handle_at(2)`.
-pub fn is_opening_handle(thread: u32) -> bool {
-    SystemCall::of(thread).is_some_and(|call| call.number == libc::SYS_open_by_handle_at)
-}
-
-/// The last component of the new path, if the thread is in a `rename(2)`.
-pub fn rename_target(thread: u32) -> Option<Vec<u8>> {
+/// Whether the thread is in a `rename(2)` whose new path ends in `name`.
+pub fn renames_to(thread: Thread<'_>, name: &[u8]) -> Option<bool> {
     let call = SystemCall::of(thread)?;
     let address = match call.number {
         #[cfg(target_arch = "x86_64")]
@@ -162,28 +154,28 @@ pub fn rename_target(thread: u32) -> Option<Vec<u8>> {
         #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
         libc::SYS_renameat => call.arguments[3],
         libc::SYS_renameat2 => call.arguments[3],
-        _ => return None,
+        _ => return Some(false),
     };
-    path(thread, address)?.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()).map(<[u8]>::to_vec)
+    Some(path(thread, address)?.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()) == Some(name))
 }
 
 /// Reads a path from a thread's memory. The page after its end may not be mapped.
-fn path(thread: u32, address: u64) -> Option<Vec<u8>> {
+fn path(thread: Thread<'_>, address: u64) -> Option<Vec<u8>> {
     const PATH_BYTES_MAX: u64 = libc::PATH_MAX as u64;
     let mut bytes = vec![0; PATH_BYTES_MAX as usize];
     let first = PATH_BYTES_MAX - address % PATH_BYTES_MAX;
     let (head, tail) = bytes.split_at_mut(first as usize);
-    read_memory(thread, address, head).ok()?;
+    thread.memory(address, head)?;
     if !head.contains(&0) {
-        read_memory(thread, address.wrapping_add(first), tail).ok()?;
+        thread.memory(address.wrapping_add(first), tail)?;
     }
     bytes.truncate(bytes.iter().position(|byte| *byte == 0)?);
     Some(bytes)
 }
 
 /// How many write calls a thread has finished, which tells one call from the next. `None` without I/O accounting.
-pub fn writes_finished(thread: u32) -> Option<u64> {
-    read(thread, "io")?.lines().find_map(|line| line.strip_prefix("syscw:")?.trim().parse().ok())
+pub fn writes_finished(thread: Thread<'_>) -> Option<u64> {
+    field(&thread.read("io")?, "syscw:")?.parse().ok()
 }
 
 /// The parts of `segments` that hold the bytes from `start` to `end` of their concatenation.
@@ -203,27 +195,22 @@ fn cut(segments: &[Segment], start: u64, end: u64) -> Vec<Segment> {
 }
 
 /// Reads an array of `struct iovec` from a thread's memory.
-fn segments(thread: u32, address: u64, count: u64) -> Option<Vec<Segment>> {
+fn segments(thread: Thread<'_>, address: u64, count: u64) -> Option<Vec<Segment>> {
     let mut array = vec![0; count.min(SEGMENTS_MAX) as usize * SEGMENT_BYTES];
-    read_memory(thread, address, &mut array).ok().filter(|copied| *copied == array.len())?;
+    thread.memory(address, &mut array).filter(|copied| *copied == array.len())?;
     let (words, _) = array.as_chunks();
     let (pairs, _) = words.as_chunks();
     let word = |bytes| usize::from_ne_bytes(bytes) as u64;
     Some(pairs.iter().map(|&[address, length]| Segment { address: word(address), length: word(length) }).collect())
 }
 
-fn run_time(thread: u32) -> Option<Duration> {
-    read(thread, "schedstat")?.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
-}
-
-/// A file of a thread in `/proc`. Bytes that are not UTF-8, as in the names of mapped files, are replaced.
-fn read(thread: u32, file: &str) -> Option<String> {
-    let bytes = std::fs::read(format!("/proc/{thread}/task/{thread}/{file}")).ok()?;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+fn run_time(thread: Thread<'_>) -> Option<Duration> {
+    thread.read("schedstat")?.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::source::Proc;
     use super::*;
 
     #[test]
@@ -246,7 +233,13 @@ mod tests {
         let mut segments = ranges.map(segment).to_vec();
         // Nothing is mapped at address 0, so the copy ends there.
         segments.extend([Segment { address: 0, length: 5 }, segment(0..5)]);
-        let call = WriteCall { thread: std::process::id(), inode: InodeId(7), flags: 0, segments, kernel_size: 0 };
+        let call = WriteCall {
+            thread: Thread { source: &Proc, id: std::process::id() },
+            inode: InodeId(7),
+            flags: 0,
+            segments,
+            kernel_size: 0,
+        };
         for start in 0..=whole.len() {
             for end in start..=call.length() as usize {
                 let mut data = Vec::new();

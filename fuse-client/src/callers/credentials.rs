@@ -11,6 +11,8 @@
 //! counts as a file's owner or as a member of its group if it is that through any mount that it can see, since it could
 //! make the same call there.
 
+use super::source::Thread;
+use super::status;
 use crate::device::{Caller, idmap};
 use rustix::fs::Dev;
 
@@ -32,9 +34,9 @@ const USERS: usize = 0;
 const GROUPS: usize = 1;
 
 /// A caller's ids, as this process's user namespace names them, and its effective capabilities.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Credentials {
-    thread: u32,
+pub struct Credentials<'a> {
+    /// `None` if it is not visible.
+    thread: Option<Thread<'a>>,
     /// Its user, and its groups.
     ids: [Vec<u32>; 2],
     capabilities: u64,
@@ -43,31 +45,32 @@ pub struct Credentials {
     is_kernel_thread: bool,
 }
 
-impl Credentials {
+impl<'a> Credentials<'a> {
     /// Reads the credentials of a caller that is waiting for a reply.
-    pub fn of(caller: Caller) -> Self {
-        let read = |process: &str, file: &str| holdfast_mounts::read_proc(format!("/proc/{process}/{file}")).ok();
-        let thread = caller.pid.to_string();
-        let Some(mut found) = read(&thread, "status").and_then(|status| Self::parse(&status, caller)) else {
-            return Self::of_request(caller);
-        };
+    pub(super) fn of(thread: Thread<'a>, caller: Caller) -> Option<Self> {
+        let mut found = Self::parse(&thread.read("status")?, caller)?;
         // Any user can have all capabilities in a user namespace of their own.
-        if found.capabilities != 0 && read(&thread, "uid_map") != read("self", "uid_map") {
-            found.namespace = Some(["uid_map", "gid_map"].map(|file| read(&thread, file).unwrap_or_default()));
+        if found.capabilities != 0 && thread.read("uid_map") != thread.source.read("self/uid_map") {
+            found.namespace = Some(["uid_map", "gid_map"].map(|file| thread.read(file).unwrap_or_default()));
         }
-        found
+        Some(found)
+    }
+
+    /// Makes the idmapped mounts count that this thread can see.
+    pub(super) fn with_mounts_of(self, thread: Option<Thread<'a>>) -> Self {
+        Self { thread, ..self }
     }
 
     /// What the request alone tells.
-    fn of_request(caller: Caller) -> Self {
+    pub(super) fn of_request(caller: Caller) -> Self {
         let ids = [caller.uid, caller.gid].map(|id| Vec::from_iter((id != Caller::UNKNOWN_ID).then_some(id)));
         let capabilities = if caller.uid == 0 { u64::MAX } else { 0 };
-        Self { thread: caller.pid, ids, capabilities, namespace: None, is_kernel_thread: false }
+        Self { thread: None, ids, capabilities, namespace: None, is_kernel_thread: false }
     }
 
     /// `None` if the status is not of this caller, which then runs with overridden credentials.
     fn parse(status: &str, caller: Caller) -> Option<Self> {
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::split_whitespace);
+        let field = |name: &str| status::field(status, name).map(str::split_whitespace);
         // Every kernel whose requests may name no user has this field.
         if field("Kthread:").is_some_and(|mut words| words.next() == Some("1")) {
             return Some(Self { is_kernel_thread: true, ..Self::of_request(caller) });
@@ -76,7 +79,7 @@ impl Credentials {
         let uid = file_system_id("Uid:")?;
         let gid = file_system_id("Gid:")?;
         let groups = field("Groups:")?.filter_map(|group| group.parse().ok()).chain([gid]).collect();
-        let capabilities = u64::from_str_radix(field("CapEff:")?.next()?, 16).ok()?;
+        let capabilities = status::bits(status, "CapEff:")?;
         let found = Self { ids: [vec![uid], groups], capabilities, ..Self::of_request(caller) };
         [uid, Caller::UNKNOWN_ID].contains(&caller.uid).then_some(found)
     }
@@ -118,7 +121,12 @@ impl Credentials {
             let is_in_reach = self.namespace.as_ref().is_none_or(|mappings| is_mapped(id, mappings));
             self.ids[kind].contains(&id) || (self.has_in_its_namespace(capability) && is_in_reach)
         };
-        let mut mounts = device.into_iter().flat_map(|device| idmap::of_mounts(self.thread, device));
+        let mut mounts = self
+            .thread
+            .zip(device)
+            .into_iter()
+            .filter_map(|(thread, device)| thread.source.id_mappings(thread.id, device))
+            .flatten();
         acts_as(stored) || mounts.any(|mappings| shown(&mappings[kind], stored).is_some_and(acts_as))
     }
 }
@@ -140,6 +148,7 @@ fn shown(mapping: &str, stored: u32) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::source::Proc;
     use super::*;
 
     const STATUS: &str = "Name:\tcp\nUid:\t0\t7\t0\t7\nGid:\t0\t8\t0\t8\nGroups:\t30 31 \nCapEff:\t0000000000000008\n";
@@ -151,7 +160,7 @@ mod tests {
             assert_eq!([8, 31, 7].map(|gid| found.acts_as_member(gid, None)), [true, true, false]);
             assert!(found.has(Capability::ActAsOwner) && !found.has(Capability::Administer));
         }
-        assert_eq!(Credentials::parse(STATUS, Caller { uid: 0, gid: 8, pid: 1 }), None);
+        assert!(Credentials::parse(STATUS, Caller { uid: 0, gid: 8, pid: 1 }).is_none());
     }
 
     #[test]
@@ -178,20 +187,23 @@ mod tests {
             std::fs::write("/proc/thread-self/comm", b"cut-\xd0").expect("renamed");
             let link = std::fs::read_link("/proc/thread-self").expect("a link");
             let pid = link.file_name().and_then(|name| name.to_str()?.parse().ok()).expect("a thread id");
-            Credentials::of(Caller { uid: Caller::UNKNOWN_ID, gid: Caller::UNKNOWN_ID, pid })
+            Credentials::of(
+                Thread { source: &Proc, id: pid },
+                Caller { uid: Caller::UNKNOWN_ID, gid: Caller::UNKNOWN_ID, pid },
+            )
         });
-        assert_eq!(found.join().expect("no panic").ids[USERS], [rustix::process::geteuid().as_raw()]);
+        assert_eq!(found.join().expect("no panic").expect("visible").ids[USERS], [rustix::process::geteuid().as_raw()]);
     }
 
     #[test]
     fn an_unknown_caller_is_squashed() {
-        let may_be_root = |uid| Credentials::of(Caller { uid, gid: 0, pid: 0 }).may_be_root();
+        let may_be_root = |uid| Credentials::of_request(Caller { uid, gid: 0, pid: 0 }).may_be_root();
         assert_eq!([0, 1000, Caller::UNKNOWN_ID].map(may_be_root), [true, false, true]);
     }
 
     #[test]
     fn an_invisible_caller_is_privileged_only_as_root() {
-        let administers = |uid| Credentials::of(Caller { uid, gid: 0, pid: 0 }).has(Capability::Administer);
+        let administers = |uid| Credentials::of_request(Caller { uid, gid: 0, pid: 0 }).has(Capability::Administer);
         assert_eq!([0, 1000, Caller::UNKNOWN_ID].map(administers), [true, false, false]);
     }
 }
