@@ -22,6 +22,7 @@ mod fsck;
 mod full_disk;
 mod given_up;
 mod health;
+mod history;
 mod holes;
 mod host_death;
 mod idle;

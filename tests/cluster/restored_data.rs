@@ -35,7 +35,7 @@ fn await_stored(lab: &Lab, bytes_max: u64) {
 }
 
 /// Kills every process, and restores the only metadata server. Returns what the restore reports.
-fn restore(lab: &mut Lab, backup: &str) -> Value {
+pub fn restore(lab: &mut Lab, backup: &str) -> Value {
     let directory = lab.folder().join("cluster/metadata-1");
     for name in ["metadata-1", "storage-1"] {
         lab.server(name).expect("ours").kill().expect("killed");

@@ -16,6 +16,7 @@ mod events;
 mod fsck;
 mod held_tables;
 mod holders;
+pub mod holds;
 mod in_pods;
 mod last_backup;
 mod lost;
@@ -23,6 +24,7 @@ mod metadata;
 mod moves;
 mod names;
 mod output;
+pub mod own_mount;
 mod pools;
 mod progress;
 mod rates;
@@ -43,6 +45,7 @@ mod volume_backup;
 mod zeros;
 
 pub use backup::write_metadata;
+pub use common::labelled_volumes;
 pub use confirm::Prompt;
 
 use crate::args::{Admin, AdminCommand, CLUSTER_DEFAULT, MetadataCommand};

@@ -4,6 +4,7 @@ use super::clock::date;
 use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
 use super::names;
 use super::output::Output;
+use super::own_mount;
 use crate::args::{MaybeRules, ScheduleArguments, ScheduleCommand, TargetCommand};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError, Schedules};
@@ -225,6 +226,12 @@ async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments, output
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
     let mut facts = describe(cluster, name).await?;
     schedules.of_volume(facts.record.id).await?;
+    if let Some(to) = &given.to {
+        let url = schedules.targets().await?.remove(to).map(|target| target.url);
+        if let Some(url) = url.or_else(|| to.contains('/').then(|| to.clone())) {
+            own_mount::refuse(cluster, name, &url).await?;
+        }
+    }
     loop {
         let mut labels = facts.labels.clone();
         after(cluster, Schedule::of(&labels).unwrap_or_default(), given).await?.write(&mut labels);

@@ -4,7 +4,7 @@ use super::clock::date;
 use super::common::{LEADER_TIMEOUT, ask_map, print_table, unexpected_response};
 use super::confirm::Prompt;
 use super::output::Output;
-use super::schedule::{describe, require_target};
+use super::schedule::{describe, relabel, require_target};
 use crate::args::{NewStandby, StandbyCommand};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_backup::{BackupId, VolumeKey, keep_contents};
@@ -15,7 +15,7 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response, create_volume};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::scheduler::StandbyStatus;
-use holdfast_wire::standby::Following;
+use holdfast_wire::standby::{Following, RELEASED_LABEL};
 use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub struct StandbyReport {
     taken_at: Option<String>,
     lag_seconds: u64,
     max_lag_seconds: u64,
-    /// `starting`, `following`, `behind`, `failed` or `stopped`.
+    /// `starting`, `following`, `behind`, `held`, `failed` or `stopped`.
     state: &'static str,
     error: Option<String>,
 }
@@ -49,6 +49,7 @@ impl StandbyReport {
         let point = status.point();
         let state = match point {
             _ if status.standby.is_stopped => "stopped",
+            _ if status.held().is_some() => "held",
             _ if status.error().is_some() => "failed",
             None => "starting",
             Some(_) if status.is_behind() => "behind",
@@ -99,6 +100,7 @@ pub async fn run(cluster: &Cluster, command: StandbyCommand, prompt: Prompt, out
             print_table(&std::iter::once(head).chain(reports.into_iter().map(StandbyReport::row)).collect::<Vec<_>>())
         }
         StandbyCommand::Wait { name } => wait(cluster, &name, output).await,
+        StandbyCommand::Accept { name } => accept(cluster, &name, prompt, output).await,
         StandbyCommand::Promote { name } => promote(cluster, &name, prompt, output).await,
         StandbyCommand::Cancel { name } => cancel(cluster, &name, output).await,
     }
@@ -198,6 +200,25 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
+    let status = get(cluster, name).await?;
+    let shown = escape::name(name);
+    let Some(((sides, _), point)) = status.held().zip(status.point()) else {
+        let text = format!("standby {shown} is not held, so there is nothing to accept");
+        return output.print(&json!({ "volume": name, "accepted": false }), text);
+    };
+    prompt.ask(&format!("This lets {name:?} give up its point: {sides}."))?;
+    let turn = point.turn.to_string();
+    let mut facts = describe(cluster, name).await?;
+    while facts.labels.get(RELEASED_LABEL) != Some(&turn) {
+        let mut labels = facts.labels.clone();
+        labels.insert(RELEASED_LABEL.into(), turn.clone());
+        facts = relabel(cluster, &facts, labels).await?;
+    }
+    let text = format!("standby {shown} gives up backup {}, and follows its source again", BackupId(point.backup));
+    output.print(&json!({ "volume": name, "accepted": true }), text)
 }
 
 async fn cancel(cluster: &Cluster, name: &str, output: Output) -> Result<()> {

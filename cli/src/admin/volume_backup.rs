@@ -4,17 +4,19 @@ use super::clock::date;
 use super::common::{LEADER_TIMEOUT, labelled_volumes, print_table, volumes};
 use super::confirm::Prompt;
 use super::copy::{control, print_extracted};
-use super::last_backup;
 use super::output::Output;
+use super::{holds, last_backup, own_mount};
 use crate::args::{BackupCommand, KeepArguments, RepositoryArguments};
 use crate::error::format_chain;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_backup::{
-    Affected, Backup, BackupId, Control, Copied, Extract, Keep, Listing, Live, NewBackup, Options, Prune, Repository,
-    Restore, UNREAD_CAUSE, VolumeKey,
+    Affected, Backup, BackupId, Control, Copied, Extract, Hold, Keep, Listing, Live, NewBackup, Options, Prune,
+    Repository, Restore, UNREAD_CAUSE, VolumeKey,
 };
 use holdfast_client::{Cluster, ClusterFile, Snapshots};
 use holdfast_types::{escape, readable};
+use holdfast_wire::branches::FIRST_BRANCH;
+use holdfast_wire::scheduler::Target;
 use holdfast_wire::snapshot::split_name;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -34,6 +36,7 @@ pub fn names_volume(command: &BackupCommand) -> bool {
     matches!(
         command,
         BackupCommand::Extract { .. }
+            | BackupCommand::Accept { .. }
             | BackupCommand::List { volume: Some(_), .. }
             | BackupCommand::Prune { volume: Some(_), .. }
     )
@@ -62,45 +65,94 @@ pub async fn run(
                 let key = listing.volume(&name, &live_if_known(cluster).await)?;
                 listing.backups.retain(|backup| Some(backup.origin.key()) == key);
             }
+            warn_of(&listing.holds(), &repository);
             list(listing, output)
         }
         BackupCommand::Verify { repository, ids, quick } => {
             verify(&open(&repository).await?, &ids, quick, output).await
         }
-        BackupCommand::Restore { repository, backup, new_name, replicas, pool, salvage } => {
-            let repository = open(&repository).await?;
+        BackupCommand::Restore { repository: at, backup, new_name, replicas, pool, salvage } => {
+            let repository = open(&at).await?;
             let (file, cluster) = needed()?;
-            let backup = repository.list().await?.to_restore(backup.as_deref(), &live(file, cluster).await?)?;
+            let backup = choose(&repository.list().await?, backup.as_deref(), &live(file, cluster).await?, &at)?;
             let placement = holdfast_wire::pools::Placement { pool, replicas };
             restore(file, &repository, &Restore { backup, volume: new_name, placement, salvage }, output).await
         }
-        BackupCommand::Extract { repository, backup, what, salvage } => {
-            let repository = open(&repository).await?;
-            let backup = repository.list().await?.to_restore(Some(&backup), &live_if_known(cluster).await)?;
+        BackupCommand::Extract { repository: at, backup, what, salvage } => {
+            let repository = open(&at).await?;
+            let backup = choose(&repository.list().await?, Some(&backup), &live_if_known(cluster).await, &at)?;
             extract(&repository, backup, &Extract { path: what.path, to: what.to }, salvage, output).await
         }
-        BackupCommand::Prune { repository, ids, keep, volume, dry_run, abandon_after } => {
-            let repository = open(&repository).await?;
+        BackupCommand::Prune { repository: at, ids, keep, volume, dry_run, abandon_after } => {
+            let repository = open(&at).await?;
             let mut listing = repository.list().await?;
             if let Some(name) = volume {
-                let key = volume_to_prune(&listing, &name, &live_if_known(cluster).await)?;
+                let key = volume_to_change(&listing, &name, &live_if_known(cluster).await, "--volume ")?;
                 listing.backups.retain(|backup| backup.origin.key() == key);
             }
             let expired = rules(keep)?.map(|keep| keep.expired(&listing.backups)).unwrap_or_default();
+            let expired = listing.without_held(&expired);
             let wanted = Prune { remove: by_ids(&listing, &ids)?, expired, abandon_after: abandon_after.0 };
             let remove = [&wanted.remove[..], &wanted.expired[..]].concat();
+            let mut held = listing.holds();
+            held.retain(|hold| !remove.contains(&hold.kept.backup));
+            warn_of(&held, &at);
             if dry_run {
                 let lines: Vec<String> = remove.iter().map(|id| format!("would remove backup {id}")).collect();
                 let text = if lines.is_empty() { "would remove no backup".into() } else { lines.join("\n") };
-                return output.print(&json!({ "would_remove": texts(&remove) }), text).map(|()| ExitCode::SUCCESS);
+                let value = json!({ "would_remove": texts(&remove), "held": held_ids(&held) });
+                return output.print(&value, text).map(|()| ExitCode::SUCCESS);
             }
             if !remove.is_empty() {
                 prompt.ask(&format!("This removes {} permanently.", counted(remove.len(), "backup")))?;
             }
-            prune(&repository, &wanted, output).await
+            prune(&repository, &wanted, &held, output).await
+        }
+        BackupCommand::Accept { repository, volume } => {
+            accept(&open(&repository).await?, &volume, &live_if_known(cluster).await, prompt, output).await
         }
         BackupCommand::ChangeKey { repository, new_key_file } => change_key(&repository, &new_key_file, output).await,
     }
+}
+
+/// The backup that a text means. If that is the newest after a break, the operator learns of those from before.
+fn choose(listing: &Listing, text: Option<&str>, live: &Live, at: &RepositoryArguments) -> Result<BackupId> {
+    let id = listing.to_restore(text, live)?;
+    let mut held = listing.holds();
+    held.retain(|hold| hold.newest.backup == id);
+    warn_of(&held, at);
+    Ok(id)
+}
+
+fn warn_of(held: &[Hold], at: &RepositoryArguments) {
+    let RepositoryArguments { url, endpoint, region, instance_credentials, key_file } = at.clone();
+    let key_file = key_file.map(|path| path.display().to_string());
+    let target = Target { url, key_file, endpoint, region, instance_credentials };
+    for own in held.chunk_by(|a, b| a.volume == b.volume) {
+        let summary = holds::summary(own).unwrap_or_default();
+        let command = holds::accept_command(&target, own[0].volume);
+        eprintln!("holdfast: warning: {summary}. Rules keep such backups until you run: {}", escape::line(&command));
+    }
+}
+
+fn held_ids(held: &[Hold]) -> Vec<String> {
+    held.iter().map(|hold| hold.kept.backup.to_string()).collect()
+}
+
+async fn accept(repository: &Repository, name: &str, live: &Live, prompt: Prompt, output: Output) -> Result<ExitCode> {
+    let listing = repository.list().await?;
+    let volume = volume_to_change(&listing, name, live, "")?;
+    let held = listing.holds_of(volume);
+    let ids = held_ids(&held);
+    let text = match holds::summary(&held) {
+        Some(summary) => {
+            prompt.ask(&format!("This lets prunes and standbys give up what {name:?} has lost: {summary}."))?;
+            repository.accept(&listing, volume).await?;
+            format!("no longer held: {}. Schedules and standbys go on at their next run", ids.join(", "))
+        }
+        None => format!("no backup of {} is held, so there is nothing to accept", escape::name(name)),
+    };
+    output.print(&json!({ "accepted": ids }), text).map(|()| ExitCode::SUCCESS)
 }
 
 /// How to open a repository with these arguments, in this process's environment.
@@ -156,10 +208,13 @@ fn source(backup: &Backup) -> String {
 
 /// A backup in JSON. Fields may only be added.
 fn report(backup: &Backup) -> Value {
+    let branch = backup.branch();
     json!({
         "id": backup.id.to_string(),
         "volume": backup.origin.volume,
         "volume_id": backup.origin.key().to_string(),
+        "branch": backup.has_history().then(|| format!("{:x}", branch.map_or(FIRST_BRANCH, |branch| branch.id))),
+        "branch_cause": branch.map(|branch| branch.cause.to_string()),
         "partial": backup.is_partial(),
         "snapshot": backup.origin.name,
         "cluster": backup.origin.cluster.to_string(),
@@ -201,12 +256,12 @@ fn rules(keep: KeepArguments) -> Result<Option<Keep>> {
     Ok(Some(keep))
 }
 
-/// The volume whose backups to prune. Unlike a restore, a prune never takes a live volume's name for another's.
-fn volume_to_prune(listing: &Listing, name: &str, live: &Live) -> Result<VolumeKey> {
+/// The volume whose backups to give up. Unlike a restore, that never takes a live volume's name for another's.
+fn volume_to_change(listing: &Listing, name: &str, live: &Live, flag: &str) -> Result<VolumeKey> {
     let key = listing.volume(name, live)?.with_context(|| format!("there is no backup of a volume {name:?}"))?;
     ensure!(
         live.get(name).is_none_or(|live| *live == key),
-        "this cluster's volume {name:?} has no backup there; to prune the other volume of that name, pass --volume {key}"
+        "this cluster's volume {name:?} has no backup there; for the other volume of that name, pass {flag}{key}"
     );
     Ok(key)
 }
@@ -231,6 +286,7 @@ pub async fn create(
     control: impl FnOnce(&Repository) -> Result<Control>,
 ) -> Result<Made> {
     let new = find_source(cluster, name).await?;
+    own_mount::refuse(cluster, &new.volume, url).await?;
     let repository = Repository::open(url, &Options { create: true, ..options }).await?;
     let created = repository.create(file, &new, &control(&repository)?).await?;
     if !created.backup.is_partial()
@@ -263,15 +319,24 @@ pub async fn create(
     Ok(Made { value, text, warning: created.warning() })
 }
 
-fn list(Listing { backups, unreadable, unmarked }: Listing, output: Output) -> Result<ExitCode> {
+fn list(listing: Listing, output: Output) -> Result<ExitCode> {
+    let held = listing.holds();
+    let is_held = |backup: &Backup| held.iter().any(|hold| hold.kept.backup == backup.id);
+    let Listing { backups, unreadable, unmarked, .. } = listing;
     if output.json {
-        output.print(&backups.iter().map(report).collect::<Vec<_>>(), "")?;
+        let listed = |backup| {
+            let mut value = report(backup);
+            value["held"] = json!(is_held(backup));
+            value
+        };
+        output.print(&backups.iter().map(listed).collect::<Vec<_>>(), "")?;
     } else {
         let row = |backup: &Backup| {
             let taken = date(backup.origin.taken);
             let bytes = readable::bytes(backup.bytes);
             let key = backup.origin.key();
             let state = if backup.is_partial() { "partial" } else { "complete" };
+            let branch = backup.branch().map(|branch| format!("{}@{}", branch.cause, date(branch.began.time)));
             [
                 backup.id.to_string(),
                 source(backup),
@@ -279,10 +344,11 @@ fn list(Listing { backups, unreadable, unmarked }: Listing, output: Output) -> R
                 bytes,
                 backup.inodes.to_string(),
                 key.to_string(),
-                state.into(),
+                if is_held(backup) { format!("{state},held") } else { state.into() },
+                branch.unwrap_or_else(|| "-".into()),
             ]
         };
-        let head = ["ID", "VOLUME", "TAKEN", "SIZE", "INODES", "VOLUME ID", "STATE"].map(str::to_owned);
+        let head = ["ID", "VOLUME", "TAKEN", "SIZE", "INODES", "VOLUME ID", "STATE", "BRANCH"].map(str::to_owned);
         print_table(&std::iter::once(head).chain(backups.iter().map(row)).collect::<Vec<_>>())?;
     }
     for id in &unreadable {
@@ -382,7 +448,7 @@ async fn extract(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn prune(repository: &Repository, wanted: &Prune, output: Output) -> Result<ExitCode> {
+async fn prune(repository: &Repository, wanted: &Prune, held: &[Hold], output: Output) -> Result<ExitCode> {
     let pruned = repository.prune(wanted, &control(Some(repository))?).await?;
     let freed = pruned.bytes_deleted.saturating_sub(pruned.bytes_copied);
     let mut lines: Vec<String> = pruned.removed.iter().map(|id| format!("removed backup {id}")).collect();
@@ -394,6 +460,7 @@ async fn prune(repository: &Repository, wanted: &Prune, output: Output) -> Resul
     }
     let value = json!({
         "removed": texts(&pruned.removed),
+        "held": held_ids(held),
         "in_use": texts(&pruned.in_use),
         "damaged": texts(&pruned.damaged),
         "replaced_markers": pruned.replaced,

@@ -113,7 +113,7 @@ pub enum BackupCommand {
         /// Copies of each chunk. By default the backed-up volume's own number, or else the cluster's.
         #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas)]
         replicas: Option<u32>,
-        /// The storage pool. By default the backed-up volume's, if this cluster has one of that name.
+        /// The storage pool. By default the backed-up volume's, if this cluster has one of that name that is up.
         #[arg(long, value_name = "NAME", value_parser = holdfast_types::pool::parse_pool)]
         pool: Option<String>,
         /// Restore a damaged or partial backup with holes in place of the lost data, name those files, and exit with 1.
@@ -153,6 +153,16 @@ pub enum BackupCommand {
         /// Delete what an unfinished backup has sent once it has been silent for this long.
         #[arg(long, value_name = "DURATION", default_value = "10m")]
         abandon_after: Span,
+    },
+    /// Give up what a volume has lost in a metadata restore, a failover or a loss of disks. Needs no cluster.
+    ///
+    /// Its held backups then expire by the usual rules, and its standbys go on to the newest backup. Restore or extract
+    /// what you need first. It does not cover later losses.
+    Accept {
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// The volume: its name, or its VOLUME ID in `list`.
+        volume: String,
     },
     /// Give an encrypted repository a new key or passphrase, without rewriting its data. Needs no cluster.
     ///

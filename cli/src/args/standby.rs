@@ -17,6 +17,14 @@ pub enum StandbyCommand {
         /// The standby.
         name: String,
     },
+    /// Let a held standby give up its point, and follow its source across a break that has lost data.
+    ///
+    /// To keep the point's files, first clone its snapshot with `volume create NEW --from`. It needs no write access to
+    /// the repository, and does nothing to a standby that is not held.
+    Accept {
+        /// The standby.
+        name: String,
+    },
     /// Make a standby an ordinary volume with its last complete backup. Needs neither the source nor the repository.
     ///
     /// It cannot stop the writers at the other site. It is safe to repeat.

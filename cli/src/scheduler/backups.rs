@@ -4,14 +4,18 @@
 
 use super::snapshots::{name_of, take};
 use super::{metadata, verification};
+use crate::admin::{holds, own_mount};
 use crate::error::format_chain;
 use anyhow::{Context, Result, bail};
-use holdfast_backup::{Backup, Control, Error, NewBackup, Options, Prune, Repository, VolumeKey, unkept};
+use holdfast_backup::{
+    Backup, Control, Error, Listing, NewBackup, Obstacle, Options, Prune, Repository, VolumeKey, unkept,
+};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
+use holdfast_types::escape;
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::{Began, Rules};
 use holdfast_wire::scheduler::{
-    BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began, repository_missing,
+    BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began, held, repository_missing,
 };
 use std::path::Path;
 use std::time::Duration;
@@ -26,7 +30,7 @@ pub async fn make(
     control: &Control,
 ) -> Result<Outcome, RequestError> {
     // First, so that a target that stays unusable does not pause the volume's writers at each retry.
-    let repository = match open(Schedules::of(cluster, timeout), job).await.map_err(anyhow::Error::downcast) {
+    let repository = match open(cluster, timeout, job).await.map_err(anyhow::Error::downcast) {
         Ok(repository) => repository,
         Err(Ok(unanswered)) => return Err(unanswered),
         Err(Err(error)) => return Ok(Outcome::Failed(format_chain(&error))),
@@ -36,8 +40,15 @@ pub async fn make(
     }
     if job.task == Task::Follow {
         let Some(status) = Schedules::of(cluster, timeout).standby(job.volume).await? else { return Ok(Outcome::Done) };
-        let trouble = repository.follow(file, cluster, &status, control).await;
-        return Ok(trouble.unwrap_or_else(|error| Some(error.to_string())).map_or(Outcome::Done, Outcome::Failed));
+        return Ok(match repository.follow(file, cluster, &status, control).await {
+            Ok(None) => Outcome::Done,
+            Ok(Some(Obstacle::Held(hold))) => {
+                let command = format!("holdfast admin standby accept {}", escape::argument(&status.name));
+                Outcome::Failed(held(&holds::sides(&hold), &command))
+            }
+            Ok(Some(Obstacle::Other(reason))) => Outcome::Failed(reason),
+            Err(error) => Outcome::Failed(error.to_string()),
+        });
     }
     if job.task == Task::Backup {
         let taken = take(Snapshots::of(cluster, timeout), job).await?;
@@ -56,11 +67,15 @@ pub async fn make(
 }
 
 /// Opens the repository that the job's target remembers. If it remembers none, it will remember this one.
-async fn open(schedules: Schedules<'_>, job: &Job) -> Result<Repository> {
+async fn open(cluster: &Cluster, timeout: Duration, job: &Job) -> Result<Repository> {
+    let schedules = Schedules::of(cluster, timeout);
     let (name, target) = job.target.clone().context("the run has no target")?;
     let target = target
         .with_context(|| format!("there is no target {name:?}; define it with `holdfast admin schedule target set`"))?;
     let Target { url, key_file, endpoint, region, instance_credentials } = target.clone();
+    if job.task == Task::Backup {
+        own_mount::refuse(cluster, &job.name, &url).await?;
+    }
     let create = job.task != Task::Follow;
     let mut options = Options { create, endpoint, region, instance_credentials, ..Options::from_environment()? };
     if let Some(path) = key_file {
@@ -95,7 +110,7 @@ async fn back_up(
     labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
     // A partial backup has a further label, and is made again.
     let is_of_run = |of: &Labels| labels.iter().all(|(name, value)| of.get(name) == Some(value));
-    if scheduled(repository, volume).await?.iter().any(|backup| is_of_run(&backup.labels)) {
+    if scheduled(&repository.list().await?, volume).iter().any(|backup| is_of_run(&backup.labels)) {
         return Ok(None);
     }
     if job.task == Task::MetadataBackup {
@@ -124,22 +139,30 @@ async fn volume_of(
 }
 
 /// The backups that this cluster has scheduled for a volume, oldest first.
-async fn scheduled(repository: &Repository, volume: VolumeKey) -> Result<Vec<Backup>, Error> {
-    let is_own = |backup: &Backup| backup.origin.key() == volume && began_of(backup).is_some();
-    Ok(repository.list().await?.backups.into_iter().filter(is_own).collect())
+fn scheduled(listing: &Listing, volume: VolumeKey) -> Vec<&Backup> {
+    listing.backups.iter().filter(|backup| backup.origin.key() == volume && began_of(backup).is_some()).collect()
 }
 
-/// Prunes if a backup has expired, or the target `is_full`.
+/// Prunes if a backup has expired, or the target `is_full`. Fails afterwards if a backup waits for the operator.
 async fn prune(repository: &Repository, volume: VolumeKey, job: &Job, is_full: bool, control: &Control) -> Result<()> {
     let rules: Rules = job.rules.parse().map_err(anyhow::Error::msg)?;
     let keeps = |some: &[&Backup]| rules.keeps(&Vec::from_iter(some.iter().filter_map(|backup| began_of(backup))));
-    let expired = unkept(&Vec::from_iter(&scheduled(repository, volume).await?), keeps);
-    if expired.is_empty() && !is_full {
-        return Ok(());
+    let listing = repository.list().await?;
+    let expired = listing.without_held(&unkept(&scheduled(&listing, volume), keeps));
+    if is_full || !expired.is_empty() {
+        let pruned = repository.prune(&Prune { expired, ..Prune::default() }, control).await?;
+        let backups = pruned.removed.len();
+        let bytes = pruned.bytes_deleted;
+        tracing::info!(volume = job.name, backups, bytes, "pruned scheduled backups");
+        if let Some(warning) = pruned.warning() {
+            bail!(warning);
+        }
     }
-    let pruned = repository.prune(&Prune { expired, ..Prune::default() }, control).await?;
-    let backups = pruned.removed.len();
-    let bytes = pruned.bytes_deleted;
-    tracing::info!(volume = job.name, backups, bytes, "pruned scheduled backups");
-    pruned.warning().map_or(Ok(()), |warning| bail!(warning))
+    // A metadata backup is held after every restore, whatever that has lost, so it is no finding.
+    if let (Task::Backup, Some((_, Some(target)))) = (job.task, &job.target)
+        && let Some(summary) = holds::summary(&listing.holds_of(volume))
+    {
+        bail!(held(&summary, &holds::accept_command(target, volume)));
+    }
+    Ok(())
 }

@@ -1,9 +1,10 @@
 //! Stores a metadata backup in a repository, as the only file of a volume that no cluster has.
 
 use anyhow::{Context, Result};
-use holdfast_backup::{Control, Origin, Repository, temporary_directory};
+use holdfast_backup::{Control, Origin, Repository, branch_labels, temporary_directory};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::{FileName, Timestamp, VolumeId};
+use holdfast_wire::branches::{Branch, Branches, Cause, FIRST_BRANCH};
 use holdfast_wire::namespace::Labels;
 
 /// The id and the name that stand for the metadata.
@@ -26,6 +27,18 @@ pub async fn back_up(
     let bytes = crate::admin::write_metadata(file, cluster, &temporary).await?.bytes;
     let origin =
         Origin { cluster: file.cluster, volume: NAME.into(), source: VOLUME, taken, bytes, ..Origin::default() };
-    repository.create_of_file(FileName::new(FILE.as_bytes())?, temporary, &origin, labels, control).await?;
+    let mut labels = labels.clone();
+    labels.extend(branch_labels(last_restore(cluster).await?.as_ref()));
+    repository.create_of_file(FileName::new(FILE.as_bytes())?, temporary, &origin, &labels, control).await?;
     Ok(())
+}
+
+/// The metadata's branch, which its last restore has started in every volume. If the operator has restored the wrong
+/// backup, the schedule must not prune the right one.
+async fn last_restore(cluster: &Cluster) -> Result<Option<Branch>> {
+    let volumes = crate::admin::labelled_volumes(cluster).await?;
+    let branches = volumes.iter().flat_map(|volume| Branches::of(&volume.labels).0);
+    let last =
+        branches.filter(|branch| branch.cause == Cause::MetadataRestore).max_by_key(|branch| branch.began.serial);
+    Ok(last.map(|branch| Branch { parent: FIRST_BRANCH, intact_until: None, ..branch }))
 }

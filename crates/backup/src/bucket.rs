@@ -11,6 +11,7 @@ use crate::location::Options;
 use crate::store::{Listed, Store};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use holdfast_wire::branches::Position;
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::Range;
@@ -35,12 +36,14 @@ pub struct Traffic {
 /// A repository's complete backups.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
-    /// Oldest first. No clock affects the order.
+    /// Oldest first. Those of one volume are in the order of its history.
     pub backups: Vec<Backup>,
     /// Those whose manifest is damaged or missing.
     pub unreadable: Vec<BackupId>,
     /// Those that have lost both markers. The next backup or prune lists them again if they are whole.
     pub unmarked: Vec<BackupId>,
+    /// The states that the operator has given up.
+    pub accepted: Vec<Position>,
 }
 
 pub struct Bucket {
@@ -265,6 +268,7 @@ impl Bucket {
                 Err(error) => return Err(error),
             }
         }
+        listing.accepted = self.list(Folder::Accepted).await?.into_iter().map(|(position, _)| position).collect();
         keep::sort(&mut listing.backups);
         Ok(listing)
     }

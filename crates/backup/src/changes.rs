@@ -2,7 +2,7 @@
 
 use crate::builder::Change;
 use crate::error::{Error, FileError, Result};
-use crate::format::Trail;
+use crate::format::{Blocks, Trail};
 use crate::inode::{self, Unread};
 use crate::volume::Source;
 use crate::walk::{Found, Walk, unreadable};
@@ -38,7 +38,7 @@ pub fn changes(
     if_damaged: IfDamaged,
 ) -> BoxStream<'static, Result<(Change, Trail)>> {
     walk.into_stream()
-        .map_ok(move |found| describe(Arc::clone(&source), found).boxed())
+        .map_ok(move |found| describe(Arc::clone(&source), found, if_damaged).boxed())
         .try_buffered(READS)
         .map_ok(|steps: Steps| stream::iter(steps).map(Ok::<Step, Error>))
         .try_flatten()
@@ -47,13 +47,13 @@ pub fn changes(
         .boxed()
 }
 
-async fn describe(source: Arc<dyn Source>, found: Found) -> Result<Steps> {
+async fn describe(source: Arc<dyn Source>, found: Found, if_damaged: IfDamaged) -> Result<Steps> {
     let (Found::Entry(.., trail) | Found::Link(.., trail) | Found::Leave(_, trail)) = &found;
     let trail = trail.clone();
-    steps(&*source, found, &trail).await.map_err(unreadable(&trail))
+    steps(&*source, found, &trail, if_damaged).await.map_err(unreadable(&trail))
 }
 
-async fn steps(source: &dyn Source, found: Found, trail: &Trail) -> Result<Steps, FileError> {
+async fn steps(source: &dyn Source, found: Found, trail: &Trail, if_damaged: IfDamaged) -> Result<Steps, FileError> {
     let ready = |change| Step::Ready(Box::new(change), trail.clone());
     let one = |change| -> Steps { Box::new(std::iter::once(ready(change))) };
     let (steps, stat) = match found {
@@ -63,7 +63,12 @@ async fn steps(source: &dyn Source, found: Found, trail: &Trail) -> Result<Steps
             let entry = one(Change::Entry(inode::entry(source, name, &stat, None).await?, stat.atime));
             let steps: Steps = match stat.kind {
                 FileKind::Directory => return Ok(entry),
-                FileKind::File => Box::new(entry.chain(inode::segments(source, &stat, trail).await?.map(Step::Read))),
+                FileKind::File => match inode::segments(source, &stat, trail).await {
+                    Err(FileError::Cluster(ClientError::Damaged)) if if_damaged == IfDamaged::Empty => {
+                        Box::new(entry.chain(one(Change::Segment(0, Blocks::from_iter([0]), Bytes::new()))))
+                    }
+                    segments => Box::new(entry.chain(segments?.map(Step::Read))),
+                },
                 _ => entry,
             };
             (steps, stat)

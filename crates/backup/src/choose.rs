@@ -5,8 +5,8 @@
 use crate::bucket::Listing;
 use crate::error::{Error, Result};
 use crate::format::{Backup, BackupId, VolumeKey};
-use holdfast_wire::standby::Point;
-use std::collections::BTreeMap;
+use crate::history::{History, Hold};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The shortest beginning of an id that selects a backup.
 const PREFIX_MIN: usize = 4;
@@ -71,65 +71,39 @@ impl Listing {
         newest.map(|backup| backup.id).ok_or_else(|| Error::NoBackup(format!("{text:?}")))
     }
 
-    /// The backup that a standby should apply now, if any, and why it then still lacks its source's newest data.
-    /// `own` is the standby. The volume that `source` means is fixed by its first point.
-    ///
-    /// # Errors
-    /// If `source` fits no volume, or several.
-    pub(crate) fn to_follow(
-        &self,
-        source: &str,
-        own: VolumeKey,
-        point: Option<&Point>,
-        has_point: bool,
-    ) -> Result<(Option<&Backup>, Option<String>)> {
-        let last_sequence = |volume| self.of(volume).map(|backup| backup.sequence).max();
-        let followed = match point {
-            Some(point) => VolumeKey { cluster: point.source.0, id: point.source.1 },
-            None => {
-                // After a failover, the other site's earlier backups lack what was written here.
-                let own_last = last_sequence(own);
-                let is_later = |backup: &&Backup| backup.origin.key() != own && Some(backup.sequence) >= own_last;
-                let backups = self.backups.iter().filter(is_later).cloned().collect();
-                let found = Self { backups, ..Self::default() }.volume(source, &Live::new())?;
-                let since = if own_last.is_some() { " since the last backup of this one" } else { "" };
-                found.ok_or_else(|| Error::NoBackup(format!("of another volume {source:?}{since}")))?
-            }
-        };
-        // A backup of an old snapshot may be made at any time, so the order is that of the snapshots.
-        let order = |backup: &&Backup| backup.origin.order();
-        let held = point.filter(|_| has_point).map(|point| point.order.serial());
-        let newer = || self.of(followed).filter(|backup| Some(backup.origin.order()) > held);
-        let next = newer().filter(|backup| !backup.is_partial()).max_by_key(order);
-        let reached = next.as_ref().map(order).or(held);
-        let partial = newer().rfind(|backup| Some(backup.origin.order()) > reached);
-        let followed_last = last_sequence(followed);
-        let successor = self.backups.iter().rfind(|backup| {
-            let origin = &backup.origin;
-            let key = backup.origin.key();
-            // The snapshots of two clusters have no common order.
-            let is_later = match key.cluster == followed.cluster {
-                true => Some(origin.order()) > reached,
-                false => Some(backup.sequence) > followed_last,
-            };
-            origin.volume == source && key != followed && key != own && is_later
-        });
-        let trouble = match (partial, successor) {
-            (Some(backup), _) => Some(format!("backup {} is partial, because its volume has damaged files", backup.id)),
-            (None, Some(backup)) => Some(format!(
-                "it follows {followed}, but {source:?} is now the volume {0}. To follow that, create a standby with \
-                 --source {0}",
-                backup.origin.key()
-            )),
-            (None, None) if self.of(followed).next().is_none() => {
-                Some(format!("there is no backup of {followed} any more"))
-            }
-            (None, None) => self.check_newest_is_known().err().map(|error| error.to_string()),
-        };
-        Ok((next, trouble))
+    /// The backups that no rule removes until the operator decides, by volume.
+    pub fn holds(&self) -> Vec<Hold> {
+        self.histories().flat_map(|history| history.holds()).collect()
     }
 
-    fn of(&self, volume: VolumeKey) -> impl DoubleEndedIterator<Item = &Backup> {
+    fn histories(&self) -> impl Iterator<Item = History<'_>> {
+        let mut volumes: BTreeMap<VolumeKey, Vec<&Backup>> = BTreeMap::new();
+        for backup in &self.backups {
+            volumes.entry(backup.origin.key()).or_default().push(backup);
+        }
+        volumes.into_values().map(|own| History::new(own.into_iter(), &self.accepted))
+    }
+
+    /// The holds of one volume.
+    pub fn holds_of(&self, volume: VolumeKey) -> Vec<Hold> {
+        self.history(volume).holds()
+    }
+
+    /// Those of some expired backups that are not held, and that no history depends on.
+    pub fn without_held(&self, expired: &[BackupId]) -> Vec<BackupId> {
+        let mut held = BTreeSet::new();
+        for history in self.histories() {
+            held.extend(history.holds().iter().map(|hold| hold.kept.backup));
+            held.extend(history.witnesses().map(|backup| backup.id));
+        }
+        expired.iter().copied().filter(|id| !held.contains(id)).collect()
+    }
+
+    pub(crate) fn history(&self, volume: VolumeKey) -> History<'_> {
+        History::new(self.of(volume), &self.accepted)
+    }
+
+    pub(crate) fn of(&self, volume: VolumeKey) -> impl DoubleEndedIterator<Item = &Backup> + Clone {
         self.backups.iter().filter(move |backup| backup.origin.key() == volume)
     }
 
@@ -142,7 +116,7 @@ impl Listing {
         Err(Error::Invalid("the backups are of several volumes; name one after the URL, or give a backup's id".into()))
     }
 
-    fn check_newest_is_known(&self) -> Result<()> {
+    pub(crate) fn check_newest_is_known(&self) -> Result<()> {
         let Some(id) = self.unreadable.iter().chain(&self.unmarked).next() else { return Ok(()) };
         Err(Error::Damaged(format!(
             "backup {id} is damaged, and may be the newest; choose an id from `holdfast admin backup list URL`"
@@ -186,58 +160,6 @@ mod tests {
         assert_eq!(texts.map(|text| chosen(&listing, text, &live)), expected);
         listing.unreadable.push(BackupId(7));
         assert_eq!([Some("db"), Some("beef")].map(|text| chosen(&listing, text, &live)), [None, Some(0xbeef0)]);
-    }
-
-    #[test]
-    fn a_standby_moves_only_forward_to_complete_backups_of_one_volume() {
-        let of = |id, cluster, source, snapshot| {
-            let backup = backup(id, "db", cluster, source);
-            Backup { origin: Origin { snapshot: VolumeId(snapshot), ..backup.origin }, ..backup }
-        };
-        let own = of(1, 2, 1, 90);
-        let source = (ClusterId(1 << 96), VolumeId(1));
-        let order = VolumeId(10);
-        let snapshot = VolumeId(0);
-        let point = Point {
-            turn: 1,
-            snapshot,
-            inventory: Default::default(),
-            backup: 0,
-            source,
-            order,
-            taken: Default::default(),
-            settings: Default::default(),
-        };
-        let next = |backups: &[Backup], point: Option<&Point>| {
-            let listing = Listing { backups: [std::slice::from_ref(&own), backups].concat(), ..Listing::default() };
-            let chosen = listing.to_follow("db", own.origin.key(), point, true);
-            chosen.map(|(next, trouble)| (next.map(|next| next.id.0 >> 44), trouble.is_some())).ok()
-        };
-        let mut partial = of(5, 1, 1, 13);
-        let replaced = of(6, 1, 20, 21);
-        partial.set_unread(1);
-        assert_eq!(next(&[], None), None);
-        assert_eq!(next(&[of(2, 1, 1, 10), of(3, 1, 1, 9)], None), Some((Some(2), false)));
-        assert_eq!(next(&[of(2, 1, 1, 10), of(3, 1, 1, 9)], Some(&point)), Some((None, false)));
-        assert_eq!(next(&[of(4, 1, 1, 12), partial], Some(&point)), Some((Some(4), true)));
-        assert_eq!(next(&[of(2, 1, 1, 10), replaced.clone()], Some(&point)), Some((None, true)));
-        assert_eq!(next(&[of(2, 1, 1, 10), replaced], None), None);
-        assert_eq!(next(&[], Some(&point)), Some((None, true)));
-        let elsewhere = Backup { sequence: 1, ..of(7, 3, 1, 2) };
-        assert_eq!(next(&[of(2, 1, 1, 10), elsewhere], Some(&point)), Some((None, true)));
-    }
-
-    #[test]
-    fn a_volume_that_becomes_a_standby_waits_for_a_backup_that_is_later_than_its_own() {
-        let of = |id, cluster| Backup { sequence: id, ..backup(id, "db", cluster, 1) };
-        let next = |backups: &[Backup]| {
-            let listing = Listing { backups: backups.into(), ..Listing::default() };
-            let chosen = listing.to_follow("db", of(0, 2).origin.key(), None, false);
-            chosen.ok().and_then(|(next, _)| Some(next?.sequence))
-        };
-        assert_eq!(next(&[of(1, 1), of(2, 2)]), None);
-        assert_eq!(next(&[of(1, 1), of(2, 2), of(3, 1)]), Some(3));
-        assert_eq!(next(&[of(1, 1), of(2, 2), of(3, 3)]), Some(3), "the first site was rebuilt");
     }
 
     #[test]

@@ -60,13 +60,21 @@ impl Control {
 
     /// Runs `work` until it ends or is cancelled.
     pub(crate) async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let Some(mut cancel) = self.cancel.clone() else { return work.await };
-        let cancelled = async move { cancel.wait_for(|is_cancelled| *is_cancelled).await.is_ok() };
         tokio::select! {
             biased;
-            true = cancelled => Err(Error::Cancelled),
+            () = self.cancelled() => Err(Error::Cancelled),
             result = work => result,
         }
+    }
+
+    /// Returns once the command is cancelled.
+    pub(crate) async fn cancelled(&self) {
+        if let Some(mut cancel) = self.cancel.clone()
+            && cancel.wait_for(|is_cancelled| *is_cancelled).await.is_ok()
+        {
+            return;
+        }
+        std::future::pending().await
     }
 }
 

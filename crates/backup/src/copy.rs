@@ -50,7 +50,8 @@ pub fn import<'a>(
     async move {
         let source: Arc<dyn Source> = Arc::new(DirectorySource::open(directory)?);
         let work = |sink| copy(Arc::clone(&source), Walk::new(Arc::clone(&source)), sink, control).boxed();
-        Staging::begin(cluster, volume)
+        control
+            .guard(Staging::begin(cluster, volume))
             .await?
             .fill(placement, Default::default(), Default::default(), control, work)
             .await

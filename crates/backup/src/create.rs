@@ -8,6 +8,7 @@
 use crate::bucket::Bucket;
 use crate::control::{Control, Phase, Progress, compute};
 use crate::cursor::malformed;
+use crate::descent;
 use crate::error::{Error, FileError, Result};
 use crate::format::{
     Backup, BackupId, Blocks, Folder, Id, Manifest, NewBlob, Origin, Record, Root, RunId, SEGMENT_BYTES, Segment,
@@ -119,8 +120,9 @@ pub async fn create(
     let reader = Reader::open(bucket).await?;
     let mut bytes_read = 0;
     for _ in 0..ATTEMPTS {
-        let backups = bucket.listing().await?.backups;
-        let previous = Arc::new(load_previous(bucket, &reader, &backups, origin).await?);
+        let listing = bucket.listing().await?;
+        let backups = &listing.backups;
+        let previous = Arc::new(load_previous(bucket, &reader, backups, origin).await?);
         let source = Arc::clone(&source);
         let index = reader.refresh().await?;
         let pass = Arc::new(Pass {
@@ -140,7 +142,8 @@ pub async fn create(
             inodes: 0,
             is_unconfirmed: false,
         };
-        let (manifest, unread) = write(bucket, &pass, presence.run(), backup, control).await?;
+        let (mut manifest, unread) = write(bucket, &pass, presence.run(), backup, control).await?;
+        descent::complete(bucket, &reader, &listing, &mut manifest).await?;
         bytes_read += pass.bytes_read.load(Relaxed);
         if commit(bucket, &pass, &manifest).await? {
             presence.end(interrupted).await;

@@ -60,6 +60,24 @@ pub enum Error {
          deletes objects there, and run it again"
     )]
     Contended(u32),
+    /// Each backup that a standby tried was removed before it was applied.
+    #[error(
+        "the source's backups are pruned faster than this standby can apply one; keep them for longer, or give this \
+         cluster write access to the repository, so that it can mark the backup that it reads"
+    )]
+    Outrun,
+    /// The repository is stored in the volume that is to be backed up.
+    #[error(
+        "the repository is inside the volume {0:?} itself, so its backups would be lost with it; use S3, or a \
+         directory outside the cluster"
+    )]
+    InsideVolume(String),
+    /// The new volume's groups take no writes.
+    #[error(
+        "too few storage nodes of pool {0} are up to write the volume; start them, or choose another pool with --pool. \
+         See `holdfast admin status`"
+    )]
+    PoolDown(String),
     /// A restore would replace a volume.
     #[error("a volume {0:?} exists, and a restore never overwrites one; restore under another name, or delete it")]
     VolumeExists(String),

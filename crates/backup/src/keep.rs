@@ -4,11 +4,12 @@
 //! unconfirmed one never displaces a complete one, and the newest always stays.
 
 use crate::format::{Backup, BackupId};
+use crate::history::History;
 use std::collections::{BTreeMap, BTreeSet};
 
 const DAY: i64 = 86_400;
 
-/// Sorts backups, oldest first: as they were made, but those of one volume as their snapshots were taken.
+/// Sorts backups, oldest first: as they were made, but those of one volume by its history.
 pub fn sort(backups: &mut [Backup]) {
     backups.sort_by_key(|backup| (backup.sequence, backup.origin.taken, backup.id));
     let mut volumes: BTreeMap<_, Vec<usize>> = BTreeMap::new();
@@ -16,8 +17,7 @@ pub fn sort(backups: &mut [Backup]) {
         volumes.entry(backup.origin.key()).or_default().push(at);
     }
     for places in volumes.into_values() {
-        let mut own: Vec<Backup> = places.iter().map(|at| backups[*at].clone()).collect();
-        own.sort_by_key(|backup| backup.origin.order());
+        let own: Vec<Backup> = History::new(places.iter().map(|at| &backups[*at]), &[]).backups().cloned().collect();
         for (at, backup) in places.into_iter().zip(own) {
             backups[at] = backup;
         }

@@ -2,12 +2,12 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | commands | `create`, `restore`, `verify`, `prune`, `copy`, `standby` |
+//! | commands | `create`, `restore`, `verify`, `prune`, `copy`, `standby`, `follow`, `descent` |
 //! | volumes | `volume` (its traits), `cluster` and `local` (their implementations), `walk`, `inode`, `changes`, `builder` |
 //! | blobs | `reader`, `writer`, `cursor`, `select` |
 //! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http`, `retry`, `failure` |
 //! | temporary files | `scratch`, and in them `catalog`, `index`, `outline`, `previous` |
-//! | no I/O | `choose`, `format`, `keep` |
+//! | no I/O | `choose`, `course`, `format`, `history`, `keep` |
 //!
 //! Invariants:
 //! * A backup is listed only once all its blobs are durable in packs that no prune may delete (see `prune`).
@@ -23,11 +23,15 @@ mod choose;
 mod cluster;
 mod control;
 mod copy;
+mod course;
 mod create;
 mod cursor;
+mod descent;
 mod error;
 mod failure;
+mod follow;
 mod format;
+mod history;
 mod http;
 mod index;
 mod inode;
@@ -57,9 +61,12 @@ pub use choose::Live;
 pub use cluster::{MoveStep, finish_move, keep_contents, remove_abandoned_snapshots};
 pub use control::{Control, Phase, Progress};
 pub use copy::{Copied, Extract, extract, import};
+pub use course::Obstacle;
 pub use create::Created;
+pub use descent::branch_labels;
 pub use error::{Error, FileError, Result};
 pub use format::{Backup, BackupId, Origin, VolumeKey};
+pub use history::{Hold, Side};
 pub use keep::{Keep, unkept};
 pub use location::{Options, directory_of};
 pub use prune::{ABANDON_AFTER, Prune, Pruned};

@@ -5,7 +5,7 @@
 //!
 //! Invariant: no backup is deleted because a marker is absent, unless its manifest or its data is damaged too.
 
-use crate::bucket::Bucket;
+use crate::bucket::{Bucket, Listing};
 use crate::cursor::Needs;
 use crate::error::{Error, Result};
 use crate::format::{BackupId, Folder, Manifest, RunName};
@@ -101,4 +101,10 @@ async fn is_whole(bucket: &Arc<Bucket>, manifest: &Manifest) -> Result<bool> {
     let index = reader.refresh().await?;
     bucket.sync(Folder::Packs).await?;
     Ok(needs.all.iter().all(|id| index.is_stored(&id)))
+}
+
+/// The complete backups, with those that have lost their markers.
+pub async fn listing(bucket: &Bucket) -> Result<Listing> {
+    let unmarked = gaps(bucket).await?.iter().filter_map(Gap::unlisted).collect();
+    Ok(Listing { unmarked, ..bucket.listing().await? })
 }

@@ -42,7 +42,8 @@ pub const ABANDON_AFTER: Duration = Duration::from_secs(600);
 pub struct Prune {
     /// The backups to remove. Unknown ids are ignored.
     pub remove: Vec<BackupId>,
-    /// The backups that rules no longer keep. They stay while one that the rules keep in their place is damaged.
+    /// The backups that rules no longer keep. They stay while one that the rules keep in their place is damaged,
+    /// and while they are [held](crate::Listing::holds).
     pub expired: Vec<BackupId>,
     /// A command that has been silent for this long counts as killed. Any value is safe: a backup that is running after
     /// all sends its data again.
@@ -158,6 +159,7 @@ async fn displaced(
     if !listing.unreadable.is_empty() {
         return Ok((Vec::new(), listing.unreadable));
     }
+    let expired = listing.without_held(expired);
     let (mut going, mut kept): (Vec<_>, Vec<_>) = listing.backups.iter().partition(|one| expired.contains(&one.id));
     let volumes: BTreeSet<_> = going.iter().map(|backup| backup.origin.key()).collect();
     kept.retain(|backup| volumes.contains(&backup.origin.key()));

@@ -1,18 +1,18 @@
 //! A repository: all backups at one URL. Joins the commands to a cluster.
 
 use crate::bucket::{Bucket, Listing, Traffic, change_key};
-use crate::cluster::{Reading, Staging, keep_contents, take_turn};
+use crate::cluster::{Reading, Staging};
 use crate::control::Control;
 use crate::copy::Extract;
+use crate::course::Obstacle;
 use crate::create::{Created, create};
 use crate::error::{Error, Result};
-use crate::format::{BackupId, Origin, VolumeKey};
+use crate::follow::Follower;
+use crate::format::{BackupId, CONFIGS, Folder, Origin, VolumeKey};
 use crate::local::{Destination, FileSource};
-use crate::location::{Location, Options};
+use crate::location::{Location, Options, directory_of};
 use crate::markers;
-use crate::presence::Presence;
 use crate::prune::{Prune, Pruned, prune};
-use crate::reader::Reader;
 use crate::restore::{Restored, restore};
 use crate::select::Selection;
 use crate::verify::{UNREAD_CAUSE, Verified, verify};
@@ -24,6 +24,7 @@ use holdfast_wire::namespace::{Labels, check_labels};
 use holdfast_wire::pools::Placement;
 use holdfast_wire::scheduler::StandbyStatus;
 use std::fs::File;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The label of a backup whose volume is outside the default pool. Its value is the pool's name.
@@ -48,7 +49,7 @@ pub struct Restore {
     /// The new volume's name. By default that of the volume that was backed up.
     pub volume: Option<String>,
     /// Its pool and its number of replicas. By default those of the backed-up volume, if it had its own and the cluster
-    /// has a pool of that name.
+    /// has a pool of that name that is up.
     pub placement: Placement,
     /// Leaves holes where file data is damaged, instead of failing.
     pub salvage: bool,
@@ -60,6 +61,8 @@ pub struct Restore {
 #[derive(Clone)]
 pub struct Repository {
     bucket: Arc<Bucket>,
+    /// `None` for S3.
+    directory: Option<PathBuf>,
 }
 
 impl Repository {
@@ -67,7 +70,7 @@ impl Repository {
     pub fn open<'a>(url: &'a str, options: &'a Options) -> BoxFuture<'a, Result<Self>> {
         async move {
             let store = Location::parse(url)?.connect(options).await?;
-            Ok(Self { bucket: Arc::new(Bucket::open(store, options).await?) })
+            Ok(Self { bucket: Arc::new(Bucket::open(store, options).await?), directory: directory_of(url)? })
         }
         .boxed()
     }
@@ -99,9 +102,16 @@ impl Repository {
 
     /// The complete backups.
     pub fn list(&self) -> BoxFuture<'_, Result<Listing>> {
+        markers::listing(&self.bucket).boxed()
+    }
+
+    /// Gives up what the breaks in a volume's history have lost, as far as `listing` shows them. On success that is
+    /// durable: rules may remove the held backups, and standbys go on to the newest branch.
+    pub fn accept<'a>(&'a self, listing: &Listing, volume: VolumeKey) -> BoxFuture<'a, Result<()>> {
+        let positions = listing.history(volume).to_accept();
         async move {
-            let unmarked = markers::gaps(&self.bucket).await?.iter().filter_map(markers::Gap::unlisted).collect();
-            Ok(Listing { unmarked, ..self.bucket.listing().await? })
+            self.bucket.make_folders().await;
+            self.bucket.mark(Folder::Accepted, &positions).await
         }
         .boxed()
     }
@@ -119,7 +129,13 @@ impl Repository {
             let mut reading = Reading::begin(cluster, &new.volume, new.snapshot.as_deref()).await?;
             let work = async {
                 let (source, origin) = reading.open(true).await?;
+                if let Some(directory) = &self.directory
+                    && reading.has_file(directory.join(CONFIGS[0])).await
+                {
+                    return Err(Error::InsideVolume(new.volume.clone()));
+                }
                 let mut labels = new.labels.clone();
+                labels.extend(reading.history(&origin).await?);
                 labels.extend(reading.pool().await?.map(|pool| (POOL_LABEL.into(), pool)));
                 create(&self.bucket, source, &origin, &labels, control).await
             };
@@ -156,7 +172,7 @@ impl Repository {
         control: &'a Control,
     ) -> BoxFuture<'a, Result<Restored>> {
         async move {
-            let manifest = self.bucket.manifest(wanted.backup).await?;
+            let manifest = control.guard(self.bucket.manifest(wanted.backup)).await?;
             if manifest.backup.is_partial() && !wanted.salvage {
                 return Err(Error::Damaged(format!(
                     "cannot restore backup {}: {UNREAD_CAUSE}. `holdfast admin backup verify` lists the files. Give \
@@ -167,9 +183,9 @@ impl Repository {
             let name = wanted.volume.as_ref().unwrap_or(&manifest.backup.origin.volume);
             let origin = &manifest.backup.origin;
             let replicas = wanted.placement.replicas.or(holdfast_types::SetId::of(origin.family).replicas());
-            let staging = Staging::begin(cluster, name).await?;
+            let staging = control.guard(Staging::begin(cluster, name)).await?;
             let pool = match (&wanted.placement.pool, manifest.backup.labels.get(POOL_LABEL)) {
-                (None, Some(former)) => staging.has_pool(former).await?.then(|| former.clone()),
+                (None, Some(former)) => control.guard(staging.can_use(former, replicas)).await?.then(|| former.clone()),
                 (given, _) => given.clone(),
             };
             let work = |sink| restore(&self.bucket, &manifest, None, sink, wanted.salvage, control).boxed();
@@ -178,7 +194,7 @@ impl Repository {
         .boxed()
     }
 
-    /// Applies the newest complete backup of a standby's source, unless it holds that. Only the scheduler may call it.
+    /// Applies the newest complete backup of a standby's source that it may go on to. Only the scheduler may call it.
     /// Returns why the standby still lacks its source's newest data, if that is known.
     pub fn follow<'a>(
         &'a self,
@@ -186,64 +202,8 @@ impl Repository {
         cluster: &'a Cluster,
         status: &'a StandbyStatus,
         control: &'a Control,
-    ) -> BoxFuture<'a, Result<Option<String>>> {
-        async move {
-            let standby = &status.standby;
-            let own = VolumeKey {
-                cluster: file.cluster,
-                id: crate::cluster::describe(cluster, &status.name).await?.first_id(),
-            };
-            let mut is_first = true;
-            let mut damaged = Vec::new();
-            let mut damage = None;
-            loop {
-                let mut listing = self.list().await?;
-                listing.backups.retain(|backup| !damaged.contains(&backup.id));
-                let chosen =
-                    listing.to_follow(&standby.following.source, own, standby.point.as_ref(), status.has_point);
-                if let Some(damage) = damage.take_if(|_| !matches!(chosen, Ok((Some(_), _)))) {
-                    return Err(damage);
-                }
-                let (next, trouble) = chosen?;
-                let Some(id) = next.map(|backup| backup.id) else { return Ok(trouble) };
-                if std::mem::take(&mut is_first) && standby.turn == 0 {
-                    keep_contents(cluster, status).await?;
-                }
-                match self.apply(file, cluster, status, id, control).await {
-                    // A newer backup has displaced it meanwhile.
-                    Err(Error::NoBackup(_) | Error::Damaged(_)) if !self.bucket.is_complete(id).await? => {}
-                    // An older backup may still be newer than the point.
-                    Err(Error::Damaged(why)) => {
-                        damaged.push(id);
-                        damage.get_or_insert(Error::Damaged(format!("cannot apply backup {id}: {why}")));
-                    }
-                    applied => return applied.map(|()| damage.map(|damage| damage.to_string()).or(trouble)),
-                }
-            }
-        }
-        .boxed()
-    }
-
-    async fn apply(
-        &self,
-        file: &ClusterFile,
-        cluster: &Cluster,
-        status: &StandbyStatus,
-        id: BackupId,
-        control: &Control,
-    ) -> Result<()> {
-        // It keeps a prune from removing the backup meanwhile. The credentials may be read-only.
-        let presence = Presence::begin(&self.bucket, Some(id.0)).await.ok();
-        let applied = async {
-            let manifest = self.bucket.manifest(id).await?;
-            let reader = Reader::open(&self.bucket).await?;
-            take_turn(file, cluster, status, &reader, &manifest, control).await
-        };
-        let applied = applied.await;
-        if let Some(presence) = presence {
-            presence.end(Vec::new()).await;
-        }
-        applied
+    ) -> BoxFuture<'a, Result<Option<Obstacle>>> {
+        Follower::new(&self.bucket, file, cluster, status, control).run().boxed()
     }
 
     /// Copies one path out of a backup. Also returns how many owners and extended attributes could not be set.
@@ -256,7 +216,7 @@ impl Repository {
     ) -> BoxFuture<'a, Result<(Restored, u64)>> {
         async move {
             let selection = Selection::new(&wanted.path, Destination::name())?;
-            let manifest = self.bucket.manifest(backup).await?;
+            let manifest = control.guard(self.bucket.manifest(backup)).await?;
             let destination = Destination::prepare(&wanted.to)?;
             let work = restore(&self.bucket, &manifest, Some(&selection), destination.sink(), salvage, control);
             Ok((control.guard(work).await?, destination.publish()?))

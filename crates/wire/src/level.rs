@@ -190,6 +190,8 @@ pub enum Feature {
     GivenUpBlocks,
     /// A metadata shard without volumes can be removed.
     AbandonedShards,
+    /// A promotion, a replacement and a loss of data start a branch of a volume's history.
+    Branches,
 }
 
 impl Feature {
@@ -265,6 +267,7 @@ impl Feature {
             Self::Launches => (Level::V3, "a report of launches"),
             Self::GivenUpBlocks => (Level::V4, "marking given-up data"),
             Self::AbandonedShards => (Level::V4, "abandoning a metadata shard"),
+            Self::Branches => (Level::V4, "a branch of a volume's history"),
         }
     }
 }

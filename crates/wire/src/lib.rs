@@ -14,6 +14,7 @@ pub mod async_ops;
 pub mod audit;
 pub mod authority;
 pub mod blocks;
+pub mod branches;
 pub mod build;
 pub mod ceiling;
 pub mod chunk;

@@ -27,6 +27,10 @@ pub const BEGAN_LABEL: &str = "holdfast.io/began";
 /// Begins the error of a run whose target no longer holds the repository that it remembers. A run's stored outcome is
 /// only text, so this must not change.
 const REPOSITORY_MISSING: &str = "the target's repository is missing";
+/// Begins the error of a run that has stopped at a break in a volume's history. It must not change either.
+const HELD: &str = "a decision is needed: ";
+/// Precedes the command in such an error.
+const HELD_COMMAND: &str = ". To go on, run: ";
 /// The most backup targets. All fit in one answer.
 pub const TARGETS_MAX: usize = 256;
 /// The most backups to one target that are made at once.
@@ -167,6 +171,16 @@ impl TaskStatus {
     pub fn is_repository_missing(&self) -> bool {
         self.error.as_deref().is_some_and(says_repository_missing)
     }
+
+    /// The arguments of [`held`], if the last run has ended with that.
+    pub fn held(&self) -> Option<(&str, &str)> {
+        self.error.as_deref()?.strip_prefix(HELD)?.split_once(HELD_COMMAND)
+    }
+}
+
+/// The error of a run that waits for the operator's decision: what each side of a break has, and the command that decides.
+pub fn held(sides: &str, command: &str) -> String {
+    format!("{HELD}{sides}{HELD_COMMAND}{command}")
 }
 
 /// The error of a run whose target no longer holds the repository that it remembers.
@@ -206,6 +220,11 @@ impl StandbyStatus {
     /// Why the follower's last run has failed.
     pub fn error(&self) -> Option<&str> {
         self.task.as_ref()?.error.as_deref()
+    }
+
+    /// See [`TaskStatus::held`].
+    pub fn held(&self) -> Option<(&str, &str)> {
+        self.task.as_ref()?.held()
     }
 
     /// Whether its lag is above its limit, or it has yet to fetch lost data again.

@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 
 /// The label of the follower's snapshots. Its value is the [`Standby::turn`].
 pub const TURN_LABEL: &str = "holdfast.io/standby-turn";
+/// The label by which the operator lets a standby leave its point for another branch. Its value is the [`Point::turn`].
+pub const RELEASED_LABEL: &str = "holdfast.io/standby-released";
 /// The instance of the follower's sessions that write. Their generation is the [`Standby::turn`].
 pub const FOLLOWER_INSTANCE: &str = ".follower";
 
@@ -76,7 +78,7 @@ pub struct Point {
     pub backup: u64,
     /// The volume that was backed up.
     pub source: (ClusterId, VolumeId),
-    /// The id of the snapshot that was backed up. Later ones have greater ids.
+    /// The id of the snapshot that was backed up. Later ones of its branch have greater ids.
     pub order: VolumeId,
     /// When that was taken, by its cluster's wall clock.
     pub taken: Timestamp,

@@ -7,22 +7,24 @@
 //!
 //! Invariant: a turn that ends anywhere before `reach` leaves the previous point, and the next turn starts from that.
 
-use super::session::{LEADER_TIMEOUT, Session};
+use super::session::{LEADER_TIMEOUT, Session, describe};
 use super::sink::VolumeSink;
 use super::source::SnapshotSource;
 use crate::control::Control;
+use crate::course::Course;
 use crate::error::{Error, FileError, Result};
-use crate::format::{Manifest, Origin, SEGMENT_BYTES};
+use crate::format::{Backup, BackupId, Keys, Manifest, Origin, SEGMENT_BYTES, VolumeKey};
 use crate::reader::Reader;
 use crate::standby::{Decoder, Inventory, Rows, apply};
 use holdfast_client::{Client, ClientError, Cluster, ClusterFile, OpenMode, RequestError, Schedules, Snapshots};
 use holdfast_types::{FileName, InodeId};
+use holdfast_wire::branches::Descent;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{Attributes, Labels, NamespaceError, SetAttributes, SetTime};
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::scheduler::StandbyStatus;
-use holdfast_wire::snapshot::Snapshot;
-use holdfast_wire::standby::{Point, TURN_LABEL};
+use holdfast_wire::snapshot::{Snapshot, split_name};
+use holdfast_wire::standby::{Point, RELEASED_LABEL, TURN_LABEL};
 use std::sync::Arc;
 
 /// Takes a snapshot of what a volume held when it became a standby, unless the follower has begun or it was empty.
@@ -62,71 +64,138 @@ async fn try_to_keep(cluster: &Cluster, status: &StandbyStatus) -> Result<Option
     Ok(None)
 }
 
-/// Makes a backup the standby's point.
-pub async fn take_turn(
-    file: &ClusterFile,
-    cluster: &Cluster,
-    status: &StandbyStatus,
-    reader: &Arc<Reader>,
-    manifest: &Manifest,
-    control: &Control,
-) -> Result<()> {
-    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
-    let turn = schedules.begin_turn(status).await?;
-    let stored = match &turn.base {
-        Some(base) => read_inventory(file, base).await?,
+/// What the cluster knows that a standby's next backup depends on.
+pub async fn course_of<'a>(file: &ClusterFile, cluster: &Cluster, status: &'a StandbyStatus) -> Result<Course<'a>> {
+    let volume = describe(cluster, &status.name).await?;
+    let last = status.standby.point.as_ref();
+    let point = match status.point() {
+        Some(point) => Some(backup_of(cluster, point).await?),
         None => None,
     };
-    let backup = &manifest.backup;
-    let spare = spare_name(turn.number);
-    let open = || Session::in_turn(file, &status.name, status.volume, false, OutsideWriter::Follower, turn.number);
-    let snapshot = async |prefix: &str| {
-        let name = format!("{prefix}-{}", turn.number);
-        let labels = [(TURN_LABEL.into(), turn.number.to_string())];
-        Snapshots::of(cluster, LEADER_TIMEOUT).create(&status.name, &name, Labels::from(labels)).await
-    };
+    Ok(Course {
+        source: &status.standby.following.source,
+        own: VolumeKey { cluster: file.cluster, id: volume.first_id() },
+        descent: Descent::of(&volume.labels),
+        followed: last.map(|point| VolumeKey { cluster: point.source.0, id: point.source.1 }),
+        point,
+        may_lack_data: last.is_some_and(Point::may_lack_data),
+        is_released: last.is_some_and(|point| volume.labels.get(RELEASED_LABEL) == Some(&point.turn.to_string())),
+    })
+}
 
-    let session = open().await?;
-    let written = control.guard(async {
-        let inventory = match stored {
-            Some(stored) => stored,
-            None => {
-                tracing::info!(volume = status.name, "the standby has no inventory, so all its files are read");
-                let source = SnapshotSource::new(&session, &Origin::default(), None);
-                Inventory::survey(Arc::new(source), reader.keys(), control).await?
-            }
+/// A point's backup, as far as the point and its snapshot describe it.
+async fn backup_of(cluster: &Cluster, point: &Point) -> Result<Backup> {
+    // By its id, because it keeps its name if the standby is undeleted under another.
+    let all = Snapshots::of(cluster, LEADER_TIMEOUT).list(split_name(&point.inventory.1).map(|(name, _)| name)).await?;
+    let snapshot = all.into_iter().find(|snapshot| snapshot.id == point.snapshot);
+    let Snapshot { labels, bytes, inodes, .. } =
+        snapshot.ok_or_else(|| Error::Invalid("the standby's point has changed meanwhile".into()))?;
+    let (cluster, source) = point.source;
+    let origin = Origin { cluster, source, snapshot: point.order, taken: point.taken, ..Origin::default() };
+    Ok(Backup { id: BackupId(point.backup), sequence: 0, origin, labels, bytes, inodes, is_unconfirmed: false })
+}
+
+/// A turn that has begun.
+pub struct Turn<'a> {
+    file: &'a ClusterFile,
+    cluster: &'a Cluster,
+    status: &'a StandbyStatus,
+    number: u64,
+    /// What the volume holds, if that is known.
+    inventory: Option<Inventory>,
+}
+
+impl<'a> Turn<'a> {
+    pub async fn begin(file: &'a ClusterFile, cluster: &'a Cluster, status: &'a StandbyStatus) -> Result<Self> {
+        let turn = Schedules::of(cluster, LEADER_TIMEOUT).begin_turn(status).await?;
+        let inventory = match &turn.base {
+            Some(base) => read_inventory(file, base).await?,
+            None => None,
         };
-        let rows = apply(reader, manifest, Arc::new(VolumeSink::new(&session)), &inventory, &spare, control).await?;
-        write_inventory(&session.client, session.root.inode, &spare, rows).await.map_err(failed("write", &spare))
-    });
-    let root = match written.await {
-        Ok(root) => root,
-        Err(error) => {
-            session.close().await;
-            return Err(error);
-        }
-    };
-    session.commit().await?;
-    let inventory = snapshot("standby-inventory").await?;
-
-    let session = open().await?;
-    if let Err(error) = remove_inventory(&session.client, &root, &spare).await {
-        session.close().await;
-        return Err(failed("write", &spare)(error));
+        Ok(Self { file, cluster, status, number: turn.number, inventory })
     }
-    session.commit().await?;
-    let origin = &backup.origin;
-    let point = Point {
-        turn: turn.number,
-        snapshot: snapshot("standby").await?.id,
-        inventory: (inventory.id, inventory.full_name()),
-        backup: backup.id.0,
-        source: (origin.cluster, origin.source),
-        order: origin.snapshot,
-        taken: origin.taken,
-        settings: (origin.limits, origin.open),
-    };
-    Ok(schedules.reach(status.volume, point).await?)
+
+    async fn open(&self) -> Result<Session> {
+        let StandbyStatus { name, volume, .. } = self.status;
+        Session::in_turn(self.file, name, *volume, false, OutsideWriter::Follower, self.number).await
+    }
+
+    async fn snapshot(&self, prefix: &str, mut labels: Labels) -> Result<Snapshot, RequestError> {
+        let name = format!("{prefix}-{}", self.number);
+        labels.insert(TURN_LABEL.into(), self.number.to_string());
+        Snapshots::of(self.cluster, LEADER_TIMEOUT).create(&self.status.name, &name, labels).await
+    }
+
+    /// Reads the volume, unless it is known what that holds.
+    pub async fn survey(&mut self, keys: &Keys, control: &Control) -> Result<()> {
+        if self.inventory.is_none() {
+            let session = self.open().await?;
+            let inventory = control.guard(survey(&session, keys, control)).await;
+            self.inventory = Some(end(session, inventory).await?);
+        }
+        Ok(())
+    }
+
+    /// Makes a backup the standby's point, whose snapshot gets these labels. If the backup cannot be read, the volume
+    /// keeps what was written, and the turn can go on with another.
+    pub async fn reach(
+        &mut self,
+        reader: &Arc<Reader>,
+        manifest: &Manifest,
+        labels: Labels,
+        control: &Control,
+    ) -> Result<()> {
+        let backup = &manifest.backup;
+        let spare = spare_name(self.number);
+        // An attempt at another backup may have left its own.
+        let parking = format!(".holdfast-parked-{}-{}", self.number, backup.id);
+        let parking = FileName::new(parking.as_bytes()).expect("it is a valid name");
+        let known = self.inventory.take();
+
+        let session = self.open().await?;
+        let written = control.guard(async {
+            let inventory = match known {
+                Some(known) => known,
+                None => survey(&session, reader.keys(), control).await?,
+            };
+            let sink = Arc::new(VolumeSink::new(&session));
+            let rows = apply(reader, manifest, sink, &inventory, &parking, control).await?;
+            write_inventory(&session.client, session.root.inode, &spare, rows).await.map_err(failed("write", &spare))
+        });
+        let written = written.await;
+        let root = end(session, written).await?;
+        let inventory = self.snapshot("standby-inventory", Labels::new()).await?;
+
+        let session = self.open().await?;
+        let removed = remove_inventory(&session.client, &root, &spare).await.map_err(failed("write", &spare));
+        end(session, removed).await?;
+        let origin = &backup.origin;
+        let point = Point {
+            turn: self.number,
+            snapshot: self.snapshot("standby", labels).await?.id,
+            inventory: (inventory.id, inventory.full_name()),
+            backup: backup.id.0,
+            source: (origin.cluster, origin.source),
+            order: origin.snapshot,
+            taken: origin.taken,
+            settings: (origin.limits, origin.open),
+        };
+        Ok(Schedules::of(self.cluster, LEADER_TIMEOUT).reach(self.status.volume, point).await?)
+    }
+}
+
+async fn survey(session: &Session, keys: &Keys, control: &Control) -> Result<Inventory> {
+    tracing::info!(volume = session.volume.name, "the standby has no inventory, so all its files are read");
+    Inventory::survey(Arc::new(SnapshotSource::new(session, &Origin::default(), None)), keys, control).await
+}
+
+/// Ends a session after its work. Its changes are durable if that has succeeded, or has only lacked a backup's data.
+async fn end<T>(session: Session, result: Result<T>) -> Result<T> {
+    match result {
+        Ok(_) | Err(Error::NoBackup(_) | Error::Damaged(_)) => session.commit().await?,
+        Err(_) => session.close().await,
+    }
+    result
 }
 
 /// A turn's name in the root. Its first number is the inventory's format. If the source has it, only this turn fails.

@@ -4,6 +4,7 @@ mod checksums;
 mod copier;
 mod follower;
 mod mover;
+mod outage;
 mod pulse;
 mod reading;
 mod session;
@@ -11,8 +12,7 @@ mod sink;
 mod source;
 mod staging;
 
-pub use follower::{keep_contents, take_turn};
+pub use follower::{Turn, course_of, keep_contents};
 pub use mover::{MoveStep, finish_move};
 pub use reading::{Reading, remove_abandoned_snapshots};
-pub use session::describe;
 pub use staging::Staging;

@@ -1,18 +1,22 @@
 //! The snapshot that a backup reads, and the temporary snapshots that killed backups have left.
 
 use super::checksums::Checksums;
-use super::session::{BACKUP_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, delete, unexpected};
+use super::session::{BACKUP_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, ask_map, delete, describe, unexpected};
 use super::source::SnapshotSource;
+use crate::descent;
 use crate::error::{Error, Result};
 use crate::format::{Origin, random};
 use crate::volume::Source;
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
-use holdfast_types::{Timestamp, VolumeId};
+use holdfast_types::{InodeId, Timestamp, VolumeId};
 use holdfast_wire::admin::{SessionState, SessionStatus};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::branches::BRANCHES_LABEL;
+use holdfast_wire::level::Feature;
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -57,6 +61,28 @@ impl<'a> Reading<'a> {
             return Ok(None);
         }
         Ok(holdfast_client::list_pools(&self.cluster, LEADER_TIMEOUT).await?.name_of(pool).map(str::to_owned))
+    }
+
+    /// The labels that place the snapshot in its volume's history. There are none if the volume is deleted, or if an
+    /// earlier release may have left a break unrecorded.
+    pub async fn history(&self, origin: &Origin) -> Result<Labels> {
+        let volume = match describe(&self.cluster, &self.snapshot.volume).await {
+            Ok(volume) if volume.first_id() == origin.source => volume,
+            Ok(_) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => return Ok(Labels::new()),
+            Err(error) => return Err(error.into()),
+        };
+        let is_recorded =
+            volume.labels.contains_key(BRANCHES_LABEL) || ask_map(&self.cluster).await?.level().has(Feature::Branches);
+        Ok(if is_recorded { descent::of_snapshot(&volume.labels, origin) } else { Labels::new() })
+    }
+
+    /// Whether a local file is one of the open snapshot's, by its number, its size and its time to the nanosecond.
+    pub async fn has_file(&self, path: PathBuf) -> bool {
+        let Some(session) = &self.session else { return false };
+        let Ok(Ok(local)) = tokio::task::spawn_blocking(move || path.metadata()).await else { return false };
+        session.client.attributes(InodeId(local.ino())).await.is_ok_and(|own| {
+            (own.size, own.mtime.seconds, own.mtime.nanos.into()) == (local.len(), local.mtime(), local.mtime_nsec())
+        })
     }
 
     /// Only `with_versions` can the source tell which files are unchanged. That costs a listing of all chunks.

@@ -5,7 +5,7 @@ use crate::error::{Error, Result};
 use holdfast_client::{
     Call, Client, ClientError, Cluster, ClusterFile, MountError, MountOptions, Notice, Notices, Reply, RequestError,
 };
-use holdfast_types::{InstanceGeneration, MapVersion, ShardId, VolumeId};
+use holdfast_types::{InstanceGeneration, MapVersion, SessionId, ShardId, VolumeId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, VolumeFacts, VolumeRecord};
@@ -19,6 +19,8 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a session that has nothing worth keeping may take to end. After that it is fenced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time between two looks at whether a fence is committed.
+const FENCE_POLL: Duration = Duration::from_millis(500);
 /// A backup needs each name once, soon after it has listed it, and a restore soon after it has created it.
 const CACHED_NAMES: usize = 8192;
 /// Several times what a client sends at once. A restore writes each byte once, so more would not speed it up.
@@ -166,10 +168,23 @@ pub async fn delete(cluster: &Cluster, id: VolumeId, request: Request) -> Result
             let mut sessions = ask_map(cluster).await?.sessions;
             sessions.retain(|_, grant| grant.volume == id);
             for session in sessions.into_keys() {
-                ask(cluster, Request::FenceSession { session }).await?;
+                // The answer waits for the storage nodes, which may be dead. A deletion needs only the committed fence.
+                tokio::select! {
+                    fenced = ask(cluster, Request::FenceSession { session }) => drop(fenced?),
+                    ended = until_ended(cluster, session) => ended?,
+                }
             }
             ask(cluster, request).await
         }
         answer => answer,
+    }
+}
+
+async fn until_ended(cluster: &Cluster, session: SessionId) -> Result<(), RequestError> {
+    loop {
+        tokio::time::sleep(FENCE_POLL).await;
+        if !ask_map(cluster).await?.sessions.contains_key(&session) {
+            return Ok(());
+        }
     }
 }

@@ -3,6 +3,7 @@
 //! Invariant: the wanted name appears in one step, as a clone of the finished volume. That step fails if the name is
 //! taken. So no failure leaves a partial volume under that name, and nothing but a staging volume is ever deleted.
 
+use super::outage;
 use super::session::{LEADER_TIMEOUT, Session, ask, ask_map, delete, describe, unexpected};
 use super::sink::VolumeSink;
 use crate::control::Control;
@@ -17,11 +18,14 @@ use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, check_new_volume_nam
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The label of a staging volume. Its value is the wanted name.
 const STAGING_LABEL: &str = "holdfast.io/restoring";
 /// The characters of the wanted name in the temporary one, each of up to four bytes.
 const NAME_CHARS_MAX: usize = 24;
+/// How long a cancelled command may clean up. Supervisors kill a process a few seconds after SIGTERM.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub struct Staging<'a> {
     file: &'a ClusterFile,
@@ -52,9 +56,18 @@ impl<'a> Staging<'a> {
         Ok(Self { file, cluster, wanted, temporary, session: None })
     }
 
-    /// Whether the cluster has a pool of this name.
-    pub async fn has_pool(&self, name: &str) -> Result<bool> {
-        Ok(list_pools(&self.cluster, LEADER_TIMEOUT).await?.named(name).is_some())
+    /// Whether the cluster has a pool of this name that is up.
+    pub async fn can_use(&self, pool: &str, replicas: Option<u32>) -> Result<bool> {
+        if list_pools(&self.cluster, LEADER_TIMEOUT).await?.named(pool).is_none_or(|pool| pool.nodes == 0) {
+            return Ok(false);
+        }
+        match outage::check(&self.cluster, &Placement { pool: Some(pool.into()), replicas }).await {
+            Err(Error::PoolDown(_)) => {
+                tracing::warn!(pool, "the backed-up volume's pool is down, so the default pool is used");
+                Ok(false)
+            }
+            checked => checked.map(|()| true),
+        }
     }
 
     /// Lets `work` fill a new volume, which then gets its name and these settings. Ends the staging.
@@ -66,15 +79,26 @@ impl<'a> Staging<'a> {
         control: &Control,
         work: impl FnOnce(Arc<dyn Sink>) -> BoxFuture<'a, Result<T>>,
     ) -> Result<T> {
+        let cluster = self.cluster.clone();
+        control.guard(outage::check(&cluster, placement)).await?;
         let filled = async {
             let result = work(self.open(placement).await?).await?;
-            self.sync().await.map(|()| result)
+            self.sync().await?;
+            self.publish(limits, open).await.map(|()| result)
         };
-        let published = match control.guard(filled).await {
-            Ok(result) => self.publish(limits, open).await.map(|()| result),
-            Err(error) => Err(error),
+        let published = tokio::select! {
+            published = control.guard(filled) => published,
+            error = outage::lasting(&cluster, placement) => Err(error),
         };
-        self.end().await;
+        let volume = self.temporary.clone();
+        let out_of_time = async {
+            control.cancelled().await;
+            tokio::time::sleep(CLEANUP_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = self.end() => {}
+            () = out_of_time => tracing::warn!(volume, "the temporary volume stays; the next attempt deletes it"),
+        }
         published
     }
 
@@ -118,9 +142,8 @@ impl<'a> Staging<'a> {
 
     /// Deletes the staging volume.
     async fn end(mut self) {
-        if let Some(session) = self.session.take() {
-            session.close().await;
-        }
+        // An unmount would wait for its writes. The deletion fences it instead.
+        self.session = None;
         match async { discard(&self.cluster, &self.describe().await?).await }.await {
             Ok(()) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => {}
             Err(error) => tracing::warn!(%error, volume = self.temporary, "cannot delete the temporary volume"),

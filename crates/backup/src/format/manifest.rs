@@ -3,6 +3,7 @@
 use super::names::{BackupId, RunId};
 use super::tree::Root;
 use holdfast_types::{ClusterId, Timestamp, VolumeId};
+use holdfast_wire::branches::{Branch, BranchKey, Moment, Position};
 use holdfast_wire::namespace::{Labels, Limits};
 use holdfast_wire::open::OpenPolicy;
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,10 @@ use std::fmt;
 
 /// The label of a partial backup. Its value is the number of files that could not be read in full.
 const PARTIAL_LABEL: &str = "holdfast.io/partial";
+/// The label with a backup's [`Branch`], or 0 for the first. Releases before 0.4.0 do not set it.
+pub const BRANCH_LABEL: &str = "holdfast.io/branch";
+/// The label of a backup of an old snapshot, whose branch the volume had already left.
+pub const PAST_LABEL: &str = "holdfast.io/past-branch";
 
 /// What tells a volume from all others. Its name does not: that may be reused, changed, or taken in another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,9 +58,15 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// Greater for a later snapshot of the same cluster, in any shard.
+    /// Greater for a later snapshot of the same branch, in any shard.
     pub fn order(&self) -> VolumeId {
         self.snapshot.serial()
+    }
+
+    /// Its state, if it is on the branch with this id.
+    pub(crate) fn position(&self, branch: u64) -> Position {
+        let moment = Moment { serial: self.order(), time: self.taken };
+        Position { branch: BranchKey::new(self.cluster, self.source, branch), moment }
     }
 
     /// Its volume.
@@ -88,6 +99,21 @@ impl Backup {
     /// Whether it lacks data that was damaged in the volume.
     pub fn is_partial(&self) -> bool {
         self.labels.contains_key(PARTIAL_LABEL)
+    }
+
+    /// Whether it records its branch.
+    pub fn has_history(&self) -> bool {
+        self.labels.contains_key(BRANCH_LABEL)
+    }
+
+    /// The branch that it records, unless that is the first.
+    pub fn branch(&self) -> Option<Branch> {
+        Branch::parse(self.labels.get(BRANCH_LABEL)?)
+    }
+
+    /// Whether its volume is known to have been on its branch when it was made.
+    pub(crate) fn was_on_current_branch(&self) -> bool {
+        self.has_history() && !self.labels.contains_key(PAST_LABEL)
     }
 
     /// Records how many files could not be read in full.

@@ -15,7 +15,7 @@ pub use config::Config;
 #[cfg(test)]
 pub use keys::seeded;
 pub use keys::{Id, Keys, random};
-pub use manifest::{Backup, Manifest, Origin, VolumeKey};
+pub use manifest::{BRANCH_LABEL, Backup, Manifest, Origin, PAST_LABEL, VolumeKey};
 pub use names::{BackupId, CONFIGS, Folder, PACK_BYTES_MAX, PackName, RunId, RunName};
 pub use pack::{PackBuilder, Slot, read_table};
 pub use record::{Entry, Record, Trail, Version};

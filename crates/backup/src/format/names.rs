@@ -30,10 +30,12 @@ pub enum Folder {
     Damaged,
     /// Rewritten regularly while a command runs.
     Running,
+    /// The operator has given up what a break has lost of this state. Releases before 0.4.0 ignore it.
+    Accepted,
 }
 
 impl Folder {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Packs,
         Self::Manifests,
         Self::Backups,
@@ -43,6 +45,7 @@ impl Folder {
         Self::Condemned,
         Self::Damaged,
         Self::Running,
+        Self::Accepted,
     ];
 
     pub fn name(self) -> &'static str {
@@ -56,6 +59,7 @@ impl Folder {
             Self::Condemned => "condemned",
             Self::Damaged => "damaged",
             Self::Running => "running",
+            Self::Accepted => "accepted",
         }
     }
 

@@ -5,7 +5,7 @@ use crate::changes::{IfDamaged, changes};
 use crate::control::{Control, Phase, Progress, compute};
 use crate::error::Result;
 use crate::format::{Entry, Keys, Record, Segment};
-use crate::scratch::{Log, Map};
+use crate::scratch::{Inodes, Log, Map};
 use crate::volume::Source;
 use crate::walk::Walk;
 use bytes::Bytes;
@@ -121,6 +121,8 @@ pub struct Inventory {
     first_xattr_by_local: Map<8>,
     local_by_source: Map<8>,
     local_by_name: Map<16>,
+    /// The files that could not be read in full. They may refuse writes too, so new files replace them.
+    damaged: Inodes,
 }
 
 /// The key of an inode in a map.
@@ -137,6 +139,7 @@ pub fn name_key(parent: InodeId, name: &FileName) -> [u8; 16] {
 async fn record_of(change: Change, keys: Keys) -> Result<(Record, Timestamp)> {
     let record = match change {
         Change::Entry(entry, atime) => return Ok((Record::Entry(entry), atime)),
+        Change::Segment(index, blocks, data) if data.is_empty() => Record::Segment(Segment::unread(index, blocks)),
         Change::Segment(index, blocks, data) => {
             Record::Segment(Segment::whole(index, blocks, compute(data.len(), move || keys.id(&data)).await?))
         }
@@ -173,6 +176,9 @@ impl Inventory {
                     progress.inodes += 1;
                 }
                 Record::Segment(segment) => {
+                    if segment.is_unread() {
+                        inventory.damaged.insert(current);
+                    }
                     progress.done += segment.blocks.bytes();
                     inventory.add(&Row::Segment(segment));
                 }
@@ -218,7 +224,11 @@ impl Inventory {
 
     /// The inode that has probably stood for a backup's inode so far. `named` is the one that has its name.
     pub fn counterpart(&self, source: InodeId, named: Option<InodeId>) -> Option<InodeId> {
-        if self.is_surveyed { named } else { self.local_by_source.get(&key(source)).map(InodeId) }
+        if self.is_surveyed {
+            named.filter(|local| !self.damaged.contains(*local))
+        } else {
+            self.local_by_source.get(&key(source)).map(InodeId)
+        }
     }
 
     /// An inode, and its segments in ascending order.

@@ -2,6 +2,7 @@
 
 mod damage;
 mod format;
+mod history;
 mod increments;
 mod keys;
 mod life;

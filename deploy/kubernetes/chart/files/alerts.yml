@@ -290,6 +290,22 @@ groups:
           summary: "The repository of {{ $labels.subject }} is missing"
           description: "Is its disk mounted? See: holdfast admin schedule list"
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
+      - alert: HoldfastBackupHeld
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="backup_held"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "A backup of {{ $labels.subject }} may have data that the volume has lost"
+          description: "See: holdfast admin status"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-backup-or-a-standby-is-held
+      - alert: HoldfastStandbyHeld
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="standby_held"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby {{ $labels.subject }} may have data that its source has lost"
+          description: "See: holdfast admin status"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-backup-or-a-standby-is-held
       - alert: HoldfastStandbyFailed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="standby_failed"})
         keep_firing_for: 6s

@@ -19,6 +19,7 @@ use holdfast_store::{KeyRange, View};
 use holdfast_types::VolumeId;
 use holdfast_wire::deletion::RETENTION_SECONDS_MAX;
 use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::namespace::Labels;
 use std::collections::BTreeMap;
 
 /// The deleted volumes in shard 0's state.
@@ -89,6 +90,14 @@ impl DeletedVolumes {
         };
         txn.put(deleted::key(id), &row);
         self.rows.insert(id, row);
+    }
+
+    /// Changes a volume's labels.
+    pub(super) fn relabel(&mut self, txn: &mut Txn<'_>, volume: VolumeId, change: impl FnOnce(&mut Labels)) {
+        if let Some(row) = self.rows.get_mut(&volume) {
+            change(&mut row.entry.labels);
+            txn.put(deleted::key(volume), &*row);
+        }
     }
 
     /// Removes a volume, and returns its entry.

@@ -5,7 +5,7 @@
 //! * No standby goes on believing that its volume in such a group holds what was written to it.
 
 use super::deltas::Change;
-use super::{Cluster, turns};
+use super::{Cluster, branches, turns};
 use crate::command::{LossCommand, ViewChange};
 use crate::error::Applied;
 use crate::machine::Context;
@@ -61,6 +61,7 @@ fn give_up(
         }
         sets.insert(group.set());
     }
+    branches::after_data_loss(cluster, txn, context, &sets);
     let is_affected = |volume: VolumeId| sets.contains(&SetId::of(volume));
     for (volume, standby) in cluster.schedules.standbys().clone().into_iter().filter(|(id, _)| is_affected(*id)) {
         turns::fence(cluster, txn, context, volume, OutsideWriter::Follower);

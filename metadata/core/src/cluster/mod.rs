@@ -10,6 +10,7 @@
 mod admission;
 mod apply;
 mod auditor;
+mod branches;
 mod ceiling_table;
 mod ceilings;
 pub(crate) mod context;

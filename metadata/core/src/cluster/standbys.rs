@@ -4,7 +4,7 @@
 
 use super::standby_rules::{point_of, require_point};
 use super::turns::{self, invalid};
-use super::{Cluster, snapshots};
+use super::{Cluster, branches, snapshots};
 use crate::error::Applied;
 use crate::machine::Context;
 use crate::txn::Txn;
@@ -160,6 +160,9 @@ fn begin(
             snapshots::start_again(cluster, txn, context, point.snapshot, None)?;
         }
     }
+    if standby.turn == 0 {
+        branches::before_replacement(cluster, txn, context, volume);
+    }
     // A killed follower may have been reading the inventory.
     turns::fence(cluster, txn, context, volume, Follower);
     let number = context.index.0;
@@ -184,6 +187,7 @@ fn promote(
     let own = cluster.volumes[&volume].record.limits();
     set_settings(cluster, txn, volume, if own == Limits::default() { limits } else { own }, open);
     cluster.schedules.remove_standby(txn, volume);
+    branches::after_promotion(cluster, txn, context, volume, &point);
     Ok(point)
 }
 

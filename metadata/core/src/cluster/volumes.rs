@@ -1,7 +1,7 @@
 //! Shard 0's volume records: names, limits, and the labels set by management tools.
 
 use super::parameters::NewVolume;
-use super::{Cluster, moves, retired, turns};
+use super::{Cluster, branches, moves, retired, turns};
 use crate::command::Purge;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -130,12 +130,15 @@ impl Cluster {
         version: u64,
         labels: &Labels,
     ) -> Applied<Response> {
-        sound(check_labels(labels))?;
+        let (labels, _) = branches::split(self, labels);
+        sound(check_labels(&labels))?;
         let row = self.volumes.get(&volume).filter(|row| !row.deleting).cloned();
         let mut row = row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {volume}") }))?;
         if row.labels_version == version {
             row.labels_version += 1;
-            row.labels = self.with_lineage(labels, &row.labels);
+            let (_, history) = branches::split(self, &row.labels);
+            row.labels = self.with_lineage(&labels, &row.labels);
+            row.labels.extend(history);
             self.put_volume(txn, row.clone());
         }
         Ok(Response::VolumeFacts(vec![row.facts()]))

@@ -69,6 +69,8 @@ codes! {
     BackupFailed "backup_failed" Warning "The latest changes may be in no sound backup.";
     BackupOverdue "backup_overdue" Warning "The latest changes may be in no sound backup.";
     BackupRepositoryMissing "backup_repository_missing" Degraded "No backup reaches this target, and its earlier backups may be lost.";
+    BackupHeld "backup_held" Warning "Older backups may have data that the volume has lost. They stay, and new backups go on.";
+    StandbyHeld "standby_held" Warning "The standby may have data that its source has lost. It lacks the source's later changes.";
     StandbyFailed "standby_failed" Warning "A promotion would lack the source's latest changes.";
     StandbyBehind "standby_behind" Warning "A promotion would lack the source's latest changes.";
     CertificateExpiring "certificate_expiring" Warning "Once it has expired, the other servers refuse its new connections.";

@@ -32,6 +32,11 @@ fn of_task(status: &TaskStatus, can_sign: bool) -> Option<Finding> {
         Task::Verification => (format!("backup target {target}"), status.task.to_string()),
         Task::MetadataBackup => (format!("the metadata to target {target}"), Task::Backup.to_string()),
     };
+    if let Some((sides, command)) = status.held() {
+        let summary = format!("old backups of {subject} are kept: {sides}");
+        let action = format!("Restore or extract what you need of them. Then let them expire: {command}");
+        return Some(Code::BackupHeld.finding(subject, summary, action));
+    }
     let (failed, overdue) = match status.task {
         Task::Snapshot => (Code::SnapshotFailed, Code::SnapshotOverdue),
         Task::Backup | Task::Verification | Task::MetadataBackup => (Code::BackupFailed, Code::BackupOverdue),

@@ -13,6 +13,11 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 
 fn of_standby(status: &StandbyStatus, can_sign: bool) -> Option<Finding> {
     let subject = volume_subject(&status.name);
+    if let Some((sides, command)) = status.held() {
+        let summary = format!("the standby {subject} keeps its point: {sides}");
+        let action = format!("To keep its files, promote it or clone its point. To give them up and follow: {command}");
+        return Some(Code::StandbyHeld.finding(subject, summary, action));
+    }
     let lag = readable::seconds(status.lag_ms / 1000);
     let state = match status.point() {
         Some(point) if point.may_lack_data() => {

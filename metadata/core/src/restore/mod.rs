@@ -11,6 +11,7 @@
 //! * Newer views on the storage nodes take precedence (`groups`): an old view's members may have missed writes, and a
 //!   disk outside that view may hold the only replica.
 //! * File data is not rolled back, so the rows follow what happened to it since (`families`, `namespace`).
+//! * Each volume starts a new branch of its history, so that its backups do not displace those from before.
 //! * All other metadata servers are permanently removed, and their messages are ignored. The storage nodes' maps
 //!   identify those that joined after the backup.
 //!
@@ -55,6 +56,7 @@ use holdfast_types::{
     VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, StoragePlace};
+use holdfast_wire::branches::{Branches, Cause, Moment};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
 use holdfast_wire::level::{Feature, Level};
@@ -231,6 +233,9 @@ impl Survey {
             servers: plan.servers.iter().map(|(shard, server)| (*shard, server.id)).collect(),
             now: plan.now,
             cluster: Batch::new(),
+            entries: BTreeMap::new(),
+            deleted: BTreeMap::new(),
+            serial_before: machine.settings.volume_newest,
             settings: machine.settings,
             decided: Decided::default(),
             outcome: Outcome {
@@ -255,8 +260,12 @@ pub struct Restoration {
     applied: BTreeMap<ShardId, AppliedRow>,
     servers: BTreeMap<ShardId, ServerId>,
     now: Timestamp,
-    /// Shard 0's rows, except for its settings.
+    /// Shard 0's rows, except for its settings and its volumes.
     cluster: Batch,
+    entries: BTreeMap<VolumeId, VolumeEntryRow>,
+    deleted: BTreeMap<VolumeId, DeletedRow>,
+    /// The last serial number that the backup's shard 0 had given to a volume or snapshot.
+    serial_before: VolumeId,
     settings: SettingsRow,
     decided: Decided,
     outcome: Outcome,
@@ -277,7 +286,28 @@ impl Restoration {
     pub fn cluster_rows(&self) -> Batch {
         let mut batch = self.cluster.clone();
         batch.put(rows::settings(), self.settings.encode());
+        for (id, entry) in &self.entries {
+            batch.put(rows::volume(*id), self.on_new_branch(entry).encode());
+        }
+        for (id, row) in &self.deleted {
+            batch.put(deleted::key(*id), DeletedRow { entry: self.on_new_branch(&row.entry), ..row.clone() }.encode());
+        }
         batch
+    }
+
+    /// This needs no feature level, because every release stores any label.
+    fn on_new_branch(&self, entry: &VolumeEntryRow) -> VolumeEntryRow {
+        let id = entry.record.id;
+        let outcome = &self.outcome;
+        let is_intact =
+            outcome.are_files_compared && outcome.unknown.is_empty() && !outcome.volumes_with_losses.contains(&id);
+        let at = |time| Moment { serial: self.serial_before, time };
+        // Shard 0 may know a snapshot that is later than the rows of the volume's own shard.
+        let intact_until = self.applied.get(&id.shard()).filter(|_| is_intact).map(|row| at(row.stamp));
+        let index = self.at[&ShardId::CLUSTER].index;
+        let mut entry = entry.clone();
+        Branches::start(&mut entry.labels, index, Cause::MetadataRestore, at(self.now), intact_until);
+        entry
     }
 
     /// Converts one of the backup's rows of a shard of volumes, and adds it to `batch`.
@@ -487,6 +517,7 @@ impl Restoration {
         let name = |id: &VolumeId| Some(entries.get(id).or_else(|| Some(&kept.get(id)?.entry))?.record.name.clone());
         self.outcome.gone = rebuilt.lost.iter().filter_map(name).chain(rebuilt.snapshots_gone).collect();
         self.outcome.rolled_back = rebuilt.rolled_back.iter().filter_map(name).collect();
+        self.outcome.volumes_with_losses.extend(&rebuilt.rolled_back);
         self.outcome.are_snapshots_unverified =
             plan.families.version == MapVersion(0) && !machine.families.snapshots().is_empty();
         lost.extend(rebuilt.lost);
@@ -498,15 +529,11 @@ impl Restoration {
         self.decided.volumes = with_data.map(|row| row.record.clone()).collect();
         self.decided.purged = entries.values().filter(|row| row.deleting).map(|row| row.record.id).collect();
         self.decided.families = rebuilt.families;
-        for (id, row) in entries {
-            batch.put(rows::volume(id), row.encode());
-        }
+        self.entries = entries;
         // The retention starts again, because the volume may have been undeleted and used after the backup.
         let since_ms = machine.deleted.retention().clock_ms;
         self.outcome.deleted = kept.len() as u64;
-        for (id, row) in kept {
-            batch.put(deleted::key(id), DeletedRow { since_ms, ..row }.encode());
-        }
+        self.deleted = kept.into_iter().map(|(id, row)| (id, DeletedRow { since_ms, ..row })).collect();
     }
 }
 

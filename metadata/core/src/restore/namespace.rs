@@ -233,6 +233,7 @@ impl File<'_> {
             }
             let is_lost = lost_from.or(row.lost_from()).is_some();
             outcome.files_lost += u64::from(is_lost);
+            outcome.volumes_with_losses.extend(is_lost.then_some(volume));
             outcome.files_extended += u64::from(self.fit_end(&mut op, row, &contents, is_lost)?);
             op.cover_emptied(inode, contents.emptied_end())?;
         }

@@ -1,7 +1,8 @@
 //! What a restore reports.
 
-use holdfast_types::{GroupId, NodeId, ShardId};
+use holdfast_types::{GroupId, NodeId, ShardId, VolumeId};
 use holdfast_wire::level::Level;
+use std::collections::BTreeSet;
 
 /// The result of a restore, for the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +29,8 @@ pub struct Outcome {
     pub are_files_compared: bool,
     /// The files that lack bytes.
     pub files_lost: u64,
+    /// The volumes that have such files, or that were rolled back since the backup.
+    pub volumes_with_losses: BTreeSet<VolumeId>,
     /// The files that have grown since the backup.
     pub files_extended: u64,
     /// The files with chunks that the backup does not know, and that the restored service will remove.

@@ -13,7 +13,7 @@ import { badge, bar, compare, empty, filterBox, listing, names, numbers, panel, 
 /** From the best to the worst. */
 const HEALTH_TONES = { healthy: "good", warning: "warn", degraded: "warn", unavailable: "bad" };
 const TASK_TONES = { waiting: "good", running: "busy", overdue: "warn", failed: "bad" };
-const STANDBY_TONES = { following: "good", starting: "busy", behind: "warn", failed: "bad", stopped: "bad" };
+const STANDBY_TONES = { following: "good", starting: "busy", behind: "warn", held: "warn", failed: "bad", stopped: "bad" };
 
 const muted = (text) => h("span.muted", {}, text);
 const link = (volume, text = name(volume)) => h("a", { href: linkTo("volumes", { name: volume }) }, text);

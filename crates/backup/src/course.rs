@@ -1,0 +1,133 @@
+//! Which volume a standby follows, and which of its backups comes next. No I/O.
+//!
+//! Invariant: a name never chooses between volumes. The first point fixes the source. Until then, a volume with a history
+//! follows only one that a promotion relates it to, unless the operator gives an id.
+
+use crate::bucket::Listing;
+use crate::error::{Error, Result};
+use crate::format::{Backup, VolumeKey};
+use crate::history::Hold;
+use holdfast_wire::branches::Descent;
+use std::collections::BTreeSet;
+
+/// Why a standby lacks its source's newest data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// It keeps its point until the operator decides.
+    Held(Hold),
+    /// Any other reason.
+    Other(String),
+}
+
+/// What a standby's choice depends on.
+pub struct Course<'a> {
+    /// The name or the id that the operator gave.
+    pub source: &'a str,
+    /// The standby.
+    pub own: VolumeKey,
+    /// Its descent, if it was promoted before.
+    pub descent: Descent,
+    /// The volume of its last point, even if that is gone.
+    pub followed: Option<VolumeKey>,
+    /// The backup that it holds, which may no longer be in the repository.
+    pub point: Option<Backup>,
+    /// Its own cluster has given up data since, so it needs that state again unless it can go on.
+    pub may_lack_data: bool,
+    /// The operator has given that point up.
+    pub is_released: bool,
+}
+
+impl Course<'_> {
+    /// The backup to apply now, if any, and why the standby then still lacks its source's newest data.
+    ///
+    /// # Errors
+    /// If the source is in doubt, or has no backup yet.
+    pub fn next<'a>(&self, listing: &'a Listing) -> Result<(Option<&'a Backup>, Option<Obstacle>)> {
+        let followed = self.followed.map_or_else(|| self.find_source(listing), Ok)?;
+        let history = listing.history(followed);
+        let lacking = self.point.as_ref().filter(|_| self.may_lack_data).map(|point| history.position(point));
+        let again = history.backups().rfind(|backup| !backup.is_partial() && Some(history.position(backup)) == lacking);
+        let next = match self.point.as_ref().map(|point| history.follow(point)) {
+            Some((next, Some(hold))) if !self.is_released => return Ok((next.or(again), Some(Obstacle::Held(hold)))),
+            Some((next, None)) => next.or(again),
+            Some((_, Some(_))) | None => history.newest_complete(),
+        };
+        let reached = next.or(self.point.as_ref()).map(|backup| history.position(backup));
+        let is_ahead = |backup: &Backup| reached.is_none_or(|reached| !reached.covers(history.position(backup)));
+        let trouble = match (history.backups().next_back(), self.successor(listing, followed)) {
+            _ if lacking.is_some() && next.is_none() => {
+                Some("its point may have lost data, and that backup is gone; make a new backup of its source".into())
+            }
+            (Some(newest), _) if newest.is_partial() && is_ahead(newest) => {
+                Some(format!("backup {} is partial, because its volume has damaged files", newest.id))
+            }
+            (_, Some(successor)) => Some(format!(
+                "it follows {followed}, but {:?} is now the volume {successor}. To follow that, create a standby with \
+                 --source {successor}",
+                self.source
+            )),
+            (None, None) => Some(format!("there is no backup of {followed} any more")),
+            (Some(_), None) => listing.check_newest_is_known().err().map(|error| error.to_string()),
+        };
+        Ok((next, trouble.map(Obstacle::Other)))
+    }
+
+    fn find_source(&self, listing: &Listing) -> Result<VolumeKey> {
+        let source = self.source;
+        let fits = |backup: &&Backup| backup.origin.volume == source || backup.origin.key().to_string() == source;
+        let mut named: BTreeSet<VolumeKey> = listing.backups.iter().filter(fits).map(|one| one.origin.key()).collect();
+        named.remove(&self.own);
+        let is_related = |key: &VolumeKey| {
+            self.descent.has_ancestor(key.cluster, key.id) || listing.of(*key).any(|one| descends(one, self.own))
+        };
+        let related: Vec<VolumeKey> = named.iter().copied().filter(is_related).collect();
+        // Its partner may have no backup yet, so the only other volume of that name may be a stranger.
+        // Only among earlier releases, which record no promotions, is there nothing better to go by.
+        let is_recorded = named.iter().chain([&self.own]).any(|key| listing.of(*key).any(Backup::has_history));
+        let has_history = self.descent != Descent::default() || (is_recorded && listing.of(self.own).next().is_some());
+        let found = match (&related[..], named.first()) {
+            (_, None) => return Err(Error::NoBackup(format!("of another volume {source:?}"))),
+            ([only], _) => *only,
+            ([], Some(only)) if named.len() == 1 && (!has_history || only.to_string() == source) => *only,
+            _ => {
+                let all: Vec<String> = named.iter().map(|key| format!("--source {key}")).collect();
+                return Err(Error::Invalid(format!(
+                    "several volumes were named {source:?}, and their history does not show which one to follow. Look \
+                     at `holdfast admin backup list`, and repeat `holdfast admin standby create` with {}",
+                    all.join(" or ")
+                )));
+            }
+        };
+        // After a failover, the other site's earlier backups lack what was written here.
+        if last_sequence(listing, found) < last_sequence(listing, self.own) {
+            return Err(Error::NoBackup(format!("of {source:?} ({found}) since the last backup of this volume")));
+        }
+        Ok(found)
+    }
+
+    /// The volume that has taken the source's name in its cluster, or its place by a promotion.
+    fn successor(&self, listing: &Listing, followed: VolumeKey) -> Option<VolumeKey> {
+        let last = last_sequence(listing, followed);
+        let taken = listing.of(followed).chain(&self.point).map(|backup| backup.origin.taken).max();
+        let succeeds = |backup: &&Backup| {
+            let key = backup.origin.key();
+            if backup.origin.volume != self.source || key == followed || key == self.own {
+                return false;
+            }
+            if key.cluster == followed.cluster {
+                return Some(backup.origin.taken) > taken;
+            }
+            // A source that has gone on beside a promoted copy was not replaced by it.
+            descends(backup, followed) && listing.of(key).all(|one| Some(one.sequence) > last)
+        };
+        listing.backups.iter().rfind(succeeds).map(|backup| backup.origin.key())
+    }
+}
+
+fn descends(backup: &Backup, from: VolumeKey) -> bool {
+    Descent::of(&backup.labels).has_ancestor(from.cluster, from.id)
+}
+
+fn last_sequence(listing: &Listing, volume: VolumeKey) -> Option<u64> {
+    listing.of(volume).map(|backup| backup.sequence).max()
+}

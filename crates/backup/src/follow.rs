@@ -1,0 +1,120 @@
+//! One run of a standby's follower: applies the backup that its `course` gives, or another if that one fails.
+//!
+//! A follower with read access cannot keep a prune from removing its backup. It then keeps what it has written, and goes
+//! on with the newest backup in the same turn. Only the difference is left, so each attempt is shorter.
+
+use crate::bucket::Bucket;
+use crate::cluster::{Turn, course_of, keep_contents};
+use crate::control::{Control, Phase, Progress};
+use crate::course::Obstacle;
+use crate::error::{Error, Result};
+use crate::format::BackupId;
+use crate::presence::Presence;
+use crate::reader::Reader;
+use crate::{descent, markers};
+use holdfast_client::{Cluster, ClusterFile};
+use holdfast_wire::namespace::Labels;
+use holdfast_wire::scheduler::StandbyStatus;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// The attempts in a row that may lose their backup without getting nearer to its end. One or two may be bad luck.
+const STALLS_MAX: u32 = 3;
+
+pub struct Follower<'a> {
+    bucket: &'a Arc<Bucket>,
+    file: &'a ClusterFile,
+    cluster: &'a Cluster,
+    status: &'a StandbyStatus,
+    control: Control,
+    /// The fewest bytes that any attempt had left.
+    bytes_left: Arc<AtomicU64>,
+    turn: Option<Turn<'a>>,
+}
+
+impl<'a> Follower<'a> {
+    pub fn new(
+        bucket: &'a Arc<Bucket>,
+        file: &'a ClusterFile,
+        cluster: &'a Cluster,
+        status: &'a StandbyStatus,
+        control: &Control,
+    ) -> Self {
+        let bytes_left = Arc::new(AtomicU64::new(u64::MAX));
+        let noted = Arc::clone(&bytes_left);
+        let outer = control.clone();
+        let report = move |progress: Progress| {
+            if progress.phase == Phase::Restore {
+                noted.fetch_min(progress.total.saturating_sub(progress.done), Relaxed);
+            }
+            outer.report(progress);
+        };
+        let control = Control { progress: Some(Arc::new(report)), ..control.clone() };
+        Self { bucket, file, cluster, status, control, bytes_left, turn: None }
+    }
+
+    /// Returns why the standby still lacks its source's newest data, if that is known.
+    pub async fn run(mut self) -> Result<Option<Obstacle>> {
+        let course = course_of(self.file, self.cluster, self.status).await?;
+        let mut has_own_contents = self.status.standby.turn == 0;
+        let mut damaged = Vec::new();
+        let mut damage = None;
+        let mut stalls = 0;
+        loop {
+            let mut listing = markers::listing(self.bucket).await?;
+            listing.backups.retain(|backup| !damaged.contains(&backup.id));
+            let chosen = course.next(&listing);
+            if let Some(damage) = damage.take_if(|_| !matches!(chosen, Ok((Some(_), _)))) {
+                return Err(damage);
+            }
+            let (next, obstacle) = chosen?;
+            let Some(backup) = next else { return Ok(obstacle) };
+            if std::mem::take(&mut has_own_contents) {
+                keep_contents(self.cluster, self.status).await?;
+            }
+            let id = backup.id;
+            let labels = descent::of_point(backup, listing.history(backup.origin.key()).position(backup));
+            let bytes_left = self.bytes_left.load(Relaxed);
+            match self.apply(id, labels).await {
+                Ok(()) => return Ok(damage.map(|damage| Obstacle::Other(damage.to_string())).or(obstacle)),
+                Err(Error::NoBackup(_) | Error::Damaged(_)) if !self.bucket.is_complete(id).await? => {
+                    tracing::info!(volume = self.status.name, backup = %id, "the standby's backup was pruned meanwhile");
+                    stalls = if self.bytes_left.load(Relaxed) < bytes_left { 0 } else { stalls + 1 };
+                    if stalls == STALLS_MAX {
+                        return Err(Error::Outrun);
+                    }
+                    // Before the next backup is chosen, because this may take longer than that is kept.
+                    if let Some(turn) = &mut self.turn {
+                        turn.survey(self.bucket.keys(), &self.control).await?;
+                    }
+                }
+                // An older backup may still be newer than the point. A new turn starts from that.
+                Err(Error::Damaged(why)) => {
+                    self.turn = None;
+                    damaged.push(id);
+                    damage.get_or_insert(Error::Damaged(format!("cannot apply backup {id}: {why}")));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn apply(&mut self, id: BackupId, labels: Labels) -> Result<()> {
+        // It keeps a prune from removing the backup meanwhile. The credentials may be read-only.
+        let presence = Presence::begin(self.bucket, Some(id.0)).await.ok();
+        let applied = async {
+            let manifest = self.bucket.manifest(id).await?;
+            let reader = Reader::open(self.bucket).await?;
+            let turn = match self.turn.take() {
+                Some(turn) => turn,
+                None => Turn::begin(self.file, self.cluster, self.status).await?,
+            };
+            self.turn.insert(turn).reach(&reader, &manifest, labels, &self.control).await
+        };
+        let applied = applied.await;
+        if let Some(presence) = presence {
+            presence.end(Vec::new()).await;
+        }
+        applied
+    }
+}

@@ -1,0 +1,71 @@
+//! Starts the [branches](holdfast_wire::branches) of volumes' histories.
+//!
+//! Invariant: from feature level 4, no request changes these labels. So a new branch need not raise their version.
+
+use super::Cluster;
+use crate::machine::Context;
+use crate::txn::Txn;
+use holdfast_types::{SetId, VolumeId};
+use holdfast_wire::branches::{BRANCHES_LABEL, Branches, Cause, DESCENT_LABEL, Descent, Moment};
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::Labels;
+use holdfast_wire::standby::Point;
+use std::collections::BTreeSet;
+
+/// Splits labels into those that a user may set, and those of the history.
+pub(super) fn split(cluster: &Cluster, labels: &Labels) -> (Labels, Labels) {
+    let is_guarded = cluster.level().has(Feature::Branches);
+    labels.clone().into_iter().partition(|(name, _)| !is_guarded || (name != BRANCHES_LABEL && name != DESCENT_LABEL))
+}
+
+/// A follower begins to overwrite a volume's own files.
+pub(super) fn before_replacement(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, volume: VolumeId) {
+    let began = now(cluster, context);
+    relabel(cluster, txn, volume, |labels| Branches::start(labels, context.index, Cause::Replacement, began, None));
+}
+
+/// A standby goes on from its point as an ordinary volume.
+pub(super) fn after_promotion(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    volume: VolumeId,
+    point: &Point,
+) {
+    let began = now(cluster, context);
+    let snapshot = cluster.families.listed(point.snapshot);
+    let intact_until = snapshot.map(|snapshot| Moment { serial: snapshot.id.serial(), time: snapshot.created });
+    let mut descent = snapshot.map(|snapshot| Descent::of(&snapshot.labels)).unwrap_or_default();
+    descent.add_ancestor(point.source.0, point.source.1);
+    relabel(cluster, txn, volume, |labels| {
+        Branches::start(labels, context.index, Cause::Promotion, began, intact_until);
+        descent.write(labels);
+    });
+}
+
+/// The operator has given up chunks in these sets of groups. A deleted volume counts, because it may be undeleted.
+pub(super) fn after_data_loss(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, sets: &BTreeSet<SetId>) {
+    let began = now(cluster, context);
+    let entries = cluster.volumes.values().chain(cluster.deleted.rows().values().map(|row| &row.entry));
+    let affected = entries.filter(|entry| !entry.deleting && sets.contains(&SetId::of(entry.record.family())));
+    for volume in affected.map(|entry| entry.record.id).collect::<Vec<_>>() {
+        relabel(cluster, txn, volume, |labels| Branches::start(labels, context.index, Cause::DataLoss, began, None));
+    }
+}
+
+fn now(cluster: &Cluster, context: &Context<'_>) -> Moment {
+    Moment { serial: cluster.settings.volume_newest, time: context.stamp }
+}
+
+fn relabel(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, change: impl FnOnce(&mut Labels)) {
+    if !cluster.level().has(Feature::Branches) {
+        return;
+    }
+    match cluster.volumes.get(&volume).cloned() {
+        Some(mut entry) => {
+            change(&mut entry.labels);
+            cluster.put_volume(txn, entry);
+        }
+        None => cluster.deleted.relabel(txn, volume, change),
+    }
+}
