@@ -192,6 +192,22 @@ fn an_interrupted_move_changes_nothing_and_a_cancelled_one_leaves_nothing() {
 }
 
 #[test]
+fn a_preallocated_file_keeps_its_space() {
+    if !can_mount("moves::a_preallocated_file_keeps_its_space", &["fallocate"]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 3);
+    let write = "dd if=/dev/urandom of=$f bs=4K seek=9 count=1 conv=notrunc status=none";
+    lab.within("main", &format!("for f in log punched; do fallocate -l 1M $f; {write}; done; fallocate -l 9999 new"));
+    lab.run("snapshot create main whole");
+    lab.within("main", "fallocate -p -o 0 -l 36K punched; fallocate -p -o 40K -l 984K punched; truncate -s 1M hole");
+    let look = "stat -c '%n %s %b %y' *; md5sum *";
+    let before = ["main", "main@whole"].map(|name| lab.within(name, look));
+    lab.run("volume move main --replicas 1");
+    assert_eq!(["main", "main@whole"].map(|name| lab.within(name, look)), before);
+}
+
+#[test]
 fn a_move_frees_its_volume_when_its_target_dies_and_ends_when_it_is_cancelled() {
     if !can_mount("moves::a_move_frees_its_volume_when_its_target_dies_and_ends_when_it_is_cancelled", &[]) {
         return;

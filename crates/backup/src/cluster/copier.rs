@@ -1,5 +1,6 @@
 //! Gives the copy of a moving volume the contents of the volume's snapshots, one after another.
 
+use super::preallocation::Preallocations;
 use super::reading::{origin_of, versioned_source};
 use super::session::{LEADER_TIMEOUT, Session};
 use super::sink::VolumeSink;
@@ -50,7 +51,8 @@ impl<'a> Copier<'a> {
             Some((_, mirror)) => mirror,
             None => Mirror::survey(tree.clone(), control).await?,
         };
-        let mirror = mirror.update(source, snapshot.bytes, tree, Arc::new(VolumeSink::new(&writing)), control).await?;
+        let sink = VolumeSink::with_preallocations(&writing, Preallocations::of(&reading, Arc::clone(&source)));
+        let mirror = mirror.update(source, snapshot.bytes, tree, Arc::new(sink), control).await?;
         writing.commit().await?;
         reading.close().await;
         self.held = Some((snapshot.id, mirror));

@@ -5,6 +5,7 @@ mod copier;
 mod follower;
 mod mover;
 mod outage;
+mod preallocation;
 mod pulse;
 mod reading;
 mod session;

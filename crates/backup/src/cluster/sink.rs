@@ -1,5 +1,6 @@
 //! A volume as the target of a restore, or of a standby's follower.
 
+use super::preallocation::Preallocations;
 use super::session::Session;
 use crate::format::Entry;
 use crate::volume::{Answer, Editor, Sink};
@@ -18,11 +19,22 @@ pub struct VolumeSink {
     client: Client,
     root: InodeId,
     handles: Mutex<HashMap<InodeId, HandleId>>,
+    preallocations: Option<Preallocations>,
 }
 
 impl VolumeSink {
     pub fn new(session: &Session) -> Self {
-        Self { client: session.client.clone(), root: session.root.inode, handles: Mutex::default() }
+        Self {
+            client: session.client.clone(),
+            root: session.root.inode,
+            handles: Mutex::default(),
+            preallocations: None,
+        }
+    }
+
+    /// A sink whose files get the preallocated space of their originals. A backup does not record that.
+    pub fn with_preallocations(session: &Session, preallocations: Preallocations) -> Self {
+        Self { preallocations: Some(preallocations), ..Self::new(session) }
     }
 }
 
@@ -159,6 +171,10 @@ impl Editor for VolumeSink {
 
     fn reset<'a>(&'a self, inode: InodeId, entry: &'a Entry, may_have_policy: bool) -> Answer<'a, ()> {
         async move {
+            // Before the attributes, because it may change the file's times and privileges.
+            if let Some(preallocations) = self.preallocations.as_ref().filter(|_| entry.size > 0) {
+                preallocations.carry(entry.inode, &self.client, inode).await?;
+            }
             let owner = SetAttributes { uid: Some(entry.uid), gid: Some(entry.gid), ..SetAttributes::default() };
             let has_xattrs = self.client.set_attributes(inode, owner).await?.xattrs;
             let mut names = if has_xattrs { self.client.xattrs(inode).await? } else { Vec::new() };
