@@ -42,6 +42,10 @@ pub enum InjectedBug {
     SizeAheadOfBytes,
     /// The client reads from members of its view, although a newer view has acknowledged one of its writes.
     AcknowledgedEpochIgnored,
+    /// The client buffers an overwrite during its turn at the end of a file, although other hosts may read those bytes.
+    OverwriteKeepsTurn,
+    /// The client sends a write without a lease, and does not ask first whether another host has truncated the file.
+    WriteWithoutRefresh,
 
     /// The client tells the leader that it has paused for a snapshot while it still buffers changes.
     PausedBeforeFlush,

@@ -12,6 +12,7 @@ pub mod limits;
 pub mod name;
 pub mod pool;
 pub mod prng;
+pub mod probes;
 pub mod readable;
 pub mod sets;
 pub mod shards;

@@ -17,10 +17,12 @@ use holdfast_wire::level::Feature;
 pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, payload: &Bytes) -> Result<(), Refusal> {
     let have = ctx.map.version;
     if have == MapVersion(0) {
+        holdfast_types::probe!("a node without a map serves nothing");
         return Err(Refusal::NotServing { reason: "no cluster map yet".into() });
     }
     if request.map_min > have && !ctx.config.bugs.has(InjectedBug::MapMinForgotten) {
         ctx.want_map(request.map_min);
+        holdfast_types::probe!("a request needs a newer map");
         return Err(Refusal::OldMap { have });
     }
     session(ctx, from, request)?;
@@ -32,6 +34,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     // A metadata restore can bring a volume back into a group that has lost its homes.
     let lacks_homes = ctx.min_in_sync(request.group) < ctx.map.min_in_sync_of(request.group);
     if lacks_homes && !request.session.is_service() && request.op.is_change() {
+        holdfast_types::probe!("a group with too few disks takes no change");
         return Err(Refusal::NotServing { reason: "the group has fewer disks than a write needs".into() });
     }
     if !request.session.is_service() && ctx.map.unmarked.contains(&(request.op.volume().shard(), request.group)) {
@@ -86,6 +89,7 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
         }
         // Refuse a deposed leader. Its successor has repeated the operation, and clients may have written since.
         let shard = if ctx.config.bugs.has(InjectedBug::OneTermForAllShards) { ShardId::VOLUMES } else { shard };
+        holdfast_types::probe!("a deposed leader cannot trim", request.term < ctx.map.service_terms.of(shard));
         return if request.term < ctx.map.service_terms.of(shard) { Err(Refusal::StaleSequence) } else { Ok(()) };
     }
     if request.session == SessionId::NONE || from.credential().is_none() {
@@ -94,6 +98,7 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
     if request.session > ctx.map.session_newest && !ctx.config.bugs.has(InjectedBug::MapMinForgotten) {
         let have = ctx.map.version;
         ctx.want_map(have.next());
+        holdfast_types::probe!("a session is newer than the map");
         return Err(Refusal::OldMap { have });
     }
     let Some(grant) = ctx.map.session(request.session) else { return Err(Refusal::SessionEnded) };
@@ -108,6 +113,7 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
             | ChunkOp::MarkLost { .. }
     );
     if foreign || is_for_service || (grant.read_only && request.op.is_change()) {
+        holdfast_types::probe!("a request exceeds its session's grant");
         return Err(Refusal::Forbidden);
     }
     Ok(())

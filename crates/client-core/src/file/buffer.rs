@@ -79,6 +79,7 @@ impl Buffer {
         let (before, now) = file.retained.recount();
         self.retained = self.retained - before + now;
         if now > before && self.retained > RETAINED_BYTES_MAX {
+            holdfast_types::probe!("too many bytes to retain for a replay");
             file.retained.give_up();
             self.retained -= file.retained.recount().0;
         }

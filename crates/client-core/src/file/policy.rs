@@ -85,6 +85,7 @@ impl Policy {
         // made without a lease and may have met another host's truncate.
         let is_stale = !file.is_gone() && !file.fresh.covers_all();
         if file.fresh.needs_refresh() || (is_stale && file.queue.next_change().is_some()) {
+            holdfast_types::probe!("a change waits for fresh attributes", !file.fresh.needs_refresh());
             return Some(Step::Refresh);
         }
         // A call waits for each change, and reads and writes wait for a change of the data. But the service must know
@@ -99,11 +100,13 @@ impl Policy {
         }
         // An `fallocate`, or a write that has survived a truncate, extends the file. A commit needs a reservation.
         if file.data.surviving_end() > file.limit() {
+            holdfast_types::probe!("a surviving write waits for a reservation");
             return Some(self.reserve(file, file.data.surviving_end()));
         }
         file.size.extend(file.data.take_surviving_end());
         // The size to commit is unknown until storage has said which writes have survived.
         if !file.data.raced().is_empty() {
+            holdfast_types::probe!("a commit waits for writes that raced a truncate");
             return Some(Step::CheckRaced);
         }
         // This change has waited for the race, which is settled now.
@@ -125,6 +128,7 @@ impl Policy {
         }
         // The answers to the three requests above have the attributes too, so this one is needed only without them.
         if is_stale {
+            holdfast_types::probe!("a write waits for fresh attributes");
             return Some(Step::Refresh);
         }
         // On a contended file, the last appends are committed and their reservation is released first. Other hosts
@@ -136,6 +140,7 @@ impl Policy {
     fn next_change(&self, file: &mut File) -> Option<Step> {
         let change = file.queue.next_change()?;
         if change.touches_data() && file.data.is_flushing() {
+            holdfast_types::probe!("a truncate waits for flushes");
             return None;
         }
         let grows =

@@ -111,6 +111,7 @@ pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestam
     if state.is_gone {
         file.on_gone();
     } else {
+        holdfast_types::probe!("a new worker distrusts a file's attributes");
         file.fresh.distrust();
     }
     file.open.note(Record::Maybe, state.is_recorded_writer);

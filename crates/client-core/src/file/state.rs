@@ -344,6 +344,7 @@ impl File {
     /// The mount got a lease that excludes other writers. Until then, another host may have truncated the file.
     pub fn on_granted(&mut self, is_new: bool, at: Option<LogIndex>) {
         if is_new && !self.is_gone && at.is_none_or(|at| !self.is_committed() || self.base_at < at) {
+            holdfast_types::probe!("a new lease makes a file's attributes suspect");
             self.fresh.distrust();
         }
         if is_new {

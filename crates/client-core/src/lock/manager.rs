@@ -293,6 +293,7 @@ impl Locks {
                     self.grant(sink, leases, call);
                 } else if self.would_deadlock(&sink.calls, &call) {
                     self.cancel(call.id);
+                    holdfast_types::probe!("a woken local lock wait would deadlock");
                     sink.fail(call.id, NamespaceError::Deadlock);
                 }
             }

@@ -182,6 +182,7 @@ impl Changes {
             _ => Vec::new(),
         };
         if let Some((parent, name)) = names.iter().find(|name| self.locked.contains(name)) {
+            holdfast_types::probe!("a call waits for another on its name");
             calls.park(WaitFor::Name(*parent, name.clone()), id, call);
             return None;
         }

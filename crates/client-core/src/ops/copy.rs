@@ -44,6 +44,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, losses: &MountL
     }
     let is_blocked = |inode: &InodeId| data.files.get(*inode).is_some_and(File::is_blocked);
     if let Some(inode) = [source, target].into_iter().find(is_blocked) {
+        holdfast_types::probe!("a copy waits for a blocked file");
         return cx.sink.calls.park(WaitFor::File(inode), id, call);
     }
     let Some(seen) = truncations(cx, &mut data.files, source) else { return decline(cx.sink, id) };
@@ -113,6 +114,7 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
         && may_extend(cx, &data.files, &copying)
         && is_source_uncut(cx, &mut data.files, &copying);
     if !may_go {
+        holdfast_types::probe!("a copy on the nodes is given up");
         return give_up(cx.sink, &mut data.files, &copying);
     }
     let file = data.files.get_mut(target).expect("it may be extended");

@@ -36,9 +36,11 @@ pub(super) fn execute(cx: &mut Requester<'_>, files: &mut Files, guards: &mut Gu
         return cx.sink.complete(id, Ok(Reply::Done));
     }
     if guards.is_changing(inode) {
+        holdfast_types::probe!("a program waits for a changing guard");
         return cx.sink.calls.park(WaitFor::Guard(inode), id, Call::Execute { handle });
     }
     if guards.needed(inode) == Some(Guard::SharedMemory) {
+        holdfast_types::probe!("shared memory cannot be run");
         // A process of this host has it open for writing, so the kernel would refuse too.
         return cx.sink.fail(id, NamespaceError::TextBusy);
     }

@@ -44,6 +44,7 @@ pub(super) fn accept(cx: &mut Context, files: &mut Files, space: &mut Space, gra
         }
         Scope::Inode(inode) => {
             if !cx.session.is_live() || !cx.leases.admits(inode, at) {
+                holdfast_types::probe!("an outdated write lease is declined");
                 return false;
             }
             let is_new = cx.leases.get(inode).is_none();
@@ -162,6 +163,10 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
         Scope::Inode(inode) if !cx.leases.is_draining(inode) => true,
         Scope::Inode(inode) => {
             let is_stored = files.get(inode).is_none_or(|file| is_flushed(&cx.config, file));
+            holdfast_types::probe!("a release waits for a file's writes", !is_stored);
+            holdfast_types::probe!("a release waits for a guard", !sharing.guards.is_recorded(inode));
+            holdfast_types::probe!("a release waits for directory operations", cx.log.changes(inode));
+            holdfast_types::probe!("a release waits for its locks", sharing.locks.hand_overs.contains(inode));
             (is_stored || bugs.has(InjectedBug::ReturnedBeforeFlush))
                 && (!cx.log.changes(inode) || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
                 && !sharing.locks.hand_overs.contains(inode)
@@ -179,6 +184,8 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
                 && (!sharing.locks.hand_overs.is_empty()
                     || !sharing.guards.are_all_recorded()
                     || mappings::any_awaits_sync(&cx.config, &cx.metadata.cluster, cx.sink.now(), files, sharing));
+            holdfast_types::probe!("the volume's release waits for an open", is_opening);
+            holdfast_types::probe!("the volume's release waits for locks or guards", is_handing_over);
             !is_opening
                 && !is_handing_over
                 && cx.log.is_empty()

@@ -132,6 +132,7 @@ fn follow_removal(
 ) {
     if matches!(result, Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale))) {
         for id in locks.take_local_waits(inode) {
+            holdfast_types::probe!("a local lock wait ends with its file");
             sink.fail(id, NamespaceError::Stale);
         }
         if exists(&data.files, inode) {

@@ -39,6 +39,7 @@ pub(super) fn create(
         return cx.mutate(mutation, Purpose::Create(id, Box::new(call)));
     }
     if cx.leases.is_returning(Rights::TRACK_OPENS) && matches!(call, Call::Create { open: Some(_), .. }) {
+        holdfast_types::probe!("a create waits for the volume's release");
         // The release does not list the file, and a create that overtook it would not be recorded either.
         return cx.sink.calls.park(WaitFor::VolumeRelease, id, call);
     }
@@ -87,6 +88,7 @@ pub(super) fn on_created(
     let is_leased = cx.leases.has(inode, Rights::TRACK_OPENS) || cx.log.is_creating(inode);
     let file = cache::file(&cx.leases, cx.sink.now(), files, &attributes, answered.at);
     if file.open.is_closing() {
+        holdfast_types::probe!("a create waits for its file's close");
         // The file existed. The close may undo this open's record, so the call starts again after it.
         return cx.sink.calls.park(WaitFor::File(inode), id, call);
     }
@@ -147,12 +149,15 @@ fn open_or_ask(
     let now = cx.now();
     let file = files.get(inode);
     if cx.changes.is_removing(inode) && !files.is_open(inode) {
+        holdfast_types::probe!("an open waits for a removal");
         return cx.sink.calls.park(WaitFor::Removal(inode), id, Call::Open { inode, mode });
     }
     if file.is_some_and(|file| file.open.is_closing()) {
+        holdfast_types::probe!("an open waits for a close");
         return cx.sink.calls.park(WaitFor::File(inode), id, Call::Open { inode, mode });
     }
     if file.is_some_and(|file| file.is_gone() && !file.open.is_open()) {
+        holdfast_types::probe!("a deleted file cannot be opened");
         return cx.sink.fail(id, ClientError::Stale);
     }
     if cx.leases.may(inode, Rights::OPEN, now)

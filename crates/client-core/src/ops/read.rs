@@ -99,6 +99,7 @@ fn begin(
         return cx.sink.complete(id, Ok(Reply::Data(Data::default())));
     }
     if file.base().lost_from().is_some_and(|from| end > from) {
+        holdfast_types::probe!("a read reaches a lost tail");
         return cx.sink.fail(id, ClientError::Damaged);
     }
     let done = data.files.begin_read(id, request, end, view);

@@ -22,12 +22,14 @@ pub(super) fn answer(
     let mode = if let Call::Write { handle, .. } = call { data.files.handle(*handle) } else { None };
     let mode = mode.map(|(_, mode)| mode).unwrap_or_default();
     if cx.sink.calls.is_in_doubt(id, mode.append) {
+        holdfast_types::probe!("a call in doubt is not repeated");
         cx.sink.fail(id, ClientError::OutcomeUnknown);
     } else if must_report_drop(&mut cx.sink, losses, call, mode.durable) {
         cx.sink.report_loss(id, ClientError::Dropped);
     } else if let Some(error) = cx.recovery.take_failure(&cx.sink, id) {
         cx.sink.fail(id, error);
     } else if let Some(inode) = awaits_refresh(&cx.sink, &cx.recovery, &data.files, id, call) {
+        holdfast_types::probe!("a repeated call waits for fresh attributes");
         cx.sink.calls.park(WaitFor::File(inode), id, call.clone());
     } else {
         return answer_again(cx, data, space, id, call).is_some()

@@ -90,6 +90,7 @@ pub(super) fn begin(
     grant: Regrant,
     remains: Remains,
 ) {
+    holdfast_types::probe!("calls wait for a replay");
     let Regrant { regained, at } = grant;
     let mut records: Vec<(Key, Value)> = Vec::new();
     for change in replay.changes(regained) {

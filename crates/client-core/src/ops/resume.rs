@@ -62,6 +62,7 @@ pub(super) fn begin(mount: &mut Mount, reason: &EndReason) {
     // The new session may have been admitted and have fallen silent too, perhaps before the answer arrived.
     let was_admitted = reason.is_silence();
     if was_admitted {
+        holdfast_types::probe!("a mount is fenced again while it resumes");
         cx.sink.calls.resolve(Sequence(u64::MAX));
     } else if *reason != EndReason::NeverAttached {
         return start_over(mount, attempt, Some(&reason.to_string()));
@@ -103,6 +104,7 @@ fn suspend(
     if replay.is_some() {
         replay::add_retained(&data.files, &mut lost);
     } else {
+        holdfast_types::probe!("changes cannot be replayed", !dropped.is_empty());
         mark_lost_writes(losses, &written, &handles);
         losses.add_dropped(changed.iter().copied(), false);
     }
@@ -160,6 +162,7 @@ fn mark_doubts(sink: &mut Sink, metadata: &MetadataRpc<Tagged>, changes: &Change
     let placed: BTreeSet<CallId> = placed.map(|sync| sync.id).collect();
     for (id, call) in calls.all().into_iter().filter(|(id, _)| placed.contains(id)) {
         if matches!(call, Call::Write { handle, .. } if files.handle(handle).is_some_and(|(_, mode)| mode.append)) {
+            holdfast_types::probe!("a placed append is in doubt");
             calls.doubt(id, Sequence(0));
         }
     }
@@ -214,6 +217,7 @@ fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) 
         // An unlock counts even if its caller has given up.
         for (id, call) in parked {
             if matches!(call, Call::SetLock { lock, .. } if lock.kind.is_none() && !cx.sink.calls.is_pending(id)) {
+                holdfast_types::probe!("an abandoned unlock outlives its session");
                 cx.sink.calls.park(WaitFor::Session, id, call);
             }
         }
@@ -236,6 +240,7 @@ pub(super) fn advance(
     for inode in attempt.begin_reopening() {
         // Readers may have leased these files' data meanwhile. Only an open recalls that.
         if !cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
+            holdfast_types::probe!("a resume waits for the recall of readers");
             open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
         }
     }
@@ -268,6 +273,7 @@ pub(super) fn on_regained(cx: &mut Context, losses: &mut MountLosses, answer: &A
 fn give_up_replay(cx: &mut Context, losses: &mut MountLosses) {
     let Some(mut attempt) = cx.resume.take() else { return };
     if let Some(replay) = attempt.give_up_replay() {
+        holdfast_types::probe!("a replay is given up");
         mark_lost_writes(losses, &replay.written, attempt.handles());
         losses.add_dropped(attempt.held().dropped.iter().copied(), false);
         losses.record(&mut cx.sink.journal);

@@ -203,6 +203,7 @@ pub(super) fn on_reserved(
                 let limit = file.limit();
                 let refused = file.take_syncs(|sync| matches!(sync.then, Then::Grown) && sync.end > limit);
                 for sync in refused.iter() {
+                    holdfast_types::probe!("a refused reservation fails a sync");
                     cx.sink.fail(sync.id, error.clone());
                 }
             }

@@ -41,15 +41,19 @@ pub(super) fn start(
     let is_through = is_through(&cx.leases, inode);
     let file = data.files.get_mut(inode).expect("a handle keeps its file");
     if let Some(error) = file.losses.refuse_write() {
+        holdfast_types::probe!("a write fails after a lost one");
         losses.told(inode, &mut file.losses, &mut cx.sink.journal);
         cx.sink.fail(id, error);
     } else if cx.config.read_only {
         cx.sink.fail(id, NamespaceError::ReadOnly);
     } else if file.is_blocked() {
+        holdfast_types::probe!("a write waits for a blocked file");
         cx.sink.calls.park(WaitFor::File(inode), id, call);
     } else if reaches_lost_tail(file, mode, &call) {
+        holdfast_types::probe!("a write reaches a lost tail");
         cx.sink.fail(id, ClientError::Damaged);
     } else if !may_go {
+        holdfast_types::probe!("a write waits for memory or space");
         data.buffer.enqueue(&mut data.files, id, call);
     } else if mode.append && is_through {
         file.queue.push_append(id, call);
@@ -133,6 +137,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
     if file.is_gone() {
+        holdfast_types::probe!("a write to a deleted file fails");
         return cx.sink.fail(id, ClientError::Stale);
     }
 
@@ -158,7 +163,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     if cx.leases.only_appends(inode) {
         file.append_ends.add(offset, end, file.base().size);
     }
-    if is_through && !mode.append {
+    if is_through && !mode.append && !cx.config.bugs.has(InjectedBug::WriteWithoutRefresh) {
         // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);
     }
@@ -283,6 +288,7 @@ pub(super) fn on_flushed(
 /// Waits until storage has removed the bytes of a truncate, before anything is written there.
 pub(super) fn await_trim(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) {
     if files.get_mut(inode).is_some_and(|file| file.queue.set_awaits_trim(true)) {
+        holdfast_types::probe!("a write waits for a trim");
         cx.query(Query::AwaitTrim { inode }, Purpose::File(inode, FilePurpose::AwaitTrim));
     }
 }

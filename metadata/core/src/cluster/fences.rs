@@ -61,6 +61,7 @@ impl Fences {
             if !replica.is_ready_to_lead() {
                 // An earlier leader may have opened it with a command that this one has not applied yet.
                 let reason = format!("session {session} is not known here yet; try again");
+                holdfast_types::probe!("a fence waits for a new leader's log");
                 return Err(MetadataError::Unavailable { reason });
             }
             return Err(MetadataError::Invalid { reason: format!("no session {session} was ever opened") });

@@ -29,6 +29,7 @@ impl Op<'_, '_> {
         for (position, change) in (0..).zip(changes) {
             self.txn.settle();
             if needs_inode_leases && !self.is_covered(&change.mutation)? {
+                holdfast_types::probe!("an asynchronous operation lacks its lease");
                 refused.push((position, NamespaceError::Invalid));
                 continue;
             }

@@ -72,10 +72,12 @@ impl Op<'_, '_> {
         }
         let is_other = |session: SessionId| session != self.session;
         if row.stale_bound > 0 || row.bound_sessions().into_iter().any(is_other) {
+            holdfast_types::probe!("no write lease beside a reservation");
             return Ok(true);
         }
         let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 2)?;
         if openers.iter().any(|(key, _)| is_other(mark::opener_in(key))) {
+            holdfast_types::probe!("no write lease on a file that is open elsewhere");
             return Ok(true);
         }
         let locks = self.txn.rows_of_inode(lock::of_inode(self.volume, inode), usize::MAX)?;

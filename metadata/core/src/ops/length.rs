@@ -39,12 +39,14 @@ impl Op<'_, '_> {
     ) -> Applied<Outcome> {
         let mut row = self.file(inode)?;
         if row.generation != generation {
+            holdfast_types::probe!("a reservation is older than a truncate");
             return Err(NamespaceError::Stale.into());
         }
         if bound > FILE_BYTES_MAX || least > bound {
             return Err(NamespaceError::TooLarge.into());
         }
         if reserve_waits(&row, self.session, self.rights) {
+            holdfast_types::probe!("a reservation waits for another");
             return Err(Fail::Wait);
         }
         let before = row.charges();
@@ -83,6 +85,7 @@ impl Op<'_, '_> {
             if done.size > row.size {
                 // A truncation revoked the reservation and may remove the bytes, so they must be written again.
                 if row.bound_of(self.session) < done.size {
+                    holdfast_types::probe!("a size commit exceeds its reservation");
                     return Err(NamespaceError::Stale.into());
                 }
                 block_map::grow(self, inode, &mut row, done.size)?;

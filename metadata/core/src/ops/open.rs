@@ -18,6 +18,7 @@ impl Op<'_, '_> {
     pub(super) fn open(&mut self, inode: InodeId, access: Access) -> Applied<Outcome> {
         let row = self.inode(inode)?;
         if let Some(refused) = self.opened_elsewhere(inode, access)? {
+            holdfast_types::probe!("an open conflicts with another host's");
             return Ok(refused);
         }
         self.add_opener(inode, access)?;

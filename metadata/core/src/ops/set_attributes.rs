@@ -89,6 +89,7 @@ impl Op<'_, '_> {
             && in_the_way(row, self.session).next().is_some()
             && self.txn.level()?.has(Feature::ExactResizes)
         {
+            holdfast_types::probe!("a resize waits for a reservation");
             return Err(Fail::Wait);
         }
         let end = row.end();

@@ -239,11 +239,13 @@ pub(super) fn are_unchanged(txn: &Txn<'_>, previous: SessionId, inodes: &BTreeSe
     let Some(absent) = txn.get::<AbsenceRow>(&absence::key(previous))? else { return Ok(false) };
     let Some(UncommittedRow { since, .. }) = txn.get(&absence::uncommitted(previous))? else { return Ok(false) };
     if watch_since(txn, &absent)?.is_none_or(|watch| watch.from > since || watch.unknown > since) {
+        holdfast_types::probe!("no replay after unreported uses");
         return Ok(false);
     }
     for inode in inodes {
         let row: UsesRow = txn.get(&absence::uses(absent.volume, *inode))?.unwrap_or_default();
         if row.evicted_write > since || row.after(*inode, since).any(|used| used == Use::Write) {
+            holdfast_types::probe!("no replay over another host's write");
             return Ok(false);
         }
     }
@@ -385,17 +387,20 @@ pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, clai
     let previous = claim.previous;
     let absent = txn.get::<AbsenceRow>(&absence::key(previous))?.filter(|absent| absent.volume == volume);
     let Some(absent) = absent else {
+        holdfast_types::probe!("no resume after a deliberate fence");
         return Err(match end_reason(txn, previous)?.filter(|reason| !reason.is_silence()) {
             Some(reason) => refusal(reason),
             None => refusal(format_args!("session {} was fenced, or is no longer on record", previous.0)),
         });
     };
     let Some(watch) = watch_of(txn, &absent)? else {
+        holdfast_types::probe!("no resume from an expired or used absence");
         return Err(refusal(format_args!("session {} ended over a day ago, or has already resumed", previous.0)));
     };
     let mut attached = txn.sessions_of(volume)?.into_iter().map(|(_, row)| row);
     if let Some(row) = attached.find(|row| row.phase == Phase::Attached && (row.client.exclusive || client.exclusive)) {
         let ClientRecord { host, mount_point, .. } = &row.client;
+        holdfast_types::probe!("no resume beside an exclusive mount");
         return Err(refusal(format_args!("the volume is mounted at {host}:{mount_point}, and one mount is exclusive")));
     }
     if claim.is_too_large() {
@@ -403,24 +408,29 @@ pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, clai
     }
     let since = absent.since;
     if absent.had_volume && watch.written > since {
+        holdfast_types::probe!("no resume of a sole mount after a change");
         return Err(refusal("another host has changed the volume, which this mount had to itself"));
     }
     if watch.unknown > since && (absent.had_volume || claim.inodes().next().is_some()) {
+        holdfast_types::probe!("no resume after unreported uses");
         return Err(refusal("another host had the volume to itself, and did not report what it opened and locked"));
     }
     let uses_of = |inode| Ok::<UsesRow, Fail>(txn.get(&absence::uses(volume, inode))?.unwrap_or_default());
     for inode in claim.inodes().collect::<BTreeSet<_>>() {
         let row = uses_of(inode)?;
         if row.after(inode, since).any(|used| used == Use::Write) {
+            holdfast_types::probe!("no resume after a write to a claimed file");
             return Err(refusal(format_args!("another host has changed {inode}, or opened it for writing")));
         }
         if row.evicted_write > since {
+            holdfast_types::probe!("no resume after too many writes");
             return Err(refusal(format_args!("other hosts have changed too many files to rule out {inode}")));
         }
     }
     for (inode, lock) in &claim.locks {
         let row = uses_of(*inode)?;
         if row.evicted_lock > since || row.after(*inode, since).any(|used| used.takes(lock)) {
+            holdfast_types::probe!("no resume after a lost lock");
             return Err(refusal(format_args!("another host has locked {inode}")));
         }
     }

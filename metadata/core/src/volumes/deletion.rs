@@ -28,6 +28,7 @@ const OWN: &[u8] = &[
 
 pub(super) fn drop_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<Response> {
     if !txn.sessions_of(volume)?.is_empty() {
+        holdfast_types::probe!("a volume's deletion waits for its sessions");
         return Err(Fail::Wait);
     }
     let key = volume::dropped(volume);

@@ -115,6 +115,7 @@ fn remove_all(txn: &mut Txn<'_>, prefix: Vec<u8>) -> Applied<()> {
 pub(super) fn is_storage_settled(txn: &Txn<'_>, volume: VolumeId, writers: &[SessionId]) -> Applied<bool> {
     for prefix in [Key::of(purge::TRIM).number(volume.0).done(), mark::bounds_in(SessionId::SERVICE, volume)] {
         if !txn.prefix(prefix, 1)?.is_empty() {
+            holdfast_types::probe!("a snapshot waits for storage to settle");
             return Ok(false);
         }
     }
@@ -150,6 +151,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         && is_storage_settled(txn, volume, writers)?;
     if !is_unchanged {
         let reason = "the volume's mounts or the leader changed meanwhile".into();
+        holdfast_types::probe!("a snapshot fails after a change");
         return Err(Fail::Unkept(MetadataError::SnapshotFailed { reason }));
     }
     follow(txn, change)?;

@@ -383,6 +383,7 @@ impl VolumesLead {
         };
         if !leads {
             let hint = cx.volumes.leader();
+            holdfast_types::probe!("a deposed leader refuses a read");
             return cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         if let ReadFor::Query(_, _, query) = &read

@@ -221,6 +221,7 @@ impl Leasing {
         renewal: RenewalRequest,
     ) -> bool {
         if term != cx.volumes.term() || !cx.liveness.is_leading() {
+            holdfast_types::probe!("no renewal of another term's leases");
             return false;
         }
         self.with_leases(cx, |leases, view, out| leases.renew(view, renewal, out));
@@ -268,6 +269,7 @@ impl Leasing {
         wait: bool,
     ) {
         if let Err(error) = cx.session_state(session) {
+            holdfast_types::probe!("no renewal for an ended session");
             return cx.refuse(waiter.asker, error);
         }
         let Some(row) = cx.volumes.machine.sessions().get(&session) else { return };
@@ -286,6 +288,7 @@ impl Leasing {
     fn answer_renewal(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, seen: u64) {
         let asker = waiter.asker;
         if let Err(error) = cx.session_state(session) {
+            holdfast_types::probe!("a session ends during its renewal");
             return cx.refuse(asker, error);
         }
         let recalls = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, session));

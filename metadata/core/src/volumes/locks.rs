@@ -190,6 +190,7 @@ impl LockWaits {
         let look_again = std::mem::take(&mut self.look_again);
         for wait in waits.into_values().flatten() {
             if let Err(error) = cx.session_state(wait.session) {
+                holdfast_types::probe!("a lock wait ends with its session");
                 cx.refuse(wait.waiter.asker, error);
             } else if wait.waiter.is_due(cx.now) {
                 let reason = "another owner still holds the lock".into();

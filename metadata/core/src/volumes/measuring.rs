@@ -55,6 +55,7 @@ impl Measuring {
         let is_overdue = |inode| since(inode).is_some_and(|since| cx.ticks + 1 >= since + PATIENCE_TICKS);
         match outcome {
             Outcome::Entry { attributes } if known.is_err() && is_overdue(attributes.inode) => {
+                holdfast_types::probe!("an unmeasured file is hidden");
                 Err(NamespaceError::Busy.into())
             }
             _ => known.map_err(Fail::Unkept),

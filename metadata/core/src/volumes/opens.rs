@@ -185,6 +185,7 @@ impl OpenWaits {
         }
         for wait in std::mem::take(&mut self.waits) {
             if let Err(error) = cx.session_state(wait.session) {
+                holdfast_types::probe!("an open wait ends with its session");
                 cx.refuse(wait.waiter.asker, error);
             } else if !cx.is_open(wait.waiter.asker) {
                 // The caller has cancelled.

@@ -35,6 +35,7 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
     let origin: AbsenceRow = op.txn.get(&absence::key(regain.origin))?.ok_or(stale)?;
     let UncommittedRow { batches, .. } = op.txn.get(&absence::uncommitted(regain.origin))?.ok_or(stale)?;
     if absences::latest(op.txn, regain.origin)? != op.session {
+        holdfast_types::probe!("no replay of another mount's session");
         return Err(stale.into());
     }
     if let ReplayRow::Awaited { previous } = replay {
@@ -48,6 +49,7 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
             let Some(row) = op.txn.get::<InodeRow>(&inode::key(op.volume, inode))? else { continue };
             if is_written_elsewhere(op, inode, &row)? || (written.contains(&inode) && is_guarded_elsewhere(op, inode)?)
             {
+                holdfast_types::probe!("no replay of a file in use elsewhere");
                 return Err(stale.into());
             }
             leased.push(inode);

@@ -54,6 +54,7 @@ pub(crate) fn mutate(
     let mut kept: AnswersRow = txn.get(&answer::answers(session))?.unwrap_or_default();
     forget(txn, session, &mut kept, answered_below)?;
     if sequence < kept.floor {
+        holdfast_types::probe!("a mutation is below its session's floor");
         return Err(Fail::Unkept(MetadataError::StaleSequence));
     }
     let key = answer::key(session, sequence);
@@ -118,6 +119,7 @@ fn apply(
     mutation: &Mutation,
 ) -> Applied<Result<Outcome, NamespaceError>> {
     if row.read_only && !mutation.is_harmless() {
+        holdfast_types::probe!("a read-only session cannot mutate");
         return Ok(Err(NamespaceError::ReadOnly));
     }
     let volume = row.volume;

@@ -44,6 +44,7 @@ pub(super) fn attach(
     let ended: Option<EndedRow> = txn.get(&session::ended(session))?;
     if ended.is_some() || session <= floor.floor {
         let reason = ended.map_or_else(|| EndReason::Other("over for long".into()), |row| row.reason);
+        holdfast_types::probe!("an ended session cannot attach");
         return Err(Fail::Unkept(MetadataError::SessionEnded { reason }));
     }
     // Without its row, a former member would use the family's rows as its own.
@@ -55,6 +56,7 @@ pub(super) fn attach(
     generations::admits(txn, record.id, client)?;
     let others = others(txn, record.id, session)?;
     if let Some(by) = others.iter().filter_map(|(_, row)| superseding(&row.client, client)).max() {
+        holdfast_types::probe!("an older generation cannot attach");
         return Err(Fail::Unkept(MetadataError::Superseded { by }));
     }
     // An exclusive session holds the volume lease for as long as it is attached.
@@ -65,6 +67,7 @@ pub(super) fn attach(
             || superseding(client, &row.client).is_some()
     };
     if others.iter().any(|(_, row)| in_the_way(row)) {
+        holdfast_types::probe!("an attach waits for another session");
         return Err(Fail::Wait);
     }
     if txn.get_raw(&volume::key(record.id))?.is_none() {

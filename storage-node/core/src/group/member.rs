@@ -215,6 +215,7 @@ impl Member {
     pub(crate) fn on_item(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, item: Arrived) {
         self.join(base, checks, ctx, item.stream);
         if item.stream < self.stream {
+            holdfast_types::probe!("an operation is from an old stream");
             return;
         }
         // Injected bug: a restarted member joins mid-stream as if it were its previous incarnation.

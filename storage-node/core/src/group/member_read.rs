@@ -64,6 +64,7 @@ impl MemberReads {
         let ChunkOp::Read { chunk, offset, length } = request.op else { return ctx.refuse(id, Refusal::NotPrimary) };
         if !self.may_serve(base, ctx) {
             ctx.want_map(self.map_needed);
+            holdfast_types::probe!("a member may not serve a read");
             return ctx.refuse(id, Refusal::NotPrimary);
         }
         let span = Span::bytes(chunk, offset, length);
@@ -175,6 +176,7 @@ impl MemberReads {
                 ctx.answer(read.id, ChunkAnswer::Data { sums }, bytes);
             } else {
                 ctx.node_state.counters.member_reads_overtaken += 1;
+                holdfast_types::probe!("a member gives up a read");
                 ctx.refuse(read.id, Refusal::NotPrimary);
             }
             false
@@ -188,6 +190,7 @@ impl MemberReads {
         self.open.retain(|_, read| {
             let is_late = !self.rounds.is_confirmed(read.round) && now.since(read.arrived) >= patience;
             if is_late {
+                holdfast_types::probe!("a member's read is not confirmed in time");
                 ctx.refuse(read.id, Refusal::NotServing { reason: "a member has not confirmed the view".into() });
             }
             !is_late
@@ -210,6 +213,7 @@ impl MemberReads {
         self.open.retain(|_, read| {
             let has_ended = !read.session.is_service() && map.session(read.session).is_none();
             if has_ended {
+                holdfast_types::probe!("a fence ends a member's read");
                 ctx.refuse(read.id, Refusal::SessionEnded);
             }
             !has_ended
@@ -219,6 +223,7 @@ impl MemberReads {
     /// Refuses all reads in flight, because their era has ended.
     pub(crate) fn refuse_all(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
         for read in std::mem::take(&mut self.open).into_values() {
+            holdfast_types::probe!("a view change ends a member's read");
             ctx.refuse(read.id, refusal.clone());
         }
         self.rounds.abandon();

@@ -197,6 +197,7 @@ impl Group {
             Role::Outside if self.halt.is_some() => ctx.refuse(id, halted()),
             Role::Outside => ctx.refuse(id, Refusal::WrongEpoch { asked, current: Epoch(0), version }),
             Role::Member(_) | Role::Primary(_) if asked != current => {
+                holdfast_types::probe!("a request has another epoch");
                 ctx.refuse(id, Refusal::WrongEpoch { asked, current, version });
             }
             Role::Member(member) => {
@@ -244,6 +245,7 @@ impl Group {
         let is_from_former = matches!(body, GroupBody::Leaving | GroupBody::Fetched { .. });
         if epoch != current || !meant || !(self.base.view.has(from) || is_from_former) {
             ctx.node_state.counters.strange_messages += 1;
+            holdfast_types::probe!("a peer's message is from another view");
             return;
         }
         ctx.node_state.active.insert(self.base.group);

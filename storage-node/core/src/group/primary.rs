@@ -106,11 +106,13 @@ impl Primary {
     pub(crate) fn start_queued(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let pipeline = &mut self.pipeline;
         if !pipeline.is_serving() || self.queue.is_empty() {
+            holdfast_types::probe!("changes wait for a group to serve", !self.queue.is_empty());
             return;
         }
         // A view that takes no writes answers no read either, until its mark is durable.
         let awaits_mark = pipeline.is_unmarked() && pipeline.too_few(base, ctx).is_some();
         if pipeline.solo_stopped(base, ctx) || awaits_mark {
+            holdfast_types::probe!("changes wait at a primary that is alone or unmarked");
             return;
         }
         while let Some(waiting) = self.queue.next_read() {
@@ -211,6 +213,7 @@ impl Primary {
         let map = ctx.map;
         let is_over = |_, session: SessionId, _| !session.is_service() && map.session(session).is_none();
         for id in self.take_unnumbered(ctx, is_over) {
+            holdfast_types::probe!("a fence ends a waiting request");
             ctx.refuse(id, Refusal::SessionEnded);
         }
         self.pipeline.fence(ctx, ended);

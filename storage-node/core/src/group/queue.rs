@@ -104,6 +104,7 @@ impl RequestQueue {
         }
         // This applies to the metadata service too: a delayed duplicate of a cut would remove later writes.
         if request.sequence < history.floor && !ctx.config.bugs.has(InjectedBug::FloorIgnored) {
+            holdfast_types::probe!("a change is below its session's floor");
             return Err(Refusal::StaleSequence);
         }
         let mut change = change::from_client(&request.op, payload)?;
@@ -223,6 +224,7 @@ impl RequestQueue {
         };
         if let Some(waiting) = self.waiting.iter_mut().find(waits) {
             let older = std::mem::replace(&mut waiting.asker.id, id);
+            holdfast_types::probe!("a retry replaces a waiting change");
             ctx.refuse(older, superseded());
             return true;
         }
@@ -239,6 +241,7 @@ impl RequestQueue {
         let history = self.sessions.entry(session).or_default();
         let later = history.recent.range((Bound::Excluded(sequence), Bound::Unbounded));
         if later.into_iter().any(|(_, other)| other.span.overlaps(&span)) {
+            holdfast_types::probe!("a change arrives after a later one");
             return Err(Refusal::StaleSequence);
         }
         if history.recent.len() >= RECENT_MAX && !history.recent.contains_key(&sequence) {
@@ -256,6 +259,7 @@ impl RequestQueue {
             let is_stale = is_stale(waiting);
             if is_stale {
                 ctx.node_state.shared.release_bytes(waiting.bytes());
+                holdfast_types::probe!("a waiting change becomes stale");
                 ctx.refuse(waiting.asker.id, Refusal::StaleSequence);
             }
             !is_stale
@@ -324,6 +328,7 @@ impl RequestQueue {
             }
             let held = span.keys().is_some_and(|keys| repairs.holds_any(keys));
             let blocked = held && !ctx.config.bugs.has(InjectedBug::CopyNotHeld);
+            holdfast_types::probe!("a change waits for its chunk's copy", blocked);
             if blocked || self.waiting[at].lookup != Lookup::Done {
                 self.look_up(base, ctx, at);
                 at += 1;

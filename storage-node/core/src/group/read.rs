@@ -206,6 +206,7 @@ impl Reads {
             }
             Err(LocalError::BadBlock) | Ok(LocalOutcome::Damaged { .. }) => {
                 pipeline.step_down();
+                holdfast_types::probe!("a damaged block is not served");
                 (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new())
             }
             Ok(LocalOutcome::Data { bytes, sums }) => (ChunkAnswer::Data { sums }, bytes),
@@ -336,6 +337,7 @@ impl Reads {
     /// Refuses all reads in flight.
     pub(crate) fn refuse_all(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
         for read in std::mem::take(&mut self.open).into_values() {
+            holdfast_types::probe!("a view change ends a primary's read");
             ctx.refuse(read.id, refusal.clone());
         }
         self.rounds.abandon();

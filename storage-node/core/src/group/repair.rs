@@ -362,6 +362,7 @@ impl Repairs {
             for (chunk, copying) in &mut repair.copying {
                 let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && pipeline.is_applying(*chunk);
                 if !matches!(copying.stage, Stage::Held) || busy() {
+                    holdfast_types::probe!("a copy waits for changes in flight", matches!(copying.stage, Stage::Held));
                     continue;
                 }
                 if repair.lost.contains_key(chunk) {

@@ -107,6 +107,7 @@ impl LeaseManager {
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
             waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
             if waiting.blocked_on.is_some() {
+                holdfast_types::probe!("a mutation waits for a write lease");
                 return self.queue.push_mutation(waiting);
             }
             let Some(change) = self.describe(view, &waiting.request) else {
@@ -114,6 +115,7 @@ impl LeaseManager {
                 return out.push(Decision::Propose(waiting.request, inherited));
             };
             if self.changes.has_busy_name(&change) || self.would_overtake(&waiting.request, &change) {
+                holdfast_types::probe!("a mutation waits for an earlier one");
                 return self.queue.push_mutation(waiting);
             }
             waiting.awaited = self.recall_readers(view, &change, out);
@@ -127,6 +129,7 @@ impl LeaseManager {
             lives && self.table.is_unacknowledged(*session, *number)
         });
         if !waiting.awaited.is_empty() && !view.config.bugs.has(InjectedBug::RecallNotAwaited) {
+            holdfast_types::probe!("a mutation waits for read leases");
             return self.queue.push_mutation(waiting);
         }
         if !is_new {
@@ -155,6 +158,7 @@ impl LeaseManager {
         let session = waiting.request.session;
         let bugs = &view.config.bugs;
         if !view.is_leading && !bugs.has(InjectedBug::ChangedBeforeLeading) {
+            holdfast_types::probe!("a mutation waits for a new leader's log");
             // This server knows neither all that earlier leaders have done, nor which sessions hold leases.
             return true;
         }

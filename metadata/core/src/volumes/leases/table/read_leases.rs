@@ -340,6 +340,7 @@ impl ReadLeases {
         let Some(holder) = self.sessions.get_mut(&session).filter(|holder| !holder.expired) else { return false };
         // The acknowledgement of a pending recall removes the record, and would remove a newer grant with it.
         if holder.is_clearing() || holder.recalls.iter().any(|pending| pending.place == Some(place)) {
+            holdfast_types::probe!("no read lease during its recall");
             return false;
         }
         if known.is_some_and(|grant| grant.epoch == holder.epoch) {
