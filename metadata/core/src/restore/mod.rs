@@ -42,6 +42,7 @@ use crate::tables::absence;
 use crate::tables::applied::{self, AppliedRow};
 use crate::tables::cluster::{self as rows, NodeRow, SettingsRow, VolumeEntryRow};
 use crate::tables::deleted::{self, DeletedRow};
+use crate::tables::loss::{self, UnmarkedRow};
 use crate::tables::members;
 use crate::tables::schedule;
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
@@ -411,6 +412,11 @@ impl Restoration {
             if !key.first().is_some_and(|table| written.contains(table)) {
                 batch.put(key, value);
             }
+        }
+        // The metadata may have been lost while it marked given-up data.
+        for &(shard, group) in newest.iter().flat_map(|map| &map.unmarked) {
+            let epoch = newest.and_then(|map| map.view(group)).map(|view| view.epoch).unwrap_or_default();
+            batch.put(loss::key(shard, group), UnmarkedRow { epoch }.encode());
         }
         let mut settings = machine.settings;
         settings.version = version;

@@ -2,6 +2,7 @@
 
 use super::World;
 use super::limits::publish;
+use super::staging::{create_written, numbers, stage};
 use crate::api::ticks;
 use holdfast_types::limits::{CHUNK_BYTES, NODE_TTL};
 use holdfast_types::{Generation, InodeId, SessionId, ShardId};
@@ -70,4 +71,15 @@ fn bytes_that_were_stored_above_the_size_are_marked_when_it_rises_over_them() {
     world.mutate(session, Mutation::Reserve { inode, generation: Generation(1), bound, least: bound }).unwrap();
     publish(&mut world, session, inode, bound, true);
     assert_eq!(marked(&mut world), [], "this reservation began after the loss");
+}
+
+#[test]
+fn content_that_was_staged_is_marked_when_its_file_is_created() {
+    let (mut world, session, _) = with_lost_file(0, 1);
+    let [inode] = numbers(&mut world, session);
+    let content = stage(&mut world, session, &[inode]);
+    give_up(&mut world);
+    assert_eq!(marked(&mut world), []);
+    world.mutate(session, create_written(inode, content, false)).unwrap();
+    assert_eq!(marked(&mut world), [(0, 0..2)]);
 }

@@ -11,21 +11,21 @@ use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SetAt
 const STAMP: Timestamp = Timestamp { seconds: 2_000_000_000, nanos: 0 };
 const WRITTEN_AT: Timestamp = Timestamp { seconds: 2_000_000_001, nanos: 0 };
 
-fn numbers<const N: usize>(world: &mut World, session: SessionId) -> [InodeId; N] {
+pub(super) fn numbers<const N: usize>(world: &mut World, session: SessionId) -> [InodeId; N] {
     match world.mutate(session, Mutation::TakeNumbers { count: N as u32 }) {
         Ok(Outcome::Numbers { first, .. }) => std::array::from_fn(|n| InodeId(first.0 + n as u64)),
         other => panic!("{other:?}"),
     }
 }
 
-fn stage(world: &mut World, session: SessionId, inodes: &[InodeId]) -> Staged {
+pub(super) fn stage(world: &mut World, session: SessionId, inodes: &[InodeId]) -> Staged {
     match world.mutate(session, Mutation::Stage { inodes: inodes.to_vec() }) {
         Ok(Outcome::Staged { generation }) => Staged { generation, size: 5000, mtime: Some(WRITTEN_AT) },
         other => panic!("{other:?}"),
     }
 }
 
-fn create_written(inode: InodeId, content: Staged, is_open: bool) -> Mutation {
+pub(super) fn create_written(inode: InodeId, content: Staged, is_open: bool) -> Mutation {
     let mutation = create(InodeId::ROOT, &inode.0.to_string(), NewNode::Written(content), is_open);
     Mutation::AsyncOps { first: 1, changes: vec![AsyncOp { stamp: STAMP, inode, mutation }] }
 }

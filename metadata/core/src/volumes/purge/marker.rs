@@ -4,7 +4,8 @@
 //!   it again. No mount can use the groups meanwhile.
 //! * A page's requests go before those of any later trim or purge, so no mark outlives its bytes.
 //! * A mount may have stored bytes above a file's committed size, and only its next commit says how many. The leader
-//!   therefore watches the *tail* of each file with a size reservation, and marks what the size rises over.
+//!   therefore watches the *tail* of each file with a size reservation or staged content, and marks what the size rises
+//!   over.
 
 use super::marks::{Members, stored_end};
 use crate::api::ticks;
@@ -12,7 +13,9 @@ use crate::error::Applied;
 use crate::forwards::ShardRequest;
 use crate::leftovers::InodeVersions;
 use crate::tables::inode::{self, InodeRow};
-use crate::tables::{Key, number_at};
+use crate::tables::purge::Content;
+use crate::tables::session::{self, SessionRow};
+use crate::tables::{Key, mark, number_at};
 use crate::txn::Txn;
 use crate::volumes::context::VolumesContext;
 use holdfast_store::KeyRange;
@@ -20,6 +23,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, GroupId, InodeId, SessionId, SetId, SnapshotNumber as Layer, VolumeId,
 };
+use holdfast_wire::async_ops::STAGED_BYTES_MAX;
 use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::loss::Marks;
@@ -30,6 +34,8 @@ use std::time::Duration;
 
 /// A page ends after this many inodes or requests. By eye: some milliseconds of the leader's time.
 const PAGE_MAX: usize = 1024;
+/// Where a walk begins.
+const START: (VolumeId, InodeId, u64) = (VolumeId(0), InodeId(0), 0);
 /// The part of a file that is planned at once.
 const WINDOW_BYTES: u64 = PAGE_MAX as u64 * CHUNK_BYTES;
 /// The time between two reports of a finished walk, while this server's replica of shard 0 does not show the first.
@@ -57,7 +63,7 @@ impl Lost {
 #[derive(Debug, Default)]
 pub(super) struct Marker {
     walks: BTreeMap<SetId, Walk>,
-    /// At most one for each size reservation at the time of a walk.
+    /// At most one for each size reservation or staged file at the time of a walk.
     tails: Vec<Tail>,
 }
 
@@ -102,10 +108,13 @@ struct Walk {
 
 impl Walk {
     fn new(lost: Lost) -> Self {
-        Self { lost: Arc::new(lost), next: Some((VolumeId(0), InodeId(0), 0)), report_due: 0 }
+        Self { lost: Arc::new(lost), next: Some(START), report_due: 0 }
     }
 
     fn page(&mut self, txn: &Txn<'_>, requests: &mut Requests, tails: &mut Vec<Tail>) -> Applied<()> {
+        if self.next == Some(START) {
+            tails.extend(Tail::of_staged(txn, &self.lost)?);
+        }
         let mut known: Option<Members> = None;
         for _ in 0..PAGE_MAX {
             let Some((from_family, from_inode, offset)) = self.next.filter(|_| requests.len() < PAGE_MAX) else {
@@ -130,16 +139,15 @@ impl Walk {
             requests.extend(planned.marks);
             for (volume, path) in members.paths().iter().filter(|_| start == 0) {
                 if let Some(row) = rows.on(path).filter(|row| !row.bounds.is_empty()) {
-                    let lost = Arc::clone(&self.lost);
-                    let marked_to = stored_end(row);
+                    // The service takes over the reservation of an ended session, and may recover a greater size.
+                    let writers = row.bounds.iter().map(|(session, _)| *session).chain([SessionId::SERVICE]);
                     tails.push(Tail {
-                        lost,
-                        family,
+                        lost: Arc::clone(&self.lost),
+                        content: Content { family, inode, generation: row.generation },
                         volume: *volume,
                         layer: path.tip(),
-                        inode,
-                        seen: row.clone(),
-                        marked_to,
+                        unmarked: ByteRange::new(stored_end(row), row.end()),
+                        right: Right::Reserved(writers.collect()),
                     });
                 }
             }
@@ -160,40 +168,69 @@ fn first_inode(txn: &Txn<'_>, family: VolumeId, inode: InodeId) -> Applied<Optio
     Ok(found.first().map(|(key, _)| (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)))))
 }
 
-/// A file that had size reservations when a walk came by.
+/// Bytes that a mount may have stored, and had not committed when a walk came by.
 #[derive(Debug)]
 struct Tail {
     lost: Arc<Lost>,
-    family: VolumeId,
+    content: Content,
     volume: VolumeId,
     /// The volume's layer at that time. Later snapshots of it need the marks too.
     layer: Layer,
-    inode: InodeId,
-    /// Its row at that time.
-    seen: InodeRow,
-    marked_to: u64,
+    unmarked: ByteRange,
+    right: Right,
+}
+
+/// What lets a session commit a tail.
+#[derive(Debug)]
+enum Right {
+    Reserved(Vec<SessionId>),
+    Staged(SessionId),
 }
 
 impl Tail {
+    /// The content that is staged in lost groups. Its files may not exist yet.
+    fn of_staged(txn: &Txn<'_>, lost: &Arc<Lost>) -> Applied<Vec<Self>> {
+        let mut tails = Vec::new();
+        for (key, _) in txn.prefix(vec![mark::STAGED], usize::MAX)? {
+            let writer = SessionId(number_at(&key, 0));
+            let content = mark::staged_content(&key);
+            if lost.has(content.family, content.inode, ChunkIndex(0))
+                && let Some(SessionRow { volume, .. }) = txn.get::<SessionRow>(&session::key(writer))?
+            {
+                let (_, layer) = txn.place_of(volume)?;
+                let unmarked = ByteRange::new(0, STAGED_BYTES_MAX);
+                tails.push(Self {
+                    lost: Arc::clone(lost),
+                    content,
+                    volume,
+                    layer,
+                    unmarked,
+                    right: Right::Staged(writer),
+                });
+            }
+        }
+        Ok(tails)
+    }
+
     /// Marks what the size has risen over. Returns whether it can still rise over bytes that were lost.
     fn follow(&mut self, txn: &Txn<'_>, requests: &mut Requests) -> Applied<bool> {
-        let Self { family, inode, .. } = *self;
-        let row = txn.get::<InodeRow>(&inode::key(self.volume, inode))?;
-        let Some(row) = row.filter(|row| row.generation == self.seen.generation) else { return Ok(false) };
-        let end = stored_end(&row).min(self.seen.end());
-        if end > self.marked_to {
+        let Content { family, inode, generation } = self.content;
+        let row = txn.get::<InodeRow>(&inode::key(self.volume, inode))?.filter(|row| row.generation == generation);
+        let end = row.as_ref().map_or(0, stored_end).min(self.unmarked.end);
+        if end > self.unmarked.start {
             let mut members = Members::read(txn, family)?;
             members.retain(|path| path.contains(self.layer));
             let rows = InodeVersions::read(txn, family, inode)?;
-            let range = ByteRange::new(self.marked_to, whole_blocks(end));
+            let range = ByteRange::new(self.unmarked.start, whole_blocks(end));
             let planned = members.plan(txn, inode, &rows, range, &|index| self.lost.has(family, inode, index))?;
-            let additions =
-                planned.marks.into_iter().map(|(chunk, marks)| (chunk, Marks { clears_others: false, ..marks }));
-            requests.extend(additions);
-            self.marked_to = end;
+            let own = planned.marks.into_iter().filter(|(chunk, _)| chunk.generation == generation);
+            requests.extend(own.map(|(chunk, marks)| (chunk, Marks { clears_others: false, ..marks })));
+            self.unmarked.start = end;
         }
-        // The service takes over the reservation of an ended session, and may recover a greater size.
-        let mut writers = self.seen.bounds.iter().map(|(session, _)| *session).chain([SessionId::SERVICE]);
-        Ok(self.marked_to < self.seen.end() && writers.any(|session| row.reaches(session)))
+        let may_commit = match &self.right {
+            Right::Reserved(writers) => row.is_some_and(|row| writers.iter().any(|writer| row.reaches(*writer))),
+            Right::Staged(writer) => txn.get_raw(&mark::staged(*writer, self.content))?.is_some(),
+        };
+        Ok(may_commit && !self.unmarked.is_empty())
     }
 }
