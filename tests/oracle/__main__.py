@@ -18,16 +18,17 @@ from pathlib import Path
 
 import linux
 import program
+import ring
 from cluster import Cluster
 from draw import FEATURES
-from generate import EVENTS, Limits, generate
+from generate import CALLERS, EVENTS, Limits, generate
 from reference import Ext4
 from runner import Runner
 from shrink import shrink
 
 
 def features(text):
-    known = {name: [name] for name in FEATURES | EVENTS} | {"calls": FEATURES, "events": EVENTS}
+    known = {name: [name] for name in FEATURES | EVENTS | CALLERS} | {"calls": FEATURES, "events": EVENTS}
     for name in text.split(","):
         if name not in known:
             raise argparse.ArgumentTypeError(f"no feature {name!r}; there are: {', '.join(known)}")
@@ -62,8 +63,9 @@ def parse_arguments():
         metavar="DIRECTORY",
         help="where failing programs and logs go",
     )
-    add("--with", dest="required", type=features, default=(), metavar="FEATURE,...", help="features of every program")
-    add("--without", dest="excluded", type=features, default=(), metavar="FEATURE,...", help="features of no program")
+    feature_list = {"type": features, "action": "extend", "default": [], "metavar": "FEATURE,..."}
+    add("--with", dest="required", **feature_list, help="features of every program")
+    add("--without", dest="excluded", **feature_list, help="features to leave out")
     add("--hosts", type=int, choices=(1, 2, 3), help="the number of hosts in every program")
     add("--options", help="the options of every mount")
     add("--steps", type=int, help="the length of every program")
@@ -85,9 +87,11 @@ def workspace():
             with contextlib.suppress(OSError):
                 linux.detach(point)
     directory = tempfile.mkdtemp(prefix="holdfast-oracle-", dir=os.environ.get("HOLDFAST_TEST_DATA"))
+    linux.share_mounts_below(directory)
     try:
         yield Path(directory)
     finally:
+        linux.detach(directory)
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -133,9 +137,8 @@ def search(runner, ext4, directory, arguments):
     for signature, names in sorted(names_by_signature.items()):
         print(f"{len(names):4} x {signature} ({', '.join(names[:4])})")
     source = f"of {arguments.replay}" if arguments.replay else f"from seed {arguments.seed}"
-    print(
-        f"{count} programs {source}, {runner.calls_compared} calls in {seconds:.0f} s: {len(names_by_signature)} findings"
-    )
+    extent = f"{runner.calls_compared} calls and {runner.resumes} resumed mounts in {seconds:.0f} s"
+    print(f"{count} programs {source}, {extent}: {len(names_by_signature)} findings")
     return not names_by_signature
 
 
@@ -145,6 +148,10 @@ def main():
         raise PermissionError("the tester mounts file systems and acts as several users; run it as root")
     sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if "rings" not in arguments.excluded and not ring.is_available():
+        print("This process may not use io_uring, so the programs are --without=rings.")
+        arguments.excluded = [*arguments.excluded, "rings"]
+        arguments.required = [name for name in arguments.required if name != "rings"]
     os.environ["PATH"] += ":/usr/sbin:/sbin"
     with (
         workspace() as directory,

@@ -3,6 +3,7 @@
 An agent's root directory is the tree under test. No path or symbolic link leads out of it.
 """
 
+import contextlib
 import multiprocessing
 import os
 import signal
@@ -10,6 +11,8 @@ import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
+import linux
+import signals
 from handles import Handles
 from results import Errno, Finding, Timed
 
@@ -110,7 +113,8 @@ def _run(process, call):
         os.seteuid(user)
     began = time.monotonic()
     try:
-        result = getattr(process, call.name)(**arguments)
+        with signals.arriving(arguments.pop("signal", None)):
+            result = getattr(process, call.name)(**arguments)
     except OSError as error:
         result = Errno.of(error)
     ended = time.monotonic()
@@ -124,7 +128,8 @@ def _run(process, call):
 class Agents:
     """The agents of one side of the comparison, by process name. Each starts at its first use."""
 
-    def __init__(self, root_of, process_class):
+    def __init__(self, root_of, process_class, is_contained=lambda _: False):
+        self._is_contained = is_contained
         self._root_of = root_of
         self._process_class = process_class
         self._handles = Handles()
@@ -132,7 +137,8 @@ class Agents:
 
     def __getitem__(self, process):
         if process not in self._agents:
-            self._agents[process] = Agent(self._root_of(process[0]), self._process_class, self._handles)
+            with linux.new_namespace("pid") if self._is_contained(process[0]) else contextlib.nullcontext():
+                self._agents[process] = Agent(self._root_of(process[0]), self._process_class, self._handles)
         return self._agents[process]
 
     def call(self, call):

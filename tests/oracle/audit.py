@@ -71,12 +71,12 @@ def entries(path, at=None):
 def read_file(path, at=None):
     file = os.open(path, os.O_RDONLY | os.O_NONBLOCK, dir_fd=at)
     try:
-        return _read_all(file)
+        return read_all(file)
     finally:
         os.close(file)
 
 
-def _read_all(file):
+def read_all(file):
     data = bytearray()
     while more := os.pread(file, 1 << 18, len(data)):
         data += more
@@ -88,7 +88,9 @@ def descriptor(file):
     flags = fcntl.fcntl(file, fcntl.F_GETFL)
     if flags & os.O_PATH:
         return None
+    # The read comes first, because `fstat` refreshes the kernel's size and pages.
+    data = _attempt(read_all, file)
     attributes = _attempt(lambda: Attributes.of(os.fstat(file)))
-    if isinstance(attributes, Errno) or not stat.S_ISREG(attributes.mode):
+    if isinstance(attributes, Attributes) and not stat.S_ISREG(attributes.mode):
         return None
-    return {"stat": attributes, "content": _attempt(_read_all, file)}
+    return {"stat": attributes, "content": data}

@@ -7,6 +7,7 @@ is named for, because an extra `fstat` would refresh the caches under test.
 
 import errno
 import fcntl
+import functools
 import mmap
 import os
 import stat
@@ -18,6 +19,7 @@ import audit
 import content
 import linux
 from results import Attributes, Errno
+from ring import Ring
 
 _FLOCK = "hhqqi4x"
 
@@ -38,7 +40,7 @@ def _bits(text, values):
     return sum(values[name] for name in text.split("|") if name)
 
 
-def _split(buffer, pieces):
+def split(buffer, pieces):
     step = max(1, -(-len(buffer) // pieces))
     return [memoryview(buffer)[at : at + step] for at in range(0, len(buffer), step)] or [buffer]
 
@@ -60,6 +62,10 @@ class Process:
         self._aio = None
         self._transfers = None
         self.fds, self.views, self.children = {}, {}, {}
+
+    @functools.cached_property
+    def ring(self):
+        return Ring()
 
     def _at(self, slot):
         return None if slot is None else self.fds[slot]
@@ -125,20 +131,21 @@ class Process:
 
     # ---- data ----
 
-    def write(self, fd, size, tag, offset=None, pieces=1, flags="", then_stat=False):
+    def write(self, fd, size, tag, offset=None, pieces=1, flags="", then_stat=False, ring=False):
         file, data = self.fds[fd], content.pattern(tag, size)
-        if flags or (offset is not None and pieces > 1):
-            count = os.pwritev(file, _split(data, pieces), -1 if offset is None else offset, _flags(flags, "RWF_"))
+        if ring or flags or (offset is not None and pieces > 1):
+            calls = self.ring if ring else os
+            count = calls.pwritev(file, split(data, pieces), -1 if offset is None else offset, _flags(flags, "RWF_"))
         elif pieces > 1:
-            count = os.writev(file, _split(data, pieces))
+            count = os.writev(file, split(data, pieces))
         else:
             count = os.write(file, data) if offset is None else os.pwrite(file, data, offset)
         result = {"count": count, "position": os.lseek(file, 0, os.SEEK_CUR)}
         return result | ({"written": Attributes.of(os.fstat(file))} if then_stat and count else {})
 
-    def read(self, fd, size, offset=None, pieces=1):
+    def read(self, fd, size, offset=None, pieces=1, ring=False):
         file, buffer = self.fds[fd], bytearray(size)
-        count = os.preadv(file, _split(buffer, pieces), -1 if offset is None else offset)
+        count = (self.ring if ring else os).preadv(file, split(buffer, pieces), -1 if offset is None else offset)
         return {"data": bytes(buffer[:count]), "position": os.lseek(file, 0, os.SEEK_CUR)}
 
     def put(self, path, size, tag, pieces=1, mode=0o644, sync=False, runs=False, at=None):
@@ -146,7 +153,7 @@ class Process:
         data = content.executable(tag) if runs else content.pattern(tag, size)
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NONBLOCK, mode, dir_fd=self._at(at))
         try:
-            count = sum(os.write(file, piece) for piece in _split(data, pieces))
+            count = sum(os.write(file, piece) for piece in split(data, pieces))
             if sync:
                 os.fsync(file)
             return count
@@ -249,7 +256,7 @@ class Process:
     def find_holes(self, fd, offset):
         """Checks SEEK_DATA and SEEK_HOLE against the content. Each file system has its own granularity of holes."""
         file = self.fds[fd]
-        position, size = os.lseek(file, 0, os.SEEK_CUR), os.fstat(file).st_size
+        position = os.lseek(file, 0, os.SEEK_CUR)
 
         def find(whence, start):
             try:
@@ -257,11 +264,12 @@ class Process:
             except OSError as error:
                 if error.errno != errno.ENXIO:
                     raise
-                return max(size, start)
+                return max(os.fstat(file).st_size, start)
 
         try:
             data, hole = find(os.SEEK_DATA, offset), find(os.SEEK_HOLE, offset)
             after_hole = find(os.SEEK_DATA, hole)
+            size = os.fstat(file).st_size
             return {
                 "in range": offset <= min(data, hole) and max(data, hole) <= max(size, offset),
                 "skips data": bool(os.pread(file, max(0, data - offset), offset).strip(b"\0")),
@@ -270,8 +278,9 @@ class Process:
         finally:
             os.lseek(file, position, os.SEEK_SET)
 
-    def sync(self, fd, how="fsync"):
-        {"fsync": os.fsync, "fdatasync": os.fdatasync, "sync_file_range": linux.sync_file_range}[how](self.fds[fd])
+    def sync(self, fd, how="fsync", ring=False):
+        fsync = self.ring.fsync if ring else os.fsync
+        {"fsync": fsync, "fdatasync": os.fdatasync, "sync_file_range": linux.sync_file_range}[how](self.fds[fd])
 
     def advise(self, fd, advice):
         os.posix_fadvise(self.fds[fd], 0, 0, getattr(os, "POSIX_FADV_" + advice))
@@ -435,6 +444,14 @@ class Process:
 
     def audit(self):
         return audit.tree()
+
+    def try_mount(self):
+        file = os.open("/", os.O_WRONLY | os.O_TMPFILE)
+        try:
+            os.write(file, b"x")
+            os.fsync(file)
+        finally:
+            os.close(file)
 
     def inspect(self, paths):
         """Unlike `audit`, this lists no directory. A listing refreshes the kernel's state of each entry."""

@@ -10,6 +10,7 @@ from pathlib import Path
 import linux
 import rules
 from agent import HANG_SECONDS
+from network import SERVERS, Network
 from results import Finding
 
 # How long the mount may walk a path of its own after the last program has left. The slack is that of
@@ -26,16 +27,25 @@ def eventually(condition, seconds=HANG_SECONDS):
     return True
 
 
-def _spawn(command, log):
+def _spawn(command, log, network=None, is_contained=False):
+    """`network` is the descriptor of a namespace. A contained process sees no other in /proc."""
+
+    def prepare():
+        linux.die_with_parent()
+        if network is not None:
+            linux.enter_namespace(network)
+        if is_contained:
+            linux.mount_own_proc()
+
     # The tester has one thread, so code may run between fork and exec.
-    with open(log, "ab") as output:
+    with open(log, "ab") as output, linux.new_namespace("pid") if is_contained else contextlib.nullcontext():
         return subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
             process_group=0,
-            preexec_fn=linux.die_with_parent,  # noqa: PLW1509
+            preexec_fn=prepare,  # noqa: PLW1509
         )
 
 
@@ -53,8 +63,9 @@ class Cluster:
         self.binary, self.directory = binary, directory
         self.file = directory / "cluster" / "cluster.toml"
         self._volumes = 0
-        sizes = ["--metadata=1", "--storage=1", "--replicas=1", "--groups=8"]
-        subprocess.run([binary, "init", self.file.parent, *sizes], check=True, capture_output=True)
+        self.network = Network()
+        layout = ["--metadata=1", "--storage=1", "--replicas=1", "--groups=8", f"--address={SERVERS}"]
+        subprocess.run([binary, "init", self.file.parent, *layout], check=True, capture_output=True)
         self._servers = {
             role: _spawn(
                 [binary, role, "--config", self.file.parent / f"{role}-1/config.toml"], directory / f"{role}.log"
@@ -68,13 +79,14 @@ class Cluster:
         command = [self.binary, "admin", "--cluster", self.file, *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
 
-    def new_volume(self):
+    def new_volume(self, has_links):
+        """With `has_links`, each host is behind a link that can be cut."""
         for role, server in self._servers.items():
             if server.poll() is not None:
                 log = (self.directory / f"{role}.log").read_text(errors="replace")
                 raise RuntimeError(f"the {role} server ended with {server.returncode}:\n{log[-4000:]}")
         self._volumes += 1
-        return Volume(self, f"volume-{self._volumes}")
+        return Volume(self, f"volume-{self._volumes}", has_links)
 
     @contextlib.contextmanager
     def stalled(self, role):
@@ -91,8 +103,8 @@ class Cluster:
 
 
 class Volume:
-    def __init__(self, cluster, name):
-        self.cluster, self.name = cluster, name
+    def __init__(self, cluster, name, has_links):
+        self.cluster, self.name, self.has_links = cluster, name, has_links
         self.mounts = {}
         cluster.admin("volume", "create", name).check_returncode()
         for log in cluster.directory.glob("mount-*.log"):
@@ -101,8 +113,14 @@ class Volume:
     def root_of(self, host):
         return self.cluster.directory / f"mount-{host}"
 
-    def mount(self, host, options):
-        self.mounts[host] = Mount(self, host, options)
+    def limit(self, **limits):
+        options = [f"--{name.replace('_', '-')}={value}" for name, value in limits.items()]
+        done = self.cluster.admin("volume", "limit", self.name, *options)
+        if done.returncode != 0:
+            raise Finding("volume limit: fails", done.stderr)
+
+    def mount(self, host, options, contained=None):
+        self.mounts[host] = Mount(self, host, options, contained)
         self.mounts[host].wait_until_ready()
 
     def unmount(self, host):
@@ -122,9 +140,10 @@ class Volume:
 
 
 class Mount:
-    """One host: a supervisor and its worker."""
+    """One host: a supervisor and its worker. `contained` says who has a PID namespace: the `callers` or the `mount`."""
 
-    def __init__(self, volume, host, options):
+    def __init__(self, volume, host, options, contained):
+        self._host, self.contained = host, contained
         self._cluster = volume.cluster
         self._point = volume.root_of(host)
         self._log = self._point.with_suffix(".log")
@@ -134,10 +153,17 @@ class Mount:
         self._point.mkdir(exist_ok=True)
         own = [f"quarantine={self._cluster.directory}/quarantine", f"instance={self._instance}", "generation=1"]
         command = [self._cluster.binary, "mount", "--cluster", self._cluster.file, "-o", ",".join(own + self.options)]
-        self._supervisor = _spawn([*command, volume.name, self._point], self._log)
+        network = self._cluster.network.namespace_of(host) if volume.has_links else None
+        self._supervisor = _spawn([*command, volume.name, self._point], self._log, network, contained == "mount")
 
     def _output(self):
         return self._log.read_bytes()[self._log_start :].decode(errors="replace")
+
+    def count_resumes(self):
+        return self._output().count("resumed under a new session")
+
+    def why_it_is_out(self):
+        return self._output().partition("cannot resume: ")[2].partition("\n")[0]
 
     def wait_until_ready(self):
         def is_ready():
@@ -168,6 +194,12 @@ class Mount:
 
     def thaw(self):
         self._signal(signal.SIGCONT)
+
+    def cut(self):
+        self._cluster.network.cut(self._host)
+
+    def connect(self):
+        self._cluster.network.connect(self._host)
 
     def kill(self):
         """Kills both processes so that neither reacts to the other's end. Returns their ids."""

@@ -1,7 +1,8 @@
-"""The bytes that programs write: patterns, executables and ACLs."""
+"""The bytes that programs write: patterns, records, executables and ACLs."""
 
 import platform
 import random
+import re
 import struct
 
 # A prime, so that a block at a wrong offset differs from the right one.
@@ -42,6 +43,17 @@ def pattern(tag, size):
     """Bytes that identify one write. None is zero, so a hole never looks like data."""
     period = random.Random(tag).randbytes(_PERIOD).translate(_NO_ZEROS)
     return (period * (size // _PERIOD + 1))[:size]
+
+
+def record(label, size):
+    """Bytes that can be found again among others, even beside a torn record."""
+    return f"<{label}>".encode().ljust(size - 1, label[0].encode()) + b"\n"
+
+
+def whole_records(data, sizes):
+    """The labels of the intact records, in their order. `sizes` has the size for each label."""
+    starts = ((match[1].decode(), match.start()) for match in re.finditer(rb"<([\w-]+)>", data))
+    return [label for label, at in starts if label in sizes and data.startswith(record(label, sizes[label]), at)]
 
 
 def executable(tag):

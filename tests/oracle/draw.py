@@ -32,6 +32,7 @@ FEATURES = {
 }
 NAMES = ["f", "g", "h", "\udcff\udcfe odd \n", "n" * 255, "...", "ff"]
 DIRECTORY_NAMES = ["d", "e", "dd"]
+SIGNALS = ["TERM", "TERM", "INT", "ALRM", "USR1"]
 _KEYS = ["user.a", "user.b", "trusted.c"]
 _SLOTS = 6
 
@@ -47,6 +48,9 @@ class Style:
     # The share of calls that users other than root make, and of paths that are relative.
     unprivileged: float
     relative: float
+    # The share of calls that get signals, and of reads, writes and syncs that go through io_uring.
+    signalled: float
+    ringed: float
 
 
 class Drawer:
@@ -76,7 +80,54 @@ class Drawer:
             identity["user"] = self._random.randint(1, 3)
         if self._chance(0.1):
             identity["umask"] = self._pick(0, 0o077)
-        return [step.with_arguments(**identity) for step in calls]
+        return [self._in_some_manner(step.with_arguments(**identity)) for step in calls]
+
+    def _in_some_manner(self, step):
+        if step.name in ("read", "write", "sync") and self._chance(self.style.ringed):
+            step = step.with_arguments(ring=True)
+        # A signal may end the wait for a child on any file system.
+        if "child" not in step.arguments and self._chance(self.style.signalled):
+            step = step.with_arguments(signal=self._pick(*SIGNALS))
+        return step
+
+    def relay(self, giver, taker, by_handle):
+        """One process changes a file, and another reads all of it at once, in any way that leads to its bytes."""
+        path, fd = self.path(new=0.3), self._free(taker)
+        if self._chance(0.3):
+            path = f"/relay{self._tag()}/f"
+            self.emit(call(giver, "mkdir", path=os.path.dirname(path), mode=0o777, umask=0))
+        self.emit(self.put(giver, path=path))
+        flags = self._pick("RDONLY", "RDONLY", "RDWR")
+        if by_handle:
+            self.emit(call(giver, "name_to_handle", keep=0, path=path))
+            self.emit(call(taker, "open_handle", fd=fd, handle=0, flags=flags))
+        else:
+            self.emit(call(taker, "open", fd=fd, path=path, flags=flags))
+        for number in range(self._random.randint(2, 3)):
+            if number:
+                self._change(giver, path)
+            if number or self._chance(0.5):
+                self._read_whole(taker, fd)
+
+    def _change(self, process, path):
+        fd = _SLOTS + 3
+        self.emit(call(process, "open", fd=fd, path=path, flags=self._pick("WRONLY", "WRONLY|APPEND")))
+        truncate = call(process, "truncate", fd=fd, size=self._size())
+        self.emit(self._in_some_manner(self._pick(truncate, *self._write(process, fd, None))))
+        self.emit(call(process, "close", fd=fd))
+
+    def _read_whole(self, process, fd):
+        whole, to = {"fd": fd, "offset": 0, "size": 4 * self.style.scale}, _SLOTS + 3
+        how = self._pick("read", "sendfile", "splice", "copy_file_range", "copy_file_range")
+        if how == "read":
+            self.emit(self._in_some_manner(call(process, "read", **whole)))
+        elif how != "copy_file_range" and self._chance(0.5):
+            self.emit(call(process, "send", **whole, how=how))
+        else:
+            self.emit(call(process, "open", fd=to, path="/copy", flags="WRONLY|CREAT|TRUNC"))
+            self.emit(call(process, "copy", **whole, to=to, to_offset=0, how=how))
+            self.emit(call(process, "close", fd=to))
+            self.emit(call(process, "get", path="/copy"))
 
     # ---- arguments ----
 

@@ -10,6 +10,7 @@ import random
 from dataclasses import dataclass, replace
 
 from draw import DIRECTORY_NAMES, FEATURES, NAMES, Drawer, Style
+from draw_jobs import JobDrawer
 from program import call, event
 from reference import Reference
 
@@ -22,12 +23,21 @@ EVENTS = {
     "workers": 0.08,
     "evictions": 0.15,
     "stalls": 0.08,
-    "freezes": 0.07,
+    "freezes": 0.05,
+    "cuts": 0.04,
+    "rates": 0.08,
+    "quotas": 0.08,
     "crashes": 0.15,
     "kills": 0.1,
     "takeovers": 0.015,
+    "records": 0.08,
+    "sections": 0.08,
 }
-_ENDINGS = ("crashes", "kills", "takeovers")
+# The share of programs whose processes differ from plain ones in each way.
+CALLERS = {"signals": 0.2, "rings": 0.2, "containers": 0.1, "sidecars": 0.1}
+_ENDINGS = ("crashes", "kills", "takeovers", "records", "sections")
+# Jobs are there to be disturbed, so programs with jobs have these more often.
+_WITH_JOBS = {"freezes": 0.4, "cuts": 0.4, "rates": 0.15, "quotas": 0.2, "signals": 0.2}
 # Just past each timeout: cached names, write-back, idle leases, read leases and access times, and silent sessions.
 _PAUSES = (0.3, 1.2, 3.3, 5.5, 5.5, 11)
 _PAUSE_SECONDS_MAX = 12
@@ -110,8 +120,10 @@ class _Generator:
         self._random, self._reference, self._limits = source, reference, limits
         allowed = [name for name in FEATURES if name not in limits.excluded]
         features = source.sample(allowed, min(len(allowed), source.choice([1, 2, 2, 3, 3, 4, 6, len(allowed)])))
-        events = [name for name, share in EVENTS.items() if source.random() < share]
-        self._features = sorted({*features, *events, *limits.required} - set(limits.excluded))
+        events = [name for name, share in (EVENTS | CALLERS).items() if source.random() < share]
+        if {"records", "sections"} & {*events, *limits.required}:
+            events += [name for name, share in _WITH_JOBS.items() if source.random() < share]
+        self._features = sorted({*features, *events} - set(limits.excluded) | set(limits.required))
         self._weights = {}
         for name in self._features:
             emphasis = source.choice([1, 1, 3])
@@ -133,6 +145,8 @@ class _Generator:
             scale=source.choice([100, 100, 5000, 5000, 40_000, 40_000, 300_000, 2_500_000]),
             unprivileged=source.choice([0.3, 0.6]) if has_users else 0,
             relative=0.5 if self._has("anchors") else 0.05,
+            signalled=0.7 if self._has("signals") else 0,
+            ringed=0.6 if self._has("rings") else 0,
         )
         self._drawer = Drawer(source, reference, style)
 
@@ -162,7 +176,10 @@ class _Generator:
         rates |= {"audits": self._random.choice([0, 1, 5]), "echoes": 15, "loops": 2, "calls": 80}
         rates |= {"storms": 2} if self._has("times") else {}
         rates |= {"waits": 5} if self._has("locks") else {}
-        freeze_at = self._random.randrange(length) if self._has("freezes") else None
+        rates |= {"relays": 4} if self._has("transfers", "handles") else {}
+        # One outage is slow enough, and jobs have their own.
+        has_outage = self._has("freezes", "cuts") and not self._has("records", "sections")
+        freeze_at = self._random.randrange(length) if has_outage else None
         for number in range(length):
             if number == freeze_at:
                 self._freezes()
@@ -170,7 +187,22 @@ class _Generator:
         self._end()
         return self._drawer.steps
 
+    def _limit(self):
+        """Limits that change no result. Only jobs fill a volume, because ext4 counts space differently."""
+        if self._has("quotas"):
+            self._add("limit", bytes="1GiB", inodes=100_000)
+        if self._has("rates"):
+            scale = self._drawer.style.scale
+            rates = {
+                "write_rate": f"{max(200_000, scale)}B/s",
+                "read_rate": f"{max(4_000_000, 8 * scale)}B/s",
+                "request_rate": "300/s",
+                "change_rate": "30/s",
+            }
+            self._add("limit", **dict(self._random.sample(sorted(rates.items()), self._random.randint(1, 4))))
+
     def _begin(self):
+        self._limit()
         # Files that were opened while a host was alone differ from later ones.
         for host in self._hosts[: self._random.randint(1, len(self._hosts)) if self._has("remounts") else None]:
             self._mount(host)
@@ -203,7 +235,11 @@ class _Generator:
 
     def _mount(self, host):
         self._mounted.append(host)
-        self._add("mount", host=host, **({"options": self._options} if self._options else {}))
+        arguments = {"options": self._options} if self._options else {}
+        layouts = [who for name, who in (("containers", "callers"), ("sidecars", "mount")) if self._has(name)]
+        if layouts and self._random.random() < 0.8:
+            arguments["contained"] = self._random.choice(layouts)
+        self._add("mount", host=host, **arguments)
 
     def _unmount(self, host):
         self._mounted.remove(host)
@@ -344,6 +380,15 @@ class _Generator:
             self._drawer.apply(step)
         self._add("race", *lanes, offsets_us=[self._random.choice([0, 0, 100, 300, 1000]) for _ in lanes])
 
+    def _relays(self):
+        self._drawer.relay(*self._rivals(2), by_handle=self._has("handles") and self._random.random() < 0.7)
+
+    def _records(self):
+        self._drawer.steps += JobDrawer(self._random, self._features, self._mounted).records()
+
+    def _sections(self):
+        self._drawer.steps.append(JobDrawer(self._random, self._features, self._mounted).sections())
+
     def _waits(self):
         wanted, release = self._drawer.contend(*self._rivals(2))
         self._drawer.apply(release)
@@ -396,6 +441,9 @@ class _Generator:
     def _delay(self):
         return self._random.choice([0, 0.005, 0.03, 0.1, 0.3, 1.2])
 
+    def _silence(self):
+        return self._random.choice([how for how in ("freeze", "cut") if self._has(how + "s")] or ["freeze"])
+
     def _freezes(self):
         if len(self._mounted) < 2:
             return
@@ -403,9 +451,10 @@ class _Generator:
         calls = self._lane(victim[0], self._random.randint(1, 12))
         name = self._random.choice(["get", "stat", "listdir", "audit", "audit", "audit"])
         reads = [call(reader, name, path=None if name == "audit" else self._drawer.path(lambda _: True))]
-        self._add(
-            "freeze", calls, reads, host=victim[0], delay=self._delay(), seconds=self._random.choice([2, 10.5, 30, 30])
-        )
+        also = "".join(host for host in self._mounted if host != victim[0] and self._random.random() < 0.2)
+        seconds = self._random.choice([2, 10.5, 13] if reader[0] in also else [2, 10.5, 30, 30])
+        outage = {"delay": self._delay(), "seconds": seconds, "how": self._silence(), "also": also}
+        self._add("freeze", calls, reads, host=victim[0], **outage)
 
     def _crashes(self):
         host = self._random.choice(self._mounted)
@@ -449,4 +498,4 @@ class _Generator:
         victim, successor = self._rivals(2)
         calls = self._lane(victim[0], self._random.randint(1, 12))
         writes = [self._drawer.put(successor, path=self._drawer.path()).with_arguments(sync=True) for _ in range(2)]
-        self._add("take_over", calls, writes, host=victim[0], delay=self._delay())
+        self._add("take_over", calls, writes, host=victim[0], delay=self._delay(), how=self._silence())

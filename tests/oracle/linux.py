@@ -1,10 +1,12 @@
 """System calls and constants that Python's standard library lacks."""
 
+import contextlib
 import ctypes
 import os
 import platform
 import signal
 import struct
+import time
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
 VERSION = tuple(int(part) for part in platform.release().replace("-", ".").split(".")[:2])
@@ -15,14 +17,15 @@ FALLOCATE = {"KEEP_SIZE": 1, "PUNCH_HOLE": 2, "COLLAPSE_RANGE": 8, "ZERO_RANGE":
 RENAME = {"NOREPLACE": 1, "EXCHANGE": 2}
 
 _AT_EMPTY_PATH = 0x1000
-_CLONE_NEWNS = 0x20000
+_NAMESPACES = {"mnt": 0x20000, "pid": 0x20000000, "net": 0x40000000}
+_MS_BIND, _MS_SHARED = 1 << 12, 1 << 20
 _MS_REMOUNT, _MS_REC, _MS_PRIVATE, _MS_SYNC = 32, 1 << 14, 1 << 18, 4
 _MNT_FORCE, _MNT_DETACH = 1, 2
 _PR_SET_PDEATHSIG, _PR_SET_NAME = 1, 15
 _NUMBERS = {
     "x86_64": {"getdents64": 217, "io_setup": 206, "io_getevents": 208, "io_submit": 209},
     "aarch64": {"getdents64": 61, "io_setup": 0, "io_getevents": 4, "io_submit": 2},
-}[platform.machine()]
+}[platform.machine()] | {"io_uring_setup": 425, "io_uring_enter": 426}
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -37,7 +40,7 @@ def _invoke(name, *arguments, returns=ctypes.c_int):
     return result
 
 
-def _syscall(name, *arguments):
+def syscall(name, *arguments):
     return _invoke("syscall", _NUMBERS[name], *arguments, returns=ctypes.c_long)
 
 
@@ -70,7 +73,7 @@ def open_by_handle(handle, flags):
 def getdents(fd, size):
     """The next entries of a directory stream that fit `size` bytes, as (name, inode number, type)."""
     buffer = ctypes.create_string_buffer(size)
-    data = buffer[: _syscall("getdents64", fd, buffer, size)]
+    data = buffer[: syscall("getdents64", fd, buffer, size)]
     entries, at = [], 0
     while at < len(data):
         inode, _, length, kind = struct.unpack_from("QqHB", data, at)
@@ -107,7 +110,7 @@ class Aio:
 
     def __init__(self):
         self._context = ctypes.c_ulong()
-        _syscall("io_setup", self.DEPTH, ctypes.byref(self._context))
+        syscall("io_setup", self.DEPTH, ctypes.byref(self._context))
 
     def submit(self, fd, writes, requests):
         """Starts one transfer for each (address, size, offset)."""
@@ -116,13 +119,34 @@ class Aio:
             for number, request in enumerate(requests)
         ]
         pointers = (ctypes.c_void_p * len(blocks))(*map(ctypes.addressof, blocks))
-        return _syscall("io_submit", self._context, len(blocks), pointers)
+        return syscall("io_submit", self._context, len(blocks), pointers)
 
     def wait(self, count):
         """The results of `count` transfers, in the order of their submission."""
-        events = ctypes.create_string_buffer(32 * count)
-        _syscall("io_getevents", self._context, count, count, events, 0)
-        return [result for _, _, result, _ in sorted(struct.iter_unpack("QQqq", events.raw))]
+        buffer, events = ctypes.create_string_buffer(32 * count), []
+        while left := count - len(events):
+            # A signal ends the wait on every file system, but not the transfers.
+            with contextlib.suppress(InterruptedError):
+                done = syscall("io_getevents", self._context, left, left, buffer, 0)
+                events += struct.iter_unpack("QQqq", buffer[: 32 * done])
+        return [result for _, _, result, _ in sorted(events)]
+
+
+def errno_of_thread():
+    """The C library's variable, which Python's own calls set."""
+    return ctypes.c_int.from_address(_invoke("__errno_location", returns=ctypes.c_long))
+
+
+@contextlib.contextmanager
+def timer(number, first_ns, period_ns):
+    """Sends this process a signal periodically. Both times are below a second."""
+    created = ctypes.c_void_p()
+    _invoke("timer_create", time.CLOCK_MONOTONIC, struct.pack("8xi52x", number), ctypes.byref(created))
+    try:
+        _invoke("timer_settime", created, 0, struct.pack("4q", 0, period_ns, 0, first_ns), 0)
+        yield
+    finally:
+        _invoke("timer_delete", created)
 
 
 def set_thread_name(name):
@@ -133,8 +157,40 @@ def die_with_parent():
     _invoke("prctl", _PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
 
 
+def unshare(kind):
+    _invoke("unshare", _NAMESPACES[kind])
+
+
+def enter_namespace(fd):
+    _invoke("setns", fd, 0)
+
+
+@contextlib.contextmanager
+def new_namespace(kind):
+    """The processes that start meanwhile are in a new namespace. Yields a descriptor of the outer one."""
+    outer = os.open(f"/proc/self/ns/{kind}", os.O_RDONLY)
+    unshare(kind)
+    try:
+        yield outer
+    finally:
+        enter_namespace(outer)
+        os.close(outer)
+
+
+def mount_own_proc():
+    """Makes /proc show only this process's PID namespace."""
+    unshare("mnt")
+    _invoke("mount", b"proc", b"/proc", b"proc", 0, 0)
+
+
+def share_mounts_below(path):
+    """Mounts below the path then appear in all copies of this mount namespace."""
+    _invoke("mount", os.fsencode(path), os.fsencode(path), 0, _MS_BIND, 0)
+    _invoke("mount", b"none", os.fsencode(path), 0, _MS_SHARED, 0)
+
+
 def enter_private_mount_namespace():
-    _invoke("unshare", _CLONE_NEWNS)
+    unshare("mnt")
     _invoke("mount", b"none", b"/", 0, _MS_REC | _MS_PRIVATE, 0)
 
 

@@ -6,8 +6,8 @@ import time
 import linux
 import rules
 from agent import Agents
-from calls import Process
 from compare import Clocks, difference
+from jobs import JobProcess
 from mappings import Mappings
 from program import call
 from reference import Reference, auditor
@@ -19,7 +19,7 @@ class Lockstep:
     def __init__(self, volume, ext4, lag_seconds):
         self._lag_seconds = lag_seconds
         self.volume = volume
-        self.agents = Agents(volume.root_of, Process)
+        self.agents = Agents(volume.root_of, JobProcess, lambda host: volume.mounts[host].contained == "callers")
         self.reference = Reference(ext4)
         self.streams = Streams(self.reference)
         self._mappings = Mappings()
@@ -41,8 +41,8 @@ class Lockstep:
     def hosts(self):
         return sorted(self.volume.mounts)
 
-    def mount(self, host, options=""):
-        self.volume.mount(host, options)
+    def mount(self, host, options="", contained=None):
+        self.volume.mount(host, options, contained)
         self._was_shared |= not self._is_new
         if self._is_new:
             self._is_new = False
@@ -80,10 +80,26 @@ class Lockstep:
 
     # ---- calls ----
 
+    def is_unseen(self, step):
+        """Whether the caller is outside its mount's PID namespace."""
+        return self.volume.mounts[step.host].contained == "mount"
+
+    def is_unread(self, step):
+        """Whether the mount cannot read the call's arguments in /proc."""
+        return self.is_unseen(step) or step.get("ring", False)
+
     def resolve(self, step):
         """The call as it applies now and its process's slots, or None if it is to be skipped."""
         if step.host not in self.volume.mounts or rules.an_empty_chown_needs_no_permission(step):
             return None
+        if self.is_unseen(step):
+            if self._was_shared and rules.getcwd_follows_within_a_second(step):
+                return None
+            step = rules.an_unseen_caller_has_only_its_primary_group(step)
+        if self._was_shared:
+            if rules.an_unread_call_loses_its_append_flag(step, self.is_unread(step)):
+                return None
+            step = rules.io_uring_does_not_move_the_position(step)
         slots = self.reference.slots(step.process)
         step = self.reference.resolve(step, slots)
         if step is None:
@@ -140,9 +156,8 @@ class Lockstep:
         self.publish_stores(except_host=step.host)
         if not self._was_shared:
             return
-        if step.name == "copy" and rules.sendfile_follows_within_a_second(step):
-            self.agents.call(call(step.process, "stat", fd=step.get("fd")))
-        if step.name == "store" and not self._mappings.has_just_locked(step, slots):
+        has_just_locked = self._mappings.has_just_locked(step, slots)
+        if step.name == "store" and rules.mappings_follow_within_a_second(step, has_just_locked):
             # The kernel writes whole pages back, so a store into a stale one would undo another host's write.
             start = step.get("offset") // linux.PAGE * linux.PAGE
             end = -(-(step.get("offset") + step.get("size")) // linux.PAGE) * linux.PAGE
@@ -161,8 +176,7 @@ class Lockstep:
             if not self._may_be_late(step, slots, found) or time.monotonic() > deadline:
                 raise wrong.as_finding(step.name)
             time.sleep(0.02)
-            is_short = rules.sendfile_may_stop_at_the_old_size_until_fstat(step, found, expected)
-            if is_short or rules.a_new_owner_may_be_refused_until_a_stat(step, found):
+            if rules.a_new_owner_may_be_refused_until_a_stat(step, found, self.reference.history):
                 self.stat_operands(step)
             found = self.agents.call(step)
         return found
@@ -175,15 +189,14 @@ class Lockstep:
                     self.agents.call(call(step.process, "stat", follow=follow, **arguments))
 
     def _may_be_late(self, step, slots, found):
-        if rules.the_last_close_is_asynchronous(step, found):
+        history = self.reference.history
+        if rules.the_last_close_is_asynchronous(step, found, history):
             return True
-        if not self._was_shared:
-            return False
-        if rules.mappings_follow_within_a_second(step, self._mappings.has_just_locked(step, slots)):
-            return True
-        if rules.getcwd_follows_within_a_second(step) or rules.a_new_owner_may_be_refused_until_a_stat(step, found):
-            return True
-        return step.name == "send" and rules.sendfile_follows_within_a_second(step)
+        return self._was_shared and (
+            rules.mappings_follow_within_a_second(step, self._mappings.has_just_locked(step, slots))
+            or rules.getcwd_follows_within_a_second(step)
+            or rules.a_new_owner_may_be_refused_until_a_stat(step, found, history)
+        )
 
     def is_allowed_refusal(self, step, slots, found):
         if rules.ranges_cannot_be_collapsed_or_inserted(step):

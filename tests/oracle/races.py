@@ -29,10 +29,11 @@ def race(lockstep, lanes, offsets_us=()):
     lockstep.publish_stores()
     lanes = resolve_lanes(lockstep, [[step for step in lane if _is_atomic(lockstep, step)] for lane in lanes])
     for step, _ in (entry for lane in lanes.values() for entry in lane):
-        if step.name == "lock" and step.get("kind") != "UNLCK":
-            # Waits for the locks of closed files to go.
+        history = lockstep.reference.history
+        takes_lock = step.name == "lock" and step.get("kind") != "UNLCK"
+        if takes_lock and rules.the_last_close_is_asynchronous(step, "EAGAIN", history):
             lockstep.call(call(step.process, "test_lock", **step.arguments))
-        if step.name in _OWNERS_CALLS and rules.a_new_owner_may_be_refused_until_a_stat(step, "EPERM"):
+        if step.name in _OWNERS_CALLS and rules.a_new_owner_may_be_refused_until_a_stat(step, "EPERM", history):
             lockstep.stat_operands(step)
     agents = [lockstep.agents[process] for process in lanes]
     on_new_thread = rules.equal_renames_need_an_unused_retry([step for lane in lanes.values() for step, _ in lane])
@@ -59,6 +60,9 @@ def race(lockstep, lanes, offsets_us=()):
 def _is_atomic(lockstep, step):
     fd = step.get("fd")
     _, flags = lockstep.reference.slots(step.process)["fds"].get(fd, (None, None))
+    is_unread = step.host in lockstep.hosts and lockstep.is_unread(step)
+    if rules.long_unread_appends_are_not_atomic(step, is_unread, flags or 0):
+        return False
     position = flags is not None and lockstep.reference.query(step.process, "seek", fd=fd, offset=0, whence="CUR")
     return isinstance(position, Errno) or flags is None or not rules.long_writes_are_not_atomic(step, flags, position)
 

@@ -1,5 +1,6 @@
 """What calls return, and what the tester reports."""
 
+import contextlib
 import errno
 import stat
 from typing import NamedTuple
@@ -54,3 +55,12 @@ class Finding(Exception):
         self.detail = detail
         # The index of the program's step that failed.
         self.position = None
+
+
+@contextlib.contextmanager
+def findings_of(what):
+    """Puts `what` before the signature of a Finding."""
+    try:
+        yield
+    except Finding as finding:
+        raise Finding(f"{what}: {finding.signature}", finding.detail) from None

@@ -1,6 +1,7 @@
 """The differences from ext4 that the tester allows. Each function is one rule, which one row of docs/posix.md names.
 
-A new rule needs evidence from the kernel's source that FUSE gives the mount no way to behave as ext4 does.
+A new rule needs evidence from the kernel's source that FUSE gives the mount no way to behave as ext4 does, or a promise
+of docs/semantics.md that demands the difference. No other file may skip, prepare or repeat a call for the mount's sake.
 """
 
 import os
@@ -11,6 +12,8 @@ from results import CLOCK_NS_MIN, Attributes
 
 _REQUEST_PAGES = 256
 _CHUNK_BYTES = 4 << 20
+# The leader fences after 10 s of silence. The rest is for a loaded machine, and for finding the leader again.
+_HARMLESS_SILENCE_SECONDS = 3
 # The errors of the checks that the kernel makes itself before it asks a mount for a new name.
 _REFUSALS = ("EACCES", "EPERM", "EINVAL", "ENOTDIR", "EISDIR", "ENOTEMPTY", "ENAMETOOLONG")
 
@@ -60,6 +63,61 @@ def equal_renames_need_an_unused_retry(racing_calls):
     return len(set(names)) < len(names)
 
 
+def an_unread_call_loses_its_append_flag(step, is_unread):
+    return is_unread and step.name == "write" and "APPEND" in step.get("flags", "")
+
+
+def long_unread_appends_are_not_atomic(step, is_unread, flags=0):
+    """Applies in races and jobs. Of a job's log with such records, the tester checks the length."""
+    if not is_unread or not (_appends(step, flags) or step.get("how") == "append"):
+        return False
+    return min(step.get("pieces", 1), step.get("size")) + step.get("size") // linux.PAGE + 1 > _REQUEST_PAGES
+
+
+def a_killed_pid_namespace_may_leave_calls_hanging(contained):
+    """The tester aborts the connection of such a mount, as `umount -f` does."""
+    return contained == "mount"
+
+
+# ---- calls that the tester changes; each rule returns the call to make ----
+
+
+def an_unseen_caller_has_only_its_primary_group(step):
+    """User 1 has no supplementary group."""
+    return step.with_arguments(user=1) if step.get("user") else step
+
+
+def io_uring_does_not_move_the_position(step):
+    """Applies on a shared volume."""
+    uses_position = step.name in ("read", "write") and step.get("offset") is None
+    return step.with_arguments(offset=0) if step.get("ring") and uses_position else step
+
+
+def a_stop_signal_ends_a_wait_for_an_outage(step, is_unseen):
+    """Applies while a server or a host is silent. No other handled signal may end a seen caller's call even then."""
+    if is_unseen:
+        return step.with_arguments(signal=None)
+    return step.with_arguments(signal="USR1") if step.get("signal") in ("INT", "TERM", "QUIT") else step
+
+
+# ---- losses that a mount must report ----
+
+
+def a_replaced_mount_stays_out(silent_seconds, live_rivals):
+    """`live_rivals` are the hosts that meanwhile want its lock, or overwrite files."""
+    return silent_seconds > _HARMLESS_SILENCE_SECONDS and bool(live_rivals)
+
+
+def a_fence_may_fail_the_call_in_flight(errors, silent_seconds, live_rivals):
+    """`errors` has all errors of one process on a silent host."""
+    return errors == ["EIO"] and silent_seconds > _HARMLESS_SILENCE_SECONDS and bool(live_rivals)
+
+
+def cached_writes_are_refused_at_close(mount_options):
+    """Jobs do not fill the volume of such a mount."""
+    return "writeback_cache" in mount_options
+
+
 # ---- errors that a mount may return; the call then has no effect ----
 
 
@@ -106,8 +164,11 @@ def shared_memory_stays_on_one_host(step, error, is_shared_memory_elsewhere):
 
 
 def mappings_follow_within_a_second(step, has_just_locked):
-    """The tester also calls `msync` for a host before another host uses the file, unless the host has unlocked it."""
-    return step.name in ("load", "map_privately") and not has_just_locked
+    """The tester also calls `msync` for a host before another host uses the file, unless the host has unlocked it.
+
+    Before a store, it waits until the pages are current.
+    """
+    return step.name in ("load", "store", "map_privately") and not has_just_locked
 
 
 def stores_set_the_time_at_write_back(step, file):
@@ -115,20 +176,16 @@ def stores_set_the_time_at_write_back(step, file):
     return step.name == "store" and file.mtime < CLOCK_NS_MIN
 
 
-def sendfile_follows_within_a_second(step):
-    """The tester calls `fstat` before a transfer that it cannot repeat."""
-    return step.name in ("send", "copy")
-
-
-def sendfile_may_stop_at_the_old_size_until_fstat(step, found, expected):
-    return step.name == "send" and isinstance(found, bytes) and isinstance(expected, bytes) and len(found) < len(expected)
-
-
 def getcwd_follows_within_a_second(step):
+    """There is no bound for a caller that the mount cannot see, so the tester leaves its call out."""
     return step.name == "getcwd"
 
 
-def the_last_close_is_asynchronous(step, found):
+def the_last_close_is_asynchronous(step, found, earlier_calls):
+    """Before a race, the tester waits until the locks of closed files are gone."""
+    closes = ("close", "exit", "munmap", "finish")
+    if step.name in ("lock", "flock", "test_lock") and not any(earlier.name in closes for earlier in earlier_calls):
+        return False
     if step.name == "test_lock":
         return found is True
     if step.name == "probe_handle" and isinstance(found, Attributes):
@@ -136,9 +193,10 @@ def the_last_close_is_asynchronous(step, found):
     return isinstance(found, str) and found in ("EAGAIN", "EBUSY", "ETXTBSY")
 
 
-def a_new_owner_may_be_refused_until_a_stat(step, found):
+def a_new_owner_may_be_refused_until_a_stat(step, found, earlier_calls):
     """The tester calls `stat` before it repeats the call, or starts it in a race."""
-    return isinstance(found, str) and found == "EPERM" and step.get("user", 0) != 0
+    is_refused = isinstance(found, str) and found == "EPERM" and step.get("user", 0) != 0
+    return is_refused and any(earlier.name == "chown" and earlier.host != step.host for earlier in earlier_calls)
 
 
 def the_mounts_own_walk_keeps_it_busy(said):

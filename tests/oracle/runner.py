@@ -5,12 +5,14 @@ import time
 
 import failures
 import races
+import records
+import sections
 import waits
 from lockstep import Lockstep
 from results import Finding
 
 # After these the mounts are in one of several allowed states, which ext4 cannot follow.
-_FINAL = ("crash", "kill", "take_over")
+_FINAL = ("crash", "kill", "take_over", "records", "sections")
 # How long a result that may be late gets to agree. The documented second is no bound on a loaded machine.
 _LAG_SECONDS = 10
 
@@ -19,10 +21,13 @@ class Runner:
     def __init__(self, cluster, ext4):
         self._cluster, self._ext4 = cluster, ext4
         self.calls_compared = 0
+        # Shows whether the outages reach a replay.
+        self.resumes = 0
 
     def run(self, steps, lag_seconds=_LAG_SECONDS):
         """Returns the first Finding, or None."""
-        with contextlib.closing(Lockstep(self._cluster.new_volume(), self._ext4, lag_seconds)) as lockstep:
+        volume = self._cluster.new_volume(has_links=any(step.get("how") == "cut" for step in steps))
+        with contextlib.closing(Lockstep(volume, self._ext4, lag_seconds)) as lockstep:
             try:
                 for position, step in enumerate(steps):
                     try:
@@ -34,6 +39,7 @@ class Runner:
                         break
             finally:
                 self.calls_compared += lockstep.calls_compared
+                self.resumes += sum(mount.count_resumes() for mount in volume.mounts.values())
         return None
 
 
@@ -49,6 +55,12 @@ def _apply(lockstep, step):
             getattr(lockstep, step.name)(**step.arguments)
         case "pause":
             time.sleep(step.get("seconds"))
+        case "limit":
+            lockstep.volume.limit(**step.arguments)
+        case "records":
+            records.run(lockstep, step.lanes, **step.arguments)
+        case "sections":
+            sections.run(lockstep, step.lanes, **step.arguments)
         case "race":
             races.race(lockstep, step.lanes, **step.arguments)
         case "hand_over":

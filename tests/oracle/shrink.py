@@ -6,7 +6,7 @@ from dataclasses import replace
 from program import event
 
 # Arguments whose defaults make a simpler call.
-_OPTIONAL = ("user", "umask", "pieces", "then_stat", "options")
+_OPTIONAL = ("user", "umask", "pieces", "then_stat", "options", "contained", "ring", "signal")
 # A result that never agrees costs this much in each run.
 _LAG_SECONDS = 2.5
 
@@ -27,6 +27,10 @@ def shrink(runner, steps, finding, seconds):
     # A race is followed by an audit, which may only have revealed the damage of an earlier call.
     if steps[-1].name == "race":
         accept(steps[:-1] + [event("audit", host=lane[0].host) for lane in steps[-1].lanes if lane], any_signature=True)
+
+    # Jobs have their own files.
+    if steps[-1].name in ("records", "sections"):
+        accept([step for step in steps[:-1] if step.name in ("mount", "unmount", "limit")] + steps[-1:])
 
     # Whole kinds of steps first, which removes most of a program in a few runs. Pauses make every run slow.
     for name in sorted({step.name for step in steps} - {"mount"}, key=lambda name: (name != "pause", name)):

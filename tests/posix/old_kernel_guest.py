@@ -25,6 +25,8 @@ def main(top):
     failed += two_hosts.check_all(first, second, lambda: start("mount", "--cluster", f"{data}/cluster.toml", "main", second))
     failed += permissions.check_all(first)
     tester = [sys.executable, "/oracle", "--binary=/bin/holdfast", "--seed=1", "--programs=12", "--shrink-seconds=0"]
+    # The guest has no modules for links, and a cut does not depend on the kernel.
+    tester.append("--without=cuts")
     failed += subprocess.run([*tester, "--verbose", "--keep-going", f"--out={top}/findings"], check=False).returncode != 0
     print(f"Linux {os.uname().release}: {failed} checks failed")
 

@@ -21,7 +21,7 @@ struct Extent {
     minutes: u32,
 }
 
-const NEEDS: [&str; 2] = ["python3", "mkfs.ext4"];
+const NEEDS: [&str; 3] = ["python3", "mkfs.ext4", "ip"];
 
 fn tester() -> Command {
     let mut command = Command::new("python3");
@@ -50,8 +50,25 @@ fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
 
 #[test]
 fn several_hosts_match_one_ext4() {
-    let extent = Extent { programs: 10, first_seed: 1, minutes: 26 };
+    let extent = Extent { programs: 8, first_seed: 1, minutes: 20 };
     compare("oracle::several_hosts_match_one_ext4", &extent, &[]);
+}
+
+/// The arguments for programs with little else than jobs.
+const JOBS: [&str; 3] = ["--without=events,transfers,handles,rings,sidecars", "--steps=1", "--hosts=2"];
+
+#[test]
+fn critical_sections_keep_their_order_while_a_host_is_frozen() {
+    let arguments = [&JOBS[..], &["--with=sections,freezes"]].concat();
+    let extent = Extent { programs: 1, first_seed: 313, minutes: 3 };
+    compare("oracle::critical_sections_keep_their_order_while_a_host_is_frozen", &extent, &arguments);
+}
+
+#[test]
+fn no_record_is_lost_while_links_are_cut() {
+    let arguments = [&JOBS[..], &["--with=records,cuts"]].concat();
+    let extent = Extent { programs: 1, first_seed: 105, minutes: 3 };
+    compare("oracle::no_record_is_lost_while_links_are_cut", &extent, &arguments);
 }
 
 #[test]
@@ -86,7 +103,7 @@ fn every_call_matches_ext4_with_the_writeback_cache() {
 
 #[test]
 fn every_call_matches_ext4_on_two_hosts() {
-    let arguments = [&EVERY_CALL[..], &["--hosts=2"]].concat();
+    let arguments = [&EVERY_CALL[..], &["--hosts=2", "--with=rings,signals,containers,sidecars"]].concat();
     let extent = Extent { programs: 1, first_seed: 1, minutes: 2 };
     compare("oracle::every_call_matches_ext4_on_two_hosts", &extent, &arguments);
 }
