@@ -150,7 +150,7 @@ fn reaches_only_its_volume(a: &Caller<'_>, (other, record): (SessionId, &VolumeR
     assert_eq!(a.map().sessions.into_keys().collect::<Vec<_>>(), [own]);
     for (_, request) in table::to_volumes(record) {
         assert!(is_denied(&a.in_session(other, 2, request.clone())), "{request:?}");
-        if matches!(request, Request::Attach { .. } | Request::Resume(_)) {
+        if matches!(request, Request::Attach { .. } | Request::Resume(_) | Request::ResumeV2(..)) {
             assert!(is_denied(&a.in_session(own, 0, request.clone())), "{request:?}");
         }
     }

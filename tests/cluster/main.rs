@@ -71,6 +71,7 @@ mod snapshots;
 mod standby;
 mod start_order;
 mod storage_disks;
+mod successors;
 mod survival;
 mod telemetry;
 mod top;

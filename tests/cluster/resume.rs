@@ -12,7 +12,7 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Evaluates each line in a mount, and prints the value or the name of the error.
-const SHELL: &str = "
+pub(crate) const SHELL: &str = "
 import errno, fcntl, mmap, os, sys
 os.chdir(sys.argv[1])
 def new(path, data):

@@ -5,6 +5,7 @@
 //! --test compat` appends the missing line to the file of the current version.
 
 mod authority;
+mod footprints;
 mod level_2;
 mod level_3;
 mod losses;

@@ -32,6 +32,9 @@ pub struct OpenMode {
     /// `O_NOATIME`: reads leave the access time alone. Not part of the record that the next worker gets.
     #[serde(skip)]
     pub keep_atime: bool,
+    /// `O_CREAT` without `O_EXCL`: a new file is no lock. Not part of that record either.
+    #[serde(skip)]
+    pub may_exist: bool,
 }
 
 impl OpenMode {

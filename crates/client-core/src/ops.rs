@@ -20,6 +20,7 @@ mod context;
 mod copy;
 pub(crate) mod dispatch;
 pub(crate) mod end;
+mod footprint;
 mod growth;
 mod guards;
 pub(crate) mod kernel;

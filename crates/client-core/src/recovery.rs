@@ -1,9 +1,14 @@
 //! State that the mount takes over from a previous worker, or from a session that has ended.
 
 mod attempt;
+mod company;
+mod footprint;
+mod lock_names;
 mod previous;
 mod replay;
 
 pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile, Regrant};
+pub(crate) use company::Moment;
+pub(crate) use footprint::{Notes, STATEMENT, Statement, Tail};
 pub(crate) use previous::{ChunkChange, Recovery, Stage, Unanswered};
 pub(crate) use replay::{REPLAY, Replay, SentBatch};

@@ -192,6 +192,8 @@ pub enum Feature {
     AbandonedShards,
     /// A promotion, a replacement and a loss of data start a branch of a volume's history.
     Branches,
+    /// A mount resumes beside hosts that have not replaced it, and its open files are kept for it.
+    Footprints,
 }
 
 impl Feature {
@@ -268,6 +270,7 @@ impl Feature {
             Self::GivenUpBlocks => (Level::V4, "marking given-up data"),
             Self::AbandonedShards => (Level::V4, "abandoning a metadata shard"),
             Self::Branches => (Level::V4, "a branch of a volume's history"),
+            Self::Footprints => (Level::V4, "resuming beside other writers"),
         }
     }
 }

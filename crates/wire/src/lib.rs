@@ -34,6 +34,7 @@ pub mod evidence;
 pub mod extensions;
 pub mod family;
 pub mod fences;
+pub mod footprint;
 pub mod frame;
 pub mod group;
 pub mod growth;

@@ -470,6 +470,10 @@ pub enum Request {
         /// The shard's last server, or a lost one without which it has no majority.
         server: ServerId,
     },
+
+    // ---- protocol level 4, shard 1 ----
+    /// `Resume`, with the mount's footprint. It does not restore the opens of files that another session has leased.
+    ResumeV2(Box<crate::resume::Resume>, Box<crate::footprint::Footprint>),
 }
 
 /// The request that creates a volume, in the oldest form that can express its placement.

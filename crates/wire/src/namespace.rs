@@ -686,6 +686,10 @@ pub enum Mutation {
         /// For a file: the reservation for the first appends.
         end: Option<crate::lease::Reservation>,
     },
+    // ---- feature level 4 ----
+    /// `Regain`, where other sessions may have added to the footprint's shared inodes. The lease of a log is a turn, for
+    /// which it waits as `Reserve` does. Answer: `RegainedShared`.
+    RegainShared(Box<crate::replay::Regain>, Box<crate::footprint::Footprint>),
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -742,7 +746,8 @@ impl Mutation {
 
     /// The features that the cluster must have for this mutation, the oldest first.
     pub fn features(&self) -> impl Iterator<Item = Feature> {
-        self.level_2_feature().into_iter().chain(self.level_3_feature())
+        let level_4_feature = matches!(self, Self::RegainShared(..)).then_some(Feature::Footprints);
+        self.level_2_feature().into_iter().chain(self.level_3_feature()).chain(level_4_feature)
     }
 
     fn level_2_feature(&self) -> Option<Feature> {
@@ -795,6 +800,32 @@ impl Mutation {
             Self::SetAttributes { set, .. } => u64::from(set.size.is_none() && !set.only_clears_set_ids()),
             _ => 0,
         }
+    }
+
+    /// The entry that it removes or moves away, if it succeeds.
+    pub fn removed_entry(&self) -> Option<(InodeId, &FileName)> {
+        match self {
+            Self::Unlink { parent, name, .. }
+            | Self::RemoveDirectory { parent, name }
+            | Self::RemoveFoundDirectory { parent, name, .. }
+            | Self::Rename { from_parent: parent, from_name: name, .. } => Some((*parent, name)),
+            _ => None,
+        }
+    }
+
+    /// The entry that it adds or replaces, if it succeeds.
+    pub fn added_entry(&self) -> Option<(InodeId, &FileName)> {
+        match self {
+            Self::Create { parent, name, .. }
+            | Self::Link { parent, name, .. }
+            | Self::Rename { to_parent: parent, to_name: name, .. } => Some((*parent, name)),
+            _ => None,
+        }
+    }
+
+    /// The removed and the added entry.
+    pub fn changed_entries(&self) -> impl Iterator<Item = (InodeId, &FileName)> {
+        self.removed_entry().into_iter().chain(self.added_entry())
     }
 
     /// Whether it is a rename that leaves a whiteout, which release 0.1.0 cannot decode.
@@ -980,6 +1011,9 @@ pub enum Outcome {
     },
     /// Of `Spent`. Needs feature level 3.
     Allowed(crate::rates::Allowance),
+    // ---- feature level 4 ----
+    /// Of `RegainShared`.
+    RegainedShared(crate::replay::Regained, Vec<crate::footprint::LogEnd>),
 }
 
 impl Outcome {
@@ -1003,6 +1037,7 @@ impl Outcome {
             | Self::AsyncOps { .. }
             | Self::Numbers { .. }
             | Self::Regained(_)
+            | Self::RegainedShared(..)
             | Self::Aborted
             | Self::Leases(_)
             | Self::Unpaused { .. }

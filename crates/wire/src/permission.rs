@@ -63,6 +63,7 @@ impl Request {
             Self::OpenSession { .. }
             | Self::Attach { .. }
             | Self::Resume(_)
+            | Self::ResumeV2(..)
             | Self::ReportUses(_)
             | Self::Detach
             | Self::Renew { .. }

@@ -25,7 +25,13 @@ pub(super) fn open_mode(flags: u32) -> OpenMode {
     };
     // The write-back cache reads through a write-only handle to fill a page. That must not update the access time.
     let keep_atime = flags & O_NOATIME != 0 || access_mode(flags) == libc::O_WRONLY;
-    OpenMode { write: access_mode(flags) != libc::O_RDONLY, append: flags & O_APPEND != 0, durable, keep_atime }
+    OpenMode {
+        write: access_mode(flags) != libc::O_RDONLY,
+        append: flags & O_APPEND != 0,
+        durable,
+        keep_atime,
+        may_exist: false,
+    }
 }
 
 /// The mode that the flags give on a mount. `writes_back`: the kernel's write-back cache is enabled.

@@ -73,7 +73,8 @@ impl Opens {
     pub fn create(self: &Arc<Self>, reply: Reply, creation: Creation, name: &[u8], flags: u32) {
         let Some((place, reply)) = place_of(creation.parent, name, reply) else { return };
         let mode = self.mode(flags);
-        let create = creation.call(place.name.clone(), NewNode::File, Some(mode));
+        let create =
+            creation.call(place.name.clone(), NewNode::File, Some(OpenMode { may_exist: flags & O_EXCL == 0, ..mode }));
         let this = self.clone();
         self.names.ask_to_add(reply, place, create.clone(), move |reply, place, result| match result {
             Err(ClientError::Namespace(NamespaceError::Exists)) if flags & O_EXCL == 0 => {

@@ -153,7 +153,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
             from.credential().map_or(Ok(()), |id| machine.may_mount(id, id_of(volume), client, *read_only))
         }
         Request::Attach { volume, client, read_only } => door.attach(session, volume, client, read_only),
-        Request::Resume(resume) => {
+        Request::Resume(resume) | Request::ResumeV2(resume, _) => {
             door.attach(session, &mut resume.volume, &resume.client, &mut resume.read_only)?;
             door.keep_to_reading(session, &mut resume.claim.open);
             match machine.credentials.owner(resume.claim.previous) {

@@ -16,6 +16,7 @@ use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::family::Family;
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::Release;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
@@ -99,6 +100,23 @@ pub(crate) enum VolumesCommand {
     SearchHoles { volume: VolumeId, rows: u32 },
     /// Records which blocks the storage nodes hold of queued files.
     Recounted { files: Vec<Recounted> },
+
+    // ---- feature level 4 ----
+    /// `Resume`, judged with the mount's footprint.
+    ResumeV2 { session: SessionId, resume: Box<Resume>, footprint: Box<Footprint> },
+    /// Stops keeping the files that an ended session had open.
+    ReleaseKept { session: SessionId },
+}
+
+impl VolumesCommand {
+    /// The request in a `Resume` of either version.
+    pub(crate) fn resume(&self) -> Option<(&Resume, Option<&Footprint>)> {
+        match self {
+            Self::Resume { resume, .. } => Some((resume, None)),
+            Self::ResumeV2 { resume, footprint, .. } => Some((resume, Some(footprint))),
+            _ => None,
+        }
+    }
 }
 
 /// A step of a session's lease on its volume. The log has a command for each, and `compat/leases.rs` translates. The

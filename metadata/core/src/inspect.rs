@@ -10,6 +10,8 @@ use crate::tables::absence::{self, AbsenceRow, ReplayRow};
 use crate::tables::applied::{self, AppliedRow};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId, VolumeId};
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::Access;
@@ -73,6 +75,8 @@ pub enum VolumesEntry {
         session: SessionId,
         /// The request.
         resume: Box<Resume>,
+        /// How the mount has used what it claims.
+        footprint: Option<Box<Footprint>>,
     },
     /// Refuses lower generations of an instance, and ends those that are attached.
     RaiseGeneration {
@@ -104,6 +108,8 @@ pub enum VolumesEntry {
     End {
         /// The sessions.
         sessions: Vec<SessionId>,
+        /// Those that were silent while another session waited.
+        displaced: Vec<SessionId>,
     },
     /// Releases some rows of an ended session whose fence the storage nodes now enforce.
     EndStep {
@@ -135,6 +141,8 @@ pub enum VolumesEntry {
         /// The snapshot.
         snapshot: VolumeId,
     },
+    /// Stops keeping the files that an ended session had open.
+    ReleaseKept(SessionId),
     /// Raises the feature level.
     RaiseLevel(Level),
     /// Anything else, the empty entry of a new term included.
@@ -201,7 +209,9 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         VolumesCommand::ReleaseVolume { session, event, open } => VolumesEntry::ReleaseVolume { session, event, open },
         VolumesCommand::GrantVolume { session } => VolumesEntry::GrantVolume { session },
         VolumesCommand::End { sessions } => {
-            VolumesEntry::End { sessions: sessions.into_iter().map(|(session, _)| session).collect() }
+            let displaced = sessions.iter().filter(|(_, reason)| matches!(reason, EndReason::Displaced(_)));
+            let displaced = displaced.map(|(session, _)| *session).collect();
+            VolumesEntry::End { displaced, sessions: sessions.into_iter().map(|(session, _)| session).collect() }
         }
         VolumesCommand::EndStep { session, rows } => VolumesEntry::EndStep { session, rows },
         VolumesCommand::Cleaned { trimmed, measured, .. } => VolumesEntry::Cleaned {
@@ -212,7 +222,11 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
                 .collect(),
             measured: measured.iter().filter(|m| counts(m.volume)).map(|m| (m.inode, m.generation, m.length)).collect(),
         },
-        VolumesCommand::Resume { session, resume } => VolumesEntry::Resume { session, resume },
+        VolumesCommand::Resume { session, resume } => VolumesEntry::Resume { session, resume, footprint: None },
+        VolumesCommand::ResumeV2 { session, resume, footprint } => {
+            VolumesEntry::Resume { session, resume, footprint: Some(footprint) }
+        }
+        VolumesCommand::ReleaseKept { session } => VolumesEntry::ReleaseKept(session),
         VolumesCommand::Park { .. }
         | VolumesCommand::ReportUses { .. }
         | VolumesCommand::Limit { .. }

@@ -3,7 +3,7 @@
 //! Shard 1:
 //! * Every entry's inode exists and has the entry's kind, and both entry tables agree.
 //! * Link counts, directory sizes and volume totals are correct.
-//! * An inode is unreachable only if it is an orphan that some session has open.
+//! * An inode is unreachable only if it is an orphan that some session has open, or that is kept for an absent mount.
 //! * Size reservations and trims match their index rows.
 //! * Block maps hold what their inodes count.
 //! * An ended session holds nothing.
@@ -267,7 +267,8 @@ impl Namespace {
             let is_orphan = orphans.contains(&(*volume, *number));
             let first = (*volume, *number, SessionId(0));
             let opened = self.openers.range(first..).next().is_some_and(|(v, i, _)| (v, i) == (volume, number));
-            if is_orphan != (row.links == 0) || (is_orphan && !opened) {
+            let is_unused = is_orphan && !opened && view.get(&crate::tables::kept::file(*volume, *number))?.is_none();
+            if is_orphan != (row.links == 0) || is_unused {
                 self.wrong.push(format!("{volume}/{number}: links {}, orphan {is_orphan}, open {opened}", row.links));
             }
             let mut at = *number;

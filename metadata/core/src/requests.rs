@@ -47,7 +47,7 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
         Request::PublishVolume { node, .. } => check_node(node),
         // Every metadata server keeps a session's record in memory.
         Request::OpenSession { client, .. } | Request::Attach { client, .. } => check_client(client),
-        Request::Resume(resume) => check_client(&resume.client),
+        Request::Resume(resume) | Request::ResumeV2(resume, _) => check_client(&resume.client),
         _ => Ok(()),
     }
 }
@@ -123,7 +123,7 @@ pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
         | Request::RecoverGroups { .. }
         | Request::RaiseLevel { .. } => Some(ShardId::CLUSTER),
         Request::Attach { volume, .. } => Some(volume.id.shard()),
-        Request::Resume(resume) => Some(resume.volume.id.shard()),
+        Request::Resume(resume) | Request::ResumeV2(resume, _) => Some(resume.volume.id.shard()),
         Request::RaiseGeneration { volume, .. }
         | Request::ListHolders { volume, .. }
         | Request::ListLocks { volume, .. } => Some(volume.shard()),

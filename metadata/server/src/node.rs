@@ -415,8 +415,10 @@ impl Machine {
                 Input::Peer { from, message }
             }
             Arrival::Request { from, envelope, arrived, deadline, respond, trace } => {
-                if matches!(envelope.request, Request::Attach { .. } | Request::Resume(_) | Request::Renew { .. })
-                    && self.core.is_owner(from, envelope.session)
+                if matches!(
+                    envelope.request,
+                    Request::Attach { .. } | Request::Resume(_) | Request::ResumeV2(..) | Request::Renew { .. }
+                ) && self.core.is_owner(from, envelope.session)
                 {
                     self.mounts.renewed(envelope.session, respond.link().id(), respond.link().build());
                 }

@@ -160,6 +160,7 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         Resume { volume: record.clone(), client: Default::default(), read_only: false, claim: Claim::default() };
     vec![
         ("apnmc", Request::Attach { volume: record.clone(), client: Default::default(), read_only: false }),
+        ("apnmc", Request::ResumeV2(Box::new(resume.clone()), Box::default())),
         ("apnmc", Request::Resume(Box::new(resume))),
         ("apnmc", Request::Detach),
         ("apnmc", Request::Renew { seen: 0, wait: false, recalled: 0, unused: Vec::new() }),

@@ -133,6 +133,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::AsyncOps { .. }
         | Outcome::Numbers { .. }
         | Outcome::Regained(_)
+        | Outcome::RegainedShared(..)
         | Outcome::Staged { .. }
         | Outcome::Leases(_)
         | Outcome::Grown(_)

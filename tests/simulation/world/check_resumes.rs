@@ -10,8 +10,10 @@ use super::record::{CallRecord, MountRecord};
 use holdfast_client_core::{Call, ClientError};
 use holdfast_metadata_core::inspect::{self, VolumesEntry};
 use holdfast_types::{InodeId, SessionId};
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::namespace::{Mutation, Outcome};
 use holdfast_wire::open::Access;
+use holdfast_wire::resume::Claim;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Sim {
@@ -84,7 +86,9 @@ impl Sim {
         let lives = self.record.mounts.iter().enumerate().filter(|(life, _)| is_this_or_later(*life));
         let sessions: BTreeSet<SessionId> = lives.filter_map(|(_, life)| life.session).collect();
         let grants = self.record.mutations.values().filter_map(|record| match (&record.mutation, &record.returned) {
-            (Mutation::Regain(regain), Some((order, _, Ok(_)))) => Some((regain.origin, record.invoked, *order)),
+            (Mutation::Regain(regain) | Mutation::RegainShared(regain, _), Some((order, _, Ok(_)))) => {
+                Some((regain.origin, record.invoked, *order))
+            }
             _ => None,
         });
         let grants: Vec<_> = grants.filter(|(origin, ..)| sessions.contains(origin)).collect();
@@ -99,34 +103,42 @@ impl Sim {
     }
 
     /// No session wrote to a claimed inode, or opened it for writing, between the end and the resume. Nor did one write
-    /// to an inode that a replay touches, until the grant of its leases.
+    /// to an inode that a replay touches, until the grant of its leases. With a footprint, others may have changed what
+    /// the mount only reads, and added to what it shares.
     pub(super) fn check_resumes(&self, timeline: &Timeline) -> Result<(), String> {
         let admitted = self.admitted();
         let mut ended: BTreeMap<SessionId, u64> = BTreeMap::new();
-        let mut written: BTreeMap<InodeId, u64> = BTreeMap::new();
+        let mut written = Written::default();
         for (index, committed) in self.truth[1].entries.iter().filter(|_| !admitted.is_empty()) {
             match self.clients_entry(&committed.entry) {
-                Some(VolumesEntry::End { sessions }) => {
+                Some(VolumesEntry::End { sessions, .. }) => {
                     sessions.into_iter().for_each(|session| _ = ended.entry(session).or_insert(*index));
                 }
-                Some(VolumesEntry::Mutate { session, mutation: Mutation::Regain(regain), .. })
-                    if admitted.contains(index) =>
-                {
+                Some(VolumesEntry::Mutate {
+                    session,
+                    mutation: ref mutation @ (Mutation::Regain(ref regain) | Mutation::RegainShared(ref regain, _)),
+                    ..
+                }) if admitted.contains(index) => {
                     let since = ended.get(&regain.origin).ok_or("a session was replayed before it had ended")?;
+                    let footprint =
+                        if let Mutation::RegainShared(_, footprint) = mutation { Some(&**footprint) } else { None };
                     let mut inodes = timeline.names.regained.get(&session).into_iter().flatten();
-                    if let Some(inode) = inodes.find(|inode| written.get(inode).is_some_and(|at| at > since)) {
+                    if let Some(inode) = inodes.find(|inode| written.conflicts(**inode, *since, footprint)) {
                         return Err(format!("{session} regained {inode} at {index}, written since {since}"));
                     }
                 }
                 Some(VolumesEntry::Mutate { session, sequence, mutation, .. }) => {
                     let first = timeline.names.first.get(&(session, sequence));
                     if let Some((at, Ok(outcome))) = first.filter(|(at, _)| at == index) {
-                        written.extend(writes(&mutation, outcome).into_iter().map(|inode| (inode, *at)));
+                        written.add(&mutation, outcome, *at);
                     }
                 }
-                Some(VolumesEntry::Resume { session, resume }) if admitted.contains(index) => {
+                Some(VolumesEntry::Resume { session, resume, footprint }) if admitted.contains(index) => {
                     let since = ended.get(&resume.claim.previous).ok_or("a session resumed before it had ended")?;
-                    let is_written = |inode: &InodeId| written.get(inode).is_some_and(|at| at > since);
+                    let is_written = |inode: &InodeId| {
+                        let is_harmless = footprint.is_some() && only_reads(&resume.claim, *inode);
+                        !is_harmless && written.conflicts(*inode, *since, footprint.as_deref())
+                    };
                     if let Some(inode) = resume.claim.inodes().find(is_written) {
                         return Err(format!("{session} resumed at {index} with {inode}, written since {since}"));
                     }
@@ -136,6 +148,34 @@ impl Sim {
         }
         Ok(())
     }
+}
+
+/// The index of each inode's last write, and of its last change of another kind than writing data.
+#[derive(Default)]
+struct Written {
+    any: BTreeMap<InodeId, u64>,
+    altered: BTreeMap<InodeId, u64>,
+}
+
+impl Written {
+    fn add(&mut self, mutation: &Mutation, outcome: &Outcome, at: u64) {
+        for inode in writes(mutation, outcome) {
+            self.any.insert(inode, at);
+            if !matches!(mutation, Mutation::Open { .. } | Mutation::CommitSize { .. } | Mutation::CommitSizes { .. }) {
+                self.altered.insert(inode, at);
+            }
+        }
+    }
+
+    fn conflicts(&self, inode: InodeId, since: u64, footprint: Option<&Footprint>) -> bool {
+        let is_shared = footprint.is_some_and(|footprint| footprint.shared().any(|shared| shared == inode));
+        let changes = if is_shared { &self.altered } else { &self.any };
+        changes.get(&inode).is_some_and(|at| *at > since)
+    }
+}
+
+fn only_reads(claim: &Claim, inode: InodeId) -> bool {
+    claim.open.contains(&(inode, Access::Read)) && claim.inodes().filter(|claimed| *claimed == inode).count() == 1
 }
 
 /// The inodes that a mutation has certainly changed or opened for writing.

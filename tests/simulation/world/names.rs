@@ -7,6 +7,7 @@ use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
+use holdfast_wire::footprint::{Footprint, LogEnd};
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::Reservation;
 use holdfast_wire::level::Level;
@@ -44,6 +45,8 @@ pub(super) struct Inode {
     had_xattrs: bool,
     openers: BTreeMap<SessionId, Access>,
     guards: BTreeMap<SessionId, Guard>,
+    /// The ended sessions for whose mounts it outlives its last name.
+    keepers: BTreeSet<SessionId>,
     /// The session that holds the delegation, and the index of the entry that granted it.
     delegated: Option<(SessionId, u64)>,
     /// The session that holds the write lease.
@@ -107,6 +110,7 @@ impl Inode {
             had_xattrs: false,
             openers: BTreeMap::new(),
             guards: BTreeMap::new(),
+            keepers: BTreeSet::new(),
             delegated: None,
             leased: None,
             only_appends: false,
@@ -376,7 +380,11 @@ impl Names {
                 }
             }
             VolumesEntry::GrantVolume { session } => self.start_caching(*session),
-            VolumesEntry::End { sessions } => {
+            VolumesEntry::ReleaseKept(session) => self.release_kept(*session),
+            VolumesEntry::End { sessions, displaced } => {
+                for session in displaced {
+                    self.keep_open_files(*session);
+                }
                 for session in sessions {
                     match self.sessions.get_mut(session) {
                         Some(row) => {
@@ -413,7 +421,9 @@ impl Names {
                 self.level_3 |= *to >= Level::V3;
                 self.level_4 |= *to >= Level::V4;
             }
-            VolumesEntry::Resume { session, resume } if self.admitted.contains(&index) => self.resume(*session, resume),
+            VolumesEntry::Resume { session, resume, footprint } if self.admitted.contains(&index) => {
+                self.resume(*session, resume, footprint.is_some())
+            }
             VolumesEntry::Resume { .. } | VolumesEntry::Snapshot { .. } | VolumesEntry::Other => {}
         }
     }
@@ -449,13 +459,56 @@ impl Names {
     }
 
     /// Attaches a session with the open files and locks that its mount held.
-    fn resume(&mut self, session: SessionId, resume: &Resume) {
+    fn resume(&mut self, session: SessionId, resume: &Resume, has_footprint: bool) {
         self.attach(session, resume.read_only, &(resume.client.instance.clone(), resume.client.instance_generation));
+        let mut has_all_opens = true;
         for (inode, access) in &resume.claim.open {
+            if has_footprint && self.inodes.get(inode).is_some_and(|file| file.exclusive().is_some()) {
+                has_all_opens = false;
+                continue;
+            }
             self.inodes.entry(*inode).and_modify(|file| file.opened(session, *access));
+        }
+        if has_all_opens {
+            self.release_kept(resume.claim.previous);
         }
         for (inode, lock) in &resume.claim.locks {
             self.inodes.entry(*inode).and_modify(|file| _ = file.set_lock((session, lock.owner), lock));
+        }
+    }
+
+    /// Keeps the orphans of a session that ends for silence, and the files that it only reads.
+    fn keep_open_files(&mut self, session: SessionId) {
+        if !self.level_4 || self.live(session).is_none() {
+            return;
+        }
+        for file in self.inodes.values_mut() {
+            if file.openers.get(&session).is_some_and(|access| file.links == 0 || *access == Access::Read) {
+                file.keepers.insert(session);
+            }
+        }
+    }
+
+    fn release_kept(&mut self, session: SessionId) {
+        let kept = self.inodes.iter_mut().filter_map(|(id, file)| file.keepers.remove(&session).then_some(*id));
+        for inode in kept.collect::<Vec<_>>() {
+            self.touched.insert(inode);
+            self.remove_if_unused(inode, session);
+        }
+    }
+
+    /// Removes an inode without names and openers. If it is kept for another session, this one only lets go of it.
+    fn remove_if_unused(&mut self, inode: InodeId, session: SessionId) {
+        let is_unused = |file: &&mut Inode| file.links == 0 && file.openers.is_empty();
+        let Some(file) = self.inodes.get_mut(&inode).filter(is_unused) else { return };
+        if file.keepers.is_empty() {
+            self.inodes.remove(&inode);
+        } else if !file.keepers.contains(&session) {
+            file.leased.take_if(|holder| *holder == session);
+            if let Some(reach) = file.unbind(session) {
+                file.stale_bound = file.stale_bound.max(reach);
+                file.settle();
+            }
         }
     }
 
@@ -501,7 +554,7 @@ impl Names {
             {
                 inode.stale_bound = inode.stale_bound.max(reach);
                 if (holds_volume || inode.leased == Some(session))
-                    && inode.links > 0
+                    && (inode.links > 0 || inode.keepers.contains(&session))
                     && inode.trim.is_none()
                     && bound > inode.size
                 {
@@ -554,7 +607,8 @@ impl Names {
             Mutation::AsyncOps { changes, .. } if holds_volume || self.level_2 => {
                 Ok(self.early((session, holds_volume), changes, between))
             }
-            Mutation::Regain(regain) => self.regain(index, session, regain),
+            Mutation::Regain(regain) => self.regain(index, session, regain).map(Outcome::Regained),
+            Mutation::RegainShared(regain, footprint) => self.regain_shared(index, session, regain, footprint),
             _ => self.change(session, holds_volume, mutation),
         };
         if !holds_volume {
@@ -570,6 +624,11 @@ impl Names {
             !holds_volume && file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size)
         };
         match mutation {
+            Mutation::RegainShared(_, footprint) => footprint.logs.iter().any(|log| {
+                self.inodes.get(&log.inode).is_some_and(|file| {
+                    file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size)
+                })
+            }),
             Mutation::Reserve { inode, generation, .. }
             | Mutation::TakeTurn { inode, end: Some(Reservation { generation, .. }) } => {
                 self.inodes.get(inode).is_some_and(|file| {
@@ -588,7 +647,7 @@ impl Names {
     }
 
     /// Gives a resumed session the write leases for its replay.
-    fn regain(&mut self, index: u64, session: SessionId, regain: &Regain) -> Result<Outcome> {
+    fn regain(&mut self, index: u64, session: SessionId, regain: &Regain) -> Result<Regained> {
         let held_volume = self.ended_alone.contains(&regain.origin);
         if self.admitted.contains(&index) {
             let named = regain.entries.iter().flat_map(|(parent, name)| [Some(*parent), self.entry(*parent, name)]);
@@ -608,7 +667,33 @@ impl Names {
         }
         let answer = regain.batch.and_then(|sequence| self.first.get(&(regain.origin, sequence)));
         let is_batch_applied = matches!(answer, Some((_, Ok(Outcome::AsyncOps { .. }))));
-        Ok(Outcome::Regained(Regained { is_batch_applied, held_volume }))
+        Ok(Regained { is_batch_applied, held_volume })
+    }
+
+    /// As [`Self::regain`], with turns at the shared logs.
+    fn regain_shared(
+        &mut self,
+        index: u64,
+        session: SessionId,
+        regain: &Regain,
+        footprint: &Footprint,
+    ) -> Result<Outcome> {
+        let regained = self.regain(index, session, regain)?;
+        let mut ends = Vec::new();
+        for log in &footprint.logs {
+            let file = self.inode(log.inode)?;
+            file.only_appends = true;
+            if log.has_writers {
+                file.opened(session, Access::Write);
+            }
+            let answer = log.commit.and_then(|sequence| self.first.get(&(regain.origin, sequence)));
+            let is_commit_applied = matches!(answer, Some((_, Ok(Outcome::Attributes { .. }))));
+            ends.push(LogEnd {
+                attributes: self.attributes(session, log.inode).expect("just found"),
+                is_commit_applied,
+            });
+        }
+        Ok(Outcome::RegainedShared(regained, ends))
     }
 
     /// Notes a mutation that changes an inode while another session holds its write lease.
@@ -762,7 +847,9 @@ impl Names {
 
     fn change(&mut self, session: SessionId, holds_volume: bool, mutation: &Mutation) -> Result<Outcome> {
         match mutation {
-            Mutation::AsyncOps { .. } | Mutation::Regain(_) => Err(NamespaceError::Invalid),
+            Mutation::AsyncOps { .. } | Mutation::Regain(_) | Mutation::RegainShared(..) => {
+                Err(NamespaceError::Invalid)
+            }
             Mutation::TakeNumbers { count } => {
                 let (first, count) = (InodeId(self.next), if holds_volume || self.level_2 { *count } else { 0 });
                 self.next += u64::from(count);
@@ -981,9 +1068,7 @@ impl Names {
         }
         let orphan = found.links == 0 && !found.openers.is_empty();
         let attributes = describe(session, inode, found);
-        if found.links == 0 && !orphan {
-            self.inodes.remove(&inode);
-        }
+        self.remove_if_unused(inode, session);
         (attributes, orphan)
     }
 
@@ -1003,9 +1088,7 @@ impl Names {
             found.closed_for_writing(session);
             found.openers.remove(&session);
             found.guards.remove(&session);
-            if found.links == 0 && found.openers.is_empty() {
-                self.inodes.remove(&inode);
-            }
+            self.remove_if_unused(inode, session);
         }
     }
 

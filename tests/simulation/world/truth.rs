@@ -69,7 +69,7 @@ impl Truth {
                 Some(VolumesEntry::Attach { session, instance, .. }) if !instance.0.is_empty() => {
                     self.instances.insert(session, instance);
                 }
-                Some(VolumesEntry::Resume { session, resume }) if !resume.client.instance.is_empty() => {
+                Some(VolumesEntry::Resume { session, resume, .. }) if !resume.client.instance.is_empty() => {
                     self.instances.insert(session, (resume.client.instance, resume.client.instance_generation));
                 }
                 Some(VolumesEntry::RaiseGeneration { instance, generation }) => {
@@ -81,7 +81,7 @@ impl Truth {
                 Some(VolumesEntry::Cleaned { measured, .. }) => {
                     self.measured.extend(measured.into_iter().map(|(inode, _, length)| (inode, length)));
                 }
-                Some(VolumesEntry::End { sessions }) => {
+                Some(VolumesEntry::End { sessions, .. }) => {
                     for session in sessions {
                         self.ended.entry(session).or_insert(at);
                     }

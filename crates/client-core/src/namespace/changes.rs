@@ -65,6 +65,7 @@ impl Changed {
             | Mutation::Acquire { .. }
             | Mutation::TakeTurn { .. }
             | Mutation::Regain(_)
+            | Mutation::RegainShared(..)
             | any_release!()
             | Mutation::CreateUnnamed { .. } => {}
         }

@@ -16,7 +16,7 @@ use crate::file::{Allocated, Files, Guards, MountLosses, Space};
 use crate::namespace::Staging;
 use crate::payload::ChunkReply;
 use crate::recovery_journal::{Key, Kind};
-use crate::rpc::{Done, MetadataRequest, StorageRequest};
+use crate::rpc::{Done, MetadataRequest, StorageRequest, Tag};
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
@@ -83,6 +83,7 @@ fn of_session(
                 lease::on_acquired(cx, data, &mut writes.space, &inodes, &answer);
             }
         }
+        SessionPurpose::Rejoin(inode) => resume::on_rejoined(cx, inode, &answer),
         SessionPurpose::Regain => resume::on_regained(cx, &mut writes.losses, &answer),
         SessionPurpose::Release(releases) => {
             let scopes: Vec<Scope> = releases.iter().map(|release| release.scope).collect();
@@ -151,6 +152,9 @@ fn of_namespace(
         }
     }
     cache::learn(cx, data, &request, &tag, at, &result, leased.as_ref());
+    if let Ok(outcome) = &result {
+        super::footprint::on_answer(&mut cx.requester(), tag.caller(), &request, at, outcome);
+    }
     acquire::follow_demand(&mut cx.requester(), &request, result.as_ref().ok());
     turns::follow_demand(&mut cx.requester(), &request, result.as_ref().ok());
     if let Request::Query(Query::ReadDirectory { inode, after: 0, .. }) = &request {

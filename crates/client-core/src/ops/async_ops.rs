@@ -86,6 +86,7 @@ fn enter(
         cx.barriers.add_gate(number, now);
     }
     cx.turns.on_mutation(&change.mutation);
+    super::footprint::on_mutation(cx, Some(id), &change.mutation, outcome);
     learn::mutation(cx.names, &change.mutation, outcome, provisional(number));
     for attributes in outcome.attributes() {
         data.atimes.follow(attributes);

@@ -23,7 +23,7 @@ use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
 use crate::order::{Barriers, EarlyUnlocks};
 use crate::pause::Pause;
-use crate::recovery::{Attempt, Recovery};
+use crate::recovery::{Attempt, Notes, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
 use crate::sink::Sink;
 use holdfast_types::Instant;
@@ -39,6 +39,7 @@ pub(crate) struct Context {
     pub turns: Turns,
     pub recovery: Recovery,
     pub resume: Option<Box<Attempt>>,
+    pub notes: Notes,
     pub names: NameCache,
     pub changes: Changes,
     pub log: AsyncLog,
@@ -56,6 +57,7 @@ impl Context {
             turns: Turns::default(),
             recovery: Recovery::default(),
             resume: None,
+            notes: Notes::default(),
             names: NameCache::new(config.metadata_cache_entries),
             changes: Changes::default(),
             log: AsyncLog::default(),

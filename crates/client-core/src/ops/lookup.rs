@@ -152,6 +152,7 @@ pub(super) fn reply(
             | Outcome::SizesCommitted(_)
             | Outcome::Numbers { .. }
             | Outcome::Regained(_)
+            | Outcome::RegainedShared(..)
             | Outcome::Staged { .. }
             | Outcome::Turn { .. }
             | Outcome::Aborted

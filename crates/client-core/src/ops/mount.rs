@@ -37,6 +37,7 @@ impl Mount {
         let config = Config { servers: self.cx.metadata.cluster.servers().to_vec(), ..self.cx.config.clone() };
         let mut old = std::mem::replace(self, Self::new(config, self.cx.now(), 0));
         std::mem::swap(&mut self.cx.sink, &mut old.cx.sink);
+        std::mem::swap(&mut self.cx.notes, &mut old.cx.notes);
         std::mem::swap(&mut self.writes.losses, &mut old.writes.losses);
         std::mem::swap(&mut self.sharing.guards, &mut old.sharing.guards);
         self.sharing.guards.on_session_ended();

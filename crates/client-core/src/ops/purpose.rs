@@ -122,6 +122,8 @@ pub(crate) enum SessionPurpose {
     Acquire,
     /// The request for the write leases of a replay.
     Regain,
+    /// The open of a file that another host may have leased while the mount was absent.
+    Rejoin(InodeId),
     Release(Vec<Release>),
     /// A request of the previous worker's.
     Replay(Option<Origin>),
@@ -150,7 +152,9 @@ impl SessionPurpose {
             Self::Map { .. } => Reason::Map,
             Self::Attach => Reason::Attach,
             Self::AwaitGrowth | Self::Paused => Reason::AwaitEvent,
-            Self::Acquire | Self::Regain | Self::ListLeases | Self::LocksRecorded | Self::Flushed => Reason::Namespace,
+            Self::Acquire | Self::Regain | Self::Rejoin(_) | Self::ListLeases | Self::LocksRecorded | Self::Flushed => {
+                Reason::Namespace
+            }
             Self::Release(_) | Self::Replay(_) if matches!(request, Request::Mutate(_)) => Reason::Namespace,
             // The release of the volume lease is no mutation.
             Self::Release(_) | Self::Replay(_) => Reason::Session,

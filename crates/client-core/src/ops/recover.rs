@@ -20,8 +20,8 @@ use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
 use crate::order::EarlyUnlocks;
 use crate::pause::Pause;
-use crate::recovery::{Attempt, ChunkChange, Recovery, Stage, Unanswered};
-use crate::recovery_journal::{JournalRecords, Key, Kind};
+use crate::recovery::{Attempt, ChunkChange, Recovery, STATEMENT, Stage, Unanswered};
+use crate::recovery_journal::{JournalRecords, Key, Kind, Value};
 use crate::rpc::StorageRequest;
 use crate::sink::{Calls, Sink, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
@@ -53,13 +53,17 @@ pub(crate) fn load(
     writes.pause = Pause::restore(&journaled)?;
     sharing.guards = Guards::restore(&journaled)?;
     let lost = journaled.unquarantined();
+    if journaled.session().is_some() {
+        cx.notes.lock_names.set_incomplete();
+    }
     if let Some((held, replay)) = Attempt::recorded(&journaled)? {
         // The previous worker was resuming, which this one repeats from the start.
         for (key, _) in journaled.of(Kind::Mutation) {
             cx.sink.journal.remove(*key);
         }
         cx.config.nonce = held.nonce;
-        cx.resume = Some(Attempt::new(held, replay, handles, lost));
+        let statement = journaled.get(STATEMENT).map(Value::read).transpose()?;
+        cx.resume = Some(Attempt::new(held, replay, statement, handles, lost));
         return Ok(());
     }
     cx.leases.set_uses_unknown(true);

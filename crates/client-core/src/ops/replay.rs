@@ -78,6 +78,8 @@ pub(super) struct Remains {
     pub lost: Vec<LostFile>,
     /// The inodes that do not exist, and that the replay does not create.
     pub gone: BTreeSet<InodeId>,
+    /// The files whose lease is a turn.
+    pub turns: Vec<InodeId>,
 }
 
 /// Starts the replay under the leases that the leader has granted again. No call begins until its operations are committed.
@@ -133,6 +135,9 @@ pub(super) fn begin(
         for (offset, bytes) in lost.get(&inode).map(|file| retained::flatten(&file.pieces)).unwrap_or_default() {
             records.push((Key(Kind::Bytes, inode.0, offset), Value::of(&(), vec![bytes])));
         }
+    }
+    for inode in remains.turns {
+        records.push((Key(Kind::Turn, inode.0, 0), Value::of(&(), Vec::new())));
     }
     let mut journaled = JournalRecords::default();
     for (key, value) in records {

@@ -16,7 +16,7 @@ use crate::lease::{LeaseDemand, Leases, Session, Turns};
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache};
 use crate::order::Barriers;
 use crate::pause::Pause;
-use crate::recovery::Recovery;
+use crate::recovery::{Notes, Recovery};
 use crate::rpc::MetadataRpc;
 use crate::sink::Sink;
 use holdfast_types::{InjectedBug, InodeId, Instant, Term, Timestamp};
@@ -38,13 +38,14 @@ impl<T> Deref for ReadOnly<'_, T> {
     }
 }
 
-/// A loan of the [`Context`]. A step can change the first five fields itself, and the others only through methods.
+/// A loan of the [`Context`]. A step can change the first six fields itself, and the others only through methods.
 pub(crate) struct Requester<'a> {
     pub sink: &'a mut Sink,
     pub names: &'a mut NameCache,
     pub demand: &'a mut LeaseDemand,
     pub turns: &'a mut Turns,
     pub barriers: &'a mut Barriers,
+    pub notes: &'a mut Notes,
     pub config: &'a Config,
     pub recovery: &'a Recovery,
     pub session: ReadOnly<'a, Session>,
@@ -64,6 +65,7 @@ impl Context {
             demand: &mut self.demand,
             turns: &mut self.turns,
             barriers: &mut self.barriers,
+            notes: &mut self.notes,
             config: &self.config,
             recovery: &self.recovery,
             session: ReadOnly(&mut self.session),

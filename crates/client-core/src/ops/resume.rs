@@ -1,7 +1,7 @@
 //! Continues a mount under a new session after the old one was ended for silence. See [`holdfast_wire::resume`].
 //!
 //! ```text
-//! session ended ──▶ Asking ──admitted──▶ Regaining the write leases, if it has changes to replay
+//! session ended ──▶ Asking ──admitted──▶ Rejoining open files ──▶ Regaining the write leases, if it has changes to replay
 //!                      │                    └──▶ Reopening ──others' read leases are recalled──▶ replay ──▶ calls go on
 //!                      └──refused──▶ the session is over
 //! ```
@@ -16,21 +16,21 @@ use super::context::{Context, FileData, Sharing};
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, Tagged};
 use super::requester::Requester;
-use super::{cache, dispatch, lock, open, recover, replay, session, sync};
-use crate::call::{Call, CallId, Reopened, Reply};
+use super::{cache, dispatch, footprint, lock, open, recover, replay, session, sync};
+use crate::call::{Call, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
 use crate::file::{File, Files, MountLosses, Record, Then, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
 use crate::lock::Locks;
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache, Staging};
-use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY};
+use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY, STATEMENT, Statement};
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{MetadataRpc, Tag};
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
@@ -87,7 +87,6 @@ fn suspend(
     let was_recovering = cx.recovery.is_active();
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx, data, sharing);
-    mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes, &data.files);
     let mut changed = uncommitted(&cx.metadata, &mut cx.names, &cx.log);
     // A write-through has not been acknowledged, and its call begins again.
     let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
@@ -100,13 +99,29 @@ fn suspend(
     losses.add_dropped(std::iter::empty(), data.buffer.has_failed_sync());
 
     let mut lost = sync::lost_files(&cx.names, &mut data.files, cx.config.kernel_write_back);
-    let replay = replay::collect(cx, &data.files, &changed, &written);
+    let mut replay = replay::collect(cx, &data.files, &changed, &written);
     if replay.is_some() {
         replay::add_retained(&data.files, &mut lost);
     } else {
         holdfast_types::probe!("changes cannot be replayed", !dropped.is_empty());
         mark_lost_writes(losses, &written, &handles);
         losses.add_dropped(changed.iter().copied(), false);
+    }
+
+    let guards = &sharing.guards;
+    let left = footprint::Left {
+        files: &data.files,
+        guards,
+        handles: &handles,
+        lost: &lost,
+        changed: &changed,
+        was_recovering,
+    };
+    let statement = footprint::state(cx, &left);
+    mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes, &data.files, &statement);
+    if let Some(replay) = &mut replay {
+        // Also those without appends to replay: the mount must not wait for their opens while it holds leases.
+        replay.inodes.extend(statement.tails.keys());
     }
 
     let is_buffered = |file: &&File| file.unsafe_bytes() > 0 || file.needs_commit(false);
@@ -129,7 +144,7 @@ fn suspend(
     };
     let lost_bytes = data.files.iter().map(File::unsafe_bytes).sum();
     let held = Held { claim, reason, nonce: nonce(&mut cx.sink), files, dropped, lost_bytes, lost_changes };
-    Attempt::new(held, replay, handles, lost)
+    Attempt::new(held, replay, Some(statement), handles, lost)
 }
 
 /// Makes the next syncs of these files fail, and their writers' descriptors.
@@ -144,7 +159,13 @@ fn mark_lost_writes(losses: &mut MountLosses, files: &BTreeSet<InodeId>, handles
 }
 
 /// Marks the calls that may have taken effect.
-fn mark_doubts(sink: &mut Sink, metadata: &MetadataRpc<Tagged>, changes: &Changes, files: &Files) {
+fn mark_doubts(
+    sink: &mut Sink,
+    metadata: &MetadataRpc<Tagged>,
+    changes: &Changes,
+    files: &Files,
+    statement: &Statement,
+) {
     let calls = &mut sink.calls;
     for pending in metadata.requests() {
         match (&pending.tag.purpose, pending.tag.caller(), pending.sequence) {
@@ -157,13 +178,14 @@ fn mark_doubts(sink: &mut Sink, metadata: &MetadataRpc<Tagged>, changes: &Change
         calls.doubt(id, Sequence(0));
     }
     // An append that has its place may be in the file already.
-    let placed =
-        files.iter().flat_map(File::syncs).filter(|sync| matches!(sync.then, Then::Reply(Reply::Written { .. })));
-    let placed: BTreeSet<CallId> = placed.map(|sync| sync.id).collect();
-    for (id, call) in calls.all().into_iter().filter(|(id, _)| placed.contains(id)) {
-        if matches!(call, Call::Write { handle, .. } if files.handle(handle).is_some_and(|(_, mode)| mode.append)) {
+    for sync in files.iter().flat_map(File::syncs) {
+        if let Then::Reply(Reply::Written { offset, .. }) = sync.then
+            && let Some(Call::Write { handle, .. }) = calls.get(sync.id)
+            && let Some((inode, _)) = files.handle(*handle).filter(|(_, mode)| mode.append)
+            && let Some(sequence) = footprint::doubt_of_append(statement, inode, offset)
+        {
             holdfast_types::probe!("a placed append is in doubt");
-            calls.doubt(id, Sequence(0));
+            calls.doubt(sync.id, sequence);
         }
     }
 }
@@ -227,7 +249,7 @@ fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) 
     }
 }
 
-/// Goes through the stages after the admission.
+/// Goes through the stages.
 pub(super) fn advance(
     cx: &mut Context,
     data: &mut FileData,
@@ -235,6 +257,7 @@ pub(super) fn advance(
     losses: &mut MountLosses,
     locks: &mut Locks,
 ) {
+    ask(cx);
     regain(cx, losses);
     let Some(attempt) = &mut cx.resume else { return };
     for inode in attempt.begin_reopening() {
@@ -249,9 +272,27 @@ pub(super) fn advance(
     }
 }
 
-/// Asks for the write leases of the replay, once the map has told whether the leader knows that request.
-fn regain(cx: &mut Context, losses: &mut MountLosses) {
+/// Asks to resume once the map has told the feature level, and then for the opens that the leader may have left out.
+fn ask(cx: &mut Context) {
     let Some(attempt) = cx.resume.as_mut().filter(|_| cx.metadata.cluster.has_map()) else { return };
+    if attempt.begin_asking(cx.metadata.cluster.has(Feature::Footprints)) {
+        return session::attach(cx);
+    }
+    for inode in attempt.begin_rejoining(cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)) {
+        let open = Mutation::Open { inode, access: Access::Read };
+        cx.requester().session_request(Request::Mutate(open), SessionPurpose::Rejoin(inode));
+    }
+}
+
+pub(super) fn on_rejoined(cx: &mut Context, inode: InodeId, answer: &Answer) {
+    if let Some(attempt) = &mut cx.resume {
+        attempt.on_rejoined(inode, matches!(answer.result, Ok(Response::Outcome(Outcome::Attributes { .. }))));
+    }
+}
+
+/// Asks for the write leases of the replay.
+fn regain(cx: &mut Context, losses: &mut MountLosses) {
+    let Some(attempt) = &mut cx.resume else { return };
     let Some(regain) = attempt.begin_regaining() else { return };
     if cx.metadata.cluster.has(Feature::Replay) && attempt.has_all_bytes() {
         cx.requester().session_request(Request::Mutate(regain), SessionPurpose::Regain);
@@ -263,7 +304,10 @@ fn regain(cx: &mut Context, losses: &mut MountLosses) {
 pub(super) fn on_regained(cx: &mut Context, losses: &mut MountLosses, answer: &Answer) {
     match (&answer.result, &mut cx.resume) {
         (Ok(Response::Outcome(Outcome::Regained(regained))), Some(attempt)) => {
-            attempt.on_regained(*regained, answer.applied)
+            attempt.on_regained(*regained, Vec::new(), answer.applied);
+        }
+        (Ok(Response::Outcome(Outcome::RegainedShared(regained, logs))), Some(attempt)) => {
+            attempt.on_regained(*regained, logs.clone(), answer.applied);
         }
         _ => give_up_replay(cx, losses),
     }
@@ -291,7 +335,7 @@ fn finish(
     locks: &mut Locks,
     attempt: Attempt,
 ) {
-    let Finished { held, handles, lost, gone, replay } = attempt.finish();
+    let Finished { held, handles, lost, gone, replay, turns } = attempt.finish(cx.requester().stamp());
     let changes = replay.iter().flat_map(|(replay, grant)| replay.changes(grant.regained));
     let created: BTreeSet<InodeId> = changes.map(|change| change.inode).collect();
     let gone: BTreeSet<InodeId> = gone.into_iter().filter(|inode| !created.contains(inode)).collect();
@@ -312,13 +356,13 @@ fn finish(
     match replay {
         Some((replay, grant)) => {
             mark_lost_writes(losses, &dropped, &handles);
-            let remains = replay::Remains { kept: held.files, handles, lost: rest, gone };
+            let remains = replay::Remains { kept: held.files, handles, lost: rest, gone, turns };
             replay::begin(&mut cx.sink, &mut cx.recovery, &mut cx.log, staging, &replay, grant, remains);
         }
         None => restore_files(&mut cx.requester(), data, held.files, handles, &gone),
     }
     losses.record(&mut cx.sink.journal);
-    for key in [HELD, REPLAY, OVER] {
+    for key in [HELD, REPLAY, STATEMENT, OVER] {
         cx.sink.journal.remove(key);
     }
     cx.sink.expire(Expired::All);

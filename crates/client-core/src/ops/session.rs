@@ -15,6 +15,7 @@ use crate::throttle::Throttle;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_types::{Instant, LogIndex, Term};
 use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::footprint::Contact;
 use holdfast_wire::lease::{Recall, Rights, Scope};
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::resume::Resume;
@@ -41,7 +42,10 @@ pub(super) fn on_opened(
     let record = SessionRecord { id: session, map_min, volume };
     cx.sink.journal.put(SESSION, &record);
     adopt(&mut cx.metadata, &mut cx.session, locks, record);
-    attach(cx);
+    // The form of a request to resume depends on the feature level in the map.
+    if cx.resume.is_none() {
+        attach(cx);
+    }
     cx.requester().subscribe_map();
     Ok(())
 }
@@ -61,8 +65,14 @@ pub(super) fn attach(cx: &mut Context) {
     let volume = cx.session.volume().clone();
     let client = cx.config.client.clone();
     let read_only = cx.config.read_only;
-    let request = match cx.resume.as_ref().map(|attempt| attempt.held().claim.clone()) {
-        Some(claim) => Request::Resume(Box::new(Resume { volume, client, read_only, claim })),
+    let request = match &cx.resume {
+        Some(attempt) => {
+            let resume = Box::new(Resume { volume, client, read_only, claim: attempt.held().claim.clone() });
+            match attempt.footprint() {
+                Some(footprint) => Request::ResumeV2(resume, Box::new(footprint.clone())),
+                None => Request::Resume(resume),
+            }
+        }
         None => Request::Attach { volume, client, read_only },
     };
     cx.requester().session_request(request, SessionPurpose::Attach);
@@ -86,6 +96,7 @@ pub(super) fn on_attached(cx: &mut Context, space: &mut Space, sent_at: Instant,
         cx.leases.set_uses_unknown(false);
     }
     cx.session.on_attached(root);
+    cx.notes.on_contact(Contact { index: answer.applied, time });
     cx.session.clock.set(time, sent_at, now, cx.config.host_epoch);
     space.request_query();
     renew(cx, space);
@@ -131,6 +142,7 @@ pub(super) fn on_renewed(
     let mut is_awaited =
         renew_read_leases(cx, data, sharing, sent_at, answer.term, answer.applied, renewal.take_read_recalls());
     cx.leases.extend_session(sent_at, now);
+    cx.notes.on_contact(Contact { index: answer.applied, time: renewal.time });
     cx.session.clock.set(renewal.time, sent_at, now, cx.config.host_epoch);
     pause::on_renewal(
         &mut cx.requester(),

@@ -163,6 +163,11 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     if cx.leases.only_appends(inode) {
         file.append_ends.add(offset, end, file.base().size);
     }
+    if mode.append {
+        super::footprint::on_append(cx, file.base(), offset, end, stamp);
+    } else {
+        cx.notes.company.on_overwrite(inode);
+    }
     if is_through && !mode.append && !cx.config.bugs.has(InjectedBug::WriteWithoutRefresh) {
         // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);

@@ -1,12 +1,14 @@
 //! An attempt to resume under a new session, and what the mount held when the old one ended.
 
+use super::footprint::{STATEMENT, Statement};
 use super::replay::{REPLAY, Replay};
 use crate::call::Reopened;
 use crate::file::WriteAttributes;
 use crate::journal::{Journal, LostFile};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
-use holdfast_types::{InodeId, LogIndex, SessionId};
+use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp};
 use holdfast_wire::codec::CodecError;
+use holdfast_wire::footprint::{Footprint, LogEnd};
 use holdfast_wire::namespace::{Attributes, Mutation};
 use holdfast_wire::open::Access;
 use holdfast_wire::replay::Regained;
@@ -41,9 +43,15 @@ pub(crate) struct Held {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
+    /// The new session or its first map is awaited.
+    Opening,
     Asking,
-    /// The request for the write leases of the replay is due.
+    /// The opens that the leader may have left out are due.
     Admitted,
+    /// This many of them are unanswered.
+    Rejoining(usize),
+    /// The request for the write leases of the replay is due.
+    Rejoined,
     Regaining,
     /// The mount knows whether it replays.
     Decided,
@@ -66,6 +74,8 @@ pub(crate) struct Finished {
     pub gone: Vec<InodeId>,
     /// The changes to commit, with the leader's grant.
     pub replay: Option<(Replay, Regrant)>,
+    /// The files whose lease is a turn.
+    pub turns: Vec<InodeId>,
 }
 
 pub(crate) struct Attempt {
@@ -73,6 +83,9 @@ pub(crate) struct Attempt {
     held: Held,
     replay: Option<Replay>,
     grant: Option<Regrant>,
+    statement: Option<Statement>,
+    /// The shared logs at the grant.
+    logs: Vec<LogEnd>,
     handles: Vec<Reopened>,
     lost: Vec<LostFile>,
     /// The claimed inodes that do not exist, sorted.
@@ -80,8 +93,24 @@ pub(crate) struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(held: Held, replay: Option<Replay>, handles: Vec<Reopened>, lost: Vec<LostFile>) -> Box<Self> {
-        Box::new(Self { stage: Stage::Asking, held, replay, grant: None, handles, lost, gone: Vec::new() })
+    pub fn new(
+        held: Held,
+        replay: Option<Replay>,
+        statement: Option<Statement>,
+        handles: Vec<Reopened>,
+        lost: Vec<LostFile>,
+    ) -> Box<Self> {
+        Box::new(Self {
+            stage: Stage::Opening,
+            statement,
+            logs: Vec::new(),
+            held,
+            replay,
+            grant: None,
+            handles,
+            lost,
+            gone: Vec::new(),
+        })
     }
 
     /// Reads what [`Self::record`] has written.
@@ -95,6 +124,9 @@ impl Attempt {
 
     /// Writes what a new worker needs to repeat the attempt.
     pub fn record(&self, journal: &mut Journal) {
+        if let Some(statement) = &self.statement {
+            journal.put(STATEMENT, statement);
+        }
         match &self.replay {
             Some(replay) => journal.put(REPLAY, &(&self.held, replay)),
             None => {
@@ -119,22 +151,69 @@ impl Attempt {
 
     /// Starts over with another session. `admitted`: the one that has taken over the claim meanwhile.
     pub fn retry(&mut self, nonce: u128, admitted: Option<SessionId>) {
-        self.stage = Stage::Asking;
+        self.stage = Stage::Opening;
+        self.logs.clear();
         self.grant = None;
         self.held.nonce = nonce;
         self.held.claim.previous = admitted.unwrap_or(self.held.claim.previous);
     }
 
+    pub fn footprint(&self) -> Option<&Footprint> {
+        self.statement.as_ref().map(|statement| &statement.footprint)
+    }
+
+    /// Returns true once for each session, when the request to resume is due.
+    pub fn begin_asking(&mut self, has_footprints: bool) -> bool {
+        if self.stage != Stage::Opening {
+            return false;
+        }
+        self.stage = Stage::Asking;
+        // A mount that has shared inodes has seen the feature, so this map is older.
+        self.statement.take_if(|statement| !has_footprints && statement.footprint.shared().next().is_none());
+        true
+    }
+
     pub fn on_admitted(&mut self, gone: Vec<InodeId>) {
-        self.stage = if self.replay.is_some() { Stage::Admitted } else { Stage::Decided };
+        self.stage = Stage::Admitted;
         self.gone = gone;
     }
 
-    /// Returns, once after the admission, the request for the write leases of the replay.
+    /// Returns, once after the admission, the open files that other hosts may have leased. The mount opens them before it
+    /// holds any lease, because two resuming mounts could otherwise wait for each other.
+    pub fn begin_rejoining(&mut self, is_alone: bool) -> Vec<InodeId> {
+        if self.stage != Stage::Admitted {
+            return Vec::new();
+        }
+        let may_be_leased = |(inode, access): &&(InodeId, Access)| {
+            let statement = self.statement.as_ref().filter(|_| !is_alone && self.gone.binary_search(inode).is_err());
+            statement.is_some_and(|statement| *access == Access::Read || statement.tails.contains_key(inode))
+        };
+        let files: Vec<InodeId> = self.held.claim.open.iter().filter(may_be_leased).map(|(inode, _)| *inode).collect();
+        self.await_opens(files.len());
+        files
+    }
+
+    pub fn on_rejoined(&mut self, inode: InodeId, is_open: bool) {
+        let Stage::Rejoining(left) = self.stage else { return };
+        if !is_open && let Err(position) = self.gone.binary_search(&inode) {
+            self.gone.insert(position, inode);
+        }
+        self.await_opens(left - 1);
+    }
+
+    fn await_opens(&mut self, count: usize) {
+        self.stage = match (count, &self.replay) {
+            (1.., _) => Stage::Rejoining(count),
+            (0, Some(_)) => Stage::Rejoined,
+            (0, None) => Stage::Decided,
+        };
+    }
+
+    /// Returns, once after those opens, the request for the write leases of the replay.
     pub fn begin_regaining(&mut self) -> Option<Mutation> {
-        let replay = self.replay.as_ref().filter(|_| self.stage == Stage::Admitted)?;
+        let replay = self.replay.as_ref().filter(|_| self.stage == Stage::Rejoined)?;
         self.stage = Stage::Regaining;
-        Some(replay.request())
+        Some(replay.request(self.footprint()))
     }
 
     /// Whether it has the bytes of every file to replay. The shell removes a file's record once it has quarantined an
@@ -144,7 +223,8 @@ impl Attempt {
         self.replay.as_ref().is_some_and(|replay| replay.written.is_subset(&kept))
     }
 
-    pub fn on_regained(&mut self, regained: Regained, at: LogIndex) {
+    pub fn on_regained(&mut self, regained: Regained, logs: Vec<LogEnd>, at: LogIndex) {
+        self.logs = logs;
         self.stage = Stage::Decided;
         self.grant = Some(Regrant { regained, at });
     }
@@ -173,8 +253,21 @@ impl Attempt {
         self.stage == Stage::Reopening
     }
 
-    pub fn finish(self) -> Finished {
+    /// Ends the attempt, and moves the appends to shared logs to their new ends. `stamp` becomes their time.
+    pub fn finish(mut self, stamp: Timestamp) -> Finished {
+        let tails = self.statement.map(|statement| statement.tails).unwrap_or_default();
+        for log in &self.logs {
+            let inode = log.attributes.inode;
+            if let Some((tail, lost)) = tails.get(&inode).zip(self.lost.iter_mut().find(|lost| lost.inode == inode)) {
+                tail.relocate(lost, log);
+            }
+            if let Some(kept) = self.held.files.iter_mut().find(|kept| kept.base.inode == inode) {
+                kept.base = log.attributes.clone();
+                kept.uncommitted.mtime = kept.uncommitted.mtime.map(|_| stamp.max(log.attributes.mtime));
+            }
+        }
+        let turns = self.logs.iter().map(|log| log.attributes.inode).collect();
         let Self { held, handles, lost, gone, replay, grant, .. } = self;
-        Finished { held, handles, lost, gone, replay: replay.zip(grant) }
+        Finished { held, handles, lost, gone, replay: replay.zip(grant), turns }
     }
 }

@@ -6,6 +6,7 @@ use crate::call::Reopened;
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, Sequence, SessionId};
 use holdfast_wire::async_ops::AsyncOp;
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::replay::{Regain, Regained};
 use serde::{Deserialize, Serialize};
@@ -39,7 +40,7 @@ pub(crate) struct Replay {
 
 impl Replay {
     /// The request for the write leases.
-    pub fn request(&self) -> Mutation {
+    pub fn request(&self, footprint: Option<&Footprint>) -> Mutation {
         let mut entries = BTreeSet::new();
         let mut written = self.written.clone();
         for change in self.sent.changes.iter().chain(&self.queued) {
@@ -54,14 +55,18 @@ impl Replay {
                 _ => {}
             }
         }
-        Mutation::Regain(Box::new(Regain {
+        let regain = Box::new(Regain {
             origin: self.origin,
             batch: self.sent.sequence,
             inodes: self.inodes.iter().copied().collect(),
             if_volume_held: self.if_volume_held.iter().copied().collect(),
             entries: entries.into_iter().collect(),
             written: written.into_iter().collect(),
-        }))
+        });
+        match footprint.filter(|footprint| footprint.shared().next().is_some()) {
+            Some(footprint) => Mutation::RegainShared(regain, Box::new(footprint.clone())),
+            None => Mutation::Regain(regain),
+        }
     }
 
     /// Whether the new session holds the write lease of an inode, or will inherit it.
@@ -70,7 +75,7 @@ impl Replay {
     }
 
     /// The files whose bytes are dropped nonetheless: those that were written through, and the open ones that are `gone`
-    /// because the leader deletes a file without a name when its last session ends.
+    /// because the leader has not kept a file without a name.
     pub fn exceptions(&self, regained: Regained, gone: &BTreeSet<InodeId>, handles: &[Reopened]) -> BTreeSet<InodeId> {
         let orphans = handles.iter().map(|open| open.inode).filter(|inode| gone.contains(inode));
         let unleased = self.written.iter().copied().filter(|inode| !self.covers(*inode, regained));

@@ -337,7 +337,7 @@ impl<T: Tag> MetadataRpc<T> {
             Err(MetadataError::Denied { reason })
                 if !matches!(
                     pending.request,
-                    Request::OpenSession { .. } | Request::Attach { .. } | Request::Resume(_)
+                    Request::OpenSession { .. } | Request::Attach { .. } | Request::Resume(_) | Request::ResumeV2(..)
                 ) =>
             {
                 return Err(End::Ended(EndReason::Denied(reason.clone())));

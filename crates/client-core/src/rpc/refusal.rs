@@ -28,6 +28,7 @@ pub(super) fn settle(
                 Request::OpenSession { .. }
                     | Request::Attach { .. }
                     | Request::Resume(_)
+                    | Request::ResumeV2(..)
                     | Request::ReportUses(_)
                     | Request::Query(_)
             )

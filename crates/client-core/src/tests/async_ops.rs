@@ -10,7 +10,7 @@ use std::time::Duration;
 
 pub(super) const ROOT: InodeId = InodeId::ROOT;
 pub(super) const WRITE: OpenMode =
-    OpenMode { write: true, append: false, durable: crate::Durability::Buffered, keep_atime: false };
+    OpenMode { write: true, append: false, durable: crate::Durability::Buffered, keep_atime: false, may_exist: false };
 
 pub(super) fn early(seed: u64, keeps_journal: bool) -> World {
     let mut service = Service::new();

@@ -10,6 +10,7 @@ use holdfast_types::{
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::footprint::LogEnd;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::{Leased, ReadRecall, Reservation};
 use holdfast_wire::lock::Lock;
@@ -588,7 +589,7 @@ impl Service {
                 self.use_report = Some(report.clone());
                 Response::Done
             }
-            Request::Resume(resume) => return Some(self.resume(&resume.claim)),
+            Request::Resume(resume) | Request::ResumeV2(resume, _) => return Some(self.resume(&resume.claim)),
             Request::Detach => {
                 self.detached = true;
                 Response::Done
@@ -974,6 +975,17 @@ impl Service {
                 self.now = now;
                 self.making = None;
                 Ok(Outcome::AsyncOps { refused, limited: self.bytes_max < u64::MAX })
+            }
+            Mutation::RegainShared(_, footprint) => {
+                let regained = self.regained.ok_or(NamespaceError::Stale)?;
+                let mut ends = Vec::new();
+                for log in &footprint.logs {
+                    // The flag stands for whichever request was unanswered.
+                    let is_commit_applied = regained.is_batch_applied && log.commit.is_some();
+                    ends.push(LogEnd { attributes: self.attributes(log.inode)?, is_commit_applied });
+                }
+                self.turns = Some(footprint.logs.iter().map(|log| log.inode).collect());
+                Ok(Outcome::RegainedShared(regained, ends))
             }
             Mutation::Regain(_) => self.regained.map(Outcome::Regained).ok_or(NamespaceError::Stale),
             Mutation::Stage { inodes } => {

@@ -3,8 +3,9 @@
 use super::fake::Service;
 use super::world::{World, config, name, write_at};
 use crate::{Call, Config, HandleId, OpenMode, PageLease, Reply, Seek};
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, Sequence};
 use holdfast_wire::namespace::{NewNode, SetAttributes};
+use holdfast_wire::replay::Regained;
 use std::time::Duration;
 
 /// A mount that gets turns, but no other lease that the log records.
@@ -47,6 +48,28 @@ impl Log {
         Self { world, inode, plain, appends }
     }
 
+    /// The mount is fenced, and another host appends seven zeros. Returns the size in between.
+    fn fence(&mut self) -> usize {
+        self.world.lose_answers();
+        self.world.cut = true;
+        super::reconnect::end(&mut self.world, Sequence(1));
+        let service = &mut self.world.service;
+        service.trim_reservations();
+        service.turns = Some(Vec::new());
+        let size = service.content(self.inode).len();
+        service.regained = Some(Regained { is_batch_applied: size > 30, held_volume: false });
+        service.inodes.get_mut(&self.inode).expect("the log").attributes.size += 7;
+        size
+    }
+
+    #[track_caller]
+    fn assert_has_each_record_once(&mut self, size_at_fence: usize, when: u64) {
+        assert_eq!(self.world.ask(Call::SyncAll), Ok(Reply::Done), "{when}");
+        let expected = [vec![1; size_at_fence], vec![0; 7], vec![1; 50 - size_at_fence]].concat();
+        assert_eq!(self.world.service.content(self.inode), expected, "{when}");
+        assert!(!self.has_turn(), "{when}");
+    }
+
     fn has_turn(&self) -> bool {
         self.world.service.turns.as_ref().is_some_and(|turns| turns.contains(&self.inode))
     }
@@ -62,6 +85,46 @@ fn a_turn_buffers_appends_caches_nothing_and_ends_when_it_is_idle() {
     assert!(!log.has_turn());
     assert_eq!(log.world.service.content(log.inode), [1; 50]);
     assert_eq!(log.world.service.inodes[&log.inode].bound, 0);
+}
+
+#[test]
+fn appends_land_once_at_the_new_end_whenever_their_turn_is_fenced() {
+    let mut sizes = std::collections::BTreeSet::new();
+    for moment in 0..80 {
+        let mut log = Log::in_turn(1);
+        log.world.run_for(Duration::from_micros(9_000 + 200 * moment));
+        let size = log.fence();
+        log.world.run_for(Duration::from_secs(5));
+        log.assert_has_each_record_once(size, moment);
+        sizes.insert(size);
+    }
+    assert_eq!(sizes, [30, 50].into());
+}
+
+#[test]
+fn appends_land_once_whenever_the_worker_is_killed_during_their_replay() {
+    for moment in 0.. {
+        let mut log = Log::in_turn(2);
+        let size = log.fence();
+        log.world.killed_at = Some(log.world.effects + moment);
+        log.world.run_for(Duration::from_secs(5));
+        if log.world.lives == 0 {
+            return assert!(moment > 20, "a replay has more than {moment} effects");
+        }
+        log.world.run_for(Duration::from_secs(1));
+        log.assert_has_each_record_once(size, moment);
+    }
+}
+
+#[test]
+fn an_unanswered_append_to_a_shared_log_starts_again_after_a_fence() {
+    let mut log = Log::in_turn(3);
+    log.world.run_for(Duration::from_millis(100));
+    let id = log.world.start(write(log.appends, 2, 10));
+    log.world.run_until("it is stored", |world| world.service.chunks.values().any(|chunk| chunk.len() == 60));
+    assert_eq!(log.fence(), 50);
+    assert_eq!(log.world.wait(id), Ok(Reply::Written { offset: 57, length: 10 }));
+    assert_eq!(log.world.service.content(log.inode), [&[1; 50][..], &[0; 7], &[2; 10]].concat());
 }
 
 /// Another host may overwrite or read the same bytes without a recall.

@@ -358,6 +358,7 @@ impl ClusterLead {
             Request::StatusV2 => self.read(cx, ReadFor::StatusV2(asker)),
             Request::Attach { .. }
             | Request::Resume(_)
+            | Request::ResumeV2(..)
             | Request::ReportUses(_)
             | Request::ListResumable
             | Request::AwaitRevocation { .. }

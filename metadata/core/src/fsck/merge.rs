@@ -287,7 +287,8 @@ fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeR
         }
     }
     let orphan = cursors.orphans.take(at)?.is_some();
-    if orphan != (row.links == 0) || (orphan && !opened) {
+    let is_unused = orphan && !opened && check.view.get(&crate::tables::kept::file(volume, number))?.is_none();
+    if orphan != (row.links == 0) || is_unused {
         check.found(format!("{volume}/{number}: links {}, orphan {orphan}, open {opened}", row.links));
     }
     while let Some((key, _)) = cursors.purges.take(at)? {

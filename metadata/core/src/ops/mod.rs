@@ -5,7 +5,7 @@
 //!
 //! Invariants (checked by `invariants`):
 //! * Every entry's inode exists. A directory has one entry, and 2 links plus one per subdirectory.
-//! * An inode with no links is an orphan with openers, or does not exist.
+//! * An inode with no links is an orphan that is open or kept for an absent mount, or does not exist.
 //! * A position in a directory is never reused.
 //! * ctime never decreases.
 
@@ -14,6 +14,7 @@ mod async_ops;
 pub(crate) mod block_map;
 mod create;
 mod guard;
+mod keeping;
 mod lease;
 pub(crate) mod lease_rows;
 mod length;
@@ -231,20 +232,24 @@ impl<'t, 'a> Op<'t, 'a> {
         Ok(if blocks(bound) <= most { bound } else { most })
     }
 
-    /// Handles the loss of an inode's last name: orphans it if it is open, else deletes it. Returns whether it is kept.
+    /// Handles the loss of an inode's last name: orphans it if it is open or kept, else deletes it. Returns whether it
+    /// is open.
     fn unname(&mut self, inode: InodeId, row: &mut InodeRow, open_here: bool) -> Applied<bool> {
         row.links = 0;
         if open_here {
             self.add_opener(inode, Access::Read)?;
         }
-        let kept = !self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?.is_empty();
-        if kept {
+        let is_open = !self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?.is_empty();
+        if is_open || !self.keepers(inode)?.0.is_empty() {
             self.txn.put_raw(mark::orphan(self.volume, inode), bytes::Bytes::new());
             self.put_inode(inode, row);
+            if !is_open {
+                self.abandon(inode)?;
+            }
         } else {
             self.delete_inode(inode, row)?;
         }
-        Ok(kept)
+        Ok(is_open)
     }
 
     /// Deletes an inode and its dependent rows. It must have no openers.

@@ -69,7 +69,7 @@ impl Op<'_, '_> {
             Mutation::Rewrite { inode, set, content } => self.rewrite(*inode, set, content),
             Mutation::TakeNumbers { count } => self.allocate_numbers(*count),
             // It concerns sessions, so `volumes` applies it.
-            Mutation::Regain(_) => Err(NamespaceError::Invalid.into()),
+            Mutation::Regain(_) | Mutation::RegainShared(..) => Err(NamespaceError::Invalid.into()),
         }
     }
 }

@@ -39,7 +39,7 @@ impl Op<'_, '_> {
     }
 
     /// The other session that has a file's delegation or write lease.
-    pub(super) fn leased_elsewhere(&self, inode: InodeId) -> Applied<Option<SessionId>> {
+    pub(crate) fn leased_elsewhere(&self, inode: InodeId) -> Applied<Option<SessionId>> {
         let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?;
         let delegated = openers.iter().filter(|(_, value)| mark::delegated_since(value).is_some());
         let mut holders =
@@ -135,15 +135,30 @@ impl Op<'_, '_> {
         }
         self.txn.remove(key);
         self.txn.remove(mark::opened(self.session, self.volume, inode));
-        let is_orphan = self.txn.get_raw(&mark::orphan(self.volume, inode))?.is_some();
-        if is_orphan && self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?.is_empty() {
-            let row = self.inode(inode)?;
-            self.txn.remove(mark::orphan(self.volume, inode));
-            self.delete_inode(inode, &row)?;
-            if !self.bugs.has(InjectedBug::LeftoversKept) {
-                leftovers::on_orphan_deleted(self.txn, self.volume, inode, &row)?;
-            }
-        }
+        self.delete_if_unused(inode)?;
         Ok(Outcome::Done)
+    }
+
+    /// Deletes an orphan that is neither open nor kept for an absent mount.
+    pub(super) fn delete_if_unused(&mut self, inode: InodeId) -> Applied<()> {
+        let is_orphan = self.txn.get_raw(&mark::orphan(self.volume, inode))?.is_some();
+        if !is_orphan || !self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?.is_empty() {
+            return Ok(());
+        }
+        let keepers = self.keepers(inode)?.0;
+        if keepers.contains(&self.session) {
+            // The end of the session goes on to recover the length.
+            return Ok(());
+        }
+        if !keepers.is_empty() {
+            return self.abandon(inode);
+        }
+        let row = self.inode(inode)?;
+        self.txn.remove(mark::orphan(self.volume, inode));
+        self.delete_inode(inode, &row)?;
+        if !self.bugs.has(InjectedBug::LeftoversKept) {
+            leftovers::on_orphan_deleted(self.txn, self.volume, inode, &row)?;
+        }
+        Ok(())
     }
 }

@@ -66,6 +66,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::Acquire { .. }
         | Mutation::TakeTurn { .. }
         | Mutation::Regain(_)
+        | Mutation::RegainShared(..)
         | any_release!() => true,
     })
 }

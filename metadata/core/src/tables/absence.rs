@@ -15,6 +15,8 @@ pub(crate) const USES: u8 = 0x1d;
 const ABSENCES_MAX: u64 = 4096;
 /// Rows of uses per volume. They are overwritten and never deleted, so scans meet no dead rows.
 const SLOTS: u64 = 16_384;
+/// Rows per volume for each kind of trace. More than [`SLOTS`], because hashed names fill them unevenly.
+const TRACE_SLOTS: u64 = 65_536;
 /// Uses per row. With [`SLOTS`], other hosts can change about 100,000 older inodes before a resume is in doubt.
 const USES_PER_SLOT: usize = 8;
 
@@ -41,7 +43,8 @@ pub(crate) struct UncommittedRow {
     /// Its mount's changes conflict with writes after this index: its end, or that of the previous session if it ended
     /// while its replay was awaited.
     pub(crate) since: LogIndex,
-    /// Its applied batches of asynchronous directory operations, as far as its mount may lack their answers.
+    /// Its applied batches of asynchronous directory operations, as far as its mount may lack their answers. From
+    /// feature level 4, its size commits too.
     pub(crate) batches: Vec<Sequence>,
     /// Whether its mount may have unflushed writes.
     pub(crate) held_writable: bool,
@@ -88,7 +91,14 @@ pub(crate) struct WatchRow {
 
 impl Row for WatchRow {}
 
-/// The number of absences ever recorded, or a position of the ring: the session recorded there.
+/// The last two sessions that have removed a name in a volume, each with the index of that, the newest first. Feature
+/// level 4.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RemovalsRow(pub(crate) [(SessionId, LogIndex); 2]);
+
+impl Row for RemovalsRow {}
+
+/// The number of absences ever recorded, the session at a position of the ring, or the index at which traces began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NumberRow(pub(crate) u64);
 
@@ -179,6 +189,21 @@ pub(crate) fn replay(session: SessionId) -> Vec<u8> {
 /// Key of the slot that holds an inode's uses.
 pub(crate) fn uses(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(USES).number(volume.0).number(inode.0 % SLOTS).done()
+}
+
+/// Key of the slot that holds the traces of a kind, from 1, for an inode or a hashed name. Feature level 4.
+pub(crate) fn traces(volume: VolumeId, kind: u64, subject: InodeId) -> Vec<u8> {
+    Key::of(USES).number(volume.0).number(kind * TRACE_SLOTS + subject.0 % TRACE_SLOTS).done()
+}
+
+/// Key of a volume's [`RemovalsRow`].
+pub(crate) fn removals(volume: VolumeId) -> Vec<u8> {
+    Key::of(ABSENCE).number(6).number(volume.0).done()
+}
+
+/// Key of the index from which traces and removals are recorded.
+pub(crate) fn traced_from() -> Vec<u8> {
+    Key::of(ABSENCE).number(7).done()
 }
 
 #[cfg(test)]

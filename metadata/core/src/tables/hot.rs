@@ -1,6 +1,6 @@
 //! The tables whose rows are all held in memory.
 
-use super::{absence, answer, level, mark, session, versions, volume};
+use super::{absence, answer, kept, level, mark, session, versions, volume};
 
 /// Tables whose rows are held in memory.
 pub(crate) const HOT: &[u8] = &[
@@ -14,6 +14,7 @@ pub(crate) const HOT: &[u8] = &[
     mark::SHORT_OF_ROOM,
     level::LEVEL,
     absence::ABSENCE,
+    kept::KEPT,
     versions::MEMBER,
 ];
 

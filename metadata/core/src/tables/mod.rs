@@ -33,7 +33,7 @@
 //! | 0x19 | 1 | session, volume, inode | [`lock::LocksRow`] |
 //! | 0x1a | 1 | volume, inode | [`lease::LeaseRow`] |
 //! | 0x1b | 1 | session, volume, inode | write lease by session: empty |
-//! | 0x1c | 1 | 0 and volume, 1, 4 or 5 and session, 2 and position, or 3 | the rows of [`absence`] (hot) |
+//! | 0x1c | 1 | 0 or 6 and volume, 1, 4 or 5 and session, 2 and position, 3 or 7 | the rows of [`absence`] (hot) |
 //! | 0x1d | 1 | volume, slot | [`absence::UsesRow`] |
 //! | 0x1e | 1 | volume | [`versions::MemberRow`] (hot) |
 //! | 0x1f | 1 | family | [`versions::FamilyRow`] |
@@ -68,6 +68,7 @@
 //! | 0x5a | 0 | volume | [`ceiling::CeilingRow`] |
 //! | 0x5b | 0 | volume | [`moves::MoveRow`] |
 //! | 0x5e | 0 | shard, group | [`loss::UnmarkedRow`] |
+//! | 0x68 | 1 | 0, volume and inode, or 1 and session | the rows of [`kept`] (hot) |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -81,6 +82,7 @@ pub(crate) mod entry;
 pub(crate) mod event;
 pub(crate) mod hot;
 pub(crate) mod inode;
+pub(crate) mod kept;
 pub(crate) mod lease;
 pub(crate) mod level;
 pub(crate) mod lock;

@@ -33,6 +33,7 @@ mod namespace;
 mod open_guards;
 mod opens;
 mod partitions;
+mod pauses;
 mod pools;
 mod purges;
 mod raft;

@@ -1,4 +1,5 @@
-//! Decides whether a mount whose session was ended for silence may resume under a new one.
+//! Decides whether a mount whose session was ended for silence may resume under a new one, by the rule in
+//! `succession.rs`.
 //!
 //! ```text
 //! ended for silence ──▶ absent ──its claim conflicts with no use since──▶ resumed
@@ -14,13 +15,18 @@
 //! * From feature level 3, a mount that resumes with buffered changes stays watched until it has its write leases back
 //!   (`replays.rs`) or has gone on without them.
 
+use super::findings::{self, Inquiry};
+use super::succession::{self, Facts, Hold, Replaced};
 use super::unflushed::holds_writable;
+use super::{generations, traces};
 use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::ops::{Op, find_inode};
 use crate::tables::absence::{self, AbsenceRow, NumberRow, ReplayRow, UncommittedRow, UsesRow, WatchRow};
 use crate::tables::answer::{self, AnswerRow, AnswersRow};
+use crate::tables::entry::{self, EntryRow};
+use crate::tables::kept::{self, KeptRow};
 use crate::tables::session::{self, EndedRow, Phase, SessionRow};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{inode, number_at};
@@ -28,11 +34,13 @@ use crate::txn::{Txn, decode};
 use holdfast_store::KeyRange;
 use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
 use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::outside_writer::OutsideWriter;
+use holdfast_wire::replay::Regain;
 use holdfast_wire::resume::{Claim, Resumable, USES_MAX, Use, UseReport};
 use std::collections::BTreeSet;
 
@@ -41,6 +49,8 @@ const WATCH_SECONDS: i64 = 24 * 60 * 60;
 /// How long after an absence no write lease is granted that could keep the mount out. As long as a volume's last mount
 /// waits for parked ones.
 const SPARE_SECONDS: i64 = 5 * 60;
+/// How long files stay kept for a resumed mount that has yet to open them. That may take the fence of another host.
+const REOPEN_SECONDS: i64 = 60;
 
 // ---- absences ----
 
@@ -64,6 +74,10 @@ pub(super) fn ended(
     let is_outside_writer = OutsideWriter::of(&row.client).is_some_and(|writer| level.has(writer.confined_from()));
     if reason.is_silence() && level.has(Feature::Resume) && !is_outside_writer {
         begin_absence(txn, context, session, row)?;
+        // A session that has expired has had its files for a day already.
+        if *reason != EndReason::Expired && level.has(Feature::Footprints) {
+            Op::new(txn, row.volume, session, context).keep_open_files(seconds_after(context.stamp, WATCH_SECONDS))?;
+        }
     }
     stop_awaiting_replay(txn, session)
 }
@@ -104,13 +118,17 @@ fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, r
         absent: before.map_or(0, |watch| watch.absent) + 1,
         newest: since,
         inode_next: totals.map_or(InodeId(u64::MAX), |totals| totals.inode_next),
-        until: Timestamp { seconds: context.stamp.seconds.saturating_add(WATCH_SECONDS), nanos: 0 },
+        until: seconds_after(context.stamp, WATCH_SECONDS),
         written: before.map_or(LogIndex(0), |watch| watch.written),
         unknown: before.map_or(LogIndex(0), |watch| watch.unknown),
         reported: None,
     };
     txn.put(absence::watch(volume), &watch);
     Ok(())
+}
+
+fn seconds_after(stamp: Timestamp, seconds: i64) -> Timestamp {
+    Timestamp { seconds: stamp.seconds.saturating_add(seconds), nanos: 0 }
 }
 
 /// The sequence above all that a session has had applied.
@@ -121,14 +139,16 @@ fn unapplied_from(txn: &Txn<'_>, session: SessionId) -> Applied<Sequence> {
     Ok(answers.last().map_or(kept.floor, |(key, _)| Sequence(number_at(key, 1)).next()))
 }
 
-/// The batches of asynchronous directory operations in a session's reply cache.
+/// The batches of asynchronous directory operations in a session's reply cache, and what may be size commits.
 fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<Vec<Sequence>> {
     let kept: AnswersRow = txn.get(&answer::answers(session))?.unwrap_or_default();
     let range = KeyRange::between(answer::key(session, kept.floor), answer::key(session, Sequence(u64::MAX)));
     let mut batches = Vec::new();
     for (key, value) in txn.range(range, usize::MAX)? {
         let answer: AnswerRow = decode(&key, &value)?;
-        if matches!(answer.result, Ok(Outcome::AsyncOps { .. })) {
+        let may_be_commit =
+            matches!(answer.result, Ok(Outcome::Attributes { .. })) && txn.level()?.has(Feature::Footprints);
+        if may_be_commit || matches!(answer.result, Ok(Outcome::AsyncOps { .. })) {
             batches.push(Sequence(number_at(&key, 1)));
         }
     }
@@ -174,7 +194,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
     Ok(())
 }
 
-/// Below feature level 3, a command must not write the keys of that level.
+/// A command must not write the keys of a higher feature level.
 fn remove_if_present(txn: &mut Txn<'_>, key: Vec<u8>) -> Applied<()> {
     if txn.get_raw(&key)?.is_some() {
         txn.remove(key);
@@ -216,6 +236,35 @@ pub(super) fn with_unflushed(txn: &Txn<'_>, volume: VolumeId) -> Applied<Vec<Res
     Ok(found)
 }
 
+// ---- kept files ----
+
+/// Whether an ended session's mount may still come for its kept files.
+pub(super) fn may_need_files(txn: &Txn<'_>, session: SessionId) -> Applied<bool> {
+    let Some(absent) = txn.get::<AbsenceRow>(&absence::key(session))? else { return Ok(false) };
+    if absent.resumed.is_some() {
+        return Ok(true);
+    }
+    let is_superseded = matches!(generations::admits(txn, absent.volume, &absent.client), Err(Fail::Unkept(_)));
+    let may_resume = |watch| succession::decide(&volume_facts(&absent, &watch)).is_ok();
+    Ok(!is_superseded && watch_of(txn, &absent)?.is_some_and(may_resume))
+}
+
+/// Applies a `ReleaseKept`.
+pub(super) fn release_kept(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId) -> Applied<Response> {
+    if let Some(KeptRow { volume, .. }) = txn.get(&kept::session(session))? {
+        Op::new(txn, volume, session, context).release_kept()?;
+    }
+    Ok(Response::Done)
+}
+
+/// Forgets the kept files and the removals of a volume whose inodes go as a whole.
+pub(super) fn forget_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<()> {
+    for (key, _) in txn.prefix(kept::files(volume), usize::MAX)? {
+        txn.remove(key.to_vec());
+    }
+    remove_if_present(txn, absence::removals(volume))
+}
+
 // ---- replays ----
 
 /// The absence from which a session has resumed, while its replay is awaited.
@@ -234,20 +283,38 @@ fn stop_awaiting_replay(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
     Ok(())
 }
 
-/// Whether it is certain that no session has written any of these inodes since `previous` fell silent.
-pub(super) fn are_unchanged(txn: &Txn<'_>, previous: SessionId, inodes: &BTreeSet<InodeId>) -> Applied<bool> {
+/// Whether a replay may change `inodes`, after all that other sessions have done since `previous` fell silent.
+pub(super) fn may_replay(
+    txn: &Txn<'_>,
+    previous: SessionId,
+    regain: &Regain,
+    footprint: &Footprint,
+    inodes: &BTreeSet<InodeId>,
+) -> Applied<bool> {
     let Some(absent) = txn.get::<AbsenceRow>(&absence::key(previous))? else { return Ok(false) };
     let Some(UncommittedRow { since, .. }) = txn.get(&absence::uncommitted(previous))? else { return Ok(false) };
-    if watch_since(txn, &absent)?.is_none_or(|watch| watch.from > since || watch.unknown > since) {
-        holdfast_types::probe!("no replay after unreported uses");
+    let Some(watch) = watch_since(txn, &absent)?.filter(|watch| watch.from <= since) else { return Ok(false) };
+    let mut shared: BTreeSet<InodeId> = footprint.shared().collect();
+    for (parent, name) in &regain.entries {
+        // The replay would move or remove it with what other hosts have added.
+        if let Some(EntryRow { inode, .. }) = txn.get(&entry::key(absent.volume, *parent, name))? {
+            shared.remove(&inode);
+        }
+    }
+    let has_unreported_uses = watch.unknown > since;
+    if has_unreported_uses && inodes.is_empty() {
         return Ok(false);
     }
+    let buffered = regain.inodes.iter().copied().collect();
+    let inquiry = Inquiry { txn, volume: absent.volume, since, footprint, buffered };
+    let lock_names = inquiry.lock_names(regain.origin, absent.unapplied_from)?;
+    let mut facts = Facts { has_unreported_uses, lock_names, ..Facts::default() };
     for inode in inodes {
-        let row: UsesRow = txn.get(&absence::uses(absent.volume, *inode))?.unwrap_or_default();
-        if row.evicted_write > since || row.after(*inode, since).any(|used| used == Use::Write) {
-            holdfast_types::probe!("no replay over another host's write");
-            return Ok(false);
-        }
+        facts.inodes.push(inquiry.finding(*inode, if shared.contains(inode) { Hold::Shares } else { Hold::Owns })?);
+    }
+    if succession::decide(&facts).is_err() {
+        holdfast_types::probe!("no replay over another host's write");
+        return Ok(false);
     }
     Ok(true)
 }
@@ -288,7 +355,13 @@ pub(super) fn mutated(
     mutation: &Mutation,
     outcome: &Outcome,
 ) -> Applied<()> {
-    if !is_watched(txn, volume)? {
+    let has_footprints = txn.level()?.has(Feature::Footprints);
+    if has_footprints {
+        traces::mutated(txn, context.index, session, volume, mutation)?;
+    }
+    // A resumed mount opens files for reading before it asks for its leases.
+    let only_opens = has_footprints && matches!(mutation, Mutation::Open { access: Access::Read, .. });
+    if only_opens || !is_watched(txn, volume)? {
         return Ok(());
     }
     stop_awaiting_replay(txn, session)?;
@@ -383,7 +456,13 @@ fn refusal(why: impl std::fmt::Display) -> Fail {
 ///
 /// # Errors
 /// `SessionEnded`, with the conflict.
-pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, claim: &Claim) -> Applied<()> {
+pub(super) fn check(
+    txn: &Txn<'_>,
+    volume: VolumeId,
+    client: &ClientRecord,
+    claim: &Claim,
+    footprint: Option<&Footprint>,
+) -> Applied<()> {
     let previous = claim.previous;
     let absent = txn.get::<AbsenceRow>(&absence::key(previous))?.filter(|absent| absent.volume == volume);
     let Some(absent) = absent else {
@@ -403,38 +482,56 @@ pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, clai
         holdfast_types::probe!("no resume beside an exclusive mount");
         return Err(refusal(format_args!("the volume is mounted at {host}:{mount_point}, and one mount is exclusive")));
     }
-    if claim.is_too_large() {
+    if claim.is_too_large() || footprint.is_some_and(Footprint::is_too_large) {
         return Err(refusal("the mount held too many files and locks"));
     }
     let since = absent.since;
-    if absent.had_volume && watch.written > since {
-        holdfast_types::probe!("no resume of a sole mount after a change");
-        return Err(refusal("another host has changed the volume, which this mount had to itself"));
-    }
-    if watch.unknown > since && (absent.had_volume || claim.inodes().next().is_some()) {
-        holdfast_types::probe!("no resume after unreported uses");
-        return Err(refusal("another host had the volume to itself, and did not report what it opened and locked"));
-    }
-    let uses_of = |inode| Ok::<UsesRow, Fail>(txn.get(&absence::uses(volume, inode))?.unwrap_or_default());
-    for inode in claim.inodes().collect::<BTreeSet<_>>() {
-        let row = uses_of(inode)?;
-        if row.after(inode, since).any(|used| used == Use::Write) {
-            holdfast_types::probe!("no resume after a write to a claimed file");
-            return Err(refusal(format_args!("another host has changed {inode}, or opened it for writing")));
-        }
-        if row.evicted_write > since {
-            holdfast_types::probe!("no resume after too many writes");
-            return Err(refusal(format_args!("other hosts have changed too many files to rule out {inode}")));
-        }
+    let mut facts = volume_facts(&absent, &watch);
+    let none = Footprint::default();
+    let buffered = claim.buffered.iter().copied().collect();
+    let inquiry = Inquiry { txn, volume, since, footprint: footprint.unwrap_or(&none), buffered };
+    for (inode, hold) in findings::holds(claim, footprint) {
+        facts.inodes.push(inquiry.finding(inode, hold)?);
     }
     for (inode, lock) in &claim.locks {
-        let row = uses_of(*inode)?;
+        let row: UsesRow = txn.get(&absence::uses(volume, *inode))?.unwrap_or_default();
         if row.evicted_lock > since || row.after(*inode, since).any(|used| used.takes(lock)) {
-            holdfast_types::probe!("no resume after a lost lock");
-            return Err(refusal(format_args!("another host has locked {inode}")));
+            facts.lost_lock.get_or_insert(*inode);
         }
     }
-    Ok(())
+    facts.lock_names = inquiry.lock_names(previous, absent.unapplied_from)?;
+    let Err(replaced) = succession::decide(&facts) else { return Ok(()) };
+    match replaced {
+        Replaced::Volume => {
+            holdfast_types::probe!("no resume of a sole mount after a change");
+        }
+        Replaced::Unreported => {
+            holdfast_types::probe!("no resume after unreported uses");
+        }
+        Replaced::Inode(_) => {
+            holdfast_types::probe!("no resume after a write to a claimed file");
+        }
+        Replaced::Overflow(_) => {
+            holdfast_types::probe!("no resume after too many writes");
+        }
+        Replaced::Lock(_) => {
+            holdfast_types::probe!("no resume after a lost lock");
+        }
+        Replaced::LockName(_) => {
+            holdfast_types::probe!("no resume after a broken lock name");
+        }
+    }
+    Err(refusal(replaced))
+}
+
+/// The facts that hold whatever the mount claims.
+fn volume_facts(absent: &AbsenceRow, watch: &WatchRow) -> Facts {
+    Facts {
+        had_volume: absent.had_volume,
+        is_volume_changed: watch.written > absent.since,
+        has_unreported_uses: watch.unknown > absent.since,
+        ..Facts::default()
+    }
 }
 
 fn end_reason(txn: &Txn<'_>, session: SessionId) -> Applied<Option<EndReason>> {
@@ -449,12 +546,19 @@ fn end_reason(txn: &Txn<'_>, session: SessionId) -> Applied<Option<EndReason>> {
 ///
 /// # Errors
 /// `SessionEnded`, if another session holds something that excludes one of them.
-pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim) -> Applied<()> {
+pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim, footprint: Option<&Footprint>) -> Applied<()> {
     let gone = gone(op.txn, op.volume, claim)?;
     let exists = |inode: &InodeId| gone.binary_search(inode).is_err();
     let opens = claim.open.iter().map(|(inode, access)| (*inode, Mutation::Open { inode: *inode, access: *access }));
     let locks = claim.locks.iter().map(|(inode, lock)| (*inode, Mutation::SetLock { inode: *inode, lock: *lock }));
+    let holds = findings::holds(claim, footprint);
+    let mut has_all_opens = true;
     for (inode, mutation) in opens.chain(locks).filter(|(inode, _)| exists(inode)) {
+        // An attach recalls no lease on a file, so the mount opens this one with a request of its own.
+        if matches!(holds[&inode], Hold::Reads | Hold::Shares) && op.leased_elsewhere(inode)?.is_some() {
+            has_all_opens = false;
+            continue;
+        }
         match op.mutate(&mutation, at) {
             Ok(Outcome::Attributes { .. } | Outcome::Locked { in_the_way: None, .. }) => {}
             Ok(Outcome::Locked { .. }) => return Err(refusal(format_args!("another host has locked {inode}"))),
@@ -462,6 +566,11 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim) -> Appli
             Err(Fail::Refused(error)) => return Err(refusal(format_args!("{inode}: {error}"))),
             Err(other) => return Err(other),
         }
+    }
+    if has_all_opens {
+        Op { bugs: op.bugs, ..Op::at(op.txn, op.volume, claim.previous, op.stamp) }.release_kept()?;
+    } else if let Some(row) = op.txn.get::<KeptRow>(&kept::session(claim.previous))? {
+        op.txn.put(kept::session(claim.previous), &KeptRow { until: seconds_after(op.stamp, REOPEN_SECONDS), ..row });
     }
     let key = absence::key(claim.previous);
     let absent: AbsenceRow = op.txn.get(&key)?.ok_or_else(|| Fail::Broken("a checked absence is missing".into()))?;

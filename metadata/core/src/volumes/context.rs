@@ -135,7 +135,7 @@ impl VolumesContext<'_> {
 
     /// Proposes a mutation. No other session may still cache what it changes.
     pub(super) fn propose_mutation(&mut self, request: MutationRequest, change: Option<Change>) {
-        let again = request.needs_end_of().map(|_| Box::new(request.clone()));
+        let again = (!request.needs_ends_of().is_empty()).then(|| Box::new(request.clone()));
         self.end_hold(request.key());
         let MutationRequest { session, sequence, command, .. } = request;
         if self.config.bugs.has(InjectedBug::ReplyBeforeCommit) {

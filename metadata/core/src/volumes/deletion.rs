@@ -34,6 +34,7 @@ pub(super) fn drop_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<Respon
     let key = volume::dropped(volume);
     if txn.get_raw(&key)?.is_none() {
         txn.put(key, &DroppedRow::Rows);
+        super::absences::forget_volume(txn, volume)?;
     }
     Ok(Response::Done)
 }

@@ -101,7 +101,8 @@ fn stop(txn: &mut Txn<'_>, member: VolumeId) -> Applied<()> {
     txn.remove(blocks::search(member));
     // No mount may resume with what it knew.
     txn.remove(absence::watch(member));
-    Ok(())
+    remove_all(txn, Key::of(mark::ORPHAN).number(member.0).done())?;
+    super::absences::forget_volume(txn, member)
 }
 
 fn remove_all(txn: &mut Txn<'_>, prefix: Vec<u8>) -> Applied<()> {

@@ -129,6 +129,12 @@ impl VolumesLead {
                 self.waiting.attach(cx, waiter, session, VolumesCommand::Attach { session, volume, client, read_only });
             }
             Request::Resume(resume) => self.waiting.resume(cx, waiter, session, resume),
+            Request::ResumeV2(resume, footprint) => match cx.require(Feature::Footprints) {
+                Ok(()) => {
+                    self.waiting.attach(cx, waiter, session, VolumesCommand::ResumeV2 { session, resume, footprint })
+                }
+                Err(error) => cx.refuse(waiter.asker, error),
+            },
             Request::ReportUses(report) if is_watched(cx, session) => {
                 cx.propose(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
             }

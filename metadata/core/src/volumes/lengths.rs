@@ -43,12 +43,14 @@ pub(super) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, 
 }
 
 /// Passes an ended session's reservation to the service if it held a write lease and the length may have grown.
-pub(super) fn hand_over(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, bound: u64) {
+pub(super) fn hand_over(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, bound: u64) -> Applied<()> {
+    let is_needed = row.links > 0 || op.keepers(inode)?.0.contains(&op.session);
     // No session can have written beyond an unfinished trim.
-    if op.rights.has(Rights::DEFER_SIZE) && row.links > 0 && row.trim.is_none() && bound > row.size {
+    if op.rights.has(Rights::DEFER_SIZE) && is_needed && row.trim.is_none() && bound > row.size {
         row.bind(SessionId::SERVICE, bound);
         op.txn.put_raw(mark::bound(SessionId::SERVICE, op.volume, inode), mark::writer(op.session));
     }
+    Ok(())
 }
 
 /// Applies recovered lengths.

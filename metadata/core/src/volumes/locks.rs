@@ -155,7 +155,7 @@ impl LockWaits {
     }
 
     /// The sessions that hold locks which another session is waiting for or was recently refused.
-    pub(super) fn holders_wanted(&mut self, cx: &VolumesContext<'_>) -> BTreeMap<SessionId, Claim> {
+    pub(super) fn holders_wanted(&mut self, cx: &VolumesContext<'_>) -> Vec<(SessionId, Claim)> {
         let now = cx.ticks;
         self.locks_wanted.retain(|_, (_, at)| now < *at + WANTED_TICKS);
         let nothing = Batch::new();

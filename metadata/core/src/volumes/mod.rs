@@ -11,6 +11,7 @@ mod absences;
 pub(crate) mod context;
 mod deletion;
 mod families;
+mod findings;
 mod following;
 mod generations;
 pub(crate) mod growth;
@@ -38,8 +39,10 @@ mod reply_cache;
 mod rows;
 mod sessions;
 mod snapshotting;
+mod succession;
 mod surveys;
 mod takeovers;
+mod traces;
 mod unflushed;
 mod waiting;
 
@@ -51,6 +54,7 @@ use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
 use crate::session_table::{InVolume, SessionTable};
 use crate::tables::inode::{self, InodeRow};
+use crate::tables::kept::{self, KeptRow};
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::level::{self, LevelRow};
 use crate::tables::lock;
@@ -62,7 +66,7 @@ use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
-use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::{Grant, Rights, Scope};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -86,6 +90,8 @@ pub(crate) struct Volumes {
     leases: LoggedLeases,
     /// Opens for writing.
     writers: BTreeSet<(VolumeId, InodeId, SessionId)>,
+    /// The ended sessions whose files are kept, and until when.
+    kept: BTreeMap<SessionId, Timestamp>,
     changed: Changed,
 }
 
@@ -129,6 +135,11 @@ impl Volumes {
     /// The first family that has rows to sweep.
     pub(crate) fn first_unswept(&self) -> Option<VolumeId> {
         self.unswept.first().copied()
+    }
+
+    /// The ended sessions whose files are kept, and until when.
+    pub(crate) fn kept(&self) -> &BTreeMap<SessionId, Timestamp> {
+        &self.kept
     }
 
     /// Volumes that were deleted.
@@ -266,6 +277,13 @@ impl Volumes {
                 let (volume, inode) = lease::place(key);
                 self.leases.remove(volume, inode.into(), Rights::WRITE);
             }
+            (kept::KEPT, value) if key.starts_with(&kept::sessions()) => {
+                let session = SessionId(number_at(key, 1));
+                match value {
+                    Some(value) => self.kept.insert(session, decode::<KeptRow>(key, value)?.until),
+                    None => self.kept.remove(&session),
+                };
+            }
             (mark::OPENER, value) => self.follow_opener(key, value),
             (mark::BOUND, value) if number_at(key, 0) == SessionId::SERVICE.0 => {
                 let file = mark::volume_and_inode(key);
@@ -294,7 +312,7 @@ impl Machine for Volumes {
             versions::FAMILY,
         ]
         .map(|table| vec![table]);
-        for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE)]) {
+        for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE), kept::sessions()]) {
             for pair in view.range(KeyRange::prefix(prefix)) {
                 let (key, value) = pair?;
                 machine.follow_row(&key, Some(&value))?;
@@ -323,9 +341,12 @@ impl Machine for Volumes {
             VolumesCommand::Attach { session, volume, client, read_only } => {
                 sessions::attach(txn, context, *session, volume, client, *read_only)?
             }
-            VolumesCommand::Resume { session, resume } => {
+            VolumesCommand::ReleaseKept { session } => absences::release_kept(txn, context, *session)?,
+            VolumesCommand::Resume { session, resume } | VolumesCommand::ResumeV2 { session, resume, .. } => {
+                let footprint = command.resume().and_then(|(_, footprint)| footprint);
                 let repeated = txn.get_raw(&session::key(*session))?.is_some();
-                return Ok(Output { repeated, ..Output::done(at, sessions::resume(txn, context, *session, resume)?) });
+                let resumed = sessions::resume(txn, context, *session, resume, footprint)?;
+                return Ok(Output { repeated, ..Output::done(at, resumed) });
             }
             VolumesCommand::Squashed { session, attach } => {
                 txn.put_raw(session::squashed(*session), bytes::Bytes::new());
@@ -368,7 +389,7 @@ impl Machine for Volumes {
             }
             VolumesCommand::Park { sessions } => sessions::park(txn, context, sessions)?,
             VolumesCommand::Limit { volume, version, limits, open } => limit(txn, *volume, *version, *limits, *open)?,
-            VolumesCommand::RaiseLevel { to } => raise_level(txn, *to)?,
+            VolumesCommand::RaiseLevel { to } => raise_level(txn, at, *to)?,
             VolumesCommand::SearchHoles { volume, rows } => {
                 recount_queue::search(txn, context.stamp, *volume, *rows as usize)?
             }
@@ -397,7 +418,7 @@ impl Machine for Volumes {
     }
 }
 
-fn raise_level(txn: &mut Txn<'_>, to: Level) -> Applied<Response> {
+fn raise_level(txn: &mut Txn<'_>, at: LogIndex, to: Level) -> Applied<Response> {
     let from = txn.level()?;
     let gains = |feature| !from.has(feature) && to.has(feature);
     if gains(Feature::BlockCounts) {
@@ -405,6 +426,9 @@ fn raise_level(txn: &mut Txn<'_>, to: Level) -> Applied<Response> {
     }
     if gains(Feature::LeftoverPurges) {
         families::sweep_chunks_again(txn)?;
+    }
+    if gains(Feature::Footprints) {
+        traces::begin(txn, at);
     }
     txn.put(level::key(), &LevelRow(from.max(to)));
     Ok(Response::Done)

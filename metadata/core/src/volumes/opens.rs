@@ -23,7 +23,7 @@ use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::guard::{GUARD_WAIT, Intent};
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A request waiting until a file can be opened.
@@ -118,7 +118,7 @@ impl OpenWaits {
     }
 
     /// The sessions whose opens block a waiting request.
-    pub(super) fn openers_wanted(&self, cx: &VolumesContext<'_>) -> BTreeMap<SessionId, Claim> {
+    pub(super) fn openers_wanted(&self, cx: &VolumesContext<'_>) -> Vec<(SessionId, Claim)> {
         let holders = |wait: &OpenWait| {
             let claim = (wait.session, wait.since);
             holders_of(cx, wait).unwrap_or_default().into_iter().map(move |holder| (holder, claim))

@@ -47,6 +47,7 @@ pub(crate) enum Work {
     Grant(SessionId),
     End,
     EndStep(SessionId),
+    ReleaseKept(SessionId),
     Park,
     Cleaned,
     Drop(holdfast_types::VolumeId),

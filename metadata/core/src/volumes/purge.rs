@@ -495,7 +495,7 @@ impl Cleaner {
         };
         let (kept, ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
             .into_iter()
-            .partition(|held| held.request.needs_end_of().is_some_and(|inode| waits(held.request.session, inode)));
+            .partition(|held| held.request.needs_ends_of().into_iter().any(|inode| waits(held.request.session, inode)));
         let (kept_reads, reads): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held_reads)
             .into_iter()
             .partition(|(_, session, inode)| trimming(*session, *inode));
@@ -526,18 +526,19 @@ impl Cleaner {
     }
 
     /// The sessions whose reservations block another session's.
-    pub(super) fn at_ends_of_files(&self, cx: &VolumesContext<'_>) -> BTreeMap<SessionId, Claim> {
+    pub(super) fn at_ends_of_files(&self, cx: &VolumesContext<'_>) -> Vec<(SessionId, Claim)> {
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let sessions = cx.volumes.machine.sessions();
-        let waited_for = |Held { request, since }: &Held| {
-            let inode = request.needs_end_of()?;
+        let waited_for = |(Held { request, since }, inode): (&Held, InodeId)| {
             let volume = sessions.get(&request.session)?.volume;
             let file: Option<InodeRow> = txn.get(&inode::key(volume, inode)).unwrap_or_default();
             let claim = (request.session, *since);
             Some(in_the_way(&file?, request.session).map(|holder| (holder, claim)).collect::<Vec<_>>())
         };
-        self.held.iter().filter_map(waited_for).flatten().collect()
+        let ends =
+            self.held.iter().flat_map(|held| held.request.needs_ends_of().into_iter().map(move |inode| (held, inode)));
+        ends.filter_map(waited_for).flatten().collect()
     }
 }
 

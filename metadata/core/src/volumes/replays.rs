@@ -3,32 +3,47 @@
 //! Invariants:
 //! * The session gets all leases or none, in the command that checks the uses since its mount fell silent.
 //! * Other sessions may keep a leased file open for reading, and locked. Their reads wait for the release.
+//! * The lease of a shared log is a turn. No other session has reserved its end, so the size in the answer stays.
 //! * A repeated request gets the same answer, because a new worker cannot know whether the first was applied.
 
 use super::absences;
-use crate::error::Applied;
-use crate::ops::{Op, lease_rows};
+use crate::error::{Applied, Fail};
+use crate::ops::{Op, in_the_way, lease_rows};
 use crate::tables::absence::{self, AbsenceRow, ReplayRow, UncommittedRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
 use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::footprint::{Footprint, LogEnd};
 use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::replay::{Regain, Regained};
 use holdfast_wire::resume::CLAIMED_MAX;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Applies a `Regain` of the log entry `at`.
+/// Applies a `Regain`, or with a footprint a `RegainShared`, of the log entry `at`.
 ///
 /// # Errors
 /// `Stale`, if another session may have changed one of the inodes, or the records to tell are gone.
-pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Applied<Outcome> {
+pub(super) fn regain(
+    op: &mut Op<'_, '_>,
+    at: LogIndex,
+    regain: &Regain,
+    footprint: Option<&Footprint>,
+) -> Applied<Outcome> {
     if regain.inodes.len() + regain.if_volume_held.len() > CLAIMED_MAX
         || regain.entries.len().max(regain.written.len()) > CLAIMED_MAX
+        || footprint.is_some_and(Footprint::is_too_large)
     {
         return Err(NamespaceError::Invalid.into());
+    }
+    for log in footprint.iter().flat_map(|footprint| &footprint.logs) {
+        let row: Option<InodeRow> = op.txn.get(&inode::key(op.volume, log.inode))?;
+        if row.is_some_and(|row| in_the_way(&row, op.session).next().is_some()) {
+            return Err(Fail::Wait);
+        }
     }
     let stale = NamespaceError::Stale;
     let replay: ReplayRow = op.txn.get(&absence::replay(op.session))?.ok_or(stale)?;
@@ -40,27 +55,69 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
     }
     if let ReplayRow::Awaited { previous } = replay {
         let inodes = touched(op, regain, origin.had_volume)?;
-        if !absences::are_unchanged(op.txn, previous, &inodes)? {
+        let none = Footprint::default();
+        let footprint = footprint.unwrap_or(&none);
+        if !absences::may_replay(op.txn, previous, regain, footprint, &inodes)? {
             return Err(stale.into());
         }
-        let mut leased = Vec::new();
-        let written = regain.written.iter().collect::<BTreeSet<_>>();
-        for inode in inodes {
-            let Some(row) = op.txn.get::<InodeRow>(&inode::key(op.volume, inode))? else { continue };
-            if is_written_elsewhere(op, inode, &row)? || (written.contains(&inode) && is_guarded_elsewhere(op, inode)?)
-            {
-                holdfast_types::probe!("no replay of a file in use elsewhere");
-                return Err(stale.into());
-            }
-            leased.push(inode);
-        }
-        for inode in &leased {
-            op.grant_lease(Scope::Inode(*inode), Rights::WRITE, at)?;
-        }
-        absences::replay_granted(op, at, &leased)?;
+        grant(op, at, regain, footprint, inodes)?;
     }
-    let is_batch_applied = regain.batch.is_some_and(|sequence| batches.contains(&sequence));
-    Ok(Outcome::Regained(Regained { is_batch_applied, held_volume: origin.had_volume }))
+    let is_applied = |sequence: Option<_>| sequence.is_some_and(|sequence| batches.contains(&sequence));
+    let regained = Regained { is_batch_applied: is_applied(regain.batch), held_volume: origin.had_volume };
+    let Some(footprint) = footprint else {
+        // A worker of an earlier release has taken over, and would write a log's appends to their old offsets.
+        if op.txn.level()?.has(Feature::Footprints) && has_turn(op, &regain.written)? {
+            return Err(stale.into());
+        }
+        return Ok(Outcome::Regained(regained));
+    };
+    let mut ends = Vec::new();
+    for log in &footprint.logs {
+        let attributes = op.inode(log.inode)?.attributes(log.inode, op.session);
+        ends.push(LogEnd { attributes, is_commit_applied: is_applied(log.commit) });
+    }
+    Ok(Outcome::RegainedShared(regained, ends))
+}
+
+/// Grants the leases of the inodes that exist, unless another session is in the way.
+fn grant(
+    op: &mut Op<'_, '_>,
+    at: LogIndex,
+    regain: &Regain,
+    footprint: &Footprint,
+    inodes: BTreeSet<InodeId>,
+) -> Applied<()> {
+    let written = regain.written.iter().collect::<BTreeSet<_>>();
+    let logs: BTreeMap<_, _> = footprint.logs.iter().map(|log| (log.inode, log)).collect();
+    let mut leased = Vec::new();
+    for inode in inodes {
+        let Some(row) = op.txn.get::<InodeRow>(&inode::key(op.volume, inode))? else { continue };
+        let log = logs.get(&inode);
+        let is_taken = match log {
+            Some(_) => !row.late.is_empty() || op.leased_elsewhere(inode)?.is_some(),
+            None => is_written_elsewhere(op, inode, &row)?,
+        };
+        let reopens = log.is_some_and(|log| log.has_writers);
+        if is_taken || ((reopens || written.contains(&inode)) && is_guarded_elsewhere(op, inode)?) {
+            holdfast_types::probe!("no replay of a file in use elsewhere");
+            return Err(NamespaceError::Stale.into());
+        }
+        if reopens {
+            op.add_opener(inode, Access::Write)?;
+        }
+        op.grant_lease(Scope::Inode(inode), if log.is_some() { Rights::APPEND } else { Rights::WRITE }, at)?;
+        leased.push(inode);
+    }
+    absences::replay_granted(op, at, &leased)
+}
+
+fn has_turn(op: &Op<'_, '_>, files: &[InodeId]) -> Applied<bool> {
+    for inode in files {
+        if lease_rows::is_turn(op.txn, op.session, op.volume, *inode)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The inodes that the replay changes.

@@ -125,7 +125,8 @@ fn apply(
     let volume = row.volume;
     let mut op = Op { rights: row.lease.rights(), ..Op::new(txn, volume, session, context) };
     let result = match mutation {
-        Mutation::Regain(regain) => replays::regain(&mut op, context.index, regain),
+        Mutation::Regain(regain) => replays::regain(&mut op, context.index, regain, None),
+        Mutation::RegainShared(regain, footprint) => replays::regain(&mut op, context.index, regain, Some(footprint)),
         _ => op.mutate(mutation, context.index),
     };
     match result {

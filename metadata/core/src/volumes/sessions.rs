@@ -20,6 +20,7 @@ use crate::tables::{Key, number_at, versions};
 use crate::txn::Txn;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, VolumeRecord};
@@ -94,17 +95,18 @@ pub(super) fn resume(
     context: &Context<'_>,
     session: SessionId,
     resume: &Resume,
+    footprint: Option<&Footprint>,
 ) -> Applied<Response> {
     let Resume { volume: record, client, read_only, claim } = resume;
     let volume = record.id;
     let is_retry = txn.get_raw(&session::key(session))?.is_some();
     if !is_retry && txn.get_raw(&session::ended(session))?.is_none() {
-        absences::check(txn, volume, client, claim)?;
+        absences::check(txn, volume, client, claim, footprint)?;
     }
     let attached = attach(txn, context, session, record, client, *read_only)?;
     if !is_retry {
         let mut op = Op::new(txn, volume, session, context);
-        absences::restore(&mut op, context.index, claim)?;
+        absences::restore(&mut op, context.index, claim, footprint)?;
     }
     absences::answer(txn, volume, claim, attached)
 }
@@ -306,7 +308,7 @@ fn make_stale(
     ensure!(reach > 0, "{volume}: {inode} does not list the size reservation of {session}");
     row.stale_bound = row.stale_bound.max(reach);
     let mut op = Op { rights, ..Op::new(txn, volume, session, context) };
-    lengths::hand_over(&mut op, inode, &mut row, bound);
+    lengths::hand_over(&mut op, inode, &mut row, bound)?;
     settle_bounds(&mut op, inode, &mut row);
     op.charge(before, row.charges(), 0)?;
     op.put_inode(inode, &row);

@@ -8,6 +8,7 @@
 //! the others are parked:   they end after five minutes, so that the remaining session gets the lease
 //! ```
 //! * A holder that renews is never fenced, however long it takes to release the lease.
+//! * A waiting request ends a silent session only while its own session is heard.
 //! * A new leader restarts every timer.
 //! * An event drives only its own volume, and a tick only the volumes that wait for something.
 //! * A silent session is parked. It loses nothing until another session needs what it holds, or a day has passed.
@@ -16,6 +17,7 @@ mod attaching;
 mod endings;
 mod unmatched;
 
+use super::absences;
 use super::context::VolumesContext;
 use super::generations::Superseded;
 use super::leasing::Leasing;
@@ -47,7 +49,7 @@ const ONE_ACTIVE_TICKS: u64 = ticks(Duration::from_secs(5 * 60));
 const LOOK_TICKS: u64 = 20;
 
 /// The sessions that hold something which others wait for, by what that is.
-pub(super) type Blockers = [(BTreeMap<SessionId, Claim>, Wanted); 4];
+pub(super) type Blockers = [(Vec<(SessionId, Claim)>, Wanted); 4];
 
 /// The leader's in-memory state of sessions.
 #[derive(Debug, Default)]
@@ -111,6 +113,7 @@ impl Waiting {
 
     /// Records that a session is alive.
     pub(super) fn heard_session(&mut self, cx: &mut VolumesContext<'_>, session: SessionId) {
+        cx.liveness.note_return(session, cx.volumes.machine.sessions(), cx.ticks);
         cx.liveness.hear(session, cx.ticks);
         self.endings.hear(session);
     }
@@ -232,6 +235,7 @@ impl Waiting {
                 self.look_at_silence(cx);
             }
             self.look_who_is_wanted(cx, wanted(cx));
+            release_kept_files(cx);
             let mut sessions = self.unmatched.changed_in_shard_0(cx);
             sessions.extend(self.unmatched.all());
             self.reconcile(cx, sessions);
@@ -258,11 +262,15 @@ impl Waiting {
         cx.liveness.retain(|session| rows.contains_key(&session));
     }
 
-    /// Ends the silent sessions whose resources are wanted.
+    /// Ends the silent sessions whose resources a live session wants.
     fn look_who_is_wanted(&mut self, cx: &VolumesContext<'_>, wanted: Blockers) {
         for (holder, (by, since), what) in
             wanted.into_iter().flat_map(|(all, what)| all.into_iter().map(move |(holder, claim)| (holder, claim, what)))
         {
+            // A request outlives its host's link, and the two hosts may be behind the same switch.
+            if !cx.liveness.is_present(by, cx.ticks) {
+                continue;
+            }
             self.takeovers.request_end(cx, holder, Some(by), since);
             let row = cx.volumes.machine.sessions().get(&holder).filter(|row| row.phase == Phase::Attached);
             if row.is_some_and(|row| cx.is_session_silent(holder, row)) {
@@ -390,6 +398,15 @@ impl Waiting {
         if let Some(row) = cx.volumes.machine.sessions().get(&session) {
             self.fenced.insert(session);
             self.due.insert(row.volume);
+        }
+    }
+}
+
+/// Releases the files that are kept for mounts which will not come back.
+fn release_kept_files(cx: &mut VolumesContext<'_>) {
+    for (session, until) in cx.volumes.machine.kept().clone() {
+        if cx.stamp() > until || cx.look(|txn| absences::may_need_files(txn, session)) == Ok(false) {
+            cx.propose_own(Work::ReleaseKept(session), VolumesCommand::ReleaseKept { session });
         }
     }
 }

@@ -18,8 +18,13 @@ const OVER_BY: Duration = Duration::from_secs(120);
 /// Deadline for each call. It is shorter than the timeout of a silent session, which would also free the files.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(8);
 
-pub(super) const WRITES: OpenMode =
-    OpenMode { write: true, append: false, durable: holdfast_client_core::Durability::Buffered, keep_atime: false };
+pub(super) const WRITES: OpenMode = OpenMode {
+    write: true,
+    append: false,
+    durable: holdfast_client_core::Durability::Buffered,
+    keep_atime: false,
+    may_exist: false,
+};
 
 impl Sim {
     /// Mounts a host with a recovery journal, so that its worker can restart.

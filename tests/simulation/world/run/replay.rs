@@ -160,8 +160,11 @@ impl Sim {
 
     /// Whether the leader has refused a replay.
     fn was_replay_refused(&self) -> bool {
-        let mut regains =
-            self.record.mutations.values().filter(|record| matches!(record.mutation, Mutation::Regain(_)));
+        let mut regains = self
+            .record
+            .mutations
+            .values()
+            .filter(|record| matches!(record.mutation, Mutation::Regain(_) | Mutation::RegainShared(..)));
         regains.any(|record| matches!(record.returned, Some((.., Err(_)))))
     }
 

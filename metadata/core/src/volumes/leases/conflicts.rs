@@ -147,7 +147,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
         Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
         Mutation::TakeTurn { inode, .. } => vec![(Target::Inode(*inode), Use::TakeTurn)],
-        Mutation::Regain(regain) => {
+        Mutation::Regain(regain) | Mutation::RegainShared(regain, _) => {
             let inodes = regain.inodes.iter().chain(&regain.if_volume_held).map(|inode| Target::Inode(*inode));
             let entries = regain.entries.iter().map(|(parent, name)| Target::Entry(*parent, name));
             inodes.chain(entries).map(|target| (target, Use::Regain)).collect()

@@ -52,11 +52,16 @@ impl MutationRequest {
         if let Mutation::TakeTurn { inode, .. } = self.mutation()? { Some(*inode) } else { None }
     }
 
-    /// The file whose end it reserves or sets. It waits while another session may be writing there.
-    pub(crate) fn needs_end_of(&self) -> Option<InodeId> {
-        match self.mutation()? {
-            Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. } => set.size.map(|_| *inode),
-            _ => self.reserves(),
+    /// The files whose ends it reserves or sets. It waits while another session may be writing there.
+    pub(crate) fn needs_ends_of(&self) -> Vec<InodeId> {
+        match self.mutation() {
+            Some(Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. })
+                if set.size.is_some() =>
+            {
+                vec![*inode]
+            }
+            Some(Mutation::RegainShared(_, footprint)) => footprint.logs.iter().map(|log| log.inode).collect(),
+            _ => Vec::from_iter(self.reserves()),
         }
     }
 }

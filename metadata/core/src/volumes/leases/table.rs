@@ -291,7 +291,7 @@ impl LeaseTable {
     }
 
     /// The holders whose release another session requires, each with that session and the start of the recall.
-    pub(crate) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
+    pub(crate) fn blocking_holders(&self, view: &View<'_>) -> Vec<(SessionId, (SessionId, Instant))> {
         self.logged_recalls.blocking_holders(view)
     }
 

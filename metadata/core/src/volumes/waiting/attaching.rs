@@ -104,12 +104,15 @@ impl Newcomers {
     ) {
         let (volume, client) = match &command {
             VolumesCommand::Attach { volume, client, .. } => (volume.id, client.clone()),
-            VolumesCommand::Resume { resume, .. } => (resume.volume.id, resume.client.clone()),
+            VolumesCommand::Resume { resume, .. } | VolumesCommand::ResumeV2 { resume, .. } => {
+                (resume.volume.id, resume.client.clone())
+            }
             _ => return,
         };
         // A mount that cannot resume must not disturb other sessions. `apply` makes the decision.
-        let is_refused = matches!(&command, VolumesCommand::Resume { resume, .. }
-            if cx.look(|txn| absences::check(txn, volume, &client, &resume.claim)).is_err());
+        let is_refused = command.resume().is_some_and(|(resume, footprint)| {
+            cx.look(|txn| absences::check(txn, volume, &client, &resume.claim, footprint)).is_err()
+        });
         let since = cx.ticks;
         let asked = cx.now;
         let refused_from = cx.ticks + LEAVING_TICKS;
@@ -130,14 +133,14 @@ impl Newcomers {
     ) {
         let Some(attaching) = self.attaching.get_mut(&session) else { return };
         let asker = attaching.waiter.asker;
-        let resumes = matches!(attaching.command, VolumesCommand::Resume { .. });
+        let resumes = attaching.command.resume().is_some();
         match outcome {
             Outcome::Applied(output) => {
                 if resumes && let Err(error) = output.result {
                     self.attaching.remove(&session);
                     return refuse_resume(cx, endings, asker, session, error);
                 }
-                if let VolumesCommand::Resume { resume, .. } = &attaching.command
+                if let Some((resume, _)) = attaching.command.resume()
                     && output.result.is_ok()
                     && !output.repeated
                 {

@@ -34,17 +34,10 @@ struct Outstanding {
     begun: Instant,
     /// The tick at which a request last waited for it.
     requested: u64,
-    /// The last session that could not go on without the release.
-    required_by: Option<Requester>,
+    /// The sessions that cannot go on without the release, each with the tick of its request.
+    required_by: BTreeMap<SessionId, u64>,
     /// An answer to a renewal has named it. That answer may be lost, so each later one repeats it.
     sent: bool,
-}
-
-/// A session, and the tick of its request.
-#[derive(Clone, Copy, Debug)]
-struct Requester {
-    session: SessionId,
-    tick: u64,
 }
 
 /// The recalls of the leases that the log records.
@@ -81,11 +74,11 @@ impl LoggedRecalls {
         }
         let recall = self.outstanding.entry(place).or_insert_with(|| {
             out.counters.delegations_recalled += 1;
-            Outstanding { since: now, begun: view.now, requested: now, required_by: None, sent: false }
+            Outstanding { since: now, begun: view.now, requested: now, required_by: BTreeMap::new(), sent: false }
         });
         recall.requested = now;
         if let Some(session) = required_by.filter(|by| *by != holder) {
-            recall.required_by = Some(Requester { session, tick: now });
+            recall.required_by.insert(session, now);
         }
         !recall.sent
     }
@@ -106,12 +99,13 @@ impl LoggedRecalls {
     }
 
     /// The holders whose release another session requires, each with that session and the start of the recall.
-    pub(super) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
-        let blocking = |(place, recall): (&Place, &Outstanding)| {
-            let by = recall.required_by.filter(|by| view.ticks <= by.tick + UNREQUESTED_TICKS)?;
-            Some((holder_of(view, *place)?, (by.session, recall.begun)))
-        };
-        self.outstanding.iter().filter_map(blocking).collect()
+    pub(super) fn blocking_holders(&self, view: &View<'_>) -> Vec<(SessionId, (SessionId, Instant))> {
+        let mut blocking = Vec::new();
+        for (place, recall) in &self.outstanding {
+            let Some(holder) = holder_of(view, *place) else { continue };
+            blocking.extend(recall.required_by.keys().map(|by| (holder, (*by, recall.begun))));
+        }
+        blocking
     }
 
     /// Whether any of a session's leases on inodes is recalled.
@@ -161,6 +155,9 @@ impl LoggedRecalls {
     /// Drops the recalls that no request waits for any more, and the contention that has expired.
     pub(super) fn tick(&mut self, now: u64) {
         self.outstanding.retain(|_, recall| now <= recall.requested + UNREQUESTED_TICKS);
+        for recall in self.outstanding.values_mut() {
+            recall.required_by.retain(|_, tick| now <= *tick + UNREQUESTED_TICKS);
+        }
         self.contended.retain(|_, until| now < *until);
     }
 }

@@ -1,0 +1,197 @@
+//! Notes how the mount uses files and names, and states that when its session ends. See [`holdfast_wire::footprint`].
+//!
+//! Invariant: a file counts as a shared log only if all that it may lack is a run of whole appends, and the leader can
+//! tell which of them it has.
+
+use super::context::Context;
+use super::requester::Requester;
+use crate::call::{Call, CallId, Reopened, Reply};
+use crate::file::{File, Files, Guards, Then, retained};
+use crate::journal::LostFile;
+use crate::recovery::{Moment, Statement, Tail};
+use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Timestamp};
+use holdfast_wire::footprint::{Footprint, LockName, SharedDirectory, SharedLog};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
+use holdfast_wire::metadata::Request;
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+// ---- while the session lives ----
+
+fn moment(cx: &Requester<'_>) -> Moment {
+    let now = cx.now();
+    Moment { now, is_in_touch: !cx.leases.needs_read_leases() || cx.leases.read_ttl(now).is_some() }
+}
+
+/// The mount appends `[start, end)` to a file, at `stamp` by the leader's clock.
+pub(super) fn on_append(cx: &mut Requester<'_>, file: &Attributes, start: u64, end: u64, stamp: Timestamp) {
+    let moment = moment(cx);
+    if cx.leases.only_appends(file.inode) {
+        cx.notes.company.on_turn(file.inode, moment);
+    }
+    let age = u64::try_from(stamp.as_nanos().abs_diff(file.mtime.as_nanos())).unwrap_or(u64::MAX);
+    cx.notes.company.on_append(file, start, end, Duration::from_nanos(age), moment);
+}
+
+/// A mutation has succeeded, here or at the leader.
+pub(super) fn on_mutation(cx: &mut Requester<'_>, caller: Option<CallId>, mutation: &Mutation, outcome: &Outcome) {
+    let may_exist = match caller.and_then(|id| cx.sink.calls.get(id)) {
+        Some(Call::Create { exclusive, open: Some(mode), .. }) => mode.may_exist || !exclusive,
+        _ => false,
+    };
+    cx.notes.lock_names.on_mutation(mutation, outcome, may_exist);
+    let moment = moment(cx);
+    cx.notes.company.on_mutation(mutation, moment);
+}
+
+/// The leader has answered a request at `at`.
+pub(super) fn on_answer(
+    cx: &mut Requester<'_>,
+    caller: Option<CallId>,
+    request: &Request,
+    at: LogIndex,
+    outcome: &Outcome,
+) {
+    if let Request::Mutate(mutation) = request {
+        cx.notes.company.on_committed(at);
+        on_mutation(cx, caller, mutation, outcome);
+    }
+    if let Outcome::Attributes { attributes } | Outcome::Entry { attributes } | Outcome::Turn { attributes } = outcome
+        && attributes.kind == FileKind::Directory
+        && !cx.leases.covers(attributes.inode, Rights::CHANGE)
+        && !cx.changes.touches(attributes.inode)
+    {
+        cx.notes.company.on_directory(attributes, at, cx.sink.now());
+    }
+}
+
+// ---- at its end ----
+
+/// What the ended session has left.
+pub(super) struct Left<'a> {
+    pub files: &'a Files,
+    pub guards: &'a Guards,
+    pub handles: &'a [Reopened],
+    pub lost: &'a [LostFile],
+    /// The inodes that its asynchronous operations change.
+    pub changed: &'a BTreeSet<InodeId>,
+    /// Whether it was still taking over from a previous worker or session.
+    pub was_recovering: bool,
+}
+
+pub(super) fn state(cx: &Context, left: &Left<'_>) -> Statement {
+    let mut names: BTreeMap<InodeId, BTreeSet<&FileName>> = BTreeMap::new();
+    for (parent, name) in uncommitted(cx).flat_map(Mutation::changed_entries) {
+        names.entry(parent).or_default().insert(name);
+    }
+    // The leader may lack these. Their directories are claimed instead.
+    let is_committed = |lock: &LockName| names.get(&lock.parent).is_none_or(|names| !names.contains(&lock.name));
+    let with_removal = |lock: LockName| {
+        let removes = |mutation: &Mutation| {
+            mutation.changed_entries().any(|entry| entry == (lock.parent, &lock.name))
+                && mutation.removed_entry().is_some()
+        };
+        let removal = sent(cx).find(|(_, mutation)| removes(mutation)).map(|(sequence, _)| sequence);
+        LockName { removal, ..lock }
+    };
+    let is_only_read = |inode: &InodeId| left.files.get(*inode).is_some_and(|file| !file.open.has_writers());
+    let mut footprint = Footprint {
+        contact: cx.notes.contact(),
+        programs: left
+            .guards
+            .inodes()
+            .filter(|inode| left.guards.needed(*inode).is_some())
+            .filter(is_only_read)
+            .collect(),
+        lock_names: cx.notes.lock_names.iter().filter(is_committed).map(with_removal).collect(),
+        has_all_lock_names: cx.notes.lock_names.is_complete(),
+        ..Footprint::default()
+    };
+    let mut tails = BTreeMap::new();
+    if left.was_recovering || !cx.metadata.cluster.has(Feature::Footprints) {
+        return Statement { footprint, tails };
+    }
+    for (log, tail) in left.files.iter().filter_map(|file| shared_log(cx, left, file)) {
+        footprint.logs.push(log);
+        tails.insert(log.inode, tail);
+    }
+    for (inode, names) in names.into_iter().filter(|(inode, _)| cx.notes.company.is_shared(*inode)) {
+        let sets = |mutation: &Mutation| matches!(mutation, Mutation::SetAttributes { inode: of, .. } if *of == inode);
+        if !uncommitted(cx).any(sets) {
+            footprint.directories.push(SharedDirectory { inode, names: names.into_iter().cloned().collect() });
+        }
+    }
+    Statement { footprint, tails }
+}
+
+/// The unanswered mutations that the leader may have.
+fn sent(cx: &Context) -> impl Iterator<Item = (Sequence, &Mutation)> {
+    cx.metadata.requests().filter_map(|pending| match &pending.request {
+        Request::Mutate(mutation) => Some((pending.sequence?, mutation)),
+        _ => None,
+    })
+}
+
+/// The asynchronous operations without a confirmed commit.
+fn uncommitted(cx: &Context) -> impl Iterator<Item = &Mutation> {
+    let sent = cx.metadata.requests().flat_map(|pending| match &pending.request {
+        Request::Mutate(Mutation::AsyncOps { changes, .. }) => changes.as_slice(),
+        _ => &[],
+    });
+    sent.chain(cx.log.uncommitted().0).map(|change| &change.mutation)
+}
+
+fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, Tail)> {
+    let inode = file.inode();
+    let has_writers = file.open.has_writers();
+    if !cx.notes.company.is_shared(inode) || !(has_writers || file.has_unsafe_data() || file.needs_commit(false)) {
+        return None;
+    }
+    let only_appends = left.handles.iter().all(|open| open.inode != inode || open.mode.append || !open.mode.write);
+    let is_changing = file.is_gone() || file.queue.has_data_change() || left.changed.contains(&inode);
+    // Under such a lease the leader recovers the size from storage, so the mount cannot know what the file has.
+    if !only_appends || is_changing || left.guards.has(inode) || cx.leases.covers(inode, Rights::DEFER_SIZE) {
+        return None;
+    }
+    let commit = sent(cx).find_map(|(sequence, mutation)| match mutation {
+        Mutation::CommitSize { inode: of, size, .. } if *of == inode => Some((sequence, *size)),
+        _ => None,
+    });
+    let start = file.base().size;
+    let start_if_committed = commit.map_or(start, |(_, size)| size.max(start));
+    let end = if cx.leases.is_contended(inode) { start } else { acknowledged_end(file).max(start) };
+    let tail = Tail { start, start_if_committed, end };
+    let is_whole = [start, start_if_committed, end].iter().all(|offset| cx.notes.company.is_boundary(inode, *offset));
+    let has_bytes = || left.lost.iter().any(|lost| lost.inode == inode && covers(lost, tail));
+    let log = SharedLog { inode, has_writers, commit: commit.map(|(sequence, _)| sequence) };
+    (start == end || (is_whole && has_bytes())).then_some((log, tail))
+}
+
+/// A file's length without the last appends, if their callers still wait.
+fn acknowledged_end(file: &File) -> u64 {
+    file.syncs().iter().rev().fold(file.length(), |end, sync| match sync.then {
+        Then::Reply(Reply::Written { offset, length }) if offset + u64::from(length) == end => offset,
+        _ => end,
+    })
+}
+
+/// Whether the mount has every byte of a tail.
+fn covers(lost: &LostFile, tail: Tail) -> bool {
+    let mut reached = tail.start;
+    for (at, piece) in retained::flatten(&lost.pieces) {
+        if at <= reached {
+            reached = reached.max(at + piece.len() as u64);
+        }
+    }
+    reached >= tail.end
+}
+
+/// The mutation with which an unanswered append at `offset` may have taken effect: 0 if that is unknown, and `None` if
+/// it has not. Only a size commit puts it into a shared log, and the replay leaves it out.
+pub(super) fn doubt_of_append(statement: &Statement, inode: InodeId, offset: u64) -> Option<Sequence> {
+    let Some(tail) = statement.tails.get(&inode).filter(|tail| offset >= tail.end) else { return Some(Sequence(0)) };
+    let log = statement.footprint.logs.iter().find(|log| log.inode == inode)?;
+    log.commit.filter(|_| offset < tail.start_if_committed)
+}

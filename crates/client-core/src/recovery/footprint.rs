@@ -1,0 +1,69 @@
+//! The mount's footprint: what it notes while its session lives, and what an attempt to resume keeps of that.
+
+use super::company::Company;
+use super::lock_names::LockNames;
+use crate::file::retained;
+use crate::journal::LostFile;
+use crate::recovery_journal::{Key, Kind};
+use holdfast_types::InodeId;
+use holdfast_wire::footprint::{Contact, Footprint, LogEnd};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The record of a [`Statement`]. Release 0.3.0 does not read it, and resumes by the claim alone.
+pub(crate) const STATEMENT: Key = Key(Kind::Session, 40, 0);
+
+/// What the mount notes in case it is fenced. It outlasts a session, but not a worker.
+#[derive(Default)]
+pub(crate) struct Notes {
+    pub company: Company,
+    pub lock_names: LockNames,
+    /// The last two answers of the leader, the older first.
+    contacts: Option<[Contact; 2]>,
+}
+
+impl Notes {
+    /// The leader has answered an attach or a renewal.
+    pub fn on_contact(&mut self, contact: Contact) {
+        self.contacts = Some([self.contacts.map_or(contact, |[_, newer]| newer), contact]);
+    }
+
+    /// A moment before the mount fell silent. The newest answer may have waited in a socket during a pause.
+    pub fn contact(&self) -> Contact {
+        self.contacts.map(|[older, _]| older).unwrap_or_default()
+    }
+}
+
+/// The footprint at the end of a session.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Statement {
+    pub footprint: Footprint,
+    pub tails: BTreeMap<InodeId, Tail>,
+}
+
+/// The acknowledged appends that a shared log may lack, by their old offsets.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Tail {
+    pub start: u64,
+    /// The start if the unanswered size commit was applied.
+    pub start_if_committed: u64,
+    pub end: u64,
+}
+
+impl Tail {
+    /// Moves the appends that the log lacks to its new end, and drops the other bytes.
+    pub fn relocate(self, lost: &mut LostFile, log: &LogEnd) {
+        let start = if log.is_commit_applied { self.start_if_committed } else { self.start };
+        let pieces = retained::flatten(&std::mem::take(&mut lost.pieces));
+        lost.committed = log.attributes.size;
+        lost.size = lost.committed;
+        for (at, piece) in pieces {
+            let within = |offset: u64| offset.saturating_sub(at).min(piece.len() as u64) as usize;
+            let range = within(start)..within(self.end);
+            if !range.is_empty() {
+                lost.pieces.push((lost.size, piece.slice(range.clone())));
+                lost.size += range.len() as u64;
+            }
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Records in what way sessions change a volume that has absences. Feature level 4.
+//!
+//! Invariants:
+//! * Every written inode counts as altered, unless its mutation is known only to add to it.
+//! * A volume's last removals are recorded even without an absence. Another host can break a lock name before the
+//!   holder is fenced, because a name needs no lease.
+
+use crate::error::Applied;
+use crate::tables::absence::{self, NumberRow, RemovalsRow, UsesRow, WatchRow};
+use crate::tables::entry::{self, EntryRow};
+use crate::tables::{inode, number_at};
+use crate::txn::Txn;
+use holdfast_types::prng::mix;
+use holdfast_types::{FileName, InodeId, LogIndex, SessionId, VolumeId};
+use holdfast_wire::namespace::Mutation;
+use holdfast_wire::resume::Use;
+use std::collections::BTreeSet;
+
+/// Something that a session has done.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Trace<'a> {
+    /// It has changed an inode, other than by writing to the file or changing the directory's entries.
+    Altered(InodeId),
+    /// It has removed a name from a directory.
+    Removed(InodeId, &'a FileName),
+    /// It has made a removed name again.
+    Remade(InodeId, &'a FileName),
+}
+
+impl Trace<'_> {
+    /// The key of its slot, and its number there. Names with the same hash can only keep a mount out.
+    fn place(self, volume: VolumeId) -> (Vec<u8>, InodeId) {
+        let hash = |parent: InodeId, name: &FileName| {
+            InodeId(name.as_bytes().iter().fold(mix(parent.0), |hash, byte| mix(hash ^ u64::from(*byte))))
+        };
+        let (kind, subject) = match self {
+            Self::Altered(inode) => (1, inode),
+            Self::Removed(parent, name) => (2, hash(parent, name)),
+            Self::Remade(parent, name) => (3, hash(parent, name)),
+        };
+        (absence::traces(volume, kind, subject), subject)
+    }
+
+    /// Whether it has happened after an index. `None` if its slot has overflowed.
+    pub(super) fn is_after(self, txn: &Txn<'_>, volume: VolumeId, since: LogIndex) -> Applied<Option<bool>> {
+        let (key, subject) = self.place(volume);
+        let row: UsesRow = txn.get(&key)?.unwrap_or_default();
+        let is_recorded = row.after(subject, since).next().is_some();
+        Ok((is_recorded || row.evicted_write <= since).then_some(is_recorded))
+    }
+
+    fn record(self, txn: &mut Txn<'_>, volume: VolumeId, at: LogIndex, watch: &WatchRow) -> Applied<()> {
+        let (key, subject) = self.place(volume);
+        let mut row: UsesRow = txn.get(&key)?.unwrap_or_default();
+        if row.add(subject, Use::Write, at, watch.newest) {
+            txn.put(key, &row);
+        }
+        Ok(())
+    }
+}
+
+/// Notes that the shard has gained the feature at this index.
+pub(super) fn begin(txn: &mut Txn<'_>, at: LogIndex) {
+    txn.put(absence::traced_from(), &NumberRow(at.0));
+}
+
+/// Whether everything after an index was traced.
+pub(super) fn covers(txn: &Txn<'_>, since: LogIndex) -> Applied<bool> {
+    Ok(txn.get(&absence::traced_from())?.is_none_or(|NumberRow(from)| from <= since.0))
+}
+
+/// Whether a session other than this one has removed a name after an index.
+pub(super) fn has_removal(txn: &Txn<'_>, volume: VolumeId, except: SessionId, since: LogIndex) -> Applied<bool> {
+    let RemovalsRow(last) = txn.get(&absence::removals(volume))?.unwrap_or_default();
+    Ok(last.iter().any(|(session, at)| *session != except && *at > since))
+}
+
+/// Records the traces of a mutation that `txn` has just applied.
+pub(super) fn mutated(
+    txn: &mut Txn<'_>,
+    at: LogIndex,
+    session: SessionId,
+    volume: VolumeId,
+    mutation: &Mutation,
+) -> Applied<()> {
+    if parts(mutation).any(|part| part.removed_entry().is_some()) {
+        let RemovalsRow([newest, older]) = txn.get(&absence::removals(volume))?.unwrap_or_default();
+        let other = if newest.0 == session { older } else { newest };
+        txn.put(absence::removals(volume), &RemovalsRow([(session, at), other]));
+    }
+    let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(()) };
+    for inode in altered(txn, volume, mutation)?.range(..watch.inode_next) {
+        Trace::Altered(*inode).record(txn, volume, at, &watch)?;
+    }
+    let is_known = |(parent, _): &(InodeId, &FileName)| *parent < watch.inode_next;
+    for part in parts(mutation) {
+        if let Some((parent, name)) = part.added_entry().filter(is_known)
+            && Trace::Removed(parent, name).is_after(txn, volume, watch.from)? != Some(false)
+        {
+            Trace::Remade(parent, name).record(txn, volume, at, &watch)?;
+        }
+        if let Some((parent, name)) = part.removed_entry().filter(is_known) {
+            Trace::Removed(parent, name).record(txn, volume, at, &watch)?;
+        }
+    }
+    Ok(())
+}
+
+/// A mutation, and the asynchronous operations in it.
+fn parts(mutation: &Mutation) -> impl Iterator<Item = &Mutation> {
+    let changes = if let Mutation::AsyncOps { changes, .. } = mutation { changes.as_slice() } else { &[] };
+    std::iter::once(mutation).chain(changes.iter().map(|change| &change.mutation))
+}
+
+fn altered(txn: &Txn<'_>, volume: VolumeId, mutation: &Mutation) -> Applied<BTreeSet<InodeId>> {
+    let mut altered = BTreeSet::new();
+    let mut added_to = BTreeSet::new();
+    for part in parts(mutation) {
+        added_to.extend(part.changed_entries().map(|(parent, _)| parent));
+        match part {
+            // Readers send these too.
+            Mutation::SetAccessTimes { .. } | Mutation::Close { .. } => return Ok(altered),
+            Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, .. } | Mutation::CommitSize { inode, .. } => {
+                added_to.insert(*inode);
+            }
+            Mutation::Count { inode, count } if count.freed.is_empty() => _ = added_to.insert(*inode),
+            Mutation::CommitSizes { sizes } => added_to.extend(sizes.iter().map(|size| size.inode)),
+            // One batch may both add to an inode and alter it.
+            Mutation::SetAttributes { inode, .. } | Mutation::Rewrite { inode, .. } => _ = altered.insert(*inode),
+            Mutation::Rename { to_parent, to_name, .. } => {
+                let moved: Option<EntryRow> = txn.get(&entry::key(volume, *to_parent, to_name))?;
+                altered.extend(moved.map(|entry| entry.inode));
+            }
+            _ => {}
+        }
+    }
+    let written = txn.written(inode::INODE).map(|key| InodeId(number_at(key, 1)));
+    altered.extend(written.filter(|inode| !added_to.contains(inode)));
+    Ok(altered)
+}
