@@ -2,7 +2,7 @@
 
 use super::clock::date;
 use crate::shell::quote;
-use holdfast_backup::{Hold, Side, VolumeKey};
+use holdfast_backup::{BackupId, Hold, Side, VolumeKey};
 use holdfast_types::readable;
 use holdfast_wire::branches::Cause;
 use holdfast_wire::scheduler::Target;
@@ -18,6 +18,11 @@ pub fn sides(hold: &Hold) -> String {
         None => return format!("the ids and the times of the backups disagree, as for {kept}; the last is {newest}"),
     };
     format!("{kept} is from before {event}, and may have data that the newest {newest} lacks")
+}
+
+/// Whether a text of [`sides`] is about keeping this backup.
+pub fn keeps(sides: &str, backup: BackupId) -> bool {
+    sides.split_once("backup ").is_some_and(|(_, rest)| rest.starts_with(&backup.to_string()))
 }
 
 fn side(Side { backup, taken, bytes, inodes }: Side) -> String {

@@ -3,6 +3,7 @@
 use super::clock::date;
 use super::common::{LEADER_TIMEOUT, ask_map, print_table, unexpected_response};
 use super::confirm::Prompt;
+use super::holds;
 use super::output::Output;
 use super::schedule::{describe, relabel, require_target};
 use crate::args::{NewStandby, StandbyCommand};
@@ -205,7 +206,10 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
 async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
     let status = get(cluster, name).await?;
     let shown = escape::name(name);
-    let Some(((sides, _), point)) = status.held().zip(status.point()) else {
+    // The error is that of the last run. The current one may have reached another point, which nobody has given up.
+    let held = status.held().zip(status.point());
+    let Some(((sides, _), point)) = held.filter(|((sides, _), point)| holds::keeps(sides, BackupId(point.backup)))
+    else {
         let text = format!("standby {shown} is not held, so there is nothing to accept");
         return output.print(&json!({ "volume": name, "accepted": false }), text);
     };

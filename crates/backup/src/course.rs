@@ -46,7 +46,7 @@ impl Course<'_> {
         let followed = self.followed.map_or_else(|| self.find_source(listing), Ok)?;
         let history = listing.history(followed);
         let lacking = self.point.as_ref().filter(|_| self.may_lack_data).map(|point| history.position(point));
-        let again = history.backups().rfind(|backup| !backup.is_partial() && Some(history.position(backup)) == lacking);
+        let again = history.backups().rfind(|backup| backup.is_faithful() && Some(history.position(backup)) == lacking);
         let next = match self.point.as_ref().map(|point| history.follow(point)) {
             Some((next, Some(hold))) if !self.is_released => return Ok((next.or(again), Some(Obstacle::Held(hold)))),
             Some((next, None)) => next.or(again),

@@ -21,8 +21,8 @@ pub fn of_snapshot(volume: &Labels, origin: &Origin) -> Labels {
     let branches = Branches::of(volume);
     let (own, later) = branches.split_at(origin.order());
     let mut labels = branch_labels(own.last());
-    if !later.is_empty() {
-        labels.insert(PAST_LABEL.into(), String::new());
+    if let Some(since) = later.iter().find(|branch| branch.cause == Cause::DataLoss).or(later.first()) {
+        labels.insert(PAST_LABEL.into(), since.cause.to_string());
     }
     // The volume knows only the source of its last promotion.
     let is_promoted_since = later.iter().any(|branch| branch.cause == Cause::Promotion);
@@ -80,7 +80,8 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
         let is_only_break =
             |fork: Moment| position.branch == origin.position(branch.parent).branch || tip.origin.taken > fork.time;
         let keeps_bytes = branch.cause == Cause::MetadataRestore && branch.intact_until.is_some_and(is_only_break);
-        let written_since = keeps_bytes.then_some(branch.began.time);
+        // What was written after a move is in another family, which the restore may have dropped.
+        let written_since = (keeps_bytes && tip.origin.family == origin.family).then_some(branch.began.time);
         match async { contains(reader, new, &bucket.manifest(tip.id).await?, written_since).await }.await {
             Ok(true) => {
                 descent.add(position);

@@ -72,7 +72,7 @@ impl<'a> Line<'a> {
     }
 
     fn complete(&self) -> impl DoubleEndedIterator<Item = &'a Backup> {
-        self.backups.iter().copied().filter(|backup| !backup.is_partial())
+        self.backups.iter().copied().filter(|backup| backup.is_faithful())
     }
 
     /// The last complete backup. While a prune may yet abort that one, also the last confirmed one.
@@ -155,7 +155,7 @@ impl<'a> History<'a> {
     }
 
     pub fn newest_complete(&self) -> Option<&'a Backup> {
-        self.backups().rfind(|backup| !backup.is_partial())
+        self.backups().rfind(|backup| backup.is_faithful())
     }
 
     /// The last complete backups of all branches but that of `own`, unless the operator has given them up.

@@ -31,7 +31,7 @@ pub fn unkept(backups: &[&Backup], keeps: impl Fn(&[&Backup]) -> Vec<bool>) -> V
         let some: Vec<&Backup> = backups.iter().copied().filter(|backup| is_member(backup)).collect();
         some.iter().zip(keeps(&some)).filter(|(_, is_kept)| *is_kept).map(|(backup, _)| backup.id).collect()
     };
-    let is_certain = |backup: &Backup| !backup.is_partial() && !backup.is_unconfirmed;
+    let is_certain = |backup: &Backup| backup.is_faithful() && !backup.is_unconfirmed;
     let mut kept = &kept_among(&|_| true) | &kept_among(&is_certain);
     // An unconfirmed backup may be about to be aborted, or may only have lost its marker.
     for doubtful in backups.iter().filter(|backup| backup.is_unconfirmed && !backup.is_partial()) {

@@ -3,7 +3,7 @@
 use super::names::{BackupId, RunId};
 use super::tree::Root;
 use holdfast_types::{ClusterId, Timestamp, VolumeId};
-use holdfast_wire::branches::{Branch, BranchKey, Moment, Position};
+use holdfast_wire::branches::{Branch, BranchKey, Cause, Moment, Position};
 use holdfast_wire::namespace::{Labels, Limits};
 use holdfast_wire::open::OpenPolicy;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,8 @@ use std::fmt;
 const PARTIAL_LABEL: &str = "holdfast.io/partial";
 /// The label with a backup's [`Branch`], or 0 for the first. Releases before 0.4.0 do not set it.
 pub const BRANCH_LABEL: &str = "holdfast.io/branch";
-/// The label of a backup of an old snapshot, whose branch the volume had already left.
+/// The label of a backup of an old snapshot, whose branch the volume had already left. Its value is the
+/// [`Cause`] of a later branch, preferably a loss of data.
 pub const PAST_LABEL: &str = "holdfast.io/past-branch";
 
 /// What tells a volume from all others. Its name does not: that may be reused, changed, or taken in another cluster.
@@ -99,6 +100,11 @@ impl Backup {
     /// Whether it lacks data that was damaged in the volume.
     pub fn is_partial(&self) -> bool {
         self.labels.contains_key(PARTIAL_LABEL)
+    }
+
+    /// Whether it may take an older backup's place. A snapshot that has been through a loss of data may have zeros.
+    pub(crate) fn is_faithful(&self) -> bool {
+        !self.is_partial() && self.labels.get(PAST_LABEL).is_none_or(|cause| cause.parse() != Ok(Cause::DataLoss))
     }
 
     /// Whether it records its branch.

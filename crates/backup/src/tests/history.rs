@@ -204,15 +204,33 @@ async fn changes_after_a_break_need_no_decision_only_if_it_has_lost_no_file() {
 }
 
 #[tokio::test]
+async fn a_write_after_a_restore_does_not_hide_the_loss_of_a_moved_volume() {
+    for has_moved in [false, true] {
+        let mut site = Site::new().await;
+        let mut restored = site.restored(1000, 100, true);
+        site.origin.family = VolumeId(has_moved.into());
+        site.overwrite(b"before");
+        let last = site.back_up().await;
+        restored.overwrite(b"after");
+        restored.back_up().await;
+        assert_eq!(restored.pruned().await.contains(&last.id), has_moved);
+    }
+}
+
+#[tokio::test]
 async fn zeros_in_place_of_lost_data_displace_nothing_and_the_right_data_ends_the_hold() {
     let mut site = Site::new().await;
     let good = site.back_up().await;
+    site.leap(5, 5);
     site.start(Cause::DataLoss, None);
+    site.overwrite(&[0; 4]);
+    let of_old_snapshot = site.back_up_snapshot(&site.origin).await;
+    assert_eq!(site.pruned().await, [good.id, of_old_snapshot.id]);
+    assert_eq!(site.after(&good).await.0, None);
     site.files.change(TABLE).is_damaged = true;
     site.back_up().await;
     assert_eq!(site.after(&good).await, (None, "failed"));
     site.files.change(TABLE).is_damaged = false;
-    site.overwrite(&[0; 4]);
     site.back_up().await;
     let labels = site.labels.take();
     let by_old_release = site.back_up().await;
