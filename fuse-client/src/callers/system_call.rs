@@ -111,7 +111,7 @@ impl<'a> WriteCall<'a> {
     }
 
     /// The offset at which the kernel cuts the caller's writes short (`RLIMIT_FSIZE`).
-    pub(super) fn offset_limit(&self) -> u64 {
+    pub fn offset_limit(&self) -> u64 {
         let limits = self.thread.read("limits").unwrap_or_default();
         let limit = limits.lines().find_map(|line| line.strip_prefix("Max file size")?.split_whitespace().next());
         limit.and_then(|limit| limit.parse().ok()).unwrap_or(u64::MAX)
