@@ -8,7 +8,7 @@ use super::{Cluster, branches, snapshots};
 use crate::error::Applied;
 use crate::machine::Context;
 use crate::txn::Txn;
-use holdfast_types::{SessionId, VolumeId};
+use holdfast_types::VolumeId;
 use holdfast_wire::metadata::Response;
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
