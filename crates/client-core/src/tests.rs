@@ -11,6 +11,7 @@ mod delegations;
 mod fake;
 mod fallocate;
 mod files;
+mod footprints;
 mod guards;
 mod herd;
 mod holes;

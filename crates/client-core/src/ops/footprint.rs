@@ -77,7 +77,7 @@ pub(super) struct Left<'a> {
     pub lost: &'a [LostFile],
     /// The inodes that its asynchronous operations change.
     pub changed: &'a BTreeSet<InodeId>,
-    /// Whether it was still taking over from a previous worker or session.
+    /// Whether it was still taking over from a previous worker or session, or had yet to store the writes of one.
     pub was_recovering: bool,
 }
 

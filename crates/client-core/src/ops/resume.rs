@@ -115,7 +115,7 @@ fn suspend(
         handles: &handles,
         lost: &lost,
         changed: &changed,
-        was_recovering,
+        was_recovering: was_recovering || (!written.is_empty() && sharing.unlocks.directories().next().is_some()),
     };
     let statement = footprint::state(cx, &left);
     mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes, &data.files, &statement);

@@ -377,6 +377,23 @@ fn commands_and_rows_about_losses_keep_their_bytes() {
 }
 
 #[test]
+fn rows_of_kept_files_and_traces_keep_their_bytes() {
+    use crate::tables::kept;
+    let mut lines = Lines::default();
+    let (volume, inode, until) = (VolumeId(2), InodeId(3), Timestamp { seconds: 2, nanos: 5 });
+    lines.row("keepers", kept::file(volume, inode), kept::KeepersRow(vec![SESSION]));
+    lines.row("kept", kept::session(SESSION), kept::KeptRow { volume, inodes: vec![inode], until });
+    lines.row("removals", absence::removals(volume), absence::RemovalsRow([(SESSION, LogIndex(6)); 2]));
+    lines.raw("traces", &[&absence::traced_from(), &absence::traces(volume, 1, inode)]);
+    lines.assert_are(concat!(
+        "keepers 68000000000000000000000000000000020000000000000003 01010a\n",
+        "kept 680000000000000001000000000000000a 010201030405\n",
+        "removals 1c00000000000000060000000000000002 010a060a06\n",
+        "traces 1c0000000000000007 1d00000000000000020000000000010003\n",
+    ));
+}
+
+#[test]
 fn rows_of_a_replay_keep_their_bytes() {
     let mut lines = Lines::default();
     let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)], held_writable: true };
