@@ -58,7 +58,7 @@ fn a_request_that_may_unlock_waits_for_the_writes_to_open_files() {
         let (token, _) = open_file(&mut world, "token");
         let (list, handle) = open_file(&mut world, "list");
         world.ask(flock(token, Some(Exclusive))).expect("locked");
-        world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+        world.write(handle, 0, "entry").expect("buffered");
         let call = match kind {
             0 => flock(token, None),
             1 => flock(token, Some(Shared)),
@@ -105,7 +105,6 @@ fn the_recall_of_the_volume_does_not_make_the_writes_wait_for_the_removal() {
     world.at_once(write_at(handle, 0, "entry")).expect("buffered");
     world.at_once(Call::Release { handle }).expect("closed");
     world.at_once(unlink("first")).expect("removed");
-    world.service.holds_volume = false;
     world.service.events.push((1, Event::RecallVolume));
     world.run_until("the recall", |world| world.notices.contains(&Notice::VolumeRecalled { event: 1 }));
     world.step(Input::Invalidated { event: 1 });
@@ -126,7 +125,7 @@ fn the_lease_of_a_lock_file_outlasts_the_writes_under_the_lock() {
     }
     world.run_for(MOMENT);
     world.hold_chunks = true;
-    world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+    world.write(handle, 0, "entry").expect("buffered");
     world.at_once(flock(token, None)).expect("unlocked");
     let is_leased = |world: &World| world.service.write_leases.as_ref().is_some_and(|held| held.contains(&token));
     world.run_for(Duration::from_secs(6));
@@ -141,7 +140,7 @@ fn the_next_owner_on_this_host_does_not_overtake_an_unlock() {
     let mut world = shared();
     let (inode, handle) = open_file(&mut world, "list");
     world.ask(flock(inode, Some(Exclusive))).expect("locked");
-    world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+    world.write(handle, 0, "entry").expect("buffered");
     world.start(flock(inode, None));
     let lock = Lock { owner: 2, ..world.service.locks[0] };
     world.ask(Call::SetLock { inode, lock, wait: false }).expect("locked");
@@ -155,7 +154,7 @@ fn a_stream_does_not_hold_up_an_unlock() {
     let (token, _) = open_file(&mut world, "token");
     let (_, handle) = open_file(&mut world, "stream");
     world.ask(flock(token, Some(Exclusive))).expect("locked");
-    world.at_once(write_at(handle, 0, "x")).expect("buffered");
+    world.write(handle, 0, "x").expect("buffered");
     let unlock = world.start(flock(token, None));
     for offset in 1..200 {
         world.at_once(write_at(handle, offset, "x")).expect("buffered");
