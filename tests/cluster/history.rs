@@ -123,7 +123,7 @@ fn a_standby_whose_backup_is_pruned_keeps_what_it_has_written() {
     lab.run("standby wait copy");
     lab.run("volume limit copy --write-rate 1MiB/s");
     // The import is more than the follower reads ahead and buffers. The moved file is parked meanwhile.
-    lab.within("main", "yes | head -c 160M > import; head -c 1M /dev/urandom > table; mv before zafter");
+    lab.within("main", "head -c 160M <(yes) > import; head -c 1M /dev/urandom > table; mv before zafter");
     back_up(&lab);
     let turn = wait("the follower", || {
         let sessions = lab.json("sessions");
