@@ -1,4 +1,4 @@
-"""Checks of calls for which the kernel asks the mount for no name and no attributes: copies and file handles.
+"""Checks of calls for which the kernel asks the mount for no name, size or position: copies, file handles and io_uring.
 
 Usage: unasked.py FIRST SECOND
 
@@ -13,6 +13,7 @@ from pathlib import Path
 
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../oracle"))
 import linux
+import ring
 
 PUNCH_HOLE, ZERO_RANGE = 3, 16
 
@@ -97,11 +98,22 @@ def the_handle_of_a_new_file_opens_on_another_host(first, second):
             yield f"a removed file's handle: {found}"
 
 
+def a_file_that_io_uring_has_created_keeps_its_position(first, second):
+    calls = ring.Ring()
+    file = calls.open("ring", os.O_WRONLY | os.O_CREAT, dir_fd=os.open(first, os.O_RDONLY))
+    for data in b"first", b"2nd":
+        calls.pwritev(file, [data], -1)
+    if (found := (second / "ring").read_bytes()) != b"first2nd":
+        yield f"two writes through io_uring: {found}"
+
+
 def main(first, second):
     cached = {name: new_source(first / f"cached-{name}", os.O_RDONLY) for name in COPIES}
     input("alone\n")
     direct = {name: new_source(first / f"direct-{name}", os.O_RDWR) for name in COPIES}
     failed = list(the_handle_of_a_new_file_opens_on_another_host(first, second))
+    if ring.is_available():
+        failed += a_file_that_io_uring_has_created_keeps_its_position(first, second)
     for kind, sources in ("cached", cached), ("direct", direct):
         for name, source in sources.items():
             file = f"{kind}-{name}"

@@ -9,7 +9,7 @@ import struct
 
 import linux
 
-_READV, _WRITEV, _FSYNC = 1, 2, 3
+_READV, _WRITEV, _FSYNC, _OPENAT = 1, 2, 3, 18
 _ENTER_GETEVENTS = 1
 _ENTRIES_OFFSET = 0x10000000
 # `struct io_uring_sqe` and `struct io_uring_cqe`.
@@ -36,6 +36,10 @@ class Ring:
         self._queues = mmap.mmap(self._fd, linux.PAGE)
         self._entry = mmap.mmap(self._fd, _REQUEST.size, offset=_ENTRIES_OFFSET)
         self._submitted, self._reaped, self._completed = (ctypes.c_uint.from_buffer(self._queues, at) for at in counters)
+
+    def open(self, path, flags, *, dir_fd):
+        name = bytearray(os.fsencode(path) + b"\0")
+        return self._run(_OPENAT, dir_fd, 0, linux.address_of(name), 0o666, flags)
 
     def preadv(self, fd, buffers, offset):
         return self._transfer(_READV, fd, buffers, offset, 0)
