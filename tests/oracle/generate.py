@@ -423,7 +423,7 @@ class _Generator:
                 ]
             )
 
-        rounds = self._random.choice([5, 30])
+        rounds = self._random.choice([1, 3] if self._has("rates") else [5, 30])
         for step in changes * rounds:
             self._drawer.apply(step)
         self._add("watch", changes, *([read(process), read(process)] for process in watchers), rounds=rounds)
