@@ -5,7 +5,7 @@ use crate::changes::{IfDamaged, changes};
 use crate::control::{Control, Phase, Progress, compute};
 use crate::error::Result;
 use crate::format::{Entry, Keys, Record, Segment};
-use crate::scratch::{Inodes, Log, Map};
+use crate::scratch::{Log, Map};
 use crate::volume::Source;
 use crate::walk::Walk;
 use bytes::Bytes;
@@ -121,8 +121,9 @@ pub struct Inventory {
     first_xattr_by_local: Map<8>,
     local_by_source: Map<8>,
     local_by_name: Map<16>,
-    /// The files that could not be read in full. They may refuse writes too, so new files replace them.
-    damaged: Inodes,
+    /// 1 for the files whose last segment could not be read. An end that a metadata restore has marked as lost refuses
+    /// writes too, so new files replace them.
+    ends_damaged: Map<8>,
 }
 
 /// The key of an inode in a map.
@@ -176,9 +177,7 @@ impl Inventory {
                     progress.inodes += 1;
                 }
                 Record::Segment(segment) => {
-                    if segment.is_unread() {
-                        inventory.damaged.insert(current);
-                    }
+                    inventory.ends_damaged.insert(&key(current), segment.is_unread().into());
                     progress.done += segment.blocks.bytes();
                     inventory.add(&Row::Segment(segment));
                 }
@@ -225,7 +224,7 @@ impl Inventory {
     /// The inode that has probably stood for a backup's inode so far. `named` is the one that has its name.
     pub fn counterpart(&self, source: InodeId, named: Option<InodeId>) -> Option<InodeId> {
         if self.is_surveyed {
-            named.filter(|local| !self.damaged.contains(*local))
+            named.filter(|local| self.ends_damaged.get(&key(*local)) != Some(1))
         } else {
             self.local_by_source.get(&key(source)).map(InodeId)
         }
