@@ -48,6 +48,13 @@ impl Log {
         Self { world, inode, plain, appends }
     }
 
+    /// As [`Self::in_turn`], without the descriptor that could overwrite.
+    fn shared(seed: u64) -> Self {
+        let mut log = Self::in_turn(seed);
+        log.world.at_once(Call::Release { handle: log.plain }).expect("closed");
+        log
+    }
+
     /// The mount is fenced, and another host appends seven zeros. Returns the size in between.
     fn fence(&mut self) -> usize {
         self.world.lose_answers();
@@ -91,7 +98,7 @@ fn a_turn_buffers_appends_caches_nothing_and_ends_when_it_is_idle() {
 fn appends_land_once_at_the_new_end_whenever_their_turn_is_fenced() {
     let mut sizes = std::collections::BTreeSet::new();
     for moment in 0..80 {
-        let mut log = Log::in_turn(1);
+        let mut log = Log::shared(1);
         log.world.run_for(Duration::from_micros(9_000 + 200 * moment));
         let size = log.fence();
         log.world.run_for(Duration::from_secs(5));
@@ -104,7 +111,7 @@ fn appends_land_once_at_the_new_end_whenever_their_turn_is_fenced() {
 #[test]
 fn appends_land_once_whenever_the_worker_is_killed_during_their_replay() {
     for moment in 0.. {
-        let mut log = Log::in_turn(2);
+        let mut log = Log::shared(2);
         let size = log.fence();
         log.world.killed_at = Some(log.world.effects + moment);
         log.world.run_for(Duration::from_secs(5));
@@ -118,7 +125,7 @@ fn appends_land_once_whenever_the_worker_is_killed_during_their_replay() {
 
 #[test]
 fn an_unanswered_append_to_a_shared_log_starts_again_after_a_fence() {
-    let mut log = Log::in_turn(3);
+    let mut log = Log::shared(3);
     log.world.run_for(Duration::from_millis(100));
     let id = log.world.start(write(log.appends, 2, 10));
     log.world.run_until("it is stored", |world| world.service.chunks.values().any(|chunk| chunk.len() == 60));
