@@ -10,6 +10,7 @@ use holdfast_client::{Call, Client, OpenMode, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::blocks::whole_blocks;
+use holdfast_wire::namespace::Attributes;
 use std::sync::Arc;
 
 /// The snapshot that is being copied.
@@ -26,9 +27,9 @@ impl Preallocations {
 
     /// Preallocates or releases the holes of the file `inode` in the copy, which has the contents of `original`.
     pub async fn carry(&self, original: InodeId, copy: &Client, inode: InodeId) -> Result<(), FileError> {
-        let Allocation::Mapped(has) = copy.attributes(inode).await?.allocation() else { return Ok(()) };
+        let Some(has) = counted_bytes(&copy.attributes(inode).await?) else { return Ok(()) };
         let attributes = self.client.attributes(original).await?;
-        let Allocation::Mapped(wanted) = attributes.allocation() else { return Ok(()) };
+        let Some(wanted) = counted_bytes(&attributes) else { return Ok(()) };
         let size = attributes.size;
         let is_preallocated = wanted >= whole_blocks(size);
         // The copy counts too much if the file was preallocated in an earlier snapshot.
@@ -50,5 +51,14 @@ impl Preallocations {
         }
         copy.flush(handle).await?;
         Ok(copy.release(handle).await?)
+    }
+}
+
+/// What a file counts. `None` if it has no holes, or has yet to be recounted.
+fn counted_bytes(attributes: &Attributes) -> Option<u64> {
+    match attributes.allocation() {
+        Allocation::Plain => None,
+        Allocation::Full => Some(whole_blocks(attributes.size)),
+        Allocation::Mapped(bytes) => Some(bytes),
     }
 }
