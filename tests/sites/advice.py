@@ -38,11 +38,12 @@ def wait_until_healthy(cluster):
 
 
 def repair(cluster, loss):
-    """Follows the status until it is healthy. `loss` says what has happened."""
+    """Follows the status until it reports nothing but lost files, which the operator rewrites later."""
     done = []
     for _ in attempts():
         status = cluster.status()
-        if status["healthy"]:
+        grave = [finding for finding in status["findings"] if finding["severity"] not in ("notice", "warning")]
+        if all("volume accept-zeros" in finding["action"] for finding in grave):
             return
         for command in commands(status, _REPAIRS):
             # A server that runs has only not been heard yet.

@@ -53,7 +53,11 @@ class Disasters:
 
     def _destroy(self, server):
         self._cluster.destroy(server)
-        advice.wait_for(self._cluster, lambda status: not status["healthy"], "a cluster without a server is healthy")
+
+        def is_reported(status):
+            return not status["healthy"] and any(finding["code"].endswith("_down") for finding in status["findings"])
+
+        advice.wait_for(self._cluster, is_reported, "status does not report a lost server")
 
     def restore_metadata(self):
         """Loses the metadata servers and restores any backup, which is often not the newest. Returns it."""
