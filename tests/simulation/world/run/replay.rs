@@ -103,8 +103,11 @@ impl Sim {
                 return Ok(Some(waiting));
             }
         }
-        if let Err(waiting) = self.change(tree, &[], Call::Release { handle })? {
-            return Ok(Some(waiting));
+        // Only a file whose content is staged is renamed without the cluster.
+        for close in [Call::Flush { handle }, Call::Release { handle }] {
+            if let Err(waiting) = self.change(tree, &[], close)? {
+                return Ok(Some(waiting));
+            }
         }
         let (from_name, to_name) = (name(&temporary), name(&published));
         let (rename, is_kept) = (RenameMode::Replace, round % 4 != 2);
