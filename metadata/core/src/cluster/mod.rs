@@ -53,7 +53,7 @@ mod progress;
 mod rates;
 mod rebuild;
 mod retention;
-mod retired;
+pub(crate) mod retired;
 pub(crate) mod rights;
 mod runs;
 mod schedules;

@@ -11,7 +11,7 @@
 use super::Cluster;
 use super::context::ClusterContext;
 use super::heard::Heard;
-use super::retired::{self, Backups};
+use super::retired::{self, Backups, purgeable};
 use super::space::shortfall;
 use crate::api::{Effect, TICK, ticks};
 use crate::command::{ClusterCommand, Purge};
@@ -209,9 +209,12 @@ impl PoolRoom {
             return Vec::new();
         }
         let mut oldest: Vec<&DeletedRow> = deleted_in(&cx.replica.machine, pool).collect();
-        // A retired volume's data exists a second time, so it goes before any that a user has deleted.
-        oldest
-            .sort_by_cached_key(|row| (retired::backups(&cx.replica.machine, row) != Some(Backups::Taken), row.order));
+        // A retired volume's data exists a second time, but only for a backup that knows of the move.
+        oldest.sort_by_cached_key(|row| match retired::backups(&cx.replica.machine, row) {
+            Some(Backups::Taken) => (0, row.order),
+            None => (1, row.order),
+            Some(Backups::Unknown | Backups::Awaited) => (2, row.order),
+        });
         oldest.retain(|row| {
             let bytes = held_bytes(cx, row);
             let is_needed = missing > 0 && bytes > 0;
@@ -260,11 +263,6 @@ fn held_bytes(cx: &ClusterContext<'_>, row: &DeletedRow) -> u64 {
     let volume = row.entry.record.id;
     let hidden = retired::hidden_snapshots(&cx.replica.machine, volume);
     hidden.iter().map(|row| row.snapshot.bytes).fold(cx.used(volume).0, u64::max)
-}
-
-/// The deleted volumes that the leader may purge.
-fn purgeable(machine: &Cluster) -> impl Iterator<Item = &DeletedRow> {
-    machine.deleted.rows().values().filter(|row| retired::backups(machine, row) != Some(Backups::Awaited))
 }
 
 fn deleted_in(machine: &Cluster, pool: PoolId) -> impl Iterator<Item = &DeletedRow> {

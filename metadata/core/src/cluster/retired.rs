@@ -33,16 +33,23 @@ pub(super) enum Backups {
     Awaited,
     /// Every target has one that knows the new place.
     Taken,
+    /// There is no schedule, and the newest backup in a file may need it.
+    Unknown,
 }
 
-/// `None` if the volume is not retired, or no schedule backs the metadata up.
+/// `None` if the volume is not retired.
 pub(super) fn backups(cluster: &Cluster, row: &DeletedRow) -> Option<Backups> {
     // A user can set any label, but must not keep a volume from being purged for ever.
     let is_past = |at_ms: &u64| *at_ms <= cluster.credentials.uptime_ms();
     let switched_ms = row.entry.labels.get(UPTIME_LABEL)?.parse().ok().filter(is_past)?;
     let began_ms = |id| cluster.schedules.progress().get(&(id, Task::MetadataBackup))?.success.map(|(at_ms, _)| at_ms);
-    let oldest_ms = backup_tasks(cluster).map(began_ms).min()?;
+    let Some(oldest_ms) = backup_tasks(cluster).map(began_ms).min() else { return Some(Backups::Unknown) };
     Some(if oldest_ms > Some(switched_ms) { Backups::Taken } else { Backups::Awaited })
+}
+
+/// The deleted volumes that the leader may purge.
+pub(crate) fn purgeable(cluster: &Cluster) -> impl Iterator<Item = &DeletedRow> {
+    cluster.deleted.rows().values().filter(|row| backups(cluster, row) != Some(Backups::Awaited))
 }
 
 fn backup_tasks(cluster: &Cluster) -> impl Iterator<Item = VolumeId> + '_ {

@@ -51,6 +51,13 @@ fn pool(seen: &Observation, pool: &PoolStatus) -> Option<Finding> {
     let action = "Remove files or volumes (holdfast admin volume list --usage), free those disks of other data, or add a \
                   node.";
     if !full.is_empty() {
+        let action = match seen.deleted.volumes {
+            0 => action.to_owned(),
+            _ => format!(
+                "{action} The old volume of a move stays until a scheduled metadata backup succeeds, unless you purge it \
+                 (holdfast admin volume list --deleted)."
+            ),
+        };
         return Some(Code::PoolFull.finding(
             pool_subject(pool),
             format!("{name} is full: no space on {}", some_of(&full)),

@@ -1,6 +1,6 @@
 //! Sums up the usage of volumes.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, retired};
 use crate::health::DeletedUse;
 use crate::shard_facts::ShardFacts;
 use holdfast_types::{PoolId, SetId};
@@ -19,7 +19,7 @@ pub(crate) fn usage(cluster: &Cluster, shards: ShardFacts<'_>, name: Option<&str
     described.collect()
 }
 
-/// The number of deleted volumes, and the bytes in them.
+/// The number of deleted volumes, and the bytes in those that a full pool would purge.
 pub(crate) fn deleted(cluster: &Cluster, shards: ShardFacts<'_>) -> DeletedUse {
     DeletedUse { volumes: cluster.deleted.rows().len() as u64, bytes: deleted_bytes(cluster, shards, |_| 1) }
 }
@@ -31,8 +31,8 @@ pub(crate) fn deleted_replicas(cluster: &Cluster, shards: ShardFacts<'_>) -> BTr
 
 fn deleted_bytes(cluster: &Cluster, shards: ShardFacts<'_>, copies: impl Fn(SetId) -> u32) -> BTreeMap<PoolId, u64> {
     let mut pools: BTreeMap<PoolId, u64> = BTreeMap::new();
-    for (id, row) in cluster.deleted.rows() {
-        let Some((bytes, _)) = shards.used(*id) else { continue };
+    for row in retired::purgeable(cluster) {
+        let Some((bytes, _)) = shards.used(row.entry.record.id) else { continue };
         let set = SetId::of(row.entry.record.family());
         let sum = pools.entry(set.pool()).or_default();
         *sum = sum.saturating_add(bytes.saturating_mul(copies(set).into()));

@@ -94,6 +94,7 @@ fn a_full_pool_keeps_the_old_volume_until_a_backup_that_began_after_the_move_has
     set_room(&mut world, 0);
     world.run(15 * SECOND);
     assert_eq!(deleted_names(&mut world), ["main.before-move"]);
+    assert!(world.finding("pool_full").unwrap().action.contains("The old volume of a move"));
     assert_eq!(schedules::work(&mut world), 1, "the move has made another one due");
     world.until("it is purged", |world| cluster(world).deleted.rows().is_empty());
     assert_eq!(schedules::work(&mut world), 0);
