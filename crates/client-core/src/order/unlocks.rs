@@ -86,8 +86,12 @@ impl EarlyUnlocks {
         if std::mem::replace(&mut self.passed, passed) == passed {
             return;
         }
-        for (inode, _) in self.inodes.extract_if(.., |_, unlocked| unlocked.barrier <= passed) {
-            journal.remove(key(inode));
-        }
+        self.inodes.retain(|inode, unlocked| {
+            let still_waits = unlocked.barrier > passed;
+            if !still_waits {
+                journal.remove(key(*inode));
+            }
+            still_waits
+        });
     }
 }
