@@ -81,6 +81,11 @@ class Copies:
                 break
         raise Finding("the last copy of a version is gone", f"{missing}")
 
+    def check_afresh(self):
+        """Also reads the known backups again, whose data a prune may have damaged."""
+        self._contents.clear()
+        self.check()
+
     def forget_backup(self, backup):
         """The operator has removed it."""
         self._seen.pop((None, backup), None)

@@ -72,6 +72,7 @@ class Story:
             self._processes.note(f"---- {step}")
             getattr(self, step)()
             self._copies.check()
+        self._copies.check_afresh()
         self._source.check("a volume has changed by itself")
 
     def _set_up(self):
