@@ -53,6 +53,23 @@ fn a_seed_has_enough_calls_and_faults() {
     }
 }
 
+/// Seeds with pauses exist to reach these paths, and a change to the cores or the jobs could lead them elsewhere.
+#[test]
+fn paused_hosts_resume_and_replay_in_random_seeds() {
+    let mut probes = holdfast_simulation::Probes::find().unwrap();
+    let mut totals = Totals::default();
+    assert_eq!(probes.seeds("calls wait for a replay"), Some(0));
+    for seed in 2..=4 {
+        let outcome = holdfast_simulation::run_pauses(seed, None, 0)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+        assert_eq!(outcome.probes.iter().find(|name| probes.seeds(name).is_none()), None, "missing from the report");
+        probes.add(&outcome.probes);
+        totals.add(&outcome.totals);
+    }
+    assert!(totals.pause_coverage().iter().all(|(_, count)| *count > 0), "{:?}", totals.pause_coverage());
+    assert!(probes.seeds("calls wait for a replay") > Some(0));
+}
+
 /// An event that no seed produces is untested, so the run fails and names it.
 #[test]
 fn missing_coverage_is_reported() {

@@ -1,11 +1,16 @@
-//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [KIND]`.
+//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--probes] [--threads 2] [KIND]`.
 //!
 //! `--bugs` checks that each injected bug is caught, or only the one that `--bug` names.
+//!
+//! `--probes` lists the code probes with the number of seeds in which each has fired.
 //!
 //! `--notes` marks the result lines for the test runner, which prints only those.
 //!
 //! | kind | each seed |
 //! | --- | --- |
+//! | none | is one of the next two kinds |
+//! | `--calls` | makes random calls under random faults |
+//! | `--pauses` | runs small applications while their hosts pause or are cut off |
 //! | `--upgrade` | starts with the previous release, and upgrades it during the faults |
 //! | `--snapshots` | takes snapshots |
 //! | `--losses` | lets all replicas of some blocks rot |
@@ -17,8 +22,8 @@
 //! | `--pools` | is such a life with storage pools |
 
 use holdfast_simulation::{
-    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_life, run_rushes, run_swarm, run_upgrade,
-    run_with_losses, run_with_snapshots, scenario_for,
+    BUGS, DISKS_RESTORED, Failure, Outcome, Probes, Totals, run, run_any, run_life, run_pauses, run_rushes, run_swarm,
+    run_upgrade, run_with_losses, run_with_snapshots, scenario_for,
 };
 use holdfast_types::InjectedBug;
 use parking_lot::Mutex;
@@ -47,13 +52,16 @@ struct Options {
     trace: usize,
     keep_going: bool,
     notes: bool,
+    probes: bool,
     kind: Kind,
 }
 
 /// A kind of run: its flag, and the function that runs a seed.
 type Kind = (&'static str, fn(u64, Option<InjectedBug>, usize) -> Result<Outcome, Failure>);
 
-const PLAIN: Kind = ("", run);
+const PLAIN: Kind = ("", run_any);
+const CALLS: Kind = ("--calls", run);
+const PAUSES: Kind = ("--pauses", run_pauses);
 const UPGRADE: Kind = ("--upgrade", run_upgrade);
 const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
 const LOSSES: Kind = ("--losses", run_with_losses);
@@ -91,6 +99,7 @@ fn options() -> Result<Options, String> {
         trace: 0,
         keep_going: false,
         notes: false,
+        probes: false,
         kind: PLAIN,
     };
     let mut words = std::env::args().skip(1);
@@ -108,9 +117,10 @@ fn options() -> Result<Options, String> {
             }
             "--trace" => options.trace = number(value()?)? as usize,
             "--keep-going" => options.keep_going = true,
+            "--probes" => options.probes = true,
             "--notes" => options.notes = true,
             other => {
-                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE, POOLS]
+                let kind = [CALLS, PAUSES, UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE, POOLS]
                     .into_iter()
                     .find(|(flag, _)| *flag == other);
                 options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
@@ -172,6 +182,13 @@ fn run_all(
 }
 
 fn seeds(options: &Options) -> bool {
+    let mut probes = match options.probes.then(Probes::find).transpose() {
+        Ok(probes) => probes,
+        Err(error) => {
+            eprintln!("sim: cannot list the probes in the source that this program was built from: {error}");
+            return false;
+        }
+    };
     let started = Instant::now();
     let mut totals = Totals::default();
     let mut failures: VecDeque<(u64, Failure)> = VecDeque::new();
@@ -180,6 +197,9 @@ fn seeds(options: &Options) -> bool {
         match result {
             Ok(outcome) => {
                 totals.add(&outcome.totals);
+                if let Some(probes) = &mut probes {
+                    probes.add(&outcome.probes);
+                }
                 if options.trace > 0 {
                     println!("seed {seed}: trace {:016x}", outcome.trace);
                 }
@@ -203,6 +223,9 @@ fn seeds(options: &Options) -> bool {
     });
     let seconds = started.elapsed().as_secs_f64() * options.threads as f64 / totals.seeds.max(1) as f64;
     options.say(&format!("{totals}{seconds:>12.2}  seconds per seed and thread"));
+    if let Some(probes) = probes {
+        options.say(&probes.to_string());
+    }
     if let Some((seed, failure)) = failures.front() {
         let tail = if options.trace > 0 {
             failure.tail.clone()
@@ -229,17 +252,29 @@ fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
         return Vec::new();
     }
     if options.is(RUSH) {
-        return totals.rush_coverage().into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect();
+        return never(&totals.rush_coverage());
+    }
+    if options.is(PAUSES) {
+        return never(&totals.pause_coverage());
     }
     if options.is(LIFE) || options.is(POOLS) {
         return totals.issued.missing();
     }
-    let (mut missing, upgrades) = (totals.missing(), options.is(UPGRADE));
-    let never = totals.snapshot_coverage().into_iter().filter(|(_, count)| *count == 0 && !upgrades);
-    missing.extend(never.map(|(name, _)| name));
-    // Upgrades restore no disk. About one seed in 200 resumes a mount, which directed scenarios cover in short runs.
-    missing.retain(|event| !(upgrades && *event == DISKS_RESTORED || options.seeds < 2000 && *event == RESUMES));
+    let mut missing = totals.missing();
+    if options.is(UPGRADE) {
+        // Upgrades restore no disk.
+        missing.retain(|event| *event != DISKS_RESTORED);
+    } else {
+        missing.extend(never(&totals.snapshot_coverage()));
+    }
+    if options.is(PLAIN) {
+        missing.extend(never(&totals.pause_coverage()));
+    }
     missing
+}
+
+fn never(events: &[(&'static str, u64)]) -> Vec<&'static str> {
+    events.iter().filter(|(_, count)| *count == 0).map(|(name, _)| *name).collect()
 }
 
 /// Runs a bug's directed scenario, if it has one. Returns the first seed that catches the bug, and the violation.

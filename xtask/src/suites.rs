@@ -16,8 +16,18 @@ const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19.0" };
 pub const UNDER_TEST: &str = "--example=holdfast";
 
 /// The simulator's kinds of run besides the plain one.
-const KINDS: [&str; 9] =
-    ["--upgrade", "--snapshots", "--losses", "--swarm", "--rush", "--rates", "--life", "--pools", "--shards"];
+const KINDS: [&str; 10] = [
+    "--pauses",
+    "--upgrade",
+    "--snapshots",
+    "--losses",
+    "--swarm",
+    "--rush",
+    "--rates",
+    "--life",
+    "--pools",
+    "--shards",
+];
 
 /// The inputs available to steps.
 pub struct Context<'a> {

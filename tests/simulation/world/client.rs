@@ -440,6 +440,8 @@ impl Sim {
                 }
             }
             Notice::WriteLost { inode, error: ClientError::Damaged } if self.losses.has_hit(inode) => {}
+            // This also reports a write whose own call fails. The jobs check the accepted ones.
+            Notice::WriteLost { error, .. } if self.setup.fills_volume && error.is_out_of_space() => {}
             Notice::WriteLost { inode, error } => self.fail(format!("writes of {inode} were lost: {error}")),
             Notice::ChangeLost { change, error } => {
                 self.fail(format!("{change} was acknowledged, then refused: {error}"))

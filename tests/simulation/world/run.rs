@@ -20,6 +20,7 @@ pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod outage;
 pub(super) mod overfull;
+pub(super) mod pauses;
 pub(super) mod power_cut;
 pub(crate) mod rates;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
@@ -49,12 +50,13 @@ use super::{AUDITOR, Local, Phase, Sim, Totals};
 use crate::life::pools::HDD;
 use holdfast_sim::WorldTime;
 use holdfast_store::{KeyRange, View};
-use holdfast_types::{InjectedBug, ShardId};
+use holdfast_types::{InjectedBug, ShardId, probes};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::metadata::Request;
+use holdfast_wire::namespace::Mutation;
 use std::any::Any;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::Once;
 use std::time::Duration;
@@ -70,6 +72,9 @@ const SNAPSHOTS_ONE_IN: u64 = 7;
 const SWARMS_ONE_IN: u64 = 13;
 /// Likewise for rate limits.
 const RATES_ONE_IN: u64 = 17;
+/// Likewise, five seeds in nineteen have pauses in place of random calls and faults.
+const PAUSES_PERIOD: u64 = 19;
+const PAUSES_AT: [u64; 5] = [1, 5, 9, 13, 17];
 
 /// A run that passed.
 #[derive(Clone, Debug)]
@@ -78,6 +83,8 @@ pub struct Outcome {
     pub totals: Totals,
     /// Hash of all events.
     pub trace: u64,
+    /// The code probes that have fired.
+    pub probes: BTreeSet<&'static str>,
 }
 
 /// A run that failed.
@@ -117,7 +124,17 @@ fn catch_panics() {
     });
 }
 
-/// Runs a seed, with or without an injected bug. Keeps the last `keep` entries of the trace as text.
+/// Runs a seed as [`run`] or as [`pauses::run_pauses`]. An injected bug gets the kind that catches it.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_any(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    let has_pauses = bug.map_or(PAUSES_AT.contains(&(seed % PAUSES_PERIOD)), needs_jobs);
+    if has_pauses { pauses::run_pauses(seed, bug, keep) } else { run(seed, bug, keep) }
+}
+
+/// Runs a seed of random calls and faults, with or without an injected bug.
+/// Keeps the last `keep` entries of the trace as text.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
@@ -138,6 +155,10 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, 
         sim.begin_all();
         sim.run_to_the_end()
     })
+}
+
+fn needs_jobs(bug: InjectedBug) -> bool {
+    matches!(bug, InjectedBug::OverwriteKeepsTurn | InjectedBug::WriteWithoutRefresh)
 }
 
 fn needs_life(bug: InjectedBug) -> bool {
@@ -162,6 +183,8 @@ fn needs_snapshots(bug: InjectedBug) -> bool {
 /// Runs a simulation and reports a panic as a failure.
 fn judged(mut sim: Sim, run: impl FnOnce(&mut Sim) -> Result<(), String>) -> Result<Outcome, Failure> {
     catch_panics();
+    // An earlier run in this thread may have failed, and left its probes.
+    probes::take();
     WITHIN.with(|within| *within.borrow_mut() = true);
     let result = std::panic::catch_unwind(AssertUnwindSafe(|| run(&mut sim)));
     WITHIN.with(|within| *within.borrow_mut() = false);
@@ -172,7 +195,7 @@ fn judged(mut sim: Sim, run: impl FnOnce(&mut Sim) -> Result<(), String>) -> Res
     let trace = sim.world.trace().hash();
     let tail = if sim.careful { sim.world.trace().to_string() } else { String::new() };
     match result {
-        Ok(()) => Ok(Outcome { totals: sim.totals, trace }),
+        Ok(()) => Ok(Outcome { totals: sim.totals, trace, probes: probes::take() }),
         Err(reason) => {
             let reason = format!("[{:?} at {} in {:?}] {reason}", sim.setup.flavour, sim.world.now(), sim.phase);
             Err(Failure { reason, tail })
@@ -401,6 +424,8 @@ impl Sim {
             self.stats.repairs += process.store.reader().damage_totals().repaired;
         }
         self.stats.calls = self.record.calls.iter().filter(|call| call.returned.is_some()).count() as u64;
+        let regains = self.record.mutations.values().filter(|record| matches!(record.mutation, Mutation::Regain(_)));
+        self.stats.replays = regains.filter(|record| matches!(record.returned, Some((.., Ok(_))))).count() as u64;
         self.stats.entries = self.truth[1].entries.len() as u64;
         self.stats.seconds = self.world.now().0 / 1_000_000_000;
         self.totals.stats = self.stats;

@@ -22,6 +22,8 @@ use std::time::Duration;
 pub(super) const LIFE: usize = usize::MAX;
 /// The slot for calls that the simulator injects outside the script.
 pub(super) const APART: usize = usize::MAX - 1;
+/// The slot for the calls of jobs, which judge the results themselves.
+pub(super) const JOB: usize = usize::MAX - 2;
 /// Number of distinct names that scripts use in a directory.
 const NAMES: u64 = 6;
 const DIRECTORIES_MAX: usize = 5;
@@ -60,7 +62,8 @@ pub(super) struct Script {
     pub(super) appender: Appender,
     /// The auditor's remaining calls.
     pub(super) audit: VecDeque<Call>,
-    auditor: bool,
+    /// It reads the whole volume whenever it mounts.
+    pub(super) auditor: bool,
     extends: bool,
     focus: Option<Focus>,
 }
@@ -487,6 +490,9 @@ impl Sim {
 
     /// Handles a completed call.
     pub(super) fn completed(&mut self, at: usize, number: usize, record: usize, slot: usize) {
+        if slot == JOB {
+            return;
+        }
         let call = self.record.calls[record].call.clone();
         let result = self.record.calls[record].returned.as_ref().map(|returned| returned.result.clone());
         let Some(result) = result else { return };

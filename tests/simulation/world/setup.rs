@@ -84,6 +84,8 @@ pub(super) struct Setup {
     pub(super) extends: bool,
     /// Clients also run files as programs, and use them as shared memory.
     pub(super) runs_programs: bool,
+    /// Clients write until the volume's size limit refuses them.
+    pub(super) fills_volume: bool,
     pub(super) metadata_limits: metadata::Limits,
     pub(super) storage_limits: storage::Limits,
     /// Clients active from the start: three, or one that holds the volume lease for a long time.
@@ -176,6 +178,7 @@ impl Setup {
             records_servers: false,
             extends: false,
             runs_programs: false,
+            fills_volume: false,
             metadata_limits,
             storage_limits,
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },

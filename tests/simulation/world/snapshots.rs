@@ -14,6 +14,7 @@ mod port;
 mod visitor;
 
 use super::net::Body;
+use super::task::Step;
 use super::{Local, Sim};
 use album::Album;
 use hands::Hands;
@@ -22,7 +23,7 @@ use holdfast_sim::{Actor, Clock, WorldTime};
 use holdfast_types::prng::Prng;
 use holdfast_types::{SessionId, ShardId};
 use holdfast_wire::metadata::Request;
-use port::{Got, Port, Step, Task, Want};
+use port::{Got, Port, Task, Want};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

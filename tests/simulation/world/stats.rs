@@ -4,8 +4,6 @@ use crate::life::catalogue::Issued;
 use holdfast_metadata_core::Counters;
 use std::fmt;
 
-/// An event of [`Totals::coverage`] that is rare.
-pub const RESUMES: &str = "mounts resumed";
 /// An event of [`Totals::coverage`] that some kinds of run exclude.
 pub const DISKS_RESTORED: &str = "storage disks restored from a copy or emptied";
 
@@ -58,6 +56,10 @@ pub struct Stats {
     pub cores_killed_young: u64,
     /// Mounts that resumed under a new session.
     pub resumes: u64,
+    /// Replays of buffered changes that the leader has granted.
+    pub replays: u64,
+    /// Critical sections that were checked.
+    pub sections: u64,
     /// Unflushed bytes of fenced sessions.
     pub lost_bytes: u64,
     /// Calls answered.
@@ -228,6 +230,8 @@ impl Totals {
             (&mut mine.cores_killed, theirs.cores_killed),
             (&mut mine.cores_killed_young, theirs.cores_killed_young),
             (&mut mine.resumes, theirs.resumes),
+            (&mut mine.replays, theirs.replays),
+            (&mut mine.sections, theirs.sections),
             (&mut mine.lost_bytes, theirs.lost_bytes),
             (&mut mine.calls, theirs.calls),
             (&mut mine.entries, theirs.entries),
@@ -289,13 +293,22 @@ impl Totals {
         }
     }
 
+    /// The events that seeds with pauses must produce.
+    pub fn pause_coverage(&self) -> [(&'static str, u64); 3] {
+        [
+            ("mounts resumed", self.stats.resumes),
+            ("replays granted", self.stats.replays),
+            ("critical sections checked", self.stats.sections),
+        ]
+    }
+
     /// The events that rushes must produce.
     pub fn rush_coverage(&self) -> [(&'static str, u64); 2] {
         [("turns in directories", self.stats.directory_turns), ("turns at the ends of files", self.stats.append_turns)]
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
-    pub fn coverage(&self) -> [(&'static str, u64); 63] {
+    pub fn coverage(&self) -> [(&'static str, u64); 62] {
         let storage = &self.stats.storage;
         [
             ("elections", self.elections),
@@ -308,7 +321,6 @@ impl Totals {
             ("reads by ReadIndex", self.reads),
             ("log prefixes compacted", self.logs_cut),
             ("sessions fenced", self.fences),
-            (RESUMES, self.stats.resumes),
             ("volume leases recalled", self.stats.recalls),
             ("read leases granted", self.leased),
             ("read leases that covered file data", self.leased_bytes),
@@ -406,6 +418,7 @@ impl fmt::Display for Totals {
             .into_iter()
             .chain(self.snapshot_coverage())
             .chain(self.rush_coverage())
+            .chain(self.pause_coverage())
             .chain(self.issued.counts().filter(|(_, count)| *count > 0))
             .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
         writeln!(f, "{:>12}  runs in which an administrator restarted a group", self.stats.consents)?;

@@ -1,12 +1,8 @@
-//! Runs an `async` task without a runtime: it states one want, and the simulator polls it again when that is met.
+//! What a task of the operator can want of the simulator, and what it gets.
 
-use crate::Sim;
+use crate::{Sim, task};
 use holdfast_client_core::{Call, ClientError, Reply};
 use holdfast_wire::metadata::{Envelope, MetadataError, Response};
-use std::cell::Cell;
-use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 pub(super) enum Want {
@@ -38,43 +34,5 @@ pub(super) enum Got {
     Reply(Result<Reply, ClientError>),
 }
 
-#[derive(Clone, Default)]
-pub(super) struct Port {
-    want: Rc<Cell<Option<Want>>>,
-    got: Rc<Cell<Option<Got>>>,
-}
-
-impl Port {
-    pub(super) async fn want(&self, want: Want) -> Got {
-        self.want.set(Some(want));
-        self.got.set(None);
-        std::future::poll_fn(|_| self.got.take().map_or(Poll::Pending, Poll::Ready)).await
-    }
-}
-
-pub(super) enum Step {
-    Wants(Want),
-    Done(Result<(), String>),
-}
-
-pub(super) struct Task {
-    port: Port,
-    future: Pin<Box<dyn Future<Output = Result<(), String>>>>,
-}
-
-impl Task {
-    pub(super) fn new(port: Port, future: impl Future<Output = Result<(), String>> + 'static) -> Self {
-        Self { port, future: Box::pin(future) }
-    }
-
-    pub(super) fn give(&self, got: Got) {
-        self.port.got.set(Some(got));
-    }
-
-    pub(super) fn poll(&mut self) -> Step {
-        match self.future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(result) => Step::Done(result),
-            Poll::Pending => Step::Wants(self.port.want.take().expect("a task waits only for its port")),
-        }
-    }
-}
+pub(super) type Port = task::Port<Want, Got>;
+pub(super) type Task = task::Task<Want, Got>;

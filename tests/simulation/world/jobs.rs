@@ -1,0 +1,75 @@
+//! Jobs: small applications whose programs run on several hosts while some of those fall silent.
+//!
+//! Random calls on shared names conflict so often that a fenced mount almost never resumes. A job shares its files as
+//! real programs do, and knows what they must hold in the end. Each is one `async` function: it makes its files, starts
+//! its programs, waits for the end of the round, and checks the result. `run/pauses.rs` directs the rounds.
+
+mod churn;
+mod log;
+pub(crate) mod process;
+mod relay;
+pub(crate) mod round;
+pub(crate) mod runner;
+mod scratch;
+mod sections;
+mod spool;
+mod takeover;
+
+use holdfast_types::InodeId;
+use process::{Exit, Process};
+
+/// A kind of job. Each has a module of that name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Job {
+    Sections,
+    Log,
+    Spool,
+    Scratch,
+    Takeover,
+    Relay,
+    Churn,
+}
+
+impl Job {
+    /// The kinds to draw from. Those with many variants appear more often.
+    pub(crate) const WEIGHTED: &[Self] = &[
+        Self::Sections,
+        Self::Sections,
+        Self::Sections,
+        Self::Sections,
+        Self::Log,
+        Self::Log,
+        Self::Log,
+        Self::Spool,
+        Self::Spool,
+        Self::Scratch,
+        Self::Takeover,
+        Self::Takeover,
+        Self::Relay,
+        Self::Relay,
+        Self::Churn,
+    ];
+
+    /// Whether no host replaces another in this job, so that a silent mount must come back with all its changes.
+    pub(crate) fn is_harmless(self) -> bool {
+        match self {
+            Self::Log | Self::Spool | Self::Scratch => true,
+            Self::Sections | Self::Takeover | Self::Relay | Self::Churn => false,
+        }
+    }
+
+    /// Runs the job in a new directory.
+    pub(crate) async fn run(self, process: &mut Process) -> Exit<()> {
+        let name = format!("job{}", process.round.next_number());
+        let directory = process.mkdir(InodeId::ROOT, &name).await?;
+        match self {
+            Self::Sections => sections::run(process, directory).await,
+            Self::Log => log::run(process, directory).await,
+            Self::Spool => spool::run(process, directory).await,
+            Self::Scratch => scratch::run(process, directory).await,
+            Self::Takeover => takeover::run(process, directory).await,
+            Self::Relay => relay::run(process, directory).await,
+            Self::Churn => churn::run(process, directory).await,
+        }
+    }
+}

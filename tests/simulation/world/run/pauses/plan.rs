@@ -1,0 +1,99 @@
+//! What a seed draws for one round: its hosts, its jobs and its outage.
+
+use crate::AUDITOR;
+use crate::jobs::Job;
+use holdfast_types::prng::Prng;
+use std::time::Duration;
+
+/// How a host is away.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Absence {
+    /// Its programs stop too.
+    Frozen,
+    CutOff,
+    /// It still reaches the storage nodes.
+    CutFromMetadata,
+}
+
+/// What else happens to the first host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Twist {
+    /// It loses the storage nodes shortly before the outage, so that its data lags behind its metadata.
+    StorageGoesFirst,
+    /// The leader crashes as the outage ends.
+    LeaderCrashes,
+    /// An administrator fences it just before it returns.
+    Fenced,
+    /// Its worker is replaced while it resumes.
+    WorkerDies,
+    /// It is away once more while it resumes.
+    Relapse,
+}
+
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) jobs: Vec<Job>,
+    pub(super) cast: Vec<usize>,
+    pub(super) starts_alone: bool,
+    pub(super) is_limited: bool,
+    /// How the first hosts of the cast are away.
+    pub(super) absences: Vec<Absence>,
+    /// How long after the first host the others leave, unless all leave at once.
+    pub(super) delay: Option<Duration>,
+    pub(super) length: Duration,
+    pub(super) twist: Option<Twist>,
+}
+
+impl Plan {
+    pub(super) fn draw(prng: &mut Prng) -> Self {
+        let jobs = (0..*prng.pick(&[1, 1, 2])).map(|_| *prng.pick(Job::WEIGHTED)).collect();
+        let mut cast: Vec<usize> = (0..AUDITOR).collect();
+        prng.shuffle(&mut cast);
+        cast.truncate(*prng.pick(&[2, 2, 3]));
+        let starts_alone = prng.chance(1, 6);
+        let away = if starts_alone || prng.chance(3, 4) { 1 } else { prng.between(2, cast.len() as u64) };
+        let kinds = [Absence::Frozen, Absence::Frozen, Absence::CutOff, Absence::CutFromMetadata];
+        let absences = (0..away).map(|_| *prng.pick(&kinds)).collect();
+        // Most outages outlast a session's lease, and some end at about the moment of the fence.
+        let length_ms = if prng.chance(1, 5) { prng.between(9_000, 11_000) } else { prng.between(11_000, 15_000) };
+        let delay = (away > 1 && prng.chance(1, 3)).then(|| Duration::from_millis(prng.below(4_000)));
+        let twists = [Twist::StorageGoesFirst, Twist::LeaderCrashes, Twist::Fenced, Twist::WorkerDies, Twist::Relapse];
+        let twist = prng.chance(1, 3).then(|| *prng.pick(&twists));
+        Self {
+            jobs,
+            cast,
+            starts_alone,
+            is_limited: false,
+            absences,
+            delay,
+            length: Duration::from_millis(length_ms),
+            twist,
+        }
+    }
+
+    /// A round without an outage, in which the programs fill the volume.
+    pub(super) fn draw_limited(prng: &mut Prng) -> Self {
+        let jobs = vec![*prng.pick(&[Job::Log, Job::Log, Job::Spool])];
+        Self { jobs, starts_alone: false, is_limited: true, absences: Vec::new(), twist: None, ..Self::draw(prng) }
+    }
+
+    pub(super) fn takes_all_away(&self) -> bool {
+        self.absences.len() == self.cast.len()
+    }
+
+    /// Whether no session may end: no host is away, or all share one outage, after which each gets time to return.
+    pub(super) fn forbids_fences(&self) -> bool {
+        let is_shared = self.absences.is_empty() || (self.takes_all_away() && self.delay.is_none());
+        is_shared && !matches!(self.twist, Some(Twist::Fenced | Twist::Relapse))
+    }
+
+    /// Whether a host's calls may fail once it has been fenced. These are the exceptions of P4.
+    pub(super) fn allows_failure(&self, host: usize) -> bool {
+        // A new worker lacks the bytes that its predecessor had stored without a size commit.
+        let is_struck = matches!(self.twist, Some(Twist::Fenced | Twist::WorkerDies));
+        let is_first = host == self.cast[0];
+        // A host that leaves during or after an outage may have seen no other writer for too long to count as sharing.
+        let leaves_late = if is_first { self.twist == Some(Twist::Relapse) } else { self.delay.is_some() };
+        (is_first && (self.starts_alone || is_struck)) || leaves_late || !self.jobs.iter().all(|job| job.is_harmless())
+    }
+}
