@@ -19,6 +19,8 @@ struct Append<'a> {
     data: &'a Bytes,
     /// If the append must be present: the order of its reply or its replay, and its offset.
     acknowledged: Option<(u64, u64)>,
+    /// A replay may have put it at a higher offset, behind other hosts' appends (P4).
+    may_move: bool,
 }
 
 /// Length in bytes of the common prefix of two slices, rounded down to whole words.
@@ -31,6 +33,7 @@ impl Sim {
         let mut appends: BTreeMap<InodeId, BTreeMap<u64, Append<'_>>> = BTreeMap::new();
         let mut reads: BTreeMap<InodeId, Vec<(&CallRecord, u64, u64, Bytes)>> = BTreeMap::new();
         let flushed = self.flushes();
+        let replayed = self.replayed_logs();
         for (number, record) in self.record.calls.iter().enumerate() {
             let log = |handle| self.record.handles.get(&(record.mount, handle)).filter(|inode| self.logs.has(**inode));
             let result = record.returned.as_ref().map(|returned| (returned.order, &returned.result));
@@ -43,7 +46,9 @@ impl Sim {
                         }
                         _ => None,
                     };
-                    let append = Append { record, data, acknowledged };
+                    let session = self.record.mounts[record.mount].session;
+                    let may_move = session.is_some_and(|session| replayed.contains(&(session, *log)));
+                    let append = Append { record, data, acknowledged, may_move };
                     appends.entry(*log).or_default().insert(number as u64 + 1, append);
                 }
                 Call::Read { handle, offset, length } => {
@@ -106,7 +111,7 @@ fn check_readable(
     end: u64,
 ) -> Result<(), String> {
     for (number, append) in appends {
-        let Some((_, start)) = append.acknowledged else { continue };
+        let Some((_, start)) = append.acknowledged.filter(|_| !append.may_move) else { continue };
         let stop = start + append.data.len() as u64;
         for (_, offset, length, bytes) in reads.iter().filter(|(record, ..)| record.client == AUDITOR) {
             let (from, to) = (start.max(*offset), stop.min(offset + length));
@@ -139,7 +144,7 @@ fn check_records(content: &[u8], appends: &BTreeMap<u64, Append<'_>>) -> Result<
             return Err(format!("append {number} is duplicated at {place}"));
         }
         if let Some((order, offset)) = append.acknowledged {
-            if offset != place {
+            if place < offset || (place > offset && !append.may_move) {
                 return Err(format!("append {number} is at {place}, but was acknowledged at {offset}"));
             }
             if order < begun {

@@ -96,6 +96,17 @@ impl Sim {
         Some((own.map(|(_, asked, _)| *asked).min()?, grants.iter().map(|(.., granted)| *granted).max()?))
     }
 
+    /// The shared logs that each ended session has asked to replay. Its appends to them may have moved to a new end.
+    pub(super) fn replayed_logs(&self) -> BTreeSet<(SessionId, InodeId)> {
+        let mut logs = BTreeSet::new();
+        for record in self.record.mutations.values() {
+            if let Mutation::RegainShared(regain, footprint) = &record.mutation {
+                logs.extend(footprint.logs.iter().map(|log| (regain.origin, log.inode)));
+            }
+        }
+        logs
+    }
+
     /// The indexes of the admitted resumes and replays.
     pub(super) fn admitted(&self) -> BTreeSet<u64> {
         let table = self.table_of(self.setup.main_shard);

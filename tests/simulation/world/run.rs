@@ -424,7 +424,11 @@ impl Sim {
             self.stats.repairs += process.store.reader().damage_totals().repaired;
         }
         self.stats.calls = self.record.calls.iter().filter(|call| call.returned.is_some()).count() as u64;
-        let regains = self.record.mutations.values().filter(|record| matches!(record.mutation, Mutation::Regain(_)));
+        let regains = self
+            .record
+            .mutations
+            .values()
+            .filter(|record| matches!(record.mutation, Mutation::Regain(_) | Mutation::RegainShared(..)));
         self.stats.replays = regains.filter(|record| matches!(record.returned, Some((.., Ok(_))))).count() as u64;
         self.stats.entries = self.truth[1].entries.len() as u64;
         self.stats.seconds = self.world.now().0 / 1_000_000_000;
