@@ -72,6 +72,8 @@ struct State {
     has_attached: bool,
     /// When the leader of the volume's shard last served a request. Until it has, when the first request failed.
     silent_since: Option<Instant>,
+    /// When this process last went on after standing still. The servers are not to blame for that silence.
+    woke: Option<Instant>,
 }
 
 /// The state from which a mount's waits are worked out.
@@ -121,6 +123,9 @@ impl Waits {
         let is_long = |since: Instant| now.saturating_duration_since(since) >= OUTAGE;
         let overdue_group = |message: &Message| message.purpose.group().filter(|_| is_long(message.sent));
         let state = self.state.lock();
+        if state.woke.is_some_and(|woke| !is_long(woke)) {
+            return false;
+        }
         // One failure may be that of a request that the core has not repeated, such as a prefetch.
         let keeps_failing = |stall: &Stall| {
             stall.message.purpose.group().is_some()
@@ -254,9 +259,13 @@ pub(crate) async fn report(
 ) {
     let mut logged: Option<(String, Instant)> = None;
     loop {
+        let fell_asleep = Instant::now();
         tokio::time::sleep_until(holdfast_rpc::next_beat(LOOK)).await;
         let Some(waits) = waits.upgrade() else { return };
         let now = Instant::now();
+        if now - fell_asleep >= PATIENCE {
+            waits.state.lock().woke = Some(now);
+        }
         let list = waits.list(now, &missing_nodes);
         let what = list.iter().map(|wait| wait.what.as_str()).collect::<Vec<_>>().join("; and ");
         let is_due =

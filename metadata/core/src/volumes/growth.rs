@@ -140,6 +140,8 @@ pub(super) struct Announcements {
     announcing: BTreeSet<SessionId>,
     requests: Requests,
     held: Vec<Held>,
+    /// The sessions that have taken write leases back for a replay. Only those cover files that others have open.
+    resumed: BTreeSet<SessionId>,
     /// The last announced size of each file, with what tells it from an equal size before a truncation. An overwrite
     /// commits the same size again.
     announced: BTreeMap<(VolumeId, InodeId), (Generation, u64, u64)>,
@@ -207,6 +209,24 @@ impl Announcements {
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
     }
 
+    /// Records that a session has taken write leases back.
+    pub(super) fn regained(&mut self, session: SessionId) {
+        self.resumed.insert(session);
+    }
+
+    /// Announces in the background what a session may have replayed under the leases that it has released.
+    pub(super) fn released(&mut self, cx: &VolumesContext<'_>, by: SessionId, inodes: &[InodeId], at: LogIndex) {
+        let Some(row) = cx.volumes.machine.sessions().get(&by).filter(|_| self.resumed.contains(&by)) else { return };
+        for inode in inodes {
+            for session in Self::all_openers(cx, row.volume, *inode).into_iter().filter(|session| *session != by) {
+                let watcher = self.watchers.entry(session).or_insert_with(|| Watcher::new(session, row.volume));
+                watcher.add(*inode, at);
+                watcher.announce_by(cx.ticks);
+                self.announcing.insert(session);
+            }
+        }
+    }
+
     /// Returns the sessions whose confirmations the answer waits for.
     fn announce(
         &mut self,
@@ -258,6 +278,10 @@ impl Announcements {
         if is_leased && !is_turn() {
             return Vec::new();
         }
+        Self::all_openers(cx, volume, inode)
+    }
+
+    fn all_openers(cx: &VolumesContext<'_>, volume: VolumeId, inode: InodeId) -> Vec<SessionId> {
         let rows = cx.look(|txn| txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)).unwrap_or_default();
         let openers = rows.iter().map(|(key, value)| mark::held(key, value).0);
         openers.filter(|session| cx.volumes.machine.sessions().contains_key(session)).collect()
@@ -291,6 +315,7 @@ impl Announcements {
 
     /// Forgets a session that is gone.
     pub(super) fn remove_session(&mut self, cx: &mut VolumesContext<'_>, session: SessionId) {
+        self.resumed.remove(&session);
         if let Some(mut watcher) = self.watchers.remove(&session) {
             watcher.announce(cx, &mut self.requests);
         }

@@ -349,9 +349,13 @@ impl VolumesLead {
             self.leasing.with_leases(cx, |leases, view, _| leases.begin_turn(view, session, attributes.inode));
         }
         self.numbers.follow(cx, session, change, output);
+        if let Ok(Response::Outcome(namespace::Outcome::Regained(_))) = &output.result {
+            self.announcements.regained(session);
+        }
         let leased = match &output.result {
             // A release. `Acquire` has the same outcome, but it has a change, as it conflicts with read leases.
             Ok(Response::Outcome(namespace::Outcome::Leases(released))) if change.is_none() && !output.repeated => {
+                self.announcements.released(cx, session, released, output.at);
                 self.leasing.with_leases(cx, |leases, view, out| leases.downgrade(view, session, released, out))
             }
             _ => self.leasing.end_change(cx, &self.lock_waits, change, Some(output)),
