@@ -10,7 +10,7 @@ use crate::command::{LossCommand, ViewChange};
 use crate::error::Applied;
 use crate::machine::Context;
 use crate::txn::Txn;
-use holdfast_types::{GroupId, SetId, ShardId, VolumeId};
+use holdfast_types::{GroupId, SetId, ShardId};
 use holdfast_wire::metadata::Response;
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::standby::{Point, Standby};
@@ -62,8 +62,11 @@ fn give_up(
         sets.insert(group.set());
     }
     branches::after_data_loss(cluster, txn, context, &sets);
-    let is_affected = |volume: VolumeId| sets.contains(&SetId::of(volume));
-    for (volume, standby) in cluster.schedules.standbys().clone().into_iter().filter(|(id, _)| is_affected(*id)) {
+    for (volume, standby) in cluster.schedules.standbys().clone() {
+        // A clone's own id names no set.
+        if cluster.volume_or_deleted(volume).is_none_or(|record| !sets.contains(&SetId::of(record.family()))) {
+            continue;
+        }
         turns::fence(cluster, txn, context, volume, OutsideWriter::Follower);
         let point = standby.point.map(Point::after_data_loss);
         cluster.schedules.put_standby(txn, volume, Standby { is_applying: false, point, ..standby });
