@@ -94,7 +94,7 @@ impl Listing {
         let mut held = BTreeSet::new();
         for history in self.histories() {
             held.extend(history.holds().iter().map(|hold| hold.kept.backup));
-            held.extend(history.witnesses().map(|backup| backup.id));
+            held.extend(history.witnesses().iter().map(|backup| backup.id));
         }
         expired.iter().copied().filter(|id| !held.contains(id)).collect()
     }

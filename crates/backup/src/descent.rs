@@ -12,7 +12,7 @@ use crate::outline::Outline;
 use crate::reader::Reader;
 use crate::scratch::Map;
 use holdfast_types::{InodeId, Timestamp};
-use holdfast_wire::branches::{Branch, Branches, Cause, Descent, FIRST_BRANCH, Moment, Position};
+use holdfast_wire::branches::{Branch, Branches, Cause, DESCENT_LABEL, Descent, FIRST_BRANCH, Moment, Position};
 use holdfast_wire::namespace::Labels;
 use std::sync::Arc;
 
@@ -61,6 +61,13 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
     let origin = &new.backup.origin;
     let history = listing.history(origin.key());
     let mut descent = Descent::of(&new.backup.labels);
+    let tips = history.other_tips(&new.backup);
+    // Restored metadata knows nothing of a later loss, whose zeros are still in the files.
+    if branch.cause == Cause::MetadataRestore
+        && tips.iter().any(|tip| history.has_loss_since(tip.origin.taken) && descent.continues(history.position(tip)))
+    {
+        descent = descent.ancestors_only();
+    }
     let inherit = |descent: &mut Descent| {
         for old in history.backups().rev() {
             let is_earlier = old.branch() == Some(branch) && old.origin.order() <= origin.order();
@@ -70,7 +77,7 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
         }
     };
     inherit(&mut descent);
-    for tip in history.other_tips(&new.backup).into_iter().rev() {
+    for tip in tips.into_iter().rev() {
         let position = history.position(tip);
         if new.backup.is_partial() || descent.continues(position) {
             continue;
@@ -79,7 +86,9 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
         // between, and has found no file lost, then a file that was written since had all the old backup's data.
         let is_only_break =
             |fork: Moment| position.branch == origin.position(branch.parent).branch || tip.origin.taken > fork.time;
-        let keeps_bytes = branch.cause == Cause::MetadataRestore && branch.intact_until.is_some_and(is_only_break);
+        let keeps_bytes = branch.cause == Cause::MetadataRestore
+            && branch.intact_until.is_some_and(is_only_break)
+            && !history.has_loss_since(tip.origin.taken);
         // What was written after a move is in another family, which the restore may have dropped.
         let written_since = (keeps_bytes && tip.origin.family == origin.family).then_some(branch.began.time);
         match async { contains(reader, new, &bucket.manifest(tip.id).await?, written_since).await }.await {
@@ -91,6 +100,7 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
             Err(error) => return Err(error),
         }
     }
+    new.backup.labels.remove(DESCENT_LABEL);
     descent.write(&mut new.backup.labels);
     Ok(())
 }

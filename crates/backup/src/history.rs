@@ -89,6 +89,10 @@ fn went_back(earlier: &Backup, later: &Backup) -> bool {
         && !(earlier.has_history() && later.has_history())
 }
 
+fn is_loss_since(branch: &Branch, taken: Timestamp) -> bool {
+    branch.cause == Cause::DataLoss && branch.began.time >= taken
+}
+
 fn id_of(branch: Option<Branch>) -> u64 {
     branch.map_or(FIRST_BRANCH, |branch| branch.id)
 }
@@ -164,12 +168,24 @@ impl<'a> History<'a> {
         others.flat_map(Line::tips).filter(|tip| !self.is_accepted(tip)).collect()
     }
 
-    /// For each branch whose last backup is of an earlier release, the last one that records the branch. Without it,
-    /// the others would count as later states of the previous branch.
-    pub fn witnesses(&self) -> impl Iterator<Item = &'a Backup> {
-        let mixed =
-            |line: &&Line<'a>| line.branch.is_some() && line.backups.last().is_some_and(|one| !one.has_history());
-        self.lines.iter().filter(mixed).filter_map(|line| line.backups.iter().copied().rfind(|one| one.has_history()))
+    /// Whether data was given up after a backup, on any branch. A metadata restore can make the volume forget that.
+    pub fn has_loss_since(&self, taken: Timestamp) -> bool {
+        self.branches.values().any(|branch| is_loss_since(branch, taken))
+    }
+
+    /// The last backup that records a branch, for each branch that must stay known: one whose last backup is of an
+    /// earlier release, and would count for the previous branch, and a loss of data after a backup that is held.
+    pub fn witnesses(&self) -> Vec<&'a Backup> {
+        let holds = self.holds();
+        let mut witnesses = Vec::new();
+        for line in &self.lines {
+            let Some(branch) = &line.branch else { continue };
+            let is_mixed = line.backups.last().is_some_and(|one| !one.has_history());
+            if is_mixed || holds.iter().any(|hold| is_loss_since(branch, hold.kept.taken)) {
+                witnesses.extend(line.backups.iter().copied().rfind(|one| one.has_history()));
+            }
+        }
+        witnesses
     }
 
     /// The backups that no rule may remove, oldest branch first.

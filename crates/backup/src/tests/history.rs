@@ -245,6 +245,22 @@ async fn zeros_in_place_of_lost_data_displace_nothing_and_the_right_data_ends_th
 }
 
 #[tokio::test]
+async fn a_metadata_restore_does_not_hide_a_loss_of_data() {
+    let mut site = Site::new().await;
+    let good = site.back_up().await;
+    let saved = site.clone();
+    site.start(Cause::DataLoss, None);
+    site.overwrite(&[0; 4]);
+    site.back_up().await;
+    let mut site = Site { files: site.files, ..saved.restored(1000, 100, true) };
+    for _ in 0..2 {
+        site.back_up().await;
+        assert!(site.pruned().await.contains(&good.id));
+        assert_eq!(site.after(&good).await, (None, "held"));
+    }
+}
+
+#[tokio::test]
 async fn backups_of_an_earlier_release_stay_where_their_ids_and_times_disagree() {
     let mut site = Site { labels: None, ..Site::new().await };
     let first = site.back_up().await;

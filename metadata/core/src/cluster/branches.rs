@@ -34,8 +34,12 @@ pub(super) fn after_promotion(
 ) {
     let began = now(cluster, context);
     let snapshot = cluster.families.listed(point.snapshot);
-    let intact_until = snapshot.map(|snapshot| Moment { serial: snapshot.id.serial(), time: snapshot.created });
+    let mut intact_until = snapshot.map(|snapshot| Moment { serial: snapshot.id.serial(), time: snapshot.created });
     let mut descent = snapshot.map(|snapshot| Descent::of(&snapshot.labels)).unwrap_or_default();
+    if point.may_lack_data() {
+        descent = descent.ancestors_only();
+        intact_until = None;
+    }
     descent.add_ancestor(point.source.0, point.source.1);
     relabel(cluster, txn, volume, |labels| {
         Branches::start(labels, context.index, Cause::Promotion, began, intact_until);
