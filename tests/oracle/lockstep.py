@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections import deque
 
 import linux
 import rules
@@ -24,6 +25,8 @@ class Lockstep:
         self.streams = Streams(self.reference)
         self._mappings = Mappings()
         self._clocks = Clocks()
+        # The host of each of the latest calls, and the seconds that it took.
+        self._durations = deque(maxlen=12)
         self._is_new = True
         self._was_shared = False
         self.calls_compared = 0
@@ -130,7 +133,9 @@ class Lockstep:
             # ext4 sets the time only in the fault on a clean page (`ext4_page_mkwrite`), and an unlock cleans none.
             self.reference.call(call(step.process, "msync", view=step.get("view")))
         self._prepare(step, slots)
+        began = time.monotonic()
         found = (perform or self.agents.call)(step)
+        self._durations.append((step.host, time.monotonic() - began))
         if self.is_allowed_refusal(step, slots, found):
             return None
         expected = self.reference.call(step)
@@ -156,6 +161,9 @@ class Lockstep:
         self.publish_stores(except_host=step.host)
         if not self._was_shared:
             return
+        waits = [seconds for host, seconds in self._durations if host != step.host]
+        if rules.a_slow_host_may_miss_an_announcement(step, waits):
+            self.stat_operands(step)
         has_just_locked = self._mappings.has_just_locked(step, slots)
         if step.name == "store" and rules.mappings_follow_within_a_second(step, has_just_locked):
             # The kernel writes whole pages back, so a store into a stale one would undo another host's write.

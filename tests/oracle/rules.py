@@ -14,6 +14,8 @@ _REQUEST_PAGES = 256
 _CHUNK_BYTES = 4 << 20
 # The leader fences after 10 s of silence. The rest is for a loaded machine, and for finding the leader again.
 _HARMLESS_SILENCE_SECONDS = 3
+# The leader waits 0.5 s for a host, which it counts in ticks.
+_ANNOUNCEMENT_SECONDS = 0.4
 # The errors of the checks that the kernel makes itself before it asks a mount for a new name.
 _REFUSALS = ("EACCES", "EPERM", "EINVAL", "ENOTDIR", "EISDIR", "ENOTEMPTY", "ENAMETOOLONG")
 
@@ -174,6 +176,15 @@ def mappings_follow_within_a_second(step, has_just_locked):
 def stores_set_the_time_at_write_back(step, file):
     """The tester calls `msync` around a store into a file whose `mtime` it compares."""
     return step.name == "store" and file.mtime < CLOCK_NS_MIN
+
+
+def a_slow_host_may_miss_an_announcement(step, recent_waits):
+    """`recent_waits` has the seconds that other hosts' latest calls took. The tester then calls `fstat` first.
+
+    A change waits for its announcement, so only one that has waited out the bound can have left this host behind.
+    """
+    asks_no_size = step.name in ("send", "copy") or (step.name == "read" and step.get("ring", False))
+    return asks_no_size and any(seconds >= _ANNOUNCEMENT_SECONDS for seconds in recent_waits)
 
 
 def getcwd_follows_within_a_second(step):
