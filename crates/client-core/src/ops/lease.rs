@@ -167,6 +167,7 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
             holdfast_types::probe!("a release waits for a guard", !sharing.guards.is_recorded(inode));
             holdfast_types::probe!("a release waits for directory operations", cx.log.changes(inode));
             holdfast_types::probe!("a release waits for its locks", sharing.locks.hand_overs.contains(inode));
+            holdfast_types::probe!("a release waits after a local unlock", sharing.unlocks.barrier_of(inode).is_some());
             (is_stored || bugs.has(InjectedBug::ReturnedBeforeFlush))
                 && (!cx.log.changes(inode) || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
                 && !sharing.locks.hand_overs.contains(inode)

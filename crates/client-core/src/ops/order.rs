@@ -71,6 +71,7 @@ pub(super) fn admit(cx: &mut Context, files: &Files, space: &Space, id: CallId, 
     };
     let Some(inode) = inode.filter(|inode| cx.barriers.holds_call(*inode, id)) else { return Some(call) };
     cx.log.hurry();
+    holdfast_types::probe!("a call waits behind a removal");
     cx.sink.calls.park(WaitFor::File(inode), id, call);
     None
 }
@@ -87,6 +88,7 @@ pub(super) fn follow_file(cx: &mut Context, staging: &Staging, file: &mut File) 
         cx.barriers.forget(inode);
     } else if !cx.log.changes(inode) && cx.barriers.begin_sync(inode) {
         // Any earlier, the sync would keep the file's create from waiting for its `close`.
+        holdfast_types::probe!("a barrier waits for a file's writes");
         file.await_writes(CallId(0), true, Then::Barrier);
     }
 }

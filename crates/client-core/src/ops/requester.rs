@@ -126,6 +126,7 @@ impl Requester<'_> {
         let tag = Tagged { has_waited: true, ..self.tag(&request, purpose) };
         let number = self.metadata.0.add(request, tag, None);
         self.log.0.hurry();
+        holdfast_types::probe!("an unlock or a removal waits for earlier changes");
         self.barriers.hold_request(number, self.sink.now());
     }
 

@@ -53,6 +53,7 @@ impl Liveness {
         let outage = self.unheard_for(session, now);
         for (peer, row) in rows.of(row.volume) {
             if self.is_away(peer, row, now) && self.unheard_for(peer, now) <= outage + SILENT_TICKS {
+                holdfast_types::probe!("a host gets time to return from a shared outage", peer != session);
                 self.awaited.insert(peer, now + SILENT_TICKS);
             }
         }

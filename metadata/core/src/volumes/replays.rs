@@ -42,6 +42,7 @@ pub(super) fn regain(
     for log in footprint.iter().flat_map(|footprint| &footprint.logs) {
         let row: Option<InodeRow> = op.txn.get(&inode::key(op.volume, log.inode))?;
         if row.is_some_and(|row| in_the_way(&row, op.session).next().is_some()) {
+            holdfast_types::probe!("a replay waits for the end of a log");
             return Err(Fail::Wait);
         }
     }

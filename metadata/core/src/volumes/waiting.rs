@@ -269,6 +269,7 @@ impl Waiting {
         {
             // A request outlives its host's link, and the two hosts may be behind the same switch.
             if !cx.liveness.is_present(by, cx.ticks) {
+                holdfast_types::probe!("a silent waiter causes no fence");
                 continue;
             }
             self.takeovers.request_end(cx, holder, Some(by), since);

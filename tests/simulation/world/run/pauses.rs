@@ -300,7 +300,7 @@ impl Director<'_> {
             }
             match &*self.round.hosts[host].failure.borrow() {
                 Some(failure) if !was_fenced => return Err(format!("host {host} was not fenced, but: {failure}")),
-                Some(failure) if !self.plan.allows_failure(host) => {
+                Some(failure) if !self.plan.allows_failure(host, self.round.has_company.get()) => {
                     return Err(format!("host {host} was not replaced, but: {failure}"));
                 }
                 Some(_) | None => {}

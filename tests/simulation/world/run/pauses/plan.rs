@@ -88,12 +88,14 @@ impl Plan {
     }
 
     /// Whether a host's calls may fail once it has been fenced. These are the exceptions of P4.
-    pub(super) fn allows_failure(&self, host: usize) -> bool {
+    pub(super) fn allows_failure(&self, host: usize, has_company: bool) -> bool {
         // A new worker lacks the bytes that its predecessor had stored without a size commit.
         let is_struck = matches!(self.twist, Some(Twist::Fenced | Twist::WorkerDies));
         let is_first = host == self.cast[0];
         // A host that leaves during or after an outage may have seen no other writer for too long to count as sharing.
         let leaves_late = if is_first { self.twist == Some(Twist::Relapse) } else { self.delay.is_some() };
-        (is_first && (self.starts_alone || is_struck)) || leaves_late || !self.jobs.iter().all(|job| job.is_harmless())
+        (is_first && (self.starts_alone || is_struck))
+            || (leaves_late && has_company)
+            || !self.jobs.iter().all(|job| job.is_harmless())
     }
 }
