@@ -7,9 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest patience: the time after which a call of the mover fails anyway.
-const PATIENCE_MAX: Duration = Duration::from_secs(120);
-
 /// The time of a mover's last progress. Clones share it.
 #[derive(Clone)]
 pub struct Pulse(Arc<Mutex<State>>);
@@ -32,7 +29,7 @@ impl Pulse {
     /// Records the end of a pass. The listing of a large volume's chunks reports no progress, so the next pass may be
     /// quiet for as long as this one took.
     pub fn end_pass(&self, took: Duration) {
-        *self.0.lock() = State { last: Instant::now(), patience: took.clamp(SILENCE_MAX, PATIENCE_MAX) };
+        *self.0.lock() = State { last: Instant::now(), patience: took.max(SILENCE_MAX) };
     }
 
     pub fn is_stalled(&self, now: Instant) -> bool {
@@ -58,14 +55,14 @@ mod tests {
     use crate::control::{Phase, Progress};
 
     #[test]
-    fn only_a_mover_without_progress_is_stalled_and_its_patience_has_a_bound() {
+    fn only_a_mover_without_progress_is_stalled_and_a_large_volume_gets_more_time() {
         let pulse = Pulse::start();
         let now = Instant::now();
         pulse.0.lock().last -= SILENCE_MAX * 2;
         assert!(pulse.is_stalled(now));
         pulse.watching(&Control::default()).report(Progress { phase: Phase::Copy, done: 0, total: 0, inodes: 0 });
         assert!(!pulse.is_stalled(now));
-        pulse.end_pass(PATIENCE_MAX * 100);
-        assert!(!pulse.is_stalled(now + PATIENCE_MAX) && pulse.is_stalled(Instant::now() + PATIENCE_MAX * 2));
+        pulse.end_pass(SILENCE_MAX * 100);
+        assert!(!pulse.is_stalled(now + SILENCE_MAX * 99) && pulse.is_stalled(Instant::now() + SILENCE_MAX * 101));
     }
 }
