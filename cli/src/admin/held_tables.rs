@@ -6,18 +6,18 @@
 //! ```
 //! The backup takes the newest snapshot of shard 0. So that has every session and volume that another shard refers to.
 
-use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status};
+use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status, unexpected_response};
 use super::compat;
 use super::progress::Progress;
 use crate::error::format_chain;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use holdfast_client::Cluster;
+use holdfast_client::{Cluster, RequestError};
 use holdfast_metadata_server::backup::{Head, Row, Totals, Writer};
 use holdfast_metadata_server::restore::Survey;
-use holdfast_types::{LogIndex, ServerId, ShardId, Term};
+use holdfast_types::{LogIndex, ServerId, ShardId, Term, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldTable, ServerPlace, ServerStatus};
-use holdfast_wire::metadata::Request;
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -28,7 +28,7 @@ use tokio::time::Instant;
 const BEHIND_MAX: Duration = Duration::from_secs(15);
 /// Polling interval while a server is behind.
 const BEHIND_PAUSE: Duration = Duration::from_millis(20);
-/// Attempts to fetch one page of rows.
+/// Attempts to hold the snapshots, and to fetch one page of rows.
 const ATTEMPTS: u32 = 5;
 /// How often the servers hear from the backup while it reads another. They let go after 30 s.
 const KEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -48,10 +48,25 @@ pub(super) struct HeldTables<'a> {
 impl<'a> HeldTables<'a> {
     /// Has servers hold the snapshots. With `unconfirmed`, no leader is asked, and that server provides its shard.
     pub(super) async fn hold(cluster: &'a Cluster, unconfirmed: Option<ServerId>) -> Result<Self> {
-        let sources = match unconfirmed {
-            Some(server) => furthest_servers(cluster, server).await?,
-            None => voters(cluster).await?,
-        };
+        if let Some(server) = unconfirmed {
+            return Self::hold_once(cluster, furthest_servers(cluster, server).await?, unconfirmed).await;
+        }
+        let sources = voters(cluster).await?;
+        // If a move ends between two snapshots, shard 0 gives a volume's name to a copy whose rows are unfinished.
+        for _ in 0..ATTEMPTS {
+            let before = volume_ids(cluster).await?;
+            let held = Self::hold_once(cluster, sources.clone(), None).await?;
+            let has_moved = has_any_moved(cluster, &before).await;
+            if matches!(has_moved, Ok(false)) {
+                return Ok(held);
+            }
+            held.release().await;
+            has_moved?;
+        }
+        bail!("no backup was taken: the move of a volume ended during each of {ATTEMPTS} attempts; try again")
+    }
+
+    async fn hold_once(cluster: &'a Cluster, sources: Sources, unconfirmed: Option<ServerId>) -> Result<Self> {
         let is_about_cluster = |reason: &String| reason.starts_with(&ShardId::CLUSTER.to_string());
         let chosen = probe(cluster, unconfirmed).await.pop();
         let diverged =
@@ -267,4 +282,30 @@ async fn probe(cluster: &Cluster, servers: impl IntoIterator<Item = ServerId>) -
     let mut found: Vec<ServerStatus> = answers.into_iter().filter_map(status).collect();
     found.sort_by_key(|server| server.id);
     found
+}
+
+/// The id of each volume, by name.
+async fn volume_ids(cluster: &Cluster) -> Result<BTreeMap<String, VolumeId>> {
+    match cluster.request(ShardId::CLUSTER, Request::ListVolumes, LEADER_TIMEOUT).await? {
+        Response::Volumes(all) => Ok(all.into_iter().map(|record| (record.name, record.id)).collect()),
+        other => unexpected_response(&other),
+    }
+}
+
+/// Whether a move has given one of these volumes another id.
+async fn has_any_moved(cluster: &Cluster, before: &BTreeMap<String, VolumeId>) -> Result<bool> {
+    for (name, id) in volume_ids(cluster).await? {
+        if before.get(&name).is_none_or(|old| *old == id) {
+            continue;
+        }
+        match cluster.request(ShardId::CLUSTER, Request::DescribeVolume { name }, LEADER_TIMEOUT).await {
+            Ok(Response::VolumeFacts(now)) if now.iter().any(|facts| facts.first_id() != facts.record.id) => {
+                return Ok(true);
+            }
+            // It was deleted, and perhaps created again.
+            Ok(_) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(false)
 }
