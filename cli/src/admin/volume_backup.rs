@@ -57,6 +57,7 @@ pub async fn run(
             let options = Options { must_exist: existing, pack_bytes, ..options(&repository)? };
             let made = create(file, cluster, volume, &repository.url, options, |at| control(Some(at))).await?;
             output.print(&made.value, made.text)?;
+            warn_of(&made.held, &repository);
             made.warning.map_or(Ok(ExitCode::SUCCESS), |warning| bail!(warning))
         }
         BackupCommand::List { repository, volume } => {
@@ -274,6 +275,8 @@ pub struct Made {
     pub text: String,
     /// What it lacks, if it is partial.
     pub warning: Option<String>,
+    /// The older backups of its volume that wait for the operator.
+    pub held: Vec<Hold>,
 }
 
 /// Backs up `VOLUME` or `VOLUME@NAME`. It starts a repository at `url` unless `options` require one.
@@ -316,7 +319,10 @@ pub async fn create(
         if repository.is_new() { ", in a new repository" } else { "" }
     );
     let text = [vec![text], affected_lines(&created.unread)].concat().join("\n");
-    Ok(Made { value, text, warning: created.warning() })
+    // The backup is durable, so a failure to list must not fail the command.
+    let listing = if backup.branch().is_some() { repository.list().await.ok() } else { None };
+    let held = listing.map(|listing| listing.holds_of(backup.origin.key())).unwrap_or_default();
+    Ok(Made { value, text, warning: created.warning(), held })
 }
 
 fn list(listing: Listing, output: Output) -> Result<ExitCode> {

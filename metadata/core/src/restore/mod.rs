@@ -424,8 +424,11 @@ impl Restoration {
         // The upgrade may have been finalized after the backup, and the disks then hold records of the higher level.
         let levels = plan.held.values().map(|held| held.map.feature_level).filter(|_| settings.groups > 0);
         settings.feature_level = levels.fold(settings.feature_level, u32::max);
-        let newest_volume =
-            settings.volume_newest.max(survey.volumes.keys().map(|id| id.serial()).max().unwrap_or_default());
+        // An earlier restore may have leapt as far. Repositories know its volumes by their ids, and the storage nodes
+        // know the family of each volume that was backed up.
+        let on_nodes = plan.families.families.values().flat_map(Family::members).map(|(id, _)| id);
+        let serials = survey.volumes.keys().copied().chain(on_nodes).map(VolumeId::serial);
+        let newest_volume = serials.fold(settings.volume_newest, VolumeId::max);
         settings.volume_newest = VolumeId(self.leap.volume(newest_volume.0).ok_or(RestoreError::Exhausted("volume"))?);
         self.settings = settings;
         self.decided.groups = settings.groups;

@@ -13,6 +13,7 @@ use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
 use holdfast_types::{Generation, InodeId, NodeId, ServerId, SessionId, ShardId, Timestamp};
 use holdfast_wire::admin::{HeldByNode, ServerPlace};
 use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::family::Family;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord};
 use std::collections::{BTreeMap, VecDeque};
@@ -285,6 +286,20 @@ fn restore_reconciles_volumes_between_shards() {
     let entries = Cluster::load(&cluster).unwrap_or_else(|_| panic!("its rows are right")).volumes;
     let deleting: Vec<_> = entries.values().map(|row| (row.record.name.as_str(), row.deleting)).collect();
     assert_eq!(deleting, [("main", false), ("forgotten", true), ("late", false)]);
+}
+
+#[test]
+fn a_second_restore_does_not_give_out_the_id_of_a_volume_that_the_storage_nodes_know() {
+    let rows = backup(&World::formed(1, 3), 1);
+    let next_id = |plan: &Plan| {
+        let cluster = MemoryTable::new();
+        cluster.commit(survey(&rows).plan(plan).unwrap().cluster_rows()).unwrap();
+        Cluster::load(&cluster).unwrap_or_else(|_| panic!("its rows are right")).settings.volume_newest.next()
+    };
+    let mut plan = plan();
+    let taken = next_id(&plan);
+    plan.families.families.insert(taken, Family::of(taken));
+    assert!(next_id(&plan) > taken);
 }
 
 #[test]
