@@ -11,4 +11,4 @@ pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile, Regrant};
 pub(crate) use company::Moment;
 pub(crate) use footprint::{Notes, STATEMENT, Statement, Tail};
 pub(crate) use previous::{ChunkChange, Recovery, Stage, Unanswered};
-pub(crate) use replay::{REPLAY, Replay, SentBatch};
+pub(crate) use replay::{PlacedAppend, REPLAY, Replay, SentBatch};

@@ -8,7 +8,7 @@ use super::requester::Requester;
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::file::{File, Files, Guards, Then, retained};
 use crate::journal::LostFile;
-use crate::recovery::{Moment, Statement, Tail};
+use crate::recovery::{Moment, PlacedAppend, Statement, Tail};
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Timestamp};
 use holdfast_wire::footprint::{Footprint, LockName, SharedDirectory, SharedLog};
 use holdfast_wire::lease::Rights;
@@ -155,10 +155,7 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     if !only_appends || is_changing || left.guards.has(inode) || cx.leases.covers(inode, Rights::DEFER_SIZE) {
         return None;
     }
-    let commit = sent(cx).find_map(|(sequence, mutation)| match mutation {
-        Mutation::CommitSize { inode: of, size, .. } if *of == inode => Some((sequence, *size)),
-        _ => None,
-    });
+    let commit = sent_commit(cx, inode);
     let start = file.base().size;
     let start_if_committed = commit.map_or(start, |(_, size)| size.max(start));
     let end = if cx.leases.is_contended(inode) { start } else { acknowledged_end(file).max(start) };
@@ -188,10 +185,45 @@ fn covers(lost: &LostFile, tail: Tail) -> bool {
     reached >= tail.end
 }
 
-/// The mutation with which an unanswered append at `offset` may have taken effect: 0 if that is unknown, and `None` if
-/// it has not. Only a size commit puts it into a shared log, and the replay leaves it out.
-pub(super) fn doubt_of_append(statement: &Statement, inode: InodeId, offset: u64) -> Option<Sequence> {
-    let Some(tail) = statement.tails.get(&inode).filter(|tail| offset >= tail.end) else { return Some(Sequence(0)) };
-    let log = statement.footprint.logs.iter().find(|log| log.inode == inode)?;
-    log.commit.filter(|_| offset < tail.start_if_committed)
+/// The appends that have their place in a file, and whose callers still wait.
+pub(super) fn placed_appends(cx: &Context, files: &Files) -> Vec<PlacedAppend> {
+    let mut placed = Vec::new();
+    for sync in files.iter().flat_map(File::syncs) {
+        if let Then::Reply(Reply::Written { offset, length }) = sync.then
+            && let Some(Call::Write { handle, .. }) = cx.sink.calls.get(sync.id)
+            && let Some((inode, _)) = files.handle(*handle).filter(|(_, mode)| mode.append)
+        {
+            placed.push(PlacedAppend { id: sync.id, inode, offset, length });
+        }
+    }
+    placed
+}
+
+/// The mutation with which such an append may have taken effect: 0 if that is unknown, and `None` if it has not. Only a
+/// size commit puts it into a shared log or a contended file, and a replay leaves it out of those.
+pub(super) fn doubt_of_append(
+    cx: &Context,
+    left: &Left<'_>,
+    statement: &Statement,
+    append: PlacedAppend,
+) -> Option<Sequence> {
+    let PlacedAppend { inode, offset, .. } = append;
+    let is_uncommitted = |file: &File| offset >= file.base().size && !file.is_length_unsettled();
+    let is_left_out = match statement.tails.get(&inode) {
+        Some(tail) => offset >= tail.end,
+        None if left.was_recovering || !cx.metadata.cluster.has(Feature::Footprints) => false,
+        None => cx.leases.is_contended(inode) && left.files.get(inode).is_some_and(is_uncommitted),
+    };
+    if !is_left_out {
+        return Some(Sequence(0));
+    }
+    sent_commit(cx, inode).filter(|(_, size)| offset < *size).map(|(sequence, _)| sequence)
+}
+
+/// A file's unanswered size commit, with its size. Sizes leave in batches only under write leases.
+fn sent_commit(cx: &Context, inode: InodeId) -> Option<(Sequence, u64)> {
+    sent(cx).find_map(|(sequence, mutation)| match mutation {
+        Mutation::CommitSize { inode: of, size, .. } if *of == inode => Some((sequence, *size)),
+        _ => None,
+    })
 }

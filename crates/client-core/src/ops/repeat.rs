@@ -5,7 +5,7 @@ use super::{lookup, open, remove, write};
 use crate::call::{Call, CallId, Durability, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Space, Then};
-use crate::recovery::Recovery;
+use crate::recovery::{PlacedAppend, Recovery};
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
@@ -22,6 +22,9 @@ pub(super) fn answer(
     let mode = if let Call::Write { handle, .. } = call { data.files.handle(*handle) } else { None };
     let mode = mode.map(|(_, mode)| mode).unwrap_or_default();
     if cx.sink.calls.is_in_doubt(id, mode.append) {
+        if await_replay(&mut cx.recovery, &mut data.files, id).is_some() {
+            return true;
+        }
         holdfast_types::probe!("a call in doubt is not repeated");
         cx.sink.fail(id, ClientError::OutcomeUnknown);
     } else if must_report_drop(&mut cx.sink, losses, call, mode.durable) {
@@ -36,6 +39,14 @@ pub(super) fn answer(
             || write_again(cx, &mut data.files, id, call).is_some();
     }
     true
+}
+
+/// Lets an append wait for the replay that writes its bytes. One that comes too late to see them fail stays in doubt.
+fn await_replay(recovery: &mut Recovery, files: &mut Files, id: CallId) -> Option<()> {
+    let PlacedAppend { inode, offset, length, .. } = recovery.take_append(id)?;
+    let file = files.touch(inode).filter(|file| file.has_unsafe_data() && file.losses.pending().is_none())?;
+    file.await_writes(id, false, Then::Reply(Reply::Written { offset, length }));
+    Some(())
 }
 
 /// The file of a repeated truncation, if it still has the size from the journal. The reply would show that size.

@@ -17,14 +17,14 @@ use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, Tagged};
 use super::requester::Requester;
 use super::{cache, dispatch, footprint, lock, open, recover, replay, session, sync};
-use crate::call::{Call, Reopened, Reply};
+use crate::call::{Call, Reopened};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
-use crate::file::{File, Files, MountLosses, Record, Then, WriteAttributes};
+use crate::file::{File, MountLosses, Record, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
 use crate::lock::Locks;
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache, Staging};
-use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY, STATEMENT, Statement};
+use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY, STATEMENT};
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{MetadataRpc, Tag};
 use crate::sink::{Sink, WaitFor};
@@ -118,7 +118,16 @@ fn suspend(
         was_recovering: was_recovering || (!written.is_empty() && sharing.unlocks.directories().next().is_some()),
     };
     let statement = footprint::state(cx, &left);
-    mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes, &data.files, &statement);
+    mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes);
+    let mut appends = footprint::placed_appends(cx, &data.files);
+    for append in &appends {
+        if let Some(sequence) = footprint::doubt_of_append(cx, &left, &statement, *append) {
+            holdfast_types::probe!("a placed append is in doubt");
+            cx.sink.calls.doubt(append.id, sequence);
+        }
+    }
+    // A replay writes these where they were.
+    appends.retain(|append| written.contains(&append.inode) && !statement.tails.contains_key(&append.inode));
     if let Some(replay) = &mut replay {
         // Also those without appends to replay: the mount must not wait for their opens while it holds leases.
         replay.inodes.extend(statement.tails.keys());
@@ -144,7 +153,9 @@ fn suspend(
     };
     let lost_bytes = data.files.iter().map(File::unsafe_bytes).sum();
     let held = Held { claim, reason, nonce: nonce(&mut cx.sink), files, dropped, lost_bytes, lost_changes };
-    Attempt::new(held, replay, Some(statement), handles, lost)
+    let mut attempt = Attempt::new(held, replay, Some(statement), handles, lost);
+    attempt.set_appends(appends);
+    attempt
 }
 
 /// Makes the next syncs of these files fail, and their writers' descriptors.
@@ -159,13 +170,7 @@ fn mark_lost_writes(losses: &mut MountLosses, files: &BTreeSet<InodeId>, handles
 }
 
 /// Marks the calls that may have taken effect.
-fn mark_doubts(
-    sink: &mut Sink,
-    metadata: &MetadataRpc<Tagged>,
-    changes: &Changes,
-    files: &Files,
-    statement: &Statement,
-) {
+fn mark_doubts(sink: &mut Sink, metadata: &MetadataRpc<Tagged>, changes: &Changes) {
     let calls = &mut sink.calls;
     for pending in metadata.requests() {
         match (&pending.tag.purpose, pending.tag.caller(), pending.sequence) {
@@ -176,17 +181,6 @@ fn mark_doubts(
     }
     for id in changes.deferred_replies() {
         calls.doubt(id, Sequence(0));
-    }
-    // An append that has its place may be in the file already.
-    for sync in files.iter().flat_map(File::syncs) {
-        if let Then::Reply(Reply::Written { offset, .. }) = sync.then
-            && let Some(Call::Write { handle, .. }) = calls.get(sync.id)
-            && let Some((inode, _)) = files.handle(*handle).filter(|(_, mode)| mode.append)
-            && let Some(sequence) = footprint::doubt_of_append(statement, inode, offset)
-        {
-            holdfast_types::probe!("a placed append is in doubt");
-            calls.doubt(sync.id, sequence);
-        }
     }
 }
 
@@ -335,7 +329,7 @@ fn finish(
     locks: &mut Locks,
     attempt: Attempt,
 ) {
-    let Finished { held, handles, lost, gone, replay, turns } = attempt.finish(cx.requester().stamp());
+    let Finished { held, handles, lost, gone, replay, turns, mut appends } = attempt.finish(cx.requester().stamp());
     let changes = replay.iter().flat_map(|(replay, grant)| replay.changes(grant.regained));
     let created: BTreeSet<InodeId> = changes.map(|change| change.inode).collect();
     let gone: BTreeSet<InodeId> = gone.into_iter().filter(|inode| !created.contains(inode)).collect();
@@ -358,6 +352,8 @@ fn finish(
             mark_lost_writes(losses, &dropped, &handles);
             let remains = replay::Remains { kept: held.files, handles, lost: rest, gone, turns };
             replay::begin(&mut cx.sink, &mut cx.recovery, &mut cx.log, staging, &replay, grant, remains);
+            appends.retain(|append| !dropped.contains(&append.inode));
+            cx.recovery.set_appends(appends);
         }
         None => restore_files(&mut cx.requester(), data, held.files, handles, &gone),
     }

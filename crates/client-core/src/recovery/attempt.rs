@@ -1,7 +1,7 @@
 //! An attempt to resume under a new session, and what the mount held when the old one ended.
 
 use super::footprint::{STATEMENT, Statement};
-use super::replay::{REPLAY, Replay};
+use super::replay::{PlacedAppend, REPLAY, Replay};
 use crate::call::Reopened;
 use crate::file::WriteAttributes;
 use crate::journal::{Journal, LostFile};
@@ -76,6 +76,7 @@ pub(crate) struct Finished {
     pub replay: Option<(Replay, Regrant)>,
     /// The files whose lease is a turn.
     pub turns: Vec<InodeId>,
+    pub appends: Vec<PlacedAppend>,
 }
 
 pub(crate) struct Attempt {
@@ -86,6 +87,8 @@ pub(crate) struct Attempt {
     statement: Option<Statement>,
     /// The shared logs at the grant.
     logs: Vec<LogEnd>,
+    /// The unanswered appends that the replay writes. A new worker knows none, and fails their calls.
+    appends: Vec<PlacedAppend>,
     handles: Vec<Reopened>,
     lost: Vec<LostFile>,
     /// The claimed inodes that do not exist, sorted.
@@ -104,6 +107,7 @@ impl Attempt {
             stage: Stage::Opening,
             statement,
             logs: Vec::new(),
+            appends: Vec::new(),
             held,
             replay,
             grant: None,
@@ -156,6 +160,10 @@ impl Attempt {
         self.grant = None;
         self.held.nonce = nonce;
         self.held.claim.previous = admitted.unwrap_or(self.held.claim.previous);
+    }
+
+    pub fn set_appends(&mut self, appends: Vec<PlacedAppend>) {
+        self.appends = appends;
     }
 
     pub fn footprint(&self) -> Option<&Footprint> {
@@ -267,7 +275,7 @@ impl Attempt {
             }
         }
         let turns = self.logs.iter().map(|log| log.attributes.inode).collect();
-        let Self { held, handles, lost, gone, replay, grant, .. } = self;
-        Finished { held, handles, lost, gone, replay: replay.zip(grant), turns }
+        let Self { held, handles, lost, gone, replay, grant, appends, .. } = self;
+        Finished { held, handles, lost, gone, replay: replay.zip(grant), turns, appends }
     }
 }

@@ -1,5 +1,6 @@
 //! The previous worker's journal, and the answers to its requests.
 
+use super::replay::PlacedAppend;
 use crate::call::{CallId, Reopened};
 use crate::error::ClientError;
 use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, StoredWrite, WAITING, final_result};
@@ -79,6 +80,8 @@ pub(crate) struct Recovery {
     zeroed: BTreeMap<u64, Option<u64>>,
     /// By file: why storage has refused the previous worker's zeroing.
     unzeroed: BTreeMap<InodeId, ClientError>,
+    /// The unanswered appends that a replay writes.
+    appends: Vec<PlacedAppend>,
 }
 
 impl Recovery {
@@ -289,6 +292,15 @@ impl Recovery {
     }
 
     // ---- repeated calls ----
+
+    pub fn set_appends(&mut self, appends: Vec<PlacedAppend>) {
+        self.appends = appends;
+    }
+
+    pub fn take_append(&mut self, id: CallId) -> Option<PlacedAppend> {
+        let position = self.appends.iter().position(|append| append.id == id)?;
+        Some(self.appends.swap_remove(position))
+    }
 
     pub fn take_failure(&mut self, sink: &Sink, id: CallId) -> Option<ClientError> {
         take(&mut self.failed, || sink.origin(id)).map(Into::into)

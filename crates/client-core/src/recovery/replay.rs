@@ -2,7 +2,7 @@
 //!
 //! The bytes themselves are in the attempt's lost files, so that the shell quarantines them if there is no replay.
 
-use crate::call::Reopened;
+use crate::call::{CallId, Reopened};
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, Sequence, SessionId};
 use holdfast_wire::async_ops::AsyncOp;
@@ -15,6 +15,15 @@ use std::collections::BTreeSet;
 /// The record of a [`super::Held`] and its [`Replay`]. No call is marked to report a loss yet, so a worker of release
 /// 0.2.0 must not resume from it. It does not read this key, and sees a session that is over.
 pub(crate) const REPLAY: Key = Key(Kind::Session, 20, 0);
+
+/// An append that has its place in a file, and whose caller waits, as with `O_SYNC`.
+#[derive(Clone, Copy)]
+pub(crate) struct PlacedAppend {
+    pub id: CallId,
+    pub inode: InodeId,
+    pub offset: u64,
+    pub length: u32,
+}
 
 /// The asynchronous directory operations that were sent and not answered.
 #[derive(Default, Serialize, Deserialize)]

@@ -3,8 +3,8 @@
 use super::async_ops::{ROOT, WRITE, create, early, made, make, rename};
 use super::fake::Service;
 use super::reconnect::{DONE, DROPPED, end, fsync};
-use super::world::{World, config, name};
-use crate::{Call, Config, HandleId, Input, Notice, Reply};
+use super::world::{World, config, name, write_at};
+use crate::{Call, Config, Durability, HandleId, Input, Notice, OpenMode, Reply};
 use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Sequence, Timestamp};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
@@ -200,5 +200,22 @@ fn a_fence_during_a_copy_drops_no_other_files_changes() {
         assert_eq!(world.ask(Call::SyncAll), DONE, "at {moment}");
         let found = ["log", "target"].map(|text| content(&world, text));
         assert_eq!(found, [Some(b"oNEW".into()), Some(b"a the source's bytes".into())], "at {moment}");
+    }
+}
+
+#[test]
+fn a_synchronous_append_succeeds_with_its_replay_and_fails_without() {
+    for is_granted in [true, false] {
+        let mut world = early(9, false);
+        let (inode, _) = new_file(&mut world, "log", b"old");
+        let mode = OpenMode { append: true, durable: Durability::Full, ..WRITE };
+        let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
+        world.ask(Call::SyncAll).expect("durable");
+        world.cut = true;
+        let id = world.start(write_at(handle, 0, &b"new"[..]));
+        fence(&mut world, GRANTED);
+        world.service.regained = is_granted.then_some(GRANTED);
+        assert_eq!(world.wait(id).ok(), is_granted.then_some(Reply::Written { offset: 3, length: 3 }));
+        assert_eq!(world.service.content(inode), if is_granted { &b"oldnew"[..] } else { &b"old"[..] });
     }
 }
