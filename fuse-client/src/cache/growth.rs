@@ -36,6 +36,8 @@ struct File {
     raised: Option<SentSize>,
     /// When the last reply to `SETATTR` was sent.
     resized: Option<Instant>,
+    /// A size that a notification has given the kernel, or any lower one that a reply has had since.
+    floor: u64,
 }
 
 /// A size that the kernel was told, and when.
@@ -75,8 +77,15 @@ impl Growth {
         let mut table = self.0.lock();
         table.handles.insert(handle, inode);
         let permissions = file.map(permissions);
-        let new =
-            File { descriptors: 0, permissions, new_permissions: None, replied: None, raised: None, resized: None };
+        let new = File {
+            descriptors: 0,
+            permissions,
+            new_permissions: None,
+            replied: None,
+            raised: None,
+            resized: None,
+            floor: 0,
+        };
         table.files.entry(inode).or_insert(new).descriptors += 1;
     }
 
@@ -101,6 +110,7 @@ impl Growth {
     pub fn replies(&self, attributes: &Attributes, thread: u32) -> bool {
         let mut table = self.0.lock();
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
+        file.floor = file.floor.min(attributes.size);
         file.replied = Some(SentSize { size: attributes.size, at: Instant::now() });
         if file.permissions.replace(permissions(attributes)) != file.permissions {
             file.new_permissions = Some(Delivery::to(thread));
@@ -114,15 +124,20 @@ impl Growth {
         if let Some(file) = self.0.lock().files.get_mut(&inode) {
             file.replied = None;
             file.raised = None;
+            file.floor = 0;
             file.resized = Some(Instant::now());
         }
     }
 
-    /// Whether the last notification had this size, and no reply has lowered it.
-    pub fn has_raised_to(&self, inode: InodeId, size: u64) -> bool {
-        let table = self.0.lock();
-        let Some(File { raised: Some(raised), replied, .. }) = table.files.get(&inode) else { return false };
-        raised.size == size && replied.is_none_or(|replied| replied.size >= size || replied.at < raised.at)
+    /// Records that the kernel may lower its size to this.
+    pub fn may_fall(&self, inode: InodeId, size: u64) {
+        self.0.lock().files.entry(inode).and_modify(|file| file.floor = file.floor.min(size));
+    }
+
+    /// Whether the kernel's size of a file may be less than the announced one.
+    pub fn may_be_short(&self, known: &Known, GrownFile { inode, size }: GrownFile) -> bool {
+        known.kernel_size(inode).may_be_below(size)
+            && self.0.lock().files.get(&inode).is_none_or(|file| file.floor < size)
     }
 
     fn take_new_permissions(&self, inode: InodeId) -> Option<Delivery> {
@@ -138,6 +153,7 @@ impl Growth {
             return None;
         }
         let size = size.max(if_recent(file.replied).unwrap_or(0));
+        file.floor = size;
         file.raised = match cause {
             Cause::Growth => Some(SentSize { size, at: Instant::now() }),
             // Otherwise a program that writes and calls `fstat` by turns would cause notifications for ever.
@@ -163,7 +179,15 @@ impl Raiser<'_> {
     pub fn announce(&self, files: &[GrownFile]) {
         let deadline = Instant::now() + REQUESTS_WAIT_MAX;
         for file in files {
-            self.raise_after_requests(file.inode, file.size, deadline);
+            self.await_requests(file.inode, deadline);
+            self.readers.between_replies(file.inode, file.size, || {
+                if self.growth.may_be_short(self.known, *file) {
+                    self.raise(file.inode, file.size, Cause::Growth);
+                } else {
+                    // Raising the size, even in vain, would make the kernel ignore the short reads that follow the drop.
+                    self.drop_cached(file.inode);
+                }
+            });
         }
     }
 
@@ -172,20 +196,20 @@ impl Raiser<'_> {
     pub fn drop_pages(&self, files: &[InodeId]) {
         let deadline = Instant::now() + REQUESTS_WAIT_MAX;
         for inode in files {
-            self.raise_after_requests(*inode, 0, deadline);
+            self.await_requests(*inode, deadline);
+            self.raise(*inode, 0, Cause::Growth);
         }
     }
 
-    /// Raises a size once the file has no request or drop in flight, or at the deadline.
-    fn raise_after_requests(&self, inode: InodeId, size: u64, deadline: Instant) {
+    /// Waits until the file has no request or drop in flight, or until the deadline.
+    fn await_requests(&self, inode: InodeId, deadline: Instant) {
         while self.pages.is_busy(inode) && Instant::now() < deadline {
             std::thread::sleep(POLL);
         }
-        self.raise(inode, size, Cause::Growth);
     }
 
-    /// Raises the kernel's size of a file to at least `size`.
-    pub fn raise(&self, inode: InodeId, size: u64, cause: Cause) {
+    /// Drops any pages of a file, once the kernel has its new permissions.
+    fn drop_cached(&self, inode: InodeId) {
         if let Some(reply) = self.growth.take_new_permissions(inode) {
             reply.wait();
         }
@@ -194,6 +218,11 @@ impl Raiser<'_> {
             self.kernel.forget_inode(inode);
             self.pages.dropped(inode);
         }
+    }
+
+    /// Raises the kernel's size of a file to at least `size`.
+    pub fn raise(&self, inode: InodeId, size: u64, cause: Cause) {
+        self.drop_cached(inode);
         let Some(size) = self.growth.raises(inode, size, self.learned, cause) else { return };
         self.known.size_may_rise(inode, size);
         self.readers.writes(inode);
@@ -261,6 +290,17 @@ mod tests {
         pages.request_ended(A);
         assert_eq!(announce(&growth, &pages, 30), [Sent::Drop, Sent::Raise(30)]);
         assert_eq!(announce(&growth, &pages, 40), [Sent::Raise(40)]);
+    }
+
+    #[test]
+    fn a_truncation_drops_the_pages_and_raises_nothing() {
+        let (growth, pages) = (Growth::default(), Pages::default());
+        growth.opened(1, A, Some(&file(0, 0o644)));
+        assert_eq!(announce(&growth, &pages, 30), [Sent::Raise(30)]);
+        pages.opened(A);
+        assert_eq!(announce(&growth, &pages, 10), [Sent::Drop]);
+        growth.may_fall(A, 10);
+        assert_eq!(announce(&growth, &pages, 20), [Sent::Raise(20)]);
     }
 
     #[test]

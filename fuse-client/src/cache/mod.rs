@@ -139,6 +139,7 @@ impl Reading {
             return answer();
         }
         cache.known.told_size(self.read.inode, self.read.offset + length);
+        cache.growth.may_fall(self.read.inode, self.read.offset + length);
         if cache.writes_back() || (length > 0 && !cache.ends.is_cut(self.read.inode)) {
             return answer();
         }
@@ -715,15 +716,18 @@ impl Cache {
     }
 
     /// Records another host's change of a file. Returns whether the kernel needs a notification.
-    fn note_change(&self, GrownFile { inode, size }: GrownFile) -> bool {
+    fn note_change(&self, file: GrownFile) -> bool {
+        let GrownFile { inode, size } = file;
         let kernel_size = self.known.kernel_size(inode);
         if kernel_size.may_be_above(size) && (self.growth.has(inode) || self.known.is_known(inode)) {
             self.ends.cut(inode, size);
+            // Any reply from now on may have this size, even one that arrives after the file has grown again.
+            self.known.told_size(inode, size);
+            self.growth.may_fall(inode, size);
         } else {
             self.ends.settle(inode);
         }
-        let may_be_short = kernel_size.may_be_below(size) && !self.growth.has_raised_to(inode, size);
-        may_be_short || self.pages.may_have(inode) || self.pages.is_busy(inode)
+        self.growth.may_be_short(&self.known, file) || self.pages.may_have(inode) || self.pages.is_busy(inode)
     }
 
     fn raiser(&self, learned: Instant) -> Option<Raiser<'_>> {

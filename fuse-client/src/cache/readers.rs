@@ -23,6 +23,7 @@ use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// A file's table of callers is swept when it has this many.
@@ -104,6 +105,8 @@ struct File {
     awaited: Option<Delivery>,
     /// The requests that wait for the file's thread. `None`: it has no thread.
     queue: Option<VecDeque<(Asked, Attributes, Tell)>>,
+    /// Held for each queued reply, and for the notifications after an announcement.
+    working: Arc<Mutex<()>>,
 }
 
 impl File {
@@ -198,6 +201,7 @@ impl Readers {
             callers: HashMap::default(),
             awaited: None,
             queue: None,
+            working: Arc::default(),
         };
         table.files.entry(inode).or_insert_with(new).descriptors += 1;
     }
@@ -248,7 +252,7 @@ impl Readers {
         let mut table = self.0.lock();
         let reads = table.reads(asked);
         if let Some(file) = table.files.get_mut(&attributes.inode) {
-            let is_free = file.queue.is_none() && file.awaited.is_none();
+            let is_free = file.queue.is_none() && file.awaited.is_none() && !file.working.is_locked();
             if is_free && current && attributes.size <= file.size_max {
                 file.size_max = attributes.size;
                 file.version = Some(Version::of(&attributes));
@@ -269,6 +273,8 @@ impl Readers {
     /// Answers a file's queued requests. `refresh` drops the pages, and raises the size if it gets one. Blocks.
     pub fn work(&self, inode: InodeId, refresh: impl Fn(Option<u64>)) {
         while let Some((asked, attributes, tell)) = self.next(inode) {
+            let working = self.with(inode, |file| file.working.clone());
+            let _working = working.lock();
             let awaited = self.with(inode, |file| file.awaited.take());
             if let Some(reply) = awaited
                 && reply.thread != asked.thread
@@ -300,6 +306,27 @@ impl Readers {
                 self.with(inode, |file| file.awaited = Some(Delivery::to(asked.thread)));
             }
         }
+    }
+
+    /// Runs `notify` for a file that now has `size` bytes, when it overtakes no reply or short read that a reader depends
+    /// on. Blocks.
+    pub fn between_replies(&self, inode: InodeId, size: u64, notify: impl FnOnce()) {
+        let working = self.0.lock().files.get(&inode).map(|file| file.working.clone());
+        let Some(working) = working else { return notify() };
+        let _working = working.lock();
+        let mut replies: Vec<Delivery> = Vec::new();
+        if let Some(file) = self.0.lock().files.get_mut(&inode) {
+            replies.extend(file.awaited.take());
+            if size < file.size_max {
+                replies.extend(file.rivals(Asked::by(WRITER, None)));
+            }
+        }
+        for reply in replies {
+            reply.wait();
+        }
+        notify();
+        self.writes(inode);
+        self.0.lock().files.entry(inode).and_modify(|file| file.dropped = Instant::now());
     }
 
     fn next(&self, inode: InodeId) -> Option<(Asked, Attributes, Tell)> {

@@ -349,7 +349,9 @@ impl VolumesLead {
             self.leasing.with_leases(cx, |leases, view, _| leases.begin_turn(view, session, attributes.inode));
         }
         self.numbers.follow(cx, session, change, output);
-        if let Ok(Response::Outcome(namespace::Outcome::Regained(_))) = &output.result {
+        if let Ok(Response::Outcome(namespace::Outcome::Regained(_) | namespace::Outcome::RegainedShared(..))) =
+            &output.result
+        {
             self.announcements.regained(session);
         }
         let leased = match &output.result {
