@@ -4,6 +4,7 @@
 //! leader's local state. `apply` revalidates each command, because the state may have changed since it was proposed.
 
 use crate::tables::blocks::RecountRow;
+use crate::tables::loss::{TailId, TailRow};
 use crate::tables::purge::Content;
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::{
@@ -106,6 +107,8 @@ pub(crate) enum VolumesCommand {
     ResumeV2 { session: SessionId, resume: Box<Resume>, footprint: Box<Footprint> },
     /// Stops keeping the files that an ended session had open.
     ReleaseKept { session: SessionId },
+    /// Records the tails of files that may have lost uncommitted bytes, and forgets those that are marked.
+    WatchTails { watched: Vec<TailRow>, ended: Vec<TailId> },
 }
 
 impl VolumesCommand {

@@ -233,6 +233,7 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         | VolumesCommand::Room { .. }
         | VolumesCommand::SearchHoles { .. }
         | VolumesCommand::Recounted { .. }
+        | VolumesCommand::WatchTails { .. }
         | VolumesCommand::DropVolume { .. }
         | VolumesCommand::DropStep { .. }
         | VolumesCommand::Dropped { .. } => VolumesEntry::Other,

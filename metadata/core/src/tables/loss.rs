@@ -1,11 +1,16 @@
-//! Shard 0's rows about groups whose data an operator has given up. Feature level 4.
+//! The rows about groups whose data an operator has given up. Feature level 4.
 
+use super::purge::Content;
 use super::{Key, Row};
-use holdfast_types::{Epoch, GroupId, ShardId};
+use holdfast_types::{Epoch, GroupId, SessionId, ShardId, SnapshotNumber, VolumeId};
+use holdfast_wire::chunk::ByteRange;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
-/// Unmarked groups.
+/// Unmarked groups, in shard 0.
 pub(crate) const UNMARKED: u8 = 0x5e;
+/// Tails, in the shard of their volume.
+pub(crate) const TAIL: u8 = 0x5f;
 
 /// A group in which a shard has yet to mark what its files have lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,4 +24,27 @@ impl Row for UnmarkedRow {}
 /// Key of a shard's row about a group.
 pub(crate) fn key(shard: ShardId, group: GroupId) -> Vec<u8> {
     Key::of(UNMARKED).number(shard.0.into()).number(group.0.into()).done()
+}
+
+/// A volume, and one generation of a file in it.
+pub(crate) type TailId = (VolumeId, Content);
+
+/// Bytes that a mount may have stored, and had not committed when their groups were given up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TailRow {
+    pub(crate) id: TailId,
+    /// The volume's layer at that time. Later snapshots of it need the marks too.
+    pub(crate) layer: SnapshotNumber,
+    pub(crate) range: ByteRange,
+    /// The given-up groups among those of the range.
+    pub(crate) groups: BTreeSet<GroupId>,
+    /// The sessions that may commit the bytes, while their size reservation or staged content lasts.
+    pub(crate) writers: BTreeSet<SessionId>,
+}
+
+impl Row for TailRow {}
+
+/// Key of a tail.
+pub(crate) fn tail((volume, content): TailId) -> Vec<u8> {
+    Key::of(TAIL).number(volume.0).number(content.inode.0).number(content.generation.0).done()
 }

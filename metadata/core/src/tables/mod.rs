@@ -68,6 +68,7 @@
 //! | 0x5a | 0 | volume | [`ceiling::CeilingRow`] |
 //! | 0x5b | 0 | volume | [`moves::MoveRow`] |
 //! | 0x5e | 0 | shard, group | [`loss::UnmarkedRow`] |
+//! | 0x5f | 1 | volume, inode, generation | [`loss::TailRow`] |
 //! | 0x68 | 1 | 0, volume and inode, or 1 and session | the rows of [`kept`] (hot) |
 
 pub(crate) mod absence;

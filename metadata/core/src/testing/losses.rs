@@ -74,6 +74,29 @@ fn bytes_that_were_stored_above_the_size_are_marked_when_it_rises_over_them() {
 }
 
 #[test]
+fn the_next_leader_marks_what_was_stored_above_the_size() {
+    let replace_leader = |world: &mut World| {
+        let leader = world.leader(ShardId::VOLUMES).unwrap();
+        world.crash(leader, 1);
+        world.start(leader);
+        world.until("both shards have leaders", |world| {
+            world.leader(ShardId::CLUSTER).is_some() && world.leader(ShardId::VOLUMES).is_some()
+        });
+        world.run(20);
+    };
+    let (mut world, session, inode) = with_lost_file(4096, 2 * CHUNK_BYTES);
+    give_up(&mut world);
+    assert_eq!(marked(&mut world), [(0, 0..1)]);
+    assert!(world.map().unmarked.is_empty());
+    replace_leader(&mut world);
+    publish(&mut world, session, inode, 8192, true);
+    assert_eq!(marked(&mut world), [(0, 1..2)]);
+    replace_leader(&mut world);
+    assert_eq!(marked(&mut world), [], "the tail ended with the reservation");
+    world.check();
+}
+
+#[test]
 fn content_that_was_staged_is_marked_when_its_file_is_created() {
     let (mut world, session, _) = with_lost_file(0, 1);
     let [inode] = numbers(&mut world, session);

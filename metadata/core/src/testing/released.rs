@@ -373,6 +373,10 @@ fn commands_and_rows_about_losses_keep_their_bytes() {
         lines.command(Command::Cluster(command));
     }
     lines.row("unmarked", loss::key(shard, group), loss::UnmarkedRow { epoch });
+    let (id, range) = ((VOLUME, CONTENT), holdfast_wire::chunk::ByteRange::new(1, 9));
+    let tail = loss::TailRow { id, layer: SnapshotNumber(2), range, groups: [group].into(), writers: [SESSION].into() };
+    lines.command(Command::Volumes(VolumesCommand::WatchTails { watched: vec![tail.clone()], ended: vec![id] }));
+    lines.row("tail", loss::tail(id), tail);
     lines.assert_are(include_str!("fixtures/0.4.0-losses.txt"));
 }
 

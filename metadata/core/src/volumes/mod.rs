@@ -58,6 +58,7 @@ use crate::tables::kept::{self, KeptRow};
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::level::{self, LevelRow};
 use crate::tables::lock;
+use crate::tables::loss;
 use crate::tables::mark;
 use crate::tables::number_at;
 use crate::tables::purge::{self as queue, TrimRow};
@@ -394,6 +395,11 @@ impl Machine for Volumes {
                 recount_queue::search(txn, context.stamp, *volume, *rows as usize)?
             }
             VolumesCommand::Recounted { files } => recount_queue::recounted(txn, context.stamp, files)?,
+            VolumesCommand::WatchTails { watched, ended } => {
+                watched.iter().for_each(|row| txn.put(loss::tail(row.id), row));
+                ended.iter().for_each(|id| txn.remove(loss::tail(*id)));
+                Response::Done
+            }
             VolumesCommand::Room { short: true } => {
                 txn.put_raw(mark::short_of_room(), bytes::Bytes::new());
                 Response::Done

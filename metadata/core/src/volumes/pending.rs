@@ -58,6 +58,7 @@ pub(crate) enum Work {
     Level,
     Family(holdfast_types::VolumeId),
     Sweep,
+    Tails,
 }
 
 /// What a read is for.

@@ -21,6 +21,7 @@ mod dispatch;
 mod jobs;
 mod marker;
 mod marks;
+mod tails;
 
 use self::dispatch::{Answered, Dispatcher};
 use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
@@ -199,9 +200,7 @@ impl Cleaner {
                 self.queue_marks(cx, requests);
                 let is_behind = self.jobs.len() > BACKLOG_JOBS && self.dispatcher.is_idle();
                 self.dispatcher.send(cx, &self.jobs, ticked || is_behind);
-            } else if said < term
-                && (!self.jobs.is_empty() || cx.cluster.machine.unmarked.of(cx.volumes.shard).next().is_some())
-            {
+            } else if said < term && (!self.jobs.is_empty() || self.marker.has_work(cx)) {
                 cx.forward_lead(term);
             }
         }

@@ -3,33 +3,31 @@
 //! * One *walk* over the inodes serves all unmarked groups of a set. It plans a page at a time, and a new leader starts
 //!   it again. No mount can use the groups meanwhile.
 //! * A page's requests go before those of any later trim or purge, so no mark outlives its bytes.
-//! * A mount may have stored bytes above a file's committed size, and only its next commit says how many. The leader
-//!   therefore watches the *tail* of each file with a size reservation or staged content, and marks what the size rises
-//!   over.
+//! * A walk also finds the files that may have lost uncommitted bytes (`tails.rs`).
 
 use super::marks::{Members, stored_end};
+use super::tails::Tails;
 use crate::api::ticks;
 use crate::error::Applied;
 use crate::forwards::ShardRequest;
 use crate::leftovers::InodeVersions;
-use crate::tables::inode::{self, InodeRow};
+use crate::tables::loss::{TailId, TailRow};
 use crate::tables::purge::Content;
 use crate::tables::session::{self, SessionRow};
-use crate::tables::{Key, mark, number_at};
+use crate::tables::{Key, inode, mark, number_at};
 use crate::txn::Txn;
 use crate::volumes::context::VolumesContext;
+use crate::volumes::lengths::groups_of;
 use holdfast_store::KeyRange;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, GroupId, InodeId, SessionId, SetId, SnapshotNumber as Layer, VolumeId,
 };
 use holdfast_wire::async_ops::STAGED_BYTES_MAX;
-use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::loss::Marks;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// A page ends after this many inodes or requests. By eye: some milliseconds of the leader's time.
@@ -57,20 +55,48 @@ impl Lost {
     fn has(&self, family: VolumeId, inode: InodeId, index: ChunkIndex) -> bool {
         self.groups.contains_key(&GroupId::of(family, inode, index, self.formed))
     }
+
+    /// The tail that `writers` may have stored in a range, unless none of it was lost.
+    fn tail(&self, id: TailId, layer: Layer, range: ByteRange, writers: BTreeSet<SessionId>) -> Option<TailRow> {
+        let (_, Content { family, inode, .. }) = id;
+        let (first, end) = (range.start / CHUNK_BYTES, range.end.div_ceil(CHUNK_BYTES));
+        let mut groups = groups_of(family, inode, first, end, self.formed);
+        groups.retain(|group| self.groups.contains_key(group));
+        (!range.is_empty() && !groups.is_empty()).then_some(TailRow { id, layer, range, groups, writers })
+    }
+
+    /// Watches the content that is staged in these groups. Its files may not exist yet.
+    fn watch_staged(&self, txn: &Txn<'_>, tails: &mut Tails) -> Applied<()> {
+        for (key, _) in txn.prefix(vec![mark::STAGED], usize::MAX)? {
+            let writer = SessionId(number_at(&key, 0));
+            let Some(SessionRow { volume, .. }) = txn.get::<SessionRow>(&session::key(writer))? else { continue };
+            let (_, layer) = txn.place_of(volume)?;
+            let id = (volume, mark::staged_content(&key));
+            if let Some(tail) = self.tail(id, layer, ByteRange::new(0, STAGED_BYTES_MAX), BTreeSet::from([writer])) {
+                tails.watch(tail);
+            }
+        }
+        Ok(())
+    }
 }
 
-/// The walks and the watched tails. In the leader's memory only.
+/// The walks and the watched tails.
 #[derive(Debug, Default)]
 pub(super) struct Marker {
     walks: BTreeMap<SetId, Walk>,
-    /// At most one for each size reservation or staged file at the time of a walk.
-    tails: Vec<Tail>,
+    tails: Tails,
 }
 
 impl Marker {
     /// Whether a size commit may call for marks.
     pub(super) fn watches_tails(&self) -> bool {
         !self.tails.is_empty()
+    }
+
+    /// Whether this leader may have to send marks.
+    pub(super) fn has_work(&mut self, cx: &VolumesContext<'_>) -> bool {
+        self.tails.load(cx);
+        self.watches_tails() || cx.cluster.machine.unmarked.of(cx.volumes.shard).next().is_some()
     }
 
     /// The requests that are due. `is_busy` says whether a set has unanswered ones. The map must have this leader's term.
@@ -80,15 +106,17 @@ impl Marker {
             unmarked.entry(group.set()).or_default().insert(group, epoch);
         }
         self.walks.retain(|set, walk| unmarked.get(set) == Some(&walk.lost.groups));
-        let mut requests = Requests::new();
-        // A table that cannot be read halts the replica at its next command.
-        self.tails.retain_mut(|tail| cx.look(|txn| tail.follow(txn, &mut requests)).unwrap_or(true));
+        self.tails.load(cx);
+        let mut requests = self.tails.follow(cx);
+        if requests.is_empty() {
+            self.tails.save(cx, &is_busy);
+        }
         for (set, groups) in unmarked.into_iter().filter(|(set, _)| !is_busy(*set)) {
             let lost = Lost { set, groups, formed: cx.cluster.machine.settings.groups };
             let walk = self.walks.entry(set).or_insert_with(|| Walk::new(lost));
             if walk.next.is_some() {
                 let _ = cx.look(|txn| walk.page(txn, &mut requests, &mut self.tails));
-            } else if requests.is_empty() && cx.ticks >= walk.report_due {
+            } else if requests.is_empty() && self.tails.are_saved(set) && cx.ticks >= walk.report_due {
                 walk.report_due = cx.ticks + REPORT_TICKS;
                 let groups = walk.lost.groups.clone().into_iter().collect();
                 cx.forwards.ask(ShardRequest::Marked(cx.volumes.term(), groups), cx.cluster, cx.ticks, cx.out);
@@ -100,7 +128,7 @@ impl Marker {
 
 #[derive(Debug)]
 struct Walk {
-    lost: Arc<Lost>,
+    lost: Lost,
     /// The family, inode and offset at which it goes on. `None` once everything is planned.
     next: Option<(VolumeId, InodeId, u64)>,
     report_due: u64,
@@ -108,12 +136,12 @@ struct Walk {
 
 impl Walk {
     fn new(lost: Lost) -> Self {
-        Self { lost: Arc::new(lost), next: Some(START), report_due: 0 }
+        Self { lost, next: Some(START), report_due: 0 }
     }
 
-    fn page(&mut self, txn: &Txn<'_>, requests: &mut Requests, tails: &mut Vec<Tail>) -> Applied<()> {
+    fn page(&mut self, txn: &Txn<'_>, requests: &mut Requests, tails: &mut Tails) -> Applied<()> {
         if self.next == Some(START) {
-            tails.extend(Tail::of_staged(txn, &self.lost)?);
+            self.lost.watch_staged(txn, tails)?;
         }
         let mut known: Option<Members> = None;
         for _ in 0..PAGE_MAX {
@@ -141,14 +169,11 @@ impl Walk {
                 if let Some(row) = rows.on(path).filter(|row| !row.bounds.is_empty()) {
                     // The service takes over the reservation of an ended session, and may recover a greater size.
                     let writers = row.bounds.iter().map(|(session, _)| *session).chain([SessionId::SERVICE]);
-                    tails.push(Tail {
-                        lost: Arc::clone(&self.lost),
-                        content: Content { family, inode, generation: row.generation },
-                        volume: *volume,
-                        layer: path.tip(),
-                        unmarked: ByteRange::new(stored_end(row), row.end()),
-                        right: Right::Reserved(writers.collect()),
-                    });
+                    let id = (*volume, Content { family, inode, generation: row.generation });
+                    let range = ByteRange::new(stored_end(row), row.end());
+                    if let Some(tail) = self.lost.tail(id, path.tip(), range, writers.collect()) {
+                        tails.watch(tail);
+                    }
                 }
             }
             self.next = Some(match planned.next {
@@ -166,71 +191,4 @@ fn first_inode(txn: &Txn<'_>, family: VolumeId, inode: InodeId) -> Applied<Optio
     range.start = Bound::Included(Key::of(inode::INODE).number(family.0).number(inode.0).done().into());
     let found = txn.stored_range(range, 1)?;
     Ok(found.first().map(|(key, _)| (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)))))
-}
-
-/// Bytes that a mount may have stored, and had not committed when a walk came by.
-#[derive(Debug)]
-struct Tail {
-    lost: Arc<Lost>,
-    content: Content,
-    volume: VolumeId,
-    /// The volume's layer at that time. Later snapshots of it need the marks too.
-    layer: Layer,
-    unmarked: ByteRange,
-    right: Right,
-}
-
-/// What lets a session commit a tail.
-#[derive(Debug)]
-enum Right {
-    Reserved(Vec<SessionId>),
-    Staged(SessionId),
-}
-
-impl Tail {
-    /// The content that is staged in lost groups. Its files may not exist yet.
-    fn of_staged(txn: &Txn<'_>, lost: &Arc<Lost>) -> Applied<Vec<Self>> {
-        let mut tails = Vec::new();
-        for (key, _) in txn.prefix(vec![mark::STAGED], usize::MAX)? {
-            let writer = SessionId(number_at(&key, 0));
-            let content = mark::staged_content(&key);
-            if lost.has(content.family, content.inode, ChunkIndex(0))
-                && let Some(SessionRow { volume, .. }) = txn.get::<SessionRow>(&session::key(writer))?
-            {
-                let (_, layer) = txn.place_of(volume)?;
-                let unmarked = ByteRange::new(0, STAGED_BYTES_MAX);
-                tails.push(Self {
-                    lost: Arc::clone(lost),
-                    content,
-                    volume,
-                    layer,
-                    unmarked,
-                    right: Right::Staged(writer),
-                });
-            }
-        }
-        Ok(tails)
-    }
-
-    /// Marks what the size has risen over. Returns whether it can still rise over bytes that were lost.
-    fn follow(&mut self, txn: &Txn<'_>, requests: &mut Requests) -> Applied<bool> {
-        let Content { family, inode, generation } = self.content;
-        let row = txn.get::<InodeRow>(&inode::key(self.volume, inode))?.filter(|row| row.generation == generation);
-        let end = row.as_ref().map_or(0, stored_end).min(self.unmarked.end);
-        if end > self.unmarked.start {
-            let mut members = Members::read(txn, family)?;
-            members.retain(|path| path.contains(self.layer));
-            let rows = InodeVersions::read(txn, family, inode)?;
-            let range = ByteRange::new(self.unmarked.start, whole_blocks(end));
-            let planned = members.plan(txn, inode, &rows, range, &|index| self.lost.has(family, inode, index))?;
-            let own = planned.marks.into_iter().filter(|(chunk, _)| chunk.generation == generation);
-            requests.extend(own.map(|(chunk, marks)| (chunk, Marks { clears_others: false, ..marks })));
-            self.unmarked.start = end;
-        }
-        let may_commit = match &self.right {
-            Right::Reserved(writers) => row.is_some_and(|row| writers.iter().any(|writer| row.reaches(*writer))),
-            Right::Staged(writer) => txn.get_raw(&mark::staged(*writer, self.content))?.is_some(),
-        };
-        Ok(may_commit && !self.unmarked.is_empty())
-    }
 }
