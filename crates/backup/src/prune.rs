@@ -290,24 +290,31 @@ impl Collector<'_> {
             if !self.seen.insert(id) {
                 continue;
             }
-            let read = match self.bucket.manifest(id).await {
-                Ok(manifest) => self.needs.add(&self.reader, &manifest).await,
-                Err(error) => Err(error),
-            };
+            let mut read = self.read_manifest(id).await;
+            if matches!(read, Err(Error::Damaged(_))) {
+                if self.bucket.abort(id).await? {
+                    continue;
+                }
+                // It is complete now, but may still have been written during the first read.
+                read = self.read_manifest(id).await;
+            }
             match read {
                 Ok(()) | Err(Error::NoBackup(_)) => {}
                 Err(Error::Damaged(cause)) => {
-                    if !self.bucket.abort(id).await? {
-                        return Err(Error::Damaged(format!(
-                            "no data was deleted, because it is unknown what backup {id} needs: {cause}. Repair the \
-                             object, or remove that backup with `holdfast admin backup prune URL {id}`"
-                        )));
-                    }
+                    return Err(Error::Damaged(format!(
+                        "no data was deleted, because it is unknown what backup {id} needs: {cause}. Repair the \
+                         object, or remove that backup with `holdfast admin backup prune URL {id}`"
+                    )));
                 }
                 Err(error) => return Err(error),
             }
         }
         Ok(())
+    }
+
+    async fn read_manifest(&mut self, id: BackupId) -> Result<()> {
+        let manifest = self.bucket.manifest(id).await?;
+        self.needs.add(&self.reader, &manifest).await
     }
 
     /// Makes sure that each needed blob of the victims has a checked, durable copy in another sound pack. Returns the
