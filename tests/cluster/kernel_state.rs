@@ -35,7 +35,7 @@ fn run_checks(script: &str) {
     let mounts = [cluster.mount().expect("mount"), cluster.prepare_mount().expect("prepared")];
     let paths = mounts.map(|mount| cluster.mounted(mount).path().to_path_buf());
     let program = repository().join("tests/cluster").join(script);
-    let mut checks = Told::start(Command::new("python3").arg("-I").arg(program).args(paths));
+    let mut checks = Told::start(Command::new("python3").arg("-IB").arg(program).args(paths));
     loop {
         match checks.answers.recv_timeout(LIMIT).expect("it answers").as_str() {
             "next check" => {}
