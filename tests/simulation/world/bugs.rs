@@ -94,6 +94,6 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::LeftoversKept, 8),
     (InjectedBug::MovePurgesSharedChunks, 1),
     (InjectedBug::OtherShardsSessionsEnded, 1),
-    (InjectedBug::OverwriteKeepsTurn, 1),
-    (InjectedBug::WriteWithoutRefresh, 1),
+    (InjectedBug::OverwriteKeepsTurn, 6),
+    (InjectedBug::WriteWithoutRefresh, 11),
 ];

@@ -121,6 +121,12 @@ fn without_times(outcome: &Outcome) -> Outcome {
         Outcome::SizesCommitted(results) => {
             Outcome::SizesCommitted(results.into_iter().map(|result| result.map(timeless)).collect())
         }
+        Outcome::RegainedShared(regained, mut ends) => {
+            for end in &mut ends {
+                end.attributes = timeless(end.attributes.clone());
+            }
+            Outcome::RegainedShared(regained, ends)
+        }
         // The core's own invariants check usage totals.
         Outcome::Usage(_) | Outcome::Done => Outcome::Done,
         Outcome::Conflict(conflict) => {
@@ -133,7 +139,6 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::AsyncOps { .. }
         | Outcome::Numbers { .. }
         | Outcome::Regained(_)
-        | Outcome::RegainedShared(..)
         | Outcome::Staged { .. }
         | Outcome::Leases(_)
         | Outcome::Grown(_)
