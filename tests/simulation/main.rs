@@ -73,6 +73,12 @@ fn paused_hosts_resume_and_replay_in_random_seeds() {
     panic!("the seeds reach only {:?} and these probes:\n{probes}", totals.pause_coverage());
 }
 
+/// In this seed, a file's write lease arrives while its close is in flight, and a program then appends to it again.
+#[test]
+fn a_mount_does_not_write_into_a_reservation_that_its_close_has_released() {
+    holdfast_simulation::run_pauses(76, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}
+
 /// An event that no seed produces is untested, so the run fails and names it.
 #[test]
 fn missing_coverage_is_reported() {

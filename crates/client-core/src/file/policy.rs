@@ -81,6 +81,12 @@ impl Policy {
     /// Picks the next operation of a file that has none in flight. The first rule that applies wins: those that make
     /// the attributes right come first, then those that calls wait for, and then those that let writes go on.
     pub fn next_step(&self, file: &mut File) -> Option<Step> {
+        // These requests could overtake a close. The mount would then take the reservation in their answer for its own,
+        // although the close has released it, and could never commit what it writes there.
+        if file.open.is_closing() && (file.fresh.needs_refresh() || file.queue.has_data_change()) {
+            holdfast_types::probe!("a refresh or a truncate waits for a close");
+            return None;
+        }
         // Every rule below decides by the attributes. A change is also ordered with the writes before it, which were
         // made without a lease and may have met another host's truncate.
         let is_stale = !file.is_gone() && !file.fresh.covers_all();
