@@ -49,10 +49,11 @@ enum Case {
     Fenced,
 }
 
-/// What the silent host does in [`Case::ReadWhileCopying`], and what that leaves.
+/// What the silent host does in [`Case::ReadWhileCopying`], and what that leaves. The append comes last, because a
+/// removal or a rename would flush it.
 const COPY: &str = "[os.mkdir('copy'), [put(f'copy/{name}', name.encode()) for name in 'abcd'], sync('copy/a'), \
-    put('copy/a', b'A'), os.write(os.open('copy/b', os.O_WRONLY | os.O_APPEND), b'+'), os.unlink('copy/d'), \
-    os.rename('copy/c', 'copy/e'), os.utime('copy/e', (5, 5)), put('large', b'x' * 9_000_000)] and None";
+    put('copy/a', b'A'), os.unlink('copy/d'), os.rename('copy/c', 'copy/e'), os.utime('copy/e', (5, 5)), \
+    put('large', b'x' * 9_000_000), os.write(os.open('copy/b', os.O_WRONLY | os.O_APPEND), b'+')] and None";
 const COPIED: &str = "[('a', 'A'), ('b', 'b+'), ('e', 'c')]";
 
 const CASES: [Case; 7] = [
