@@ -2,8 +2,7 @@
 //!
 //! A container or a gateway can hide the mount from this check. The backup then finds its repository in its snapshot.
 
-use super::common::ask_status;
-use super::schedule::describe;
+use super::common::{ask_status, volumes};
 use anyhow::Result;
 use holdfast_backup::{Error, directory_of};
 use holdfast_client::Cluster;
@@ -22,10 +21,12 @@ pub async fn refuse(cluster: &Cluster, volume: &str, url: &str) -> Result<()> {
     let around = existing.and_then(|path| seen_through(&table, &path)).filter(|(mount, _)| mount.source == source);
     let Some((around, _)) = around else { return Ok(()) };
     // Another cluster may have a volume of the same name.
-    let id = describe(cluster, volume).await?.record.id;
+    let Some(own) = volumes(cluster).await?.into_iter().find(|record| record.name == volume) else { return Ok(()) };
     let is_around = |point: &Path| table.iter().any(|mount| mount.device == around.device && mount.point == point);
     let sessions = ask_status(cluster).await?.sessions;
-    if sessions.iter().any(|one| one.volume == id && one.host == host_name() && is_around(Path::new(&one.mount_point)))
+    if sessions
+        .iter()
+        .any(|one| one.volume == own.id && one.host == host_name() && is_around(Path::new(&one.mount_point)))
     {
         return Err(Error::InsideVolume(volume.into()).into());
     }
