@@ -25,7 +25,8 @@ mod tails;
 
 use self::dispatch::{Answered, Dispatcher};
 use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
-use self::marker::{Marker, Requests};
+use self::marker::Marker;
+use self::marks::Requests;
 use super::context::VolumesContext;
 use super::leases::{MutationId, MutationRequest};
 use super::lengths;

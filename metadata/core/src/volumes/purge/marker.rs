@@ -5,7 +5,7 @@
 //! * A page's requests go before those of any later trim or purge, so no mark outlives its bytes.
 //! * A walk also finds the files that may have lost uncommitted bytes (`tails.rs`).
 
-use super::marks::{Members, stored_end};
+use super::marks::{Members, Requests, stored_end};
 use super::tails::Tails;
 use crate::api::ticks;
 use crate::error::Applied;
@@ -20,12 +20,9 @@ use crate::volumes::context::VolumesContext;
 use crate::volumes::lengths::groups_of;
 use holdfast_store::KeyRange;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{
-    ChunkIndex, ChunkKey, Epoch, GroupId, InodeId, SessionId, SetId, SnapshotNumber as Layer, VolumeId,
-};
+use holdfast_types::{ChunkIndex, Epoch, GroupId, InodeId, SessionId, SetId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::async_ops::STAGED_BYTES_MAX;
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::loss::Marks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
@@ -38,9 +35,6 @@ const START: (VolumeId, InodeId, u64) = (VolumeId(0), InodeId(0), 0);
 const WINDOW_BYTES: u64 = PAGE_MAX as u64 * CHUNK_BYTES;
 /// The time between two reports of a finished walk, while this server's replica of shard 0 does not show the first.
 const REPORT_TICKS: u64 = ticks(Duration::from_secs(1));
-
-/// The requests to send, in order.
-pub(super) type Requests = Vec<(ChunkKey, Marks)>;
 
 /// The unmarked groups of one set.
 #[derive(Debug)]

@@ -19,6 +19,9 @@ use holdfast_wire::loss::Marks;
 use holdfast_wire::namespace::FileKind;
 use std::collections::BTreeMap;
 
+/// The requests to send, in order.
+pub(super) type Requests = Vec<(ChunkKey, Marks)>;
+
 /// What one member's file uses of its chunks.
 type Uses = BTreeMap<(Generation, ChunkIndex), Marks>;
 

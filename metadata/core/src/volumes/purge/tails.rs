@@ -4,8 +4,7 @@
 //! size reservation or staged content, and marks what the size rises over. A tail has a row from before its groups serve
 //! again until its last mark is stored. A new leader marks it again from its start.
 
-use super::marker::Requests;
-use super::marks::{Members, stored_end};
+use super::marks::{Members, Requests, stored_end};
 use crate::command::VolumesCommand;
 use crate::error::Applied;
 use crate::leftovers::InodeVersions;
