@@ -3,9 +3,9 @@
 use crate::{Fixtures, samples};
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Timestamp};
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::footprint::{Contact, Footprint, LockName, LogEnd, SharedDirectory, SharedLog};
+use holdfast_wire::footprint::{Contact, Footprint, LockName, SharedDirectory, SharedLog};
 use holdfast_wire::metadata::{ClientRecord, Request};
-use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::namespace::{LogEnd, Mutation, Outcome};
 use holdfast_wire::replay::{Regain, Regained};
 use holdfast_wire::resume::{Claim, Resume};
 

@@ -5,10 +5,11 @@
 //! has the rule.
 
 use crate::extensions::Extensions;
-use crate::namespace::Attributes;
-use crate::resume::CLAIMED_MAX;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Timestamp};
 use serde::{Deserialize, Serialize};
+
+/// The most entries in a footprint: as many as in a claim.
+pub const ENTRIES_MAX: usize = 50_000;
 
 /// What only the mount knows about its claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,10 +36,10 @@ impl Footprint {
         self.logs.iter().map(|log| log.inode).chain(self.directories.iter().map(|directory| directory.inode))
     }
 
-    /// Whether it has more than [`CLAIMED_MAX`] entries.
+    /// Whether it has more than [`ENTRIES_MAX`] entries.
     pub fn is_too_large(&self) -> bool {
         let names: usize = self.directories.iter().map(|directory| 1 + directory.names.len()).sum();
-        self.programs.len() + self.logs.len() + self.lock_names.len() + names > CLAIMED_MAX
+        self.programs.len() + self.logs.len() + self.lock_names.len() + names > ENTRIES_MAX
     }
 }
 
@@ -84,13 +85,4 @@ pub struct LockName {
     pub linked_at: Option<Timestamp>,
     /// The sequence of the mount's own unanswered removal.
     pub removal: Option<Sequence>,
-}
-
-/// A shared log at the start of the turn in which the mount replays its appends.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogEnd {
-    /// The appends go to this size.
-    pub attributes: Attributes,
-    /// The unanswered size commit was applied, so the appends that it covers are in the file already.
-    pub is_commit_applied: bool,
 }

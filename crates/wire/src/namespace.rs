@@ -834,6 +834,15 @@ impl Mutation {
     }
 }
 
+/// A shared log at the start of the turn in which the mount replays its appends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogEnd {
+    /// The appends go to this size.
+    pub attributes: Attributes,
+    /// The unanswered size commit was applied, so the appends that it covers are in the file already.
+    pub is_commit_applied: bool,
+}
+
 /// An entry of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryEntry {
@@ -1013,7 +1022,7 @@ pub enum Outcome {
     Allowed(crate::rates::Allowance),
     // ---- feature level 4 ----
     /// Of `RegainShared`.
-    RegainedShared(crate::replay::Regained, Vec<crate::footprint::LogEnd>),
+    RegainedShared(crate::replay::Regained, Vec<LogEnd>),
 }
 
 impl Outcome {

@@ -7,14 +7,14 @@ use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
-use holdfast_wire::footprint::{Footprint, LogEnd};
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::Reservation;
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::{
-    Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes,
-    XattrMode,
+    Attributes, DirectoryEntry, FileKind, LogEnd, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode,
+    SetAttributes, XattrMode,
 };
 use holdfast_wire::open::{Access, OPEN_XATTR, OpenRule};
 use holdfast_wire::replay::{Regain, Regained};

@@ -6,7 +6,8 @@ use crate::file::retained;
 use crate::journal::LostFile;
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::InodeId;
-use holdfast_wire::footprint::{Contact, Footprint, LogEnd};
+use holdfast_wire::footprint::{Contact, Footprint};
+use holdfast_wire::namespace::LogEnd;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

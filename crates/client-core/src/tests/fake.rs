@@ -10,15 +10,14 @@ use holdfast_types::{
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::footprint::LogEnd;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::{Leased, ReadRecall, Reservation};
 use holdfast_wire::lock::Lock;
 use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{
-    Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, SetTime,
-    Staged, VolumeRecord, VolumeUsage,
+    Attributes, DirectoryEntry, FileKind, LogEnd, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes,
+    SetTime, Staged, VolumeRecord, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::rates::{Allowance, Spent};

@@ -17,8 +17,8 @@
 
 use super::findings::{self, Inquiry};
 use super::succession::{self, Facts, Hold, Replaced};
+use super::traces;
 use super::unflushed::holds_writable;
-use super::{generations, traces};
 use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -238,15 +238,9 @@ pub(super) fn with_unflushed(txn: &Txn<'_>, volume: VolumeId) -> Applied<Vec<Res
 
 // ---- kept files ----
 
-/// Whether an ended session's mount may still come for its kept files.
-pub(super) fn may_need_files(txn: &Txn<'_>, session: SessionId) -> Applied<bool> {
-    let Some(absent) = txn.get::<AbsenceRow>(&absence::key(session))? else { return Ok(false) };
-    if absent.resumed.is_some() {
-        return Ok(true);
-    }
-    let is_superseded = matches!(generations::admits(txn, absent.volume, &absent.client), Err(Fail::Unkept(_)));
-    let may_resume = |watch| succession::decide(&volume_facts(&absent, &watch)).is_ok();
-    Ok(!is_superseded && watch_of(txn, &absent)?.is_some_and(may_resume))
+/// Whether an absent mount may resume, as far as that does not depend on its claim.
+pub(super) fn may_resume(txn: &Txn<'_>, absent: &AbsenceRow) -> Applied<bool> {
+    Ok(watch_of(txn, absent)?.is_some_and(|watch| succession::decide(&volume_facts(absent, &watch)).is_ok()))
 }
 
 /// Applies a `ReleaseKept`.
