@@ -180,14 +180,15 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
     let program = program.to_string_lossy();
     let mut steps = Vec::new();
     if context.tier.has_first() {
-        // The longer runs of `--full` end before these seeds.
+        // The swarms and lives of `--full` end before these seeds.
         let sample = [&*program, "--seeds", "2", "--from", "101"];
         steps.push(Step::exits("some seeds", &sample));
         steps.extend(KINDS.map(|kind| Step::exits(&format!("some seeds of {kind}"), &[&sample[..], &[kind]].concat())));
     }
     if context.tier.has_rest() {
+        // About 100 of 136 seeds make random calls, which the rarest events need. The others pause hosts.
         let [plain, swarms, lives] =
-            if context.tier == Tier::Long { ["5000", "2000", "1000"] } else { ["100", "20", "50"] };
+            if context.tier == Tier::Long { ["5000", "2000", "1000"] } else { ["136", "20", "50"] };
         steps.push(Step::exits("fixed seeds", &[&program, "--notes", "--seeds", plain, "--from", "1"]));
         steps.push(Step::exits("injected bugs are caught", &[&program, "--notes", "--bugs"]));
         steps.push(Step::exits("swarms", &[&program, "--swarm", "--seeds", swarms, "--from", "1"]));
