@@ -104,12 +104,15 @@ fn an_orphan_survives_failover_and_is_freed_with_its_host() {
     cluster.restart(&leader).expect("comes back");
     cluster.wait_healthy(LIMIT).expect("whole again");
 
-    // The host dies with the file open. The next mount waits until the dead session ends and releases all that it held.
+    // The host dies with the file open. The next mount waits until the dead session ends.
     cluster.mounted(mount).kill().expect("killed");
     assert!(file.read_at(&mut read, 0).is_err() || file.sync_all().is_err(), "its process is gone");
     drop(file);
     cluster.mounted(mount).restart().expect("mounted again");
     assert!(!at.join("f").exists());
+    assert!(used(&at).expect("asked") >= before + (PARTS * MIB) as u64, "it is kept while its mount may resume");
+    // That mount had the volume to itself, so any change replaces it.
+    std::fs::rename(at.join("stays"), at.join("renamed")).expect("renamed");
     until("the orphan's space to be freed", LIMIT, || {
         let now = used(&at)?;
         anyhow::ensure!(now <= before, "{now} bytes are in use, {before} were before");
