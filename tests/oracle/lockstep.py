@@ -99,10 +99,9 @@ class Lockstep:
             if self._was_shared and rules.getcwd_follows_within_a_second(step):
                 return None
             step = rules.an_unseen_caller_has_only_its_primary_group(step)
-        if self._was_shared:
-            if rules.an_unread_call_loses_its_append_flag(step, self.is_unread(step)):
-                return None
-            step = rules.io_uring_does_not_move_the_position(step)
+        if self._was_shared and rules.an_unread_call_loses_its_append_flag(step, self.is_unread(step)):
+            return None
+        step = rules.io_uring_does_not_move_the_position(step, self.volume.mounts[step.host].options)
         slots = self.reference.slots(step.process)
         step = self.reference.resolve(step, slots)
         if step is None:

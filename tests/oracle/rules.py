@@ -89,8 +89,10 @@ def an_unseen_caller_has_only_its_primary_group(step):
     return step.with_arguments(user=1) if step.get("user") else step
 
 
-def io_uring_does_not_move_the_position(step):
-    """Applies on a shared volume."""
+def io_uring_does_not_move_the_position(step, mount_options):
+    """Applies to each descriptor of a sole mount too, since the tester cannot tell when that has the volume lease."""
+    if "exclusive" in mount_options or "writeback_cache" in mount_options:
+        return step
     uses_position = step.name in ("read", "write") and step.get("offset") is None
     return step.with_arguments(offset=0) if step.get("ring") and uses_position else step
 
