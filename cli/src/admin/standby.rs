@@ -206,7 +206,7 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
 async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
     let status = get(cluster, name).await?;
     let shown = escape::name(name);
-    // The error is that of the last run. The current one may have reached another point, which nobody has given up.
+    // The error is that of the last run. The current one may have reached a point that no operator has given up.
     let held = status.held().zip(status.point());
     let Some(((sides, _), point)) = held.filter(|((sides, _), point)| holds::keeps(sides, BackupId(point.backup)))
     else {

@@ -1,7 +1,7 @@
 //! Critical sections: programs on several hosts take one lock, read some values, decide, and write some.
 //!
 //! The job draws the kind of lock, and for each value how it is stored. Nothing is synced unless by chance, and no
-//! program breaks a lock. Whoever gets the lock must see all that was done under it.
+//! program breaks a lock. The lock's next holder must see all that was done under it.
 
 mod mutex;
 mod value;
