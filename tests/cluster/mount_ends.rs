@@ -125,7 +125,7 @@ fn an_orphan_survives_failover_and_is_freed_with_its_host() {
         Ok(())
     })
     .expect("fsck is clean, and the orphan is gone");
-    assert_eq!(std::fs::read(at.join("stays")).expect("read"), vec![1; MIB]);
+    assert_eq!(std::fs::read(at.join("renamed")).expect("read"), vec![1; MIB]);
     cluster.mounted(mount).unmount().expect("unmounts");
 }
 
