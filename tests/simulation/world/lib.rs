@@ -296,8 +296,15 @@ struct Sim {
     careful: bool,
 }
 
+/// How many trace entries a failed run prints. This is `--trace` for the scenarios, which have no command line.
+fn requested_trace() -> Option<usize> {
+    let entries = std::env::var("HOLDFAST_SIM_TRACE").ok()?;
+    Some(entries.parse().expect("HOLDFAST_SIM_TRACE must be a number of entries"))
+}
+
 impl Sim {
     fn new(seed: u64, setup: Setup, keep: usize) -> Self {
+        let keep = requested_trace().unwrap_or(keep);
         let mut world: World<Message, Local> = World::new(seed);
         world.trace().keep(keep);
         let mut prng = world.prng(1);

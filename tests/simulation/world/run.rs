@@ -46,7 +46,7 @@ use super::metadata::check_table;
 use super::script::State;
 use super::setup::Setup;
 use super::slots::{SLOTS, slots_of};
-use super::{AUDITOR, Local, Phase, Sim, Totals};
+use super::{AUDITOR, Local, Phase, Sim, Totals, requested_trace};
 use crate::life::pools::HDD;
 use holdfast_sim::WorldTime;
 use holdfast_store::{KeyRange, View};
@@ -198,6 +198,9 @@ fn judged(mut sim: Sim, run: impl FnOnce(&mut Sim) -> Result<(), String>) -> Res
         Ok(()) => Ok(Outcome { totals: sim.totals, trace, probes: probes::take() }),
         Err(reason) => {
             let reason = format!("[{:?} at {} in {:?}] {reason}", sim.setup.flavour, sim.world.now(), sim.phase);
+            if requested_trace().is_some() {
+                eprintln!("{tail}");
+            }
             Err(Failure { reason, tail })
         }
     }
