@@ -224,6 +224,8 @@ impl Calls {
 
     /// The ended session has applied no mutation from this sequence on. Other doubts are final.
     pub fn resolve(&mut self, unapplied_from: Sequence) {
+        // Sequences begin at 1, and 0 marks a final doubt. The leader also says 0, if it has applied no mutation at all.
+        let unapplied_from = unapplied_from.max(Sequence(1));
         for pending in self.pending.values_mut() {
             pending.doubt = pending.doubt.filter(|sequence| *sequence < unapplied_from).map(|_| Sequence(0));
         }
