@@ -30,6 +30,9 @@ struct OpenFile {
     /// The thread that has opened it for writing or has written last. 0 if unknown.
     #[serde(skip)]
     writer: u32,
+    /// The thread that has opened it for writing. 0 if unknown.
+    #[serde(skip)]
+    opener: u32,
 }
 
 /// The client handle to use for a write.
@@ -120,7 +123,7 @@ impl Handles {
     /// reading and writing, as shared writable mappings require. With the write-back cache, writing is enough.
     pub fn opened(&self, handle: HandleId, inode: InodeId, mode: OpenMode, may_map: bool, request: u64) -> u64 {
         let mut table = self.0.lock();
-        let file = OpenFile { inode, mode, other: None, may_map, request, reads_cached: false, writer: 0 };
+        let file = OpenFile { inode, mode, other: None, may_map, request, reads_cached: false, writer: 0, opener: 0 };
         table.count(&file);
         table.files.insert(handle.0, file);
         table.note(handle.0);
@@ -155,6 +158,25 @@ impl Handles {
     /// All files that may have dirty mapped pages.
     pub fn mappable(&self) -> Vec<InodeId> {
         self.0.lock().mappable.keys().copied().collect()
+    }
+
+    /// Records the thread that has opened a file for writing. It is also the first [`Self::writer`].
+    pub fn set_opener(&self, number: u64, thread: u32) {
+        if let Some(file) = self.0.lock().files.get_mut(&number) {
+            file.opener = thread;
+            file.writer = thread;
+        }
+    }
+
+    /// The threads that have opened a file so that they can store to a shared mapping of it.
+    pub fn mappers(&self, inode: InodeId) -> BTreeSet<u32> {
+        self.0
+            .lock()
+            .files
+            .values()
+            .filter(|file| file.inode == inode && file.may_map)
+            .map(|file| file.opener)
+            .collect()
     }
 
     /// Records the thread whose process will close the file after its latest change, or 0 if that is unknown.

@@ -216,6 +216,8 @@ pub enum Call {
         offset: u64,
         /// Bytes.
         length: u32,
+        /// The processes that are known to have opened it for mapping, numbered as in their locks.
+        processes: Vec<u32>,
     },
     /// The kernel has done what [`crate::Notice::WriteBackMappings`] asked for. Reply: `Done`, at once.
     MappingsWrittenBack {

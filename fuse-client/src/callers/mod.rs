@@ -156,6 +156,11 @@ impl Callers {
         })
     }
 
+    /// The process of a thread that is alive. Never blocks.
+    pub fn process(&self, thread: u32) -> Result<u32, Unknown> {
+        self.ask(Question::Process, thread, |thread| status::field(&thread.read("status")?, "Tgid:")?.parse().ok())
+    }
+
     /// Whether `other` is alive, and in another process than `thread`.
     pub fn is_of_other_process(&self, thread: u32, other: u32) -> Result<bool, Unknown> {
         let is_in = |process: u32| self.source.target(&format!("{process}/task/{other}")).is_some();

@@ -17,6 +17,7 @@ use crate::pool;
 use crate::volume::Volume;
 use holdfast_client::{Call, PageLease};
 use holdfast_types::InodeId;
+use holdfast_types::limits::BLOCK_BYTES;
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -41,7 +42,11 @@ impl Mappings {
         // With the write-back cache every write arrives this way, and the mount is exclusive.
         if !self.cache.writes_back() {
             let length = u32::try_from(length).unwrap_or(u32::MAX);
-            self.volume.call(Call::MappedStore { inode, offset, length }, Box::new(drop));
+            // The processes matter only for a file of one block.
+            let may_be_small = offset == 0 && u64::from(length) <= BLOCK_BYTES;
+            let threads = may_be_small.then(|| self.handles.mappers(inode)).into_iter().flatten();
+            let processes = threads.filter_map(|thread| Callers::host().process(thread).ok()).collect();
+            self.volume.call(Call::MappedStore { inode, offset, length, processes }, Box::new(drop));
         }
     }
 

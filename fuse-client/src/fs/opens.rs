@@ -134,7 +134,7 @@ impl Opens {
         let number = self.handles.opened(handle, file.inode, self.mode(flags), may_get_dirty_pages, reply.unique());
         // With the write-back cache, the mount does not learn who writes.
         if access != libc::O_RDONLY && !writes_back {
-            self.handles.set_writer(number, reply.pid());
+            self.handles.set_opener(number, reply.pid());
         }
         let hints = pass.open(number, file, flags, keep_cache, reply.pid());
         (number, self.access_times.watch_reads(number, file, flags, hints))

@@ -19,7 +19,7 @@ impl Sim {
             }
             (Call::Write { handle, .. }, _) if self.prng.chance(1, 10) => {
                 if let Some(inode) = inode_of(self, handle) {
-                    self.call(at, APART, Call::MappedStore { inode, offset: 0, length: 4096 });
+                    self.call(at, APART, Call::MappedStore { inode, offset: 0, length: 4096, processes: Vec::new() });
                 }
             }
             (Call::Execute { handle }, _) => {

@@ -33,6 +33,8 @@ pub(crate) struct DelayedRecall {
 #[derive(Default)]
 struct Mapped {
     stores: Option<Stores>,
+    /// The processes that are known to have opened the file, as of its latest stores.
+    processes: Vec<u32>,
     was_locked: bool,
     was_exclusive: bool,
     recall: Option<DelayedRecall>,
@@ -65,6 +67,14 @@ impl Mappings {
         stores.first = stores.first.min(first);
         stores.last = stores.last.max(last);
         is_first
+    }
+
+    pub fn set_processes(&mut self, inode: InodeId, processes: Vec<u32>) {
+        self.files.entry(inode).or_default().processes = processes;
+    }
+
+    pub fn processes(&self, inode: InodeId) -> &[u32] {
+        self.files.get(&inode).map(|mapped| mapped.processes.as_slice()).unwrap_or_default()
     }
 
     pub fn clear_stores(&mut self, inode: InodeId) {

@@ -107,9 +107,10 @@ impl Locks {
         self.table.on(inode).collect()
     }
 
-    /// Whether the mount holds an exclusive lock, on any file, that was granted at this time or later.
-    pub fn has_exclusive_since(&self, since: Instant) -> bool {
-        let is_held = |owner: Owner| self.table.of(owner).iter().any(|held| held.kind == LockKind::Exclusive);
+    /// Whether one of these processes holds an exclusive lock, on any file, that was granted at this time or later.
+    pub fn has_exclusive_since(&self, processes: &[u32], since: Instant) -> bool {
+        let counts = |held: &HeldLock| held.kind == LockKind::Exclusive && processes.contains(&held.pid);
+        let is_held = |owner: Owner| self.table.of(owner).iter().any(counts);
         self.exclusive_at.iter().any(|(owner, at)| *at >= since && is_held(*owner))
     }
 

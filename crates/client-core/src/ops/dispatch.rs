@@ -168,8 +168,8 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         Call::Execute { handle } => {
             guards::execute(&mut cx.requester(), &mut data.files, &mut sharing.guards, id, handle)
         }
-        Call::MappedStore { inode, offset, length } => {
-            mappings::on_stored(&mut cx.requester(), &mut data.files, sharing, inode, offset, length);
+        Call::MappedStore { inode, offset, length, processes } => {
+            mappings::on_stored(&mut cx.requester(), &mut data.files, sharing, inode, offset, length, processes);
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::MappingsWrittenBack { inode } => {

@@ -45,8 +45,9 @@ fn is_suspect(
     held: &[Lock],
 ) -> bool {
     let Some(file) = files.get(inode) else { return false };
-    // A lock on another file may order the stores. One that is older than the open, as on a PID file, does not count.
-    let takes_turns = || held.is_empty() && sharing.locks.has_exclusive_since(file.open.opened_at());
+    // The same program's lock on another file may order the stores, unless it is older than the open, as on a PID file.
+    let processes = sharing.mappings.processes(inode);
+    let takes_turns = || held.is_empty() && sharing.locks.has_exclusive_since(processes, file.open.opened_at());
     is_watched(config, cluster, files, &sharing.guards, inode)
         && sharing.mappings.is_shared_memory(inode, file.length(), held)
         && !takes_turns()
@@ -77,10 +78,12 @@ pub(super) fn on_stored(
     inode: InodeId,
     offset: u64,
     length: u32,
+    processes: Vec<u32>,
 ) {
     if !is_watched(cx.config, &cx.metadata.cluster, files, &sharing.guards, inode) {
         return;
     }
+    sharing.mappings.set_processes(inode, processes);
     let last = offset.saturating_add(u64::from(length).saturating_sub(1));
     if sharing.mappings.on_stored(inode, offset, last, cx.now())
         && let Some(deadline) = sharing.mappings.sync_deadline(inode)

@@ -46,7 +46,7 @@ fn lock(inode: InodeId, kind: LockKind) -> Call {
 }
 
 fn store(world: &mut World, inode: InodeId) {
-    world.at_once(Call::MappedStore { inode, offset: 0, length: 4096 }).expect("noted");
+    world.at_once(Call::MappedStore { inode, offset: 0, length: 4096, processes: vec![1] }).expect("noted");
 }
 
 #[test]
@@ -181,6 +181,18 @@ fn a_lock_on_another_file_orders_the_stores_unless_it_is_older_than_the_open() {
         store(&mut world, inode);
         world.run_for(Duration::from_secs(1));
         assert_eq!(world.service.guards.contains_key(&inode), is_older);
+    }
+}
+
+#[test]
+fn a_lock_of_another_program_orders_no_stores() {
+    for processes in [vec![2], Vec::new()] {
+        let (mut world, token, _) = world();
+        let (inode, _) = world.create("counter");
+        world.ask(lock(token, LockKind::Exclusive)).expect("locked");
+        world.at_once(Call::MappedStore { inode, offset: 0, length: 4096, processes }).expect("noted");
+        world.run_for(Duration::from_secs(1));
+        assert!(world.service.guards.contains_key(&inode));
     }
 }
 
