@@ -81,6 +81,8 @@ pub(crate) struct Locks {
     inherited: BTreeSet<InodeId>,
     /// Owners with a request in flight, and their next calls.
     busy: BTreeMap<Owner, VecDeque<LockCall>>,
+    /// Those whose request is an unlock that has had to wait for its barrier.
+    delayed_unlocks: BTreeSet<Owner>,
     /// Calls that wait at the service, each with the number of its query.
     remote_waits: BTreeMap<CallId, (u64, LockCall)>,
     /// Calls that wait here, oldest first.
@@ -176,6 +178,16 @@ impl Locks {
         lock.kind.is_none() || self.table.released_by(inode, lock).next().is_some()
     }
 
+    pub fn on_unlock_delayed(&mut self, call: &LockCall) {
+        self.delayed_unlocks.insert(call.owner());
+    }
+
+    /// Whether a request for a lock could be refused for one whose unlock waits for its barrier. No caller waits for the
+    /// unlock at the last `close` of a `flock`, so the next program may ask at once.
+    pub fn would_overtake_unlock(&self, inode: InodeId, lock: &Lock) -> bool {
+        lock.kind.is_some() && self.delayed_unlocks.range(owners_of(inode)).next().is_some()
+    }
+
     fn begin_request(&mut self, call: LockCall) -> LockCall {
         self.busy.entry(call.owner()).or_default();
         self.recorded.extend(call.lock.kind.map(|_| call.owner()));
@@ -183,6 +195,7 @@ impl Locks {
     }
 
     pub fn on_answer(&mut self, calls: &Calls, call: LockCall, result: Result<Outcome, ClientError>) -> Next {
+        self.delayed_unlocks.remove(&call.owner());
         let unlock = Lock { kind: None, ..call.lock };
         match &result {
             Ok(Outcome::Locked { in_the_way: None, .. }) => self.table.set(self.session, call.inode, &call.lock),

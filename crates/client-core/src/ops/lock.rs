@@ -32,7 +32,7 @@ pub(super) fn start(
     let is_known = kind.is_some() || exists(files, inode);
     match (locks.decider(inode, &cx.leases, cx.now()), set) {
         (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => cx.sink.fail(id, NamespaceError::Invalid),
-        _ if locks.awaits_stand_in(inode, &lock) || would_overtake_unlock(cx, inode, &lock) => {
+        _ if locks.awaits_stand_in(inode, &lock) || locks.would_overtake_unlock(inode, &lock) => {
             cx.sink.calls.park(WaitFor::LockDecider, id, call)
         }
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
@@ -58,21 +58,15 @@ pub(super) fn start(
     }
 }
 
-/// Whether a request for a lock could be refused for one whose unlock waits for its barrier. No caller waits for the
-/// unlock at the last `close` of a `flock`, so the next program may ask at once.
-fn would_overtake_unlock(cx: &Context, inode: InodeId, lock: &Lock) -> bool {
-    let is_unlock =
-        |purpose: &Purpose| matches!(purpose, Purpose::Lock(call) if call.inode == inode && call.lock.kind.is_none());
-    lock.kind.is_some()
-        && cx.metadata.requests().any(|pending| pending.tag.has_waited && is_unlock(&pending.tag.purpose))
-}
-
 /// Whether a file is known to exist. The kernel locks only open files, but other callers need not.
 fn exists(files: &Files, inode: InodeId) -> bool {
     files.get(inode).is_some_and(|file| file.open.is_open() && !file.is_gone())
 }
 
-fn send(cx: &mut Requester<'_>, locks: &Locks, call: LockCall) {
+fn send(cx: &mut Requester<'_>, locks: &mut Locks, call: LockCall) {
+    if call.lock.kind.is_none() && cx.has_unsafe_changes() {
+        locks.on_unlock_delayed(&call);
+    }
     let mutation = Mutation::SetLock { inode: call.inode, lock: call.lock };
     if locks.may_release(call.inode, &call.lock) {
         cx.mutate_behind_barrier(mutation, Purpose::Lock(call));

@@ -117,7 +117,7 @@ pub(super) fn settle(cx: &mut Context, data: &mut FileData, writes: &mut Pending
         data.files.touch(inode);
     }
     for (inode, lock) in sharing.locks.take_released() {
-        if cx.barriers.has_files() || !cx.log.is_empty() {
+        if cx.requester().has_unsafe_changes() {
             sharing.unlocks.add_lock(inode, lock, cx.barriers.issue(now), &mut cx.sink.journal);
         }
     }

@@ -117,9 +117,14 @@ impl Requester<'_> {
         self.submit(Request::Mutate(mutation), purpose);
     }
 
+    /// Whether a barrier would have to wait.
+    pub fn has_unsafe_changes(&self) -> bool {
+        self.barriers.has_files() || !self.log.is_empty()
+    }
+
     /// Sends a mutation that may hand a lock to another host, once all changes so far would outlive the session.
     pub fn mutate_behind_barrier(&mut self, mutation: Mutation, purpose: Purpose) {
-        if !self.barriers.has_files() && self.log.is_empty() {
+        if !self.has_unsafe_changes() {
             return self.mutate(mutation, purpose);
         }
         let request = Request::Mutate(mutation);
