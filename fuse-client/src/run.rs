@@ -94,7 +94,7 @@ async fn mount_or_go_on(
     keeper: Option<Arc<Keeper>>,
     ready: impl FnOnce(&Path, Option<SocketAddr>) + Send,
 ) -> Result<(), Error> {
-    crate::pool::run(|| Callers::host().probe());
+    let probe = tokio::spawn(apart(|| Callers::host().probe()));
     if let Some(keeper) = &keeper {
         decline_io_uring(keeper)?;
         match Earlier::find(keeper) {
@@ -148,6 +148,8 @@ async fn mount_or_go_on(
             if let (Some(keeper), Some(device)) = (&keeper, mounted.mount.device()) {
                 start_watchdog(keeper.pid(), device.to_owned()).await;
             }
+            // The kernel takes tens of milliseconds to list its functions, and the first lookups would wait for that.
+            drop(probe.await);
             ready(mounted.mount.point(), telemetry);
             reporting(&client, keeper.as_deref(), serve(&config, fs, notices, &health, stopped, mounted)).await
         }
