@@ -17,14 +17,14 @@ use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, Tagged};
 use super::requester::Requester;
 use super::{cache, dispatch, footprint, lock, open, recover, replay, session, sync};
-use crate::call::{Call, Reopened};
+use crate::call::{Call, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
 use crate::file::{File, MountLosses, Record, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
 use crate::lock::Locks;
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache, Staging};
-use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY, STATEMENT};
+use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, PlacedAppend, REPLAY, STATEMENT};
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{MetadataRpc, Tag};
 use crate::sink::{Sink, WaitFor};
@@ -126,8 +126,8 @@ fn suspend(
             cx.sink.calls.doubt(append.id, sequence);
         }
     }
-    // A replay writes these where they were.
-    appends.retain(|append| written.contains(&append.inode) && !statement.tails.contains_key(&append.inode));
+    // A replay writes these, or its grant tells their fate.
+    appends.retain(|append| written.contains(&append.inode) || statement.tails.contains_key(&append.inode));
     if let Some(replay) = &mut replay {
         // Also those without appends to replay: the mount must not wait for their opens while it holds leases.
         replay.inodes.extend(statement.tails.keys());
@@ -329,7 +329,11 @@ fn finish(
     locks: &mut Locks,
     attempt: Attempt,
 ) {
-    let Finished { held, handles, lost, gone, replay, turns, mut appends } = attempt.finish(cx.requester().stamp());
+    let Finished { held, handles, lost, gone, replay, turns, mut appends, committed } =
+        attempt.finish(cx.requester().stamp());
+    for PlacedAppend { id, offset, length, .. } in committed {
+        cx.sink.complete(id, Ok(Reply::Written { offset, length }));
+    }
     let changes = replay.iter().flat_map(|(replay, grant)| replay.changes(grant.regained));
     let created: BTreeSet<InodeId> = changes.map(|change| change.inode).collect();
     let gone: BTreeSet<InodeId> = gone.into_iter().filter(|inode| !created.contains(inode)).collect();

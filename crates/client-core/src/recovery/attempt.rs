@@ -76,7 +76,10 @@ pub(crate) struct Finished {
     pub replay: Option<(Replay, Regrant)>,
     /// The files whose lease is a turn.
     pub turns: Vec<InodeId>,
+    /// The unanswered appends that the replay writes where they were.
     pub appends: Vec<PlacedAppend>,
+    /// Those that the ended session has committed to shared logs.
+    pub committed: Vec<PlacedAppend>,
 }
 
 pub(crate) struct Attempt {
@@ -87,7 +90,7 @@ pub(crate) struct Attempt {
     statement: Option<Statement>,
     /// The shared logs at the grant.
     logs: Vec<LogEnd>,
-    /// The unanswered appends that the replay writes. A new worker knows none, and fails their calls.
+    /// The unanswered appends to replayed files and shared logs. A new worker knows none, and fails their calls.
     appends: Vec<PlacedAppend>,
     handles: Vec<Reopened>,
     lost: Vec<LostFile>,
@@ -264,8 +267,14 @@ impl Attempt {
     /// Ends the attempt, and moves the appends to shared logs to their new ends. `stamp` becomes their time.
     pub fn finish(mut self, stamp: Timestamp) -> Finished {
         let tails = self.statement.map(|statement| statement.tails).unwrap_or_default();
+        let (to_logs, appends): (Vec<_>, Vec<_>) =
+            self.appends.iter().copied().partition(|append| tails.contains_key(&append.inode));
+        let mut committed = Vec::new();
         for log in &self.logs {
             let inode = log.attributes.inode;
+            let is_committed =
+                |append: &PlacedAppend| append.inode == inode && tails[&inode].has_committed(*append, log);
+            committed.extend(to_logs.iter().copied().filter(is_committed));
             if let Some((tail, lost)) = tails.get(&inode).zip(self.lost.iter_mut().find(|lost| lost.inode == inode)) {
                 tail.relocate(lost, log);
             }
@@ -275,7 +284,7 @@ impl Attempt {
             }
         }
         let turns = self.logs.iter().map(|log| log.attributes.inode).collect();
-        let Self { held, handles, lost, gone, replay, grant, appends, .. } = self;
-        Finished { held, handles, lost, gone, replay: replay.zip(grant), turns, appends }
+        let Self { held, handles, lost, gone, replay, grant, .. } = self;
+        Finished { held, handles, lost, gone, replay: replay.zip(grant), turns, appends, committed }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::company::Company;
 use super::lock_names::LockNames;
+use super::replay::PlacedAppend;
 use crate::file::retained;
 use crate::journal::LostFile;
 use crate::recovery_journal::{Key, Kind};
@@ -52,6 +53,12 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
+    /// Whether the unanswered size commit has put an append into the log.
+    pub fn has_committed(self, append: PlacedAppend, log: &LogEnd) -> bool {
+        let end = append.offset + u64::from(append.length);
+        log.is_commit_applied && self.start <= append.offset && end <= self.start_if_committed
+    }
+
     /// Moves the appends that the log lacks to its new end, and drops the other bytes.
     pub fn relocate(self, lost: &mut LostFile, log: &LogEnd) {
         let start = if log.is_commit_applied { self.start_if_committed } else { self.start };

@@ -2,7 +2,7 @@
 
 use super::fake::Service;
 use super::world::{World, config, name, write_at};
-use crate::{Call, Config, HandleId, OpenMode, PageLease, Reply, Seek};
+use crate::{Call, Config, Durability, HandleId, OpenMode, PageLease, Reply, Seek};
 use holdfast_types::{InodeId, Sequence};
 use holdfast_wire::namespace::{NewNode, SetAttributes};
 use holdfast_wire::replay::Regained;
@@ -132,6 +132,22 @@ fn an_unanswered_append_to_a_shared_log_starts_again_after_a_fence() {
     assert_eq!(log.fence(), 50);
     assert_eq!(log.world.wait(id), Ok(Reply::Written { offset: 57, length: 10 }));
     assert_eq!(log.world.service.content(log.inode), [&[1; 50][..], &[0; 7], &[2; 10]].concat());
+}
+
+#[test]
+fn a_synchronous_append_succeeds_if_a_fence_took_only_the_answer_to_its_commit() {
+    let Log { mut world, inode, plain, appends } = Log::shared(4);
+    let mode = OpenMode { write: true, append: true, durable: Durability::Full, ..OpenMode::default() };
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
+    let id = world.start(write(handle, 2, 10));
+    world.run_until("it is committed", |world| world.service.content(inode).len() == 60);
+    let mut log = Log { world, inode, plain, appends };
+    log.fence();
+    log.world.service.resumes = Some(Sequence(u64::MAX));
+    assert!(!log.world.completed.contains_key(&id));
+    assert_eq!(log.world.wait(id), Ok(Reply::Written { offset: 50, length: 10 }));
+    assert_eq!(log.world.ask(Call::SyncAll), Ok(Reply::Done));
+    assert_eq!(log.world.service.content(inode), [&[1; 50][..], &[2; 10], &[0; 7]].concat());
 }
 
 /// Another host may overwrite or read the same bytes without a recall.
