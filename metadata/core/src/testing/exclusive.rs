@@ -1,7 +1,7 @@
 //! Tests of exclusive sessions, which never share a volume with another session.
 
 use super::World;
-use super::sessions::{begin_attach_as, renew, two_sessions};
+use super::sessions::{attach_request, begin_attach_as, renew, two_sessions};
 use crate::api::ticks;
 use crate::command::VolumesCommand;
 use holdfast_types::limits::SESSION_TTL;
@@ -69,10 +69,17 @@ fn a_session_that_never_attached_is_fenced_as_soon_as_its_end_is_applied() {
 fn silent_sessions_are_fenced_in_exclusive_conflicts() {
     let mut world = World::formed(3, 3);
     let (first, second) = two_sessions(&mut world);
-    let third = attach(&mut world, client(true), &[]).unwrap();
+    // Like a mount, it asks until it is attached.
+    let take_over = |world: &mut World, exclusive| {
+        let (session, volume) = world.open(client(exclusive));
+        let attached = world.call(ShardId::VOLUMES, session, attach_request(&volume, client(exclusive)));
+        assert!(matches!(attached, Ok(Response::Attached { holds_volume: true, .. })), "{attached:?}");
+        session
+    };
+    let third = take_over(&mut world, true);
     renew(&mut world, third, 0).unwrap();
     let begun = world.now;
-    attach(&mut world, client(false), &[]).unwrap();
+    take_over(&mut world, false);
     assert!(world.now.since(begun) > SESSION_TTL);
     for session in [first, second, third] {
         assert!(matches!(renew(&mut world, session, 0), Err(MetadataError::SessionEnded { .. })));

@@ -158,9 +158,8 @@ fn silent_holder_is_fenced_and_failover_restarts_timers() {
     world.crash(leader, 1);
     world.until("another leads", |world| world.leader(VOLUMES).is_some_and(|other| other != leader));
     world.start(leader);
-    let (second, request) = begin_attach(&mut world, Duration::from_secs(120));
     let again = world.now;
-    world.until("attached", |world| world.answer(request).is_some());
+    let (second, _) = world.attach();
     let waited = world.now.since(again);
     assert!(
         waited + TICK * 4 >= SESSION_TTL + DRIFT_MARGIN - TICK * 30 && waited < Duration::from_secs(13),
@@ -181,11 +180,28 @@ fn silent_holder_is_fenced_and_failover_restarts_timers() {
 }
 
 #[test]
+fn a_newcomer_that_falls_silent_fences_no_session() {
+    for exclusive in [false, true] {
+        let mut world = World::formed(1, 3);
+        let (holder, _) = world.attach();
+        let client = ClientRecord { exclusive, ..ClientRecord::default() };
+        let (_, request) = begin_attach_as(&mut world, client, Duration::from_secs(120));
+        world.run(2 * ticks(SESSION_TTL));
+        assert!(matches!(world.take(request).unwrap().result, Err(MetadataError::Unavailable { .. })));
+        renew(&mut world, holder, 0).expect("it is still attached");
+    }
+}
+
+#[test]
 fn waiting_to_attach_does_not_count_as_silence() {
     let mut world = World::formed(3, 3);
-    world.attach();
+    let (holder, _) = world.attach();
     let waiting = [(); 2].map(|()| begin_attach(&mut world, Duration::from_secs(120)));
-    world.run(ticks(SESSION_TTL));
+    for _ in 0..4 {
+        world.run(ticks(SESSION_TTL) / 3);
+        renew(&mut world, holder, 1).unwrap();
+    }
+    world.call(VOLUMES, holder, Request::Detach).unwrap();
     let is_in = |world: &World| waiting.iter().find(|(_, request)| world.answer(*request).is_some()).copied();
     world.until("one of them is let in", |world| is_in(world).is_some());
     let (session, _) = is_in(&world).expect("just seen");

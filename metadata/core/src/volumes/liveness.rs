@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// A session that is silent for longer has expired by every clock.
 const SILENT_TICKS: u64 = ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
 /// A session on a shared volume renews within this time, with a margin.
-const PRESENT_TICKS: u64 = ticks(LEASE_RENEWAL) * 3 / 2;
+pub(super) const PRESENT_TICKS: u64 = ticks(LEASE_RENEWAL) * 3 / 2;
 /// A longer gap between two requests is an outage: even a volume's only mount renews more often.
 const OUTAGE_TICKS: u64 = ticks(SESSION_TTL) / 2;
 

@@ -6,6 +6,8 @@
 //! | is exclusive, or the newcomer is | the newcomer is refused | ended |
 //! | holds the volume lease | recalled | ended |
 //!
+//! A newcomer sends nothing while it waits, so it must ask again before a silent session is ended for it.
+//!
 //! `apply` checks again, so mutual exclusion does not depend on this module.
 
 use super::endings::Endings;
@@ -23,6 +25,7 @@ use crate::volumes::context::VolumesContext;
 use crate::volumes::following;
 use crate::volumes::generations;
 use crate::volumes::leasing::Leasing;
+use crate::volumes::liveness::PRESENT_TICKS;
 use crate::volumes::measuring::PATIENCE_TICKS;
 use crate::volumes::pending::Purpose;
 use crate::volumes::takeovers::Takeovers;
@@ -49,6 +52,8 @@ struct Attaching {
     /// The tick since which no other session has blocked this one.
     since: u64,
     asked: Instant,
+    /// Until this tick, the request shows that its host is alive.
+    present_until: u64,
     /// The leader refuses this session if it hears from a session that excludes it at or after this tick.
     refused_from: u64,
     /// Its claim already had a conflict when it arrived.
@@ -67,6 +72,16 @@ struct Newcomer<'a> {
     session: SessionId,
     client: &'a ClientRecord,
     asked: Instant,
+    is_present: bool,
+}
+
+/// What another session means for a newcomer, from the best to the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Way {
+    Clear,
+    Blocked,
+    /// The session is silent, but the newcomer's host may be cut off too.
+    AskAgain,
 }
 
 /// The sessions waiting to attach.
@@ -116,8 +131,19 @@ impl Newcomers {
         let since = cx.ticks;
         let asked = cx.now;
         let refused_from = cx.ticks + LEAVING_TICKS;
-        let attaching =
-            Attaching { waiter, volume, client, since, asked, refused_from, is_refused, proposed: false, command };
+        let present_until = cx.ticks + PRESENT_TICKS;
+        let attaching = Attaching {
+            waiter,
+            volume,
+            client,
+            since,
+            asked,
+            present_until,
+            refused_from,
+            is_refused,
+            proposed: false,
+            command,
+        };
         if let Some(before) = self.attaching.insert(session, attaching) {
             let reason = "a newer attach request of the session replaced this one".into();
             cx.refuse(before.waiter.asker, MetadataError::Unavailable { reason });
@@ -219,16 +245,14 @@ impl Newcomers {
         }
         let is_attached = others.iter().any(|(other, _)| *other == session);
         let client = attaching.client.clone();
-        let Attaching { volume, since, asked, .. } = *attaching;
-        let mut clear = true;
+        let Attaching { waiter, volume, since, asked, present_until, .. } = *attaching;
         // A superseded newcomer must not disturb other sessions: `apply` refuses it.
         let is_superseded = is_superseded(cx, attaching.volume, &client);
         let others = if is_attached || is_superseded || attaching.is_refused { &[] } else { others };
         if let Some(error) = others.iter().find_map(|(other, row)| excluded_by(cx, *other, row, attaching)) {
-            let asker = attaching.waiter.asker;
             self.attaching.remove(&session);
             endings.end(session, EndReason::from(&error));
-            return cx.refuse(asker, error);
+            return cx.refuse(waiter.asker, error);
         }
         let may_stay =
             |(other, row): &(SessionId, SessionRow)| excludes(row, &client) && !cx.is_session_silent(*other, row);
@@ -239,18 +263,25 @@ impl Newcomers {
             }
             return;
         }
-        let newcomer = Newcomer { session, client: &client, asked };
+        let newcomer = Newcomer { session, client: &client, asked, is_present: cx.ticks <= present_until };
+        let mut way = Way::Clear;
         for (other, row) in others {
-            match &row.phase {
-                Phase::Ending { .. } => clear = false,
-                Phase::Attached => clear &= make_way(cx, leasing, endings, takeovers, *other, row, &newcomer),
-            }
+            way = way.max(match &row.phase {
+                Phase::Ending { .. } => Way::Blocked,
+                Phase::Attached => make_way(cx, leasing, endings, takeovers, *other, row, &newcomer),
+            });
+        }
+        if way == Way::AskAgain {
+            holdfast_types::probe!("a newcomer must ask again before a fence");
+            self.attaching.remove(&session);
+            let reason = "a silent session holds the volume; the next request fences it".into();
+            return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         let now = cx.ticks;
         // Wait only briefly for length recovery. After that, only users of the affected files wait.
         let measuring = !is_attached && now < since + PATIENCE_TICKS && cx.volumes.machine.is_measuring(volume);
         let Some(attaching) = self.attaching.get_mut(&session) else { return };
-        if !clear {
+        if way == Way::Blocked {
             attaching.since = now;
         } else if !measuring {
             attaching.proposed = true;
@@ -305,7 +336,7 @@ fn is_superseded(cx: &VolumesContext<'_>, volume: VolumeId, client: &ClientRecor
     matches!(generations::admits(&txn, volume, client), Err(Fail::Unkept(_)))
 }
 
-/// Ends `session` or recalls its volume lease if it blocks the newcomer. Returns true if it does not block it.
+/// Ends `session` or recalls its volume lease if it blocks the newcomer.
 fn make_way(
     cx: &mut VolumesContext<'_>,
     leasing: &mut Leasing,
@@ -314,22 +345,25 @@ fn make_way(
     session: SessionId,
     row: &SessionRow,
     newcomer: &Newcomer<'_>,
-) -> bool {
+) -> Way {
     if superseding(&row.client, newcomer.client).is_some() {
         // The newcomer is superseded, and `apply` refuses it.
-        return true;
+        return Way::Clear;
     }
     let greater = superseding(newcomer.client, &row.client);
     if greater.is_none() && !row.lease.rights().has(Rights::EXCLUDE_SESSIONS) && !newcomer.client.exclusive {
-        return true;
+        return Way::Clear;
     }
     takeovers.request_end(cx, session, Some(newcomer.session), newcomer.asked);
     if let Some(generation) = greater {
         endings.end(session, EndReason::Superseded(generation));
     } else if cx.is_session_silent(session, row) {
+        if !newcomer.is_present {
+            return Way::AskAgain;
+        }
         endings.end_if_silent(session, EndReason::Displaced(Wanted::Volume));
     } else {
         leasing.with_leases(cx, |leases, view, out| leases.recall_for_attach(view, newcomer.session, row.volume, out));
     }
-    false
+    Way::Blocked
 }
