@@ -503,12 +503,11 @@ impl Names {
         let Some(file) = self.inodes.get_mut(&inode).filter(is_unused) else { return };
         if file.keepers.is_empty() {
             self.inodes.remove(&inode);
-        } else if !file.keepers.contains(&session) {
-            file.leased.take_if(|holder| *holder == session);
-            if let Some(reach) = file.unbind(session) {
-                file.stale_bound = file.stale_bound.max(reach);
-                file.settle();
-            }
+        } else if !file.keepers.contains(&session)
+            && let Some(reach) = file.unbind(session)
+        {
+            file.stale_bound = file.stale_bound.max(reach);
+            file.settle();
         }
     }
 

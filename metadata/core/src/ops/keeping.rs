@@ -5,7 +5,7 @@
 //! * A kept file without a name stays an orphan, although no session has it open.
 //! * It is in no other session's way: open policies and leases ignore it.
 
-use super::{Op, lease_rows, settle_bounds};
+use super::{Op, settle_bounds};
 use crate::error::Applied;
 use crate::tables::kept::{self, KeepersRow, KeptRow};
 use crate::tables::mark;
@@ -66,12 +66,9 @@ impl Op<'_, '_> {
         Ok(self.txn.get(&kept::file(self.volume, inode))?.unwrap_or_default())
     }
 
-    /// Ends the session's lease and reservation of a kept orphan. Its mount takes the file for deleted, and would never
-    /// release them.
+    /// Ends the session's reservation of a kept orphan. Its mount takes the file for deleted, and would never release
+    /// that. A lease stays, because the mount relies on it until it is recalled.
     pub(super) fn abandon(&mut self, inode: InodeId) -> Applied<()> {
-        if self.holds_lease(inode)? {
-            lease_rows::remove(self.txn, self.session, self.volume, inode);
-        }
         let mut row = self.inode(inode)?;
         let before = row.charges();
         let reach = row.unbind(self.session);

@@ -194,6 +194,18 @@ fn an_open_file_without_a_name_is_kept_while_its_mount_may_resume() {
     }
 }
 
+/// The other host is not told that the file lives on, so it must lose its lease by a recall.
+#[test]
+fn the_removal_of_a_kept_file_leaves_its_write_lease() {
+    let mut hosts = Hosts::new(Access::Read);
+    hosts.fence();
+    let file = hosts.file;
+    hosts.other_does([Mutation::Acquire { inodes: vec![file] }, unlink("file")]);
+    let resumed = hosts.resume().unwrap();
+    let acquired = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
+    assert_eq!(acquired, Ok(Outcome::Leases(vec![file])), "{resumed} has opened the file without a recall");
+}
+
 #[test]
 fn a_mount_that_shared_a_log_and_a_directory_stays_out_only_if_it_was_replaced() {
     let set = |inode, set| Mutation::SetAttributes { inode, set };
