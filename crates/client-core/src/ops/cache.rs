@@ -168,9 +168,13 @@ pub(super) fn learn(
     if let Some(leased) = leased {
         learn_data_leases(&mut cx.requester(), &mut data.files, leased, outcome, at);
     }
-    if !cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
-        // No recall announces the last close of an orphan.
-        for orphan in outcome.attributes().filter(|shown| shown.links == 0) {
+    // No recall announces the deletion of an orphan. Even a sole mount foresees it only for its own orphans: the service
+    // also keeps those of absent mounts for a while.
+    let is_alone = cx.leases.has(Scope::Volume, Rights::CACHE_ALL);
+    let is_new = matches!(outcome, Outcome::Created { .. } | Outcome::Removed { .. } | Outcome::Renamed { .. });
+    for orphan in outcome.attributes().filter(|shown| shown.links == 0) {
+        let is_own = is_new || data.files.is_open(orphan.inode);
+        if !is_alone || !is_own {
             cx.names.forget(orphan.inode, at);
         }
     }

@@ -218,7 +218,10 @@ pub(super) fn on_opened(
     if is_recorded {
         cache::file(&cx.leases, cx.sink.now(), files, &attributes, at).open.note(Record::Yes, mode.write);
     }
+    // No lease keeps the service from deleting an orphan that it has kept for an absent mount. Only a record does.
+    let is_foreign_orphan = attributes.kind == FileKind::File && attributes.links == 0 && !files.is_open(inode);
     match cx.sink.calls.is_pending(id) {
+        true if is_foreign_orphan && !is_recorded => send_open(cx, files, inode, mode.access(), Purpose::Open(call)),
         true if is_recorded || needs_no_record(&cx.leases, files, inode, mode) => {
             finish(cx, files, id, attributes, at, mode)
         }

@@ -6,7 +6,7 @@ use crate::{Call, ClientError, Config, Input, Notice, OpenMode, Reply};
 use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{FileName, InodeId, ServerId};
 use holdfast_wire::metadata::Event;
-use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode, SetAttributes};
+use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, RenameMode, SetAttributes};
 use std::time::Duration;
 
 fn lookup(text: &str) -> Call {
@@ -44,6 +44,22 @@ fn repeated_names_attributes_opens_and_closes_cost_no_message() {
         assert!(matches!(world.at_once(list), Ok(Reply::Directory { entries, end: true, .. }) if entries.len() == 1));
     }
     assert_eq!((world.sent_metadata, world.sent_chunks), sent);
+}
+
+/// A file handle can name such a file, and the service deletes it without a recall.
+#[test]
+fn an_absent_mounts_orphan_is_neither_cached_nor_opened_without_a_record() {
+    let mut world = World::new(1);
+    let [looked_at, opened] = [(); 2].map(|()| world.service.make(FileKind::File, InodeId::ROOT));
+    world.mount();
+    for inode in [looked_at, opened] {
+        world.service.inodes.get_mut(&inode).expect("made").attributes.links = 0;
+        assert_eq!(world.stat(inode).links, 0);
+    }
+    world.ask(Call::Open { inode: opened, mode: OpenMode::default() }).expect("open");
+    assert!(world.service.is_opener(opened));
+    world.service.inodes.remove(&looked_at);
+    assert_eq!(world.ask(Call::GetAttributes { inode: looked_at }), Err(NamespaceError::Stale.into()));
 }
 
 #[test]

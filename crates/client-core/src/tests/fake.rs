@@ -273,7 +273,7 @@ impl Service {
         self.map.views = vec![view; GROUPS as usize];
     }
 
-    fn make(&mut self, kind: FileKind, parent: InodeId) -> InodeId {
+    pub fn make(&mut self, kind: FileKind, parent: InodeId) -> InodeId {
         let inode = match &self.making {
             Some(early) => early.inode,
             None => {
