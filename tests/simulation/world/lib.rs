@@ -252,6 +252,8 @@ struct Sim {
     phase: Phase,
     /// When a group was last seen degraded, in a run with injected damage.
     degraded_at: WorldTime,
+    /// When an injected assertion last halted a replica. Unlike other faults, these go on until the run ends.
+    halted_at: WorldTime,
     losses: losses::Losses,
     calls_left: u32,
     calls_next: u64,
@@ -342,6 +344,7 @@ impl Sim {
             director,
             phase: Phase::Hostile,
             degraded_at: WorldTime(0),
+            halted_at: WorldTime(0),
             losses: losses::Losses::default(),
             calls_next: 0,
             other_truths: BTreeMap::new(),

@@ -340,7 +340,9 @@ impl Sim {
                 }
                 self.nodes[at].noted.insert(noted.group, noted);
             }
-            Effect::Halted { reason, .. } if reason == format!("{:?}", InjectedBug::AssertionFails) => {}
+            Effect::Halted { reason, .. } if reason == format!("{:?}", InjectedBug::AssertionFails) => {
+                self.halted_at = self.world.now();
+            }
             Effect::Halted { group, reason, .. } => self.fail(format!("{} halts {group}: {reason}", self.nodes[at].id)),
             Effect::Restart { .. } => {}
             Effect::DiskFailed { .. } => {

@@ -339,7 +339,7 @@ impl Sim {
                 }
             }
         }
-        if now.since(healed) > PROGRESS_WITHIN
+        if now.since(healed.max(self.halted_at)) > PROGRESS_WITHIN
             && let Some(degraded) = self.degraded()
         {
             return Err(format!("{} s after healing: {degraded}", now.since(healed).as_secs()));
