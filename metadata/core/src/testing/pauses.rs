@@ -200,7 +200,12 @@ fn the_removal_of_a_kept_file_leaves_its_write_lease() {
     let mut hosts = Hosts::new(Access::Read);
     hosts.fence();
     let file = hosts.file;
-    hosts.other_does([Mutation::Acquire { inodes: vec![file] }, unlink("file")]);
+    // The leader withholds the lease for five minutes after a fence.
+    hosts.world.wall_ahead = Duration::from_secs(600);
+    hosts.world.run(ticks(Duration::from_secs(2)));
+    let granted = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
+    assert_eq!(granted, Ok(Outcome::Leases(vec![file])));
+    hosts.other_does([unlink("file")]);
     let resumed = hosts.resume().unwrap();
     let acquired = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
     assert_eq!(acquired, Ok(Outcome::Leases(vec![file])), "{resumed} has opened the file without a recall");
