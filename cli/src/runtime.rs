@@ -42,7 +42,7 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
 }
 
 /// Raises the soft limit to the hard one. containerd 2 and login shells set 1,024, for the sake of programs that use
-/// `select`. A server needs a descriptor for each connection, and a storage node up to eight for each GiB.
+/// `select`. A server needs a descriptor for each connection, and a storage node for each file that awaits a sync.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {

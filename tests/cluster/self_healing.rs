@@ -80,7 +80,7 @@ fn starve(cluster: &mut Cluster, server: &str, at: &Path, work: fn(&Path) -> Res
 }
 
 #[test]
-fn a_node_starts_with_more_extent_files_than_its_soft_descriptor_limit() {
+fn a_node_starts_with_more_extent_files_than_its_descriptor_limit() {
     let mut cluster = Cluster::start(&small()).expect("a healthy cluster");
     let data = cluster.folder().join("cluster/storage-1/data");
     cluster.server("storage-1").expect("exists").kill().expect("killed");
@@ -88,8 +88,11 @@ fn a_node_starts_with_more_extent_files_than_its_soft_descriptor_limit() {
         let extent = std::fs::File::create(data.join(format!("extent-{id:08x}"))).expect("created");
         extent.set_len(64 << 20).expect("sparse");
     }
-    cluster.server("storage-1").expect("exists").run_through(&["prlimit", "--nofile=1024:"]);
+    cluster.server("storage-1").expect("exists").run_through(&["prlimit", "--nofile=512:1024"]);
     cluster.start_all().expect("healthy again");
+    let pid = cluster.server("storage-1").expect("exists").pid().expect("runs");
+    let soft = shell(&format!("prlimit --pid {pid} --nofile --noheadings --output SOFT"), LIMIT).expect("listed");
+    assert_eq!(soft.trim(), "1024", "the node raises its soft limit");
 }
 
 #[test]
@@ -254,8 +257,8 @@ fn normal_operation_logs_no_warning() {
     check_files(up.mount()).expect("read");
     assert!(up.process().terminate(LIMIT).expect("stops").success());
     let log = up.process().log() + &second.process().log();
-    // Whether a call is slow depends on the machine's load, and whether the pool is nearly full on its disk.
-    let is_local = |line: &str| line.contains("slow") || line.contains("pool_nearly_full");
+    // Whether a call is slow depends on the machine's load, and whether the pool is nearly full or in memory on its disk.
+    let is_local = |line: &str| ["slow", "pool_nearly_full", "is in memory"].iter().any(|words| line.contains(words));
     let is_warning = |line: &&str| (line.contains("WARN") || line.contains("ERROR")) && !is_local(line);
     assert_eq!(log.lines().filter(is_warning).collect::<Vec<_>>(), Vec::<&str>::new());
 }

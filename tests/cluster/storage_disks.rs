@@ -224,8 +224,46 @@ fn a_node_serves_with_one_disk_unmounted() {
         stop(&mut cluster, "storage-3");
         assert_eq!(sh(&cluster, "ls -A storage-3/disk-2"), "");
     }
-    sh(&cluster, "rmdir storage-3/disk-2 && mv ../disk storage-3/disk-2");
-    cluster.start_all().expect("healthy");
+    cluster.restart("storage-3").expect("ready");
+    sh(&cluster, "mv -T ../disk storage-3/disk-2");
+    wait_for_second_disk(&cluster, 3, true);
+    cluster.wait_healthy(LIMIT).expect("the late disk has joined by itself");
+}
+
+/// Waits until a node's second disk is in use, or until it is not and has a finding.
+fn wait_for_second_disk(cluster: &Cluster, node: usize, is_used: bool) {
+    until("the state of the second disk", LIMIT, || {
+        let status = cluster.status()?;
+        let state = &status["storage"][node - 1]["disks"][1]["state"];
+        anyhow::ensure!(state.is_string() && (state != "failed") == is_used, "{status}");
+        let subject = format!("disk 2 of storage node {node}");
+        anyhow::ensure!(is_used || status["findings"].to_string().contains(&subject), "{status}");
+        Ok(())
+    })
+    .unwrap();
+}
+
+#[test]
+fn an_added_disk_is_a_finding_until_it_is_writable() {
+    if !can_mount("an_added_disk_is_a_finding_until_it_is_writable", &[]) {
+        return;
+    }
+    let mut cluster = start(Options { storage: 1, replicas: 1, ..Options::default() });
+    let added = home(&cluster, "storage-1").join("added");
+    cluster.janitor().promise(&format!("umount -l {}", quote(&added))).unwrap();
+    // With another file on the file system, only the cluster can tell that the disk is new.
+    sh(&cluster, "cd storage-1 && mkdir added && mount -t tmpfs -o size=1g none added && touch added/other");
+    sh(&cluster, "mount -o remount,ro storage-1/added");
+    sh(&cluster, r#"printf '\n[[disks]]\nid = 2\npath = "added/data"\n' >> storage-1/config.toml"#);
+    for _ in 0..2 {
+        stop(&mut cluster, "storage-1");
+        cluster.restart("storage-1").expect("ready");
+        wait_for_second_disk(&cluster, 1, false);
+    }
+    sh(&cluster, "mount -o remount,rw storage-1/added");
+    wait_for_second_disk(&cluster, 1, true);
+    let log = cluster.server("storage-1").unwrap().log();
+    assert!(log.lines().any(|line| line.contains("added/data") && line.contains("is in memory (tmpfs)")), "{log}");
 }
 
 #[test]

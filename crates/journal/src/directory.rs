@@ -11,7 +11,7 @@ use crate::io_backend::IoBackend;
 use crate::uring::reads::ReadRing;
 use crate::uring::{Operation, Ring, Transfer};
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::ReadWriteFlags;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice, IoSliceMut};
@@ -165,7 +165,10 @@ impl Disk for DirectoryDisk {
     type File = DirectoryFile;
 
     fn open(&self, name: &str) -> io::Result<DirectoryFile> {
-        Ok(self.handle(OpenOptions::new().read(true).write(true).open(self.resolve(name)?)?))
+        check_name(name)?;
+        // Not by path: another disk with the same file names may have been mounted there meanwhile.
+        let open = || rustix::fs::openat(&self.inner.directory, name, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
+        Ok(self.handle(rustix::io::retry_on_intr(open)?.into()))
     }
 
     fn create(&self, name: &str) -> io::Result<DirectoryFile> {
@@ -556,6 +559,8 @@ mod tests {
         std::fs::rename(&path, folder.path().join("moved")).expect("moved");
         assert_eq!(disk.space().expect_err("gone").kind(), io::ErrorKind::NotFound);
         std::fs::create_dir(&path).expect("another");
+        std::fs::write(path.join("file"), "of another disk").expect("written");
+        assert_eq!(disk.open("file").expect_err("not this disk's").kind(), io::ErrorKind::NotFound);
         let error = disk.space().expect_err("another one");
         assert!(
             error.kind() == io::ErrorKind::NotFound && error.to_string().contains("removed, or unmounted"),

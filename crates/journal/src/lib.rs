@@ -5,6 +5,7 @@
 //! * [`directory`]: the real disk. [`io_backend`] decides whether it uses io_uring.
 //! * [`memory`]: the simulated disk. It tracks which data is durable, and can lose power at any call.
 //! * [`private`]: keeps a data directory unreadable to other local users.
+//! * [`volatile`]: recognizes a data directory that a power cut erases.
 //!
 //! All calls block, except those of [`ReadRing`]. A caller that must not wait makes them on a dedicated thread.
 
@@ -19,6 +20,7 @@ pub mod private;
 mod refusal;
 pub mod shortage;
 mod uring;
+pub mod volatile;
 
 pub use directory::{DirectoryDisk, Syncing};
 pub use disk::{Disk, DiskFile, Space};

@@ -263,6 +263,9 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         claim_table(config, shard, birth.incarnation).map_err(io)?;
     }
     make_private(path);
+    if let Some(warning) = holdfast_journal::volatile::in_memory_warning(path) {
+        tracing::warn!("{warning}");
+    }
     match std::fs::remove_file(path.join(START)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
         _ => Ok((birth, shards)),

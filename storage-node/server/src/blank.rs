@@ -1,18 +1,19 @@
 //! Decides, without writing anything, whether a store may be created in a disk directory that has none.
 //!
 //! An empty directory is a new disk, or the mount point of a disk that is not mounted. The node creates a store only if
-//! the cluster has never known the disk, if the directory is on an empty file system of its own, or if an operator has
+//! the cluster has never seen it in use, if the directory is on an empty file system of its own, or if an operator has
 //! created the file `new-disk` in it.
 
 use crate::chunk_store::IDENTITY_FILE;
 use crate::config::{Config, DiskConfig};
 use crate::control::Control;
 use crate::servers_file::ServersFile;
+use crate::status::Missing;
 use holdfast_rpc::{ConnectError, Identity};
 use holdfast_types::{DiskId, MapVersion, NodeId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::health::DiskReports;
-use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::map::{ClusterMap, DiskRecord, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 use std::collections::BTreeMap;
@@ -81,22 +82,33 @@ async fn fetch_map(control: &Control, node: NodeId) -> ClusterMap {
 }
 
 /// Whether only the cluster can tell if a store may be created for this disk.
-fn is_doubtful(disk: &DiskConfig) -> bool {
+pub(crate) fn is_doubtful(disk: &DiskConfig) -> bool {
     // Only absence matters here. Opening the disk reports any other error.
     let is_missing = |name| matches!(disk.path.join(name).try_exists(), Ok(false));
     is_missing(IDENTITY_FILE) && is_missing(CONSENT) && !is_on_empty_file_system(&disk.path)
 }
 
-/// Why a doubtful disk is refused; `None` if the cluster does not know it.
+/// Whether an operator has declared the disk new.
+pub(crate) fn has_consent(disk: &DiskConfig) -> bool {
+    disk.path.join(CONSENT).exists()
+}
+
+/// Whether the map shows that a disk has been in use.
+pub(crate) fn was_used(node: NodeId, id: DiskId, map: &ClusterMap) -> bool {
+    let is_new = |known: &DiskRecord| known.capacity == 0 && known.incarnation == Missing::New.incarnation();
+    let record = map.nodes.get(&node).and_then(|record| record.disks.iter().find(|known| known.id == id));
+    record.is_some_and(|known| !is_new(known))
+        || map.groups().any(|(group, _)| map.homes_of(group).contains(&(node, id)))
+}
+
+/// Why a doubtful disk is refused; `None` if it has never been in use.
 fn refusal(node: NodeId, disk: &DiskConfig, map: &ClusterMap) -> Option<String> {
-    let id = disk.disk_id();
-    let is_registered = map.nodes.get(&node).is_some_and(|record| record.disks.iter().any(|known| known.id == id));
-    let has_groups = map.groups().any(|(group, _)| map.homes_of(group).contains(&(node, id)));
     let path = disk.path.display();
-    (is_registered || has_groups).then(|| {
+    was_used(node, disk.disk_id(), map).then(|| {
         format!(
-            "the directory holds no data, but the cluster knows this disk. If the disk is not mounted, mount it and start the node again. \
-             If it is a new disk, run `mkdir -p {path} && touch {path}/{CONSENT}` and start the node again: it refills from the other replicas"
+            "the directory holds no data, but the cluster knows this disk. If the disk is not mounted, mount it. \
+             If it is a new disk, run `mkdir -p {path} && touch {path}/{CONSENT}`: it refills from the other replicas. \
+             If the node has exited, start the node again afterwards"
         )
     })
 }

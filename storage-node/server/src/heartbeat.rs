@@ -10,7 +10,7 @@ use crate::watermark_file::WatermarkFile;
 use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
-use holdfast_types::{Incarnation, MapVersion, NodeId};
+use holdfast_types::{MapVersion, NodeId};
 use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports};
@@ -92,8 +92,12 @@ impl Beat {
                 stored: vitals.stored.load(Ordering::Relaxed),
             }
         };
-        let missing: Vec<_> =
-            self.shared_status.missing.keys().map(|id| (*id, Incarnation(0), Arc::new(Vitals::failed()))).collect();
+        let missing: Vec<_> = self
+            .shared_status
+            .missing
+            .iter()
+            .map(|(id, why)| (*id, why.incarnation(), Arc::new(Vitals::failed())))
+            .collect();
         Heartbeat {
             node: self.node,
             address: self.address.clone(),

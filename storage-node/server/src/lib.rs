@@ -8,6 +8,7 @@
 pub mod chunk_store;
 pub mod config;
 
+mod arrival;
 mod audit;
 mod blank;
 mod clock;
@@ -45,4 +46,5 @@ mod verdict;
 mod watermark_file;
 
 pub use error::Error;
+pub use holdfast_journal::volatile::in_memory_warning;
 pub use run::{Listening, run};

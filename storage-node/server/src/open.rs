@@ -8,10 +8,12 @@ use crate::error::Error;
 use crate::medium;
 use crate::metrics::Metrics;
 use holdfast_journal::io_backend::{self, Chosen};
+use holdfast_journal::volatile::in_memory_warning;
 use holdfast_journal::{DirectoryDisk, Disk as _, IoBackend, Syncing};
 use holdfast_store::{FjallConfig, FjallTable};
 use holdfast_types::DiskId;
 use holdfast_types::fault::DiskFault;
+use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -31,12 +33,20 @@ pub(crate) fn open_disks(
 ) -> Result<Vec<(DiskId, Store)>, Error> {
     let mut stores = Vec::new();
     let mut failed = None;
-    for disk in &config.disks {
-        let backend = choose_backend(disk)?;
-        let opened = match refused.get(&disk.disk_id()) {
-            Some(reason) => Err(DiskFault::other(reason.clone())),
-            None => open_disk(config, disk, backend).map_err(|error| error.to_fault()),
-        };
+    let backends: Vec<IoBackend> = config.disks.iter().map(choose_backend).collect::<Result<_, _>>()?;
+    // Each disk scans its whole index, so they open in parallel.
+    let results = std::thread::scope(|scope| -> Result<Vec<_>, Error> {
+        let mut threads = Vec::new();
+        for (disk, &backend) in config.disks.iter().zip(&backends) {
+            let open = move || match refused.get(&disk.disk_id()) {
+                Some(reason) => Err(DiskFault::other(reason.clone())),
+                None => open_disk(config, disk, backend).map_err(|error| error.to_fault()),
+            };
+            threads.push(std::thread::Builder::new().name(format!("open-{}", disk.id)).spawn_scoped(scope, open)?);
+        }
+        threads.into_iter().map(|thread| thread.join().map_err(|_| Error::Died)).collect()
+    })?;
+    for ((disk, backend), opened) in config.disks.iter().zip(backends).zip(results) {
         match opened {
             Ok(store) => {
                 metrics.disk_uses(backend);
@@ -71,15 +81,24 @@ fn choose_backend(disk: &DiskConfig) -> Result<IoBackend, Error> {
     Ok(backend)
 }
 
+/// Half of the process's limit. Connections, journals and indexes need the rest.
+fn descriptors_for_extents() -> usize {
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize / 2)
+}
+
 fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<Store, OpenError> {
     let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
     if config.test_skip_sync {
         tracing::warn!("test-skip-sync is set: NOTHING IS DURABLE, a power cut loses data");
     }
     let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
+    if let Some(warning) = in_memory_warning(&disk.path) {
+        tracing::warn!(disk = disk.id, "{warning}");
+    }
     let row_cache_bytes = config.cache.0 / ROW_CACHE_PART;
     let options =
         StoreOptions { row_cache_bytes: row_cache_bytes as usize, ..StoreOptions::for_disk(directory.space()?) };
+    let options = options.within_descriptors(descriptors_for_extents() / config.disks.len());
     // Even opening the index needs space.
     drop(Ballast::open(directory.clone(), options.ballast_bytes));
     let tables =

@@ -7,6 +7,7 @@
 #[cfg(test)]
 mod tests;
 
+use crate::arrival::PathWatch;
 use crate::audit::Audit;
 use crate::blank;
 use crate::clock::now;
@@ -168,7 +169,8 @@ fn lacks_resources(error: &Error) -> bool {
 enum Ended {
     /// It was asked to stop.
     Asked,
-    /// A shortage has ended, or a replica has halted. The `lasting` disks have failed for good, and must stay closed.
+    /// A shortage has ended, a disk has arrived, or a replica has halted. The `lasting` disks have failed for good, and
+    /// must stay closed.
     Restart { lasting: BTreeMap<DiskId, String> },
 }
 
@@ -193,6 +195,7 @@ async fn run_once(
 ) -> Result<Ended, Error> {
     let mut renewal = certificate(config)?;
     let identity = renewal.identity().clone();
+    let paths = config.disks.iter().filter(|disk| !broken.contains_key(&disk.disk_id())).map(PathWatch::new).collect();
     let Some(mut refused) = blank::refused(config, &identity, shutdown.clone()).await? else { return Ok(Ended::Asked) };
     let empty = refused.keys().map(|id| (*id, Missing::Empty));
     let missing = empty.chain(broken.keys().map(|id| (*id, Missing::Broken))).collect();
@@ -225,10 +228,26 @@ async fn run_once(
         }
     };
     let said = said_address(&config.address, &server);
+    let watches = watch_missing(paths, &node.shared_status);
     let result = node.serve(config, renewal, said, backoff, shutdown, ready).await;
+    drop(watches);
     server.shutdown(GRACE).await;
     node.end().await;
     result
+}
+
+/// Watches the paths of the missing disks until the result is dropped.
+fn watch_missing(paths: Vec<PathWatch>, status: &Arc<SharedStatus>) -> JoinSet<()> {
+    let mut watches = JoinSet::new();
+    for path in paths {
+        let Some(&why) = status.missing.get(&path.disk_id()) else { continue };
+        let status = Arc::clone(status);
+        watches.spawn(async move {
+            // The restart for the first disk tries all of them.
+            let _ = status.arrived.set(path.arrival(why == Missing::New).await);
+        });
+    }
+    watches
 }
 
 fn certificate(config: &Config) -> Result<Renewal, Error> {
@@ -269,7 +288,7 @@ struct Node {
 }
 
 impl Node {
-    /// Assembles the cores, disks and connections. `missing` lists the disks that stay closed.
+    /// Assembles the cores, disks and connections. `missing` lists the disks that the node did not try to open.
     /// Must be called within a tokio runtime.
     ///
     /// The directory of a disk that did not open is never touched: it may be another disk's, or a bare mount point. The
@@ -278,7 +297,7 @@ impl Node {
         config: &Config,
         identity: &Identity,
         stores: Vec<(DiskId, Store)>,
-        missing: BTreeMap<DiskId, Missing>,
+        mut missing: BTreeMap<DiskId, Missing>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, Error> {
         let incarnations = stores.iter().map(|(id, store)| (*id, store.incarnation())).collect();
@@ -299,8 +318,14 @@ impl Node {
         let directories: Vec<PathBuf> = open.map(|disk| disk.path.clone()).collect();
         let map_file = Arc::new(MapFile::new(directories.clone()));
         let watermark_file = Arc::new(WatermarkFile::open(directories.clone()));
-        let lineage =
-            Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
+        let map = map_file.read();
+        let closed =
+            config.disks.iter().map(|disk| disk.disk_id()).filter(|id| stores.iter().all(|(open, _)| open != id));
+        for id in closed {
+            let why = if blank::was_used(config.node_id(), id, &map) { Missing::Broken } else { Missing::New };
+            missing.entry(id).or_insert(why);
+        }
+        let lineage = Lineage::new(map.version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
         let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
         let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
         let families = Arc::new(FamiliesFile::open(directories.clone()));
@@ -322,6 +347,7 @@ impl Node {
             acknowledged: AtomicU64::new(0),
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),
             missing,
+            arrived: OnceLock::new(),
             leaving: AtomicBool::new(false),
             halted: OnceLock::new(),
             news: Notify::new(),
@@ -448,6 +474,10 @@ impl Node {
                 verdict = &mut verdict => match verdict {
                     Verdict::Restart(disk) => {
                         tracing::warn!(%disk, "the shortage that failed this disk has ended; restarting the node");
+                        break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
+                    }
+                    Verdict::Arrived(disk) => {
+                        tracing::info!(%disk, "this disk has become available; restarting the node to open it");
                         break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
                     }
                     Verdict::Halted(group) => {

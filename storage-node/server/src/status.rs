@@ -24,6 +24,8 @@ pub(crate) struct SharedStatus {
     pub disks: Vec<(DiskId, Incarnation, Arc<Vitals>)>,
     /// Disks that are not open. Heartbeats report them as failed, so that the cluster keeps them on record.
     pub missing: BTreeMap<DiskId, Missing>,
+    /// A missing disk that may open now, and waits for the node to restart.
+    pub arrived: OnceLock<DiskId>,
     /// A planned stop is in progress.
     pub leaving: AtomicBool,
     /// A group that waits for the node to restart, because its replica here has halted.
@@ -39,8 +41,21 @@ pub(crate) struct SharedStatus {
 pub(crate) enum Missing {
     /// Its directory holds no data.
     Empty,
-    /// It has failed earlier in this process.
+    /// It did not open, or has failed earlier in this process.
     Broken,
+    /// It did not open, and has never been in use.
+    New,
+}
+
+impl Missing {
+    /// The incarnation that heartbeats report, with a capacity of 0. The map keeps it, so a later start can tell that a
+    /// new disk's empty directory is not the mount point of a disk with data.
+    pub fn incarnation(self) -> Incarnation {
+        match self {
+            Self::Empty | Self::Broken => Incarnation(0),
+            Self::New => Incarnation(1),
+        }
+    }
 }
 
 /// A disk's status, readable from any thread.

@@ -1,4 +1,4 @@
-//! Decides when failed disks or a halted replica make the node restart or exit. `failure.rs` has the diagram.
+//! Decides when failed or late disks or a halted replica make the node restart or exit. `failure.rs` has a diagram.
 
 use crate::config::Config;
 use crate::failure::ROOM_LASTS;
@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 /// How long a node without a disk stays, so that the leader and one scrape of its metrics learn the cause.
 const EXIT_AFTER: Duration = Duration::from_secs(15);
 
+/// How long a restart for a late disk waits, so that disks which are mounted together share it.
+const ARRIVALS_WITHIN: Duration = Duration::from_secs(1);
+
 /// The disks that have failed for good, with the reasons.
 pub(crate) fn lasting(status: &SharedStatus) -> BTreeMap<DiskId, String> {
     status.disks.iter().filter_map(|(disk, _, vitals)| Some((*disk, vitals.failure.lasting()?.to_owned()))).collect()
@@ -21,6 +24,8 @@ pub(crate) fn lasting(status: &SharedStatus) -> BTreeMap<DiskId, String> {
 pub(crate) enum Verdict {
     /// The shortage that made this disk fail has ended.
     Restart(DiskId),
+    /// This disk did not open, and may do so now.
+    Arrived(DiskId),
     /// This group's replica has halted, and has got no new view.
     Halted(GroupId),
     /// The same, but a disk hangs, so the node cannot restart in its process.
@@ -45,6 +50,12 @@ pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: Res
         if let Some(group) = status.halted.get() {
             // Until the node has gone, fences wait for the halted replica.
             return if hangs { Verdict::Stuck(*group) } else { Verdict::Halted(*group) };
+        }
+        let now = Instant::now();
+        if let Some(disk) = status.arrived.get().filter(|_| !hangs)
+            && now >= *since.entry(*disk).or_insert(now) + backoff.wait(ARRIVALS_WITHIN, now)
+        {
+            return Verdict::Arrived(*disk);
         }
         for (disk, _, vitals) in &status.disks {
             let Some(lasts) = vitals.failure.recovery().filter(|_| !hangs) else {

@@ -152,6 +152,9 @@ fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
     if device(&disk) == device(Path::new("/")) {
         eprintln!("holdfast: {disk:?} is on the root file system");
     }
+    if let Some(warning) = holdfast_storage_server::in_memory_warning(&disk) {
+        eprintln!("holdfast: warning: {warning}");
+    }
     Ok(disk)
 }
 

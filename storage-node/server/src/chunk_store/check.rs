@@ -5,7 +5,7 @@
 //! * Reads bypass the page cache where possible, so they neither trust nor evict cached data.
 
 use super::damage::BlockKey;
-use super::extents;
+use super::files;
 use super::layout::BLOCK;
 use super::lookup::{Miss, chunk_row, stored_sums};
 use super::read::Reader;
@@ -56,7 +56,7 @@ impl<D: Disk> Reader<D> {
             }
             let run = run_of(&row, &stored, at);
             let bytes = buffer.blocks(run.max(1) as usize);
-            let there = self.read_run(&row, at, run, bytes);
+            let there = self.read_run(&row, at, run, bytes)?;
             found.bytes += u64::from(run) * BLOCK_BYTES;
             for (number, block) in (at..).zip(bytes.chunks(BLOCK)) {
                 let sound = there && stored[number as usize].is_some_and(|sum| crc32(block) == sum);
@@ -88,11 +88,11 @@ impl<D: Disk> Reader<D> {
     }
 
     /// Reads contiguous blocks. Returns false if they have no extent or the read fails.
-    fn read_run(&self, row: &ChunkRow, at: u32, run: u32, bytes: &mut [u8]) -> bool {
-        let Some(extent) = row.extent_of(at).filter(|_| run > 0) else { return false };
+    fn read_run(&self, row: &ChunkRow, at: u32, run: u32, bytes: &mut [u8]) -> Result<bool, Miss> {
+        let Some(extent) = row.extent_of(at).filter(|_| run > 0) else { return Ok(false) };
         let offset = u64::from(extent.start + (at - extent.at)) * BLOCK_BYTES;
-        let file = self.shared.files.open(extent.file);
-        file.and_then(|file| file.read_past_cache_at(bytes, offset)).is_ok()
+        let file = self.shared.files.open_to_read(extent.file).map_err(Miss::Fatal)?;
+        Ok(file.read_past_cache_at(bytes, offset).is_ok())
     }
 
     /// Rereads a block with the writer locked out. Returns its bytes, or the expected checksum if it is damaged.
@@ -105,7 +105,7 @@ impl<D: Disk> Reader<D> {
         let Some(sum) = stored[0] else { return Ok(Ok(zeros())) };
         let mut buffer = Buffer::new(1);
         let bytes = buffer.blocks(1);
-        let there = row.extent_of(block).is_some() && self.read_run(&row, block, 1, bytes);
+        let there = row.extent_of(block).is_some() && self.read_run(&row, block, 1, bytes)?;
         if there && crc32(bytes) == sum {
             return Ok(Ok(bytes.to_vec()));
         }
@@ -215,7 +215,7 @@ impl<D: Disk> Reader<D> {
         let written = (0..row.blocks()).filter(|block| stored[*block as usize].is_some());
         let place = |block: u32| {
             let extent = row.extent_of(block)?;
-            Some((block, extents::name(extent.file), u64::from(extent.start + (block - extent.at)) * BLOCK_BYTES))
+            Some((block, files::name(extent.file), u64::from(extent.start + (block - extent.at)) * BLOCK_BYTES))
         };
         written.filter_map(place).collect()
     }

@@ -3,13 +3,13 @@
 //! The slow part runs on any thread, without the store. Writes continue meanwhile, after the checkpoint's position.
 
 use super::error::fault_of;
+use super::files::fault_of_sync;
 use super::record::encode_checkpoint;
 use super::rows::{CHECKPOINT_KEY, encode_position};
 use super::{ChunkStore, Shared};
 use holdfast_journal::{Disk, Position};
 use holdfast_storage_core::local::LocalError;
 use holdfast_store::{Batch, Table};
-use holdfast_types::fault::{DiskFault, FaultKind};
 use std::sync::Arc;
 
 /// 1 MiB, by eye. Less waits for the next regular checkpoint.
@@ -34,9 +34,8 @@ impl<D: Disk> CheckpointJob<D> {
         self.shared.check()?;
         let files: Vec<&D::File> = self.files.iter().map(Arc::as_ref).collect();
         let synced = self.shared.disk.sync_many(&files);
-        if let Err(error) = synced {
-            let reason = format!("sync of an extent file: {error}");
-            return Err(self.shared.fail(DiskFault { reason, kind: FaultKind::FileSync(error.raw_os_error()) }));
+        if let Some(fault) = synced.as_ref().err().map(fault_of_sync).or_else(|| self.shared.files.sync_fault()) {
+            return Err(self.shared.fail(fault));
         }
         if self.position > *last {
             let mut batch = Batch::new();
@@ -50,10 +49,10 @@ impl<D: Disk> CheckpointJob<D> {
 }
 
 impl<D: Disk> ChunkStore<D> {
-    /// Whether enough was written since the last checkpoint for another: half the journal.
+    /// Whether enough was written since the last checkpoint for another: half the journal, or many files.
     pub fn wants_checkpoint(&self) -> bool {
         let usage = self.journal.usage();
-        self.syncing.is_empty() && usage.used_bytes * 2 > usage.capacity_bytes
+        self.syncing.is_empty() && (usage.used_bytes * 2 > usage.capacity_bytes || self.writer.extents.has_many_dirty())
     }
 
     /// Whether a checkpoint would free enough space to be worth its syncs.

@@ -7,44 +7,15 @@
 
 use super::ballast::Ballast;
 use super::error::OpenError;
+use super::files::{Files, name, parse_name};
 use super::holes::{Holes, PunchJob};
 use super::record::Placed;
 use super::space::{FreeSpace, Run};
-use super::warmth::Warmth;
 use holdfast_journal::disk::{Disk, DiskFile, Write};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
-use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-
-/// Open extent files, shared by the writer and all readers.
-pub(crate) struct Files<F> {
-    by_id: RwLock<BTreeMap<u32, Arc<F>>>,
-    warmth: Warmth,
-}
-
-impl<F: DiskFile> Files<F> {
-    /// What the page cache may hold of them.
-    pub(super) fn warmth(&self) -> &Warmth {
-        &self.warmth
-    }
-
-    /// The file, if it exists.
-    pub fn get(&self, id: u32) -> Option<Arc<F>> {
-        self.by_id.read().get(&id).cloned()
-    }
-
-    /// The file, which should exist.
-    pub fn open(&self, id: u32) -> io::Result<Arc<F>> {
-        self.get(id).ok_or_else(|| io::Error::new(ErrorKind::NotFound, name(id)))
-    }
-
-    /// Fills a buffer from a file's blocks.
-    pub fn read(&self, id: u32, start: u32, buffer: &mut [u8]) -> io::Result<()> {
-        self.open(id)?.read_at(buffer, u64::from(start) * BLOCK_BYTES)
-    }
-}
 
 /// The writer's side: sizes, and what no checkpoint has synced yet.
 pub(crate) struct Extents<D: Disk> {
@@ -52,9 +23,11 @@ pub(crate) struct Extents<D: Disk> {
     files: Arc<Files<D::File>>,
     /// Size of every file, in blocks.
     sizes: BTreeMap<u32, u32>,
-    /// Written since the last checkpoint began.
-    dirty: BTreeSet<u32>,
-    limits: GrowthLimits,
+    /// The sum of the sizes.
+    blocks: u64,
+    /// The files whose writes no sync covers yet, each with the handle that was open at the first of those writes.
+    dirty: BTreeMap<u32, Arc<D::File>>,
+    limits: FileLimits,
     holes: Holes,
     ballast: Ballast<D>,
     /// Bytes taken from the reserve and not returned yet.
@@ -74,55 +47,49 @@ pub(crate) struct Usage {
     pub stored: u64,
 }
 
-/// How files grow.
+/// How files grow, and how many stay open.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct GrowthLimits {
+pub(crate) struct FileLimits {
     pub file_bytes: u64,
     pub step_bytes: u64,
     pub reserve_bytes: u64,
     pub ballast_bytes: u64,
-}
-
-pub(crate) fn name(id: u32) -> String {
-    format!("extent-{id:08x}")
-}
-
-fn parse_name(name: &str) -> Option<u32> {
-    let digits = name.strip_prefix("extent-").filter(|digits| digits.len() == 8)?;
-    u32::from_str_radix(digits, 16).ok()
+    pub files_cached_max: usize,
+    pub files_dirty_max: usize,
 }
 
 impl<D: Disk> Extents<D> {
-    /// Opens all files. [`Extents::adopt`] must follow once the free blocks are known.
-    pub fn open(disk: D, limits: GrowthLimits) -> Result<Self, OpenError>
+    /// Finds all files. [`Extents::adopt`] must follow once the free blocks are known.
+    pub fn open(disk: D, limits: FileLimits) -> Result<Self, OpenError>
     where
         D: Clone,
     {
-        let mut by_id = BTreeMap::new();
+        let files = Arc::new(Files::new(disk.clone(), limits.files_cached_max));
         let mut sizes = BTreeMap::new();
         for id in disk.list()?.iter().filter_map(|name| parse_name(name)) {
             let file = disk.open(&name(id))?;
             let blocks = u32::try_from(file.bytes_len()? / BLOCK_BYTES)
                 .map_err(|_| OpenError::Damaged(format!("{} is too long", name(id))))?;
             sizes.insert(id, blocks);
-            by_id.insert(id, Arc::new(file));
         }
-        let files = Arc::new(Files { by_id: RwLock::new(by_id), warmth: Warmth::default() });
+        let blocks = sizes.values().map(|blocks| u64::from(*blocks)).sum();
         let holes = Holes::new((limits.step_bytes / BLOCK_BYTES) as u32);
         let mut ballast = Ballast::open(disk.clone(), limits.ballast_bytes);
         ballast.tick();
-        Ok(Self { disk, files, sizes, dirty: BTreeSet::new(), limits, holes, ballast, borrowed: 0 })
+        Ok(Self { disk, files, sizes, blocks, dirty: BTreeMap::new(), limits, holes, ballast, borrowed: 0 })
     }
 
     /// Takes the blocks that may lack space out of `free`, which starts with every unused block.
     pub fn adopt(&mut self, free: &mut FreeSpace) -> io::Result<()> {
-        for (&id, &blocks) in &self.sizes {
+        for (id, blocks) in self.sizes.clone() {
             let file = self.files.open(id)?;
             let allocated = file.bytes_allocated()? / BLOCK_BYTES;
             // The count includes the file system's own blocks, which may hide a small hole.
             if allocated >= u64::from(blocks) && allocate(&*file, Run { file: id, start: 0, blocks })? {
                 // A killed process may not have synced its last step. The checkpoint of the opening does that.
-                self.dirty.extend(free.of_file(id).next().map(|_| id));
+                if free.of_file(id).next().is_some() {
+                    self.open_dirty(id)?;
+                }
                 continue;
             }
             let unused = free.take_file(id);
@@ -166,15 +133,39 @@ impl<D: Disk> Extents<D> {
                 end += next.blocks();
                 parts.push(&next.bytes[..]);
             }
-            let file = self.files.open(id)?;
-            self.dirty.insert(id);
-            self.files.warmth.written_cached(id, first.start..end);
+            let file = self.open_dirty(id)?;
+            self.files.warmth().written_cached(id, first.start..end);
             file.write_vectored_at(&parts, u64::from(first.start) * BLOCK_BYTES)?;
-            let size = self.sizes.get_mut(&id).expect("an open file has a size");
             // Only a replay writes beyond the end: the file's growth was lost with the power.
-            *size = (*size).max(end);
+            self.note_size(id, end);
         }
         Ok(())
+    }
+
+    /// Opens a file, and keeps it open until it is synced. At the limit, first syncs the other dirty files.
+    fn open_dirty(&mut self, id: u32) -> io::Result<Arc<D::File>> {
+        if let Some(file) = self.dirty.get(&id) {
+            return Ok(Arc::clone(file));
+        }
+        if self.dirty.len() >= self.limits.files_dirty_max {
+            self.sync(&self.dirty)?;
+            self.dirty.clear();
+        }
+        let file = self.files.open(id)?;
+        self.dirty.insert(id, Arc::clone(&file));
+        Ok(file)
+    }
+
+    fn sync(&self, files: &BTreeMap<u32, Arc<D::File>>) -> io::Result<()> {
+        let files: Vec<&D::File> = files.values().map(Arc::as_ref).collect();
+        self.files.watch_sync(|| self.disk.sync_many(&files))
+    }
+
+    /// Records that a file has at least so many blocks.
+    fn note_size(&mut self, id: u32, blocks: u32) {
+        let size = self.sizes.entry(id).or_default();
+        self.blocks += u64::from(blocks.saturating_sub(*size));
+        *size = blocks.max(*size);
     }
 
     /// Writes to space that nothing refers to yet, in one batch, bypassing the page cache if possible. Durable on
@@ -192,26 +183,29 @@ impl<D: Disk> Extents<D> {
             .collect();
         self.disk.write_many_past_cache(&writes)?;
         for place in places {
-            self.files.warmth.written_direct(place.file, place.start..place.start + place.blocks());
+            self.files.warmth().written_direct(place.file, place.start..place.start + place.blocks());
         }
-        let files: Vec<&D::File> = files.values().map(Arc::as_ref).collect();
-        self.disk.sync_many(&files)
+        self.sync(&files)
+    }
+
+    /// Whether a checkpoint should take the dirty files, before the writer has to sync them itself.
+    pub fn has_many_dirty(&self) -> bool {
+        self.dirty.len() * 2 > self.limits.files_dirty_max
     }
 
     /// Files written since the last call, for a checkpoint to sync.
     pub fn take_dirty(&mut self) -> Vec<Arc<D::File>> {
-        std::mem::take(&mut self.dirty).into_iter().filter_map(|id| self.files.get(id)).collect()
+        std::mem::take(&mut self.dirty).into_values().collect()
     }
 
     pub fn usage(&self, free: &FreeSpace) -> io::Result<Usage> {
         let space = self.disk.space()?;
         let within = free.blocks() + free.blocks_pending() + self.holes.blocks_leaving();
-        let all: u64 = self.sizes.values().map(|blocks| u64::from(*blocks)).sum();
         Ok(Usage {
             total: space.total,
             available: space.available + self.ballast.held(),
             within: within * BLOCK_BYTES,
-            stored: all.saturating_sub(within + self.holes.blocks()) * BLOCK_BYTES,
+            stored: self.blocks.saturating_sub(within + self.holes.blocks()) * BLOCK_BYTES,
         })
     }
 
@@ -278,7 +272,7 @@ impl<D: Disk> Extents<D> {
         }
         self.holes.add_doubtful(runs.split_off(filled));
         if filled > 0 {
-            file.sync_data()?;
+            self.files.watch_sync(|| file.sync_data())?;
         }
         free.give_back(runs);
         Ok(filled > 0)
@@ -292,27 +286,24 @@ impl<D: Disk> Extents<D> {
             Some((&id, _)) => (id + 1, 0),
             None => (0, 0),
         };
-        let file = match self.files.get(id) {
-            Some(file) => file,
-            None => {
-                let file = match self.disk.create(&name(id)) {
-                    Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(false),
-                    created => Arc::new(created?),
-                };
-                self.files.by_id.write().insert(id, Arc::clone(&file));
-                self.sizes.insert(id, 0);
-                file
+        let file = if self.sizes.contains_key(&id) {
+            self.files.open(id)?
+        } else {
+            match self.disk.create(&name(id)) {
+                Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(false),
+                created => self.files.insert(id, created?),
             }
         };
+        self.note_size(id, start);
         let run = Run { file: id, start, blocks };
         if !allocate(&*file, run)? {
             return Ok(false);
         }
-        file.sync_data()?;
+        self.files.watch_sync(|| file.sync_data())?;
         if start == 0 {
             self.disk.sync_directory()?;
         }
-        self.sizes.insert(id, run.end());
+        self.note_size(id, run.end());
         free.add(run);
         Ok(true)
     }
@@ -331,8 +322,7 @@ impl<D: Disk> Extents<D> {
     /// See [`super::ChunkStore::begin_punch`].
     pub fn begin_punch(&mut self, free: &mut FreeSpace) -> Option<PunchJob<D::File>> {
         let runs = self.holes.begin_punch(free);
-        let with_file = |run: &Run| (self.files.get(run.file).expect("free blocks lie in an open file"), *run);
-        (!runs.is_empty()).then(|| PunchJob::new(runs.iter().map(with_file).collect()))
+        (!runs.is_empty()).then(|| PunchJob::new(Arc::clone(&self.files), runs))
     }
 
     /// See [`super::ChunkStore::end_punch`].

@@ -9,6 +9,7 @@
 //! * A block that *may* lack space counts as a hole. After a restart, that is every free block of a file with holes.
 //! * Some free blocks keep their space: as many as writes took lately, so that churn and large overwrites reuse them.
 
+use super::files::Files;
 use super::space::{FreeSpace, Run};
 use holdfast_journal::DiskFile;
 use holdfast_types::limits::BLOCK_BYTES;
@@ -44,12 +45,13 @@ pub(crate) struct Holes {
 
 /// Holes to punch: [`PunchJob::run`] it anywhere, then give it to [`super::ChunkStore::end_punch`].
 pub struct PunchJob<F> {
-    runs: Vec<(Arc<F>, Run)>,
+    files: Arc<Files<F>>,
+    runs: Vec<Run>,
 }
 
 impl<F: DiskFile> PunchJob<F> {
-    pub(super) fn new(runs: Vec<(Arc<F>, Run)>) -> Self {
-        Self { runs }
+    pub(super) fn new(files: Arc<Files<F>>, runs: Vec<Run>) -> Self {
+        Self { files, runs }
     }
 
     /// Punches the holes. They need not be durable.
@@ -58,16 +60,17 @@ impl<F: DiskFile> PunchJob<F> {
     /// `Unsupported` if the file system has no holes, or any I/O error. Neither fails the store.
     pub fn run(&self) -> io::Result<()> {
         let bytes = |run: &Run| (u64::from(run.start) * BLOCK_BYTES, u64::from(run.blocks) * BLOCK_BYTES);
-        let punched = self.runs.iter().try_for_each(|(file, run)| file.punch_hole(bytes(run).0, bytes(run).1));
+        let punched =
+            self.runs.iter().try_for_each(|run| self.files.open(run.file)?.punch_hole(bytes(run).0, bytes(run).1));
         if punched.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
             // The blocks become free again, so they need space.
-            self.runs.iter().try_for_each(|(file, run)| file.allocate_at(bytes(run).0, bytes(run).1))?;
+            self.runs.iter().try_for_each(|run| self.files.open(run.file)?.allocate_at(bytes(run).0, bytes(run).1))?;
         }
         punched
     }
 
     pub(super) fn runs(&self) -> impl Iterator<Item = Run> + '_ {
-        self.runs.iter().map(|(_, run)| *run)
+        self.runs.iter().copied()
     }
 }
 

@@ -12,7 +12,7 @@ use holdfast_types::{ChunkKey, GroupId};
 pub(super) enum Miss {
     /// A block fails its checksum or cannot be read.
     Block(u32),
-    /// The index failed or is corrupt, or the disk is dead.
+    /// The index failed or is corrupt, a file does not open, or the disk is dead.
     Fatal(DiskFault),
 }
 

@@ -40,6 +40,7 @@ mod damage;
 mod deferred;
 mod error;
 mod extents;
+mod files;
 mod given_up;
 mod history;
 mod holes;
@@ -408,7 +409,10 @@ impl<D: Disk> ChunkStore<D> {
 
     fn put_in_place(&mut self, staged: &Staged) -> Result<(), LocalError> {
         let written = self.writer.extents.write(staged.records.iter().flat_map(|record| &record.places));
-        written.map_err(|error| self.fail_with("write to an extent file", &error))
+        written.map_err(|error| match self.shared.files.sync_fault() {
+            Some(fault) => self.shared.fail(fault),
+            None => self.fail_with("write to an extent file", &error),
+        })
     }
 
     fn journal_room(&self) -> u64 {

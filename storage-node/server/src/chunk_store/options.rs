@@ -19,6 +19,10 @@ pub struct StoreOptions {
     pub file_bytes: u64,
     /// By how much an extent file grows at a time.
     pub step_bytes: u64,
+    /// How many recently used extent files stay open.
+    pub files_cached_max: usize,
+    /// How many written extent files may wait, open, for the next checkpoint. Beyond that the writer syncs them itself.
+    pub files_dirty_max: usize,
     /// Kept free on the file system: the index grows too, and deletes must always work.
     pub reserve_bytes: u64,
     /// Size of the file that keeps space for the index if another program fills the file system.
@@ -41,6 +45,13 @@ pub struct StoreOptions {
     /// Empty outside tests.
     pub bugs: InjectedBugs,
 }
+
+/// 32 GiB of data. That is more than the default row cache describes, and an open costs less than a missing row.
+const FILES_CACHED_MAX: usize = 128;
+/// One for each block of the largest journal, so that enough descriptors never force an early sync.
+const FILES_DIRTY_MAX: usize = 32_768;
+/// The lowest value of both limits.
+const FILES_MIN: usize = 8;
 
 /// Incarnations reserved for each second between the creation of a disk and that of its replacement. No node restarts
 /// that often.
@@ -70,6 +81,18 @@ impl StoreOptions {
         Self { incarnation_step: 1 + random % LIFE_STEP_MAX, ..self }
     }
 
+    /// Keeps the extent files within about so many descriptors. A file takes up to two, one of them for direct I/O. It
+    /// is open because it is cached, dirty, or part of the running checkpoint.
+    #[must_use]
+    pub fn within_descriptors(self, descriptors: usize) -> Self {
+        let files = (descriptors / 2 / 3).max(FILES_MIN);
+        Self {
+            files_cached_max: self.files_cached_max.min(files),
+            files_dirty_max: self.files_dirty_max.min(files),
+            ..self
+        }
+    }
+
     /// Options for a disk of this size. Small disks get small steps, so that a test on a loop device has room to work.
     pub fn for_disk(space: Space) -> Self {
         let share = |part: u64, least: u64, most: u64| (space.total / part).clamp(least, most).next_power_of_two();
@@ -82,6 +105,8 @@ impl StoreOptions {
             segments: 8,
             file_bytes: share(16, 64 * MIB, 256 * MIB),
             step_bytes: share(256, 4 * MIB, 16 * MIB),
+            files_cached_max: FILES_CACHED_MAX,
+            files_dirty_max: FILES_DIRTY_MAX,
             reserve_bytes,
             // Small enough to outlast a full pool, and at best several times the index's write buffer.
             ballast_bytes: (reserve_bytes.midpoint(low_bytes) / MIB).min(64) * MIB,
@@ -103,6 +128,8 @@ impl StoreOptions {
             segments: 6,
             file_bytes: 16 * MIB,
             step_bytes: 4 * MIB,
+            files_cached_max: FILES_CACHED_MAX,
+            files_dirty_max: FILES_DIRTY_MAX,
             reserve_bytes: 64 * KIB,
             ballast_bytes: 0,
             low_bytes: 0,

@@ -2,7 +2,7 @@
 //!
 //! A buffer comes with the bytes of an earlier read. None of them reaches the result: each block is read or zeroed.
 
-use super::extents::Files;
+use super::files::Files;
 use super::layout::BLOCK;
 use super::lookup::{Miss, stored_sums};
 use super::rows::{ChunkRow, ZERO_SUM};
@@ -53,8 +53,13 @@ pub(super) struct Plan<F> {
 }
 
 impl<F: DiskFile> Plan<F> {
-    /// Looks up the checksums and files of a read, given its chunk's row.
-    pub fn new(view: &dyn View, files: &Files<F>, wanted: Wanted, row: &ChunkRow) -> Result<Self, Miss> {
+    /// Looks up the checksums and files of a read, given its chunk's row. Fails if `open` declines a file.
+    pub fn new(
+        view: &dyn View,
+        wanted: Wanted,
+        row: &ChunkRow,
+        open: impl Fn(u32) -> Result<Option<Arc<F>>, Miss>,
+    ) -> Result<Self, Miss> {
         let Wanted { group, chunk, offset, length } = wanted;
         let end = offset.saturating_add(length).min(row.length);
         if offset >= end {
@@ -75,7 +80,7 @@ impl<F: DiskFile> Plan<F> {
         for (at, run) in row.runs(blocks.clone()) {
             let from = (at - blocks.start) as usize * BLOCK;
             pieces.push(Piece {
-                file: files.open(run.file).map_err(|_| Miss::Block(at))?,
+                file: open(run.file)?.ok_or(Miss::Block(at))?,
                 file_id: run.file,
                 offset: u64::from(run.start) * BLOCK_BYTES,
                 within: from..from + run.blocks as usize * BLOCK,

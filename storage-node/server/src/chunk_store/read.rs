@@ -254,8 +254,8 @@ impl<D: Disk> Reader<D> {
         }
     }
 
-    /// Like [`Reader::attempt`], but returns `None` instead of waiting for the index or the writer, and for any command
-    /// other than a `Read`.
+    /// Like [`Reader::attempt`], but returns `None` instead of waiting for the index, the writer or a closed file,
+    /// and for any command other than a `Read`.
     pub fn attempt_without_waiting(&self, command: &LocalCommand) -> Option<Attempt<D>> {
         let (&LocalCommand::Read { group, chunk, offset, length }, path) = unwrapped(command) else { return None };
         if !self.shared.is_placed(group_bit(group)) || self.shared.check().is_err() {
@@ -265,7 +265,8 @@ impl<D: Disk> Reader<D> {
         let chunk = path.map_or(chunk, |path| chunk.at(path.tip()));
         // Finding an older version takes a snapshot of the index.
         let row = chunk_row(&view, group, &chunk).ok()?.or_else(|| path.is_none().then(ChunkRow::default))?;
-        let plan = Plan::new(&view, &self.shared.files, Wanted { group, chunk, offset, length }, &row).ok()?;
+        let cached = |id| Ok(self.shared.files.cached(id));
+        let plan = Plan::new(&view, Wanted { group, chunk, offset, length }, &row, cached).ok()?;
         Some(self.later_of(plan, path).try_cached())
     }
 
@@ -353,7 +354,8 @@ impl<D: Disk> Reader<D> {
     fn plan(&self, wanted: Wanted, path: Option<&Ancestry>) -> Result<Plan<D::File>, Miss> {
         let (snapshot, chunk, row) = self.find(wanted.group, wanted.chunk, path)?;
         let view = snapshot.as_deref().unwrap_or(self.shared.table.as_ref());
-        Plan::new(view, &self.shared.files, Wanted { chunk, ..wanted }, &row)
+        let open = |id| self.shared.files.open_to_read(id).map(Some).map_err(Miss::Fatal);
+        Plan::new(view, Wanted { chunk, ..wanted }, &row, open)
     }
 
     fn list(&self, group: GroupId, range: KeyRange, limit: usize) -> Result<LocalOutcome, Miss> {

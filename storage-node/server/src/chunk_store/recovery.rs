@@ -8,7 +8,7 @@
 use super::damage::Damage;
 use super::deferred::DeferredTable;
 use super::error::OpenError;
-use super::extents::{Extents, GrowthLimits};
+use super::extents::{Extents, FileLimits};
 use super::history::History;
 use super::identity::{self, DiskIdentity, IdentityFile};
 use super::keys::{self, Keys};
@@ -75,11 +75,13 @@ impl<D: Disk + Clone> ChunkStore<D> {
             Ok(())
         })?;
         let from = compare(table.as_ref(), &journal, witnessed)?;
-        let limits = GrowthLimits {
+        let limits = FileLimits {
             file_bytes: options.file_bytes,
             step_bytes: options.step_bytes,
             reserve_bytes: options.reserve_bytes,
             ballast_bytes: options.ballast_bytes,
+            files_cached_max: options.files_cached_max,
+            files_dirty_max: options.files_dirty_max,
         };
         let history =
             if stored.ready { History::read(&disk, stored.incarnation, journal.end().0)? } else { History::default() };
@@ -244,16 +246,16 @@ fn replay<D: Disk>(
     Ok(())
 }
 
-/// All rows of one kind, decoded.
-fn load<T>(table: &dyn Table, kind: u8, mut take: impl FnMut(&[u8], &[u8]) -> Option<T>) -> Result<Vec<T>, OpenError> {
-    let Keys { start, end } = keys::all(kind);
-    let mut rows = Vec::new();
-    for pair in table.range(holdfast_store::KeyRange::between(start, end)) {
+/// All rows of one kind, each decoded when it is needed: a large disk has too many to hold in memory.
+fn scan<T>(
+    table: &dyn Table,
+    kind: u8,
+    decode: impl Fn(&[u8], &[u8]) -> Option<T>,
+) -> impl Iterator<Item = Result<T, OpenError>> {
+    table.range(keys::all(kind).into()).map(move |pair| {
         let (key, value) = pair?;
-        let row = take(&key, &value);
-        rows.push(row.ok_or_else(|| OpenError::Damaged(format!("index row {key:02x?} is malformed")))?);
-    }
-    Ok(rows)
+        decode(&key, &value).ok_or_else(|| OpenError::Damaged(format!("index row {key:02x?} is malformed")))
+    })
 }
 
 /// The free space, and how many further versions share each used block. The same scan finds the given-up blocks.
@@ -262,22 +264,27 @@ fn find_free<D: Disk>(
     extents: &Extents<D>,
     damage: &mut Damage,
 ) -> Result<(FreeSpace, Counts), OpenError> {
-    let chunks = load(table, b'c', |key, value| {
-        let (group, chunk) = keys::parse_chunk(key)?;
-        let row = ChunkRow::decode(key, value).ok()?;
-        damage.set_given_up(group, chunk, row.given_up.clone());
-        Some(((group, KeyRange::versions(chunk).first), row))
-    })?;
+    let mut chunks =
+        scan(table, b'c', |key, value| Some((keys::parse_chunk(key)?, ChunkRow::decode(key, value).ok()?))).peekable();
+    let unversioned = |(group, chunk)| (group, KeyRange::versions(chunk).first);
     let mut used = Vec::<Run>::new();
     let mut shares = Counts::default();
-    for versions in chunks.chunk_by(|a, b| a.0 == b.0) {
-        let runs = versions.iter().flat_map(|(_, row)| row.runs(0..u32::MAX)).map(|(_, run)| run);
-        if versions.len() == 1 {
-            used.extend(runs);
+    // The runs of the current chunk's versions, which are adjacent in the index.
+    let mut runs = Vec::new();
+    let mut versions = 0;
+    while let Some((key @ (group, chunk), row)) = chunks.next().transpose()? {
+        runs.extend(row.runs(0..u32::MAX).map(|(_, run)| run));
+        versions += 1;
+        damage.set_given_up(group, chunk, row.given_up);
+        if matches!(chunks.peek(), Some(Ok((next, _))) if unversioned(*next) == unversioned(key)) {
+            continue;
+        }
+        if std::mem::take(&mut versions) == 1 {
+            used.append(&mut runs);
             continue;
         }
         let mut counts = Counts::default();
-        for run in runs {
+        for run in runs.drain(..) {
             counts.add(run, 1);
         }
         used.extend(counts.all().map(|(run, _)| run));
@@ -296,17 +303,17 @@ fn find_free<D: Disk>(
 }
 
 fn load_groups(table: &dyn Table) -> Result<BTreeMap<GroupId, GroupRow>, OpenError> {
-    let rows = load(table, b'g', |key, value| Some((keys::parse_group(key)?, GroupRow::decode(key, value).ok()?)))?;
-    Ok(rows.into_iter().collect())
+    scan(table, b'g', |key, value| Some((keys::parse_group(key)?, GroupRow::decode(key, value).ok()?))).collect()
 }
 
 type Touched = BTreeMap<GroupId, BTreeMap<OpNumber, Vec<KeyRange>>>;
 
 fn load_touched(table: &dyn Table) -> Result<Touched, OpenError> {
     let rows =
-        load(table, b'h', |key, value| Some((keys::parse_touched(key)?, rows::decode_touched(key, value).ok()?)))?;
+        scan(table, b'h', |key, value| Some((keys::parse_touched(key)?, rows::decode_touched(key, value).ok()?)));
     let mut touched = Touched::new();
-    for ((group, number), ranges) in rows {
+    for row in rows {
+        let ((group, number), ranges) = row?;
         touched.entry(group).or_default().insert(number, ranges);
     }
     Ok(touched)

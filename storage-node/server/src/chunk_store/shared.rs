@@ -1,7 +1,7 @@
 //! What the writer, the readers and the checkpoints of one store share, and whether the store has failed.
 
 use super::damage::Damage;
-use super::extents::Files;
+use super::files::Files;
 use super::probe::{self, is_of_device};
 use super::row_cache::RowCache;
 use holdfast_journal::{Buffers, Disk};

@@ -2,7 +2,7 @@
 //!
 //! A block that is changed in part is verified first, as the batch leaves it.
 
-use super::extents::Files;
+use super::files::Files;
 use super::keys;
 use super::layout::{BLOCK, Piece};
 use super::rows::{ChunkRow, ROW_BLOCKS, SumsRow};
@@ -175,8 +175,8 @@ impl<'a, F: DiskFile> Sums<'a, F> {
             }
             // An unreadable block is treated, and repaired, like a corrupt one.
             None => {
-                self.files
-                    .read(extent.file, start, &mut buffer)
+                let file = self.files.open_to_read(extent.file).map_err(StageError::Fatal)?;
+                file.read_at(&mut buffer, u64::from(start) * BLOCK as u64)
                     .map_err(|_| StageError::BadBlock { chunk: self.chunk, block: at })?;
             }
         }

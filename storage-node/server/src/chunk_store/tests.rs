@@ -3,7 +3,9 @@
 mod crash;
 mod faults;
 mod golden;
+mod handles;
 pub(crate) mod hooked;
+mod large;
 mod lost;
 mod model;
 pub(crate) mod real;

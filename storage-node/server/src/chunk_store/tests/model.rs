@@ -263,7 +263,13 @@ fn replace(prng: &mut Prng, chunk: ChunkKey, from: SnapshotNumber, base: &Chunk)
 
 /// Options whose steps are so small that the workload's freed blocks are punched, and their holes filled again.
 pub(super) fn small_steps() -> StoreOptions {
-    StoreOptions { step_bytes: 64 << 10, file_bytes: 1 << 20, ..StoreOptions::for_simulation() }
+    StoreOptions {
+        step_bytes: 64 << 10,
+        file_bytes: 1 << 20,
+        files_cached_max: 1,
+        files_dirty_max: 2,
+        ..StoreOptions::for_simulation()
+    }
 }
 
 /// Copies every other block of a chunk, which makes one operation larger than a journal segment.

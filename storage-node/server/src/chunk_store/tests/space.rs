@@ -3,7 +3,7 @@
 use super::*;
 use crate::chunk_store::rows::ChunkRow;
 use crate::chunk_store::space::Run;
-use crate::chunk_store::{extents, keys, layout};
+use crate::chunk_store::{files, keys, layout};
 use holdfast_journal::DiskFile;
 use holdfast_journal::memory::Loss;
 use holdfast_storage_core::local::Cover;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// Checks the store's counts against its index, and that all used and free blocks have space.
 pub(super) fn audit(store: &Store, context: &str) {
     let has_space = |run: Run| {
-        store.shared.disk.has_space(&extents::name(run.file), u64::from(run.start) * 4096, u64::from(run.blocks) * 4096)
+        store.shared.disk.has_space(&files::name(run.file), u64::from(run.start) * 4096, u64::from(run.blocks) * 4096)
     };
     let mut users: BTreeMap<(u32, u32), u32> = BTreeMap::new();
     for pair in store.shared.table.range(keys::all(b'c').into()) {
@@ -47,7 +47,7 @@ pub(super) fn audit(store: &Store, context: &str) {
 }
 
 /// Does what an idle disk does within a few seconds, except for checkpoints.
-pub(super) fn punch(store: &mut Store) {
+pub(super) fn punch<D: Disk>(store: &mut ChunkStore<D>) {
     for _ in 0..8 {
         store.tick();
     }
