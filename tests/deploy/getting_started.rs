@@ -33,6 +33,8 @@ impl Machine {
             "for try in $(seq 100); do find {cgroups} -name cgroup.procs -exec cat {{}} + | xargs -r kill -9; \
              find {cgroups} -depth -type d -delete; ls -d {cgroups} | grep -q . || break; sleep 0.1; done"
         ))?;
+        // The page makes the mount point immutable, which would keep the folder from being removed.
+        janitor.promise(&format!("chattr -i {}", quote(root.join("mnt/main"))))?;
         let mut words = network.on(name)?;
         let boot = format!("exec {} {} {cgroup}-$BOOT", quote(repository().join("tests/deploy/boot.sh")), quote(root));
         words.extend(["unshare", "--mount", "bash", "-c", &boot].map(str::to_owned));
@@ -161,6 +163,7 @@ fn getting_started_works_as_written_through_reboots() -> Result<()> {
     reader.host(2).run("test \"$(stat -c %U /proc/$(systemctl show -P MainPID holdfast-storage@2))\" = holdfast")?;
 
     reboot_each(&mut reader)?;
+    boot_before_the_quorum(&mut reader)?;
     // Repeating a command changes nothing.
     (2..=3).try_for_each(|section| reader.follow(section))?;
     let repeated = 3;
@@ -219,10 +222,28 @@ fn reboot_each(reader: &mut Reader) -> Result<()> {
             .run(&format!("umount /mnt/main; mount /mnt/main; echo {off} >/mnt/main/off; sync /mnt/main/off"))?;
         reader.machines[off - 1].boot()?;
         reader.host(1).healthy()?;
-        let mount = if off == 1 { "holdfast mount main /mnt/main --background >/dev/null; " } else { "" };
-        assert_eq!(reader.host(off).run(&format!("{mount}cd /mnt/main; cat greeting off"))?, format!("hello\n{off}\n"));
+        if off == 1 {
+            reader.host(off).run("holdfast mount main /mnt/main --background")?;
+        }
+        until("the mount", LIMIT, || reader.host(off).run("mountpoint /mnt/main"))?;
+        assert_eq!(reader.host(off).run("cd /mnt/main; cat greeting off")?, format!("hello\n{off}\n"));
     }
     Ok(())
+}
+
+/// Host 2 is up alone for longer than systemd's default timeout. It has a service that needs the volume.
+fn boot_before_the_quorum(reader: &mut Reader) -> Result<()> {
+    reader.machines[..3].iter_mut().try_for_each(Machine::power_off)?;
+    reader.machines[1].boot()?;
+    reader.host(2).run("systemd-run --no-block -p RequiresMountsFor=/mnt/main cp /mnt/main/greeting /run/seen")?;
+    std::thread::sleep(Duration::from_secs(100));
+    let refusal = reader.host(2).run("mkdir /mnt/main/early").expect_err("the mount point is immutable");
+    ensure!(format!("{refusal:#}").contains("not permitted"), "{refusal:#}");
+    reader.machines[0].boot()?;
+    reader.machines[2].boot()?;
+    until("the service", LIMIT, || reader.host(2).run("grep hello /run/seen"))?;
+    until("the mount", LIMIT, || reader.host(3).run("mountpoint /mnt/main"))?;
+    reader.host(1).healthy().map(drop)
 }
 
 /// Host 3 loses everything, and joins again at its address, with a disk that the unit does not name.

@@ -254,12 +254,12 @@ pub fn old_kernel(target: &Path) -> Result<PathBuf> {
 /// # Errors
 /// When apt cannot download it.
 pub fn debian_root(target: &Path) -> Result<PathBuf> {
-    const MAKE: &str = "rm -rf --one-file-system partial
-        mmdebstrap --quiet --variant=apt --include=systemd,systemd-sysv,dbus,iproute2,passwd,mount,fuse3 bookworm partial
+    const MAKE: &str = "rm -rf --one-file-system partial root
+        mmdebstrap --quiet --variant=apt --include=systemd,systemd-sysv,dbus,iproute2,passwd,mount,fuse3,e2fsprogs bookworm partial
         mv partial root";
     install(&[("systemd-nspawn", "systemd-container"), ("mmdebstrap", "mmdebstrap")])?;
     let folder = tools(target).join("debian-12");
-    if !folder.join("root").exists() {
+    if !folder.join("root/usr/bin/chattr").exists() {
         std::fs::create_dir_all(&folder)?;
         must(Command::new("sh").args(["-ec", MAKE]).current_dir(&folder))?;
     }
