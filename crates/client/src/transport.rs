@@ -250,6 +250,10 @@ impl Sockets {
         let servers = Arc::clone(&self.metadata);
         Box::pin(async move {
             let peer = servers.get(server).ok_or(Failure::Unreachable)?;
+            // Other requests are repeated, at other servers too.
+            if kind == Kind::Admin {
+                peer.until_looked_up().await;
+            }
             let answer = match peer.call(kind as u16, message, Bytes::new(), timeout).await {
                 Ok(answer) => answer,
                 Err(error) => return Err(failed(&error).await),
@@ -337,7 +341,9 @@ impl Transport for Sockets {
     ) -> Boxed<Result<AdminAnswer, Failure>> {
         let peer = self.storage(node, address);
         Box::pin(async move {
-            let answer = match peer?.call(Kind::Admin as u16, request.encode(), Bytes::new(), timeout).await {
+            let peer = peer?;
+            peer.until_looked_up().await;
+            let answer = match peer.call(Kind::Admin as u16, request.encode(), Bytes::new(), timeout).await {
                 Ok(answer) => answer,
                 Err(error) => return Err(failed(&error).await),
             };

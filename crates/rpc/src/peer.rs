@@ -109,6 +109,14 @@ impl Peer {
         Self { inner: Arc::new(Inner { lanes, dropped_casts }) }
     }
 
+    /// Waits up to 15 s for the first lookup of each of the peer's names. A caller that takes a missed deadline for a
+    /// stopped server does this first, because a slow name server would use up that deadline.
+    pub async fn until_looked_up(&self) {
+        for address in &self.inner.lanes[0].target.addresses {
+            crate::resolver::until_known(address).await;
+        }
+    }
+
     /// Calls and waits for the answer. Dropping the future cancels the call.
     ///
     /// # Errors

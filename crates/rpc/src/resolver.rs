@@ -54,6 +54,15 @@ impl Resolver {
         }
     }
 
+    /// Waits only if no lookup of `name` has ended yet.
+    async fn until_known(&self, name: &str) {
+        let is_known = self.hosts.lock().get(name).is_some_and(|host| host.borrow().answer.is_some());
+        if !is_known {
+            // The connection attempt reports a failure.
+            let _ = self.find(name).await;
+        }
+    }
+
     /// Starts a lookup unless one is in flight.
     fn refresh(&self, name: &str) -> watch::Receiver<Host> {
         let host = self.hosts.lock().entry(name.to_owned()).or_default().clone();
@@ -87,6 +96,13 @@ pub(crate) async fn find(address: &Address) -> io::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
+/// Waits up to 15 s until the name in `address`, if it has one, has been looked up once.
+pub(crate) async fn until_known(address: &Address) {
+    if let Some((name, _port)) = address.name().and_then(|text| text.rsplit_once(':')) {
+        SYSTEM.until_known(name).await;
+    }
+}
+
 /// Waits up to 15 s until each `HOST:PORT` has been looked up once. A caller that judges servers by a short timeout does
 /// this first, so that it does not blame them for a slow name server.
 pub async fn look_up(addresses: Vec<String>) {
@@ -99,6 +115,16 @@ pub async fn look_up(addresses: Vec<String>) {
 mod tests {
     use super::*;
     use std::sync::mpsc;
+
+    #[tokio::test]
+    async fn only_the_first_lookup_is_waited_for() {
+        let resolver = Resolver::new(|_| Err(io::ErrorKind::NotFound.into()));
+        resolver.until_known("store").await;
+        let host = resolver.hosts.lock()["store"].subscribe();
+        assert!(host.borrow().answer.is_some());
+        resolver.until_known("store").await;
+        assert!(!host.has_changed().expect("open"), "a second lookup has started");
+    }
 
     #[tokio::test]
     async fn a_slow_lookup_serves_the_callers_after_the_one_that_gave_up() {
