@@ -1,5 +1,5 @@
 //! A cluster with many sessions: the failover of its leader, and its status. The sessions are real clients with their own
-//! connections, and only the last test gives them kernel mounts.
+//! connections, and only the last two tests give them kernel mounts.
 
 use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice, OpenMode, Reply};
 use holdfast_tests::mount::Wanted;
@@ -10,7 +10,7 @@ use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::{Labels, Limits, NewNode};
 use holdfast_wire::open::OpenPolicy;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use std::io::Write;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
@@ -272,6 +272,19 @@ fn status_is_quick_with_a_thousand_volumes_and_sessions() {
     lives.shutdown_background();
 }
 
+/// Mounts each of `count` volumes.
+fn mount_all(cluster: &mut Cluster, count: usize) {
+    let begun = Instant::now();
+    for from in (0..count).step_by(AT_ONCE) {
+        for number in from..from + AT_ONCE {
+            cluster.prepare_mount_of(&Wanted { volume: &volume(number), ..Wanted::default() }).expect("prepared");
+            cluster.mounted(number).process().start().expect("started");
+        }
+        (from..from + AT_ONCE).for_each(|number| cluster.mounted(number).wait_ready().expect("mounted"));
+    }
+    note(&format!("{count} kernel mounts started in {:.1} s", begun.elapsed().as_secs_f64()));
+}
+
 /// Each mount has its own volume, supervisor and worker. The long run takes about 15 GiB of memory.
 #[test]
 fn many_kernel_mounts_keep_their_files_across_a_failover() {
@@ -283,15 +296,7 @@ fn many_kernel_mounts_keep_their_files_across_a_failover() {
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let file = ClusterFile::load(&cluster.file()).expect("readable");
     runtime(1).block_on(create_volumes(&file, count));
-    let begun = Instant::now();
-    for from in (0..count).step_by(AT_ONCE) {
-        for number in from..from + AT_ONCE {
-            cluster.prepare_mount_of(&Wanted { volume: &volume(number), ..Wanted::default() }).expect("prepared");
-            cluster.mounted(number).process().start().expect("started");
-        }
-        (from..from + AT_ONCE).for_each(|number| cluster.mounted(number).wait_ready().expect("mounted"));
-    }
-    note(&format!("{count} kernel mounts started in {:.1} s", begun.elapsed().as_secs_f64()));
+    mount_all(&mut cluster, count);
     let append_everywhere = |cluster: &mut Cluster| {
         let begun = Instant::now();
         for number in 0..count {
@@ -310,5 +315,53 @@ fn many_kernel_mounts_keep_their_files_across_a_failover() {
         let mount = cluster.mounted(number);
         assert_eq!(std::fs::read_to_string(mount.path().join("log")).expect("read"), format!("{number}\n{number}\n"));
         mount.unmount().expect("unmounted");
+    }
+}
+
+/// The metadata servers stand still until every connection to them has timed out, and abandoned attempts have gathered
+/// in their sockets.
+#[test]
+fn remote_mounts_return_after_a_pause_with_few_handshakes() {
+    if !can_mount("many_sessions::remote_mounts_return_after_a_pause_with_few_handshakes", &["ip"]) {
+        return;
+    }
+    let (count, pause) = if report::long() { (300, 30) } else { (AT_ONCE, 8) };
+    allow_descriptors();
+    let options = Options { namespaces: true, groups: Some(16), ..Options::default() };
+    let mut cluster = Cluster::prepare(&options).expect("prepared");
+    for server in cluster.servers() {
+        server.set_variable("HOLDFAST_LOG", "info,holdfast_rpc::server=debug");
+    }
+    cluster.start_all().expect("healthy");
+    for number in 0..count {
+        cluster.admin(&["volume", "create", &volume(number)]).expect("created");
+    }
+    mount_all(&mut cluster, count);
+    let paths: Vec<_> = (0..count).map(|number| cluster.mounted(number).path().join("after")).collect();
+    let servers: Vec<_> = cluster.servers().iter().filter(|server| server.name().starts_with("metadata")).collect();
+    let logged = |text: &str| servers.iter().map(|server| server.log().matches(text).count()).sum::<usize>();
+
+    servers.iter().for_each(|server| server.suspend().expect("paused"));
+    let before = (logged("handshake began"), logged("handshake succeeded"));
+    std::thread::sleep(Duration::from_secs(pause));
+    servers.iter().for_each(|server| server.signal(Signal::CONT).expect("resumed"));
+    let begun = Instant::now();
+    std::thread::scope(|scope| {
+        for path in &paths {
+            scope.spawn(move || {
+                let mut file = std::fs::File::create(path).expect("created");
+                file.write_all(b"back").and_then(|()| file.sync_all()).expect("durable");
+            });
+        }
+    });
+    bound::check(&format!("the return of {count} mounts"), begun.elapsed(), Duration::from_secs(15));
+    let handshakes = logged("handshake began") - before.0;
+    let connections = logged("handshake succeeded") - before.1;
+    note(&format!("{handshakes} handshakes for {connections} connections"));
+    // Each server wastes a few handshakes before it notices the surge, which only many mounts outweigh.
+    assert!(handshakes < 2 * connections || !report::long(), "{handshakes} handshakes for {connections} connections");
+    for (number, path) in paths.iter().enumerate() {
+        assert_eq!(std::fs::read(path).expect("read"), b"back");
+        cluster.mounted(number).unmount().expect("unmounted");
     }
 }

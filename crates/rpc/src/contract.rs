@@ -15,6 +15,7 @@ mod envelopes;
 mod faults;
 mod lanes;
 mod order;
+mod overload;
 mod strangers;
 mod traffic;
 mod versions;

@@ -4,7 +4,7 @@
 //! Each process records where it last saw each server, and asks the metadata servers that it is connected to.
 //!
 //! Invariants:
-//! * These addresses are used only after the name has failed.
+//! * These addresses are dialled only after the name has failed.
 //! * An address is only a guess. The handshake proves the server's identity, so a wrong guess costs only time.
 //! * A process passes on only what it has seen itself.
 
@@ -72,6 +72,12 @@ impl Directory {
     /// Records an incoming connection.
     pub fn accepted(&self, peer: Option<PeerIdentity>, from: IpAddr) {
         self.update(peer, |seen| seen.accepted = Some(from.to_canonical()));
+    }
+
+    /// Whether this process has last seen some server at `address`.
+    pub fn has_server_at(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        self.servers.lock().values().any(|seen| seen.accepted == Some(address) || seen.dialled.contains(&address))
     }
 
     fn seen(&self, server: PeerIdentity) -> Vec<IpAddr> {

@@ -20,7 +20,7 @@ use crate::dial::{dial, quic_endpoint};
 use crate::error::{ConnectError, RpcError};
 use crate::identity::Identity;
 use crate::local;
-use crate::options::PeerOptions;
+use crate::options::{HELLO_TIMEOUT, PeerOptions};
 use crate::resolver;
 use crate::retry::Backoff;
 use crate::role::Expect;
@@ -37,10 +37,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The first timeout of an attempt on the local socket is the connect timeout divided by this. It doubles after each
-/// attempt that has timed out, up to `LOCAL_DOUBLINGS` times. Otherwise a host's mounts would make an overloaded server
+/// attempt that has timed out, up to `DOUBLINGS_MAX` times. Otherwise a host's mounts would make an overloaded server
 /// begin handshakes faster than it ends them.
 const LOCAL_SHARE: u32 = 2;
-const LOCAL_DOUBLINGS: u32 = 3;
+const DOUBLINGS_MAX: u32 = 3;
 /// The pause before an incompatible peer is dialled again. The pause is long because only an upgrade makes the peer
 /// compatible, and finite so that this process notices the upgrade without a restart.
 const INCOMPATIBLE_PAUSE: Duration = Duration::from_secs(5);
@@ -421,9 +421,7 @@ impl Driver {
     ) -> Result<Option<Connection>, ConnectError> {
         let target = &self.lane.target;
         for (at, address) in places.iter().enumerate() {
-            let timeout = target.options.connect_timeout + self.local_extension(address).await;
-            let one = self.attempt_one(shared, address);
-            match tokio::time::timeout(timeout, one).await.unwrap_or(Err(ConnectError::Timeout(timeout))) {
+            match self.attempt_one(shared, address).await {
                 Ok(connection) => {
                     target.identity.directory().dialled(
                         shared.peer(),
@@ -439,29 +437,42 @@ impl Driver {
         Ok(None)
     }
 
+    /// The factor by which timeouts have grown.
+    fn growth(&self) -> u32 {
+        1 << self.timeouts.min(DOUBLINGS_MAX)
+    }
+
     /// How much longer than at first an attempt on an address's local socket may take.
     async fn local_extension(&self, address: &Address) -> Duration {
         let options = &self.lane.target.options;
         if self.timeouts == 0 || !options.local || !local::is_on_this_host(address).await {
             return Duration::ZERO;
         }
-        options.connect_timeout / LOCAL_SHARE * ((1 << self.timeouts.min(LOCAL_DOUBLINGS)) - 1)
+        options.connect_timeout / LOCAL_SHARE * (self.growth() - 1)
     }
 
+    /// A silent address never gets more time: its host may be dead, and callers wait for the attempt before they try
+    /// another server. A server that has answered has paid for the handshake, so its hello gets a timeout of its own,
+    /// which grows.
     async fn attempt_one(&self, shared: &Arc<Shared>, address: &Address) -> Result<Connection, ConnectError> {
+        let Target { identity, transport, expected, options, .. } = &*self.lane.target;
+        let timeout = options.connect_timeout + self.local_extension(address).await;
+        let deadline = tokio::time::Instant::now() + timeout;
         let absent = match self.attempt_local(shared, address).await {
             Local::Up(connection) => return Ok(*connection),
             Local::Absent => true,
             Local::Useless => false,
         };
-        let Target { identity, transport, expected, .. } = &*self.lane.target;
-        let stream = dial(identity, *transport, address, *expected, self.endpoint.as_ref()).await?;
+        let dialled = dial(identity, *transport, address, *expected, self.endpoint.as_ref());
+        let stream = tokio::time::timeout_at(deadline, dialled).await.map_err(|_| ConnectError::Timeout(timeout))??;
         // A server that is just starting may have opened its local socket since the first try. Try again, because this
         // connection may last for months.
         if absent && let Local::Up(connection) = self.attempt_local(shared, address).await {
             return Ok(*connection);
         }
-        Connection::introduce(stream, shared.clone(), Side::Dialled(*expected)).await
+        let timeout = (options.connect_timeout * self.growth()).min(HELLO_TIMEOUT.max(options.connect_timeout));
+        let hello = Connection::introduce(stream, shared.clone(), Side::Dialled(*expected));
+        tokio::time::timeout(timeout, hello).await.map_err(|_| ConnectError::Timeout(timeout))?
     }
 
     /// Tries the server's local socket. After any failure the caller tries the network, and reports that error.

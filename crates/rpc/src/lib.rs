@@ -15,6 +15,7 @@
 //! * Both ends have proved their identity with a certificate before the first frame, which is a hello.
 //! * A connection exists only between builds that have a protocol level in common.
 
+mod admission;
 mod buffers;
 mod build;
 pub mod ca;

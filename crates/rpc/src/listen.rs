@@ -1,5 +1,6 @@
 //! Listening sockets and incoming handshakes for each transport.
 
+use crate::admission::Origin;
 use crate::dial::{quic_socket, quic_stream, secure, transport_config};
 use crate::error::ConnectError;
 use crate::identity::Identity;
@@ -7,9 +8,11 @@ use crate::local;
 use crate::stream::{Address, Stream, Transport};
 use crate::tls;
 use quinn::{AsyncUdpSocket, Runtime};
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustls::server::UnbufferedServerConnection;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -196,6 +199,40 @@ impl Accepted {
             Self::Tls(_, from) => from.ip(),
             Self::Local(_) => Ipv4Addr::LOCALHOST.into(),
             Self::Quic(incoming) => incoming.remote_address().ip(),
+        }
+    }
+
+    /// Returns the queue in which the attempt waits for its handshake.
+    pub fn origin(&self, identity: &Identity) -> Origin {
+        match self {
+            Self::Local(_) => Origin::Local,
+            Self::Tls(..) | Self::Quic(_) if identity.directory().has_server_at(self.source()) => Origin::Server,
+            Self::Tls(..) | Self::Quic(_) => Origin::Other,
+        }
+    }
+
+    /// Whether the caller has closed its socket. Over QUIC, only [`Self::put_off`] finds that out.
+    pub fn is_abandoned(&self) -> bool {
+        let socket = match self {
+            Self::Tls(stream, _) => stream.as_fd(),
+            Self::Local(stream) => stream.as_fd(),
+            Self::Quic(_) => return false,
+        };
+        rustix::event::poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], Some(&Timespec::default())) == Ok(1)
+    }
+
+    /// Whether this is a QUIC caller's first packet, which may have lain in the socket for any time.
+    pub fn is_unconfirmed(&self) -> bool {
+        matches!(self, Self::Quic(incoming) if incoming.may_retry())
+    }
+
+    /// Drops the attempt, in such a way that a QUIC caller that still waits repeats it: at once after a Retry packet
+    /// (RFC 9000, section 8.1.2), or with its next retransmission if it has had one already.
+    pub fn put_off(self) {
+        if let Self::Quic(incoming) = self
+            && let Err(repeated) = (*incoming).retry()
+        {
+            repeated.into_incoming().ignore();
         }
     }
 

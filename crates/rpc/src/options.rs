@@ -5,6 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// How long a server waits for a handshake and its hello by default.
+pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Connection options of a [`crate::Peer`].
 #[derive(Clone)]
 pub struct PeerOptions {
@@ -19,7 +22,8 @@ pub struct PeerOptions {
     pub close_unused_after: Option<Duration>,
     /// Try the server's local Unix socket first. Applies only if one specific peer is expected. Default: false.
     pub local: bool,
-    /// Time for one attempt, hello included. After timeouts, a server on this host gets longer. Default: 2 s.
+    /// Time for the server's first answer, and again for its hello. After timeouts, the hello and a server on this host
+    /// get longer. Default: 2 s.
     pub connect_timeout: Duration,
     /// First pause after a failed attempt; doubles. Default: 20 ms.
     pub pause_least: Duration,

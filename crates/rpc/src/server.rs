@@ -1,11 +1,13 @@
 //! The RPC server: a listening socket, its connections, and graceful shutdown.
 
+use crate::admission::{Admission, Origin, Surge, Verdict};
 use crate::connection::{Connection, Side};
 use crate::error::ConnectError;
 use crate::handler::Handler;
 use crate::identity::Identity;
 use crate::listen::{Accepted, Listeners};
 use crate::local;
+use crate::options::HELLO_TIMEOUT;
 use crate::role::Role;
 use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
@@ -17,9 +19,9 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::UnixListener;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 /// Connection options of a [`Server`].
@@ -36,7 +38,8 @@ pub struct ServerOptions {
     pub idle_timeout: Duration,
     /// Timeout of the handshake and the hello. Default: 5 s.
     pub hello_timeout: Duration,
-    /// Maximum concurrent handshakes; further connections wait in the socket's queue. Default: 128.
+    /// Maximum concurrent handshakes from servers' addresses, and as many from other addresses and on the local socket.
+    /// Further attempts wait. Default: 128.
     pub strangers_max: usize,
     /// Maximum connections; further ones are closed immediately. Default: 16,384.
     pub connections_max: usize,
@@ -51,7 +54,7 @@ impl Default for ServerOptions {
             local: false,
             heartbeat: Duration::from_secs(1),
             idle_timeout: Duration::from_secs(5),
-            hello_timeout: Duration::from_secs(5),
+            hello_timeout: HELLO_TIMEOUT,
             strangers_max: 128,
             connections_max: 16_384,
             credential_connections_max: CONNECTIONS_MAX,
@@ -156,23 +159,40 @@ async fn accept(
     mut stopped: watch::Receiver<Option<Duration>>,
 ) {
     let mut connections = JoinSet::new();
-    let handshakes = Arc::new(Semaphore::new(host.options.strangers_max));
+    let mut admission = Admission::<Accepted>::new(host.options.strangers_max);
+    let mut surge = Surge::default();
+    let (ended, mut endings) = mpsc::unbounded_channel();
     let grace = loop {
+        while let Some(verdict) = admission.pop(Instant::now()) {
+            match verdict {
+                Verdict::Stale(accepted) => tracing::debug!(remote = accepted.remote(), "refused a stale attempt"),
+                Verdict::Begin(origin, accepted) if connections.len() >= host.options.connections_max => {
+                    tracing::warn!(remote = accepted.remote(), "too many connections; closing this one");
+                    admission.ended(origin);
+                }
+                Verdict::Begin(origin, accepted) => {
+                    connections.spawn(host.clone().receive(accepted, Permit { origin, ended: ended.clone() }));
+                }
+            }
+        }
+        // quinn's `accept` never yields while it has attempts, and Raft may share this thread.
+        tokio::task::coop::consume_budget().await;
         let accepted = async {
-            let permit = handshakes.clone().acquire_owned().await.expect("never closed");
-            let accepted = tokio::select! {
+            tokio::select! {
                 accepted = listener.accept() => accepted,
                 accepted = accept_local(local.as_ref()) => accepted,
-            };
-            (permit, accepted)
+            }
         };
         tokio::select! {
-            (permit, accepted) = accepted => match accepted {
-                Ok(Some(accepted)) if connections.len() < host.options.connections_max => {
-                    let host = host.clone();
-                    connections.spawn(async move { host.receive(accepted, permit).await });
+            accepted = accepted => match accepted {
+                Ok(Some(accepted)) => {
+                    let now = Instant::now();
+                    if accepted.is_unconfirmed() && surge.arrived(now) {
+                        accepted.put_off();
+                    } else if let Err(surplus) = admission.push(now, accepted.origin(&host.identity), accepted) {
+                        surplus.put_off();
+                    }
                 }
-                Ok(Some(accepted)) => tracing::warn!(remote = accepted.remote(), "too many connections; closing this one"),
                 Ok(None) => break Duration::ZERO,
                 Err(error) => {
                     // Probably out of file descriptors. Wait for other connections to close.
@@ -180,17 +200,31 @@ async fn accept(
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
+            Some(origin) = endings.recv() => admission.ended(origin),
             Some(_) = connections.join_next() => {}
             _ = stopped.changed() => break stopped.borrow().unwrap_or_default(),
         }
     };
-    drop(local);
+    drop((local, admission));
     host.drain();
     let all = async { while connections.join_next().await.is_some() {} };
     if tokio::time::timeout(grace, all).await.is_err() {
         connections.shutdown().await;
     }
     listener.close().await;
+}
+
+/// Counts as a handshake in flight until it is dropped.
+struct Permit {
+    origin: Origin,
+    ended: mpsc::UnboundedSender<Origin>,
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        // A server that has stopped counts no handshakes.
+        let _ = self.ended.send(self.origin);
+    }
 }
 
 /// Unregisters and closes a connection, even if its task is cancelled.
@@ -252,8 +286,12 @@ impl Host {
         }
     }
 
-    async fn receive(self: Arc<Self>, accepted: Accepted, permit: tokio::sync::OwnedSemaphorePermit) {
+    async fn receive(self: Arc<Self>, accepted: Accepted, permit: Permit) {
+        if accepted.is_abandoned() {
+            return;
+        }
         let remote = accepted.remote();
+        tracing::debug!(remote, "handshake began");
         let source = accepted.source();
         let bounds = Bounds {
             bytes_max: self.options.bytes_max,
@@ -279,6 +317,7 @@ impl Host {
                 tracing::warn!(remote, "clients, or this credential, have too many connections; closing this one");
             }
             Ok(connection) => {
+                tracing::debug!(remote, "handshake succeeded");
                 self.identity.directory().accepted(shared.peer(), source);
                 connection.run(Some(&*self.handler), |end| shared.close(&end)).await;
             }
