@@ -6,8 +6,8 @@ use crate::setup::layout;
 use crate::signals;
 use anyhow::{Context, Result, ensure};
 use holdfast_client::Cluster;
-use holdfast_csi_driver::{Config, RUN_DIR, Ready, Role};
-use holdfast_kubernetes::hooks::Kubernetes;
+use holdfast_csi_driver::{Config, RUN_DIR, Ready, Role, topology};
+use holdfast_kubernetes::hooks::{self, Kubernetes};
 use holdfast_kubernetes::identity::{Issuer, NodeIdentity, Standing};
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -43,12 +43,17 @@ async fn run_as_node(csi: &Csi, name: &str) -> Result<ExitCode> {
     };
     let mut config = configure(csi, &identity.cluster_file(standing))?;
     config.is_registered = standing == Standing::Own;
-    if config.zone.is_none() {
+    match Kubernetes::connect().await?.node_labels(&config.node_id).await {
+        Ok(labels) => {
+            config.zone = config.zone.or_else(|| hooks::zone(&labels));
+            config.has_cluster_label &= topology::accepts_cluster_label(&labels, &config.cluster.cluster.to_string());
+        }
         // The plugin must start without the API server, so that pods can terminate.
-        config.zone = Kubernetes::connect().await?.zone(&config.node_id).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "this node has no zone until the plugin restarts");
-            None
-        });
+        Err(error) => {
+            tracing::warn!(%error, "this node's labels, and so its zone, are unknown until the plugin restarts");
+            // The label may belong to another cluster. If it is this cluster's, the Node keeps it anyway.
+            config.has_cluster_label = false;
+        }
     }
     let (program, (stop, stopped)) = (config.program.clone(), watch::channel(false));
     let end = async {
@@ -78,6 +83,7 @@ fn configure(csi: &Csi, cluster_file: &Path) -> Result<Config> {
     // The client's certificate, which `init` names in the cluster file, may only mount.
     layout::prefer_admin_certificate(&mut config.cluster);
     config.zone.clone_from(&csi.zone);
+    config.has_cluster_label = !csi.no_cluster_label;
     config.name.clone_from(&csi.driver_name);
     config.state_dir = std::path::absolute(&csi.state_dir)?;
     config.mounts_outlive = csi.mounts_outlive.into();

@@ -19,6 +19,7 @@ use crate::proto::{
 };
 use crate::snapshots;
 use crate::status::{finish, status};
+use crate::topology;
 use holdfast_volume::OpenPolicy;
 use holdfast_volume::{
     Attachment, BYTES_MAX, Clones, Cluster, Condition, Conditions, Limits, Rates, Schedule, VolumeFacts, VolumeSpec,
@@ -75,7 +76,7 @@ impl<C: Cluster> ControllerService<C> {
                 .ok()
                 .and_then(|managed| managed.source)
                 .map(snapshots::content_source),
-            accessible_topology: vec![params::topology(&self.cluster)],
+            accessible_topology: Vec::new(),
         }
     }
 
@@ -98,9 +99,9 @@ impl<C: Cluster> ControllerService<C> {
         let mutable = params::mutable_parameters(&request.mutable_parameters)?;
         let source = request.volume_content_source.as_ref().map(snapshots::source).transpose()?;
         let capacity = params::capacity(request.capacity_range.as_ref()).map_err(status)?;
-        if !params::reaches(request.accessibility_requirements.as_ref(), &self.cluster) {
+        if !topology::reaches(request.accessibility_requirements.as_ref(), &self.cluster) {
             let reason =
-                format!("this cluster's volumes are reachable only where {} is {}", params::TOPOLOGY, self.cluster);
+                format!("this cluster's volumes are reachable only where {} is {}", topology::CLUSTER, self.cluster);
             return Err(Status::resource_exhausted(reason));
         }
         let schedule = parameters.scheduled(&Schedule::default()).and_then(|of_class| mutable.scheduled(&of_class));
@@ -193,7 +194,7 @@ impl<C: Cluster> ControllerService<C> {
             [] => true,
             some => params::capabilities(some)?.is_ok(),
         };
-        let here = params::reaches_from(request.accessible_topology.as_ref(), &self.cluster);
+        let here = topology::reaches_from(request.accessible_topology.as_ref(), &self.cluster);
         let available =
             if supported && here { self.volumes.available_bytes(&placement).await.map_err(status)? } else { 0 };
         Ok(GetCapacityResponse {

@@ -5,7 +5,7 @@
 //!
 //! `identity`, `controller` and `node` are the services, which `run` serves on a socket. `params` validates requests,
 //! `status` maps errors to gRPC codes, `group` applies `fsGroup`, `kept` holds the node's local files, `snapshots` has the
-//! controller's calls about snapshots, and `proto` is the generated interface.
+//! controller's calls about snapshots, `topology` labels the nodes, and `proto` is the generated interface.
 //!
 //! Invariants:
 //! * A call runs to its end even if its caller gives up, so that it is never left half done. The next call for that
@@ -29,6 +29,7 @@ mod root;
 mod run;
 mod snapshots;
 mod status;
+pub mod topology;
 
 pub use config::{Config, ConfigError, DRIVER_NAME, Role, STATE_DIR, socket_of};
 pub use run::{Error, RUN_DIR, Ready, prune, run, volumes};

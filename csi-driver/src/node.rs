@@ -14,7 +14,7 @@ use crate::proto::{
     NodeGetInfoRequest, NodeGetInfoResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
     NodePublishVolumeRequest, NodePublishVolumeResponse, NodeServiceCapability, NodeStageVolumeRequest,
     NodeStageVolumeResponse, NodeUnpublishVolumeRequest, NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest,
-    NodeUnstageVolumeResponse, VolumeUsage,
+    NodeUnstageVolumeResponse, Topology, VolumeUsage,
 };
 use crate::root::Root;
 use crate::status::{comes_back, finish, status, status_of_path};
@@ -33,9 +33,7 @@ pub(crate) struct NodeService<C> {
     pub(crate) mounts: Mounts<C>,
     pub(crate) kept: Kept,
     pub(crate) node: String,
-    pub(crate) zone: Option<String>,
-    /// The cluster's id.
-    pub(crate) cluster: String,
+    pub(crate) topology: Topology,
     pub(crate) metrics: Metrics,
 }
 
@@ -375,7 +373,7 @@ impl<C: Cluster> Node for NodeService<C> {
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node.clone(),
             max_volumes_per_node: 0,
-            accessible_topology: Some(params::node_topology(&self.cluster, self.zone.as_deref())),
+            accessible_topology: Some(self.topology.clone()),
         }))
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::proto::volume_capability::AccessType;
 use crate::proto::volume_capability::access_mode::Mode;
-use crate::proto::{CapacityRange, Topology, TopologyRequirement, VolumeCapability};
+use crate::proto::{CapacityRange, VolumeCapability};
 use crate::root::Root;
 use holdfast_config::{Size, Span};
 use holdfast_volume::{Access, Capacity, VolumeError};
@@ -14,10 +14,6 @@ use std::fmt::Display;
 use std::str::FromStr;
 use tonic::Status;
 
-/// The only topology key of a volume: it is reachable from every node of the same cluster.
-pub(crate) const TOPOLOGY: &str = "topology.holdfast.io/cluster";
-/// The topology key of a node's zone. It is the label that Kubernetes uses, so nodes get no second one.
-const ZONE: &str = "topology.kubernetes.io/zone";
 /// The prefix of informational parameters that Kubernetes adds.
 const FROM_KUBERNETES: &str = "csi.storage.k8s.io/";
 /// The prefix of a listing's pagination token. The rest of the token is the key of the last entry listed.
@@ -270,34 +266,6 @@ pub(crate) fn ephemeral(context: &HashMap<String, String>) -> Result<Option<Inli
         Ok(Size(bytes)) => Ok(Some(Inline { capacity: Capacity { required: bytes, limit: 0 }, instance })),
         Err(_) => invalid(format!("attribute size: {size:?} is not a size such as 1Gi")),
     }
-}
-
-/// The topology of this cluster's volumes.
-pub(crate) fn topology(cluster: &str) -> Topology {
-    Topology { segments: [(TOPOLOGY.to_owned(), cluster.to_owned())].into() }
-}
-
-/// The topology of a node.
-pub(crate) fn node_topology(cluster: &str, zone: Option<&str>) -> Topology {
-    let mut topology = topology(cluster);
-    topology.segments.extend(zone.map(|zone| (ZONE.to_owned(), zone.to_owned())));
-    topology
-}
-
-fn is_within(topology: &Topology, cluster: &str) -> bool {
-    topology.segments.get(TOPOLOGY).is_none_or(|value| value == cluster)
-}
-
-/// Whether this cluster satisfies a topology requirement.
-pub(crate) fn reaches(wanted: Option<&TopologyRequirement>, cluster: &str) -> bool {
-    wanted.is_none_or(|wanted| {
-        wanted.requisite.is_empty() || wanted.requisite.iter().any(|topology| is_within(topology, cluster))
-    })
-}
-
-/// Whether volumes are reachable from a topology.
-pub(crate) fn reaches_from(place: Option<&Topology>, cluster: &str) -> bool {
-    place.is_none_or(|place| is_within(place, cluster))
 }
 
 #[cfg(test)]

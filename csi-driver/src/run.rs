@@ -12,6 +12,7 @@ use crate::proto::node_server::NodeServer;
 use crate::readiness::Readiness;
 use crate::snapshots::sweep;
 use crate::status::status;
+use crate::topology;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
@@ -123,8 +124,7 @@ async fn serve(
             mounts,
             kept,
             node,
-            zone: config.zone.clone(),
-            cluster: id.clone(),
+            topology: topology::of_node(&id, config.has_cluster_label, config.zone.as_deref()),
             metrics: metrics.clone(),
         })
     });

@@ -1,4 +1,4 @@
-# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for the namespace `holdfast`. docs/kubernetes.md says how it is used.
+# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for amd64 and the namespace `holdfast`. docs/kubernetes.md says how it is used.
 # Made, and compared, by tests/deploy: change the chart, then HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test deploy
 ---
 # Source: holdfast/templates/quota.yaml
@@ -9,11 +9,11 @@ metadata:
   name: holdfast-priority
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: priority
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   hard: { pods: 1M }
   scopeSelector:
@@ -29,11 +29,11 @@ metadata:
   name: holdfast-metadata
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   maxUnavailable: 1
   selector:
@@ -50,11 +50,11 @@ metadata:
   name: holdfast-storage
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   maxUnavailable: 1
   selector:
@@ -70,11 +70,11 @@ metadata:
   name: holdfast-csi-node
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 ---
 # Source: holdfast/templates/failover.yaml
 apiVersion: v1
@@ -83,11 +83,11 @@ metadata:
   name: holdfast-failover
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 ---
 # Source: holdfast/templates/rbac.yaml
 apiVersion: v1
@@ -96,11 +96,11 @@ metadata:
   name: holdfast-csi-controller
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 ---
 # Source: holdfast/templates/csi-node.yaml
 # The CSI controller fills it with the cluster's addresses and authority.
@@ -113,11 +113,11 @@ metadata:
     # Its uid marks the node credentials that this release issued.
     helm.sh/resource-policy: keep
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 ---
 # Source: holdfast/templates/csi-driver.yaml
 apiVersion: storage.k8s.io/v1
@@ -125,11 +125,11 @@ kind: StorageClass
 metadata:
   name: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 provisioner: csi.holdfast.io
 reclaimPolicy: Delete
 allowVolumeExpansion: true
@@ -142,11 +142,11 @@ kind: StorageClass
 metadata:
   name: holdfast-shared
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 provisioner: csi.holdfast.io
 parameters:
   open: shared
@@ -161,11 +161,11 @@ kind: StorageClass
 metadata:
   name: holdfast-data
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 provisioner: csi.holdfast.io
 parameters:
   open: single-writer
@@ -182,11 +182,11 @@ kind: StorageClass
 metadata:
   name: holdfast-journal
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 provisioner: csi.holdfast.io
 parameters:
   open: exclusive
@@ -205,11 +205,11 @@ kind: StorageClass
 metadata:
   name: holdfast-logs
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 provisioner: csi.holdfast.io
 mountOptions:
   - noatime
@@ -227,11 +227,11 @@ kind: ClusterRole
 metadata:
   name: holdfast-csi-node
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 rules:
   - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
   # For the zone of its node.
@@ -243,11 +243,11 @@ kind: ClusterRole
 metadata:
   name: holdfast-failover
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
   # Releases fenced volumes from `volumesInUse`.
@@ -264,11 +264,11 @@ kind: ClusterRole
 metadata:
   name: holdfast-csi-controller
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -323,11 +323,11 @@ kind: ClusterRoleBinding
 metadata:
   name: holdfast-csi-node
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-node }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
@@ -338,11 +338,11 @@ kind: ClusterRoleBinding
 metadata:
   name: holdfast-failover
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -353,11 +353,11 @@ kind: ClusterRoleBinding
 metadata:
   name: holdfast-csi-controller
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
@@ -369,11 +369,11 @@ metadata:
   name: holdfast-csi-node
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [holdfast-csi-node], verbs: [get] }
 ---
@@ -384,11 +384,11 @@ metadata:
   name: holdfast-failover
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [holdfast-failover], verbs: [get, update] }
@@ -400,11 +400,11 @@ metadata:
   name: holdfast-failover
   namespace: kube-node-lease
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list] }
 ---
@@ -416,11 +416,11 @@ metadata:
   name: holdfast-csi-controller
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -437,11 +437,11 @@ metadata:
   name: holdfast-csi-node
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-node }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
@@ -454,11 +454,11 @@ metadata:
   name: holdfast-failover
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -470,11 +470,11 @@ metadata:
   name: holdfast-failover
   namespace: kube-node-lease
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -487,11 +487,11 @@ metadata:
   name: holdfast-csi-controller
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
@@ -505,11 +505,11 @@ metadata:
   name: holdfast-metadata
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -528,11 +528,11 @@ metadata:
   name: holdfast-storage
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -550,11 +550,11 @@ metadata:
   name: holdfast-csi-node
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   selector:
     matchLabels:
@@ -569,19 +569,22 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: holdfast
-        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: csi-node
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/version: 0.4.0
     spec:
+      nodeSelector:
+        kubernetes.io/arch: amd64
+        kubernetes.io/os: linux
+      tolerations:
+        - operator: Exists
       # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
       serviceAccountName: holdfast-csi-node
       priorityClassName: "system-node-critical"
       # A process cannot leave its PID namespace, so without this the mounts would be killed with the pod.
       hostPID: true
-      tolerations:
-        - operator: Exists
       containers:
         - name: holdfast
           image: holdfast:0.4.0
@@ -657,11 +660,11 @@ metadata:
   name: holdfast-csi-controller
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
   replicas: 2
@@ -673,12 +676,15 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: holdfast
-        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: csi-controller
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/version: 0.4.0
     spec:
+      nodeSelector:
+        kubernetes.io/arch: amd64
+        kubernetes.io/os: linux
       serviceAccountName: holdfast-csi-controller
       priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
@@ -722,7 +728,7 @@ spec:
             - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: socket, mountPath: /csi }
         - name: provisioner
-          image: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.1.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -750,7 +756,7 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: resizer
-          image: registry.k8s.io/sig-storage/csi-resizer:v1.13.1
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -785,11 +791,11 @@ metadata:
   name: holdfast-failover
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   replicas: 2
   selector:
@@ -800,12 +806,15 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: holdfast
-        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: failover
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/version: 0.4.0
     spec:
+      nodeSelector:
+        kubernetes.io/arch: amd64
+        kubernetes.io/os: linux
       serviceAccountName: holdfast-failover
       priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
@@ -870,11 +879,11 @@ metadata:
   name: holdfast-metadata
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   serviceName: holdfast-metadata
   replicas: 3
@@ -891,12 +900,24 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: holdfast
-        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: metadata
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/version: 0.4.0
     spec:
+      nodeSelector:
+        kubernetes.io/arch: amd64
+        kubernetes.io/os: linux
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - labelSelector:
+              matchLabels:
+                app.kubernetes.io/component: metadata
+                app.kubernetes.io/instance: holdfast
+                app.kubernetes.io/name: holdfast
+            topologyKey: kubernetes.io/hostname
       automountServiceAccountToken: false
       # On SIGTERM a server finishes its requests, hands over to the others and checkpoints each disk.
       terminationGracePeriodSeconds: 60
@@ -908,16 +929,6 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         # This profile forbids io_uring, so disk I/O falls back to threads.
         seccompProfile: { type: RuntimeDefault }
-      affinity:
-        podAntiAffinity:
-          # Replicas on the same node would fail together.
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  app.kubernetes.io/name: holdfast
-                  app.kubernetes.io/instance: holdfast
-                  app.kubernetes.io/component: metadata
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -1013,11 +1024,11 @@ metadata:
   name: holdfast-storage
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   serviceName: holdfast-storage
   replicas: 3
@@ -1034,12 +1045,24 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: holdfast
-        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: storage
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/version: 0.4.0
     spec:
+      nodeSelector:
+        kubernetes.io/arch: amd64
+        kubernetes.io/os: linux
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - labelSelector:
+              matchLabels:
+                app.kubernetes.io/component: storage
+                app.kubernetes.io/instance: holdfast
+                app.kubernetes.io/name: holdfast
+            topologyKey: kubernetes.io/hostname
       automountServiceAccountToken: false
       # On SIGTERM a server finishes its requests, hands over to the others and checkpoints each disk.
       terminationGracePeriodSeconds: 60
@@ -1051,16 +1074,6 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         # This profile forbids io_uring, so disk I/O falls back to threads.
         seccompProfile: { type: RuntimeDefault }
-      affinity:
-        podAntiAffinity:
-          # Replicas on the same node would fail together.
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  app.kubernetes.io/name: holdfast
-                  app.kubernetes.io/instance: holdfast
-                  app.kubernetes.io/component: storage
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -1201,11 +1214,11 @@ kind: CSIDriver
 metadata:
   name: csi.holdfast.io
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   # Required: attaching allows a node to mount, and detaching fences it.
   attachRequired: true

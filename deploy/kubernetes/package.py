@@ -176,13 +176,14 @@ def image(layer: bytes, repository: str, version: str, level: int) -> bytes:
 
 
 def chart(repository: str) -> bytes:
-    """The chart as `helm package` packs it, with the image's repository as its default."""
+    """The chart as `helm package` packs it, with the image's repository and architecture as its defaults."""
     tree = Tree()
     for path in filter(Path.is_file, CHART.rglob("*")):
         text = path.read_text()
         if path == CHART / "values.yaml":
-            text, count = re.subn(r"^  repository: .*$", f"  repository: {repository}", text, flags=re.MULTILINE)
-            assert count == 1, "values.yaml names one repository"
+            for key, value in (("repository", repository), ("architecture", ARCHITECTURES[platform.machine()])):
+                text, count = re.subn(rf"^  {key}: .*$", f"  {key}: {value}", text, flags=re.MULTILINE)
+                assert count == 1, f"values.yaml names one {key}"
         tree.file(f"holdfast/{path.relative_to(CHART)}", text.encode())
     return gzip.compress(tree.pack(), mtime=0)
 

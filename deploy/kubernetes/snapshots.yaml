@@ -8,11 +8,11 @@ metadata:
   name: holdfast-csi-controller
   namespace: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
   replicas: 2
@@ -24,12 +24,15 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: holdfast
-        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: csi-controller
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/version: 0.4.0
     spec:
+      nodeSelector:
+        kubernetes.io/arch: amd64
+        kubernetes.io/os: linux
       serviceAccountName: holdfast-csi-controller
       priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
@@ -73,7 +76,7 @@ spec:
             - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: socket, mountPath: /csi }
         - name: provisioner
-          image: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.1.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -101,7 +104,7 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: resizer
-          image: registry.k8s.io/sig-storage/csi-resizer:v1.13.1
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -147,11 +150,11 @@ kind: VolumeSnapshotClass
 metadata:
   name: holdfast
   labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/version: 0.4.0
   annotations:
     snapshot.storage.kubernetes.io/is-default-class: "true"
 driver: csi.holdfast.io

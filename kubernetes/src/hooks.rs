@@ -3,7 +3,7 @@
 use crate::api::{self, Error, call};
 use crate::objects::{self, LOST};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Secret};
-use k8s_openapi::api::storage::v1::VolumeAttachment;
+use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
@@ -19,6 +19,11 @@ pub type Files = BTreeMap<String, Vec<u8>>;
 /// A connection to Kubernetes, in the namespace of this pod.
 pub struct Kubernetes {
     client: Client,
+}
+
+/// The zone of a node with these labels, if it has one.
+pub fn zone(labels: &BTreeMap<String, String>) -> Option<String> {
+    labels.get(ZONE).filter(|zone| !zone.is_empty()).cloned()
 }
 
 fn unless_gone<T>(result: Result<T, Error>) -> Result<(), Error> {
@@ -39,10 +44,25 @@ impl Kubernetes {
         self.client.default_namespace()
     }
 
-    /// The zone of a node, if it has one.
-    pub async fn zone(&self, node: &str) -> Result<Option<String>, Error> {
-        let node = call("read a node's zone", Api::<Node>::all(self.client.clone()).get(node)).await?;
-        Ok(node.labels().get(ZONE).filter(|zone| !zone.is_empty()).cloned())
+    /// The labels of a node.
+    pub async fn node_labels(&self, node: &str) -> Result<BTreeMap<String, String>, Error> {
+        let node = call("read a node's labels", Api::<Node>::all(self.client.clone()).get(node)).await?;
+        Ok(node.metadata.labels.unwrap_or_default())
+    }
+
+    /// Removes the labels that start with `prefix` and that the kubelets have added for this driver.
+    pub async fn remove_topology_labels(&self, driver: &str, prefix: &str) -> Result<(), Error> {
+        let nodes = Api::<Node>::all(self.client.clone());
+        let registrations = Api::<CSINode>::all(self.client.clone());
+        for registration in call("list the nodes' drivers", registrations.list(&ListParams::default())).await? {
+            let ours = registration.spec.drivers.iter().find(|registered| registered.name == driver);
+            let Some(keys) = ours.and_then(|registered| registered.topology_keys.as_ref()) else { continue };
+            let cleared: BTreeMap<&String, ()> =
+                keys.iter().filter(|key| key.starts_with(prefix)).map(|key| (key, ())).collect();
+            let (name, patch) = (registration.name_any(), Patch::Merge(json!({ "metadata": { "labels": cleared } })));
+            unless_gone(call("remove a node's label", nodes.patch(&name, &PatchParams::default(), &patch)).await)?;
+        }
+        Ok(())
     }
 
     /// Reads a Secret, if it exists.

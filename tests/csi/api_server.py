@@ -1,7 +1,8 @@
-"""A stand-in for the parts of the Kubernetes API that node identities and the chart's setup hook use. It enforces the chart's RBAC rules.
+"""A stand-in for the parts of the Kubernetes API that node identities and the chart's hooks use. It enforces the chart's RBAC rules.
 
 Usage: api_server.py OBJECTS.json STATE.json. A bearer token is ACCOUNT or ACCOUNT/NODE, for a pod of that service
-account on that node. STATE.json shows all objects after each change.
+account on that node. OBJECTS.json has the chart's objects, and any Nodes and CSINodes. STATE.json shows all objects
+after each change.
 """
 
 import base64
@@ -16,7 +17,7 @@ from urllib.parse import parse_qs, urlparse
 
 CHART = json.loads(Path(sys.argv[1]).read_text())
 REQUESTS = "certificatesigningrequests"
-STORE = {"secrets": {}, REQUESTS: {}}
+STORE = {"secrets": {}, "nodes": {}, "csinodes": {}, REQUESTS: {}}
 LOCK = threading.Lock()
 
 
@@ -64,6 +65,16 @@ def write_secret(old, new):
     return store("secrets", {"metadata": old["metadata"], "data": {key: value for key, value in data.items() if value}})
 
 
+def read_node(name):
+    return STORE["nodes"].get(name, {"metadata": {"name": name, "labels": {"topology.kubernetes.io/zone": f"zone-{name}"}}})
+
+
+def patch_labels(name, patch):
+    require(name in STORE["nodes"], 404, "not found")
+    labels = read_node(name)["metadata"]["labels"] | patch["metadata"]["labels"]
+    return store("nodes", {"metadata": {"name": name, "labels": {key: value for key, value in labels.items() if value is not None}}})
+
+
 def update(account, resource, part, old, new):
     require(new["metadata"]["resourceVersion"] == old["metadata"]["resourceVersion"], 409, "conflict")
     if not part:
@@ -76,13 +87,16 @@ def update(account, resource, part, old, new):
 def answer(method, target, token, body):
     url, (account, _, node) = urlparse(target), token.partition("/")
     path = url.path.removeprefix("/api/v1/namespaces/holdfast/").removeprefix("/apis/certificates.k8s.io/v1/")
-    resource, name, part = (path.removeprefix("/api/v1/").split("/") + ["", ""])[:3]
+    resource, name, part = (path.removeprefix("/api/v1/").removeprefix("/apis/storage.k8s.io/v1/").split("/") + ["", ""])[:3]
     verb = {"GET": "get" if name else "list", "POST": "create", "PUT": "update", "PATCH": "patch"}[method]
     authorize(account, verb, f"{resource}/{part}" if part else resource, name)
-    if resource == "nodes":
-        return {"metadata": {"name": name, "labels": {"topology.kubernetes.io/zone": f"zone-{name}"}}}
-    if resource == "persistentvolumeclaims":
+    # No node is lost, and nothing is mounted.
+    if verb == "list" and resource in ("nodes", "persistentvolumeclaims", "pods", "volumeattachments"):
         return {"metadata": {}, "items": []}
+    if resource == "csinodes":
+        return {"metadata": {}, "items": list(STORE[resource].values())}
+    if resource == "nodes":
+        return patch_labels(name, body) if verb == "patch" else read_node(name)
     if resource == "secrets" and verb in ("create", "patch"):
         return write_secret(STORE[resource].get(name, body), body)
     if verb == "create":
@@ -114,8 +128,9 @@ class Handler(BaseHTTPRequestHandler):
     do_POST = do_PUT = do_PATCH = do_GET
 
 
-for secret in (one for one in CHART if one["kind"] == "Secret"):
-    store("secrets", secret)
+for given in CHART:
+    if (plural := given["kind"].lower() + "s") in STORE:
+        store(plural, given)
 server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
 print(f"ready port={server.server_port}", flush=True)
 server.serve_forever()

@@ -22,6 +22,7 @@ use std::process::Command;
 use tonic::Code;
 
 const PLUGINS: &str = "holdfast-csi-node";
+const CLUSTER_LABEL: &str = "topology.holdfast.io/cluster";
 const REGISTRY: &str = ".nodes-1";
 
 struct Release {
@@ -36,7 +37,8 @@ fn text(path: impl AsRef<Path>) -> String {
 
 impl Release {
     fn start() -> Result<Self> {
-        let (mut site, chart) = (Site::new()?, objects(&[]));
+        let (mut site, mut chart) = (Site::new()?, objects(&[]));
+        chart.push(json!({"kind": "Node", "metadata": {"name": "b", "labels": {CLUSTER_LABEL: "an-earlier-cluster"}}}));
         let (folder, archive) =
             (site.folder().to_owned(), repository().join("tests/compat/fixtures/0.1.0/clean.tar.xz"));
         must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&folder), LIMIT)?;
@@ -185,10 +187,23 @@ async fn nodes_get_their_own_credentials_while_their_pods_run() -> Result<()> {
     release.start_pod("b", PLUGINS, "b", &[])?;
     release.start_pod("unbound", PLUGINS, "", &[])?;
     release.wait_started("b", 1)?;
+    a_node_leaves_the_label_of_another_cluster_alone(&release).await?;
     a_node_reaches_only_its_own_volumes(&mut release).await?;
     assert!(release.site.process("unbound")?.log().contains("the token names no node"));
     assert!(!release.site.process("api")?.log().contains("refused 403"), "the chart's rules suffice");
     a_node_keeps_its_credential_until_that_is_revoked(&mut release).await
+}
+
+/// The kubelet would refuse a plugin that contradicts a label.
+async fn a_node_leaves_the_label_of_another_cluster_alone(release: &Release) -> Result<()> {
+    let mut reported = Vec::new();
+    for node in ["a", "b"] {
+        let info = release.driver(node).node.node_get_info(NodeGetInfoRequest {}).await?.into_inner();
+        reported.push(info.accessible_topology.expect("a topology").segments);
+    }
+    let own_key = format!("topology.holdfast.io/{}", reported[0][CLUSTER_LABEL]);
+    assert_eq!(json!(reported[1]), json!({own_key: "true"}));
+    Ok(())
 }
 
 async fn a_node_and_its_mounts_know_their_zone(release: &mut Release, claim: &OnNode) -> Result<()> {

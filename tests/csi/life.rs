@@ -124,7 +124,10 @@ async fn the_driver_reports_its_identity_and_volumes() {
         let request = ListVolumesRequest { max_entries: 2, starting_token: token };
         let page = a.controller.list_volumes(request).await.expect("listed").into_inner();
         assert!(page.entries.len() <= 2);
-        seen.extend(page.entries.into_iter().filter_map(|entry| entry.volume).map(|volume| volume.volume_id));
+        for volume in page.entries.into_iter().filter_map(|entry| entry.volume) {
+            assert!(volume.accessible_topology.is_empty(), "an autoscaler would start no node for {volume:?}");
+            seen.push(volume.volume_id);
+        }
         token = page.next_token;
         if token.is_empty() {
             break;

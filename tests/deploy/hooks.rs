@@ -1,5 +1,5 @@
-//! A cluster that the chart's setup hook has created: the rotation of its authority, and the admin commands that leave
-//! their work to Helm. `tests/csi/api_server.py` stands in for Kubernetes.
+//! A cluster that the chart's setup hook has created: the rotation of its authority, the admin commands that leave
+//! their work to Helm, and its uninstall. `tests/csi/api_server.py` stands in for Kubernetes.
 
 use crate::assert_taken;
 use crate::kubelets::{Kubelets, LIMIT, Pod};
@@ -217,5 +217,34 @@ fn helm_adds_a_metadata_shard() -> Result<()> {
     assert_eq!(status["shards"][1]["takes_volumes"], true, "{status}");
     let refusal = format!("{:#}", release.upgrade("metadata.shards=1").expect_err("refused"));
     assert!(refusal.contains("set metadata.shards back to 2"), "{refusal}");
+    Ok(())
+}
+
+#[test]
+fn an_uninstall_removes_only_the_labels_of_its_own_driver() -> Result<()> {
+    const CLUSTER: &str = "topology.holdfast.io/cluster";
+    const ZONE: &str = "topology.kubernetes.io/zone";
+    if !can_run("hooks::an_uninstall_removes_only_the_labels_of_its_own_driver") {
+        return Ok(());
+    }
+    let mut chart = objects(&[SIZES]);
+    let labels = json!({CLUSTER: "7", ZONE: "z"});
+    for (node, driver) in
+        [("deleted", "csi.holdfast.io"), ("ours", "csi.holdfast.io"), ("theirs", "second.holdfast.io")]
+    {
+        let drivers = json!([{"name": driver, "nodeID": node, "topologyKeys": [CLUSTER, ZONE]}]);
+        chart.push(json!({"kind": "CSINode", "metadata": {"name": node}, "spec": {"drivers": drivers}}));
+    }
+    chart.push(json!({"kind": "CSINode", "metadata": {"name": "unused"}, "spec": {"drivers": null}}));
+    chart.extend(["ours", "theirs"].map(|node| json!({"kind": "Node", "metadata": {"name": node, "labels": labels}})));
+    let release = Release::install(&chart)?;
+
+    let config = release.kubelets.folder.join("kubeconfig");
+    std::fs::write(&config, std::fs::read_to_string(&config)?.replace("holdfast-setup", "holdfast-uninstall"))?;
+    let hook = format!("{} helm-hook uninstall --driver-name=csi.holdfast.io", quote(holdfast()?));
+    release.kubelets.run(&format!("KUBECONFIG={} NO_PROXY='*' {hook}", quote(config)))?;
+    let state: Value = serde_json::from_slice(&std::fs::read(release.kubelets.folder.join("api.json"))?)?;
+    assert_eq!(state["nodes"]["ours"]["metadata"]["labels"], json!({ZONE: "z"}), "{}", release.api.log());
+    assert_eq!(state["nodes"]["theirs"]["metadata"]["labels"], labels);
     Ok(())
 }

@@ -32,7 +32,6 @@ fn the_image_is_reproducible_runs_and_fits_its_chart() -> Result<()> {
     must(Command::new("diff").args(["-r", "first", "second"]).current_dir(&folder), LIMIT)?;
 
     let manifests = template(chart, &[])?;
-    assert!(manifests == render(&["--set", &format!("image.repository={REPOSITORY}")]), "the charts differ");
     let reference = format!("{REPOSITORY}:{}", env!("CARGO_PKG_VERSION"));
     assert!(manifests.contains(&format!("image: {reference}\n")));
 
@@ -43,7 +42,11 @@ fn the_image_is_reproducible_runs_and_fits_its_chart() -> Result<()> {
     let read = |name: &Path| -> Result<Value> { Ok(serde_json::from_slice(&std::fs::read(name)?)?) };
     let blob = |part: &Value| copy.join(part["digest"].as_str().expect("a digest").trim_start_matches("sha256:"));
     let manifest = read(&copy.join("manifest.json"))?;
-    assert_eq!(read(&blob(&manifest["config"]))?["config"]["Entrypoint"], json!(["/usr/bin/holdfast"]));
+    let config = read(&blob(&manifest["config"]))?;
+    assert_eq!(config["config"]["Entrypoint"], json!(["/usr/bin/holdfast"]));
+    let architecture = config["architecture"].as_str().expect("an architecture");
+    let values = format!("--set=image.repository={REPOSITORY},image.architecture={architecture}");
+    assert!(manifests == render(&[&values]), "the charts differ");
 
     let root = quote(folder.join("unpacked"));
     shell(&format!("mkdir {root} && tar -xf {} -C {root}", quote(blob(&manifest["layers"][0]))), LIMIT)?;

@@ -14,11 +14,13 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 const MANIFESTS: &str = "deploy/kubernetes/holdfast.yaml";
-const HEAD: &str = "# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for the namespace `holdfast`. docs/kubernetes.md says how it is used.\n\
+const HEAD: &str = "# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for amd64 and the namespace `holdfast`. docs/kubernetes.md says how it is used.\n\
     # Made, and compared, by tests/deploy: change the chart, then HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test deploy\n";
 const SNAPSHOT_MANIFESTS: &str = "deploy/kubernetes/snapshots.yaml";
 const SNAPSHOT_HEAD: &str = "# Apply this after holdfast.yaml if the cluster has the snapshot CRDs. It adds the snapshotter sidecar and a class.\n\
     # Generated in the same way as holdfast.yaml.\n";
+/// The plain manifests name an architecture, because one node that cannot run the image would stall every upgrade.
+const ARCHITECTURE: &str = "--set=image.architecture=amd64";
 /// Renders for a cluster with the snapshot CRDs.
 const SNAPSHOT_API: &str = "--api-versions=snapshot.storage.k8s.io/v1";
 
@@ -27,9 +29,9 @@ fn plain_manifests_match_the_default_chart() {
     if !can_render("kubernetes::plain_manifests_match_the_default_chart") {
         return;
     }
-    let plain = render(&["--no-hooks"]);
+    let plain = render(&["--no-hooks", ARCHITECTURE]);
     assert!(!plain.contains("kind: Job"), "kubectl would run a hook at once");
-    let with_snapshots = render(&["--no-hooks", SNAPSHOT_API]);
+    let with_snapshots = render(&["--no-hooks", ARCHITECTURE, SNAPSHOT_API]);
     let changed: Vec<&str> = with_snapshots.split("---\n").filter(|object| !plain.contains(object)).collect();
     let snapshots = format!("{SNAPSHOT_HEAD}---\n{}", changed.join("---\n"));
     for (name, made) in [(MANIFESTS, format!("{HEAD}{plain}")), (SNAPSHOT_MANIFESTS, snapshots)] {
@@ -64,7 +66,7 @@ fn snapshots_are_installed_only_where_their_resources_exist() {
 }
 
 /// Asserts that an object round-trips through its declared type. A field unknown to Kubernetes would be lost.
-fn assert_known<T: Serialize + DeserializeOwned>(object: &Value) {
+pub fn assert_known<T: Serialize + DeserializeOwned>(object: &Value) {
     let read: T = serde_json::from_value(object.clone()).unwrap_or_else(|error| panic!("{error}: {object:#}"));
     let again = serde_json::to_value(&read).expect("it was read");
     assert_eq!(&again, object, "fields that are unknown or malformed");
@@ -157,6 +159,9 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
     }
     let lacking = [
         "--set=ca=null",
+        "--set=commonLabels=null,hooks=null,image.pullSecrets=null,image.architecture=null",
+        "--set=csi.clusterLabel=null,csi.sidecarResources=null,csi.node.tolerations=null,csi.node.maxUnavailable=null",
+        "--set=storage.affinity=null,storage.nodeSelector=null,storage.podLabels=null",
         "--set=priority=null",
         "--set=monitoring=null",
         "--set=failover=null",
@@ -189,6 +194,8 @@ fn every_priority_class_has_the_quota_that_gke_demands() {
     assert_eq!(classes(&[]), [critical.clone(), critical.clone()]);
     assert_eq!(classes(&["--set=priority.quota=false"]), [critical, set(&[])]);
     assert_eq!(classes(&["--set=priority.nodes=high,priority.controllers="]), [set(&["high"]), set(&["high"])]);
+    let servers = "--set=priority.nodes=,priority.controllers=,priority.servers=high";
+    assert_eq!(classes(&[servers]), [set(&["high"]), set(&["high"])]);
     assert!(!render(&["--set=priority.nodes=,priority.controllers="]).contains("ResourceQuota"));
 }
 
@@ -204,7 +211,9 @@ fn container_arguments_are_valid() {
     if !can_render("kubernetes::container_arguments_are_valid") {
         return;
     }
-    let commands = commands(&objects(&["--set-json", "metadata.replace=[2]", "--set-json", "storage.replace=[1,103]"]));
+    let commands =
+        commands(&objects(&["--set-json=metadata.replace=[2],storage.replace=[1,103],csi.clusterLabel=false"]));
+    assert!(commands.concat().contains(&"--no-cluster-label".to_owned()), "{commands:?}");
     assert_eq!(commands.len(), 7, "two kinds of servers, the driver's two parts, failover, two hooks: {commands:?}");
     assert!(commands.concat().contains(&"--replace-storage=103".to_owned()), "{commands:?}");
     for words in &commands {

@@ -12,6 +12,7 @@ mod monitoring;
 mod package;
 mod pods;
 mod services;
+mod values;
 
 use holdfast_tests::chart::LIMIT;
 use holdfast_tests::command::{holdfast, must};

@@ -25,7 +25,8 @@ pub struct FailoverController {
 pub enum HelmHook {
     /// Create the cluster's Secrets, or change its servers and rotate its authority to match the chart's values.
     Servers(HelmServers),
-    /// Fail if a node still has a volume mounted, or is lost and may return with mounts.
+    /// Fail if a node still has a volume mounted, or is lost and may return with mounts. Otherwise remove the driver's
+    /// labels from the nodes.
     Uninstall {
         /// The name of the CSI driver.
         #[arg(long, value_name = "NAME")]

@@ -85,6 +85,9 @@ pub struct Csi {
     /// label topology.kubernetes.io/zone.
     #[arg(long, value_name = "NAME", value_parser = holdfast_fuse_client::options::zone)]
     pub zone: Option<String>,
+    /// Leave the node label topology.holdfast.io/cluster to another Holdfast cluster on the same nodes.
+    #[arg(long)]
+    pub no_cluster_label: bool,
     /// The directory that records this node's inline volumes. It must survive a reboot.
     #[arg(long, default_value = holdfast_csi_driver::STATE_DIR, value_name = "DIR")]
     pub state_dir: PathBuf,

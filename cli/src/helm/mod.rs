@@ -11,7 +11,8 @@ mod servers;
 
 use crate::args::HelmHook;
 use anyhow::{Context, Result, ensure};
-use holdfast_kubernetes::hooks::Kubernetes;
+use holdfast_csi_driver::topology;
+use holdfast_kubernetes::hooks::{self, Kubernetes};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -24,9 +25,15 @@ pub async fn run(hook: HelmHook) -> Result<ExitCode> {
     let kubernetes = Kubernetes::connect().await?;
     match hook {
         HelmHook::Servers(wanted) => servers::reconcile(&kubernetes, &wanted).await?,
-        HelmHook::Uninstall { driver_name } => uninstall(&kubernetes, &driver_name).await?,
+        HelmHook::Uninstall { driver_name } => {
+            await_unmounts(&kubernetes, &driver_name).await?;
+            // A label that stays does no harm, but a release that stayed without some of its labels would.
+            if let Err(error) = kubernetes.remove_topology_labels(&driver_name, topology::PREFIX).await {
+                tracing::warn!(%error, "some nodes keep their topology label; remove it with `kubectl label nodes`");
+            }
+        }
         HelmHook::Zone { node, out } => {
-            let zone = kubernetes.zone(&node).await?.unwrap_or_default();
+            let zone = hooks::zone(&kubernetes.node_labels(&node).await?).unwrap_or_default();
             std::fs::write(&out, zone).with_context(|| format!("cannot write {}", out.display()))?;
         }
     }
@@ -34,7 +41,7 @@ pub async fn run(hook: HelmHook) -> Result<ExitCode> {
 }
 
 /// Mounts outlive the node plugin, and only the plugin ends them. So the chart must stay for as long as there are any.
-async fn uninstall(kubernetes: &Kubernetes, driver: &str) -> Result<()> {
+async fn await_unmounts(kubernetes: &Kubernetes, driver: &str) -> Result<()> {
     let deadline = Instant::now() + UNMOUNT_TIMEOUT;
     loop {
         let mounts = kubernetes.mounts(driver).await?;

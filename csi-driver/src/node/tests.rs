@@ -47,8 +47,7 @@ impl World {
             volumes,
             kept,
             node,
-            zone: None,
-            cluster: file.cluster.to_string(),
+            topology: crate::topology::of_node(&file.cluster.to_string(), true, None),
             metrics: Metrics::register(&mut Registry::default()),
         }
     }

@@ -137,16 +137,3 @@ fn an_ephemeral_volume_uses_its_pod_as_the_instance() {
         assert_eq!(of(odd), None, "{odd}: it would say something else to the mount");
     }
 }
-
-#[test]
-fn a_volume_is_accessible_from_its_cluster() {
-    let requirement = |places: &[&str]| TopologyRequirement {
-        requisite: places.iter().map(|cluster| topology(cluster)).collect(),
-        preferred: Vec::new(),
-    };
-    assert!(reaches(None, "c") && reaches(Some(&requirement(&[])), "c"));
-    assert!(reaches(Some(&requirement(&["d", "c"])), "c"));
-    assert!(!reaches(Some(&requirement(&["d"])), "c"));
-    assert!(reaches_from(Some(&node_topology("c", Some("a"))), "c"), "a volume is reachable from every zone");
-    assert!(reaches_from(None, "c") && !reaches_from(Some(&topology("d")), "c"));
-}

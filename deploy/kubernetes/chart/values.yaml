@@ -1,4 +1,4 @@
-# See docs/kubernetes.md.
+# See docs/kubernetes.md. docs/reference-chart.md explains the values that every component has, such as `nodeSelector`.
 
 image:
   # Where you have pushed the image of `cargo xtask package`.
@@ -6,6 +6,13 @@ image:
   # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
+  # The names of Secrets for private registries, in the release's namespace. Every pod gets them.
+  pullSecrets: []
+  # amd64 or arm64 keeps all pods on such nodes. Leave it empty only if the image runs on every Linux node.
+  architecture: ""
+
+# Labels for every object and pod.
+commonLabels: {}
 
 # Whether to run the servers in this Kubernetes cluster. If false, only the CSI driver is installed.
 servers: true
@@ -27,6 +34,8 @@ ca:
 priority:
   nodes: system-node-critical
   controllers: system-cluster-critical
+  # The class of the metadata servers and storage nodes.
+  servers: ""
   # A ResourceQuota for these classes. GKE admits the `system-` classes only in a namespace that has one.
   quota: true
 
@@ -47,6 +56,13 @@ metadata:
   resources:
     requests: { cpu: 500m, memory: 512Mi }
     limits: { memory: 2Gi }
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  labels: {}
+  annotations: {}
+  podLabels: {}
+  podAnnotations: {}
   # For the metadata servers alone, which make the scheduled backups: S3 keys, a key file, a CA bundle or a directory. As
   # in a pod's `env`, `volumes` and `volumeMounts`. See docs/backup.md.
   extraEnv: []
@@ -67,6 +83,13 @@ storage:
   resources:
     requests: { cpu: "1", memory: 1Gi }
     limits: { memory: 4Gi }
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  labels: {}
+  annotations: {}
+  podLabels: {}
+  podAnnotations: {}
 
 # Moves pods with Holdfast volumes off lost nodes.
 failover:
@@ -74,6 +97,24 @@ failover:
   replicas: 2
   resources:
     requests: { cpu: 50m, memory: 64Mi }
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  labels: {}
+  annotations: {}
+  podLabels: {}
+  podAnnotations: {}
+
+# The Jobs that set up the cluster, finalize an upgrade and guard an uninstall.
+hooks:
+  resources: {}
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  labels: {}
+  annotations: {}
+  podLabels: {}
+  podAnnotations: {}
 
 # Objects for the Prometheus operator, which must be installed first. See docs/health.md.
 monitoring:
@@ -87,14 +128,24 @@ monitoring:
 
 csi:
   driverName: csi.holdfast.io
+  # Whether nodes get the label topology.holdfast.io/cluster. Set it to false for a second Holdfast cluster on the same nodes.
+  clusterLabel: true
   # The `--root-dir` of the kubelets.
   kubeletDirectory: /var/lib/kubelet
-  # Lets a VolumeAttributesClass change `inodes`, `open`, `openWait`, the rate limits and the schedule, if the API server serves it as storage.k8s.io/v1beta1.
+  # Lets a VolumeAttributesClass change `inodes`, `open`, `openWait`, the rate limits and the schedule, if the API server serves it.
   volumeAttributesClasses: true
   # The snapshotter sidecar and the volumeSnapshotClasses: true, false, or auto if the cluster has the snapshot CRDs.
   snapshots: auto
   controller:
     replicas: 2
+    resources: {}
+    nodeSelector: {}
+    tolerations: []
+    affinity: {}
+    labels: {}
+    annotations: {}
+    podLabels: {}
+    podAnnotations: {}
   node:
     # Lets the plugin start before the pod network is up. Its mounts always use the host's network.
     hostNetwork: false
@@ -103,10 +154,24 @@ csi:
     # For the plugin only: its mounts run in the host's cgroup `holdfast-mounts`.
     resources:
       requests: { cpu: 100m, memory: 256Mi }
+    # How many plugins an upgrade replaces at once: a number or a percentage.
+    maxUnavailable: 1
+    nodeSelector: {}
+    # A pod can use a volume only on a node that runs the plugin.
+    tolerations:
+      - operator: Exists
+    affinity: {}
+    labels: {}
+    annotations: {}
+    podLabels: {}
+    podAnnotations: {}
+  # For each sidecar container.
+  sidecarResources: {}
   sidecars:
-    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
+    # If empty, the chart chooses the versions that fit the API server. docs/reference-chart.md lists them.
+    provisioner: ""
+    resizer: ""
     attacher: registry.k8s.io/sig-storage/csi-attacher:v4.8.0
-    resizer: registry.k8s.io/sig-storage/csi-resizer:v1.13.1
     snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
 

@@ -1,8 +1,72 @@
-{{- /* Labels for all objects of a component: (dict "root" $ "part" "metadata") */ -}}
+{{- /* Merges a list of maps, of which later ones win. Kubernetes demands strings, but `--set a=true` gives a boolean. */ -}}
+{{- define "holdfast.strings" -}}
+{{- $merged := dict }}
+{{- range $map := compact . }}
+{{- range $key, $value := $map }}
+{{- if not (kindIs "invalid" $value) }}
+{{- $_ := set $merged $key (ternary $value (toJson $value) (kindIs "string" $value)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- toYaml $merged }}
+{{- end }}
+
+{{- /* Labels for all objects of a component: (dict "root" $ "part" "metadata"). `labels` may add more. */ -}}
 {{- define "holdfast.labels" -}}
-{{ include "holdfast.selector" . }}
-app.kubernetes.io/version: {{ .root.Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .root.Release.Service }}
+{{- $release := dict "app.kubernetes.io/version" .root.Chart.AppVersion "app.kubernetes.io/managed-by" .root.Release.Service }}
+{{- include "holdfast.strings" (list .root.Values.commonLabels $release (include "holdfast.selector" . | fromYaml) .labels) }}
+{{- end }}
+
+{{- /* The labels and annotations of a workload or a class: (dict "root" $ "part" "metadata" "of" VALUES). `annotations` may add more. */ -}}
+{{- define "holdfast.metadata" -}}
+labels:
+  {{- include "holdfast.labels" (dict "root" .root "part" .part "labels" .of.labels) | nindent 2 }}
+{{- if or .of.annotations .annotations }}
+annotations:
+  {{- include "holdfast.strings" (list .of.annotations .annotations) | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- /* Those of the pods of a workload. The selector labels win, because Services and the failover controller depend on them. */ -}}
+{{- define "holdfast.pod.metadata" -}}
+labels:
+  {{- include "holdfast.strings" (list (include "holdfast.labels" . | fromYaml) .of.podLabels (include "holdfast.selector" . | fromYaml)) | nindent 2 }}
+{{- with .of.podAnnotations }}
+annotations:
+  {{- include "holdfast.strings" (list .) | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- /* Where its pods run, and how they pull images. `apart` demands a node for each. `tolerations` is a default. */ -}}
+{{- define "holdfast.pod.spec" -}}
+{{- $image := .root.Values.image }}
+{{- $platform := dict "kubernetes.io/os" "linux" }}
+{{- with $image.architecture }}
+{{- $_ := set $platform "kubernetes.io/arch" . }}
+{{- end -}}
+nodeSelector:
+  {{- include "holdfast.strings" (list $platform .of.nodeSelector) | nindent 2 }}
+{{- with ternary .of.tolerations .tolerations (kindIs "slice" .of.tolerations) }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- $affinity := deepCopy (.of.affinity | default (dict)) }}
+{{- if .apart }}
+{{- $rules := $affinity.podAntiAffinity | default (dict) }}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "holdfast.selector" . | fromYaml)) }}
+{{- $_ := set $affinity "podAntiAffinity" (set $rules $required (append (get $rules $required | default (list)) $rule)) }}
+{{- end }}
+{{- with $affinity }}
+affinity:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with compact ($image.pullSecrets | default (list)) }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }}
+  {{- end }}
+{{- end }}
 {{- end }}
 
 {{- /* Selector labels, which must never change. */ -}}
@@ -18,7 +82,7 @@ app.kubernetes.io/component: {{ .part }}
 
 {{- /* A priority class, quoted: (list $ "nodes"). `helm upgrade --reuse-values` from release 0.2.0 has no `priority`. */ -}}
 {{- define "holdfast.priority" -}}
-{{- $defaults := dict "controllers" "system-cluster-critical" "nodes" "system-node-critical" }}
+{{- $defaults := dict "controllers" "system-cluster-critical" "nodes" "system-node-critical" "servers" "" }}
 {{- $class := index ((first .).Values.priority | default (dict)) (last .) }}
 {{- ternary (index $defaults (last .)) $class (kindIs "invalid" $class) | quote }}
 {{- end }}

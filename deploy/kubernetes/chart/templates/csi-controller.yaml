@@ -1,19 +1,23 @@
 {{- $name := printf "%s-csi-controller" .Release.Name }}
-{{- $about := dict "root" . "part" "csi-controller" }}
-{{- $attributes := and .Values.csi.volumeAttributesClasses (.Capabilities.APIVersions.Has "storage.k8s.io/v1beta1/VolumeAttributesClass") }}
+{{- $about := dict "root" . "part" "csi-controller" "of" .Values.csi.controller }}
+{{- $beta := and .Values.csi.volumeAttributesClasses (.Capabilities.APIVersions.Has "storage.k8s.io/v1beta1/VolumeAttributesClass") }}
 {{- $sidecars := list "provisioner" "attacher" "resizer" }}
 {{- if include "holdfast.snapshots" . }}
 {{- $sidecars = append $sidecars "snapshotter" }}
 {{- end }}
+{{- /* Each version of these sidecars knows one API of VolumeAttributesClass. The newer ones look for v1 when they start. */}}
+{{- $tags := dict "provisioner" "v6.1.0" "resizer" "v2.0.0" }}
+{{- if and $beta (not (.Capabilities.APIVersions.Has "storage.k8s.io/v1/VolumeAttributesClass")) }}
+{{- $tags = dict "provisioner" "v5.2.0" "resizer" "v1.13.1" }}
+{{- end }}
 {{- /* `helm upgrade --reuse-values` from release 0.1.0 has no snapshotter. */}}
-{{- $images := merge (dict) .Values.csi.sidecars (dict "snapshotter" "registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0") }}
+{{- $_ := set $tags "snapshotter" "v8.2.0" }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "holdfast.labels" $about | nindent 4 }}
+  {{- include "holdfast.metadata" $about | nindent 2 }}
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
   replicas: {{ .Values.csi.controller.replicas }}
@@ -22,9 +26,9 @@ spec:
       {{- include "holdfast.selector" $about | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "holdfast.labels" $about | nindent 8 }}
+      {{- include "holdfast.pod.metadata" $about | nindent 6 }}
     spec:
+      {{- include "holdfast.pod.spec" $about | nindent 6 }}
       serviceAccountName: {{ $name }}
       priorityClassName: {{ include "holdfast.priority" (list . "controllers") }}
       {{- include "holdfast.spread" $about | nindent 6 }}
@@ -50,6 +54,10 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: telemetry }
             periodSeconds: 5
+          {{- with $about.of.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -60,7 +68,7 @@ spec:
         {{- /* A fence may have to wait until an unresponsive storage node is declared down. */}}
         {{- range $sidecar := $sidecars }}
         - name: {{ $sidecar }}
-          image: {{ index $images $sidecar }}
+          image: {{ index $.Values.csi.sidecars $sidecar | default (printf "registry.k8s.io/sig-storage/csi-%s:%s" $sidecar (get $tags $sidecar)) }}
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -71,9 +79,17 @@ spec:
             - --leader-election-renew-deadline=8s
             - --leader-election-retry-period=1s
             {{- end }}
-            {{- if and $attributes (has $sidecar (list "provisioner" "resizer")) }}
+            {{- if has $sidecar (list "provisioner" "resizer") }}
+            {{- if $beta }}
             - --feature-gates=VolumeAttributesClass=true
+            {{- else if not $.Values.csi.volumeAttributesClasses }}
+            - --feature-gates=VolumeAttributesClass=false
             {{- end }}
+            {{- end }}
+          {{- with $.Values.csi.sidecarResources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

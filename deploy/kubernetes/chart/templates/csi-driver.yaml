@@ -20,8 +20,7 @@ apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: {{ $class.name }}
-  labels:
-    {{- include "holdfast.labels" (dict "root" $ "part" "csi") | nindent 4 }}
+  {{- include "holdfast.metadata" (dict "root" $ "part" "csi" "of" $class) | nindent 2 }}
 provisioner: {{ $.Values.csi.driverName }}
 {{- with $class.parameters }}
 parameters:

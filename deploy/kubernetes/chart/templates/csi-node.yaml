@@ -1,5 +1,5 @@
 {{- $name := printf "%s-csi-node" .Release.Name }}
-{{- $about := dict "root" . "part" "csi-node" }}
+{{- $about := dict "root" . "part" "csi-node" "of" .Values.csi.node "tolerations" (list (dict "operator" "Exists")) }}
 {{- $kubelet := .Values.csi.kubeletDirectory }}
 {{- $plugin := printf "%s/plugins/%s" $kubelet .Values.csi.driverName }}
 apiVersion: apps/v1
@@ -7,8 +7,7 @@ kind: DaemonSet
 metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "holdfast.labels" $about | nindent 4 }}
+  {{- include "holdfast.metadata" $about | nindent 2 }}
 spec:
   selector:
     matchLabels:
@@ -16,13 +15,13 @@ spec:
   # Mounts outlive this pod, and upgrade to the binary of the next (docs/design-plugins.md).
   updateStrategy:
     type: RollingUpdate
-    rollingUpdate: { maxUnavailable: 1 }
+    rollingUpdate: { maxUnavailable: {{ .Values.csi.node.maxUnavailable | default 1 }} }
   minReadySeconds: 10
   template:
     metadata:
-      labels:
-        {{- include "holdfast.labels" $about | nindent 8 }}
+      {{- include "holdfast.pod.metadata" $about | nindent 6 }}
     spec:
+      {{- include "holdfast.pod.spec" $about | nindent 6 }}
       # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
       serviceAccountName: {{ $name }}
       priorityClassName: {{ include "holdfast.priority" (list . "nodes") }}
@@ -32,8 +31,6 @@ spec:
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       {{- end }}
-      tolerations:
-        - operator: Exists
       containers:
         - name: holdfast
           image: {{ include "holdfast.image" . }}
@@ -45,6 +42,9 @@ spec:
             - --node-identities={{ $name }}
             - --driver-name={{ .Values.csi.driverName }}
             - --mounts-outlive=container
+            {{- if eq (toString .Values.csi.clusterLabel) "false" }}
+            - --no-cluster-label
+            {{- end }}
             - --telemetry=[::]:{{ .Values.csi.node.telemetryPort }}
           env:
             - name: NODE_ID
@@ -82,6 +82,10 @@ spec:
             # The plugin tries the cluster for some seconds before it answers.
             - --timeout=30s
             - --kubelet-registration-path={{ $plugin }}/csi.sock
+          {{- with .Values.csi.sidecarResources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -10,12 +10,8 @@ apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:
   name: {{ $class.name }}
-  labels:
-    {{- include "holdfast.labels" (dict "root" $ "part" "csi") | nindent 4 }}
-  {{- if $class.default }}
-  annotations:
-    snapshot.storage.kubernetes.io/is-default-class: "true"
-  {{- end }}
+  {{- $annotations := and $class.default (dict "snapshot.storage.kubernetes.io/is-default-class" "true") }}
+  {{- include "holdfast.metadata" (dict "root" $ "part" "csi" "of" $class "annotations" $annotations) | nindent 2 }}
 driver: {{ $.Values.csi.driverName }}
 deletionPolicy: {{ $class.deletionPolicy | default "Delete" }}
 {{- end }}

@@ -5,15 +5,14 @@
 {{- $resources := ternary (dict "requests" (dict "cpu" "50m" "memory" "64Mi")) $values.resources (kindIs "invalid" $values.resources) }}
 {{- if ne (toString $values.enabled) "false" }}
 {{- $name := printf "%s-failover" .Release.Name }}
-{{- $about := dict "root" . "part" "failover" }}
+{{- $about := dict "root" . "part" "failover" "of" $values }}
 {{- $labels := include "holdfast.labels" $about }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
   namespace: {{ .Release.Namespace }}
-  labels:
-    {{- $labels | nindent 4 }}
+  {{- include "holdfast.metadata" $about | nindent 2 }}
 spec:
   replicas: {{ $replicas }}
   selector:
@@ -21,9 +20,9 @@ spec:
       {{- include "holdfast.selector" $about | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- $labels | nindent 8 }}
+      {{- include "holdfast.pod.metadata" $about | nindent 6 }}
     spec:
+      {{- include "holdfast.pod.spec" $about | nindent 6 }}
       serviceAccountName: {{ $name }}
       priorityClassName: {{ include "holdfast.priority" (list . "controllers") }}
       {{- include "holdfast.spread" $about | nindent 6 }}

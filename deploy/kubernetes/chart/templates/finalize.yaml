@@ -6,26 +6,23 @@
 {{- /* An upgrade may also keep the chart and change only `image.tag`. A tag without a version counts as the chart's. */}}
 {{- $tagged := .Values.image.tag | default "" | toString | trimPrefix "v" | regexFind "^[0-9]+[.][0-9]+[.][0-9]+" }}
 {{- if and (eq $asked .Chart.AppVersion) (or (not $tagged) (eq $tagged $asked)) }}
-{{- $about := dict "root" . "part" "finalize" }}
+{{- $annotations := include "holdfast.hook" "post-upgrade" | fromYaml }}
+{{- $about := dict "root" . "part" "finalize" "of" (.Values.hooks | default (dict)) "annotations" $annotations }}
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ .Release.Name }}-finalize
   namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "holdfast.labels" $about | nindent 4 }}
-  annotations:
-    helm.sh/hook: post-upgrade
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- include "holdfast.metadata" $about | nindent 2 }}
 spec:
   # The command refuses while a server is older or unreachable. Few attempts, so that the Job does not outlive a failed `helm upgrade`.
   backoffLimit: 3
   activeDeadlineSeconds: 240
   template:
     metadata:
-      labels:
-        {{- include "holdfast.labels" $about | nindent 8 }}
+      {{- include "holdfast.pod.metadata" $about | nindent 6 }}
     spec:
+      {{- include "holdfast.pod.spec" $about | nindent 6 }}
       restartPolicy: Never
       automountServiceAccountToken: false
       containers:
@@ -33,6 +30,10 @@ spec:
           image: {{ include "holdfast.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args: [admin, --cluster=/etc/holdfast/cluster.toml, upgrade, finalize, --yes]
+          {{- with $about.of.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

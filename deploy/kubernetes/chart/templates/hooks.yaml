@@ -5,7 +5,9 @@
 {{- end }}
 {{- range $job := $jobs }}
 {{- $name := printf "%s-%s" $.Release.Name $job.part }}
-{{- $labels := include "holdfast.labels" (dict "root" $ "part" $job.part) }}
+{{- $annotations := merge (include "holdfast.hook" $job.hook | fromYaml) (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-failed") }}
+{{- $about := dict "root" $ "part" $job.part "of" ($.Values.hooks | default (dict)) "annotations" $annotations }}
+{{- $labels := include "holdfast.labels" $about }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -47,6 +49,9 @@ rules:
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list] }
   - { apiGroups: [""], resources: [pods], verbs: [list] }
   - { apiGroups: [""], resources: [nodes], verbs: [list] }
+  # To remove the driver's topology labels.
+  - { apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [list] }
+  - { apiGroups: [""], resources: [nodes], verbs: [patch] }
   {{- end }}
 {{ include "holdfast.binding" (dict "root" $ "part" $job.part "kind" $job.kind "name" $name "namespace" $job.namespace "hook" $job.hook) }}
 ---
@@ -55,20 +60,15 @@ kind: Job
 metadata:
   name: {{ $name }}
   namespace: {{ $.Release.Namespace }}
-  labels:
-    {{- $labels | nindent 4 }}
-  annotations:
-    {{- include "holdfast.hook" $job.hook | nindent 4 }}
-    helm.sh/hook-weight: "1"
-    helm.sh/hook-output-log-policy: hook-failed
+  {{- include "holdfast.metadata" $about | nindent 2 }}
 spec:
   # A refusal is final. Running Helm again resumes interrupted work.
   backoffLimit: 0
   template:
     metadata:
-      labels:
-        {{- $labels | nindent 8 }}
+      {{- include "holdfast.pod.metadata" $about | nindent 6 }}
     spec:
+      {{- include "holdfast.pod.spec" $about | nindent 6 }}
       restartPolicy: Never
       serviceAccountName: {{ $name }}
       securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
@@ -103,6 +103,10 @@ spec:
             - uninstall
             - --driver-name={{ $.Values.csi.driverName }}
             {{- end }}
+          {{- with $about.of.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

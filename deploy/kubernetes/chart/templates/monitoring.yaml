@@ -26,10 +26,7 @@ metadata:
   name: {{ .Release.Name }}
   namespace: {{ .Release.Namespace }}
   labels:
-    {{- include "holdfast.labels" $about | nindent 4 }}
-    {{- range $key, $value := $monitoring.labels }}
-    {{ $key }}: {{ $value | quote }}
-    {{- end }}
+    {{- include "holdfast.labels" (dict "root" . "part" "metrics" "labels" $monitoring.labels) | nindent 4 }}
 spec:
   selector:
     matchLabels:
@@ -46,10 +43,7 @@ metadata:
   name: {{ .Release.Name }}
   namespace: {{ .Release.Namespace }}
   labels:
-    {{- include "holdfast.labels" $about | nindent 4 }}
-    {{- range $key, $value := $monitoring.labels }}
-    {{ $key }}: {{ $value | quote }}
-    {{- end }}
+    {{- include "holdfast.labels" (dict "root" . "part" "metrics" "labels" $monitoring.labels) | nindent 4 }}
 spec:
   {{- .Files.Get "files/alerts.yml" | replace $packaged ($monitoring.runbookUrl | default $packaged) | trim | nindent 2 }}
 {{- end }}

@@ -1,4 +1,8 @@
-{{- $classes := without (list (include "holdfast.priority" (list . "nodes")) (include "holdfast.priority" (list . "controllers"))) "\"\"" | uniq }}
+{{- $classes := list }}
+{{- range list "nodes" "controllers" "servers" }}
+{{- $classes = append $classes (include "holdfast.priority" (list $ .)) }}
+{{- end }}
+{{- $classes = without $classes "\"\"" | uniq }}
 {{- if and $classes (ne (toString (.Values.priority | default (dict)).quota) "false") }}
 # GKE admits pods of the critical classes only in a namespace with such a quota. It is too large to limit anything.
 apiVersion: v1

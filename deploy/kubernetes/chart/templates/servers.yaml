@@ -3,7 +3,8 @@
 {{- $kinds := list (dict "name" "metadata" "of" .Values.metadata "port" 4100 "protocol" "UDP" "steady" 10) (dict "name" "storage" "of" .Values.storage "port" 4200 "protocol" "TCP" "steady" 30) }}
 {{- range $kind := $kinds }}
 {{- $name := printf "%s-%s" $.Release.Name $kind.name }}
-{{- $about := dict "root" $ "part" $kind.name }}
+{{- /* Servers on the same node would fail together. */}}
+{{- $about := dict "root" $ "part" $kind.name "of" $kind.of "apart" true }}
 {{- $zones := and (eq $kind.name "storage") $kind.of.zones }}
 {{- $count := mul $kind.of.replicas (default 1 $kind.of.shards) }}
 {{- $files := list "config.toml" "ca.pem" "cert.pem" "key.pem" }}
@@ -66,8 +67,7 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   namespace: {{ $.Release.Namespace }}
-  labels:
-    {{- include "holdfast.labels" $about | nindent 4 }}
+  {{- include "holdfast.metadata" $about | nindent 2 }}
 spec:
   serviceName: {{ $name }}
   replicas: {{ $count }}
@@ -81,9 +81,9 @@ spec:
       {{- include "holdfast.selector" $about | nindent 6 }}
   template:
     metadata:
-      labels:
-        {{- include "holdfast.labels" $about | nindent 8 }}
+      {{- include "holdfast.pod.metadata" $about | nindent 6 }}
     spec:
+      {{- include "holdfast.pod.spec" $about | nindent 6 }}
       {{- if $zones }}
       serviceAccountName: {{ $name }}
       # It runs once for each pod, so the storage node can restart without the API server.
@@ -95,6 +95,10 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+          {{- with $kind.of.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -114,14 +118,9 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         # This profile forbids io_uring, so disk I/O falls back to threads.
         seccompProfile: { type: RuntimeDefault }
-      affinity:
-        podAntiAffinity:
-          # Replicas on the same node would fail together.
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  {{- include "holdfast.selector" $about | nindent 18 }}
+      {{- with ($.Values.priority | default (dict)).servers }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
