@@ -1,4 +1,4 @@
-# Publishes the image, the chart, the .deb and the tarball when a tag such as v1.2.3 is pushed. It needs:
+# Publishes the image, the chart, the .deb and the tarball, for amd64 and arm64, when a tag such as v1.2.3 is pushed. It needs:
 #   the variable REGISTRY                          HOST/PATH; the image is REGISTRY/holdfast, the chart REGISTRY/charts/holdfast
 #   the secrets REGISTRY_USER, REGISTRY_PASSWORD   an account that may push there
 name: Release
@@ -15,7 +15,11 @@ env:
 
 jobs:
   package:
-    runs-on: ubuntu-24.04
+    # Each architecture has its own runner, because packing runs the binary and copies the host's libraries.
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     # The packages need the C library that they were built with, or a newer one.
     container: rust:1.90-bookworm
     steps:
@@ -32,11 +36,9 @@ jobs:
           apt-get update
           apt-get install --yes --no-install-recommends cmake
           HOLDFAST_COMMIT=$(printf %.7s "$GITHUB_SHA") cargo xtask package --repository "$REGISTRY/holdfast"
-          cd target/packages
-          sha256sum holdfast* >SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:
-          name: packages
+          name: packages-${{ runner.arch }}
           path: target/packages
           if-no-files-found: error
 
@@ -48,7 +50,15 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: packages
+          path: built
+      - name: Collect the packages, with one chart for both architectures
+        run: |
+          tar -xzf built/packages-X64/holdfast-*.tgz -C built
+          sed -i 's/^  architecture: .*/  architecture: ""/' built/holdfast/values.yaml
+          helm package built/holdfast
+          rm built/packages-*/holdfast-*.tgz
+          mv built/packages-*/holdfast* .
+          sha256sum holdfast* >SHA256SUMS
       - name: Push the image and the chart
         env:
           REGISTRY_USER: ${{ secrets.REGISTRY_USER }}
@@ -57,7 +67,12 @@ jobs:
           version=${GITHUB_REF_NAME#v}
           skopeo login --username "$REGISTRY_USER" --password-stdin "${REGISTRY%%/*}" <<<"$REGISTRY_PASSWORD"
           helm registry login --username "$REGISTRY_USER" --password-stdin "${REGISTRY%%/*}" <<<"$REGISTRY_PASSWORD"
-          skopeo copy --preserve-digests "oci-archive:holdfast-$version-x86_64-linux.oci.tar" "docker://$REGISTRY/holdfast:$version"
+          docker login --username "$REGISTRY_USER" --password-stdin "${REGISTRY%%/*}" <<<"$REGISTRY_PASSWORD"
+          image=$REGISTRY/holdfast:$version
+          for machine in x86_64 aarch64; do
+            skopeo copy --preserve-digests "oci-archive:holdfast-$version-$machine-linux.oci.tar" "docker://$image-$machine"
+          done
+          docker buildx imagetools create --tag "$image" "$image-x86_64" "$image-aarch64"
           helm push "holdfast-$version.tgz" "oci://$REGISTRY/charts"
       - name: Create the release
         env:
