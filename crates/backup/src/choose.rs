@@ -68,7 +68,13 @@ impl Listing {
         let Some(volume) = volume else { return self.by_id(text) };
         self.check_newest_is_known()?;
         let newest = self.of(volume).rfind(|backup| snapshot.is_none() || backup.origin.name.as_deref() == snapshot);
-        newest.map(|backup| backup.id).ok_or_else(|| Error::NoBackup(format!("{text:?}")))
+        let newest = newest.ok_or_else(|| Error::NoBackup(format!("{text:?}")))?;
+        // A snapshot may have lost data between two of its backups.
+        let history = self.history(volume);
+        let is_same = |backup: &Backup| {
+            backup.origin.name == newest.origin.name && history.position(backup) == history.position(newest)
+        };
+        Ok(self.of(volume).rfind(|backup| backup.is_faithful() && is_same(backup)).unwrap_or(newest).id)
     }
 
     /// The backups that no rule removes until the operator decides, by volume.

@@ -61,6 +61,10 @@ impl Course<'_> {
             (Some(newest), _) if newest.is_partial() && is_ahead(newest) => {
                 Some(format!("backup {} is partial, because its volume has damaged files", newest.id))
             }
+            (Some(newest), _) if !newest.is_faithful() && is_ahead(newest) => Some(format!(
+                "backup {} is of a snapshot that may have lost data; make a new backup of its volume",
+                newest.id
+            )),
             (_, Some(successor)) => Some(format!(
                 "it follows {followed}, but {:?} is now the volume {successor}. To follow that, create a standby with \
                  --source {successor}",
@@ -98,9 +102,13 @@ impl Course<'_> {
                 )));
             }
         };
-        // After a failover, the other site's earlier backups lack what was written here.
-        if last_sequence(listing, found) < last_sequence(listing, self.own) {
-            return Err(Error::NoBackup(format!("of {source:?} ({found}) since the last backup of this volume")));
+        // After a failover, the other site's earlier backups lack what was written here. A later one does not
+        // help if it is partial or of an old snapshot, because the standby would not apply it.
+        let first = listing.history(found).newest_complete();
+        if first.map(|backup| backup.sequence) < last_sequence(listing, self.own) {
+            return Err(Error::NoBackup(format!(
+                "of {source:?} ({found}) since the last backup of this volume, or only a partial or outdated one"
+            )));
         }
         Ok(found)
     }

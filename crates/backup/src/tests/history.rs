@@ -4,7 +4,7 @@ use super::model::{ROOT, Volume, name};
 use super::world::{Process, World};
 use crate::course::{Course, Obstacle};
 use crate::format::{Backup, BackupId, Folder, Origin};
-use crate::{Control, Keep, Listing, descent};
+use crate::{Control, Keep, Listing, Live, descent};
 use holdfast_types::{ClusterId, InodeId, LogIndex, Timestamp, VolumeId};
 use holdfast_wire::branches::{BRANCHES_LABEL, Branches, Cause, DESCENT_LABEL, Descent, Moment};
 use holdfast_wire::namespace::Labels;
@@ -346,4 +346,52 @@ async fn the_stored_texts_of_a_history_stay_as_they_are() {
         texts,
         ["667e9dc3ca1b454c,0,metadata_restore,1-100000000000,1-1000000000", "28e210967314e167-1-1000000000"]
     );
+}
+
+#[tokio::test]
+async fn a_failback_takes_no_state_from_before_the_failover() {
+    let mut one = Site::new().await;
+    let mut two = Site::beside(&one.process, 2);
+    let old = one.back_up().await;
+    two.promote(&one.back_up().await).await;
+    two.overwrite(b"at two");
+    let handed_back = two.back_up().await;
+    one.back_up_snapshot(&old.origin).await;
+    assert!(two.first_from("db").await.unwrap_err().contains("since the last backup"));
+    one.files.change(TABLE).is_damaged = true;
+    one.back_up().await;
+    assert!(two.first_from("db").await.unwrap_err().contains("since the last backup"));
+    one.promote(&handed_back).await;
+    let newest = one.back_up().await;
+    assert_eq!(two.first_from("db").await, Ok(newest.id));
+}
+
+#[tokio::test]
+async fn a_restore_prefers_the_backup_that_a_snapshot_got_before_it_lost_data() {
+    let mut site = Site::new().await;
+    site.origin.name = Some("monday".into());
+    let good = site.back_up().await;
+    site.start(Cause::DataLoss, None);
+    site.overwrite(&[0; 4]);
+    let zeros = site.back_up_snapshot(&good.origin).await;
+    let chosen = async |text| site.listing().await.to_restore(text, &Live::new()).unwrap();
+    for text in [None, Some("db"), Some("db@monday")] {
+        assert_eq!(chosen(text).await, good.id);
+    }
+    site.process.prune(&[good.id]).await.unwrap();
+    assert_eq!(chosen(Some("db@monday")).await, zeros.id);
+}
+
+#[tokio::test]
+async fn a_standby_says_why_it_skips_a_snapshot_that_has_been_through_a_loss() {
+    let mut site = Site::new().await;
+    let point = site.back_up().await;
+    site.leap(5, 5);
+    site.start(Cause::DataLoss, None);
+    site.back_up_snapshot(&point.origin).await;
+    assert_eq!(site.after(&point).await, (None, "following"));
+    site.back_up_snapshot(&site.origin).await;
+    assert_eq!(site.after(&point).await, (None, "failed"));
+    let newest = site.back_up().await;
+    assert_eq!(site.after(&point).await, (Some(newest.id), "following"));
 }
