@@ -172,12 +172,13 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);
     }
-    if is_through || mode.durable != Durability::Buffered || may_be_append {
-        // A repetition would go elsewhere, or other hosts could see it twice.
+    let acknowledge = Acknowledge::of(mode.durable, is_through, has_space, needs_grant);
+    if !matches!(acknowledge, Acknowledge::Buffered) || may_be_append {
+        // A repetition would go elsewhere, or undo a change that was made while this call waited.
         cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Wrote { offset, length });
     }
 
-    match Acknowledge::of(mode.durable, is_through, has_space, needs_grant) {
+    match acknowledge {
         Acknowledge::Buffered => {
             let may_overdraw = cx.metadata.cluster.has(Feature::Overdrafts);
             space.promise(file, end, &cx.leases, cx.is_limited(), may_overdraw);

@@ -77,6 +77,22 @@ fn a_sole_mount_acknowledges_no_write_beyond_the_limit() {
     }
 }
 
+/// A repetition would undo what other calls have done to the same bytes meanwhile.
+#[test]
+fn a_new_worker_does_not_repeat_a_write_that_waits_for_space() {
+    let mut world = mounted(4, true, (u64::MAX, 3 * MIB));
+    let (inode, handle) = world.create("f");
+    world.run_for(Duration::from_millis(100));
+    let id = world.start(write_at(handle, 0, vec![1; MIB as usize]));
+    assert!(!world.completed.contains_key(&id), "the pool is too low to promise the space");
+    // Other bytes in the kernel's second delivery of the call show whether the new worker writes them.
+    world.calls.insert(id, write_at(handle, 0, vec![2; MIB as usize]));
+    world.kill();
+    world.wait(id).expect("written");
+    world.ask(Call::SyncAll).expect("synced");
+    assert_eq!(world.service.content(inode).first(), Some(&1));
+}
+
 #[test]
 fn close_waits_for_the_data_only_while_the_pool_is_low() {
     for (pool, waits) in [(u64::MAX, false), (100 * MIB, true)] {

@@ -72,7 +72,7 @@ pub struct World {
     /// What outlives the core.
     pub memory: JournalRecords,
     /// Calls without an answer, and open handles, as their callers know them.
-    calls: BTreeMap<CallId, Call>,
+    pub calls: BTreeMap<CallId, Call>,
     handles: BTreeMap<HandleId, (InodeId, OpenMode)>,
     /// How many cores there were before this one. Tickets are told apart by it.
     pub lives: u64,
