@@ -233,8 +233,11 @@ impl File<'_> {
             }
             let is_lost = lost_from.or(row.lost_from()).is_some();
             outcome.files_lost += u64::from(is_lost);
-            outcome.volumes_with_losses.extend(is_lost.then_some(volume));
-            outcome.files_extended += u64::from(self.fit_end(&mut op, row, &contents, is_lost)?);
+            let is_extended = self.fit_end(&mut op, row, &contents, is_lost)?;
+            outcome.files_extended += u64::from(is_extended);
+            // The trimmed bytes may be appends that a backup or a standby has.
+            let is_trimmed = contents.written_end() > row.size && !is_extended;
+            outcome.volumes_with_losses.extend((is_lost || is_trimmed).then_some(volume));
             op.cover_emptied(inode, contents.emptied_end())?;
         }
         let found = leftovers::find(txn, self.readers, self.stored)?;
@@ -257,5 +260,52 @@ impl File<'_> {
             op.trim_stored(self.inode, extent)?;
         }
         Ok(is_extended)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::World;
+    use holdfast_types::{ChunkKey, DiskId, Incarnation, NodeId, SnapshotNumber as Layer};
+    use holdfast_wire::inventory::Listing;
+    use holdfast_wire::metadata::ClientRecord;
+    use holdfast_wire::namespace::NewNode;
+
+    /// Compares an empty file, which may await a trim, with a chunk of 100 bytes.
+    fn compare_grown_file(trim: Option<(u64, u64)>) -> Outcome {
+        let mut world = World::formed(1, 3);
+        let (session, _) = world.attach();
+        let (_, record) = world.open(ClientRecord::default());
+        let file = world.create(session, InodeId::ROOT, "log", NewNode::File);
+        let (volume, inode, stamp) = (record.id, file.inode, file.ctime);
+        let table = world.table(1, ShardId::VOLUMES);
+        let mut namespace = Namespace::open(ShardId::VOLUMES, &table, LogPosition::default(), stamp).unwrap();
+        let set_trim = |txn: &mut Txn<'_>| {
+            let mut op = Op::at(txn, volume, SessionId::SERVICE, stamp);
+            let row = InodeRow { trim, ..op.inode(inode)? };
+            op.put_inode(inode, &row);
+            Ok(())
+        };
+        namespace.change(set_trim).unwrap();
+
+        let chunk = ChunkKey { volume, inode, generation: file.generation, index: ChunkIndex(0), born: Layer(0) };
+        let member = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
+        let sources = [(GroupId(0), vec![member])].into();
+        let decided = Decided { volumes: vec![record], sources, groups: 1, ..Decided::default() };
+        let mut list = |_, _, range: holdfast_wire::group::KeyRange| {
+            let version = StoredVersion { chunk, length: 100, reserved_end: 0, has_contenders: false };
+            Ok(Listing { versions: vec![version], through: range.last })
+        };
+        let mut outcome = Outcome::default();
+        namespace.compare(&decided, &mut list, &mut outcome).unwrap();
+        outcome
+    }
+
+    #[test]
+    fn bytes_above_the_size_are_adopted_or_count_as_a_loss() {
+        let counts = |outcome: Outcome| (outcome.files_extended, outcome.volumes_with_losses.len());
+        assert_eq!(counts(compare_grown_file(None)), (1, 0));
+        assert_eq!(counts(compare_grown_file(Some((0, 50)))), (0, 1));
     }
 }
