@@ -144,7 +144,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.subject }} is empty"
-          description: "Mount the disk, and restart the node."
+          description: "Mount the disk; the node notices that."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-disks-directory-is-empty
       - alert: HoldfastDiskSlow
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_slow"})

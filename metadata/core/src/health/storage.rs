@@ -125,7 +125,7 @@ fn disk_fault(seen: &Observation, node: &StorageStatus, disk: &DiskStatus) -> Op
     };
     let check = "Check the disk and the load and network of its host. It returns by itself once it is fast.";
     if seen.reports.get(&node.id).is_some_and(|reports| reports.empty.contains(&disk.id)) {
-        let action = "Mount the disk, and restart the node. If it is a new disk, first create the file `new-disk` in its \
+        let action = "Mount the disk; the node notices that. If it is a new disk, create the file `new-disk` in its \
                       directory, which the node's log names.";
         finding(Code::DiskEmpty, "is empty: its directory holds no data", action)
     } else if disk.failed {
