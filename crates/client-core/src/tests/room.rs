@@ -80,7 +80,7 @@ fn a_sole_mount_acknowledges_no_write_beyond_the_limit() {
 /// A repetition would undo what other calls have done to the same bytes meanwhile.
 #[test]
 fn a_new_worker_does_not_repeat_a_write_that_waits_for_space() {
-    let mut world = mounted(4, true, (u64::MAX, 3 * MIB));
+    let mut world = mounted(4, true, (u64::MAX, 3 * MIB / 2));
     let (inode, handle) = world.create("f");
     world.run_for(Duration::from_millis(100));
     let id = world.start(write_at(handle, 0, vec![1; MIB as usize]));
