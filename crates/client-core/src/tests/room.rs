@@ -85,6 +85,8 @@ fn a_new_worker_does_not_repeat_a_write_that_waits_for_space() {
     world.run_for(Duration::from_millis(100));
     let id = world.start(write_at(handle, 0, vec![1; MIB as usize]));
     assert!(!world.completed.contains_key(&id), "the pool is too low to promise the space");
+    // The new worker flushes the bytes again, and the fake service charges every flush.
+    world.service.pool = u64::MAX;
     // Other bytes in the kernel's second delivery of the call show whether the new worker writes them.
     world.calls.insert(id, write_at(handle, 0, vec![2; MIB as usize]));
     world.kill();
