@@ -4,6 +4,8 @@ use super::sessions::{renew, two_sessions};
 use super::{World, create, name};
 use crate::api::{Caller, ticks};
 use crate::command::VolumesCommand;
+use crate::tables::lease;
+use holdfast_store::View;
 use holdfast_types::{Generation, InodeId, Sequence, SessionId, ShardId, Timestamp};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::footprint::{Contact, Footprint, LockName, SharedDirectory, SharedLog};
@@ -206,9 +208,9 @@ fn the_removal_of_a_kept_file_leaves_its_write_lease() {
     let granted = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
     assert_eq!(granted, Ok(Outcome::Leases(vec![file])));
     hosts.other_does([unlink("file")]);
-    let resumed = hosts.resume().unwrap();
-    let acquired = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
-    assert_eq!(acquired, Ok(Outcome::Leases(vec![file])), "{resumed} has opened the file without a recall");
+    let volume = hosts.world.core(1).volumes.machine.sessions()[&hosts.other].volume;
+    assert!(hosts.world.table(1, ShardId::VOLUMES).get(&lease::key(volume, file)).unwrap().is_some());
+    hosts.world.check();
 }
 
 #[test]
