@@ -6,9 +6,9 @@
 //!   handles need none, because the open had it. Without a verdict the request fails.
 //! * While the gate is closed the kernel may not cache attributes, so even a new caller's `stat` of the root arrives
 //!   here.
-//! * This is the one place where a serving thread waits. The waiting request stays in that thread's buffer, where a
-//!   restarted worker finds it, and further requests stay in the kernel's queue. The plugin needs no answer from this
-//!   mount to reach its verdict, or to fence the holder.
+//! * A serving thread waits here, as it otherwise does only briefly for the order of appends (`device/arrivals.rs`). The
+//!   waiting request stays in that thread's buffer, where a restarted worker finds it, and further requests stay in the
+//!   kernel's queue. The plugin needs no answer from this mount to reach its verdict, or to fence the holder.
 
 use crate::callers::{Callers, Pending};
 use crate::device::{Answer, Entry, Operation, Reply, Request, Service, Sink};

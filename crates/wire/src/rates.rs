@@ -1,7 +1,7 @@
 //! Rate limits, which hold for the sum of a volume's mounts (docs/design.md). Needs feature level 3.
 //!
 //! ```text
-//! mount                                               leader of shard 1
+//! mount                                               leader of the volume's shard
 //!   ◀── Event::Limited, with each renewal ──────────── reads the volume's labels
 //!   ── Query::Spent, at half of its credit ──────────▶ charges the volume's buckets
 //!   ◀── Outcome::Allowed ───────────────────────────── says how long the mount must wait

@@ -6,13 +6,12 @@
 //! * `dispatch`: the step from a request's bytes to the [`Service`].
 //! * `arrivals`: the order of appends. `kernel`: system calls that need `unsafe`. `idmap`: the id mappings of mounts.
 //!
-//! We read the descriptor ourselves because `fuser` 0.18 has these problems:
-//! * Its decoder panics on a time of `i64::MIN` seconds, where we cannot catch it. Two `utimensat` calls by any user
-//!   would kill both serving threads and hang the mount.
-//! * It cannot use `HANDLE_KILLPRIV_V2`. The kernel then asks for `security.capability` before *every* `write(2)`,
-//!   which doubles the requests for a stream of small writes.
-//! * It answers `FUSE_INTERRUPT` with `ENOSYS`, so a process that waits for the cluster cannot be killed.
-//! * It does not pass on the size of a directory request or the open flags, and has no expire-only notifications.
+//! We read the descriptor ourselves, because `fuser` lacks two things, also after 0.18.0 (at its commit c0420fc):
+//! * It answers `FUSE_INTERRUPT` with `ENOSYS`, so a process that waits for the cluster could not be killed.
+//! * Its `Session::from_fd` always waits for `INIT`, and reads into private buffers. So a new worker could not take over
+//!   a live mount, whose `INIT` is long past and whose unanswered requests are in the previous worker's buffers.
+//!
+//! Using it would take three additions there, or a fork: interrupts, resuming, and buffers that the caller owns.
 //!
 //! All operations of Linux 6.18 (FUSE 7.45) are served, except these (`abi::op::UNSERVED`), which get `ENOSYS`:
 //!
