@@ -98,17 +98,39 @@ enum ReadFor {
         wait: bool,
     },
     Heard(Asker),
-    HeardV2(Asker, NodeId, VolumesInUse, AuditOrders),
+    HeardV2 {
+        asker: Asker,
+        node: NodeId,
+        in_use: VolumesInUse,
+        orders: AuditOrders,
+    },
     /// The sender seems to be ahead of this server, which only a confirmed leader can tell.
     Ahead(Asker, Box<(Heartbeat, NodeEvidence)>),
     View(Asker, GroupId),
     Volumes(Asker),
     Volume(Asker, String),
-    Deleted(Asker, VolumeId),
-    Snapshots(Asker, Option<String>, Option<String>, VolumeId),
-    VolumesAfter(Asker, String, u32, Scope),
-    /// With `true`, only those of node plugins.
-    Credentials(Asker, CredentialId, bool),
+    Deleted {
+        asker: Asker,
+        after: VolumeId,
+    },
+    Snapshots {
+        asker: Asker,
+        volume: Option<String>,
+        name: Option<String>,
+        after: VolumeId,
+    },
+    VolumesAfter {
+        asker: Asker,
+        after: String,
+        limit: u32,
+        scope: Scope,
+    },
+    Credentials {
+        asker: Asker,
+        after: CredentialId,
+        /// Lists only those of node plugins.
+        only_nodes: bool,
+    },
     Status(Asker),
     StatusV2(Asker),
     Schedules(Asker, Box<ScheduleRequest>),
@@ -208,7 +230,7 @@ impl ClusterLead {
             }
             Request::ListCredentials { after } => {
                 let only_nodes = scope(cx) == Some(Scope::Provisioner);
-                self.read(cx, ReadFor::Credentials(asker, after, only_nodes));
+                self.read(cx, ReadFor::Credentials { asker, after, only_nodes });
             }
             Request::OpenSession { volume, client, read_only, nonce } => {
                 self.propose_for(cx, asker, ClusterCommand::OpenSession { volume, client, read_only, nonce });
@@ -234,7 +256,7 @@ impl ClusterLead {
             Request::DescribeVolume { name } => self.read(cx, ReadFor::Volume(asker, name)),
             Request::DescribeVolumes { after, limit } => {
                 let scope = scope(cx).expect("its role was checked");
-                self.read(cx, ReadFor::VolumesAfter(asker, after, limit, scope));
+                self.read(cx, ReadFor::VolumesAfter { asker, after, limit, scope });
             }
             Request::LimitVolume { name, limits } => {
                 self.propose_for(cx, asker, ClusterCommand::LimitVolume { name, limits });
@@ -253,7 +275,7 @@ impl ClusterLead {
                     cx.refuse(asker, error);
                 }
             }
-            Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted(asker, after)),
+            Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted { asker, after }),
             Request::UndeleteVolume { volume, name } => {
                 // A volume of release 0.1.0 may get its old name back, even if a new volume may not have that name.
                 let was = cx.replica.machine.deleted.rows().get(&volume).map(|row| &row.entry.record.name);
@@ -395,7 +417,7 @@ impl ClusterLead {
         };
         let command = match request {
             SnapshotRequest::List { volume, name, after } => {
-                return self.read(cx, ReadFor::Snapshots(asker, volume, name, after));
+                return self.read(cx, ReadFor::Snapshots { asker, volume, name, after });
             }
             SnapshotRequest::Seal(seal) => SnapshotCommand::Seal(seal),
             SnapshotRequest::Delete { snapshot } => SnapshotCommand::Delete { snapshot },
@@ -504,7 +526,8 @@ impl ClusterLead {
         }
         let Some(extensions) = extensions else { return self.read(cx, ReadFor::Heard(asker)) };
         let orders = self.audit(cx, node, &extensions);
-        self.read(cx, ReadFor::HeardV2(asker, node, extensions.get().ok().flatten().unwrap_or_default(), orders));
+        let in_use = extensions.get().ok().flatten().unwrap_or_default();
+        self.read(cx, ReadFor::HeardV2 { asker, node, in_use, orders });
     }
 
     /// Handles what a heartbeat says about the space of volumes.
@@ -725,16 +748,16 @@ impl ClusterLead {
         let asker = match &read {
             ReadFor::Map { waiter, .. } => waiter.asker,
             ReadFor::Heard(asker)
-            | ReadFor::HeardV2(asker, ..)
+            | ReadFor::HeardV2 { asker, .. }
             | ReadFor::Ahead(asker, _)
             | ReadFor::StatusV2(asker)
             | ReadFor::View(asker, _)
             | ReadFor::Volumes(asker)
             | ReadFor::Volume(asker, _)
-            | ReadFor::VolumesAfter(asker, ..)
-            | ReadFor::Deleted(asker, _)
-            | ReadFor::Snapshots(asker, ..)
-            | ReadFor::Credentials(asker, ..)
+            | ReadFor::VolumesAfter { asker, .. }
+            | ReadFor::Deleted { asker, .. }
+            | ReadFor::Snapshots { asker, .. }
+            | ReadFor::Credentials { asker, .. }
             | ReadFor::Schedules(asker, _)
             | ReadFor::Moves(asker)
             | ReadFor::Status(asker) => *asker,
@@ -747,7 +770,7 @@ impl ClusterLead {
         let response = match read {
             ReadFor::Map { waiter, have, wait } => return self.subscribers.ask(cx, waiter, have, wait),
             ReadFor::Heard(_) => Response::Heard { version: machine.version(), now: cx.clock.stamp() },
-            ReadFor::HeardV2(_, node, in_use, orders) => {
+            ReadFor::HeardV2 { node, in_use, orders, .. } => {
                 let mut extensions = Extensions::default();
                 if orders != AuditOrders::default() {
                     extensions.set(&orders);
@@ -785,15 +808,15 @@ impl ClusterLead {
                 Some(facts) => Response::VolumeFacts(vec![facts]),
                 None => return cx.refuse(asker, MetadataError::NoVolume { name }),
             },
-            ReadFor::Snapshots(_, volume, name, after) => {
+            ReadFor::Snapshots { volume, name, after, .. } => {
                 Response::Snapshots(machine.families.page(volume.as_deref(), name.as_deref(), after))
             }
-            ReadFor::Deleted(_, after) => Response::Deleted(self.retention.page(cx, after)),
-            ReadFor::VolumesAfter(_, after, limit, scope) => {
+            ReadFor::Deleted { after, .. } => Response::Deleted(self.retention.page(cx, after)),
+            ReadFor::VolumesAfter { after, limit, scope, .. } => {
                 let is_seen = |volume| machine.credentials.reaches(&scope, volume);
                 Response::VolumeFacts(machine.described_after(&after, limit, is_seen))
             }
-            ReadFor::Credentials(_, after, only_nodes) => {
+            ReadFor::Credentials { after, only_nodes, .. } => {
                 let uptime_ms = self.uptime.read(&machine.credentials, cx.clock.now());
                 let listed = machine
                     .describe(|id, row| id > after && (!only_nodes || row.scope.role() == Role::Node), uptime_ms);
