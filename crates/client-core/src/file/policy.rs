@@ -157,23 +157,36 @@ impl Policy {
     // ---- size commits ----
 
     fn is_commit_due(&self, file: &File) -> bool {
+        self.is_commit_awaited(file)
+            || self.is_growth_overdue(file)
+            || self.commit_frees_buffer(file)
+            || (file.data.is_clean() && self.is_last_commit_due(file))
+    }
+
+    /// Whether a sync has its writes stored, and now waits only for the size.
+    fn is_commit_awaited(&self, file: &File) -> bool {
         let durable = file.data.durable_below();
         let defers_size = self.rights.has(Rights::DEFER_SIZE);
-        let size = file.base().size;
-        let is_due = |since| self.due(since) <= self.now;
-        if file.syncs().iter().any(|sync| sync.target < durable && file.awaits_commit(sync, defers_size))
-            || (file.size_due(Duration::ZERO).is_some_and(is_due) && self.committable(file) > size)
-        {
-            return true;
-        }
+        file.syncs().iter().any(|sync| sync.target < durable && file.awaits_commit(sync, defers_size))
+    }
+
+    /// Whether the file has grown, and its new size has been deferred for as long as it may be.
+    fn is_growth_overdue(&self, file: &File) -> bool {
+        let is_overdue = file.size_due(Duration::ZERO).is_some_and(|since| self.due(since) <= self.now);
+        is_overdue && self.committable(file) > file.base().size
+    }
+
+    /// Whether the buffer retains many stored bytes, and a commit would free enough of them to be worth its request.
+    fn commit_frees_buffer(&self, file: &File) -> bool {
         let is_finished = !file.open.has_writers() && file.data.is_clean();
         let growth_min = if is_finished { 1 } else { COMMIT_BYTES_MIN };
-        if self.retains_much && self.committable(file) >= size + growth_min {
-            return true;
-        }
-        if !file.data.is_clean() {
-            return false;
-        }
+        self.retains_much && self.committable(file) >= file.base().size + growth_min
+    }
+
+    /// Whether a file whose writes are all stored commits them now, or gives up its reservation. A mount that may go
+    /// on buffering waits until the file is idle, since another write would need both again.
+    fn is_last_commit_due(&self, file: &File) -> bool {
+        let is_due = |since| self.due(since) <= self.now;
         // A close releases the reservation by itself.
         let is_closed = !file.open.is_open();
         let closes = self.may_close && is_closed && file.open.record() != Record::No && file.is_committed();
