@@ -37,7 +37,7 @@ impl Engine {
     /// in such children.
     pub fn runs(self, thread: u32) -> bool {
         let status = holdfast_mounts::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
-        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<i32>().ok());
+        let field = |name: &str| holdfast_mounts::proc_field(&status, name)?.parse::<i32>().ok();
         let program =
             |process: i64| std::fs::metadata(format!("/proc/{process}/exe")).ok().map(|file| (file.dev(), file.ino()));
         let has_its_program = || program(thread.into()).is_some_and(|its| program(self.pid.into()) == Some(its));

@@ -377,8 +377,8 @@ async fn hung_up(signal: &mut Option<tokio::signal::unix::Signal>) -> Option<()>
 /// Whether this process was started with `SIGHUP` ignored.
 fn ignores_hangup() -> bool {
     let status = holdfast_mounts::read_proc("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
+    let ignored = holdfast_mounts::proc_field(&status, "SigIgn:");
+    ignored.and_then(|mask| u64::from_str_radix(mask, 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
 /// Whether a process runs no more user code. Some of its threads may still be in the kernel.

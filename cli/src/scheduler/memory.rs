@@ -62,7 +62,7 @@ fn read(path: impl AsRef<Path>) -> String {
 
 /// The bytes in a line such as `MemTotal: 16 kB`.
 fn field(text: &str, name: &str) -> Option<u64> {
-    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+    let value = holdfast_mounts::proc_field(text, name)?;
     value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 

@@ -22,6 +22,11 @@ pub fn read_proc(path: impl AsRef<Path>) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
 }
 
+/// The value of a line such as `PPid: 1` in a file of `/proc`, such as `status` or `meminfo`. `name` includes the colon.
+pub fn proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
+}
+
 /// Whether a visible process serves a volume at a mount point. That includes one that is still flushing after an
 /// unmount.
 pub fn is_served(volume: &str, point: &Path) -> bool {

@@ -70,7 +70,7 @@ impl<'a> Credentials<'a> {
 
     /// `None` if the status is not of this caller, which then runs with overridden credentials.
     fn parse(status: &str, caller: Caller) -> Option<Self> {
-        let field = |name: &str| status::field(status, name).map(str::split_whitespace);
+        let field = |name: &str| holdfast_mounts::proc_field(status, name).map(str::split_whitespace);
         // Every kernel whose requests may name no user has this field.
         if field("Kthread:").is_some_and(|mut words| words.next() == Some("1")) {
             return Some(Self { is_kernel_thread: true, ..Self::of_request(caller) });

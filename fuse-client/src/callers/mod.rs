@@ -158,7 +158,9 @@ impl Callers {
 
     /// The process of a thread that is alive. Never blocks.
     pub fn process(&self, thread: u32) -> Result<u32, Unknown> {
-        self.ask(Question::Process, thread, |thread| status::field(&thread.read("status")?, "Tgid:")?.parse().ok())
+        self.ask(Question::Process, thread, |thread| {
+            holdfast_mounts::proc_field(&thread.read("status")?, "Tgid:")?.parse().ok()
+        })
     }
 
     /// Whether `other` is alive, and in another process than `thread`.

@@ -1,7 +1,7 @@
 //! Searches all visible processes for those that use a mount. Never accesses the mount, which may hang.
 
 use super::source::Source;
-use super::status::field;
+use holdfast_mounts::proc_field;
 use holdfast_types::InodeId;
 use rustix::fs::Dev;
 use std::collections::BTreeSet;
@@ -44,8 +44,9 @@ fn uses(source: &dyn Source, process: u32, device: &str) -> bool {
     if mounts.is_empty() {
         return false;
     }
-    let is_on_mount =
-        |descriptor| field(&read(&format!("fdinfo/{descriptor}")), "mnt_id:").is_some_and(|id| mounts.contains(id));
+    let is_on_mount = |descriptor| {
+        proc_field(&read(&format!("fdinfo/{descriptor}")), "mnt_id:").is_some_and(|id| mounts.contains(id))
+    };
     let descriptors = source.numbers(&format!("{process}/fdinfo")).unwrap_or_default();
     descriptors.into_iter().any(is_on_mount) || is_mapped(&read("maps"), device)
 }

@@ -2,6 +2,7 @@
 
 use super::source::Thread;
 use foldhash::HashMap;
+use holdfast_mounts::proc_field;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
@@ -23,18 +24,13 @@ pub enum Pending {
     Other,
 }
 
-/// The value of a line of `status`.
-pub fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
-}
-
 /// A set of signals or capabilities in `status`.
 pub fn bits(status: &str, name: &str) -> Option<u64> {
-    u64::from_str_radix(field(status, name)?, 16).ok()
+    u64::from_str_radix(proc_field(status, name)?, 16).ok()
 }
 
 pub fn parent(status: &str) -> Option<u32> {
-    field(status, "PPid:")?.parse().ok()
+    proc_field(status, "PPid:")?.parse().ok()
 }
 
 /// A field of `stat`, counted from the end of the name. That is in parentheses, and may contain anything.

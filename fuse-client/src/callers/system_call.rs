@@ -7,7 +7,7 @@
 //! Every function here may block, so only threads of [`crate::pool`] call them.
 
 use super::source::Thread;
-use super::status::field;
+use holdfast_mounts::proc_field;
 use holdfast_types::InodeId;
 use std::time::{Duration, Instant};
 
@@ -175,7 +175,7 @@ fn path(thread: Thread<'_>, address: u64) -> Option<Vec<u8>> {
 
 /// How many write calls a thread has finished, which tells one call from the next. `None` without I/O accounting.
 pub fn writes_finished(thread: Thread<'_>) -> Option<u64> {
-    field(&thread.read("io")?, "syscw:")?.parse().ok()
+    proc_field(&thread.read("io")?, "syscw:")?.parse().ok()
 }
 
 /// The parts of `segments` that hold the bytes from `start` to `end` of their concatenation.

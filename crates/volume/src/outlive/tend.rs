@@ -76,7 +76,7 @@ impl Process {
         }
         let is_outdated = !is_same(&about.join("exe").metadata().ok()?, &home.join(PROGRAM).metadata().ok()?);
         let status = holdfast_mounts::read_proc(about.join("status")).ok()?;
-        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?;
+        let parent = holdfast_mounts::proc_field(&status, "PPid:")?.parse().ok()?;
         Some(Self { id, parent, is_worker, root, is_outdated })
     }
 }
