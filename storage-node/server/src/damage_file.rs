@@ -3,14 +3,12 @@
 //! It is best effort: the listed blocks are read again at the start, and a read or a scrub finds the others again.
 
 use crate::chunk_store::{BlockKey, Reader};
-use crate::kept;
+use crate::kept::{Format, KeptFile};
 use holdfast_journal::Disk;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 
-/// The dot keeps it out of the disk's own list of files.
-const NAME: &str = ".damaged";
-const MAGIC: &[u8; 8] = b"HFDAMG01";
+const FILE: KeptFile<Vec<BlockKey>> = KeptFile::new(".damaged", Format::Sealed(b"HFDAMG01"));
 /// Beyond this many blocks the file has one for each chunk, because reading them delays the start. No chunk is left out:
 /// a disk that has left its group is asked only for the chunks that are known to be damaged.
 const BLOCKS_MAX: usize = 512;
@@ -25,7 +23,7 @@ pub(crate) struct DamageFile<D: Disk> {
 impl<D: Disk> DamageFile<D> {
     /// Has the store check the blocks that the file lists.
     pub fn open(directory: PathBuf, reader: Reader<D>) -> Self {
-        let saved: Vec<BlockKey> = kept::read_sealed(&directory.join(NAME), MAGIC).unwrap_or_default();
+        let saved: Vec<BlockKey> = FILE.read(&directory).unwrap_or_default();
         reader.recheck(saved.iter().copied());
         Self { directory, reader, saved: Mutex::new(saved) }
     }
@@ -38,10 +36,8 @@ impl<D: Disk> DamageFile<D> {
     /// Atomically rewrites the file if the list has changed.
     pub fn flush(&self) {
         let damaged = self.reader.damaged_in_every_chunk(BLOCKS_MAX);
-        if std::mem::replace(&mut *self.saved.lock(), damaged.clone()) != damaged
-            && let Err(error) = holdfast_durable::replace(&self.directory.join(NAME), &kept::seal(MAGIC, &damaged))
-        {
-            tracing::warn!(directory = %self.directory.display(), %error, "cannot save the list of damaged blocks");
+        if std::mem::replace(&mut *self.saved.lock(), damaged.clone()) != damaged {
+            FILE.save(&self.directory, &damaged);
         }
     }
 }

@@ -7,7 +7,7 @@
 //! Invariant: a node stores a deletion or a rollback before its cores learn of it, because they then overwrite and
 //! delete versions. It waits at most [`PATIENCE`] for that, since the other nodes store the same.
 
-use crate::kept;
+use crate::kept::{Format, KeptFile};
 use holdfast_types::MapVersion;
 use holdfast_wire::family::Family;
 use holdfast_wire::inventory::KnownFamilies;
@@ -20,9 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The dot keeps it out of the disk's own list of files.
-const NAME: &str = ".families";
-const MAGIC: &[u8; 8] = b"HFFAM001";
+const FILE: KeptFile<KnownFamilies> = KeptFile::new(".families", Format::Sealed(b"HFFAM001"));
 /// How long a map waits for the first disk. By eye: many syncs, and far less than a node may be silent.
 const PATIENCE: Duration = Duration::from_millis(300);
 
@@ -56,7 +54,7 @@ struct Due {
 
 impl FamiliesFile {
     pub fn open(directories: Vec<PathBuf>) -> Self {
-        let stored = directories.iter().filter_map(|directory| kept::read_sealed(&directory.join(NAME), MAGIC));
+        let stored = directories.iter().filter_map(|directory| FILE.read(directory));
         let known = stored.max_by_key(|known: &KnownFamilies| known.version).unwrap_or_default();
         let copy = |directory| FileCopy { directory, is_queued: AtomicBool::new(false), writing: Mutex::default() };
         Self {
@@ -92,11 +90,8 @@ impl FamiliesFile {
         let _writing = copy.writing.lock();
         copy.is_queued.store(false, Ordering::Release);
         let known = self.newest();
-        match holdfast_durable::replace(&copy.directory.join(NAME), &kept::seal(MAGIC, &known)) {
-            Ok(()) => self.saved.send_modify(|saved| *saved = known.version.max(*saved)),
-            Err(error) => {
-                tracing::warn!(directory = %copy.directory.display(), %error, "cannot save the list of snapshots in this directory");
-            }
+        if FILE.save(&copy.directory, &known) {
+            self.saved.send_modify(|saved| *saved = known.version.max(*saved));
         }
     }
 }

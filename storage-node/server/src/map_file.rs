@@ -8,18 +8,16 @@
 //!   before a crash may be missing. A restore detects that from operations of later epochs on the disks.
 //! * It is best effort. The node continues if the file is corrupt or cannot be written, and retries a failed write.
 
-use crate::kept;
+use crate::kept::{Format, KeptFile};
 use holdfast_types::{MapVersion, prng};
 use holdfast_wire::map::ClusterMap;
 use parking_lot::Mutex;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The dot keeps it out of the disk's own list of files.
-const NAME: &str = ".cluster-map";
-const MAGIC: &[u8; 8] = b"HFMAP001";
+const FILE: KeptFile<ClusterMap> = KeptFile::new(".cluster-map", Format::Sealed(b"HFMAP001"));
 /// Minimum interval between writes.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -51,7 +49,7 @@ impl MapFile {
 
     /// The newest stored map, or version 0 if there is none.
     pub fn read(&self) -> ClusterMap {
-        let kept = self.directories.iter().filter_map(|directory| read(&directory.join(NAME)));
+        let kept = self.directories.iter().filter_map(|directory| FILE.read(directory));
         kept.max_by_key(|map| map.version).unwrap_or_default()
     }
 
@@ -90,10 +88,9 @@ impl MapFile {
             (pending.map.take(), pending.left.take())
         };
         let Some(map) = map else { return true };
-        let content = kept::seal(MAGIC, &*map);
         let mut failed = Vec::new();
         for directory in left.as_ref().unwrap_or(&self.directories) {
-            if let Err(error) = holdfast_durable::replace(&directory.join(NAME), &content) {
+            if let Err(error) = FILE.replace(directory, &map) {
                 // Warn once per map.
                 if left.is_none() {
                     tracing::warn!(directory = %directory.display(), %error, "cannot save the cluster map in this directory; will retry");
@@ -120,10 +117,6 @@ fn sum(map: &ClusterMap) -> u64 {
     let nodes = map.nodes.keys().fold(homes, |sum, node| prng::mix(sum ^ node.0));
     let servers = map.servers.keys().fold(nodes, |sum, server| prng::mix(sum ^ server.0));
     prng::mix(epochs) ^ prng::mix(servers ^ u64::from(map.feature_level))
-}
-
-fn read(path: &Path) -> Option<ClusterMap> {
-    kept::read_sealed(path, MAGIC)
 }
 
 #[cfg(test)]
@@ -157,7 +150,7 @@ mod tests {
         file.write_pending();
         assert_eq!(file.read().version, MapVersion(8));
         for directory in &directories {
-            let path = directory.path().join(NAME);
+            let path = FILE.path(directory.path());
             let mut bytes = std::fs::read(&path).expect("kept in both");
             *bytes.last_mut().expect("not empty") ^= 1;
             std::fs::write(&path, bytes).expect("damaged");
@@ -173,10 +166,10 @@ mod tests {
         let file = MapFile::new(vec![here.clone(), away.clone()]);
         file.take(&map(5, 1));
         assert!(!file.write_pending(), "one disk is away");
-        assert_eq!(super::read(&here.join(NAME)), Some(map(5, 1)));
+        assert_eq!(FILE.read(&here), Some(map(5, 1)));
         std::fs::create_dir(&away).expect("made");
         assert!(file.write_pending());
-        assert_eq!(super::read(&away.join(NAME)), Some(map(5, 1)));
+        assert_eq!(FILE.read(&away), Some(map(5, 1)));
         // A newer map replaces the unwritten one, and goes to all directories.
         std::fs::remove_dir_all(&away).expect("away");
         file.take(&map(6, 2));
@@ -184,6 +177,6 @@ mod tests {
         file.take(&map(7, 3));
         std::fs::create_dir(&away).expect("made");
         assert!(file.write_pending() && file.write_pending());
-        assert_eq!([here, away].map(|disk| super::read(&disk.join(NAME))), [Some(map(7, 3)), Some(map(7, 3))]);
+        assert_eq!([here, away].map(|disk| FILE.read(&disk)), [Some(map(7, 3)), Some(map(7, 3))]);
     }
 }

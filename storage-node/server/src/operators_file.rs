@@ -3,14 +3,13 @@
 //!
 //! It is best effort: without the file, the node knows only the built-in credentials until it has a map.
 
-use holdfast_wire::codec;
+use crate::kept::{Format, KeptFile};
 use holdfast_wire::credential::Operators;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// The dot keeps it out of the disk's own list of files.
-const NAME: &str = ".operators";
+const FILE: KeptFile<Operators> = KeptFile::new(".operators", Format::Bare);
 
 /// The file in each of a node's disk directories.
 pub(crate) struct OperatorsFile {
@@ -22,8 +21,7 @@ pub(crate) struct OperatorsFile {
 
 impl OperatorsFile {
     pub fn open(directories: Vec<PathBuf>) -> Self {
-        let read = |directory: &PathBuf| codec::decode(&std::fs::read(directory.join(NAME)).ok()?).ok();
-        let newest = Mutex::new(directories.iter().find_map(read).unwrap_or_default());
+        let newest = Mutex::new(directories.iter().find_map(|directory| FILE.read(directory)).unwrap_or_default());
         Self { directories, newest, writing: Mutex::default() }
     }
 
@@ -44,11 +42,9 @@ impl OperatorsFile {
 
     fn write(&self) {
         let _writing = self.writing.lock();
-        let content = codec::encode(&self.newest());
+        let newest = self.newest();
         for directory in &self.directories {
-            if let Err(error) = holdfast_durable::replace(&directory.join(NAME), &content) {
-                tracing::warn!(directory = %directory.display(), %error, "cannot save the list of administrators in this directory");
-            }
+            FILE.save(directory, &newest);
         }
     }
 }

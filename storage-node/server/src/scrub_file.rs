@@ -4,18 +4,17 @@
 //! row of a few dozen bytes for each group that the disk has ever held.
 
 use crate::clock::civil_seconds;
+use crate::kept::{Format, KeptFile};
 use holdfast_storage_core::Scrubbed;
 use holdfast_types::{DiskId, GroupId};
 use holdfast_wire::group::ScrubResult;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-/// The dot keeps it out of the disk's own list of files.
-const NAME: &str = ".scrubs.toml";
+const FILE: KeptFile<Kept> = KeptFile::new(".scrubs.toml", Format::Toml);
 /// Rows that are read back: far more groups than a disk is meant to have.
 const ROWS_MAX: usize = 65_536;
 
@@ -53,7 +52,7 @@ impl ScrubFile {
     pub fn open(directories: BTreeMap<DiskId, PathBuf>) -> Self {
         let mut rows = BTreeMap::new();
         for (disk, directory) in &directories {
-            for row in read(&directory.join(NAME)) {
+            for row in FILE.read(directory).unwrap_or_default().scrubs.into_iter().take(ROWS_MAX) {
                 rows.insert((*disk, GroupId(row.group)), row);
             }
         }
@@ -92,23 +91,7 @@ impl ScrubFile {
             let Some(directory) = self.directories.get(&disk) else { continue };
             let scrubs =
                 self.state.lock().rows.iter().filter(|((of, _), _)| *of == disk).map(|(_, row)| *row).collect();
-            let written = toml::to_string(&Kept { scrubs }).map_err(io::Error::other);
-            if let Err(error) =
-                written.and_then(|text| holdfast_durable::replace(&directory.join(NAME), text.as_bytes()))
-            {
-                tracing::warn!(directory = %directory.display(), %error, "cannot save the scrub times in this directory");
-            }
-        }
-    }
-}
-
-fn read(path: &Path) -> Vec<Row> {
-    let Ok(text) = std::fs::read_to_string(path) else { return Vec::new() };
-    match toml::from_str::<Kept>(&text) {
-        Ok(kept) => kept.scrubs.into_iter().take(ROWS_MAX).collect(),
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot parse the scrub times; starting with an empty list");
-            Vec::new()
+            FILE.save(directory, &Kept { scrubs });
         }
     }
 }
@@ -133,7 +116,7 @@ mod tests {
         assert_eq!((kept.len(), kept[0].group, kept[0].result), (2, GroupId(7), None));
         assert!(kept[0].age >= hour && kept[0].age < 2 * hour, "{:?}", kept[0].age);
         assert_eq!((kept[1].group, kept[1].result), (GroupId(9), result));
-        std::fs::write(directory.path().join(NAME), "scrubs = 1").expect("written");
+        std::fs::write(FILE.path(directory.path()), "scrubs = 1").expect("written");
         assert_eq!(ScrubFile::open(disks()).kept(), []);
     }
 }

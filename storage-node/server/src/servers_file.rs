@@ -3,11 +3,11 @@
 //! It is best effort: if the file is corrupt or cannot be written, the node uses only its configuration.
 
 use crate::config::MetadataServer;
+use crate::kept::{Format, KeptFile};
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-/// The dot keeps it out of the disk's own list of files.
-const NAME: &str = ".metadata-servers.toml";
+const FILE: KeptFile<Kept> = KeptFile::new(".metadata-servers.toml", Format::Toml);
 
 /// The file's content.
 #[derive(Serialize, Deserialize)]
@@ -28,8 +28,8 @@ impl ServersFile {
     /// The servers to contact at a start: the configured ones, plus any others that the last map named.
     pub fn with(&self, configured: &[MetadataServer]) -> Vec<MetadataServer> {
         let mut all = configured.to_vec();
-        let kept = self.directories.iter().find_map(|directory| read(&directory.join(NAME)));
-        for server in kept.unwrap_or_default() {
+        let kept = self.directories.iter().find_map(|directory| FILE.read(directory));
+        for server in kept.into_iter().flat_map(|kept| kept.metadata) {
             if all.iter().all(|known| known.id != server.id) && holdfast_config::port(&server.address).is_some() {
                 all.push(server);
             }
@@ -39,25 +39,9 @@ impl ServersFile {
 
     /// Atomically replaces the stored list.
     pub fn keep(&self, servers: Vec<MetadataServer>) {
-        let text = match toml::to_string(&Kept { metadata: servers }) {
-            Ok(text) => text,
-            Err(error) => return tracing::warn!(%error, "cannot serialize the list of metadata servers"),
-        };
+        let kept = Kept { metadata: servers };
         for directory in &self.directories {
-            if let Err(error) = holdfast_durable::replace(&directory.join(NAME), text.as_bytes()) {
-                tracing::warn!(directory = %directory.display(), %error, "cannot save the list of metadata servers in this directory");
-            }
-        }
-    }
-}
-
-fn read(path: &Path) -> Option<Vec<MetadataServer>> {
-    let text = std::fs::read_to_string(path).ok()?;
-    match toml::from_str::<Kept>(&text) {
-        Ok(kept) => Some(kept.metadata),
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot parse the saved list of metadata servers; ignoring it");
-            None
+            FILE.save(directory, &kept);
         }
     }
 }
@@ -80,9 +64,9 @@ mod tests {
         file.keep(vec![server(2, 21), server(5, 50)]);
         let all = [server(1, 10), server(2, 20), server(5, 50)];
         assert_eq!(file.with(&configured), all, "the newest list; of those configured the configured address");
-        std::fs::write(directories[0].path().join(NAME), "metadata = 7").expect("written");
+        std::fs::write(FILE.path(directories[0].path()), "metadata = 7").expect("written");
         assert_eq!(file.with(&configured), all, "another disk has it");
-        std::fs::remove_file(directories[1].path().join(NAME)).expect("removed");
+        std::fs::remove_file(FILE.path(directories[1].path())).expect("removed");
         assert_eq!(file.with(&configured), configured);
     }
 }

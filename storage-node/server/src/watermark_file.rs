@@ -8,7 +8,7 @@
 //! * Each write goes to the next of the node's disks. A start takes the furthest watermark that it finds.
 //! * It is best effort. A write that fails or hangs is repeated on the next disk, and a damaged file is ignored.
 
-use crate::kept;
+use crate::kept::{Format, KeptFile};
 use holdfast_types::{LogIndex, Term};
 use holdfast_wire::history::Watermark;
 use std::fs::File;
@@ -19,9 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 
-/// The dot keeps it out of the disk's own list of files.
-const NAME: &str = ".watermark";
-const MAGIC: &[u8; 8] = b"HFMARK01";
+const FILE: KeptFile<Stored> = KeptFile::new(".watermark", Format::Sealed(b"HFMARK01"));
 /// Minimum interval between writes, and how long one may take before the next disk is tried.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -76,18 +74,18 @@ impl WatermarkFile {
 
 fn write(directory: &Path, watermark: Watermark) -> io::Result<()> {
     let stored: Stored = watermark.0.map(|(term, index)| [term.0, index.0].map(u64::to_le_bytes));
-    let content = kept::seal(MAGIC, &stored);
-    match File::options().write(true).open(directory.join(NAME)) {
+    let content = FILE.encode(&stored)?;
+    match File::options().write(true).open(FILE.path(directory)) {
         Ok(file) if file.metadata()?.len() == content.len() as u64 => {
             file.write_all_at(&content, 0)?;
             file.sync_data()
         }
-        Ok(_) | Err(_) => holdfast_durable::replace(&directory.join(NAME), &content),
+        Ok(_) | Err(_) => FILE.replace(directory, &stored),
     }
 }
 
 fn read(directory: &Path) -> Option<Watermark> {
-    let stored: Stored = kept::read_sealed(&directory.join(NAME), MAGIC)?;
+    let stored: Stored = FILE.read(directory)?;
     let numbers = stored.map(|position| position.map(u64::from_le_bytes));
     Some(Watermark(numbers.map(|[term, index]| (Term(term), LogIndex(index)))))
 }
@@ -109,7 +107,7 @@ mod tests {
             write(disks[disk].path(), watermark(index)).expect("written");
             assert_eq!(found(), Some(watermark(index)));
         }
-        let path = disks[0].path().join(NAME);
+        let path = FILE.path(disks[0].path());
         let mut bytes = std::fs::read(&path).expect("written");
         *bytes.last_mut().expect("not empty") ^= 1;
         for damaged in [&bytes[..], &bytes[..20], &[&bytes[..], b"more"].concat()] {
