@@ -67,10 +67,8 @@ impl<'a> HeldTables<'a> {
     }
 
     async fn hold_once(cluster: &'a Cluster, sources: Sources, unconfirmed: Option<ServerId>) -> Result<Self> {
-        let is_about_cluster = |reason: &String| reason.starts_with(&ShardId::CLUSTER.to_string());
         let chosen = probe(cluster, unconfirmed).await.pop();
-        let diverged =
-            chosen.filter(|server| server.halted.as_ref().is_some_and(is_about_cluster)).map(|server| server.id);
+        let diverged = chosen.filter(|server| server.halted_shard() == Some(ShardId::CLUSTER)).map(|server| server.id);
         let mut held = Self { cluster, diverged, is_confirmed: unconfirmed.is_none(), tables: BTreeMap::new() };
         for (shard, servers) in sources {
             if let Err(error) = held.hold_any(shard, servers).await {

@@ -13,10 +13,9 @@ use holdfast_backup::{
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
 use holdfast_types::escape;
 use holdfast_wire::namespace::Labels;
+use holdfast_wire::run_error::RunError;
 use holdfast_wire::schedule::{Began, Rules};
-use holdfast_wire::scheduler::{
-    BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began, held, repository_missing,
-};
+use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began};
 use std::path::Path;
 use std::time::Duration;
 
@@ -44,7 +43,7 @@ pub async fn make(
             Ok(None) => Outcome::Done,
             Ok(Some(Obstacle::Held(hold))) => {
                 let command = format!("holdfast admin standby accept {}", escape::argument(&status.name));
-                Outcome::Failed(held(&holds::sides(&hold), &command))
+                Outcome::Failed(RunError::Held { sides: &holds::sides(&hold), command: &command }.encode())
             }
             Ok(Some(Obstacle::Other(reason))) => Outcome::Failed(reason),
             Err(error) => Outcome::Failed(error.to_string()),
@@ -84,10 +83,13 @@ async fn open(cluster: &Cluster, timeout: Duration, job: &Job) -> Result<Reposit
     let remembered = schedules.repositories().await?;
     options.expected = remembered.as_ref().and_then(|all| all.get(&name).cloned());
     let repository = match Repository::open(&url, &options).await {
-        Err(error @ Error::OtherRepository { .. }) => bail!(repository_missing(&format!(
-            "{error}. Mount its disk on every metadata server, or give that repository up: \
-             repeat `holdfast admin schedule target set` for {name:?} with --new-repository"
-        ))),
+        Err(error @ Error::OtherRepository { .. }) => {
+            let details = format!(
+                "{error}. Mount its disk on every metadata server, or give that repository up: \
+                 repeat `holdfast admin schedule target set` for {name:?} with --new-repository"
+            );
+            bail!(RunError::RepositoryMissing { details: &details }.encode())
+        }
         repository => repository?,
     };
     if remembered.is_some() && options.expected.is_none() {
@@ -162,7 +164,7 @@ async fn prune(repository: &Repository, volume: VolumeKey, job: &Job, is_full: b
     if let (Task::Backup, Some((_, Some(target)))) = (job.task, &job.target)
         && let Some(summary) = holds::summary(&listing.holds_of(volume))
     {
-        bail!(held(&summary, &holds::accept_command(target, volume)));
+        bail!(RunError::Held { sides: &summary, command: &holds::accept_command(target, volume) }.encode());
     }
     Ok(())
 }

@@ -466,6 +466,19 @@ pub struct ServerStatus {
     pub halted: Option<String>,
 }
 
+impl ServerStatus {
+    /// The value of [`Self::halted`]. The released message has no field for the shard, so this form never changes.
+    pub fn encode_halt(shard: ShardId, index: LogIndex, reason: &str) -> String {
+        format!("shard{} at @{}: {reason}", shard.0, index.0)
+    }
+
+    /// The shard that has halted, or shard 0 if both have.
+    pub fn halted_shard(&self) -> Option<ShardId> {
+        let (shard, _) = self.halted.as_deref()?.strip_prefix("shard")?.split_once(' ')?;
+        shard.parse().ok().map(ShardId)
+    }
+}
+
 /// One shard on one server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardStatus {

@@ -68,6 +68,7 @@ pub mod refusals;
 pub mod replay;
 pub mod resume;
 mod roles;
+pub mod run_error;
 pub mod schedule;
 pub mod scheduler;
 pub mod service_terms;

@@ -9,6 +9,7 @@
 
 use crate::level::Feature;
 use crate::namespace::Labels;
+use crate::run_error::RunError;
 use crate::schedule::{Began, Rules, check_target_name};
 use crate::snapshot::Snapshot;
 use crate::standby::{Point, Standby, StandbyChange, TURN_LABEL, Turn};
@@ -24,13 +25,6 @@ pub const SCHEDULED_LABEL: &str = "holdfast.io/scheduled";
 pub const RUN_LABEL: &str = "holdfast.io/run";
 /// A further label of a scheduled snapshot or backup. Its value is [`Run::began`], in seconds.
 pub const BEGAN_LABEL: &str = "holdfast.io/began";
-/// Begins the error of a run whose target no longer holds the repository that it remembers. A run's stored outcome is
-/// only text, so this must not change.
-const REPOSITORY_MISSING: &str = "the target's repository is missing";
-/// Begins the error of a run that has stopped at a break in a volume's history. It must not change either.
-const HELD: &str = "a decision is needed: ";
-/// Precedes the command in such an error.
-const HELD_COMMAND: &str = ". To go on, run: ";
 /// The most backup targets. All fit in one answer.
 pub const TARGETS_MAX: usize = 256;
 /// The most backups to one target that are made at once.
@@ -167,29 +161,22 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
-    /// Whether the last run found its target without the repository. The frozen row keeps an error only as text.
+    /// Whether the last run found its target without the repository.
     pub fn is_repository_missing(&self) -> bool {
-        self.error.as_deref().is_some_and(says_repository_missing)
+        matches!(self.run_error(), Some(RunError::RepositoryMissing { .. }))
     }
 
-    /// The arguments of [`held`], if the last run has ended with that.
+    /// The fields of [`RunError::Held`], if the last run has ended with that.
     pub fn held(&self) -> Option<(&str, &str)> {
-        self.error.as_deref()?.strip_prefix(HELD)?.split_once(HELD_COMMAND)
+        match self.run_error()? {
+            RunError::Held { sides, command } => Some((sides, command)),
+            RunError::RepositoryMissing { .. } | RunError::Other(_) => None,
+        }
     }
-}
 
-/// The error of a run that waits for the operator's decision: what each side of a break has, and the command that decides.
-pub fn held(sides: &str, command: &str) -> String {
-    format!("{HELD}{sides}{HELD_COMMAND}{command}")
-}
-
-/// The error of a run whose target no longer holds the repository that it remembers.
-pub fn repository_missing(details: &str) -> String {
-    format!("{REPOSITORY_MISSING}: {details}")
-}
-
-fn says_repository_missing(error: &str) -> bool {
-    error.starts_with(REPOSITORY_MISSING)
+    fn run_error(&self) -> Option<RunError<'_>> {
+        self.error.as_deref().map(RunError::decode)
+    }
 }
 
 /// A standby, and how it fares.
@@ -382,16 +369,4 @@ pub enum ScheduleAnswer {
     Turn(Turn),
     /// The point at which a standby was promoted. `None` if an earlier request has promoted it. Level 3.
     Promoted(Option<Point>),
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_stored_error_says_that_the_repository_is_missing() {
-        assert_eq!(repository_missing("why"), "the target's repository is missing: why");
-        assert!(says_repository_missing(&repository_missing("why")));
-        assert!(!says_repository_missing("the target is full"));
-    }
 }

@@ -283,7 +283,7 @@ impl MetadataCore {
     pub fn halted(&self) -> Option<String> {
         let first = self.cluster.halted().map(|halted| (ShardId::CLUSTER, halted));
         let halted = first.or_else(|| self.volumes.halted().map(|halted| (self.shard(), halted)));
-        halted.map(|(shard, (index, reason))| format!("{shard} at {index}: {reason}"))
+        halted.map(|(shard, (index, reason))| holdfast_wire::admin::ServerStatus::encode_halt(shard, *index, reason))
     }
 
     /// The feature level as applied here; may be behind the leader's.

@@ -26,10 +26,9 @@ pub(super) fn format(report: &Report, cluster_file: Option<&str>) -> String {
     lines.extend(
         hidden.map(|(code, count)| format!("  and {} more of {code}; --json lists them", count - FINDINGS_SHOWN)),
     );
-    let names_admin =
-        |finding: &FindingReport| finding.severity > Severity::Notice && finding.action.contains("holdfast admin");
-    if let Some(path) = cluster_file.filter(|_| report.findings.iter().any(names_admin)) {
-        lines.push(format!("  Before these commands, run: export HOLDFAST_CLUSTER={}", quote(path)));
+    let needs_action = |finding: &FindingReport| finding.severity > Severity::Notice;
+    if let Some(path) = cluster_file.filter(|_| report.findings.iter().any(needs_action)) {
+        lines.push(format!("  Before further commands, run: export HOLDFAST_CLUSTER={}", quote(path)));
     }
     lines.push("metadata".into());
     for server in &report.metadata {
