@@ -1,4 +1,4 @@
-//! `docs/configuration.md` is generated from the configuration types and their comments. This test checks that it is
+//! `docs/reference/configuration.md` is generated from the configuration types and their comments. This test checks that it is
 //! current.
 //!
 //! `HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test reference` regenerates it.
@@ -8,7 +8,7 @@ use holdfast_storage_server::config as storage;
 use holdfast_tests::command::repository;
 use std::fmt::Write as _;
 
-const PAGE: &str = "docs/configuration.md";
+const PAGE: &str = "docs/reference/configuration.md";
 
 /// A key as its type declares it.
 struct Key {
@@ -94,7 +94,7 @@ fn page() -> String {
         "# Configuration\n\n\
          `tests/reference.rs` generates this page from the doc comments of the configuration types. Edit those, not this page.\n\n\
          Files are TOML. `holdfast init` writes all of them. An unknown key is an error that names the line. Relative paths are relative\n\
-         to the directory of the file. [Mounting](mounting.md#options) lists the mount options.\n\n\
+         to the directory of the file. [Mounting](../guide/mounting.md#options) lists the mount options.\n\n\
          ## Sizes and durations\n\n\
          Files, flags, mount options and plugin parameters share these spellings.\n\n\
          | value | examples | rule |\n| --- | --- | --- |\n\
@@ -125,7 +125,7 @@ fn page() -> String {
     page.push_str("### `[[metadata]]`\n\n");
     table(&mut page, CLUSTER, "MetadataAddress");
     page.push_str(
-        "## A fault plan\n\nThe file that `--fault-plan` names in a build for [fault injection](testing.md#fault-injection).\n\n",
+        "## A fault plan\n\nThe file that `--fault-plan` names in a build for [fault injection](../design/testing.md#fault-injection).\n\n",
     );
     table(&mut page, FAULTS, "Plan");
     for name in ["Disk", "Clock", "Connection", "Client"] {

@@ -405,15 +405,20 @@ fn tests_of_promise(page: &str, number: u32) -> Vec<&str> {
 
 #[test]
 fn each_promise_names_a_test() {
-    let page = std::fs::read_to_string(repository().join("docs/semantics.md")).expect("docs/semantics.md is there");
+    let page = std::fs::read_to_string(repository().join("docs/reference/semantics.md"))
+        .expect("docs/reference/semantics.md is there");
     let untested = (1..=10).filter(|number| tests_of_promise(&page, *number).is_empty());
-    report(&untested.map(|number| format!("docs/semantics.md: list a test under `### P{number}`")).collect::<Vec<_>>());
+    report(
+        &untested
+            .map(|number| format!("docs/reference/semantics.md: list a test under `### P{number}`"))
+            .collect::<Vec<_>>(),
+    );
 }
 
 #[test]
 fn the_first_tier_tests_each_promise_and_plugin_with_real_processes() {
     let read = |path| std::fs::read_to_string(repository().join(path)).expect("it exists");
-    let (schedule, promises) = (read(".config/nextest.toml"), read("docs/semantics.md"));
+    let (schedule, promises) = (read(".config/nextest.toml"), read("docs/reference/semantics.md"));
     // nextest ignores a name that matches nothing, so a renamed test would leave the tier unnoticed.
     let locate = |test: &str| {
         let (module, name) = test.split_once("::").unwrap_or(("main", test));
@@ -456,7 +461,8 @@ fn rows_with_tests(page: &str) -> Vec<(String, Vec<String>)> {
 
 #[test]
 fn each_posix_difference_names_a_test() {
-    let page = std::fs::read_to_string(repository().join("docs/posix.md")).expect("docs/posix.md is there");
+    let page = std::fs::read_to_string(repository().join("docs/reference/posix.md"))
+        .expect("docs/reference/posix.md is there");
     let rows = rows_with_tests(&page);
     assert!(rows.len() > 20, "the table is read: {rows:?}");
     let lines = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| ---")).count();
@@ -465,7 +471,7 @@ fn each_posix_difference_names_a_test() {
     let mut offences = Vec::new();
     for (difference, tests) in rows {
         if tests.is_empty() {
-            offences.push(format!("docs/posix.md: name the test that shows this: {difference}"));
+            offences.push(format!("docs/reference/posix.md: name the test that shows this: {difference}"));
         }
     }
     report(&offences);

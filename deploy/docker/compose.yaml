@@ -1,5 +1,5 @@
 # A cluster of three nodes on one machine, to try Holdfast with: three metadata servers and three storage nodes.
-# On separate machines, use the units in deploy/systemd instead. docs/docker.md covers both.
+# On separate machines, use the units in deploy/systemd instead. docs/guide/docker.md covers both.
 #
 #   docker compose --file deploy/docker/compose.yaml up --detach --build
 #
@@ -7,7 +7,7 @@
 
 name: holdfast
 
-# Docker forbids io_uring unless told otherwise (docs/operations.md): storage nodes then use threads.
+# Docker forbids io_uring unless told otherwise (docs/operations/servers.md): storage nodes then use threads.
 x-server: &server
   image: holdfast
   restart: always

@@ -1,4 +1,4 @@
-# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for amd64 and the namespace `holdfast`. docs/kubernetes.md says how it is used.
+# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for amd64 and the namespace `holdfast`. docs/guide/kubernetes.md says how it is used.
 # Made, and compared, by tests/deploy: change the chart, then HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test deploy
 ---
 # Source: holdfast/templates/quota.yaml
@@ -561,7 +561,7 @@ spec:
       app.kubernetes.io/name: holdfast
       app.kubernetes.io/instance: holdfast
       app.kubernetes.io/component: csi-node
-  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design-plugins.md).
+  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design/plugins.md).
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: { maxUnavailable: 1 }

@@ -1,7 +1,7 @@
 //! What Holdfast does through the Kubernetes API: the failover controller, the identities of node plugins, and the API
 //! calls of the chart's hooks.
 //!
-//! The controller moves pods off a lost node (docs/design-plugins.md). Three modules decide, from observations and the
+//! The controller moves pods off a lost node (docs/design/plugins.md). Three modules decide, from observations and the
 //! time, and do no I/O:
 //!
 //! * `detector` judges whether a node is lost, by the `pace` of its kubelet.

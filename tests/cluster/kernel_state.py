@@ -185,7 +185,7 @@ def a_racing_stat_does_not_hide_a_local_change(a, b):
     """A reply from before a change must not stay in the kernel's cache.
 
     The readers race with each change, but not with its check. While the kernel stores even a current reply, a `stat` on
-    another processor can read the previous values (docs/posix.md).
+    another processor can read the previous values (docs/reference/posix.md).
     """
 
     def changes(top):

@@ -87,7 +87,7 @@ fn wait_for_mount(site: &Site, level: Level) -> Result<()> {
     })
 }
 
-/// The steps of docs/upgrading.md. `done` is called after each.
+/// The steps of docs/operations/upgrading.md. `done` is called after each.
 fn upgrade(site: &mut Site, old: &Release, done: &mut dyn FnMut(&str) -> Result<()>) -> Result<()> {
     let new = holdfast()?;
     let mut restart = |site: &mut Site, name: &str, program: &Path, step: &str| {

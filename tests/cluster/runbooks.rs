@@ -1,4 +1,4 @@
-//! An operator repairs a cluster by pasting the commands that status and docs/runbooks.md give.
+//! An operator repairs a cluster by pasting the commands that status and docs/operations/runbooks.md give.
 //!
 //! `tests/deploy/getting_started.rs` does so under systemd, and `tests/kubernetes/run.py` on Kubernetes.
 
@@ -21,7 +21,7 @@ const EXPIRES: &str = "A certificate expires";
 const ON_KUBERNETES: &str = "A node does not return after a power loss";
 
 fn page() -> String {
-    std::fs::read_to_string(repository().join("docs/runbooks.md")).expect("the page")
+    std::fs::read_to_string(repository().join("docs/operations/runbooks.md")).expect("the page")
 }
 
 /// The lines of a section's first block of shell, without their comments.

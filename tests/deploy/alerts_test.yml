@@ -18,7 +18,7 @@ tests:
             exp_annotations:
               summary: storage node 3 is down
               description: Start it, or replace it if it is lost.
-              runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-node-is-down
+              runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-storage-node-is-down
       - { <<: *down, eval_time: 18s }
       - { eval_time: 34s, alertname: HoldfastNodeDown }
 

@@ -1,4 +1,4 @@
-//! Runs docs/getting-started.md as written: from the .deb, on Debian hosts with their own systemd, with reboots.
+//! Runs docs/guide/getting-started.md as written: from the .deb, on Debian hosts with their own systemd, with reboots.
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::cluster::temporary_folder;
@@ -152,7 +152,7 @@ fn getting_started_works_as_written_through_reboots() -> Result<()> {
         machine.boot()?;
         machines.push(machine);
     }
-    let page = std::fs::read_to_string(repository().join("docs/getting-started.md"))?;
+    let page = std::fs::read_to_string(repository().join("docs/guide/getting-started.md"))?;
     let mut reader = Reader { machines, page, token: String::new(), blocks_run: 0 };
 
     let started = Instant::now();

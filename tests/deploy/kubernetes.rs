@@ -14,7 +14,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 const MANIFESTS: &str = "deploy/kubernetes/holdfast.yaml";
-const HEAD: &str = "# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for amd64 and the namespace `holdfast`. docs/kubernetes.md says how it is used.\n\
+const HEAD: &str = "# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for amd64 and the namespace `holdfast`. docs/guide/kubernetes.md says how it is used.\n\
     # Made, and compared, by tests/deploy: change the chart, then HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test deploy\n";
 const SNAPSHOT_MANIFESTS: &str = "deploy/kubernetes/snapshots.yaml";
 const SNAPSHOT_HEAD: &str = "# Apply this after holdfast.yaml if the cluster has the snapshot CRDs. It adds the snapshotter sidecar and a class.\n\

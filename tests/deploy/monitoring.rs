@@ -25,10 +25,10 @@ fn promtool_accepts_the_rules_and_their_tests() {
 
 #[test]
 fn every_finding_has_a_runbook_and_unless_it_is_a_notice_an_alert() {
-    let (rules, runbooks) = (read("deploy/monitoring/alerts.yml"), read("docs/runbooks.md"));
+    let (rules, runbooks) = (read("deploy/monitoring/alerts.yml"), read("docs/operations/runbooks.md"));
     for code in Code::ALL {
         let name = code.name();
-        assert!(runbooks.contains(&format!("`{name}`")), "docs/runbooks.md lacks {name}");
+        assert!(runbooks.contains(&format!("`{name}`")), "docs/operations/runbooks.md lacks {name}");
         let has_alert = rules.contains(&format!("code=\"{name}\"")) || rules.contains(&format!("code: {name} "));
         assert_eq!(has_alert, code.severity() > Severity::Notice, "{name}");
     }
@@ -37,7 +37,7 @@ fn every_finding_has_a_runbook_and_unless_it_is_a_notice_an_alert() {
     let links: Vec<&str> = rules.lines().filter_map(|line| Some(line.split_once("/runbooks.md#")?.1)).collect();
     assert_eq!(links.len(), rules.matches("- alert:").count(), "an alert has no runbook");
     for link in links {
-        assert!(anchors.iter().any(|anchor| anchor == link), "docs/runbooks.md has no section {link}");
+        assert!(anchors.iter().any(|anchor| anchor == link), "docs/operations/runbooks.md has no section {link}");
     }
 }
 

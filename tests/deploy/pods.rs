@@ -17,7 +17,7 @@ fn server_pods_find_each_other_after_moving() {
     let chart = objects(&[]);
     let pods = Pod::all(&chart);
     let mut kubelets = Kubelets::new(&pods);
-    // As docs/kubernetes.md describes.
+    // As docs/guide/kubernetes.md describes.
     let (program, cluster) = (holdfast().expect("built"), kubelets.folder.join("cluster"));
     must(Command::new(&program).arg("init").arg(&cluster).args(["--kubernetes", "holdfast"]), LIMIT).expect("made");
     let secrets = must(Command::new(&program).arg("secrets").arg(&cluster), LIMIT).expect("printed");

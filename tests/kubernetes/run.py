@@ -111,7 +111,7 @@ def app_version(cluster: Cluster, chart: Path) -> str:
 
 
 def upgrade_release(cluster: Cluster, target: Path) -> None:
-    """Installs the previous release, and upgrades it as docs/upgrading.md says."""
+    """Installs the previous release, and upgrades it as docs/operations/upgrading.md says."""
     previous = Packages.previous(target, cluster.directory / "previous", "localhost/previous")
     for node in NODES:
         cluster.on(node, "ctr", "--namespace=k8s.io", "images", "import", previous.image)
@@ -211,7 +211,7 @@ def power(cluster: Cluster) -> None:
     for node in set(NODES) - {lost}:
         cluster.run("boot", node[1:])
     until(f"{lost} to count as down", lambda: cluster.kubectl("wait", "--for=condition=Ready=Unknown", f"node/{lost}"))
-    section = (REPOSITORY / "docs/runbooks.md").read_text().split("### A node does not return after a power loss\n")[1]
+    section = (REPOSITORY / "docs/operations/runbooks.md").read_text().split("### A node does not return after a power loss\n")[1]
     runbook = "".join(re.findall(r"```sh\n(.*?)```", section.split("\n### ")[0], re.DOTALL))
     cluster.on("n0", "bash", "-ec", f"cd '{REPOSITORY}'\n{runbook}")
 

@@ -1,6 +1,6 @@
 """Runs seeded programs through real mounts of one volume and on ext4, and reports where they differ.
 
-Needs root. Exits with 1 after a finding, and with 2 if it cannot run. docs/testing.md describes it.
+Needs root. Exits with 1 after a finding, and with 2 if it cannot run. docs/design/testing.md describes it.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""What a host's death may leave of the calls that it made since everything was durable (docs/semantics.md, P1 and P2).
+"""What a host's death may leave of the calls that it made since everything was durable (docs/reference/semantics.md, P1 and P2).
 
 * The names are those after some prefix of the calls, which includes each call before an `fsync`.
 * No file is older than its last `fsync`.

@@ -1,4 +1,4 @@
-"""Hosts that die or fall silent, and servers that stall. docs/semantics.md has the promises that judge the outcome."""
+"""Hosts that die or fall silent, and servers that stall. docs/reference/semantics.md has the promises that judge the outcome."""
 
 import contextlib
 import time

@@ -1,4 +1,4 @@
-//! Differences from a local file system, by design or forced by the kernel: the rows of `docs/posix.md`. If a test
+//! Differences from a local file system, by design or forced by the kernel: the rows of `docs/reference/posix.md`. If a test
 //! fails because its difference is gone, remove the test and the row.
 
 use std::fs;

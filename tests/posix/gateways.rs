@@ -1,4 +1,4 @@
-//! The recipes of `docs/gateways.md`, with the commands and settings of that page. The tests replace only its paths,
+//! The recipes of `docs/guide/gateways.md`, with the commands and settings of that page. The tests replace only its paths,
 //! addresses and user. Each checks that the gateway's clients and another host see each other's changes.
 
 use std::fs::{self, Permissions};
@@ -22,10 +22,10 @@ const POINT: &str = "/srv/main";
 
 /// The page's one code block that has this text.
 fn block(text: &str) -> String {
-    let page = fs::read_to_string(repository().join("docs/gateways.md")).expect("readable");
+    let page = fs::read_to_string(repository().join("docs/guide/gateways.md")).expect("readable");
     let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| Some(block.split_once('\n')?.1));
     let [found] = Vec::from_iter(blocks.filter(|block| block.contains(text)))[..] else {
-        panic!("docs/gateways.md needs exactly one block with {text:?}")
+        panic!("docs/guide/gateways.md needs exactly one block with {text:?}")
     };
     found.to_owned()
 }

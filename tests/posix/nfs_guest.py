@@ -1,4 +1,4 @@
-"""Runs in the guest of old_kernel.sh: exports a mount as docs/gateways.md says, and uses it through NFS on loopback.
+"""Runs in the guest of old_kernel.sh: exports a mount as docs/guide/gateways.md says, and uses it through NFS on loopback.
 gateways.rs puts that page's blocks into the root directory. A second mount stands for another host.
 
 Usage: nfs_guest.py FOLDER

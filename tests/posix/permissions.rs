@@ -26,7 +26,7 @@ fn privileges_listings_holes_and_times_match_ext4() {
     }
     let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
     let mut cluster = Cluster::start(&options).expect("cluster");
-    // Limits of the kernel's write-back cache (docs/posix.md).
+    // Limits of the kernel's write-back cache (docs/reference/posix.md).
     let limits = ["a_later_write_has_no_earlier_time", "a_read_through_the_writing_descriptor_sets_the_access_time"];
     for (options, skipped) in [("exclusive", &[][..]), ("writeback_cache", &limits)] {
         let mount = cluster.mount_on("client", options).expect("mount");

@@ -25,7 +25,7 @@ const LONG_RUN_MAX: Duration = Duration::from_secs(72 * 3600);
 /// How many tests nextest runs at a time.
 const THREADS: &str = "NEXTEST_TEST_THREADS";
 
-/// The POSIX suite, at the version whose failures `docs/posix.md` lists.
+/// The POSIX suite, at the version whose failures `docs/reference/posix.md` lists.
 const PJDFSTEST: Tool = Tool { name: "pjdfstest", version: "0.2.2" };
 /// The file system exerciser.
 const FSX: Tool = Tool { name: "fsx", version: "0.3.2" };

@@ -22,7 +22,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// One entry of `credential list --json`, documented in docs/monitoring.md. Fields may only be added.
+/// One entry of `credential list --json`, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 struct CredentialReport {
     name: String,

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 const LIST: &str = "`holdfast admin volume list --deleted`";
 
-/// A deleted volume in JSON, documented in docs/monitoring.md. Fields may only be added.
+/// A deleted volume in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct DeletedReport {
     id: u64,

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The ids that a reader remembers: more than all servers together hold.
 const IDS_MAX: usize = 1 << 16;
 
-/// One entry of `events --json`, documented in docs/monitoring.md. Fields may only be added.
+/// One entry of `events --json`, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Clone, Serialize)]
 pub struct EventReport {
     /// The position in the replicated list; `None` while only one server holds the event.

@@ -5,7 +5,7 @@ use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::pools::{PoolStatus, Pools};
 use serde::Serialize;
 
-/// A pool in JSON, documented in docs/pools.md. Fields may only be added.
+/// A pool in JSON, documented in docs/operations/pools.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct PoolReport {
     name: String,

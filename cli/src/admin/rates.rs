@@ -10,7 +10,7 @@ use holdfast_wire::level::Feature;
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
-/// Writes a volume's rate limits as the JSON that docs/monitoring.md documents. Fields may only be added.
+/// Writes a volume's rate limits as the JSON that docs/reference/monitoring.md documents. Fields may only be added.
 #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
 pub fn serialize<S: Serializer>(rates: &Option<Rates>, serializer: S) -> Result<S::Ok, S::Error> {
     let report = |rates: Rates| {

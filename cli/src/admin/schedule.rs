@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::path::Path;
 
-/// A task of a volume in JSON, documented in docs/monitoring.md. Fields may only be added.
+/// A task of a volume in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct TaskReport {
     /// Empty for a task of a target.

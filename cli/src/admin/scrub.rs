@@ -19,7 +19,7 @@ const MISSED_POLLS_MAX: u32 = 60;
 /// The most polls that wait for a group's new primary to learn of its view.
 const MOVE_POLLS_MAX: u32 = 10;
 
-/// The report. Its JSON form is documented in docs/monitoring.md; fields may only be added.
+/// The report. Its JSON form is documented in docs/reference/monitoring.md; fields may only be added.
 #[derive(Default, Serialize)]
 struct Report {
     /// Every group was scrubbed at least once, and all damage found is repaired.

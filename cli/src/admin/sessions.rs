@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to evict an unresponsive node.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One entry of `sessions --json`, documented in docs/monitoring.md. Fields may only be added.
+/// One entry of `sessions --json`, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct SessionReport<'a> {
     id: u64,

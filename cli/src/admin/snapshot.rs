@@ -26,7 +26,7 @@ const MEASURE_PATIENCE: Duration = Duration::from_secs(30);
 /// How many families are surveyed at once. Each survey asks every group.
 const MEASURED_AT_ONCE: usize = 4;
 
-/// A snapshot in JSON, documented in docs/monitoring.md. Fields may only be added.
+/// A snapshot in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct SnapshotReport<'a> {
     id: u64,

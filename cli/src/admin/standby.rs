@@ -26,7 +26,7 @@ const LAG_SECONDS_MAX_DEFAULT: u64 = 3600;
 /// The time between two looks of `standby wait`.
 const POLL: Duration = Duration::from_millis(200);
 
-/// A standby in JSON, documented in docs/monitoring.md. Fields may only be added.
+/// A standby in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct StandbyReport {
     volume: String,

@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-/// A volume in JSON, documented in docs/monitoring.md. Fields may only be added.
+/// A volume in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct VolumeReport {
     pub id: u64,

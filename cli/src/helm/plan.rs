@@ -113,7 +113,9 @@ impl Servers {
             );
         }
         if let Some(reason) = &self.fragile {
-            bail!("cannot replace {kind} server {old} now: {reason}; see `admin status` and docs/runbooks.md");
+            bail!(
+                "cannot replace {kind} server {old} now: {reason}; see `admin status` and docs/operations/runbooks.md"
+            );
         }
         Ok(Some(change))
     }

@@ -1,7 +1,7 @@
 //! A real directory as a [`Disk`]. I/O goes through the page cache unless the caller asks for direct I/O.
 //!
 //! * Batches use io_uring if it is available ([`IoBackend`]). Single operations are plain system calls, because the
-//!   caller waits anyway and a ring would cost more than it saves (see `docs/design-storage.md`).
+//!   caller waits anyway and a ring would cost more than it saves (see `docs/design/storage.md`).
 //! * Only one process may use the directory. It holds a lock on the file `.lock` while any clone of the disk, or any of
 //!   its files, is alive.
 //! * Syncs are real unless a test selects [`Syncing::SkippedForTest`].

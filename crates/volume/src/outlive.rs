@@ -1,4 +1,4 @@
-//! Moves a mount out of the cgroup or container of the plugin that starts it (docs/design-plugins.md).
+//! Moves a mount out of the cgroup or container of the plugin that starts it (docs/design/plugins.md).
 //!
 //! ```text
 //! plugin ─▶ nsenter ─▶ unshare ─▶ holdfast mount --background ─▶ supervisor ─▶ worker

@@ -23,7 +23,7 @@ pub struct ChunkRequest {
     pub map_min: MapVersion,
     /// In a session's read, a nonzero term lets the server skip confirming its epoch with the other members. The
     /// client sets it if an earlier read of the file confirmed this epoch and its lease has excluded other writers ever
-    /// since (docs/design.md, "Reads"). The value is the lease's term, for diagnosis only.
+    /// since (docs/design/overview.md, "Reads"). The value is the lease's term, for diagnosis only.
     ///
     /// In a request of the metadata service, it is the term in which the sender leads its shard. A term below that
     /// shard's in the map's `service_terms` is refused.
@@ -39,7 +39,7 @@ pub struct ChunkRequest {
     /// undoes another session's later write. A session has at most one such change in flight per chunk.
     pub contended: bool,
     /// For a write under the volume lease: once this write is durable, so is the file up to the write's end. The chunk
-    /// records that position until the session commits the size or ends (docs/design.md, "File sizes").
+    /// records that position until the session commits the size or ends (docs/design/overview.md, "File sizes").
     pub ends: bool,
     /// This is a retry, and an earlier attempt may have been applied.
     pub repeated: bool,

@@ -5,7 +5,7 @@
 //!                     └─── 1.0     a clone of the second snapshot writes to 1.0
 //! ```
 //! Rows and chunks have at most one *version* in each layer. A member reads the version in the nearest layer on its path
-//! to the root. `docs/design-snapshots.md` explains the design.
+//! to the root. `docs/design/snapshots.md` explains the design.
 //!
 //! Invariants:
 //! * A layer's number is greater than those of its ancestors, and its first byte is 0.

@@ -1,7 +1,7 @@
 //! How a resuming mount has used what it claims. Needs feature level 4.
 //!
 //! By a [`crate::resume::Claim`] alone, any change of a claimed inode keeps the mount out. A [`Footprint`] lets the
-//! metadata service tell a host that worked beside the mount from one that has replaced it. P4 in `docs/semantics.md`
+//! metadata service tell a host that worked beside the mount from one that has replaced it. P4 in `docs/reference/semantics.md`
 //! has the rule.
 
 use crate::extensions::Extensions;

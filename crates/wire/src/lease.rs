@@ -1,4 +1,4 @@
-//! Leases: a session's rights to answer calls without the metadata service. `docs/leases.md` explains the model.
+//! Leases: a session's rights to answer calls without the metadata service. `docs/design/leases.md` explains the model.
 //!
 //! A [`Grant`], a [`Recall`] and a [`Release`] each name a [`Scope`] and [`Rights`], whatever the kind of lease. They
 //! are never sent. The frozen messages have a form of each for each kind, and each core's module `compat` translates:

@@ -1,4 +1,4 @@
-# See docs/kubernetes.md. docs/reference-chart.md explains the values that every component has, such as `nodeSelector`.
+# See docs/guide/kubernetes.md. docs/reference/chart.md explains the values that every component has, such as `nodeSelector`.
 
 image:
   # Where you have pushed the image of `cargo xtask package`.
@@ -18,10 +18,10 @@ commonLabels: {}
 servers: true
 
 # Set it to the chart's appVersion to run `holdfast admin upgrade finalize` after `helm upgrade`. Afterwards `helm rollback` to the previous
-# release is impossible. See docs/upgrading.md.
+# release is impossible. See docs/operations/upgrading.md.
 finalizeUpgrade: ""
 
-# Rotates the certificate authority. Rotations are numbered from 1, and each happens once. See docs/kubernetes.md.
+# Rotates the certificate authority. Rotations are numbered from 1, and each happens once. See docs/guide/kubernetes.md.
 ca:
   # The last rotation to begin. Both authorities are then trusted.
   rotate: 0
@@ -39,7 +39,7 @@ priority:
   # A ResourceQuota for these classes. GKE admits the `system-` classes only in a namespace that has one.
   quota: true
 
-# Environment variables for the servers and the mounts, as in a pod's `env`. See docs/tracing.md.
+# Environment variables for the servers and the mounts, as in a pod's `env`. See docs/operations/tracing.md.
 extraEnv: []
 
 metadata:
@@ -64,7 +64,7 @@ metadata:
   podLabels: {}
   podAnnotations: {}
   # For the metadata servers alone, which make the scheduled backups: S3 keys, a key file, a CA bundle or a directory. As
-  # in a pod's `env`, `volumes` and `volumeMounts`. See docs/backup.md.
+  # in a pod's `env`, `volumes` and `volumeMounts`. See docs/guide/backup.md.
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []
@@ -116,14 +116,14 @@ hooks:
   podLabels: {}
   podAnnotations: {}
 
-# Objects for the Prometheus operator, which must be installed first. See docs/health.md.
+# Objects for the Prometheus operator, which must be installed first. See docs/operations/monitoring.md.
 monitoring:
   serviceMonitor: false
   prometheusRule: false
   interval: 5s
   # The labels by which your Prometheus selects these objects, such as `release: kube-prometheus-stack`.
   labels: {}
-  # Where you publish docs/runbooks.md. The alerts link to it.
+  # Where you publish docs/operations/runbooks.md. The alerts link to it.
   runbookUrl: ""
 
 csi:
@@ -168,7 +168,7 @@ csi:
   # For each sidecar container.
   sidecarResources: {}
   sidecars:
-    # If empty, the chart chooses the versions that fit the API server. docs/reference-chart.md lists them.
+    # If empty, the chart chooses the versions that fit the API server. docs/reference/chart.md lists them.
     provisioner: ""
     resizer: ""
     attacher: registry.k8s.io/sig-storage/csi-attacher:v4.8.0
@@ -176,7 +176,7 @@ csi:
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
 
 # A claim's access modes, not its class, decide whether one node or many can use it.
-# The parameter `pool` chooses a storage pool (docs/pools.md). This chart's own storage nodes are in the default pool.
+# The parameter `pool` chooses a storage pool (docs/operations/pools.md). This chart's own storage nodes are in the default pool.
 storageClasses:
   # For ReadWriteOnce and general use.
   - name: holdfast

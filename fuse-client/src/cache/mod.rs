@@ -1,5 +1,5 @@
 //! The kernel's caches: decides what the kernel may keep, records it, and invalidates it when a lease ends
-//! (docs/design-mount.md).
+//! (docs/design/mount.md).
 //!
 //! `inodes`, `overtaken`, `acls` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where
 //! directories are, `directories` listings, `pages` file data, and `readers` the descriptors that read from pages.

@@ -1,4 +1,4 @@
-//! All that the mount reads of other processes, because FUSE does not send it (docs/security.md).
+//! All that the mount reads of other processes, because FUSE does not send it (docs/operations/security.md).
 //!
 //! Invariants:
 //! * No other module reads a caller's entries in `/proc`, or its memory.

@@ -4,7 +4,7 @@
 //! [`Malformed`] and gets `EIO`, so it does not end the mount. The unit tests use requests recorded from a kernel, and
 //! `tests/fuzz` truncates, flips and replaces their bytes.
 //!
-//! A cursor reads the fields in the order of `fuse.h`. docs/design-mount.md explains why there are no overlaid structs.
+//! A cursor reads the fields in the order of `fuse.h`. docs/design/mount.md explains why there are no overlaid structs.
 
 use super::abi::{self, op, set};
 use super::protocol::{Caller, NewAttributes, Operation, Request, timestamp};

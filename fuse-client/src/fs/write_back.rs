@@ -1,4 +1,4 @@
-//! The kernel's write-back cache, on exclusive mounts that enable it (docs/design-mount.md).
+//! The kernel's write-back cache, on exclusive mounts that enable it (docs/design/mount.md).
 //!
 //! The kernel buffers writes, and owns file sizes and times. It writes pages back at `close` and `fsync`, so only files
 //! that are open for writing have dirty pages. `write(2)` still refreshes expired attributes, which is where a zombie

@@ -1,4 +1,4 @@
-//! Turns a change of a family's chunks into changes of their versions. `docs/design-snapshots.md` explains the rules.
+//! Turns a change of a family's chunks into changes of their versions. `docs/design/snapshots.md` explains the rules.
 //!
 //! Every function takes the committed versions of one chunk, ascending.
 

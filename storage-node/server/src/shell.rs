@@ -190,7 +190,7 @@ fn log_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
     if result.is_clean() {
         tracing::info!(group, disk, chunks, bytes, bad, repaired, different, equalized, "scrub ended");
     } else {
-        let advice = "scrub ended with unresolved problems: see `holdfast admin scrub` and docs/operations.md";
+        let advice = "scrub ended with unresolved problems: see `holdfast admin scrub` and docs/operations/servers.md";
         tracing::error!(group, disk, chunks, bytes, bad, repaired, different, equalized, "{advice}");
     }
 }

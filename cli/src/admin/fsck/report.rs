@@ -5,7 +5,7 @@ use holdfast_types::escape;
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// The report. Its JSON form is documented in docs/monitoring.md; fields may only be added.
+/// The report. Its JSON form is documented in docs/reference/monitoring.md; fields may only be added.
 #[derive(Default, Serialize)]
 pub(super) struct Report {
     clean: bool,

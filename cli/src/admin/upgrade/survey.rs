@@ -22,7 +22,7 @@ pub enum Probe {
     Unknown,
 }
 
-/// The output of `upgrade status --json`, and `upgrade` in `status --json`. Documented in docs/upgrading.md; fields may
+/// The output of `upgrade status --json`, and `upgrade` in `status --json`. Documented in docs/operations/upgrading.md; fields may
 /// only be added.
 #[derive(Serialize)]
 pub struct Survey {

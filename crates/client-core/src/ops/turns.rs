@@ -1,4 +1,4 @@
-//! Takes turns with other hosts on a directory, or on the end of a file. See `docs/leases.md`.
+//! Takes turns with other hosts on a directory, or on the end of a file. See `docs/design/leases.md`.
 //!
 //! Invariants:
 //! * Other hosts may overwrite and read a file below its committed size during this mount's turn. So the mount then

@@ -12,7 +12,7 @@ spec:
   selector:
     matchLabels:
       {{- include "holdfast.selector" $about | nindent 6 }}
-  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design-plugins.md).
+  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design/plugins.md).
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: { maxUnavailable: {{ .Values.csi.node.maxUnavailable | default 1 }} }

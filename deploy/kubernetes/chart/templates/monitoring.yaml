@@ -35,7 +35,7 @@ spec:
     - { port: telemetry, path: /metrics, interval: {{ $monitoring.interval | default "5s" }} }
 {{- end }}
 {{- if $monitoring.prometheusRule }}
-{{- $packaged := "file:///usr/share/doc/holdfast/runbooks.md" }}
+{{- $packaged := "file:///usr/share/doc/holdfast/operations/runbooks.md" }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

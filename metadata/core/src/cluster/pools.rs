@@ -1,4 +1,4 @@
-//! Which pool each disk is in, and the pools' names (docs/design-pools.md).
+//! Which pool each disk is in, and the pools' names (docs/design/pools.md).
 //!
 //! Invariants:
 //! * A disk is in the pool of the groups that it keeps. Only one that keeps none is in the pool that it names. So no

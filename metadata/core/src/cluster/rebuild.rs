@@ -3,7 +3,7 @@
 //! * A disk's absence is counted in the leader's ticks, from when its node is silent. A new leader starts from zero.
 //! * Silence that may be a partition or a general power loss is not counted, because those nodes still have their data.
 //!   Silence counts only if it affects at most a quarter of a pool, one node, or one whole failure domain
-//!   (docs/operations.md, "Rebuilds").
+//!   (docs/operations/servers.md, "Rebuilds").
 //! * Each pool is judged and planned by itself.
 //! * A replica is rebuilt on another disk once its disk has been absent for `out_after`, or is removed.
 

@@ -1,4 +1,4 @@
-//! Takes snapshots on shard 1's leader. `docs/design-snapshots.md` explains the steps.
+//! Takes snapshots on shard 1's leader. `docs/design/snapshots.md` explains the steps.
 //!
 //! ```text
 //! Queued ──▶ Flushing ──▶ Pausing ──▶ Sealing ──▶ Committing ──▶ Listing ──▶ answered

@@ -1,4 +1,4 @@
-//! A stand-in for shard 0: decides views as docs/design-storage.md describes, in one place and without failing.
+//! A stand-in for shard 0: decides views as docs/design/storage.md describes, in one place and without failing.
 
 use holdfast_types::{Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, SessionId, VolumeId};
 use holdfast_wire::map::{ClusterMap, SessionGrant, View};

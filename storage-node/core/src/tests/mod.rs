@@ -1,4 +1,4 @@
-//! Tests the replication rules of docs/design-storage.md in a small simulated cluster.
+//! Tests the replication rules of docs/design/storage.md in a small simulated cluster.
 
 mod authority;
 mod brake;

@@ -1,5 +1,5 @@
 //! What one volume's load does to another's, in simulated time. With `--nocapture`, the tests print the figures of
-//! docs/performance.md.
+//! docs/reference/performance.md.
 
 mod bench;
 mod load;

@@ -1,4 +1,4 @@
-//! Leases, as shard 1's leader manages them. The design is in `docs/leases.md`.
+//! Leases, as shard 1's leader manages them. The design is in `docs/design/leases.md`.
 //!
 //! [`LeaseManager`] reads the replicated state through a [`View`] and returns [`Decision`]s. It neither proposes nor
 //! replies: `leasing.rs` does that. `conflicts.rs` says which rights a request conflicts with. [`LeaseTable`] says who
