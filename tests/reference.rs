@@ -1,5 +1,5 @@
-//! `docs/reference/configuration.md` is generated from the configuration types and their comments. This test checks that it is
-//! current.
+//! `docs/reference/configuration.md` is generated from the configuration types and their comments. This test checks
+//! that it is current.
 //!
 //! `HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test reference` regenerates it.
 

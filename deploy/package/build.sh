@@ -33,9 +33,18 @@ done
 
 install -D -m 644 -t "$usr/lib/systemd/system" "$repository"/deploy/systemd/*.service
 install -D -m 644 "$here/sysusers.conf" "$usr/lib/sysusers.d/holdfast.conf"
-install -D -m 644 -t "$usr/share/doc/holdfast" "$repository"/docs/*.md "$repository/CHANGELOG.md"
-install -D -m 644 -t "$usr/share/doc/holdfast/examples" "$repository"/deploy/systemd/*.mount "$repository"/deploy/monitoring/*
-install -m 644 "$repository/LICENSE" "$usr/share/doc/holdfast/copyright"
+manual=$usr/share/doc/holdfast
+for part in . guide operations reference design; do
+    find "$repository/docs/$part" -maxdepth 1 -type f -exec install -D -m 644 -t "$manual/$part" {} +
+done
+sed 's,](docs/,](,g' "$repository/CHANGELOG.md" >"$manual/CHANGELOG.md"
+# Alert rules and units of releases up to 0.3.0 link to these pages at the top, and operators keep copies of both.
+# A symbolic link would break the pages' own relative links.
+for page in operations/runbooks.md guide/docker.md; do
+    sed -E "s,\]\(([^#):][^):]*)\),](${page%/*}/\1),g" "$manual/$page" >"$manual/${page#*/}"
+done
+install -D -m 644 -t "$manual/examples" "$repository"/deploy/systemd/*.mount "$repository"/deploy/monitoring/*
+install -m 644 "$repository/LICENSE" "$manual/copyright"
 
 "$1" manual "$usr/share/man"
 gzip -9 --no-name "$usr"/share/man/*/*

@@ -1,4 +1,5 @@
-//! A standby in a second cluster: following, failures of the follower, promotion, and the drill of docs/guide/backup.md.
+//! A standby in a second cluster: following, failures of the follower, promotion, and the drill of
+//! docs/guide/backup.md.
 
 use crate::volume_backup::{DESCRIBE, FILL, assert_equal};
 use anyhow::{Result, ensure};

@@ -211,7 +211,8 @@ def power(cluster: Cluster) -> None:
     for node in set(NODES) - {lost}:
         cluster.run("boot", node[1:])
     until(f"{lost} to count as down", lambda: cluster.kubectl("wait", "--for=condition=Ready=Unknown", f"node/{lost}"))
-    section = (REPOSITORY / "docs/operations/runbooks.md").read_text().split("### A node does not return after a power loss\n")[1]
+    page = (REPOSITORY / "docs/operations/runbooks.md").read_text()
+    section = page.split("### A node does not return after a power loss\n")[1]
     runbook = "".join(re.findall(r"```sh\n(.*?)```", section.split("\n### ")[0], re.DOTALL))
     cluster.on("n0", "bash", "-ec", f"cd '{REPOSITORY}'\n{runbook}")
 

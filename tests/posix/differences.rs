@@ -1,5 +1,5 @@
-//! Differences from a local file system, by design or forced by the kernel: the rows of `docs/reference/posix.md`. If a test
-//! fails because its difference is gone, remove the test and the row.
+//! Differences from a local file system, by design or forced by the kernel: the rows of `docs/reference/posix.md`. If a
+//! test fails because its difference is gone, remove the test and the row.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The recipes of `docs/guide/gateways.md`, with the commands and settings of that page. The tests replace only its paths,
-//! addresses and user. Each checks that the gateway's clients and another host see each other's changes.
+//! The recipes of `docs/guide/gateways.md`, with the commands and settings of that page. The tests replace only its
+//! paths, addresses and user. Each checks that the gateway's clients and another host see each other's changes.
 
 use std::fs::{self, Permissions};
 use std::net::TcpStream;

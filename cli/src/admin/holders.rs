@@ -22,7 +22,8 @@ const END_OF_FILE: u64 = i64::MAX as u64;
 /// Locked inodes per request.
 const INODES_PER_REQUEST: u32 = 100;
 
-/// One entry of `leases --json` and `locks --json`, documented in docs/reference/monitoring.md. Fields may only be added.
+/// One entry of `leases --json` and `locks --json`, documented in docs/reference/monitoring.md. Fields may only be
+/// added.
 #[derive(Serialize)]
 struct Report<'a> {
     volume: &'a str,

@@ -1,4 +1,5 @@
-//! The announcement of new file sizes to the mounts that have those files open (docs/design/overview.md). Needs feature level 3.
+//! The announcement of new file sizes to the mounts that have those files open (docs/design/overview.md). Needs feature
+//! level 3.
 
 use holdfast_types::{InodeId, LogIndex};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,5 @@
-//! The value of `status --json`, documented in docs/reference/monitoring.md. Fields may only be added. An unknown number is null.
+//! The value of `status --json`, documented in docs/reference/monitoring.md. Fields may only be added. An unknown
+//! number is null.
 
 use crate::admin::clock::date;
 use crate::admin::pools::PoolReport;

@@ -22,8 +22,8 @@ pub enum Probe {
     Unknown,
 }
 
-/// The output of `upgrade status --json`, and `upgrade` in `status --json`. Documented in docs/operations/upgrading.md; fields may
-/// only be added.
+/// The output of `upgrade status --json`, and `upgrade` in `status --json`. Documented in docs/operations/upgrading.md;
+/// fields may only be added.
 #[derive(Serialize)]
 pub struct Survey {
     pub feature_level: Level,

@@ -1,4 +1,5 @@
-//! The catalogue of findings. Each code has a row in docs/operations/runbooks.md and, unless it is a notice, an alert rule.
+//! The catalogue of findings. Each code has a row in docs/operations/runbooks.md and, unless it is a notice, an alert
+//! rule.
 
 use holdfast_wire::health::{Finding, Severity};
 

@@ -1,4 +1,5 @@
-//! A large disk, made of sparse extent files and generated index rows. It prints the figures of `docs/operations/sizing.md`.
+//! A large disk, made of sparse extent files and generated index rows. It prints the figures of
+//! `docs/operations/sizing.md`.
 //!
 //! `HOLDFAST_TEST_DISK_GIB` sets the size. Only group 0 has checksum rows, which would otherwise take a GiB for each TiB.
 
