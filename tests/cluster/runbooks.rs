@@ -223,7 +223,9 @@ fn the_runbooks_of_storage_nodes_and_volumes_work_as_written() -> Result<()> {
     operator.run("holdfast admin backup create main backups")?;
     let page = page();
     let text: String = page.split("```").step_by(2).collect();
-    let commands = text.split('`').skip(1).step_by(2).filter(|code| code.starts_with("holdfast admin "));
+    let groups = ["admin", "status", "events", "volume", "backup"].map(|group| format!("holdfast {group}"));
+    let is_administrative = |code: &&str| groups.iter().any(|group| code.starts_with(group.as_str()));
+    let commands = text.split('`').skip(1).step_by(2).filter(is_administrative);
     let commands: std::collections::BTreeSet<&str> = commands.collect();
     ensure!(commands.len() >= 10, "{commands:?}");
     for (number, command) in commands.into_iter().enumerate() {

@@ -1,5 +1,5 @@
 //! A standby in a second cluster: following, failures of the follower, promotion, and the drill of
-//! docs/guide/backup.md.
+//! docs/operations/standby.md.
 
 use crate::volume_backup::{DESCRIBE, FILL, assert_equal};
 use anyhow::{Result, ensure};

@@ -44,9 +44,7 @@ impl Hosts {
         let command = block("holdfast mount");
         let (_, options) = command.trim().split_once(" -o ").expect("mount options");
         let gateway = other.mount_again(options).expect("mounted");
-        for directory in [other.folder(), other.mount()] {
-            fs::set_permissions(directory, Permissions::from_mode(0o777)).expect("set");
-        }
+        fs::set_permissions(other.folder(), Permissions::from_mode(0o777)).expect("set");
         Self { janitor: Janitor::start().expect("starts"), gateway, other }
     }
 
@@ -107,6 +105,8 @@ fn samba_shares_a_mount() {
     fs::write(state.join("smb.conf"), private_samba(&state, port) + &share).expect("written");
     let config = quote(state.join("smb.conf"));
     shell(&format!("printf 'secret\\nsecret\\n' | smbpasswd -c {config} -s -a nobody"), LIMIT).expect("a user");
+    let grant = block("chown").replace("alice", "nobody").replace(POINT, &quote(hosts.gateway.path()));
+    shell(&grant, LIMIT).expect("the user may write");
     let smbd = quote(find("smbd").expect("installed"));
     let server = hosts.serve("smbd", &format!("{smbd} -s {config} -F --no-process-group --debug-stdout"), &address);
     let login = block("smbclient").trim().replace("gateway", "127.0.0.1").replace("alice", "nobody%secret");

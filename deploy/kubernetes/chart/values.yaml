@@ -39,7 +39,7 @@ priority:
   # A ResourceQuota for these classes. GKE admits the `system-` classes only in a namespace that has one.
   quota: true
 
-# Environment variables for the servers and the mounts, as in a pod's `env`. See docs/operations/tracing.md.
+# Environment variables for the servers and the mounts, as in a pod's `env`. See docs/operations/monitoring.md.
 extraEnv: []
 
 metadata:
