@@ -2,7 +2,7 @@
 //! the machine's speed affect all of them.
 //!
 //! Run `cargo run --release -p holdfast-benches --bin disk -- DIRECTORY [ROUNDS]`. It prints each method's median round
-//! and the process's CPU time per operation. docs/reference/performance.md quotes the results.
+//! and the process's CPU time per operation.
 
 use holdfast_journal::disk::{Disk, DiskFile, Read, Write};
 use holdfast_journal::{DirectoryDisk, IoBackend, Syncing};
