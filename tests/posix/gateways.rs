@@ -1,5 +1,5 @@
-//! The recipes of `docs/gateways.md`, with the commands and settings of that page. The tests replace only its paths,
-//! addresses and user. Each checks that the gateway's clients and another host see each other's changes.
+//! The recipes of `docs/guide/gateways.md`, with the commands and settings of that page. The tests replace only its
+//! paths, addresses and user. Each checks that the gateway's clients and another host see each other's changes.
 
 use std::fs::{self, Permissions};
 use std::net::TcpStream;
@@ -22,10 +22,10 @@ const POINT: &str = "/srv/main";
 
 /// The page's one code block that has this text.
 fn block(text: &str) -> String {
-    let page = fs::read_to_string(repository().join("docs/gateways.md")).expect("readable");
+    let page = fs::read_to_string(repository().join("docs/guide/gateways.md")).expect("readable");
     let blocks = page.split("```").skip(1).step_by(2).filter_map(|block| Some(block.split_once('\n')?.1));
     let [found] = Vec::from_iter(blocks.filter(|block| block.contains(text)))[..] else {
-        panic!("docs/gateways.md needs exactly one block with {text:?}")
+        panic!("docs/guide/gateways.md needs exactly one block with {text:?}")
     };
     found.to_owned()
 }
@@ -44,9 +44,7 @@ impl Hosts {
         let command = block("holdfast mount");
         let (_, options) = command.trim().split_once(" -o ").expect("mount options");
         let gateway = other.mount_again(options).expect("mounted");
-        for directory in [other.folder(), other.mount()] {
-            fs::set_permissions(directory, Permissions::from_mode(0o777)).expect("set");
-        }
+        fs::set_permissions(other.folder(), Permissions::from_mode(0o777)).expect("set");
         Self { janitor: Janitor::start().expect("starts"), gateway, other }
     }
 
@@ -107,6 +105,8 @@ fn samba_shares_a_mount() {
     fs::write(state.join("smb.conf"), private_samba(&state, port) + &share).expect("written");
     let config = quote(state.join("smb.conf"));
     shell(&format!("printf 'secret\\nsecret\\n' | smbpasswd -c {config} -s -a nobody"), LIMIT).expect("a user");
+    let grant = block("chown").replace("alice", "nobody").replace(POINT, &quote(hosts.gateway.path()));
+    shell(&grant, LIMIT).expect("the user may write");
     let smbd = quote(find("smbd").expect("installed"));
     let server = hosts.serve("smbd", &format!("{smbd} -s {config} -F --no-process-group --debug-stdout"), &address);
     let login = block("smbclient").trim().replace("gateway", "127.0.0.1").replace("alice", "nobody%secret");
