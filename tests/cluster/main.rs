@@ -25,6 +25,7 @@ mod health;
 mod history;
 mod holes;
 mod host_death;
+mod host_operator;
 mod idle;
 mod io_uring;
 mod kernel_cache;

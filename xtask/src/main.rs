@@ -33,6 +33,8 @@ cargo xtask oracle [--minutes 1] [--seed S] [--binary FILE] [--keep-going] [--re
                                         random programs through several mounts and on ext4, compared; --help says more
 cargo xtask sites [--seed S] [--seeds N] [--binary FILE]
                                         backups, standbys, moves and restores at two sites that lose disks and servers; --help says more
+cargo xtask hosts [--seed S] [--seeds N] [--events EVENT,...] [--binary FILE]
+                                        up to five hosts that join, leave, move and die, repaired only by printed advice; --help says more
 cargo xtask upgrade-test                a rolling upgrade from the previous release under PostgreSQL; builds that release from git,
                                         unless HOLDFAST_RELEASE_BIN names its binary
 cargo xtask kubernetes [--steps STEP,...] [--sidecars DIR] [--holdfast FILE]
@@ -90,7 +92,7 @@ fn task() -> Result<bool> {
         "scale" => Ok(build(&["--bin=scale"])? && pass_on(&target.join("release/scale"), &rest)?),
         "upgrade-test" if rest.is_empty() => upgrade_test(),
         "fuzz" => fuzz::run(&target, &rest),
-        name @ ("oracle" | "sites") => python_test(&target, name, &rest),
+        name @ ("oracle" | "sites" | "hosts") => python_test(&target, name, &rest),
         "kubernetes" => kubernetes(&target, &rest),
         "cluster" => on_processes(&target, "cluster", &rest),
         "failover" => on_processes(&target, "failover", &rest),

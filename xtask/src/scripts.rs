@@ -1,5 +1,5 @@
-//! Lints the repository's scripts: shellcheck for shell, ruff for Python, mypy for Python outside `tests/`, and
-//! actionlint for workflows.
+//! Lints the repository's scripts: shellcheck for shell, ruff for Python, mypy for Python in `tests/hosts/` and outside
+//! `tests/`, and actionlint for workflows.
 
 use std::path::Path;
 use std::process::Command;
@@ -37,7 +37,7 @@ enum Language {
 pub fn steps(target: &Path) -> Result<Vec<Step>> {
     let scripts = scripts()?;
     let of = |wanted| scripts.iter().filter(move |(_, language)| *language == wanted).map(|(name, _)| name.as_str());
-    let typed = of(Language::Python).filter(|name| !name.starts_with("tests/"));
+    let typed = of(Language::Python).filter(|name| !name.starts_with("tests/") || name.starts_with("tests/hosts/"));
     let step = |name: &str, install: &dyn Fn() -> Result<std::path::PathBuf>, options: &[&str], files: Vec<&str>| {
         (!files.is_empty()).then(|| match install() {
             Ok(program) => Step::exits(name, &[&[&*program.to_string_lossy()], options, &files].concat()),

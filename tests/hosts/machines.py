@@ -1,0 +1,206 @@
+"""Machines on a private switch. Each has its own network, processes, name, /etc, /var/lib and disks below /srv."""
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+
+from dead_end import PATIENCE_SECONDS, DeadEnd
+
+_ENVIRONMENT = {"PATH": "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOLDFAST_LOG_FORMAT": "text"}
+_UNSHARE = ["setpriv", "--pdeathsig=KILL", "unshare", "--net"]
+
+
+@dataclass
+class Answer:
+    code: int
+    output: str
+    errors: str
+
+    def __bool__(self) -> bool:
+        return self.code == 0
+
+    def __str__(self) -> str:
+        return (self.errors + self.output).strip()
+
+
+def _configure_network(process: int, *commands: str) -> None:
+    batch = ["nsenter", f"--target={process}", "--net", "ip", "-batch", "-"]
+    subprocess.run(batch, input="\n".join(commands), text=True, check=True, env=_ENVIRONMENT)
+
+
+class Rack:
+    """The switch, all machines, and a transcript of every command."""
+
+    def __init__(self, binary: Path, directory: Path) -> None:
+        self.binary = binary
+        self.directory = directory
+        self._machines: list[Machine] = []
+        self._began = time.monotonic()
+        self._addresses = 0
+        self.note(f"testing {binary}")
+        self.switch = subprocess.Popen([*_UNSHARE, "sh", "-c", "echo; exec sleep infinity"], stdout=subprocess.PIPE)
+        assert self.switch.stdout and self.switch.stdout.readline(), "cannot make a network namespace"
+        _configure_network(self.switch.pid, "link add switch up type bridge")
+
+    def new_address(self) -> str:
+        self._addresses += 1
+        return f"10.9.0.{self._addresses}"
+
+    def new_machine(self) -> "Machine":
+        """A machine with a new system and one empty disk. It is switched off."""
+        machine = Machine(self, f"node-{len(self._machines) + 1}")
+        self._machines.append(machine)
+        return machine
+
+    def note(self, text: str) -> None:
+        brief = re.sub(r"holdfast1_[\w-]+", "holdfast1_...", text)
+        with open(self.directory / "transcript.log", "a") as transcript:
+            print(f"[{time.monotonic() - self._began:5.1f}] {brief}", file=transcript)
+
+    def save_logs(self, target: Path) -> None:
+        shutil.rmtree(target, ignore_errors=True)
+        for machine in self._machines:
+            shutil.copytree(machine.directory / "log", target / machine.directory.name)
+        shutil.copy(self.directory / "transcript.log", target)
+
+    def close(self) -> None:
+        for machine in self._machines:
+            machine.switch_off()
+        self.switch.kill()
+        self.switch.wait()
+
+
+class Machine:
+    def __init__(self, rack: Rack, name: str) -> None:
+        self.name = name
+        self.address = rack.new_address()
+        self.directory = rack.directory / name
+        self.disks: list[str] = []
+        self._rack = rack
+        self._unshare: subprocess.Popen[bytes] | None = None
+        self._init = 0
+        self._disks_ever = 0
+        (self.directory / "log").mkdir(parents=True)
+        self.install_system()
+        self.add_disk()
+
+    def install_system(self) -> None:
+        """Replaces everything but the data disks."""
+        system = self.directory / "system"
+        shutil.rmtree(system, ignore_errors=True)
+        (system / "lib").mkdir(parents=True)
+        (system / "etc").mkdir()
+        files = {
+            "hostname": self.name,
+            "machine-id": uuid.uuid4().hex,
+            "passwd": "root:x:0:0::/run:/bin/sh\nholdfast:x:900:900::/:/bin/false",
+            "group": "root:x:0:\nholdfast:x:900:",
+        }
+        for name, text in files.items():
+            (system / "etc" / name).write_text(f"{text}\n")
+        shutil.copy("/etc/ld.so.cache", system / "etc")
+
+    def copy_from(self, original: "Machine") -> None:
+        """Takes all that a clone of a virtual machine would, also the machine id. Only the name and address differ."""
+        self.destroy()
+        sources = [original.directory / part for part in ("system", "disks")]
+        subprocess.run(["cp", "-a", "--sparse=always", *sources, self.directory], check=True)
+        (self.directory / "system/etc/hostname").write_text(f"{self.name}\n")
+        self.disks = list(original.disks)
+        self._disks_ever = original._disks_ever
+
+    def _outside(self, disk: str) -> Path:
+        return self.directory / "disks" / Path(disk).name
+
+    def add_disk(self) -> None:
+        self._disks_ever += 1
+        self.disks.append(f"/srv/disk{self._disks_ever}")
+        self._outside(self.disks[-1]).mkdir(parents=True)
+
+    def empty_disk(self, disk: str) -> None:
+        shutil.rmtree(self._outside(disk))
+        self._outside(disk).mkdir()
+
+    def destroy(self) -> None:
+        self.switch_off()
+        for part in ("system", "disks"):
+            shutil.rmtree(self.directory / part)
+
+    def is_on(self) -> bool:
+        return self._unshare is not None
+
+    def switch_on(self) -> None:
+        namespaces = [*_UNSHARE, "--mount", "--uts", "--pid", "--kill-child"]
+        init = [sys.executable, "-IS", str(Path(__file__).resolve().with_name("init.py")), str(self._rack.binary)]
+        with open(self.directory / "log/init.log", "ab") as log:
+            unshare = subprocess.Popen(
+                [*namespaces, *init],
+                cwd=self.directory,
+                env=_ENVIRONMENT,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                process_group=0,
+            )
+        assert unshare.stdin and unshare.stdout
+        announced = unshare.stdout.readline()
+        assert announced, f"{self.name} does not boot: {Path(log.name).read_text()}"
+        self._init = int(announced)
+        self._unshare = unshare
+        cable = f"link add {self.name} up master switch type veth peer name eth0 netns {self._init}"
+        _configure_network(self._rack.switch.pid, cable)
+        # The same address keeps its hardware address, so that no neighbour has a stale one.
+        hardware = "02:00:" + ":".join(f"{int(part):02x}" for part in self.address.split("."))
+        links = ["link set lo up", f"link set eth0 address {hardware} up"]
+        _configure_network(self._init, *links, f"address add {self.address}/24 dev eth0")
+        unshare.stdin.close()
+
+    def switch_off(self) -> None:
+        """Pulls the cable first, so that the other machines get no sign of the end."""
+        if self._unshare:
+            if self._rack.switch.poll() is None:
+                _configure_network(self._rack.switch.pid, f"link delete {self.name}")
+            os.kill(self._init, signal.SIGKILL)
+            self._unshare.wait()
+            self._unshare = None
+
+    def start(self, words: list[str]) -> subprocess.Popen[str]:
+        assert self._unshare, f"{self.name} is switched off"
+        return subprocess.Popen(
+            ["nsenter", f"--target={self._init}", "--net", "--mount", "--uts", "--pid", *words],
+            env=_ENVIRONMENT,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            process_group=0,
+        )
+
+    def ask(self, words: list[str], seconds: float = PATIENCE_SECONDS) -> Answer:
+        """Runs a command as root, and kills it after `seconds`."""
+        process = self.start(["timeout", "--foreground", "--signal=KILL", f"{seconds:.3f}", *words])
+        output, errors = process.communicate()
+        return Answer(process.returncode, output, errors)
+
+    def run(self, words: list[str]) -> Answer:
+        """Runs a command that must end by itself, and records it."""
+        self._rack.note(f"{self.name}# {shlex.join(words)}")
+        answer = self.ask(words)
+        self._rack.note(f"exit status {answer.code}\n{answer}".strip())
+        if answer.code == 128 + signal.SIGKILL:
+            raise DeadEnd(f"`{shlex.join(words[:3])}` does not end on {self.name}\n{answer}")
+        return answer
+
+    def interrupt(self, words: list[str], seconds: float) -> Answer:
+        self._rack.note(f"{self.name}# {shlex.join(words)}    # killed after {seconds:.2f} s")
+        answer = self.ask(words, seconds)
+        self._rack.note(f"exit status {answer.code}\n{answer}".strip())
+        return answer
