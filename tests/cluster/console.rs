@@ -152,7 +152,7 @@ fn the_page_works_with_a_keyboard_and_in_a_narrow_window(console: &mut Console) 
     ] {
         console.open(view);
         console.shows(selector, &[]);
-        console.holds("document.documentElement.scrollWidth <= innerWidth");
+        console.holds("document.getElementById('page').scrollWidth <= innerWidth");
     }
     until("Tab to reach the map", LIMIT, || {
         console.browser.press("Tab")?;

@@ -27,6 +27,12 @@ const REQUESTS: [&str; 8] = [
     "undrain-node?node=1",
 ];
 
+/// Whether the middle of a notice is in the window, with no part of the view behind it.
+const NOTHING_IS_BEHIND_THE_NOTICE: &str = "(({ x, y, width, height }) => {
+    const stack = document.elementsFromPoint(x + width / 2, y + height / 2);
+    return stack.length > 0 && !stack.some((element) => element.closest('main'));
+})(document.querySelector('.notice').getBoundingClientRect())";
+
 /// Three nodes for two replicas, and a volume `db` with 2 MiB of data.
 fn start_cluster() -> Cluster {
     let options = Options { metadata: 1, storage: 3, replicas: 2, groups: Some(8), ..Options::default() };
@@ -177,6 +183,7 @@ fn a_backup_shows_that_it_runs_and_its_outcome(console: &mut Console, cluster: &
         console.shows("#notices", &["running"]);
         std::fs::write(&pipe, secret).expect("written");
         console.shows("#notices", &[state, outcome]);
+        console.holds(NOTHING_IS_BEHIND_THE_NOTICE);
         console.click(".notice .close");
     }
     console.shows(".facts", &["Last backup\n", " ago"]);
@@ -194,6 +201,7 @@ fn the_list_shows_how_each_volume_is_protected(console: &mut Console, cluster: &
     cluster.admin(&["standby", "create", "spare", "--from", plain, "--source", "trial"]).expect("created");
     let rules = ["--snapshots", "hourly=24", "--backups", "daily=7", "--to", plain];
     cluster.admin(&[&["volume", "create", "logs"], &rules[..]].concat()).expect("created");
+    cluster.admin(&["volume", "limit", "logs", "--write-rate", "10MiB/s", "--change-rate", "500/s"]).expect("limited");
     console.open("volumes");
     for (volume, column, wanted) in [
         ("logs", "Health", "healthy"),
@@ -201,6 +209,8 @@ fn the_list_shows_how_each_volume_is_protected(console: &mut Console, cluster: &
         ("logs", "Schedules", "snapshots hourly=24"),
         ("logs", "Schedules", "backups daily=7"),
         ("logs", "Last backup", " ago"),
+        ("logs", "Rate limits", "writes 10 MiB/s\nchanges 500/s"),
+        ("trial", "Rate limits", "none"),
         ("trial", "Snapshots", "1"),
         ("trial", "Last backup", " ago"),
         ("trial", "Schedules", "none"),
@@ -213,6 +223,7 @@ fn the_list_shows_how_each_volume_is_protected(console: &mut Console, cluster: &
     console.holds(&format!(r"/^\d+ (s|min)\b/.test({lag}.innerText)"));
     console.click("#panel-volumes td a[href*=logs]");
     console.shows("#panel-schedules", &["daily=7", plain, "waiting"]);
+    console.shows(".facts", &["Rate limits\nwrites 10 MiB/s"]);
     console.open("volumes?name=spare");
     console.shows(".facts", &["follows trial"]);
 }
@@ -221,6 +232,7 @@ fn a_node_is_drained_and_put_back(console: &mut Console, cluster: &Cluster) {
     let place = |node: usize| admin(cluster, &["storage", "list"])["storage"][node - 1]["place"].take();
     let row = "#panel-storage tbody tr:nth-child(3)";
     console.open("nodes");
+    console.shows(&format!("{row} [data-title=Pool]"), &["default"]);
     is_refused(console, "drain-node?node=3&confirm=storage-2", 400, "Type the name");
     assert_eq!(place(3), "in");
     begin(console, row, "drain-node");

@@ -57,7 +57,9 @@ export function notices() {
       h("p.muted", {}, isUnknown ? sentence(feed.reason) : outcome(job)),
     );
   };
-  return [...followed.values()].filter((one) => !one.isClosed && !hasExpired(one)).map(notice);
+  // The newest comes first, because older ones may fill the row.
+  const shown = [...followed.values()].filter((one) => !one.isClosed && !hasExpired(one));
+  return shown.toReversed().map(notice);
 }
 
 /** The actions on one volume, or on anything. It is left out while there are none. */

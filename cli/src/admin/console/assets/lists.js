@@ -20,15 +20,15 @@ export function mountsView() {
   const columns = [
     { title: "Session", key: (session) => session.id, cell: (session) => session.id },
     names("Volume", (session) => session.volume),
-    names("Host", (session) => session.host),
+    names("Host", ({ host, host_address: address }) => (address ? `${host} (${address})` : host)),
     names("Mount point", (session) => session.mount_point),
     names("Instance", instance),
     numbers("Process", (session) => session.pid, String),
     numbers("Open for", (session) => session.open_seconds, duration),
     { title: "State", key: (session) => session.state, cell: sessionState },
   ];
-  const text = ({ id, volume, host, mount_point, instance, state }) =>
-    [id, volume, host, mount_point, instance, state].join(" ");
+  const text = ({ id, volume, host, host_address, mount_point, instance, state }) =>
+    [id, volume, host, host_address, mount_point, instance, state].join(" ");
   const only = setting("volume");
   const body = (all) => listing("mounts", columns, only ? all.filter(({ volume }) => volume === only) : all, text);
   const controls = h(

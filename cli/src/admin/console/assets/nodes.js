@@ -1,7 +1,7 @@
 // The tables of metadata servers, storage nodes and disks.
 
 import { obstacleNote } from "./dialog.js";
-import { h } from "./dom.js";
+import { h, name } from "./dom.js";
 import { UNKNOWN, bytes, count } from "./format.js";
 import { drainButton, undrainButton } from "./forms.js";
 import { badge, bar, empty, filterBox, listing, panel, table } from "./widgets.js";
@@ -40,7 +40,16 @@ const usage = (node) => {
 };
 
 const NODE = { title: "Node", cell: (node) => node.id, key: (node) => node.id };
-const ADDRESS = { title: "Address", cell: (server) => server.address, key: (server) => server.address };
+/** Only the hosts that `holdfast host` has set up have names. */
+const host = (server) => (server.host ? name(server.host) : server.address);
+const BRIEF_HOST = { title: "Host", cell: (server) => h("span", { title: server.address }, host(server)) };
+const HOST = {
+  title: "Host",
+  cell: (server) => [host(server), server.host && h("div.muted", {}, server.address)],
+  key: host,
+};
+const pools = (node) => [...new Set(node.disks.map((disk) => name(disk.pool)))];
+const POOL = { title: "Pool", cell: (node) => pools(node).join(", ") || UNKNOWN, key: (node) => pools(node).join() };
 const STATE = { title: "State", cell: nodeState, key: (node) => node.state };
 const USED = { title: "Used", cell: usage };
 const groups = (title, field) => ({
@@ -61,8 +70,9 @@ export function briefNodesPanel(status) {
   const body = (nodes) => {
     if (nodes.length === 0) return empty("No storage node has joined yet.");
     const first = [...nodes.filter(needsAttention), ...nodes.filter((node) => !needsAttention(node))];
+    const columns = [NODE, BRIEF_HOST, POOL, STATE, groups("In sync", "in_sync_of"), USED];
     return [
-      table("storage nodes", [NODE, ADDRESS, STATE, groups("In sync", "in_sync_of"), USED], first.slice(0, BRIEF_ROWS)),
+      table("storage nodes", columns, first.slice(0, BRIEF_ROWS)),
       nodes.length > BRIEF_ROWS && h("p.note", {}, `${count(nodes.length - BRIEF_ROWS)} more are not shown.`),
     ];
   };
@@ -79,7 +89,8 @@ export function nodesView(status) {
   const labels = (node) => node.labels.map((label) => label.join("=")).join(", ");
   const storage = [
     NODE,
-    ADDRESS,
+    HOST,
+    POOL,
     STATE,
     { title: "Labels", cell: (node) => labels(node) || UNKNOWN, key: labels },
     groups("Primary of", "primary_of"),
@@ -97,12 +108,14 @@ export function nodesView(status) {
     },
     { title: "Actions", actions: true, cell: nodeAction },
   ];
-  const text = (node) =>
-    [node.id, node.address, node.state, node.place, labels(node), ...node.disks.map((disk) => disk.state)].join(" ");
+  const text = (node) => {
+    const disks = node.disks.flatMap((disk) => [disk.pool, disk.state]);
+    return [node.id, node.host, node.address, node.state, node.place, labels(node), ...disks].join(" ");
+  };
   const role = (server) => (server.leads.length > 0 ? `leads shard ${server.leads.join(" and ")}` : "follower");
   const metadata = [
     { title: "Server", cell: (server) => server.id },
-    ADDRESS,
+    HOST,
     {
       title: "State",
       cell: (server) => [state(server.state), server.place !== "voter" && badge("busy", server.place)],
@@ -129,5 +142,6 @@ function diskLine(node, disk) {
     : disk.state === "failed"
       ? state(disk.state)
       : badge("plain", "unknown");
-  return h("li", {}, `disk ${disk.id} `, space, slow && h("div.muted", {}, state("slow"), slow));
+  const pool = pools(node).length > 1 ? ` (${name(disk.pool)})` : "";
+  return h("li", {}, `disk ${disk.id}${pool} `, space, slow && h("div.muted", {}, state("slow"), slow));
 }

@@ -3,7 +3,7 @@
 import { isOffered, obstacleNote } from "./dialog.js";
 import { h, name } from "./dom.js";
 import { read } from "./feeds.js";
-import { UNKNOWN, ago, bytes, count, duration, time } from "./format.js";
+import { UNKNOWN, ago, byteRate, bytes, count, duration, rate, time } from "./format.js";
 import * as forms from "./forms.js";
 import { finding } from "./health.js";
 import { isBackingUp, jobsPanel } from "./jobs.js";
@@ -28,6 +28,24 @@ function replicas({ replicas_in_sync: present, replicas_wanted: wanted }) {
 function limit(used, most, format) {
   if (most === null) return muted("none");
   return used === null ? format(most) : [bar(used, most), ` of ${format(most)}`];
+}
+
+/** The rate limits that are set, as text. */
+function rateLimits({ rates }) {
+  const all = [
+    ["writes", rates?.write_rate, byteRate],
+    ["reads", rates?.read_rate, byteRate],
+    ["requests", rates?.request_rate, rate],
+    ["changes", rates?.change_rate, rate],
+  ];
+  return all.filter(([, most]) => most).map(([what, most, format]) => `${what} ${format(most)}`);
+}
+
+function rateLines(volume) {
+  // The console's credential may not read the labels that hold them.
+  if (volume.rates === null) return muted("unknown");
+  const lines = rateLimits(volume).map((text) => h("div", {}, text));
+  return lines.length === 0 ? muted("none") : lines;
 }
 
 function lastBackup(volume) {
@@ -63,6 +81,7 @@ function allVolumes() {
     { title: "Replicas", key: (volume) => volume.replicas_in_sync, cell: replicas },
     numbers("Used", (volume) => volume.bytes_used, bytes),
     { title: "Size limit", key: share, cell: (volume) => limit(volume.bytes_used, volume.bytes_limit, bytes) },
+    { title: "Rate limits", key: (volume) => rateLimits(volume).length, cell: rateLines },
     { ...numbers("Mounts", (volume) => volume.sessions), cell: mounts },
     numbers("Snapshots", (volume) => volume.snapshots),
     { title: "Schedules", wide: true, key: (volume) => volume.schedule.length, cell: schedules },
@@ -126,6 +145,7 @@ function facts(volume) {
   const share = (used, most, format) => (most === null ? "no limit" : limit(used, most, format));
   const source = standby && `follows ${name(standby.source)} at ${name(standby.target)}`;
   const newest = volume.last_snapshot_at && `newest ${ago(volume.last_snapshot_at)}`;
+  const burst = rateLimits(volume).length > 0 && `burst ${count(volume.rates.burst_seconds)} s`;
   return h(
     "dl.facts",
     {},
@@ -137,6 +157,8 @@ function facts(volume) {
     fact("Last backup", lastBackup(volume), at(volume.last_backup_at)),
     fact("Standby lag", lag(volume), source ?? "not a standby"),
     fact("Mounts", mounts(volume), h("a", { href: linkTo("holders", { volume: volume.name }) }, "Show locks")),
+    fact("Pool", name(volume.pool ?? "default")),
+    fact("Rate limits", rateLines(volume), burst),
   );
 }
 
