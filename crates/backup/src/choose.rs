@@ -101,6 +101,7 @@ impl Listing {
         for history in self.histories() {
             held.extend(history.holds().iter().map(|hold| hold.kept.backup));
             held.extend(history.witnesses().iter().map(|backup| backup.id));
+            held.extend(history.awaiting_hold().map(|backup| backup.id));
         }
         expired.iter().copied().filter(|id| !held.contains(id)).collect()
     }

@@ -62,7 +62,7 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
     let history = listing.history(origin.key());
     let mut descent = Descent::of(&new.backup.labels);
     let tips = history.other_tips(&new.backup);
-    // Restored metadata knows nothing of a later loss, whose zeros are still in the files.
+    // The restore may not have learned of a later loss from the storage nodes. Its zeros are still in the files.
     if branch.cause == Cause::MetadataRestore
         && tips.iter().any(|tip| history.has_loss_since(tip.origin.taken) && descent.continues(history.position(tip)))
     {
@@ -79,7 +79,8 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
     inherit(&mut descent);
     for tip in tips.into_iter().rev() {
         let position = history.position(tip);
-        if new.backup.is_partial() || descent.continues(position) {
+        let vouched_for = history.vouched_for(tip);
+        if new.backup.is_partial() || descent.continues(position) || descent.continues(vouched_for) {
             continue;
         }
         // A metadata restore does not take back the bytes of the files that it keeps. So if it is the only break in
@@ -93,7 +94,7 @@ pub async fn complete(bucket: &Bucket, reader: &Arc<Reader>, listing: &Listing, 
         let written_since = (keeps_bytes && tip.origin.family == origin.family).then_some(branch.began.time);
         match async { contains(reader, new, &bucket.manifest(tip.id).await?, written_since).await }.await {
             Ok(true) => {
-                descent.add(position);
+                descent.add(vouched_for);
                 inherit(&mut descent);
             }
             Ok(false) | Err(Error::NoBackup(_) | Error::Damaged(_)) => {}

@@ -80,6 +80,20 @@ impl<'a> Line<'a> {
         let unconfirmed = self.complete().next_back().filter(|backup| backup.is_unconfirmed);
         self.complete().rfind(|backup| !backup.is_unconfirmed).into_iter().chain(unconfirmed)
     }
+
+    /// The backups after the last complete one that may be the only copy of some files: the last partial one, and each
+    /// of a snapshot that has been through a loss of data. Any of those may have zeros where another has the data.
+    fn doubtful(&self) -> impl Iterator<Item = &'a Backup> {
+        let complete = self.tips().find(|tip| !tip.is_unconfirmed).map(|tip| tip.origin.order());
+        let last_partial = self.backups.iter().rfind(|backup| backup.is_partial()).map(|backup| backup.id);
+        let later = self.backups.iter().copied().filter(move |backup| Some(backup.origin.order()) > complete);
+        later.filter(move |backup| !backup.is_faithful() && (!backup.is_partial() || Some(backup.id) == last_partial))
+    }
+
+    /// The backups that a break after this branch puts at stake.
+    fn at_stake(&self) -> impl Iterator<Item = &'a Backup> {
+        self.tips().chain(self.doubtful())
+    }
 }
 
 /// Whether `later` is later by its time but not by its id, and no recorded branch rules out a metadata restore between.
@@ -144,8 +158,15 @@ impl<'a> History<'a> {
         backup.origin.position(id_of(self.branch_of(backup)))
     }
 
+    /// The state that is continued by having all files of a backup. One that may lack data says nothing about the
+    /// earlier states of its branch, so it counts as a branch of its own.
+    pub fn vouched_for(&self, backup: &Backup) -> Position {
+        if backup.is_faithful() { self.position(backup) } else { backup.origin.position(backup.id.0) }
+    }
+
     fn continues(&self, heir: &Backup, old: &Backup) -> bool {
-        Descent::of(&heir.labels).continues(self.position(old))
+        let descent = Descent::of(&heir.labels);
+        descent.continues(self.position(old)) || descent.continues(self.vouched_for(old))
     }
 
     fn is_accepted(&self, backup: &Backup) -> bool {
@@ -162,10 +183,10 @@ impl<'a> History<'a> {
         self.backups().rfind(|backup| backup.is_faithful())
     }
 
-    /// The last complete backups of all branches but that of `own`, unless the operator has given them up.
+    /// The last backups of all branches but that of `own`, unless the operator has given them up.
     pub fn other_tips(&self, own: &Backup) -> Vec<&'a Backup> {
         let others = self.lines.iter().filter(|line| line.branch != self.branch_of(own));
-        others.flat_map(Line::tips).filter(|tip| !self.is_accepted(tip)).collect()
+        others.flat_map(Line::at_stake).filter(|tip| !self.is_accepted(tip)).collect()
     }
 
     /// Whether data was given up after a backup, on any branch. A metadata restore can make the volume forget that.
@@ -188,6 +209,11 @@ impl<'a> History<'a> {
         witnesses
     }
 
+    /// The backups of the last branch that will be held once the volume's present branch has a backup too.
+    pub fn awaiting_hold(&self) -> impl Iterator<Item = &'a Backup> {
+        self.lines.last().into_iter().flat_map(Line::doubtful).filter(|backup| backup.has_been_through_loss())
+    }
+
     /// The backups that no rule may remove, oldest branch first.
     pub fn holds(&self) -> Vec<Hold> {
         let Some(newest) = self.backups().next_back() else { return Vec::new() };
@@ -197,7 +223,7 @@ impl<'a> History<'a> {
             if let later @ [next, ..] = &self.lines[at + 1..] {
                 let heirs = || later.iter().flat_map(Line::complete).filter(|heir| !heir.is_unconfirmed);
                 let is_continued = |tip: &Backup| heirs().any(|heir| self.continues(heir, tip));
-                let open = line.tips().filter(|tip| !self.is_accepted(tip) && !is_continued(tip));
+                let open = line.at_stake().filter(|tip| !self.is_accepted(tip) && !is_continued(tip));
                 kept.extend(open.map(|tip| (tip, next.branch.map(|branch| branch.cause))));
             }
             let tips: Vec<BackupId> = kept.iter().map(|(tip, _)| tip.id).collect();

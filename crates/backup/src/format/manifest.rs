@@ -104,7 +104,12 @@ impl Backup {
 
     /// Whether it may take an older backup's place. A snapshot that has been through a loss of data may have zeros.
     pub(crate) fn is_faithful(&self) -> bool {
-        !self.is_partial() && self.labels.get(PAST_LABEL).is_none_or(|cause| cause.parse() != Ok(Cause::DataLoss))
+        !self.is_partial() && !self.has_been_through_loss()
+    }
+
+    /// Whether data was given up between its snapshot and itself.
+    pub(crate) fn has_been_through_loss(&self) -> bool {
+        self.labels.get(PAST_LABEL).is_some_and(|cause| cause.parse() == Ok(Cause::DataLoss))
     }
 
     /// Whether it records its branch.

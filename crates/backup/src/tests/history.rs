@@ -245,6 +245,41 @@ async fn zeros_in_place_of_lost_data_displace_nothing_and_the_right_data_ends_th
 }
 
 #[tokio::test]
+async fn snapshots_that_are_backed_up_after_a_loss_are_held() {
+    let mut site = Site::new().await;
+    let snapshots = [1, 2].map(|serial| {
+        site.leap(serial, serial as i64);
+        site.origin.clone()
+    });
+    site.start(Cause::DataLoss, None);
+    let good = site.back_up_snapshot(&snapshots[0]).await;
+    site.overwrite(&[0; 4]);
+    let zeros = site.back_up_snapshot(&snapshots[1]).await;
+    assert_eq!(site.pruned().await, [good.id, zeros.id]);
+    let newest = site.back_up().await;
+    assert_eq!(site.pruned().await, [good.id, newest.id], "the volume has all that the second snapshot has");
+    assert_eq!(site.listing().await.holds()[0].kept.backup, good.id);
+    site.accept().await;
+    assert_eq!(site.pruned().await, [newest.id]);
+}
+
+#[tokio::test]
+async fn a_partial_backup_is_held_if_a_break_has_lost_its_sound_files() {
+    let mut site = Site::new().await;
+    site.back_up().await;
+    let saved = site.clone();
+    site.files.change(TABLE).is_damaged = true;
+    site.back_up().await;
+    site.files.file("later", b"only here");
+    let partial = site.back_up().await;
+    let mut site = saved.restored(1000, 100, true);
+    let newest = site.back_up().await;
+    assert_eq!(site.pruned().await, [partial.id, newest.id]);
+    site.accept().await;
+    assert_eq!(site.pruned().await, [newest.id]);
+}
+
+#[tokio::test]
 async fn a_metadata_restore_does_not_hide_a_loss_of_data() {
     let mut site = Site::new().await;
     let good = site.back_up().await;
