@@ -1,5 +1,6 @@
 //! Data that an operator gives up reads as an error wherever it is used, until it is replaced or zeros are accepted.
 
+use crate::restored_data::restore;
 use anyhow::ensure;
 use holdfast_tests::cluster::free_address;
 use holdfast_tests::command::{quote, shell};
@@ -169,4 +170,34 @@ fn a_standby_fetches_lost_data_again_without_a_new_backup() {
     lab.run("standby wait copy");
     lab.run("standby promote copy");
     assert_eq!(look(&mut lab, "copy", "a holes"), "xxy 00x");
+}
+
+#[test]
+fn a_restore_of_older_metadata_does_not_hide_the_loss() {
+    if !can_mount("given_up::a_restore_of_older_metadata_does_not_hide_the_loss", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    let [url, saved] = ["backups", "saved"].map(|name| lab.folder().join(name).display().to_string());
+    lab.within("main", &format!("{PUT} put a 0 2"));
+    let good = lab.json(&format!("backup create main {url}"))["id"].clone();
+    lab.run("volume create other");
+    lab.within("other", &format!("{PUT} for name in a b c d; do put $name 0 1; done"));
+    lab.run(&format!("metadata backup {saved}"));
+    // The loss marks nothing of these files, so some of their groups stay empty.
+    lab.within("other", "rm a b c d");
+    let is_purged = || {
+        let (report, _) = lab.admin_json(&["fsck", "--json"], LIMIT)?;
+        ensure!(report["chunks"] == 1, "{report}");
+        Ok(())
+    };
+    until("the purge", LIMIT, is_purged).expect("in time");
+    lose_disk(&mut lab, 1);
+    give_up(&lab);
+    lab.run("volume accept-zeros main");
+
+    restore(&mut lab, &saved);
+    lab.run(&format!("backup create main {url}"));
+    let held = lab.json(&format!("backup prune {url} --keep-last 1"))["held"][0].clone();
+    assert_eq!((held, look(&mut lab, "other", "a b c d")), (good, "E E E E".into()));
 }

@@ -110,6 +110,47 @@ fn a_metadata_restore_that_loses_files_waits_for_the_operator_and_a_failback_fin
 }
 
 #[test]
+fn content_that_one_restore_has_dropped_is_still_lost_after_the_next() {
+    if !can_mount("history::content_that_one_restore_has_dropped_is_still_lost_after_the_next", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    let [url, saved] = ["backups", "saved"].map(|name| lab.folder().join(name).display().to_string());
+    lab.within("main", "touch log");
+    lab.run(&format!("metadata backup {saved}"));
+    lab.within("main", "echo draft > log; sync log; echo precious > log");
+    let good = lab.json(&format!("backup create main {url}"))["id"].clone();
+    for _ in 0..2 {
+        restore(&mut lab, &saved);
+        lab.within("main", "echo more >> log");
+        lab.run(&format!("backup create main {url}"));
+        assert_eq!(lab.json(&format!("backup prune {url} --keep-last 1"))["held"][0], good);
+    }
+}
+
+#[test]
+fn the_restore_of_metadata_without_volumes_holds_the_last_metadata_backup() {
+    let mut lab = Lab::start(1, 1);
+    let [url, saved] = ["backups", "saved"].map(|name| lab.folder().join(name).display().to_string());
+    let await_backups = |lab: &Lab, count: usize| {
+        lab.run(&format!("schedule metadata daily=1 --to {url}"));
+        wait("a backup of the metadata", || {
+            let (listed, _) = lab.admin_json(&["backup", "list", &url, "--json"], LIMIT)?;
+            ensure!(listed.as_array().map(Vec::len) == Some(count), "{listed}");
+            Ok(listed)
+        })
+    };
+    lab.run("volume delete main --now");
+    lab.run(&format!("metadata backup {saved}"));
+    lab.run("volume create precious");
+    let right = await_backups(&lab, 1)[0]["id"].clone();
+    restore(&mut lab, &saved);
+    lab.run("ca import");
+    await_backups(&lab, 2);
+    assert_eq!(lab.json(&format!("backup prune {url} --keep-last 1"))["held"], json!([right]));
+}
+
+#[test]
 fn a_standby_whose_backup_is_pruned_keeps_what_it_has_written() {
     if !can_mount("history::a_standby_whose_backup_is_pruned_keeps_what_it_has_written", &[]) {
         return;

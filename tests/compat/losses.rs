@@ -1,8 +1,9 @@
 //! The messages about given-up data and abandoned shards. Storage nodes also store the map.
 
 use crate::{Fixtures, samples};
-use holdfast_types::{DiskId, Epoch, GroupId, ServerId, ShardId, Term, VolumeId};
+use holdfast_types::{DiskId, Epoch, GroupId, LogIndex, ServerId, SetId, ShardId, Term, Timestamp, VolumeId};
 use holdfast_wire::admin::AdminRequest;
+use holdfast_wire::branches::Breaks;
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::compat::result_for;
@@ -13,6 +14,15 @@ use holdfast_wire::metadata::{Request, Response};
 
 fn unmarked_map() -> ClusterMap {
     ClusterMap { unmarked: [(ShardId(2), GroupId(5))].into(), ..ClusterMap::default() }
+}
+
+fn map_with_breaks() -> ClusterMap {
+    let breaks = Breaks {
+        given_up: [(SetId::DEFAULT, LogIndex(6))].into(),
+        replaced: [(VolumeId(4), LogIndex(7))].into(),
+        restored: Some(Timestamp { seconds: 8, nanos: 9 }),
+    };
+    ClusterMap { breaks, ..ClusterMap::default() }
 }
 
 #[test]
@@ -31,14 +41,17 @@ fn messages_about_losses_keep_their_encoding() {
     fixtures.check("requests", &requests.map(samples::envelope));
     fixtures.check("admin", &AdminRequest::ListGivenUp { after: Some((DiskId(2), GroupId(5), chunk)) });
     fixtures.check("map", &unmarked_map());
+    fixtures.check("map-breaks", &map_with_breaks());
     fixtures.finish();
 }
 
 #[test]
-fn earlier_releases_get_a_map_without_the_unmarked_groups() {
+fn earlier_releases_get_a_map_without_the_unmarked_groups_and_the_breaks() {
     let answer = |map: ClusterMap| Ok(Response::Map(MapUpdate::Full(map.into())));
     for release in [Build::RELEASE_0_1, Build::RELEASE_0_2, Build::RELEASE_0_3] {
-        assert_eq!(result_for(&release, &answer(unmarked_map())), Some(answer(ClusterMap::default())));
+        for map in [unmarked_map(), map_with_breaks()] {
+            assert_eq!(result_for(&release, &answer(map)), Some(answer(ClusterMap::default())));
+        }
     }
     assert_eq!(result_for(&Build::THIS, &answer(unmarked_map())), None);
 }

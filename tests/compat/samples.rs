@@ -137,6 +137,7 @@ pub fn map() -> ClusterMap {
         added: None,
         holders: [].into(),
         unmarked: [].into(),
+        breaks: Default::default(),
     }
 }
 

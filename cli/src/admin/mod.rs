@@ -21,6 +21,7 @@ mod in_pods;
 mod last_backup;
 mod lost;
 mod metadata;
+mod mounted;
 mod moves;
 mod names;
 mod output;
@@ -45,7 +46,7 @@ mod volume_backup;
 mod zeros;
 
 pub use backup::write_metadata;
-pub use common::labelled_volumes;
+pub use common::{ask_map, labelled_volumes};
 pub use confirm::Prompt;
 
 use crate::args::{Admin, AdminCommand, CLUSTER_DEFAULT, MetadataCommand};

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use holdfast_backup::{Control, Origin, Repository, branch_labels, temporary_directory};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::{FileName, Timestamp, VolumeId};
-use holdfast_wire::branches::{Branch, Branches, Cause, FIRST_BRANCH};
+use holdfast_wire::branches::{Branch, Branches, Cause, FIRST_BRANCH, Moment};
 use holdfast_wire::namespace::Labels;
 
 /// The id and the name that stand for the metadata.
@@ -33,9 +33,15 @@ pub async fn back_up(
     Ok(())
 }
 
-/// The metadata's branch, which its last restore has started in every volume. If the operator has restored the wrong
-/// backup, the schedule must not prune the right one.
+/// The metadata's branch, which its last restore has started. If the operator has restored the wrong backup,
+/// the schedule must not prune the right one.
 async fn last_restore(cluster: &Cluster) -> Result<Option<Branch>> {
+    if let Some(time) = crate::admin::ask_map(cluster).await?.breaks.restored {
+        let id = (time.as_nanos() as u64).max(FIRST_BRANCH + 1);
+        let began = Moment { serial: VOLUME, time };
+        return Ok(Some(Branch { id, parent: FIRST_BRANCH, cause: Cause::MetadataRestore, began, intact_until: None }));
+    }
+    // Below feature level 4, only the volumes record a restore.
     let volumes = crate::admin::labelled_volumes(cluster).await?;
     let branches = volumes.iter().flat_map(|volume| Branches::of(&volume.labels).0);
     let last =

@@ -11,8 +11,10 @@
 
 use crate::namespace::Labels;
 use holdfast_types::prng::mix;
-use holdfast_types::{ClusterId, LogIndex, Timestamp, VolumeId};
+use holdfast_types::{ClusterId, LogIndex, SetId, Timestamp, VolumeId};
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -128,6 +130,27 @@ impl Branches {
     /// The branches that lead to one of the volume's snapshots, and those that began later.
     pub fn split_at(&self, serial: VolumeId) -> (&[Branch], &[Branch]) {
         self.0.split_at(self.0.partition_point(|branch| branch.began.serial < serial))
+    }
+}
+
+/// The last breaks in a cluster's history, each at its index of shard 0's log. Feature level 4.
+///
+/// A metadata restore takes the volumes' labels back, but not their data. So the map carries this record to the storage
+/// nodes, where a restore finds the breaks that its backup does not know.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Breaks {
+    /// The sets of groups in which the operator has given up chunks.
+    pub given_up: BTreeMap<SetId, LogIndex>,
+    /// The volumes whose files a follower has replaced, or in which a metadata restore has lost data.
+    pub replaced: BTreeMap<VolumeId, LogIndex>,
+    /// When the metadata was last restored.
+    pub restored: Option<Timestamp>,
+}
+
+impl Breaks {
+    /// Whether it records no break.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
     }
 }
 

@@ -32,15 +32,21 @@ pub fn request_for(server: &Build, request: Request) -> Request {
 /// Converts a result to a form that `caller` can decode and act on. `None` if it needs no conversion.
 pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> Option<Result<Response, MetadataError>> {
     if let Ok(Response::Map(MapUpdate::Full(map))) = result
-        && !map.unmarked.is_empty()
-        && !caller.speaks(Level::V4)
+        && let Some(known) = without_losses(caller, map)
     {
-        // The storage nodes make its requests wait.
-        let known = Ok(Response::Map(MapUpdate::Full(ClusterMap { unmarked: [].into(), ..(**map).clone() }.into())));
+        let known = Ok(Response::Map(MapUpdate::Full(known.into())));
         return result_for(caller, &known).or(Some(known));
     }
     let first = result.as_ref().ok().filter(|_| !caller.speaks(Level::V3)).and_then(with_one_shard);
     for_level(caller, first.as_ref().unwrap_or(result)).or(first)
+}
+
+/// A map without the fields of level 4, if it has any and `caller` cannot decode them. Such a mount need not know the
+/// unmarked groups, because the storage nodes make its requests wait.
+pub fn without_losses(caller: &Build, map: &ClusterMap) -> Option<ClusterMap> {
+    let has_losses = !map.unmarked.is_empty() || !map.breaks.is_empty();
+    let known = || ClusterMap { unmarked: [].into(), breaks: Default::default(), ..map.clone() };
+    (has_losses && !caller.speaks(Level::V4)).then(known)
 }
 
 /// Converts a response for a release that knows only shard 1.

@@ -5,6 +5,7 @@
 //! * A view's epoch rises with every change.
 //! * A session id at or below `session_newest` that is not in `sessions` has ended permanently.
 
+use crate::branches::Breaks;
 use crate::level::Level;
 use crate::service_terms::ServiceTerms;
 use holdfast_types::{
@@ -162,6 +163,8 @@ pub struct ClusterMap {
     /// The groups that serve no mount of a shard yet, because it has still to [mark](crate::loss) what they have lost.
     /// Feature level 4.
     pub unmarked: BTreeSet<(ShardId, GroupId)>,
+    /// The breaks that a metadata restore must not forget. Feature level 4.
+    pub breaks: Breaks,
 }
 
 impl ClusterMap {
@@ -311,15 +314,18 @@ impl ClusterMap {
 const HAS_ADDED: u32 = 1 << 31;
 /// Likewise for `holders`, which come next.
 const HAS_HOLDERS: u32 = 1 << 30;
-/// Likewise for `unmarked`, which comes last.
+/// Likewise for `unmarked`, which follows those.
 const HAS_UNMARKED: u32 = 1 << 29;
+/// Likewise for `breaks`, which come last.
+const HAS_BREAKS: u32 = 1 << 28;
 
 impl Serialize for ClusterMap {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let flag = |flag: u32, is_set: bool| if is_set { flag } else { 0 };
         let flags = flag(HAS_ADDED, self.added.is_some())
             | flag(HAS_HOLDERS, !self.holders.is_empty())
-            | flag(HAS_UNMARKED, !self.unmarked.is_empty());
+            | flag(HAS_UNMARKED, !self.unmarked.is_empty())
+            | flag(HAS_BREAKS, !self.breaks.is_empty());
         let replicas = self.replicas | flags;
         let mut fields = serializer.serialize_tuple(2 + flags.count_ones() as usize)?;
         fields.serialize_element(&(self.version, self.feature_level, replicas, self.min_in_sync))?;
@@ -334,13 +340,16 @@ impl Serialize for ClusterMap {
         if !self.unmarked.is_empty() {
             fields.serialize_element(&self.unmarked)?;
         }
+        if !self.breaks.is_empty() {
+            fields.serialize_element(&self.breaks)?;
+        }
         fields.end()
     }
 }
 
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_tuple(5, MapVisitor)
+        deserializer.deserialize_tuple(6, MapVisitor)
     }
 }
 
@@ -367,10 +376,15 @@ impl<'de> Visitor<'de> for MapVisitor {
         } else {
             parts.next_element()?.ok_or_else(|| short(4))?
         };
+        let breaks = if flagged & HAS_BREAKS == 0 {
+            Breaks::default()
+        } else {
+            parts.next_element()?.ok_or_else(|| short(5))?
+        };
         Ok(ClusterMap {
             version,
             feature_level,
-            replicas: flagged & !(HAS_ADDED | HAS_HOLDERS | HAS_UNMARKED),
+            replicas: flagged & !(HAS_ADDED | HAS_HOLDERS | HAS_UNMARKED | HAS_BREAKS),
             min_in_sync,
             nodes,
             views,
@@ -382,6 +396,7 @@ impl<'de> Visitor<'de> for MapVisitor {
             added,
             holders,
             unmarked,
+            breaks,
         })
     }
 }

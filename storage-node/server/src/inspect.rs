@@ -6,6 +6,7 @@
 
 use crate::audit::Audit;
 use crate::chunk_store::Reader;
+use crate::compat;
 use crate::disk::Disk;
 use crate::families_file::FamiliesFile;
 use crate::map_file::MapFile;
@@ -110,7 +111,8 @@ impl Inspector {
                 self.runtime.spawn_blocking(move || {
                     let _turn = inspector.turn.lock();
                     if !respond.cancelled() {
-                        send(&inspector.answer(&request), respond);
+                        let answer = compat::answer_for(&respond.link().build(), inspector.answer(&request));
+                        send(&answer, respond);
                     }
                 });
             }

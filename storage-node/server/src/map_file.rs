@@ -111,15 +111,17 @@ impl MapFile {
     }
 }
 
-/// Hashes the views, homes, feature level, nodes and servers. Sessions change constantly, and are irrelevant once the
-/// metadata service is lost.
+/// Hashes the views, homes, feature level, nodes, servers and replaced volumes. Sessions change constantly, and are
+/// irrelevant once the metadata service is lost.
 fn sum(map: &ClusterMap) -> u64 {
     let epochs = map.groups().fold(0, |sum: u64, (_, view)| sum.wrapping_add(view.epoch.0));
     let homes = map.groups().flat_map(|(group, _)| map.homes_of(group));
     let homes = homes.fold(0, |sum: u64, (node, disk)| prng::mix(sum ^ node.0) ^ u64::from(disk.0));
     let nodes = map.nodes.keys().fold(homes, |sum, node| prng::mix(sum ^ node.0));
     let servers = map.servers.keys().fold(nodes, |sum, server| prng::mix(sum ^ server.0));
-    prng::mix(epochs) ^ prng::mix(servers ^ u64::from(map.feature_level))
+    // Every other break changes a view.
+    let replaced = map.breaks.replaced.values().fold(servers, |sum, index| prng::mix(sum ^ index.0));
+    prng::mix(epochs) ^ prng::mix(replaced ^ u64::from(map.feature_level))
 }
 
 fn read(path: &Path) -> Option<ClusterMap> {

@@ -30,6 +30,7 @@ impl Machine for Cluster {
         machine.shards = Shards::load(view)?;
         machine.moves = super::move_table::Moves::load(view)?;
         machine.unmarked = super::loss_table::Unmarked::load(view)?;
+        machine.breaks = super::loss_table::load_breaks(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;

@@ -3,10 +3,12 @@
 //! Invariant: from feature level 4, no request changes these labels. So a new branch need not raise their version.
 
 use super::Cluster;
+use super::deltas::Change;
 use crate::machine::Context;
+use crate::tables::loss;
 use crate::txn::Txn;
 use holdfast_types::{SetId, VolumeId};
-use holdfast_wire::branches::{BRANCHES_LABEL, Branches, Cause, DESCENT_LABEL, Descent, Moment};
+use holdfast_wire::branches::{BRANCHES_LABEL, Branches, Breaks, Cause, DESCENT_LABEL, Descent, Moment};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::standby::Point;
@@ -22,6 +24,7 @@ pub(super) fn split(cluster: &Cluster, labels: &Labels) -> (Labels, Labels) {
 pub(super) fn before_replacement(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, volume: VolumeId) {
     let began = now(cluster, context);
     relabel(cluster, txn, volume, |labels| Branches::start(labels, context.index, Cause::Replacement, began, None));
+    record(cluster, txn, context, |breaks| _ = breaks.replaced.insert(volume, context.index));
 }
 
 /// A standby goes on from its point as an ordinary volume.
@@ -55,6 +58,24 @@ pub(super) fn after_data_loss(cluster: &mut Cluster, txn: &mut Txn<'_>, context:
     for volume in affected.map(|entry| entry.record.id).collect::<Vec<_>>() {
         relabel(cluster, txn, volume, |labels| Branches::start(labels, context.index, Cause::DataLoss, began, None));
     }
+    record(cluster, txn, context, |breaks| breaks.given_up.extend(sets.iter().map(|set| (*set, context.index))));
+}
+
+/// Publishes a break in the map, and forgets those of purged volumes.
+fn record(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, change: impl FnOnce(&mut Breaks)) {
+    let mut breaks = cluster.breaks.clone();
+    change(&mut breaks);
+    if breaks == cluster.breaks || !cluster.level().has(Feature::Branches) {
+        return;
+    }
+    breaks.replaced.retain(|volume, _| cluster.volume_or_deleted(*volume).is_some());
+    txn.put(loss::breaks(), &breaks);
+    cluster.breaks = breaks;
+    if cluster.version().0 < context.index.0 {
+        cluster.publish(txn, context, Change::default());
+    }
+    // No delta carries the breaks.
+    cluster.deltas.forget();
 }
 
 fn now(cluster: &Cluster, context: &Context<'_>) -> Moment {

@@ -1,4 +1,4 @@
-//! The rows of the unmarked groups, in memory. `losses.rs` says what they mean.
+//! The rows of the unmarked groups and of the breaks, in memory. `losses.rs` says what they mean.
 
 use crate::error::Applied;
 use crate::tables::loss::{self as rows, UnmarkedRow};
@@ -6,9 +6,16 @@ use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{Epoch, GroupId, ShardId};
+use holdfast_wire::branches::Breaks;
 use std::collections::BTreeMap;
 
-/// The rows.
+/// Reads the cluster's breaks. A cluster that has had none has no row.
+pub(super) fn load_breaks(view: &dyn View) -> Applied<Breaks> {
+    let key = rows::breaks();
+    view.get(&key)?.map_or_else(|| Ok(Breaks::default()), |value| decode(&key, &value))
+}
+
+/// The unmarked groups.
 #[derive(Debug, Default)]
 pub(crate) struct Unmarked(BTreeMap<(ShardId, GroupId), UnmarkedRow>);
 

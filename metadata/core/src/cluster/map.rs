@@ -34,6 +34,7 @@ impl Cluster {
             added: self.has_grown().then(|| AddedGroups { formed: self.settings.groups, sets: others.collect() }),
             holders: self.further_servers(),
             unmarked: self.unmarked_groups(),
+            breaks: self.breaks.clone(),
         }
     }
 

@@ -130,6 +130,7 @@ pub(crate) struct Cluster {
     pub(crate) schedules: Schedules,
     pub(crate) moves: move_table::Moves,
     pub(crate) unmarked: loss_table::Unmarked,
+    pub(crate) breaks: holdfast_wire::branches::Breaks,
     pub(crate) pool_names: rows::PoolNamesRow,
     ceilings: ceiling_table::Ceilings,
     last_writable: BTreeMap<GroupId, LastWritableRow>,

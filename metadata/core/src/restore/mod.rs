@@ -21,6 +21,7 @@ mod contents;
 mod error;
 mod families;
 mod groups;
+mod history;
 mod inventory;
 pub mod leap;
 mod namespace;
@@ -51,19 +52,20 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Row, number_at, snapshot};
 use bytes::Bytes;
 use groups::Known;
+use history::History;
 use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
 use holdfast_types::{
     GroupId, GroupRange, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, ShardId, Term, Timestamp,
     VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, StoragePlace};
-use holdfast_wire::branches::{Branches, Cause, Moment};
+use holdfast_wire::branches::Moment;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::namespace::VolumeRecord;
-use holdfast_wire::standby::Standby;
+use holdfast_wire::standby::{Point, Standby};
 use leap::Leap;
 use namespace::{Decided, Namespace};
 use std::collections::{BTreeMap, BTreeSet};
@@ -223,10 +225,13 @@ impl Survey {
         let index = |row: &AppliedRow| Some(LogIndex(leap.index(row.index.0.max(known_version))?));
         let exhausted = |what| RestoreError::Exhausted(what);
         let at = |shard| Some((shard, LogPosition { index: index(&self.applied[&shard])?, term }));
-        let at = all().map(at).collect::<Option<_>>().ok_or_else(|| exhausted("index"))?;
+        let at: BTreeMap<_, _> = all().map(at).collect::<Option<_>>().ok_or_else(|| exhausted("index"))?;
         let sessions = machine.settings.session_newest.max(known_session).max(self.session_newest);
         let sessions = SessionId(leap.session(sessions.0).ok_or_else(|| exhausted("session"))?);
+        let began = Moment { serial: machine.settings.volume_newest, time: plan.now };
+        let on_nodes = newest.map(|(_, held)| &held.map.breaks);
         let mut restoration = Restoration {
+            history: History::new(&machine.breaks, on_nodes, at[&ShardId::CLUSTER].index, began),
             at,
             sessions,
             leap,
@@ -236,7 +241,6 @@ impl Survey {
             cluster: Batch::new(),
             entries: BTreeMap::new(),
             deleted: BTreeMap::new(),
-            serial_before: machine.settings.volume_newest,
             settings: machine.settings,
             decided: Decided::default(),
             outcome: Outcome {
@@ -265,8 +269,7 @@ pub struct Restoration {
     cluster: Batch,
     entries: BTreeMap<VolumeId, VolumeEntryRow>,
     deleted: BTreeMap<VolumeId, DeletedRow>,
-    /// The last serial number that the backup's shard 0 had given to a volume or snapshot.
-    serial_before: VolumeId,
+    history: History,
     settings: SettingsRow,
     decided: Decided,
     outcome: Outcome,
@@ -293,22 +296,15 @@ impl Restoration {
         for (id, row) in &self.deleted {
             batch.put(deleted::key(*id), DeletedRow { entry: self.on_new_branch(&row.entry), ..row.clone() }.encode());
         }
+        if self.level().has(Feature::Branches) {
+            batch.put(loss::breaks(), self.history.breaks(&self.outcome).encode());
+        }
         batch
     }
 
-    /// This needs no feature level, because every release stores any label.
     fn on_new_branch(&self, entry: &VolumeEntryRow) -> VolumeEntryRow {
-        let id = entry.record.id;
-        let outcome = &self.outcome;
-        let is_intact =
-            outcome.are_files_compared && outcome.unknown.is_empty() && !outcome.volumes_with_losses.contains(&id);
-        let at = |time| Moment { serial: self.serial_before, time };
-        // Shard 0 may know a snapshot that is later than the rows of the volume's own shard.
-        let intact_until = self.applied.get(&id.shard()).filter(|_| is_intact).map(|row| at(row.stamp));
-        let index = self.at[&ShardId::CLUSTER].index;
-        let mut entry = entry.clone();
-        Branches::start(&mut entry.labels, index, Cause::MetadataRestore, at(self.now), intact_until);
-        entry
+        let saved = self.applied.get(&entry.record.id.shard()).map(|row| row.stamp);
+        self.history.branch(entry, saved, &self.outcome)
     }
 
     /// Converts one of the backup's rows of a shard of volumes, and adds it to `batch`.
@@ -400,6 +396,7 @@ impl Restoration {
             snapshot::TREE,
             snapshot::SNAPSHOT,
             schedule::STANDBY,
+            loss::BREAKS,
             // Left out: the move may have ended since, so the copy may have data that its volume lacks. Both stay.
             crate::tables::moves::MOVE,
             // Left out: the views that these rows belong to are replaced.
@@ -442,7 +439,7 @@ impl Restoration {
             leap: self.leap,
             replicas: settings.replicas as usize,
         };
-        let Sets { placed, dormant } = self.groups(survey, &machine, &nodes, &known, &mut batch)?;
+        let Sets { placed, dormant } = self.groups(survey, &machine, &nodes, &known, plan, &mut batch)?;
         // A pool that is newer than the backup takes its name from its disks, once the cluster runs.
         let mut names = machine.pool_names.clone();
         names.0.retain(|pool, _| placed.iter().any(|set| set.pool() == *pool));
@@ -453,15 +450,24 @@ impl Restoration {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
         self.volumes(survey, &machine, plan, &dormant, &mut batch);
-        // A standby may have been promoted and written since the backup, so only the operator may let it follow again.
-        for (id, standby) in machine.schedules.standbys().iter().filter(|(id, _)| !self.decided.purged.contains(id)) {
-            let stopped =
-                Standby { number: version.0, turn: 0, is_applying: false, is_stopped: true, ..standby.clone() };
-            batch.put(schedule::standby(*id), stopped.encode());
-        }
+        self.standbys(&machine, &mut batch);
         servers::write(&machine, plan, &mut batch);
         self.cluster = batch;
         Ok(())
+    }
+
+    /// Stops the standbys. One may have been promoted and written since the backup, so only the operator may let it
+    /// follow again.
+    fn standbys(&self, machine: &Cluster, batch: &mut Batch) {
+        let number = self.settings.version.0;
+        for volume in &self.decided.volumes {
+            let Some(standby) = machine.schedules.standbys().get(&volume.id) else { continue };
+            let mut stopped = Standby { number, turn: 0, is_applying: false, is_stopped: true, ..standby.clone() };
+            if self.history.later_loss(SetId::of(volume.family())).is_some() {
+                stopped.point = stopped.point.map(Point::after_data_loss);
+            }
+            batch.put(schedule::standby(volume.id), stopped.encode());
+        }
     }
 
     /// Builds the rows of the backup's groups, and of those that only the newest map or a volume of shard 1 knows.
@@ -471,6 +477,7 @@ impl Restoration {
         machine: &Cluster,
         nodes: &BTreeMap<NodeId, NodeRow>,
         known: &Known<'_>,
+        plan: &Plan,
         batch: &mut Batch,
     ) -> Result<Sets, RestoreError> {
         let mut sets = Sets::default();
@@ -491,8 +498,11 @@ impl Restoration {
             let kind = if regrouped.row.view.is_dormant() { &mut sets.dormant } else { &mut sets.placed };
             kind.insert(group.set());
             let sources = known.sources(group, &regrouped.row.view);
+            let has_answered = regrouped.row.view.in_sync.iter().all(|member| plan.held.contains_key(&member.node));
             if !sources.is_empty() {
                 self.decided.sources.insert(group, sources);
+            } else if has_answered && self.history.later_loss(group.set()).is_some() {
+                self.decided.emptied.insert(group);
             }
             self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));
             self.outcome.unknown.extend((regrouped.unknown || !is_known).then_some(group));

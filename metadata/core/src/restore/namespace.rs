@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | a file lost bytes | marks it, so that they read as an error and not as zeros |
 //! | a file grew | raises its size, because its older bytes may have been overwritten to match |
+//! | a file was emptied and written again | queues its new chunks for removal, which counts as a loss of its volume |
 //! | a file or a volume was made | queues its chunks for removal |
 
 use super::contents::Contents;
@@ -47,6 +48,8 @@ pub(super) struct Decided {
     pub(super) families: BTreeMap<VolumeId, Family>,
     /// The disks to ask about each group, in order. A group without any never had a change, or no member of it answers.
     pub(super) sources: BTreeMap<GroupId, Vec<MemberId>>,
+    /// The groups that have no chunk, although they may have had some before data was given up.
+    pub(super) emptied: BTreeSet<GroupId>,
     /// The number of groups that the pool was formed with.
     pub(super) groups: u32,
 }
@@ -205,7 +208,8 @@ impl File<'_> {
         let inode = self.inode;
         let rows = InodeVersions::read(txn, family.id, inode)?;
         let is_listed = |index| {
-            self.decided.sources.contains_key(&GroupId::of(family.id, inode, ChunkIndex(index), self.decided.groups))
+            let group = GroupId::of(family.id, inode, ChunkIndex(index), self.decided.groups);
+            self.decided.sources.contains_key(&group) || self.decided.emptied.contains(&group)
         };
         let of = |member: &VolumeId| {
             let path = self.readers.path(*member)?;
@@ -242,6 +246,12 @@ impl File<'_> {
         }
         let found = leftovers::find(txn, self.readers, self.stored)?;
         outcome.files_dropped += u64::from(!found.is_empty());
+        // The file keeps its name and its inode, so a later write would hide from the backups that its content is gone.
+        let loses_content = |volume: &&VolumeId| {
+            let path = self.readers.path(**volume).filter(|path| rows.on(path).is_some_and(|row| row.links > 0));
+            path.is_some_and(|path| found.iter().any(|leftover| path.contains(leftover.layer)))
+        };
+        outcome.volumes_with_losses.extend(family.volumes().keys().filter(loses_content));
         if found.is_empty() { Ok(()) } else { leftovers::reclaim(txn, &found) }
     }
 
@@ -267,13 +277,14 @@ impl File<'_> {
 mod tests {
     use super::*;
     use crate::testing::World;
-    use holdfast_types::{ChunkKey, DiskId, Incarnation, NodeId, SnapshotNumber as Layer};
+    use holdfast_types::{ChunkKey, DiskId, Generation, Incarnation, NodeId, SnapshotNumber as Layer};
     use holdfast_wire::inventory::Listing;
     use holdfast_wire::metadata::ClientRecord;
     use holdfast_wire::namespace::NewNode;
 
-    /// Compares an empty file, which may await a trim, with a chunk of 100 bytes.
-    fn compare_grown_file(trim: Option<(u64, u64)>) -> Outcome {
+    /// Compares an empty file, which may await a trim, with a chunk of 100 bytes that was written after some
+    /// truncations to zero.
+    fn compare_grown_file(trim: Option<(u64, u64)>, truncations: u64) -> Outcome {
         let mut world = World::formed(1, 3);
         let (session, _) = world.attach();
         let (_, record) = world.open(ClientRecord::default());
@@ -289,7 +300,8 @@ mod tests {
         };
         namespace.change(set_trim).unwrap();
 
-        let chunk = ChunkKey { volume, inode, generation: file.generation, index: ChunkIndex(0), born: Layer(0) };
+        let generation = Generation(file.generation.0 + truncations);
+        let chunk = ChunkKey { volume, inode, generation, index: ChunkIndex(0), born: Layer(0) };
         let member = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
         let sources = [(GroupId(0), vec![member])].into();
         let decided = Decided { volumes: vec![record], sources, groups: 1, ..Decided::default() };
@@ -305,7 +317,13 @@ mod tests {
     #[test]
     fn bytes_above_the_size_are_adopted_or_count_as_a_loss() {
         let counts = |outcome: Outcome| (outcome.files_extended, outcome.volumes_with_losses.len());
-        assert_eq!(counts(compare_grown_file(None)), (1, 0));
-        assert_eq!(counts(compare_grown_file(Some((0, 50)))), (0, 1));
+        assert_eq!(counts(compare_grown_file(None, 0)), (1, 0));
+        assert_eq!(counts(compare_grown_file(Some((0, 50)), 0)), (0, 1));
+    }
+
+    #[test]
+    fn a_newer_generation_that_is_dropped_counts_as_a_loss() {
+        let outcome = compare_grown_file(None, 1);
+        assert_eq!((outcome.files_lost, outcome.files_dropped, outcome.volumes_with_losses.len()), (0, 1, 1));
     }
 }

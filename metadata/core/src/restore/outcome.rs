@@ -29,7 +29,7 @@ pub struct Outcome {
     pub are_files_compared: bool,
     /// The files that lack bytes.
     pub files_lost: u64,
-    /// The volumes that have such files or trimmed ones, or that were rolled back since the backup.
+    /// The volumes that have such files or trimmed ones or ones whose newer content is dropped, or that were rolled back since the backup.
     pub volumes_with_losses: BTreeSet<VolumeId>,
     /// The files that have grown since the backup.
     pub files_extended: u64,

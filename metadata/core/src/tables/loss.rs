@@ -1,16 +1,26 @@
-//! The rows about groups whose data an operator has given up. Feature level 4.
+//! The rows about groups whose data an operator has given up, and about other breaks. Feature level 4.
 
 use super::purge::Content;
 use super::{Key, Row};
 use holdfast_types::{Epoch, GroupId, SessionId, ShardId, SnapshotNumber, VolumeId};
+use holdfast_wire::branches::Breaks;
 use holdfast_wire::chunk::ByteRange;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The cluster's breaks, in shard 0.
+pub(crate) const BREAKS: u8 = 0x5d;
 /// Unmarked groups, in shard 0.
 pub(crate) const UNMARKED: u8 = 0x5e;
 /// Tails, in the shard of their volume.
 pub(crate) const TAIL: u8 = 0x5f;
+
+impl Row for Breaks {}
+
+/// Key of the cluster's breaks.
+pub(crate) fn breaks() -> Vec<u8> {
+    vec![BREAKS]
+}
 
 /// A group in which a shard has yet to mark what its files have lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

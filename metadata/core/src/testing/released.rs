@@ -377,6 +377,12 @@ fn commands_and_rows_about_losses_keep_their_bytes() {
     let tail = loss::TailRow { id, layer: SnapshotNumber(2), range, groups: [group].into(), writers: [SESSION].into() };
     lines.command(Command::Volumes(VolumesCommand::WatchTails { watched: vec![tail.clone()], ended: vec![id] }));
     lines.row("tail", loss::tail(id), tail);
+    let breaks = holdfast_wire::branches::Breaks {
+        given_up: [(group.set(), 6.into())].into(),
+        replaced: [(VOLUME, 7.into())].into(),
+        restored: Some(holdfast_types::Timestamp { seconds: 8, nanos: 9 }),
+    };
+    lines.row("breaks", loss::breaks(), breaks);
     lines.assert_are(include_str!("fixtures/0.4.0-losses.txt"));
 }
 

@@ -3,6 +3,8 @@
 //! Only the mount's next commit says how many there are. The leader therefore watches the *tail* of each file that had a
 //! size reservation or staged content, and marks what the size rises over. A tail has a row from before its groups serve
 //! again until its last mark is stored. A new leader marks it again from its start.
+//!
+//! A mount that still has those bytes writes them again before it commits, and the marks then change nothing.
 
 use super::marks::{Members, Requests, stored_end};
 use crate::command::VolumesCommand;
