@@ -14,6 +14,7 @@ mod dropped;
 mod extents;
 mod filling;
 mod freshness;
+pub(crate) mod given_up;
 mod growth;
 mod guards;
 mod kept;

@@ -21,6 +21,7 @@ mod copy;
 pub(crate) mod dispatch;
 pub(crate) mod end;
 mod footprint;
+mod given_up;
 mod growth;
 mod guards;
 pub(crate) mod kernel;

@@ -1,7 +1,8 @@
 //! The stored bytes of one file that no committed size covers yet.
 //!
-//! The leader trims such bytes when their session ends, so a mount that resumes must write them again. They share their
-//! memory with the read cache, and the recovery journal does not have them.
+//! The leader trims such bytes when their session ends, so a mount that resumes must write them again. So does one
+//! whose groups have lost data. They share their memory with the read cache, and the recovery journal does not have
+//! them.
 //!
 //! Invariant: every stored byte above the committed size is retained, or lies below `missing_to` or `copied_to`.
 

@@ -153,6 +153,12 @@ impl SizeState {
         self.marked_end = 0;
     }
 
+    /// Storage may have lost the uncommitted bytes, and with them the end.
+    pub(super) fn on_storage_lost(&mut self) {
+        self.stored_to = 0;
+        self.forget_mark();
+    }
+
     pub(super) fn on_committed(&mut self, commit: &Commit, covers: u64, now: Instant) {
         self.committed_to = self.committed_to.max(covers);
         self.since = now;

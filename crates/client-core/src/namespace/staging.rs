@@ -50,6 +50,8 @@ struct Pending {
     content: Option<(ClosedContent, Progress)>,
     /// A later operation sets its mtime, and so overrides the one that this one commits.
     has_set_mtime: bool,
+    /// The operation has left with its stored content.
+    is_sent: bool,
 }
 
 /// What an operation needs before it is sent.
@@ -87,8 +89,13 @@ impl Staging {
             let content = ClosedContent { pieces: value.data.clone(), number: 0, mtime: value.read()? };
             staging.bytes += content.size();
             staging.closed += 1;
-            let file =
-                Pending { number: 0, close_by: now, content: Some((content, Progress::Closed)), has_set_mtime: true };
+            let file = Pending {
+                number: 0,
+                close_by: now,
+                content: Some((content, Progress::Closed)),
+                has_set_mtime: true,
+                is_sent: false,
+            };
             staging.files.insert(InodeId(*inode), file);
         }
         Ok(staging)
@@ -98,7 +105,8 @@ impl Staging {
     pub fn on_emptied(&mut self, inode: InodeId, number: u64, now: Instant, writeback_delay: Duration) {
         // The writes cannot leave before the operation, and must within the delay.
         let close_by = now + CLOSE_PATIENCE_MAX.min(writeback_delay / 2);
-        let earlier = self.files.insert(inode, Pending { number, close_by, content: None, has_set_mtime: false });
+        let file = Pending { number, close_by, content: None, has_set_mtime: false, is_sent: false };
+        let earlier = self.files.insert(inode, file);
         assert!(earlier.is_none(), "{inode} is emptied by two uncommitted operations");
     }
 
@@ -217,6 +225,14 @@ impl Staging {
         }
     }
 
+    /// Storage may have lost content. That of the operations which have not left goes into another round.
+    pub fn on_storage_lost(&mut self) {
+        let is_due = |inode: &InodeId| !self.files[inode].is_sent && self.stored(*inode).is_some();
+        for inode in self.inodes().filter(is_due).collect::<Vec<_>>() {
+            self.advance(inode, Progress::Closed);
+        }
+    }
+
     fn advance(&mut self, inode: InodeId, next: Progress) -> Option<&ClosedContent> {
         let (_, progress) = self.files.get_mut(&inode)?.content.as_mut()?;
         let before = std::mem::replace(progress, next);
@@ -244,7 +260,10 @@ impl Staging {
     pub fn on_sent(&mut self, inode: InodeId, journal: &mut Journal) -> Option<Staged> {
         let stored = self.stored(inode);
         match stored {
-            Some(_) => journal.remove(Key(Kind::Staged, inode.0, 0)),
+            Some(_) => {
+                journal.remove(Key(Kind::Staged, inode.0, 0));
+                self.files.entry(inode).and_modify(|file| file.is_sent = true);
+            }
             None => self.forget(inode, journal),
         }
         stored

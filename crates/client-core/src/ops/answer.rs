@@ -4,9 +4,9 @@ use super::context::{Context, FileData, PendingWrites};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
-    acquire, append, async_ops, atime, blocks, cache, chunks, close, copy, dispatch, growth, guards, lease, lock,
-    lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, turns, write,
-    zero,
+    acquire, append, async_ops, atime, blocks, cache, chunks, close, copy, dispatch, given_up, growth, guards, lease,
+    lock, lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, turns,
+    write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -61,7 +61,11 @@ fn of_session(
         SessionPurpose::Detach => return Err(End::other("unmounted")),
         SessionPurpose::Map { is_subscription } => {
             let update = if let Ok(Response::Map(update)) = answer.result { Some(update) } else { None };
+            let known_loss = given_up::last_loss(cx);
             if cx.metadata.cluster.on_map(update, is_subscription) {
+                if given_up::last_loss(cx) != known_loss {
+                    given_up::on_loss(cx, data, &mut writes.staging);
+                }
                 data.storage.on_map(cx.metadata.cluster.map());
                 chunks::send_due(&mut cx.requester(), data);
                 if cx.metadata.cluster.has(Feature::BlockCounts) {

@@ -1,9 +1,11 @@
-//! Who is told of acknowledged writes that the cluster refuses, before and after a worker is replaced.
+//! Who is told of acknowledged writes that the cluster refuses, before and after a worker is replaced,
+//! and what the mount stores again when the operator gives up data.
 
+use super::async_ops::early;
 use super::fake::Service;
 use super::world::{World, config};
 use crate::{Call, ClientError, Config, Durability, HandleId, OpenMode, Reply};
-use holdfast_types::InodeId;
+use holdfast_types::{ChunkIndex, InodeId, LogIndex, SetId};
 use std::time::Duration;
 
 const FULL: Result<Reply, ClientError> = Err(ClientError::NoSpace);
@@ -115,6 +117,51 @@ fn a_successor_without_a_cluster_answers_a_sync_only_if_nothing_is_dirty() {
         assert_eq!(world.completed.contains_key(&sync), !dirty);
         world.cut = false;
         assert_eq!(world.wait(sync), DONE);
+        assert_eq!(world.service.content(inode), [1; 100]);
+    }
+}
+
+/// The groups restart without their chunks.
+fn give_up_all_chunks(world: &mut World) {
+    world.service.chunks.clear();
+    world.service.map.breaks.given_up.insert(SetId::DEFAULT, LogIndex(7));
+    world.service.publish_map(2);
+}
+
+#[test]
+fn uncommitted_bytes_that_are_given_up_are_stored_again_before_their_commit() {
+    let (mut world, inode, handle) = with_file();
+    world.write(handle, 0, vec![1; 6000]).expect("buffered");
+    assert_eq!(world.ask(fsync(inode, handle)), DONE);
+    assert_eq!(world.service.inodes[&inode].attributes.size, 0, "the size is not committed");
+    give_up_all_chunks(&mut world);
+    // One newer write is in flight when the map arrives, and one is dirty.
+    world.write(handle, 5000, vec![2; 2000]).expect("buffered");
+    let sync = world.start(fsync(inode, handle));
+    world.write(handle, 0, vec![3; 10]).expect("buffered");
+    assert_eq!(world.wait(sync), DONE);
+    assert_eq!(world.service.content(inode)[10..5000], [1; 4990], "the sync has waited for them");
+    world.run_until("the commit", |world| world.service.inodes[&inode].attributes.size == 7000);
+    assert_eq!(world.service.content(inode), [vec![3; 10], vec![1; 4990], vec![2; 2000]].concat());
+}
+
+#[test]
+fn staged_content_that_is_given_up_is_stored_again_before_its_file_is_created() {
+    let mut world = early(1, false);
+    let files = ["first", "second"].map(|name| world.create(name));
+    // The second create waits for the first, whose content is held up.
+    world.service.stuck = Some(world.core.mount().cx.session.group(files[0].0, ChunkIndex(0)));
+    for (_, handle) in files.into_iter().rev() {
+        world.write(handle, 0, vec![1; 100]).expect("buffered");
+        assert_eq!(world.ask(Call::Flush { handle }), DONE);
+        assert_eq!(world.ask(Call::Release { handle }), DONE);
+    }
+    world.run_for(Duration::from_secs(2));
+    assert_eq!(Vec::from_iter(world.service.chunks.keys().map(|chunk| chunk.inode)), [files[1].0]);
+    give_up_all_chunks(&mut world);
+    world.service.stuck = None;
+    assert_eq!(world.ask(Call::SyncAll), DONE);
+    for (inode, _) in files {
         assert_eq!(world.service.content(inode), [1; 100]);
     }
 }

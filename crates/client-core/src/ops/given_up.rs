@@ -1,0 +1,27 @@
+//! Stores uncommitted bytes again after the operator has given up data in the volume's groups.
+//!
+//! The leader can mark only the bytes that it knows of ([`holdfast_wire::loss`]), so uncommitted ones would read as
+//! zeros until after their commit. The mount still has most of them. It learns of the loss from the map that restarts
+//! the groups, and so before any of its requests reaches them.
+
+use super::context::{Context, FileData};
+use crate::file::given_up::write_again;
+use crate::namespace::Staging;
+use holdfast_types::{LogIndex, SetId};
+use holdfast_wire::lease::Rights;
+
+/// The last loss in the volume's groups that the mount's map shows.
+pub(super) fn last_loss(cx: &Context) -> Option<LogIndex> {
+    let set = cx.session.is_attached().then(|| SetId::of(cx.session.volume().family()))?;
+    cx.metadata.cluster.map().breaks.given_up.get(&set).copied()
+}
+
+/// The map shows a new loss.
+pub(super) fn on_loss(cx: &Context, data: &mut FileData, staging: &mut Staging) {
+    // Without the lease, a second write could undo another host's.
+    for file in data.files.touch_all().filter(|file| cx.leases.rights(file.inode()).has(Rights::BUFFER_DATA)) {
+        write_again(file, cx.now());
+        data.buffer.recount(file);
+    }
+    staging.on_storage_lost();
+}
