@@ -7,8 +7,9 @@ until the operator gives it up or a fault destroys that copy.
 import re
 import shutil
 
+from cluster import Cluster
 from finding import Finding, attempts
-from versions import with_ancestors
+from versions import Version, with_ancestors
 
 
 def _versions_in(copies):
@@ -25,6 +26,10 @@ class Copies:
         # The copies at the last check, by cluster and name. A backup has no cluster.
         self._seen = {}
         self._given_up = set()
+        # The contents of the points by cluster and name. Only a fault can change them.
+        self._point_contents = {}
+        # The points that each cluster had at its last fault.
+        self._exposed = {}
 
     def backups(self):
         """The ids of the complete backups."""
@@ -59,15 +64,34 @@ class Copies:
         live = (f"{each['volume']}@{each['name']}" for each in snapshots if not each["volume_deleted"])
         return [name for name in live if re.fullmatch(r"db@(before-)?standby-\d+", name)]
 
+    def _of_point(self, cluster: Cluster, point: str) -> dict[str, Version | None] | None:
+        """The contents of a point, or None if its standby has removed it."""
+        if (cluster, point) not in self._point_contents:
+            contents = self.extract(cluster, "a standby", "snapshot", point)
+            if contents is None:
+                try:
+                    contents = self._of_damaged_point(cluster, point)
+                except Finding:
+                    if point in self._points(cluster):
+                        raise
+            self._point_contents[cluster, point] = contents
+        return self._point_contents[cluster, point]
+
+    def _of_damaged_point(self, cluster: Cluster, point: str) -> dict[str, Version | None]:
+        """Only a fault may damage a point, and each of its files is then right or reads as EIO."""
+        # A `before-standby` snapshot keeps what the fault has left of the volume.
+        if cluster not in self._exposed or not (point in self._exposed[cluster] or "@before-" in point):
+            raise Finding("a standby's point cannot be read", point)
+        with cluster.mounted(point, "ro") as directory:
+            return self._versions.read(directory, "a damaged standby")
+
     def _read_all(self):
         """The contents of each copy, and whether every listed copy was still there to be read."""
         copies = {(None, backup): self.of_backup(backup) for backup in reversed(self.backups())}
-        is_settled = None not in copies.values()
         for cluster in self._clusters:
             for point in self._points(cluster):
-                copies[cluster, point] = self.extract(cluster, "a standby", "snapshot", point)
-                if copies[cluster, point] is None and point not in self._points(cluster):
-                    is_settled = False
+                copies[cluster, point] = self._of_point(cluster, point)
+        is_settled = None not in copies.values()
         return {place: contents for place, contents in copies.items() if contents}, is_settled
 
     def check(self):
@@ -82,8 +106,9 @@ class Copies:
         raise Finding("the last copy of a version is gone", f"{missing}")
 
     def check_afresh(self):
-        """Also reads the known backups again, whose data a prune may have damaged."""
+        """Also reads the known copies again, whose data a prune or a purge may have damaged."""
         self._contents.clear()
+        self._point_contents.clear()
         self.check()
 
     def forget_backup(self, backup):
@@ -93,6 +118,12 @@ class Copies:
     def forget_points_of(self, cluster):
         """A fault may have destroyed them, or the operator has promoted the standby."""
         self._seen = {(owner, name): seen for (owner, name), seen in self._seen.items() if owner is not cluster}
+
+    def after_fault_of(self, cluster: Cluster) -> None:
+        """Its present points may be damaged or gone. Its later ones must be whole."""
+        self.forget_points_of(cluster)
+        self._point_contents.clear()
+        self._exposed[cluster] = self._points(cluster)
 
     def give_up_all_but(self, contents):
         """The operator has chosen the branch that has `contents`."""

@@ -250,7 +250,7 @@ class Story:
             self._may_be_broken = True
         else:
             site.snapshots.clear()
-        self._copies.forget_points_of(site.cluster)
+        self._copies.after_fault_of(site.cluster)
 
     def lose_shard(self):
         cluster = self._source.cluster
@@ -268,4 +268,4 @@ class Story:
         else:
             self._follow()
         self._may_be_broken = True
-        self._copies.forget_points_of(site.cluster)
+        self._copies.after_fault_of(site.cluster)

@@ -2,6 +2,7 @@
 
 A version descends from the one that its writer read and replaced. A copy is therefore a later state of the same branch
 exactly if it has a descendant of each earlier version. The test needs none of the product's own records for that.
+A file that is removed or emptied leaves its descendant under another name.
 """
 
 import errno
@@ -10,7 +11,9 @@ from dataclasses import dataclass, field
 
 from finding import Finding
 
-FILE_BYTES = 8192
+# A file ends within its second page. The kernel then passes each write on whole, so no snapshot has a part of one.
+FILE_BYTES = 6000
+SIZES = range(4097, 8192)
 
 # Stands for a file that reads as EIO.
 LOST = None
@@ -22,9 +25,11 @@ class Version:
     # Volumes of one family are copies of each other. A volume that only has the same name is in another.
     family: str = field(repr=False)
     parent: "Version | None" = field(repr=False, compare=False)
+    data: bytes = field(repr=False, compare=False)
 
-    def data(self):
-        return random.Random(self.serial).randbytes(FILE_BYTES)
+
+# Any empty file. No copy owes it.
+EMPTY = Version(0, "", None, b"")
 
 
 def with_ancestors(contents):
@@ -34,17 +39,21 @@ def with_ancestors(contents):
         while version is not None:
             found.add(version)
             version = version.parent
-    return found
+    return found - {EMPTY}
 
 
 class Versions:
     def __init__(self):
-        self._by_data = {}
+        self._by_data = {EMPTY.data: EMPTY}
 
-    def new(self, family, parent):
-        version = Version(len(self._by_data) + 1, family, parent)
-        self._by_data[version.data()] = version
-        return version
+    def new(self, family: str, parent: Version | None, kept: int = 0, size: int = FILE_BYTES) -> Version:
+        """A version of `size` bytes, of which the first `kept` are its parent's."""
+        serial = len(self._by_data)
+        data = (parent or EMPTY).data[:kept] + random.Random(serial).randbytes(size - kept)
+        return self._by_data.setdefault(data, Version(serial, family, parent, data))
+
+    def is_known(self, data: bytes) -> bool:
+        return data in self._by_data
 
     def read(self, directory, what):
         """The version of each file. Files that were still being written have other names."""
