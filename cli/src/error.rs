@@ -1,6 +1,6 @@
 //! Formats errors for the terminal.
 
-/// Joins an error's chain of causes, skipping a cause that the preceding message already ends with. The result is one
+/// Joins an error's chain of causes, skipping a cause that the preceding message already states. The result is one
 /// line, whatever names it contains.
 pub fn format_chain(error: &anyhow::Error) -> String {
     let mut text = String::new();
@@ -8,7 +8,7 @@ pub fn format_chain(error: &anyhow::Error) -> String {
         let cause = cause.trim_end();
         if text.is_empty() {
             text.push_str(cause);
-        } else if !text.ends_with(cause) {
+        } else if !text.ends_with(cause) && !text.contains(&format!(": {cause}. ")) {
             text.push_str(": ");
             text.push_str(cause);
         }
@@ -26,6 +26,7 @@ mod tests {
         let inner = || anyhow::anyhow!("no such file");
         assert_eq!(format_chain(&inner().context("cannot read x")), "cannot read x: no such file");
         assert_eq!(format_chain(&inner().context("cannot read x: no such file")), "cannot read x: no such file");
+        assert_eq!(format_chain(&inner().context("x: no such file. Create it")), "x: no such file. Create it");
         let deep: Result<()> = Err(inner()).context("b: no such file").context("a");
         assert_eq!(format_chain(&deep.expect_err("an error")), "a: b: no such file");
     }

@@ -347,7 +347,7 @@ fn a_damaged_metadata_server_names_a_working_remedy() {
     let load = Load::start(&at, "load").expect("starts");
     load.wait_for(100).expect("acknowledged");
     for (id, new, part, what) in
-        [(2, "4", "shard-1/log", "log of shard1"), (3, "5", "shard-1/table", "table of shard1")]
+        [(2, "4", "shard-1/log", "log of shard 1"), (3, "5", "shard-1/table", "table of shard 1")]
     {
         let (lost, old) = (format!("metadata-{id}"), id.to_string());
         cluster.server(&lost).expect("ours").kill().expect("killed");

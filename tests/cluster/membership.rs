@@ -112,7 +112,7 @@ fn a_wiped_metadata_server_refuses_to_start() {
     }
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let data = cluster.folder().join("cluster/metadata-2/data");
-    for (lost, left) in [("shard-1/log", "log of shard1"), ("", "no START")] {
+    for (lost, left) in [("shard-1/log", "log of shard 1"), ("", "no START")] {
         cluster.server("metadata-2").expect("ours").kill().expect("killed");
         std::fs::remove_dir_all(data.join(lost)).expect("lost");
         assert!(cluster.restart("metadata-2").is_err(), "it votes again under its old id");

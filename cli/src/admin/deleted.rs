@@ -3,8 +3,8 @@
 use super::clock::date;
 use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
 use super::confirm::Prompt;
-use super::names;
 use super::output::Output;
+use super::{mounted, names};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError};
 use holdfast_config::Span;
@@ -47,6 +47,15 @@ async fn page(cluster: &Cluster, after: VolumeId) -> Result<DeletedPage> {
 
 async fn retention_seconds(cluster: &Cluster) -> Result<u64> {
     Ok(page(cluster, VolumeId(u64::MAX)).await?.retention_seconds)
+}
+
+/// A retention, exactly: `36 h`, `7 days`.
+fn period(seconds: u64) -> String {
+    if seconds.is_multiple_of(86_400) {
+        readable::seconds(seconds)
+    } else {
+        Span(Duration::from_secs(seconds)).to_string()
+    }
 }
 
 /// All deleted volumes, oldest first.
@@ -113,13 +122,15 @@ pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, ou
     let id = facts.record.id;
     let retention = retention_seconds(cluster).await?;
     let kept = if now || facts.labels.contains_key(INLINE_LABEL) { 0 } else { retention };
-    let period = Span(Duration::from_secs(kept));
+    let period = period(kept);
     prompt.ask(&match kept {
         0 => format!("This deletes volume {name:?} and purges all its files at once. It cannot be undeleted."),
         _ => format!("This deletes volume {name:?}. It can be undeleted for {period}, unless the pool fills up."),
     })?;
     let snapshots = names::snapshots_of(cluster, id).await?;
-    delete_seen(cluster, facts).await?;
+    if let Err(error) = delete_seen(cluster, facts).await {
+        return Err(mounted::explain(cluster, error, &format!("delete volume {name:?}")).await);
+    }
     if now && retention > 0 {
         ask(cluster, Request::PurgeVolume { volume: id }).await?;
     }
@@ -233,7 +244,7 @@ pub async fn retention(cluster: &Cluster, new: Option<u64>, output: Output) -> R
             "deleted volumes are purged at once: the retention is 0, or the upgrade is not finalized".into()
         }
         0 => "deleted volumes are purged at once".into(),
-        _ => format!("deleted volumes are kept for {}", Span(Duration::from_secs(seconds))),
+        _ => format!("deleted volumes are kept for {}", period(seconds)),
     };
     output.print(&json!({ "retention_seconds": seconds }), text)
 }

@@ -179,8 +179,9 @@ impl Display {
             MoveStep::Pass => "copying the volume's present contents".into(),
             MoveStep::Snapshot(name) => format!("copying snapshot {}", escape::name(name)),
             MoveStep::AwaitUnmount(mounts) => format!(
-                "ready to finish once {mounts} mount(s) of the volume and its snapshots have ended. Stop their users, \
-                 and start them again at once; new mounts wait for the move. See: holdfast admin sessions"
+                "ready to finish once the volume and its snapshots are unmounted ({} left). Stop their users, and \
+                 start them again at once; new mounts wait for the move. To see where: holdfast admin sessions",
+                readable::count((*mounts).into(), "mount")
             ),
             MoveStep::Blocked(reason) => format!("waiting: {}", escape::line(reason)),
         };

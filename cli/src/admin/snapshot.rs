@@ -1,10 +1,10 @@
 //! `holdfast admin snapshot`, and the volume commands that start from a snapshot: clones and rollbacks.
 
 use super::clock::date;
-use super::common::{LEADER_TIMEOUT, ask_status, print_table, volumes};
+use super::common::{LEADER_TIMEOUT, print_table, volumes};
 use super::confirm::Prompt;
 use super::output::Output;
-use super::{copy, deleted, names};
+use super::{copy, deleted, mounted, names};
 use crate::args::{SnapshotCommand, SnapshotName};
 use anyhow::{Result, anyhow, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
@@ -149,7 +149,7 @@ pub async fn delete(cluster: &Cluster, which: &SnapshotName, prompt: Prompt) -> 
     let full = snapshot.full_name();
     prompt.ask(&format!("This deletes snapshot {full:?} of {}. It cannot be undone.", date(snapshot.created)))?;
     if let Err(error) = Snapshots::of(cluster, LEADER_TIMEOUT).delete(snapshot.id).await {
-        return Err(explain_busy(cluster, error, snapshot.id, format!("delete snapshot {full:?}")).await);
+        return Err(mounted::explain(cluster, error.into(), &format!("delete snapshot {full:?}")).await);
     }
     let now = Snapshots::of(cluster, LEADER_TIMEOUT).find(volume, name).await?;
     if now.is_some_and(|now| now.first_id() == snapshot.first_id()) {
@@ -234,28 +234,10 @@ pub async fn roll_back(cluster: &Cluster, which: &SnapshotName, prompt: Prompt, 
         "This returns volume {volume:?} to {taken}. All changes since are lost, except in later snapshots, which stay."
     ))?;
     if let Err(error) = Snapshots::of(cluster, LEADER_TIMEOUT).roll_back(&snapshot).await {
-        return Err(explain_busy(cluster, error, snapshot.source, format!("roll back volume {volume:?}")).await);
+        return Err(mounted::explain(cluster, error.into(), &format!("roll back volume {volume:?}")).await);
     }
     let text =
         format!("rolled volume {} back to snapshot {} of {taken}", escape::name(&volume), escape::name(&snapshot.name));
     output
         .print(&json!({ "id": snapshot.source, "name": volume, "snapshot": snapshot.name, "rolled_back": true }), text)
-}
-
-/// Names the mounts that are in the way, if that is the error.
-async fn explain_busy(cluster: &Cluster, error: RequestError, mounted: VolumeId, action: String) -> anyhow::Error {
-    if !matches!(error, RequestError::Refused(MetadataError::Busy { .. })) {
-        return error.into();
-    }
-    let sessions = ask_status(cluster).await.map(|status| status.sessions).unwrap_or_default();
-    match sessions.iter().find(|session| session.volume == mounted) {
-        Some(first) => anyhow!(
-            "cannot {action}: it is mounted at {}:{} (session {}). Unmount it everywhere, or end its sessions with \
-             `holdfast admin fence`",
-            first.host,
-            first.mount_point,
-            first.id.0
-        ),
-        None => error.into(),
-    }
 }

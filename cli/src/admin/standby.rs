@@ -91,7 +91,10 @@ pub async fn list(cluster: &Cluster, timeout: Duration) -> Result<Vec<StandbyRep
 /// Runs a standby subcommand.
 pub async fn run(cluster: &Cluster, command: StandbyCommand, prompt: Prompt, output: Output) -> Result<()> {
     match command {
-        StandbyCommand::Create(new) => create(cluster, &new, prompt, output).await,
+        StandbyCommand::Create(new) => match create(cluster, &new, prompt, output).await {
+            Err(error) => Err(super::mounted::explain(cluster, error, &format!("make {:?} a standby", new.name)).await),
+            created => created,
+        },
         StandbyCommand::List => {
             let reports = list(cluster, LEADER_TIMEOUT).await?;
             if output.json {

@@ -31,6 +31,8 @@ const AUTHORITY_PAUSE: Duration = Duration::from_millis(50);
 pub struct Cluster {
     transport: Arc<dyn Transport>,
     servers: Arc<RwLock<Vec<ServerId>>>,
+    /// Those of the cluster file.
+    addresses: Arc<[holdfast_rpc::Address]>,
     /// For each shard, the index into `servers` of the server that last answered.
     favourites: Arc<[AtomicUsize; SHARDS_MAX as usize + 1]>,
 }
@@ -45,7 +47,7 @@ pub enum RequestError {
     #[error("cannot use the certificate: {0}")]
     Identity(String),
     /// No leader answered. The request may or may not take effect.
-    #[error("no metadata leader answered within {waited:?} ({detail})")]
+    #[error("no metadata leader answered within {} ({detail})", holdfast_types::readable::duration(*.waited))]
     Unavailable {
         /// How long the request was retried.
         waited: Duration,
@@ -80,10 +82,17 @@ impl Cluster {
     /// # Errors
     /// [`RequestError::Identity`].
     pub fn connect(file: &ClusterFile) -> Result<Self, RequestError> {
-        let transport = crate::transport::connect(file).map_err(RequestError::Identity)?;
+        let transport = crate::transport::connect(file, None).map_err(RequestError::Identity)?;
         let servers = file.metadata.iter().map(|m| m.server()).collect();
         let servers = Arc::new(RwLock::new(servers));
-        Ok(Self { transport: transport.into(), servers, favourites: Arc::default() })
+        let addresses = file.metadata.iter().filter_map(|server| server.address.parse().ok()).collect();
+        Ok(Self { transport: transport.into(), servers, addresses, favourites: Arc::default() })
+    }
+
+    /// Waits up to 15 s for the first lookup of the servers' names. Each request does so before its timeout begins. A
+    /// caller that sets a limit around its requests does it first, because one dead name server costs 5 s.
+    pub async fn until_looked_up(&self) {
+        holdfast_rpc::look_up(&self.addresses).await;
     }
 
     /// Sends a request to a shard's leader, retrying until it answers or `timeout` has passed.
@@ -141,6 +150,7 @@ impl Cluster {
         request: Request,
         timeout: Duration,
     ) -> Result<(Response, LogIndex), RequestError> {
+        self.until_looked_up().await;
         let started = tokio::time::Instant::now();
         let mut servers = self.servers();
         let favourite = &self.favourites[shard.0.min(SHARDS_MAX) as usize];
@@ -166,13 +176,15 @@ impl Cluster {
                         self.add_servers(self.transport.servers());
                         servers = self.servers();
                         hinted = hint.and_then(|h| servers.iter().position(|s| *s == h)).filter(|i| *i != at);
-                        format!("{} is not the leader", servers[at])
+                        format!("metadata server {} is not the leader", servers[at].0)
                     }
-                    Err(MetadataError::Unavailable { reason }) => format!("{}: {reason}", servers[at]),
+                    Err(MetadataError::Unavailable { reason }) => {
+                        format!("metadata server {}: {reason}", servers[at].0)
+                    }
                     Err(error) => return Err(RequestError::Refused(error)),
                 },
-                Err(Failure::Unreachable) => format!("{} is not reachable", servers[at]),
-                Err(Failure::TimedOut) => format!("{} does not answer", servers[at]),
+                Err(Failure::Unreachable) => format!("metadata server {} is not reachable", servers[at].0),
+                Err(Failure::TimedOut) => format!("metadata server {} does not answer", servers[at].0),
                 Err(failure @ Failure::Malformed) => {
                     return Err(RequestError::Malformed(format!("metadata server {}: {failure}", servers[at].0)));
                 }
@@ -183,7 +195,7 @@ impl Cluster {
                         Failure::Incompatible(builds) => RequestError::Incompatible { server, builds },
                         _ => RequestError::Unsupported { server },
                     });
-                    format!("{server}: {failure}")
+                    format!("metadata server {}: {failure}", server.0)
                 }
             };
             since += usize::from(verdict.is_some());
@@ -214,6 +226,7 @@ impl Cluster {
         request: AuthorityRequest,
         timeout: Duration,
     ) -> Result<(ServerId, AuthorityAnswer), RequestError> {
+        self.until_looked_up().await;
         let started = tokio::time::Instant::now();
         let servers = self.servers();
         let mut at = self.favourites[0].load(Ordering::Relaxed);
@@ -227,11 +240,18 @@ impl Cluster {
                 Ok(AdminAnswer::Authority(AuthorityAnswer::Refused(reason))) => {
                     return Err(RequestError::Refused(MetadataError::Invalid { reason }));
                 }
-                Ok(AdminAnswer::Authority(AuthorityAnswer::Unavailable)) => format!("{server} has no quorum"),
+                Ok(AdminAnswer::Authority(AuthorityAnswer::Unavailable)) => {
+                    format!("metadata server {} has no quorum", server.0)
+                }
                 Ok(AdminAnswer::Authority(answer)) => return Ok((server, answer)),
-                Ok(_) => return Err(RequestError::Malformed(format!("{server} sent an answer of another kind"))),
+                Ok(_) => {
+                    return Err(RequestError::Malformed(format!(
+                        "metadata server {} sent an answer of another kind",
+                        server.0
+                    )));
+                }
                 Err(Failure::Unsupported) => return Ok((server, AuthorityAnswer::NoKey)),
-                Err(failure) => format!("{server}: {failure}"),
+                Err(failure) => format!("metadata server {}: {failure}", server.0),
             };
             if started.elapsed() >= timeout {
                 return Err(RequestError::Unavailable { waited: started.elapsed(), detail });

@@ -5,10 +5,11 @@
 //! * Relative paths are relative to the file's directory. The caller resolves them.
 
 mod nearest;
+pub mod slips;
 mod units;
 
 pub use nearest::nearest;
-pub use units::{Delay, Size, Span, UnitError};
+pub use units::{Count, Delay, Size, Span, UnitError};
 
 use serde::de::DeserializeOwned;
 use std::io::{self, Read};

@@ -18,6 +18,10 @@ const SPANS: &[(&str, u64)] = &[("h", 3_600_000), ("min", 60_000), ("s", 1000), 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
+/// A number of things, such as inodes. Unlike in a [`Size`], `k`, `M` and `G` are powers of 1000.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Count(pub u64);
+
 /// A duration, in whole milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
@@ -26,7 +30,7 @@ pub struct Span(pub Duration);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delay(pub Option<Duration>);
 
-/// An error in parsing a size or a duration.
+/// An error in parsing a size, a count or a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{given:?} is not {wanted}")]
 pub struct UnitError {
@@ -36,13 +40,15 @@ pub struct UnitError {
 
 const SIZE_WANTED: &str = "a size: bytes, or a number with a unit (K, M, G, T or KiB, MiB, GiB, TiB for powers of 1024; \
                            KB, MB, GB, TB for powers of 1000), for instance \"64 MiB\"";
+const COUNT_WANTED: &str =
+    "a count: a whole number, or a number with k, M or G for powers of 1000, for instance \"1M\"";
 const SPAN_WANTED: &str = "a duration in whole milliseconds: seconds, or numbers with units (ms, s, min, h, d), for \
                            instance \"250 ms\" or \"1h30m\"";
 const DELAY_WANTED: &str = "\"never\" or a duration: seconds, or numbers with units (ms, s, min, h, d), for instance \
                             \"30 s\"";
 
 /// Splits off the leading number and the unit after it. Also returns the rest.
-fn term(text: &str) -> (&str, &str, &str) {
+pub(crate) fn term(text: &str) -> (&str, &str, &str) {
     fn take(text: &str, belongs: fn(char) -> bool) -> (&str, &str) {
         let (head, rest) = text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()));
         (head, rest.trim_start())
@@ -52,7 +58,7 @@ fn term(text: &str) -> (&str, &str, &str) {
     (number, unit, rest)
 }
 
-fn unsigned(text: &str) -> &str {
+pub(crate) fn unsigned(text: &str) -> &str {
     let text = text.trim();
     text.strip_prefix('+').unwrap_or(text)
 }
@@ -72,6 +78,11 @@ fn bytes(text: &str) -> Option<u64> {
     }
     let bytes = (number.parse::<f64>().ok()? * factor as f64).round();
     (bytes < u64::MAX as f64).then_some(bytes as u64)
+}
+
+fn count(text: &str) -> Option<u64> {
+    let (number, unit, "") = term(unsigned(text)) else { return None };
+    bytes(&format!("{number}{unit}B"))
 }
 
 fn duration(text: &str) -> Option<Duration> {
@@ -94,6 +105,15 @@ fn duration(text: &str) -> Option<Duration> {
 }
 
 impl Span {
+    /// For a setting whose maximum is `years` times 365 days: reads that many years, or their months, as the maximum.
+    /// The grammar's year includes a quarter of a leap day, so `1y` would exceed a limit of one year.
+    #[must_use]
+    pub fn fitted_to_years(self, years: u64) -> Self {
+        let spellings = [format!("{years}y"), format!("{}months", 12 * years)];
+        let is_maximum = spellings.iter().any(|text| duration(text) == Some(self.0));
+        if is_maximum { Self(Duration::from_secs(years * 365 * 86_400)) } else { self }
+    }
+
     /// The number of seconds, if it is whole and at most `most`.
     pub fn whole_seconds(self, most: u16) -> Option<u16> {
         u16::try_from(self.0.as_secs()).ok().filter(|seconds| *seconds <= most && self.0.subsec_nanos() == 0)
@@ -112,6 +132,14 @@ impl FromStr for Size {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         bytes(text).map(Self).ok_or_else(|| UnitError { given: text.into(), wanted: SIZE_WANTED })
+    }
+}
+
+impl FromStr for Count {
+    type Err = UnitError;
+
+    fn from_str(text: &str) -> Result<Self, UnitError> {
+        count(text).map(Self).ok_or_else(|| UnitError { given: text.into(), wanted: COUNT_WANTED })
     }
 }
 

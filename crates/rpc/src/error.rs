@@ -109,7 +109,7 @@ pub enum ConnectError {
     #[error(transparent)]
     Incompatible(#[from] Incompatible),
     /// The attempt timed out.
-    #[error("no connection within {0:?}")]
+    #[error("no connection within {}", holdfast_types::readable::duration(*.0))]
     Timeout(Duration),
     /// This process's own identity is unusable.
     #[error(transparent)]
@@ -128,6 +128,21 @@ impl ConnectError {
     /// Whether the host reported that the port is closed. A dead or unreachable host reports nothing.
     pub fn is_refused(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
+    }
+
+    /// What the operator of a server can do if this error keeps it from listening.
+    pub fn listen_remedy(&self) -> &'static str {
+        match self {
+            Self::Io { source, .. } => match source.kind() {
+                io::ErrorKind::AddrNotAvailable => {
+                    "This host has no such address: compare `ip address` with the server's config.toml"
+                }
+                io::ErrorKind::AddrInUse => "Stop the process that has the port; `ss -tulpn` names it",
+                io::ErrorKind::PermissionDenied => "A port below 1024 needs root or CAP_NET_BIND_SERVICE",
+                _ => "Check the addresses in the server's config.toml",
+            },
+            _ => "Check the addresses and certificates in the server's config.toml",
+        }
     }
 }
 
@@ -184,7 +199,7 @@ pub enum RpcError {
         reason: Arc<str>,
     },
     /// The deadline passed, before or after the request was sent.
-    #[error("no answer from {peer} within {waited:?}")]
+    #[error("no answer from {peer} within {}", holdfast_types::readable::duration(*.waited))]
     Deadline {
         /// The peer's name.
         peer: Arc<str>,

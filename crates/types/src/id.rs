@@ -1,4 +1,7 @@
 //! Identifiers. Each has its own type, so the compiler rejects a mix-up.
+//!
+//! `Display` gives the short form for log fields and stored names, such as `c41`. A message for users has the noun and
+//! the bare number instead, "session 41", because that is what listings show and commands take.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,4 +1,6 @@
-//! Rounds sizes and durations for people. Machine-readable output uses exact numbers.
+//! Writes sizes, durations and counts for people. Machine-readable output uses exact numbers.
+
+use std::time::Duration;
 
 /// A size in the largest binary unit that fits, to one decimal: `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {
@@ -19,6 +21,19 @@ pub fn seconds(seconds: u64) -> String {
     }
 }
 
+/// A time that was measured or waited, rounded: `250 ms`, `10 s`.
+pub fn duration(duration: Duration) -> String {
+    match duration.as_millis() {
+        millis @ 0..2_000 if millis != 1_000 => format!("{millis} ms"),
+        _ => seconds(duration.saturating_add(Duration::from_millis(500)).as_secs()),
+    }
+}
+
+/// A number with a noun whose plural ends in "s": `1 mount`, `2 mounts`.
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -30,5 +45,16 @@ mod tests {
             ["0 B", "1023 B", "700.0 MiB", "1.5 GiB", "16.0 EiB"]
         );
         assert_eq!([3, 200, 8000, 604_800].map(seconds), ["3 s", "3 min", "2 h", "7 days"]);
+    }
+
+    #[test]
+    fn a_measured_time_has_no_fraction() {
+        let measured = [250_300, 1_000_200, 10_001_613, 14_700_000].map(Duration::from_micros);
+        assert_eq!(measured.map(duration), ["250 ms", "1 s", "10 s", "15 s"]);
+    }
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!([0, 1, 2].map(|number| count(number, "mount")), ["0 mounts", "1 mount", "2 mounts"]);
     }
 }

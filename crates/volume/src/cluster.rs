@@ -43,7 +43,7 @@ pub enum Refusal {
     #[error("the upgrade is not finalized")]
     Unfinalized,
     /// The volume is mounted.
-    #[error("mounted by {sessions} session(s)")]
+    #[error("it has {}", holdfast_types::readable::count((*.sessions).into(), "mount"))]
     Busy {
         /// The number of mounts.
         sessions: u32,
@@ -75,9 +75,9 @@ impl Refusal {
             Self::NotTaken(reason) => VolumeError::NotTaken { name, reason },
             Self::Unfinalized => VolumeError::Unfinalized,
             Self::Exists => VolumeError::Different { name, difference: "was just created by another request".into() },
-            Self::Busy { sessions } => VolumeError::InUse {
+            Self::Busy { .. } => VolumeError::InUse {
                 name,
-                by: format!("{sessions} mount(s), listed by `holdfast admin sessions`; unmount first"),
+                by: format!("{self}; `holdfast admin sessions` shows where. Unmount it first"),
             },
             Self::Invalid(reason) => VolumeError::Invalid { reason },
             Self::Unavailable(reason) => VolumeError::Unavailable { reason },

@@ -1,6 +1,6 @@
 //! Rate limits as people write and read them, in flags, storage classes and Docker options.
 
-use holdfast_config::{Size, Span};
+use holdfast_config::{Count, Size, Span, slips};
 use holdfast_wire::rates::{BURST_MAX, Rates, Resource};
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ pub struct RateChange {
 }
 
 impl RateChange {
-    /// Reads the settings that `given` has under `names`, which are in the order of [`RATE_OPTIONS`].
+    /// Reads the settings that `given` has under `names`, which are in the order of [`RATE_OPTIONS`]. Logs a warning
+    /// for a rate that looks like bits.
     ///
     /// # Errors
     /// A message that names the setting and its valid values.
@@ -26,6 +27,11 @@ impl RateChange {
         for ((limit, resource), name) in change.limits.iter_mut().zip(Resource::ALL).zip(names) {
             let parsed = given(name).map(|text| parse_rate(resource, text)).transpose();
             *limit = parsed.map_err(|reason| format!("{name}: {reason}"))?;
+            if let Some(text) = given(name)
+                && let Some(doubt) = slips::rate(text)
+            {
+                tracing::warn!("{name} {text:?} {doubt}");
+            }
         }
         let [.., name] = names;
         change.burst = given(name).map(|text| parse_burst(text)).transpose().map_err(|why| format!("{name}: {why}"))?;
@@ -42,7 +48,7 @@ impl RateChange {
     }
 }
 
-/// Reads `10MiB/s`, `10M`, `500/s` or `500`. `none` gives `None`.
+/// Reads `10MiB/s`, `10M`, `2k/s` or `500`. `none` gives `None`.
 ///
 /// # Errors
 /// A message that states the valid values.
@@ -55,7 +61,11 @@ pub fn parse_rate(resource: Resource, text: &str) -> Result<Option<u64>, String>
         Some((amount, unit)) => matches!(unit.trim().to_lowercase().as_str(), "s" | "sec" | "second").then_some(amount),
     };
     let number = |amount: &str| {
-        if resource.is_bytes() { amount.parse().ok().map(|Size(bytes)| bytes) } else { amount.trim().parse().ok() }
+        if resource.is_bytes() {
+            amount.parse().ok().map(|Size(bytes)| bytes)
+        } else {
+            amount.parse().ok().map(|Count(count)| count)
+        }
     };
     let range = resource.range();
     amount.and_then(number).filter(|rate| range.contains(rate)).map(Some).ok_or_else(|| {
@@ -101,6 +111,7 @@ mod tests {
             assert_eq!(parse_rate(Resource::WriteBytes, text), Ok(Some(10 << 20)), "{text}");
         }
         assert_eq!(parse_rate(Resource::Changes, "500/s"), Ok(Some(500)));
+        assert_eq!(parse_rate(Resource::Requests, "2k/s"), Ok(Some(2000)));
         assert_eq!(parse_rate(Resource::Changes, "None"), Ok(None));
     }
 

@@ -162,8 +162,8 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
             return kept("an administrator or a schedule took it; use `holdfast admin snapshot delete`".into());
         }
         match self.volumes.cluster().delete_snapshot(snapshot.id).await {
-            Err(Refusal::Busy { sessions }) => {
-                kept(format!("it has {sessions} mount(s), listed by `holdfast admin sessions`; unmount first"))
+            Err(busy @ Refusal::Busy { .. }) => {
+                kept(format!("{busy}; `holdfast admin sessions` shows where. Unmount it first"))
             }
             done => done.map_err(|refusal| refusal.about(&snapshot.full_name())),
         }

@@ -1,7 +1,8 @@
 //! Why a session has ended.
 //!
-//! The frozen messages, commands and rows carry the reason as text, which users also see. That text is the encoding:
-//! this module alone writes and reads it, and everything else decides by the variant.
+//! The frozen messages, commands and rows carry the reason as text. That text is the encoding: this module alone
+//! writes and reads it, and everything else decides by the variant. Users see the same text, except that a generation
+//! is a bare number.
 //!
 //! Invariants:
 //! * Any text decodes, and encodes to the same text again.
@@ -61,6 +62,13 @@ impl EndReason {
     pub fn is_silence(&self) -> bool {
         matches!(self, Self::Expired | Self::Displaced(_))
     }
+
+    fn encoded(&self) -> String {
+        match self {
+            Self::Superseded(by) => format!("superseded by generation inst{}", by.0),
+            _ => self.to_string(),
+        }
+    }
 }
 
 impl fmt::Display for EndReason {
@@ -68,7 +76,7 @@ impl fmt::Display for EndReason {
         f.write_str(match self {
             Self::Detached => "detached",
             Self::Fenced => "fenced by an administrator",
-            Self::Superseded(by) => return write!(f, "superseded by generation {by}"),
+            Self::Superseded(by) => return write!(f, "superseded by generation {}", by.0),
             Self::NeverAttached => "opened but never attached",
             Self::Expired => "silent for a day",
             Self::Displaced(wanted) => match wanted {
@@ -88,7 +96,7 @@ impl fmt::Display for EndReason {
 
 impl From<EndReason> for String {
     fn from(reason: EndReason) -> Self {
-        reason.to_string()
+        reason.encoded()
     }
 }
 
@@ -103,7 +111,7 @@ impl From<String> for EndReason {
         let displaced = Wanted::VARIANTS.iter().copied().map(Self::Displaced);
         let plain = [Self::Detached, Self::Fenced, Self::NeverAttached, Self::Expired];
         let mut candidates = plain.into_iter().chain(displaced).chain(superseded);
-        candidates.find(|reason| reason.to_string() == text).unwrap_or(Self::Other(text))
+        candidates.find(|reason| reason.encoded() == text).unwrap_or(Self::Other(text))
     }
 }
 
@@ -111,6 +119,11 @@ impl From<String> for EndReason {
 mod tests {
     use super::*;
     use crate::codec;
+
+    #[test]
+    fn users_see_the_generation_that_they_gave() {
+        assert_eq!(EndReason::Superseded(InstanceGeneration(17)).to_string(), "superseded by generation 17");
+    }
 
     #[test]
     fn released_texts_keep_their_meaning() {

@@ -705,7 +705,7 @@ pub enum MetadataError {
         reason: EndReason,
     },
     /// A greater generation of the same instance is attached.
-    #[error("superseded by generation {by}")]
+    #[error("superseded by generation {}", .by.0)]
     Superseded {
         /// That generation.
         by: InstanceGeneration,
@@ -723,13 +723,13 @@ pub enum MetadataError {
         name: String,
     },
     /// Bad volume name or other argument.
-    #[error("invalid: {reason}")]
+    #[error("{reason}")]
     Invalid {
         /// What is wrong.
         reason: String,
     },
     /// The volume is in use.
-    #[error("volume {name:?} is mounted by {sessions} session(s)")]
+    #[error("volume {name:?} is mounted in {}; `holdfast admin sessions` shows where", holdfast_types::readable::count((*.sessions).into(), "place"))]
     Busy {
         /// The volume.
         name: String,
@@ -744,7 +744,8 @@ pub enum MetadataError {
     Forbidden,
     /// The volume has another live session, and either that one or the requester is exclusive.
     #[error(
-        "it is mounted at {at} (session {session}), and {} mount is exclusive; unmount it there, or end it with `holdfast admin fence {}`",
+        "it is mounted at {at} (session {}), and {} mount is exclusive; unmount it there, or end it with `holdfast admin fence {}`",
+        .session.0,
         if *.exclusive { "that" } else { "this" },
         .session.0
     )]

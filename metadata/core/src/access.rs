@@ -110,7 +110,7 @@ pub(crate) fn check_admin(
 pub(crate) fn as_understood(cluster: &Cluster, from: Caller, envelope: &Envelope, reason: String) -> MetadataError {
     match (from, from.credential()) {
         (Caller::Storage(node), _) if is_removed(cluster, from) => MetadataError::Invalid {
-            reason: denial(format_args!("storage node {node} was removed from the cluster; use a new id")),
+            reason: denial(format_args!("storage node {} was removed from the cluster; use a new id", node.0)),
         },
         (_, Some(id)) if envelope.session != SessionId::NONE && cluster.valid_credential(id).is_err() => {
             MetadataError::SessionEnded { reason: EndReason::Denied(reason) }

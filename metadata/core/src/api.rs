@@ -273,7 +273,7 @@ pub enum StartError {
     #[error("configuration: {0}")]
     Config(String),
     /// The log and the table do not match: one was lost or belongs to another server.
-    #[error("{shard}: {reason}")]
+    #[error("metadata shard {}: {reason}", .shard.0)]
     Damaged {
         /// The damaged shard.
         shard: ShardId,
@@ -283,7 +283,7 @@ pub enum StartError {
         kind: FaultKind,
     },
     /// A log was rolled back without the rest of the directory, and no peer has what it lacks.
-    #[error("the log of {shard} is older than the rest of the directory: it ends at {last}, but once reached {held}")]
+    #[error("the log of shard {} is older than the rest of the directory: it ends at entry {}, but once reached {}", .shard.0, .last.0, .held.0)]
     RolledBack {
         /// The affected shard.
         shard: ShardId,

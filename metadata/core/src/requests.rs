@@ -15,7 +15,7 @@ use holdfast_wire::snapshot::SnapshotRequest;
 pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), String> {
     match request {
         _ if shard_of(request).map_or(!shard.holds_volumes(), |serving| serving.slot() != shard.slot()) => {
-            Err(format!("{shard} does not serve this kind of request"))
+            Err(format!("metadata shard {} does not serve this kind of request", shard.0))
         }
         _ if shard_of(request).is_some_and(|serving| serving != shard) => Err(OLD_TOOL.into()),
         Request::CreateVolume { name, .. } => check_new_volume_name(name),

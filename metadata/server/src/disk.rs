@@ -146,9 +146,9 @@ pub enum DiskError {
     },
     /// A log is missing or was replaced.
     #[error(
-        "the log of {shard} in {path} is not the one that metadata server {id} began with: it was lost or \
+        "the log of shard {} in {path} is not the one that metadata server {id} began with: it was lost or \
          exchanged. The server has lost its votes and acknowledged entries, so it must not start again under its \
-         id. Replace it: holdfast admin metadata replace {id}"
+         id. Replace it: holdfast admin metadata replace {id}", .shard.0
     )]
     LogLost {
         /// The shard.
@@ -178,9 +178,9 @@ pub enum DiskError {
     },
     /// A log or table is corrupt.
     #[error(
-        "the {what} of {shard} in {path} is damaged: {reason}. Metadata server {id} cannot run safely; the other \
+        "the {what} of shard {} in {path} is damaged: {reason}. Metadata server {id} cannot run safely; the other \
          servers have all the data and keep serving. Replace it (the new server may use the same address, and \
-         copies their data): holdfast admin metadata replace {id}"
+         copies their data): holdfast admin metadata replace {id}", .shard.0
     )]
     Damaged {
         /// Log or table.
@@ -195,7 +195,7 @@ pub enum DiskError {
         id: u64,
     },
     /// A log cannot be opened or written.
-    #[error("log of {shard} in {path}: {source}")]
+    #[error("log of shard {} in {path}: {source}", .shard.0)]
     Log {
         /// The shard.
         shard: ShardId,
@@ -205,7 +205,7 @@ pub enum DiskError {
         source: LogError,
     },
     /// A table cannot be opened or written.
-    #[error("table of {shard} in {path}: {source}")]
+    #[error("table of shard {} in {path}: {source}", .shard.0)]
     Table {
         /// The shard.
         shard: ShardId,

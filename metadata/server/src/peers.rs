@@ -100,7 +100,7 @@ impl Peers {
         if self.servers.contains_key(&id) || id == ServerId(self.identity.me().id) {
             return Ok(());
         }
-        let parsed: Address = address.parse().map_err(|error| format!("metadata server {id}: {error}"))?;
+        let parsed: Address = address.parse().map_err(|error| format!("metadata server {}: {error}", id.0))?;
         // Raft retries by itself. A short backoff finds a restarted peer quickly.
         let options = PeerOptions {
             keep_connected,
@@ -181,7 +181,7 @@ impl Peers {
         {
             return Ok(peer.clone());
         }
-        let parsed: Address = address.parse().map_err(|error| format!("storage node {node}: {error}"))?;
+        let parsed: Address = address.parse().map_err(|error| format!("storage node {}: {error}", node.0))?;
         let expected = Some(PeerIdentity { role: Role::Storage, id: node.0 });
         let _guard = self.runtime.enter();
         let options = PeerOptions { local: true, ..PeerOptions::default() };

@@ -13,7 +13,6 @@ use crate::log_writer;
 use crate::mandate::{self, Mandate};
 use crate::metrics::Metrics;
 use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
-use crate::pace::Timer;
 use crate::peers::Peers;
 use crate::service::{Parts, Service};
 use crate::snapshots::Snapshots;
@@ -21,7 +20,7 @@ use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_metadata_core::{Config as CoreConfig, Input, MetadataCore, Recovered, RecoveredShard, StartError};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
-use holdfast_rpc::{Address, ConnectError, Identity, IdentityError, Server, ServerOptions, Transport};
+use holdfast_rpc::{Address, ConnectError, Identity, IdentityError, Server, ServerOptions, Timer, Transport};
 use holdfast_store::Table;
 use holdfast_telemetry::http::{self, ListenError};
 use holdfast_telemetry::metrics::Registry;
@@ -118,7 +117,7 @@ pub enum Error {
         reason: String,
     },
     /// The server cannot listen on its address.
-    #[error("cannot listen: {0}")]
+    #[error("cannot listen: {0}. {remedy}", remedy = .0.listen_remedy())]
     Listen(#[from] ConnectError),
     /// The server cannot listen on its telemetry address.
     #[error(transparent)]

@@ -94,14 +94,14 @@ impl Snapshots {
             }
             held.views[shard.slot()].clone().filter(|_| shard == ShardId::CLUSTER || shard == self.shard)
         };
-        let Some(view) = view else { return AdminAnswer::Refused(format!("there is no {shard}")) };
+        let Some(view) = view else { return AdminAnswer::Refused(format!("there is no shard {}", shard.0)) };
         let start = if after.is_empty() { Bound::Unbounded } else { Bound::Excluded(after) };
         let mut rows = Vec::new();
         let mut bytes = 0;
         for pair in view.range(KeyRange { start, end: Bound::Unbounded }) {
             let (key, value) = match pair {
                 Ok(pair) => pair,
-                Err(error) => return AdminAnswer::Refused(format!("table of {shard}: {error}")),
+                Err(error) => return AdminAnswer::Refused(format!("table of shard {}: {error}", shard.0)),
             };
             bytes += key.len() + value.len();
             if bytes > SNAPSHOT_PART_BYTES_MAX && !rows.is_empty() {
@@ -127,8 +127,8 @@ impl Snapshots {
         let view = table.snapshot();
         let (at, bytes) = match (inspect::applied(&*view), table.bytes_on_disk()) {
             (Ok(at), Ok(bytes)) => (at, bytes),
-            (Err(error), _) => return (AdminAnswer::Refused(format!("table of {shard}: {error}")), None),
-            (_, Err(error)) => return (AdminAnswer::Refused(format!("table of {shard}: {error}")), None),
+            (Err(error), _) => return (AdminAnswer::Refused(format!("table of shard {}: {error}", shard.0)), None),
+            (_, Err(error)) => return (AdminAnswer::Refused(format!("table of shard {}: {error}", shard.0)), None),
         };
         if at.index < at_least {
             return (AdminAnswer::Behind { applied: at.index }, None);

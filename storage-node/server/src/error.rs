@@ -46,7 +46,7 @@ pub enum Error {
     #[error(transparent)]
     Telemetry(#[from] ListenError),
     /// An address is malformed or unusable.
-    #[error("cannot listen or connect: {0}")]
+    #[error("cannot listen or connect: {0}. {remedy}", remedy = .0.listen_remedy())]
     Address(#[from] ConnectError),
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]

@@ -69,7 +69,9 @@ pub(super) async fn check(cluster: &Cluster, map: &ClusterMap, report: &mut Repo
                 report.other_bytes += account.bytes;
                 leftovers.extend(account.leftovers);
             }
-            Err(reason) => report.not_checked(format!("the replicas on {id} that are not in sync: {reason}")),
+            Err(reason) => {
+                report.not_checked(format!("the replicas on storage node {} that are not in sync: {reason}", id.0))
+            }
         }
     }
     if leftovers.is_empty() {

@@ -67,6 +67,9 @@ impl Report {
         for what in &self.not_checked {
             println!("not checked: {}", escape::line(what));
         }
+        if !self.findings.is_empty() {
+            eprintln!("(v1/ino7 stands for inode 7 of the volume with id 1, and s2.d1 for disk 1 of storage node 2)");
+        }
         if self.unsettled > 0 {
             println!(
                 "{} chunks changed between all rechecks; run fsck again when they are not being written",

@@ -131,7 +131,10 @@ impl Survey {
             Code::MixedBuilds.finding(subject, summary, "Upgrade it.")
         }));
         if let older @ 1.. = self.older_mounts() {
-            let summary = format!("{older} mount(s) run an older build than the servers");
+            let summary = format!(
+                "the servers run a newer build than {}",
+                holdfast_types::readable::count(older as u64, "mount")
+            );
             notices.push(Code::MixedBuilds.finding("mounts", summary, see));
         }
         notices
@@ -141,7 +144,9 @@ impl Survey {
     pub fn next_step(&self) -> String {
         match (self.finalized, self.obstacles.is_empty(), self.older_mounts()) {
             (true, _, 0) => "finalized".into(),
-            (true, _, older) => format!("finalized; {older} mount(s) still need an upgrade"),
+            (true, _, older) => {
+                format!("finalized; {} to upgrade", holdfast_types::readable::count(older as u64, "mount"))
+            }
             (false, true, _) => {
                 "the upgrade is not finalized. When no rollback is needed, run `holdfast admin upgrade finalize`".into()
             }

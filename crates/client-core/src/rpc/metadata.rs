@@ -276,7 +276,7 @@ impl<T: Tag> MetadataRpc<T> {
             Err(failure) => {
                 self.cluster.not_leader(shard, server, None);
                 if attempts >= ATTEMPTS_UNTIL_NOTICE && !std::mem::replace(&mut self.is_unreachable, true) {
-                    let detail = format!("metadata server {server}: {failure}");
+                    let detail = format!("metadata server {}: {failure}", server.0);
                     sink.notify(Notice::Reachable { reachable: false, detail });
                 }
                 self.retry(sink, number, attempts, &is_urgent);
@@ -295,7 +295,7 @@ impl<T: Tag> MetadataRpc<T> {
             }
             Ok(answer) => {
                 if std::mem::take(&mut self.is_unreachable) {
-                    sink.notify(Notice::Reachable { reachable: true, detail: format!("metadata server {server}") });
+                    sink.notify(Notice::Reachable { reachable: true, detail: format!("metadata server {}", server.0) });
                 }
                 let done = self.finish(sink, number, answer)?;
                 let in_flight = |number| self.requests.get(&number).map(|pending| pending.sent.is_some());

@@ -116,3 +116,13 @@ fn ambiguous_spellings_are_refused() {
         assert_eq!(millis(text), None, "{text}");
     }
 }
+
+#[test]
+fn counts_take_decimal_suffixes() {
+    for (text, count) in [("7", 7), ("500k", 500_000), ("1M", 1_000_000), ("1.5 m", 1_500_000), ("1Mi", 1 << 20)] {
+        assert_eq!(text.parse(), Ok(Count(count)), "{text}");
+    }
+    for text in ["", "M", "1.5", "-1", "1MB", "1B", "1,000", "99999999999G"] {
+        assert!(text.parse::<Count>().is_err(), "{text}");
+    }
+}

@@ -60,11 +60,11 @@ impl Fences {
         if session > replica.machine.settings.session_newest {
             if !replica.is_ready_to_lead() {
                 // An earlier leader may have opened it with a command that this one has not applied yet.
-                let reason = format!("session {session} is not known here yet; try again");
+                let reason = format!("session {} is not known here yet; try again", session.0);
                 holdfast_types::probe!("a fence waits for a new leader's log");
                 return Err(MetadataError::Unavailable { reason });
             }
-            return Err(MetadataError::Invalid { reason: format!("no session {session} was ever opened") });
+            return Err(MetadataError::Invalid { reason: format!("no session {} was ever opened", session.0) });
         }
         let volume = replica.machine.live.get(&session).map(|row| row.grant.volume).or(volume);
         self.queue(Fence { waiter, session, version: None, volume, groups: groups_of(&replica.machine, volume) });
@@ -174,7 +174,9 @@ impl Fence {
     fn reason(&mut self, live: Liveness<'_>) -> String {
         let Some(version) = self.version else { return "the fence is not committed yet".into() };
         match self.advance(live, version) {
-            Some(node) if !self.groups.is_empty() => format!("storage node {node} has not acknowledged the fence yet"),
+            Some(node) if !self.groups.is_empty() => {
+                format!("storage node {} has not acknowledged the fence yet", node.0)
+            }
             Some(_) | None => "a storage node has not acknowledged the change yet".into(),
         }
     }

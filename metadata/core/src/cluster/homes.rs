@@ -119,17 +119,18 @@ impl Cluster {
     /// Sets a storage node's placement state.
     pub(super) fn place_storage(&mut self, txn: &mut Txn<'_>, node: NodeId, place: StoragePlace) -> Applied<Response> {
         let invalid = |reason: String| Err(Fail::Refused(MetadataError::Invalid { reason }));
-        let Some(row) = self.nodes.get(&node) else { return invalid(format!("there is no storage node {node}")) };
+        let Some(row) = self.nodes.get(&node) else { return invalid(format!("there is no storage node {}", node.0)) };
         if row.place == place || (row.place == StoragePlace::Gone && place != StoragePlace::In) {
             return Ok(Response::Done);
         }
         if row.place == StoragePlace::Gone {
             return invalid(format!(
-                "storage node {node} was removed permanently; give a new node an id that was never used"
+                "storage node {} was removed permanently; give a new node an id that was never used",
+                node.0
             ));
         }
         if matches!(row.place, StoragePlace::Leaving { .. }) && place == StoragePlace::Draining {
-            return invalid(format!("storage node {node} is already being removed, which also drains it"));
+            return invalid(format!("storage node {} is already being removed, which also drains it", node.0));
         }
         // Dead nodes do not count as remaining replicas, unless the node being removed is dead too.
         let there = |other: &NodeRow| other.record.alive || !row.record.alive;

@@ -997,7 +997,7 @@ fn answer_view(cx: &mut ClusterContext<'_>, asker: Asker, group: GroupId) {
     let machine = &cx.replica.machine;
     let result = match machine.groups.get(group) {
         Some(row) => Ok(Response::View { group, view: row.view.clone(), version: machine.version() }),
-        None => Err(MetadataError::Invalid { reason: format!("there is no group {group}") }),
+        None => Err(MetadataError::Invalid { reason: format!("there is no group {}", group.0) }),
     };
     cx.answer(asker, None, result);
 }

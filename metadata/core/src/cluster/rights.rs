@@ -179,7 +179,7 @@ impl Cluster {
     fn require_volume(&self, volume: VolumeId) -> Applied<()> {
         match self.volumes.get(&volume).filter(|row| !row.deleting) {
             Some(_) => Ok(()),
-            None => Err(Fail::Refused(MetadataError::NoVolume { name: format!("of id {volume}") })),
+            None => Err(Fail::Refused(MetadataError::NoVolume { name: format!("of id {}", volume.0) })),
         }
     }
 

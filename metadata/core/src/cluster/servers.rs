@@ -68,13 +68,14 @@ impl Cluster {
         }
         if self.servers.contains_key(&server) || server.0 == 0 {
             return Err(invalid(format!(
-                "the id of metadata server {server} is or was in use in this cluster; choose a new id"
+                "the id of metadata server {} is or was in use in this cluster; choose a new id",
+                server.0
             )));
         }
         // A replacement may reuse its predecessor's address, because the two do not run there at the same time.
         let others = || self.servers.iter().filter(|(id, row)| !is_gone(row) && replaces != Some(**id));
-        if let Some((id, row)) = others().find(|(_, row)| row.address == address) {
-            return Err(invalid(format!("{address} is the address of metadata server {id} ({:?})", row.place)));
+        if let Some((id, _)) = others().find(|(_, row)| row.address == address) {
+            return Err(invalid(format!("{address} is the address of metadata server {}; choose another", id.0)));
         }
         // A new shard holds nothing yet, so its servers may all be announced before the first one starts.
         if self.has_shard(shard) {
@@ -100,7 +101,7 @@ impl Cluster {
         server: ServerId,
     ) -> Applied<Response> {
         let Some(row) = self.servers.get(&server).cloned() else {
-            return Err(invalid(format!("there is no metadata server {server}")));
+            return Err(invalid(format!("there is no metadata server {}", server.0)));
         };
         let shard = self.shard_of(server);
         match row.place {

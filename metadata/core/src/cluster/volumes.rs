@@ -133,7 +133,8 @@ impl Cluster {
         let (labels, _) = branches::split(self, labels);
         sound(check_labels(&labels))?;
         let row = self.volumes.get(&volume).filter(|row| !row.deleting).cloned();
-        let mut row = row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {volume}") }))?;
+        let mut row =
+            row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {}", volume.0) }))?;
         if row.labels_version == version {
             row.labels_version += 1;
             let (_, history) = branches::split(self, &row.labels);

@@ -503,14 +503,18 @@ fn recover(shard: ShardId, config: &Config, recovered: RecoveredShard) -> Result
     if applied.index < base.index {
         return Err(damaged(format!(
             "the table ends at index {}, but the log begins after {}",
-            applied.index, base.index
+            applied.index.0, base.index.0
         )));
     }
     let mut log = LogStore::new(base, hard_state, members_of(shard, &*table, config)?);
     for record in &entries {
         let entry = log::from_record(record).ok_or_else(|| damaged(format!("unknown entry kind {}", record.kind)))?;
         if record.at.index.0 != log.last().index.0 + 1 {
-            return Err(damaged(format!("the log has a gap: entry {} follows {}", record.at.index, log.last().index)));
+            return Err(damaged(format!(
+                "the log has a gap: entry {} follows {}",
+                record.at.index.0,
+                log.last().index.0
+            )));
         }
         log.append(&[entry]);
     }
@@ -527,8 +531,8 @@ fn recover(shard: ShardId, config: &Config, recovered: RecoveredShard) -> Result
     if hard_state.commit > log.last().index {
         return Err(damaged(format!(
             "index {} is committed, but the log ends at {}",
-            hard_state.commit,
-            log.last().index
+            hard_state.commit.0,
+            log.last().index.0
         )));
     }
     if applied.term > hard_state.term {

@@ -24,8 +24,8 @@ pub enum RestoreError {
     },
     /// The server had been removed when the backup was made.
     #[error(
-        "metadata server {id} had left the cluster when the backup was made: restore with another server's \
-         configuration"
+        "metadata server {} had left the cluster when the backup was made: restore with another server's \
+         configuration", .id.0
     )]
     Gone {
         /// The server.
@@ -33,9 +33,10 @@ pub enum RestoreError {
     },
     /// The storage nodes' maps show that the server was removed after the backup.
     #[error(
-        "metadata server {id} is not among the servers that storage nodes have seen since the backup ({listed}): \
+        "metadata server {number} is not among the servers that storage nodes have seen since the backup ({listed}): \
          it was removed, and ids cannot be reused. Restore with the configuration of one of those servers or, if \
-         {id} was never a metadata server of this cluster, pass --accept-unknown"
+         {number} was never a metadata server of this cluster, pass --accept-unknown",
+        number = .id.0
     )]
     Removed {
         /// The server.
@@ -78,7 +79,7 @@ impl From<Fail> for RestoreError {
 
 /// Formats the first few groups for a message.
 fn few(groups: &[GroupId]) -> String {
-    let shown: Vec<String> = groups.iter().take(8).map(ToString::to_string).collect();
+    let shown: Vec<String> = groups.iter().take(8).map(|group| group.0.to_string()).collect();
     let more = if groups.len() > shown.len() { ", …" } else { "" };
     format!("{}{more}", shown.join(", "))
 }

@@ -36,7 +36,7 @@ pub(super) fn check(machine: &Cluster, shards: Vec<ShardId>, plan: &Plan) -> Res
             Some(_) | None => {}
         }
         if let Some(map) = later.filter(|map| !map.servers.contains_key(id)) {
-            let listed: Vec<String> = map.servers.keys().map(ToString::to_string).collect();
+            let listed: Vec<String> = map.servers.keys().map(|id| id.0.to_string()).collect();
             return Err(RestoreError::Removed { id: *id, listed: listed.join(", ") });
         }
     }

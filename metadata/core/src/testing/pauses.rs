@@ -220,18 +220,18 @@ fn a_mount_that_shared_a_log_and_a_directory_stays_out_only_if_it_was_replaced()
     // What the other host does before the fence and after it, and why the mount stays out.
     let cases = [
         (vec![], vec![make("theirs"), unlink("theirs")], None),
-        (vec![], vec![make("mine")], Some("changed ino1")),
-        (vec![], vec![make("mine"), unlink("mine")], Some("changed ino1")),
+        (vec![], vec![make("mine")], Some("changed inode 1")),
+        (vec![], vec![make("mine"), unlink("mine")], Some("changed inode 1")),
         (
             vec![],
             vec![set(ROOT, SetAttributes { mode: Some(0o500), ..SetAttributes::default() })],
-            Some("changed ino1"),
+            Some("changed inode 1"),
         ),
-        (vec![], vec![set(file, SetAttributes { size: Some(0), ..SetAttributes::default() })], Some("changed ino2")),
-        (vec![], vec![unlink("file")], Some("changed ino2")),
+        (vec![], vec![set(file, SetAttributes { size: Some(0), ..SetAttributes::default() })], Some("changed inode 2")),
+        (vec![], vec![unlink("file")], Some("changed inode 2")),
         (vec![], vec![unlink("lock"), make("lock"), unlink("lock")], Some("as a lock")),
         (vec![unlink("lock"), make("lock")], vec![], Some("as a lock")),
-        (vec![unlink("lock")], vec![], Some("changed ino2")),
+        (vec![unlink("lock")], vec![], Some("changed inode 2")),
     ];
     for (number, (before, after, why)) in cases.into_iter().enumerate() {
         let mut hosts = Hosts::sharing();

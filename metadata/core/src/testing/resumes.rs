@@ -134,7 +134,7 @@ fn a_mount_may_resume_for_a_day() {
 
 #[test]
 fn a_use_of_what_it_held_keeps_a_mount_out_even_if_it_was_undone() {
-    let written = "changed ino2, or opened it for writing";
+    let written = "changed inode 2, or opened it for writing";
     let close = |inode| Mutation::Close { inode, keep_reading: false };
     Outage::new().does(|inode| Mutation::Open { inode, access: Access::Write }).does(close).stays_out(written);
     let unlink = |text| move |_| Mutation::Unlink { parent: ROOT, name: name(text), open: None };
@@ -143,12 +143,12 @@ fn a_use_of_what_it_held_keeps_a_mount_out_even_if_it_was_undone() {
         .does(unlink("g"))
         .stays_out(written);
     Outage::new().does(unlink("f")).stays_out(written);
-    Outage::new().locks(0).stays_out("has locked ino2");
-    (1..20).fold(Outage::new().locks(0), Outage::locks).stays_out("has locked ino2");
+    Outage::new().locks(0).stays_out("has locked inode 2");
+    (1..20).fold(Outage::new().locks(0), Outage::locks).stays_out("has locked inode 2");
     let mut outage = Outage::new();
     outage.claim.buffered.push(ROOT);
     outage.world.create(outage.other, ROOT, "g", NewNode::File);
-    outage.stays_out("changed ino1");
+    outage.stays_out("changed inode 1");
 }
 
 #[test]

@@ -555,9 +555,13 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim, footprin
         }
         match op.mutate(&mutation, at) {
             Ok(Outcome::Attributes { .. } | Outcome::Locked { in_the_way: None, .. }) => {}
-            Ok(Outcome::Locked { .. }) => return Err(refusal(format_args!("another host has locked {inode}"))),
-            Ok(_) => return Err(refusal(format_args!("another host has {inode} open, which excludes this mount"))),
-            Err(Fail::Refused(error)) => return Err(refusal(format_args!("{inode}: {error}"))),
+            Ok(Outcome::Locked { .. }) => {
+                return Err(refusal(format_args!("another host has locked inode {}", inode.0)));
+            }
+            Ok(_) => {
+                return Err(refusal(format_args!("another host has inode {} open, which excludes this mount", inode.0)));
+            }
+            Err(Fail::Refused(error)) => return Err(refusal(format_args!("inode {}: {error}", inode.0))),
             Err(other) => return Err(other),
         }
     }

@@ -171,13 +171,13 @@ impl VolumesLead {
     fn end_session(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId) {
         if session > cx.cluster.machine.settings.session_newest {
             // A future session must not be ended before it begins.
-            let reason = format!("session {session} is not known here yet; try again");
+            let reason = format!("session {} is not known here yet; try again", session.0);
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         let volume = cx.cluster.machine.live.get(&session).map(|row| row.grant.volume);
         if volume.is_some_and(|volume| volume.shard() != cx.volumes.shard) {
             // Only its own shard can refuse its changes. The caller may be ahead of this server's shard 0.
-            let reason = format!("session {session} is live in another metadata shard");
+            let reason = format!("session {} is live in another metadata shard", session.0);
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         let session = cx.look(|txn| absences::latest(txn, session)).unwrap_or(session);

@@ -106,7 +106,7 @@ impl Meters {
     ) -> Result<Allowance, MetadataError> {
         cx.require(Feature::RateLimits)?;
         // A deposed leader lacks the sessions that its successor has admitted, so only a renewal may end a mount.
-        let unknown = || MetadataError::Unavailable { reason: format!("session {session} is not known here") };
+        let unknown = || MetadataError::Unavailable { reason: format!("session {} is not known here", session.0) };
         let volume = cx.volumes.machine.sessions().get(&session).ok_or_else(unknown)?.volume;
         let rates = cx.cluster.machine.rates(volume);
         let meter = self.meters.entry(volume).or_default();

@@ -164,8 +164,9 @@ impl Volumes {
             return Ok(());
         }
         let reason = format!(
-            "the size of file {inode} is not known yet: its writer's session has ended, and the storage nodes have \
-             not reported the size; try again"
+            "the size of inode {} is not known yet: its writer's session has ended, and the storage nodes have \
+             not reported the size; try again",
+            inode.0
         );
         Err(MetadataError::Unavailable { reason })
     }

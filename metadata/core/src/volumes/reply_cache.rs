@@ -38,7 +38,7 @@ pub(crate) fn live(txn: &Txn<'_>, session: SessionId) -> Applied<SessionRow> {
 
 fn ended_reason(txn: &Txn<'_>, session: SessionId) -> Applied<EndReason> {
     let row: Option<EndedRow> = txn.get(&session::ended(session))?;
-    Ok(row.map_or_else(|| EndReason::Other(format!("session {session} is not attached")), |row| row.reason))
+    Ok(row.map_or_else(|| EndReason::Other(format!("session {} is not attached", session.0)), |row| row.reason))
 }
 
 /// Applies a mutation or returns its cached reply. `None` aborts the sequence unless it was already applied.

@@ -73,13 +73,13 @@ pub(super) enum Replaced {
     Volume,
     #[error("another host had the volume to itself, and did not report what it opened and locked")]
     Unreported,
-    #[error("another host has changed {0}, or opened it for writing")]
+    #[error("another host has changed inode {}, or opened it for writing", .0.get())]
     Inode(InodeId),
-    #[error("other hosts have changed too many files to rule out {0}")]
+    #[error("other hosts have changed too many files to rule out inode {}", .0.get())]
     Overflow(InodeId),
-    #[error("another host has locked {0}")]
+    #[error("another host has locked inode {}", .0.get())]
     Lock(InodeId),
-    #[error("another host has replaced a name in {0} that this mount may have made as a lock")]
+    #[error("another host has replaced a name in inode {} that this mount may have made as a lock", .0.get())]
     LockName(InodeId),
 }
 

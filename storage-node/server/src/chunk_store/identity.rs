@@ -127,7 +127,7 @@ pub(crate) fn check(found: &IdentityFile, wanted: &DiskIdentity) -> Result<(), O
     if have.node != wanted.node || have.disk != wanted.disk {
         return Err(OpenError::Foreign(format!(
             "it is disk {} of node {}, not disk {} of node {}",
-            have.disk, have.node, wanted.disk, wanted.node
+            have.disk.0, have.node.0, wanted.disk.0, wanted.node.0
         )));
     }
     Ok(())
