@@ -80,7 +80,8 @@ async fn serve(
         quarantine: holdfast_fuse_client::Quarantine::At(std::path::absolute(data)?.join("quarantine")),
         ..holdfast_fuse_client::Options::default()
     };
-    let config = holdfast_fuse_client::Config::new(&cluster, "main", mount, options)?;
+    let mut config = holdfast_fuse_client::Config::new(&cluster, "main", mount, options)?;
+    config.adopts_top_directory = true;
     let console = console.map(|listener| start_console(listener, &cluster, changes)).transpose()?;
     let console_line = console.as_ref().map_or(String::new(), |console| format!("console at {}\n", console.url()));
     let ready = move |at: &Path, telemetry: Option<SocketAddr>| {

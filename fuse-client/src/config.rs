@@ -19,6 +19,9 @@ pub struct Config {
     pub options: Options,
     /// The pid under which the mount is reported.
     pub pid: u32,
+    /// Whether a user other than root takes the top directory over while root owns it, as it does in a new volume.
+    /// Nobody could write to it otherwise, because the kernel keeps root out of another user's mount.
+    pub adopts_top_directory: bool,
 }
 
 impl Config {
@@ -37,7 +40,14 @@ impl Config {
             options.read_only |= credential.is_read_only();
             options.root_squash = credential.squashes_root();
         }
-        Ok(Self { cluster, volume: volume.into(), mount_point: mount_point.into(), options, pid: std::process::id() })
+        Ok(Self {
+            cluster,
+            volume: volume.into(),
+            mount_point: mount_point.into(),
+            options,
+            pid: std::process::id(),
+            adopts_top_directory: false,
+        })
     }
 
     /// The record that identifies this mount to the cluster.

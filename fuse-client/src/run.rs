@@ -28,10 +28,13 @@ use crate::snapshot;
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, decline_io_uring, reporting};
 use crate::upkeep::{Reserves, sweep};
-use holdfast_client::{Client, Expired, Metrics, MountError as AttachError, MountOptions, Notice, Notices};
+use holdfast_client::{
+    Client, ClientError, Expired, Metrics, MountError as AttachError, MountOptions, Notice, Notices,
+};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
 use holdfast_types::InodeId;
+use holdfast_wire::namespace::SetAttributes;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
@@ -163,7 +166,21 @@ async fn choose_tree(config: &Config, fs: &FileSystem<Client>, store: Option<&St
     let root = crate::subdir::resolve(fs.volume(), &config.options.subdir, store).await?;
     let failed = |error| Error::Attach { volume: config.volume.clone(), source: AttachError::Client(error) };
     fs.set_generations(Generations::begin(fs.volume(), config.cluster.cluster, root, store).await.map_err(failed)?);
+    if config.adopts_top_directory {
+        adopt(fs.volume(), root).await.map_err(failed)?;
+    }
     Ok(root)
+}
+
+/// Gives a directory that root owns to this process's user and group.
+async fn adopt(client: &Client, directory: InodeId) -> Result<(), ClientError> {
+    let user = rustix::process::geteuid();
+    if !user.is_root() && client.attributes(directory).await?.uid == 0 {
+        let group = rustix::process::getegid();
+        let owner = SetAttributes { uid: Some(user.as_raw()), gid: Some(group.as_raw()), ..SetAttributes::default() };
+        client.set_attributes(directory, owner).await?;
+    }
+    Ok(())
 }
 
 /// A mount also works without its watchdog.

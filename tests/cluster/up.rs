@@ -3,8 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
+use holdfast_tests::cluster::temporary_folder;
+use holdfast_tests::command::{holdfast, must};
 use holdfast_tests::load::Load;
-use holdfast_tests::{Up, can_mount, note};
+use holdfast_tests::{Janitor, Up, can_mount, note};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -47,7 +49,7 @@ fn up_refuses_a_folder_in_use() {
         return;
     }
     let up = Up::start(&[]).expect("up is ready");
-    let mut second = Command::new(holdfast_tests::command::holdfast().expect("checked before"));
+    let mut second = Command::new(holdfast().expect("checked before"));
     second.arg("up").arg("--data").arg(up.folder().join("data")).arg("--mount").arg(up.folder().join("other"));
     let said = holdfast_tests::command::run(&mut second, LIMIT).expect("the server exits by itself");
     let text = said.stdout + &said.stderr;
@@ -66,4 +68,32 @@ fn a_minimal_cluster_works_and_reports_no_redundancy() {
     assert_eq!(std::fs::read_to_string(&file).expect("read"), "hello");
     let log = up.process().log().to_lowercase();
     assert!(log.contains("not redundant"), "{log}");
+}
+
+/// Runs `up` as `nobody`, and prints the owners of its top directory and of a new file. In the script's own mount
+/// namespace, /dev/fuse has the mode that distributions give it, and /mnt is a path to the folder that any user can walk.
+const AS_NOBODY: &str = r#"
+    set -e
+    mkdir dev home && chown 65534 home && chmod 755 . && touch holdfast && mount --bind "$0" holdfast
+    mount -t tmpfs tmpfs dev && mknod -m 666 dev/fuse c 10 229 && mount --bind dev/fuse /dev/fuse
+    mount --rbind . /mnt && cd /mnt/home
+    user="setpriv --reuid=65534 --regid=65534 --clear-groups env -u XDG_STATE_HOME HOME=$PWD TMPDIR=$PWD"
+    coproc exec $user ../holdfast up --data data --console off --metadata 1 --storage 1 --replicas 1
+    up=$!
+    trap 'kill $up; wait $up' EXIT
+    read -r ready <&"${COPROC[0]}"
+    $user touch data/mnt/file
+    $user stat -c '%u:%g' data/mnt data/mnt/file
+"#;
+
+#[test]
+fn up_without_root_gives_its_user_a_writable_mount() {
+    if !can_mount("up_without_root_gives_its_user_a_writable_mount", &["unshare", "setpriv", "fusermount3"]) {
+        return;
+    }
+    let janitor = Janitor::start().expect("bash starts");
+    let folder = temporary_folder("up-user", None, &janitor).expect("a folder");
+    let mut script = Command::new("unshare");
+    script.args(["--mount", "bash", "-c", AS_NOBODY]).arg(holdfast().expect("built")).current_dir(folder);
+    assert_eq!(must(&mut script, LIMIT).expect("the user writes"), "65534:65534\n".repeat(2));
 }
