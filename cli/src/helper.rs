@@ -76,6 +76,7 @@ pub fn run(arguments: Vec<OsString>) -> Result<ExitCode> {
     let split = split_options(&helper.options, helper.sloppy);
     // Report a bad option before doing anything.
     Options::parse(&split.options)?;
+    args::warn_of_mount_options(&split.options);
     let volume = helper.source.strip_prefix(SOURCE_PREFIX).unwrap_or(&helper.source);
     if helper.fake {
         return Ok(ExitCode::SUCCESS);

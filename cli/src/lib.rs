@@ -12,6 +12,7 @@ mod hosts;
 mod launch;
 mod manual;
 mod mount;
+mod reference;
 mod role;
 mod runtime;
 mod scheduler;
@@ -27,7 +28,6 @@ use anyhow::{Context, Result};
 use args::{Cli, Command};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{CommandFactory, Parser};
 use error::format_chain;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -36,7 +36,8 @@ use std::process::ExitCode;
 pub fn main() -> ExitCode {
     version::announce();
     let arguments: Vec<_> = std::env::args_os().collect();
-    let done = if helper::is_called(&arguments) { helper::run(arguments) } else { run(Cli::parse(), &arguments) };
+    let done =
+        if helper::is_called(&arguments) { helper::run(arguments) } else { run(args::parse(&arguments), &arguments) };
     holdfast_telemetry::trace::flush();
     match done {
         Ok(code) => code,
@@ -49,7 +50,7 @@ pub fn main() -> ExitCode {
 
 /// Whether the arguments of `mount`, or its environment, name a cluster file.
 fn names_cluster(arguments: &[OsString]) -> bool {
-    let matches = Cli::command().get_matches_from(arguments);
+    let matches = args::definition().get_matches_from(arguments);
     let source = matches.subcommand_matches("mount").and_then(|mount| mount.value_source("cluster"));
     source != Some(ValueSource::DefaultValue)
 }
@@ -99,6 +100,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         }
         Command::Completions { shell } => manual::print_completions(shell).map(|()| ExitCode::SUCCESS),
         Command::Manual { directory } => manual::write_pages(&directory).map(|()| ExitCode::SUCCESS),
+        Command::Reference => manual::print_reference().map(|()| ExitCode::SUCCESS),
         Command::Admin(admin) => runtime::start(None)?.block_on(admin::run(admin)),
     }
 }

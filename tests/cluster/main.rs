@@ -10,6 +10,7 @@ mod ceiling;
 mod certificates;
 mod chaos;
 mod coherence;
+mod commands;
 mod console;
 mod console_actions;
 mod copies;

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 /// `holdfast admin`
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Common options")]
 pub struct Admin {
     /// The cluster's cluster.toml; by default /etc/holdfast/cluster.toml.
     #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE", global = true)]
@@ -114,6 +115,8 @@ pub enum AdminCommand {
     #[command(subcommand)]
     Storage(StorageCommand),
     /// Let a new host join without copying a key to it.
+    ///
+    /// These tokens are for `holdfast join`. A cluster that `holdfast host create` made uses `holdfast host token`.
     #[command(subcommand)]
     Token(TokenCommand),
     /// Show, renew and rotate certificates and their authority.

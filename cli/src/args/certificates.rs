@@ -28,7 +28,7 @@ pub enum CaCommand {
     /// A storage node that is down for two thirds of that time may need `ca issue`.
     Lifetime {
         /// From 10 s to 3650 d.
-        #[arg(value_name = "TIME")]
+        #[arg(value_name = "TIME", value_parser = |text: &str| text.parse().map(|span: Span| span.fitted_to_years(10)))]
         lifetime: Span,
     },
     /// Write new certificate files for a server that has missed a renewal or a rotation. Then restart it.

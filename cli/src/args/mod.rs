@@ -6,10 +6,15 @@ mod certificates;
 mod cluster;
 mod console;
 mod credential;
+mod definition;
+mod examples;
+mod guesses;
 mod host;
 mod kubernetes;
 mod mount;
+mod parse;
 mod plugins;
+mod slips;
 mod snapshot;
 mod standby;
 mod top;
@@ -21,11 +26,14 @@ pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
 pub use console::{ConsoleAddress, ConsoleChanges, Loopback};
 pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
+pub use definition::{DAILY, definition, summary};
 pub use host::{CLUSTER_DEFAULT, DIRECTORY_DEFAULT, REPLICAS_DEFAULT, TOKEN_LIFETIME};
 pub use host::{HostArguments, HostCommand, HostJoin, HostToken, NewCluster, Resources};
 pub use kubernetes::{FailoverController, HelmHook, HelmRotations, HelmServers};
 pub use mount::Mount;
+pub use parse::parse;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
+pub use slips::warn_of_mount_options;
 pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
 pub use standby::{NewStandby, StandbyCommand};
 pub use top::Top;
@@ -62,6 +70,8 @@ pub enum Command {
     /// Write the configuration and certificates of a new cluster into a directory.
     Init(Init),
     /// Fetch the certificate and configuration of one server or credential, with a token from `admin token create`.
+    ///
+    /// To join a cluster that `holdfast host create` made, use `holdfast host join` instead.
     Join(Join),
     /// Print a cluster's configuration and certificates as Kubernetes Secrets, for `kubectl apply -f -`.
     Secrets(Secrets),
@@ -82,7 +92,7 @@ pub enum Command {
     /// Run a hook of the Helm chart.
     #[command(subcommand, hide = true)]
     HelmHook(HelmHook),
-    /// Inspect and manage a running cluster.
+    /// Inspect and manage a running cluster: its servers, schedules, credentials, upgrades and more.
     Admin(Admin),
     /// Print the completion script for a shell.
     ///
@@ -97,6 +107,9 @@ pub enum Command {
         /// Created if it is missing.
         directory: PathBuf,
     },
+    /// Print the manual's command reference, as Markdown.
+    #[command(hide = true)]
+    Reference,
     /// Wait until everything written to this host's mounts is durable, also where sync(1) does not wait.
     Sync {
         /// A file or directory of each mount to sync. Default: all mounts.

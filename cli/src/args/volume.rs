@@ -2,7 +2,7 @@
 
 use super::snapshot::{ScheduleArguments, SnapshotName};
 use clap::{Args, Subcommand};
-use holdfast_config::{Size, Span};
+use holdfast_config::{Count, Size, Span, UnitError};
 use holdfast_types::pool::parse_pool;
 use holdfast_types::sets::parse_replicas;
 use holdfast_volume::{RateChange, Resource, parse_burst, parse_rate};
@@ -15,10 +15,10 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Args)]
 pub struct LimitArguments {
     /// Maximum size, such as `20 GiB`, or `none` for no limit other than the cluster's capacity.
-    #[arg(long, value_name = "SIZE", value_parser = limit::<Size>)]
+    #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = limit::<Size>)]
     pub bytes: Option<Limit<Size>>,
-    /// Maximum number of inodes (files, directories and symbolic links), or `none` for no limit.
-    #[arg(long, value_name = "N", value_parser = limit::<u64>)]
+    /// Maximum number of inodes (files, directories and symbolic links), such as `1M`, or `none` for no limit.
+    #[arg(long, value_name = "N", value_parser = inodes)]
     pub inodes: Option<Limit<u64>>,
 }
 
@@ -58,8 +58,15 @@ fn rate(resource: Resource, text: &str) -> Result<Limit<u64>, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit<T>(pub Option<T>);
 
-fn limit<T: FromStr>(text: &str) -> Result<Limit<T>, T::Err> {
-    if text == "none" { Ok(Limit(None)) } else { text.parse().map(|limit| Limit(Some(limit))) }
+fn limit<T: FromStr<Err = UnitError>>(text: &str) -> Result<Limit<T>, String> {
+    if text.trim().eq_ignore_ascii_case("none") {
+        return Ok(Limit(None));
+    }
+    text.parse().map(|limit| Limit(Some(limit))).map_err(|error| format!("{error}. For no limit, write `none`"))
+}
+
+fn inodes(text: &str) -> Result<Limit<u64>, String> {
+    limit(text).map(|Limit(limit)| Limit(limit.map(|Count(inodes)| inodes)))
 }
 
 /// A volume's open policy. Omitted settings are unchanged.
@@ -80,7 +87,8 @@ fn open_wait(text: &str) -> Result<u16, String> {
 }
 
 fn retention(text: &str) -> Result<u64, String> {
-    let Span(span) = text.parse::<Span>().map_err(|error| error.to_string())?;
+    let span = text.parse::<Span>().map_err(|error| error.to_string())?;
+    let Span(span) = span.fitted_to_years(1);
     let is_valid = span.subsec_nanos() == 0 && span.as_secs() <= RETENTION_SECONDS_MAX;
     is_valid.then_some(span.as_secs()).ok_or_else(|| "use whole seconds, from 0 to 365 days".into())
 }
@@ -173,6 +181,7 @@ pub enum VolumeCommand {
         open: OpenArguments,
     },
     /// Change a volume's limits. Sizes take effect within a second and rates within four; stored data is kept.
+    #[command(visible_alias = "resize")]
     Limit {
         /// Name of the volume.
         name: String,
@@ -235,7 +244,7 @@ pub enum VolumeCommand {
     },
     /// Show or set how long deleted volumes are kept. A change applies to later deletions.
     Retention {
-        /// Such as `12h` or `7d`, up to 365 days. `0` purges volumes when they are deleted.
+        /// Such as `12h` or `7d`, up to `1y`. `0` purges volumes when they are deleted.
         #[arg(value_name = "DURATION", value_parser = retention)]
         seconds: Option<u64>,
     },

@@ -28,6 +28,11 @@ pub(super) const REGISTRAR_TOKEN: u64 = 0;
 
 /// Runs `holdfast join`.
 pub async fn run(join: Join) -> Result<ExitCode> {
+    ensure!(
+        Token::parse(&join.directory.to_string_lossy()).is_err(),
+        "that is a token, not a directory. Run `holdfast host join TOKEN` if `holdfast host` printed it, and otherwise \
+         `holdfast join DIRECTORY --token TOKEN`"
+    );
     let token = Token::parse(&join.token.map_or_else(read_token, Ok)?)?;
     ensure!(token.server != REGISTRAR_TOKEN, "this token is for `holdfast host join`; give it to that command");
     let directory = std::path::absolute(&join.directory)?;
@@ -70,6 +75,7 @@ async fn redeem(token: Token, address: Option<String>, applicant: &Applicant) ->
     let expected = Some(PeerIdentity { role: Role::Metadata, id });
     let server = Peer::new(token.bearer, Transport::Quic, vec![address.parse()?], expected, PeerOptions::default());
     let message = AdminRequest::Authority(AuthorityRequest::Join(applicant.application())).encode();
+    server.until_looked_up().await;
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let problem = match server.call(Kind::Admin as u16, message.clone(), Bytes::new(), ATTEMPT).await {
