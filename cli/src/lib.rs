@@ -64,7 +64,12 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             holdfast_fuse_client::protection::from_reclaim();
             runtime::start(Some("up"))?.block_on(up::run(up))
         }
-        Command::Host(host) => setup::host::run(host, |yes, consequence| admin::Prompt::new(yes).ask(consequence)),
+        Command::Host(args::HostArguments { directory, command: args::HostCommand::List { json } }) => {
+            runtime::start(None)?.block_on(admin::hosts::list(&directory, json))
+        }
+        Command::Host(host) => {
+            setup::host::run(host, |yes, consequence| admin::Prompt::new(yes).ask(consequence), admin::ca::lock_out)
+        }
         Command::Init(init) => setup::init::run(&init),
         Command::Join(join) => runtime::start(None)?.block_on(setup::join::run(join)),
         Command::Secrets(secrets) => {
@@ -79,7 +84,12 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         }
         Command::Mount(mount) if mount.background => mount::background(&mount, true),
         Command::Mount(mount) if mount.worker => mount::worker(mount),
-        Command::Mount(_) => mount::foreground(arguments),
+        Command::Mount(mount) => {
+            if let Err(error) = setup::host::before_mount(&mount.cluster) {
+                eprintln!("holdfast: warning: {}", format_chain(&error));
+            }
+            mount::foreground(arguments)
+        }
         Command::DockerPlugin(plugin) => runtime::start(Some("docker-plugin"))?.block_on(role::docker_plugin(plugin)),
         Command::Csi(csi) => runtime::start(Some("csi"))?.block_on(csi::run(&csi)),
         Command::FailoverController(controller) => {

@@ -111,6 +111,11 @@ pub async fn run(
                     server.0
                 );
             }
+            if name.starts_with("host/") {
+                eprintln!(
+                    "A host that has had a vote also knows the signing key; see --rotate-ca of `holdfast host remove`."
+                );
+            }
             let text = format!("revoked credential {}: its sessions are fenced", escape::name(&name));
             output.print(&json!({ "name": name, "revoked": true, "unconfirmed": behind }), text)?;
         }

@@ -17,6 +17,7 @@ mod fsck;
 mod held_tables;
 mod holders;
 pub mod holds;
+pub mod hosts;
 mod in_pods;
 mod last_backup;
 mod lost;

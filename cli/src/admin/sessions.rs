@@ -1,7 +1,7 @@
 //! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use super::clock::now;
-use super::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response};
+use super::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
 use super::confirm::Prompt;
 use super::names;
 use super::output::Output;
@@ -11,11 +11,12 @@ use crate::error::format_chain;
 use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
-use holdfast_wire::admin::{ClusterStatus, SessionState, SessionStatus};
+use holdfast_wire::admin::{SessionState, SessionStatus};
+use holdfast_wire::hosts::{HostList, HostStatus};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::resume::Resumable;
-use holdfast_wire::upgrade::{MountBuild, TakeoverFailure};
+use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, TakeoverFailure};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -32,6 +33,9 @@ pub struct SessionReport<'a> {
     id: u64,
     volume: &'a str,
     pub host: &'a str,
+    /// The host of `holdfast host list` whose credential the mount uses. It tells apart hosts that have one name.
+    host_id: Option<u64>,
+    host_address: Option<&'a str>,
     pub pid: u32,
     pub mount_point: &'a str,
     instance: &'a str,
@@ -62,6 +66,8 @@ impl<'a> SessionReport<'a> {
             id: status.id.0,
             volume: names.get(&status.volume).map_or("(deleted)", String::as_str),
             host: &status.host,
+            host_id: None,
+            host_address: None,
             pid: status.pid,
             mount_point: &status.mount_point,
             instance: &status.instance,
@@ -73,6 +79,12 @@ impl<'a> SessionReport<'a> {
             build: None,
             takeover_failure: None,
         }
+    }
+
+    fn with_host(self, hosts: &'a HostList) -> Self {
+        let host = hosts.of_session(SessionId(self.id));
+        let host_address = host.map(HostStatus::address).filter(|address| !address.is_empty());
+        Self { host_id: host.map(|host| host.id), host_address, ..self }
     }
 
     fn with_build(self, known: Option<&MountBuild>) -> Self {
@@ -113,14 +125,15 @@ pub fn seconds_since(then: Timestamp) -> u64 {
 }
 
 /// Fetches the status with only the matching sessions, and the volume names.
-async fn find(cluster: &Cluster, which: &SessionFilter) -> Result<(ClusterStatus, BTreeMap<VolumeId, String>)> {
+async fn find(cluster: &Cluster, which: &SessionFilter) -> Result<(ClusterStatusV2, BTreeMap<VolumeId, String>)> {
     let mut names = names::of_volumes(cluster).await?;
     if let Some(name) = &which.volume {
         names::resolve(cluster, &mut names, name).await?;
     }
-    let mut status = ask_status(cluster).await?;
-    names::add_snapshots(cluster, &mut names, status.sessions.iter().map(|session| session.volume)).await?;
-    status.sessions.retain(|status| selects(which, names.get(&status.volume), &status.host, &status.instance));
+    let mut status = ask_status_v2(cluster).await?;
+    let sessions = &mut status.status.sessions;
+    names::add_snapshots(cluster, &mut names, sessions.iter().map(|session| session.volume)).await?;
+    sessions.retain(|status| selects(which, names.get(&status.volume), &status.host, &status.instance));
     Ok((status, names))
 }
 
@@ -155,8 +168,10 @@ async fn shards_of(cluster: &Cluster, which: &SessionFilter) -> Result<Vec<Shard
 /// Shows sessions.
 pub async fn list(cluster: &Cluster, which: &SessionFilter, json: bool) -> Result<ExitCode> {
     let (status, names) = find(cluster, which).await?;
+    let hosts = status.hosts();
+    let status = status.status;
     let builds = mount_builds(cluster, &status).await;
-    let report = |session| SessionReport::new(session, &names).with_build(builds.get(&session.id));
+    let report = |session| SessionReport::new(session, &names).with_host(&hosts).with_build(builds.get(&session.id));
     let reports: Vec<SessionReport<'_>> = status.sessions.iter().map(report).collect();
     if json {
         println!("{}", serde_json::to_string_pretty(&reports)?);
@@ -167,7 +182,7 @@ pub async fn list(cluster: &Cluster, which: &SessionFilter, json: bool) -> Resul
         let id = report.id.to_string();
         let pid = report.pid.to_string();
         let volume = report.volume.into();
-        let host = report.host.into();
+        let host = report.host_address.map_or(report.host.into(), |address| format!("{} ({address})", report.host));
         let at = report.mount_point.into();
         [id, volume, host, pid, at, report.instance(), age(report.open_seconds), report.state()]
     };
@@ -178,7 +193,9 @@ pub async fn list(cluster: &Cluster, which: &SessionFilter, json: bool) -> Resul
 /// For the console: all sessions as in `sessions --json`, without their builds.
 pub async fn describe(cluster: &Cluster) -> Result<serde_json::Value> {
     let (status, names) = find(cluster, &SessionFilter::default()).await?;
-    Ok(json!(status.sessions.iter().map(|session| SessionReport::new(session, &names)).collect::<Vec<_>>()))
+    let hosts = status.hosts();
+    let report = |session| SessionReport::new(session, &names).with_host(&hosts);
+    Ok(json!(status.status.sessions.iter().map(report).collect::<Vec<_>>()))
 }
 
 /// Fences sessions concurrently.
@@ -196,7 +213,8 @@ pub async fn fence(
     let shards = shards_of(cluster, which).await?;
     // Listed first, so that a mount that resumes meanwhile is on one of the two lists.
     let resumable = if has_filter { resumable(cluster, &shards).await? } else { Vec::new() };
-    let (ClusterStatus { sessions: found, .. }, names) = find(cluster, which).await?;
+    let (status, names) = find(cluster, which).await?;
+    let found = status.status.sessions;
     let resumable = resumable.iter().filter(|Resumable { session, volume, client }| {
         let is_named = ids.is_empty() || ids.contains(&session.0);
         let is_listed = found.iter().any(|status| status.id == *session);

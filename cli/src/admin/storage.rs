@@ -1,6 +1,7 @@
 //! `holdfast admin storage`: adds, drains and removes storage nodes. Also formats their part of `admin status`.
 
 use super::common::{LEADER_TIMEOUT, ask_status, ask_status_v2};
+use super::hosts::HostColumn;
 use super::output::Output;
 use super::pools::{self, PoolReport};
 use super::progress::Progress;
@@ -17,6 +18,7 @@ use holdfast_types::{NodeId, ShardId, escape, readable};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::evidence::Risk;
+use holdfast_wire::hosts::{HostList, HostStatus};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::pools::Pools;
 use holdfast_wire::upgrade::ClusterStatusV2;
@@ -110,10 +112,12 @@ pub async fn run(
 /// The nodes, the pools and the rebuild, as JSON and as text.
 fn list(status: &ClusterStatusV2) -> (Value, String) {
     let pools = status.pools();
+    let hosts = status.hosts();
     let status = &status.status;
-    let nodes: Vec<StorageReport> = status.storage.iter().map(|node| StorageReport::of(node, &pools)).collect();
+    let nodes: Vec<StorageReport> = status.storage.iter().map(|node| StorageReport::of(node, &pools, &hosts)).collect();
     let pools = PoolReport::all(&pools);
-    let lines = nodes.iter().map(StorageReport::line).chain(pools::lines(&pools));
+    let column = HostColumn::of(nodes.iter().map(|node| node.host.as_deref()));
+    let lines = nodes.iter().map(|node| node.line(column)).chain(pools::lines(&pools));
     let lines: Vec<String> = lines.chain(health::rebuild_summary(&status.rebuild)).collect();
     (json!({ "storage": nodes, "pools": pools, "rebuild": RebuildReport::of(&status.rebuild) }), lines.join("\n"))
 }
@@ -266,6 +270,8 @@ async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatusV2> {
 #[derive(Serialize)]
 pub struct StorageReport {
     id: u64,
+    /// The name of its host, if `holdfast host` has set that up.
+    pub host: Option<String>,
     address: String,
     pid: u32,
     /// `up`, `silent`, or `away`: silent for so long that its data is rebuilt on other nodes.
@@ -323,7 +329,7 @@ impl SlowReport {
 
 impl StorageReport {
     /// Converts the leader's status of a node.
-    pub fn of(node: &StorageStatus, pools: &Pools) -> Self {
+    pub fn of(node: &StorageStatus, pools: &Pools, hosts: &HostList) -> Self {
         let disk = |disk: &holdfast_wire::admin::DiskStatus| DiskReport {
             id: disk.id.0,
             pool: pools.of_disk((node.id, disk.id)).map_or(DEFAULT_POOL, |pool| &pool.name).to_owned(),
@@ -338,6 +344,7 @@ impl StorageReport {
         };
         Self {
             id: node.id.0,
+            host: hosts.of_node(node.id).and_then(HostStatus::name).map(str::to_owned),
             address: node.address.clone(),
             pid: node.pid,
             state: match (node.alive, node.given_up) {
@@ -362,7 +369,8 @@ impl StorageReport {
     }
 
     /// The node's line in `admin status`.
-    pub fn line(&self) -> String {
+    pub fn line(&self, column: HostColumn) -> String {
+        let host = column.cell(self.host.as_deref());
         // The last report of a node that is down is outdated.
         let free = self.disks.iter().map(|disk| disk.free).sum::<Option<u64>>().filter(|_| self.state == "up");
         let free = free.map_or("unknown".into(), readable::bytes);
@@ -372,7 +380,7 @@ impl StorageReport {
         let left = if self.leaving_of > 0 { format!(", {} to leave it", self.leaving_of) } else { String::new() };
         let pools: String = self.pools.iter().map(|pool| format!("; pool {}", escape::name(pool))).collect();
         format!(
-            "  {:>3}  {:<22} pid {pid:<8} {state:<12} primary of {:>4}, in sync {:>4}, catching up {:>4}{left}; {free} of {capacity} free{pools}",
+            "  {:>3}  {host}{:<22} pid {pid:<8} {state:<12} primary of {:>4}, in sync {:>4}, catching up {:>4}{left}; {free} of {capacity} free{pools}",
             self.id, self.address, self.primary_of, self.in_sync_of, self.syncing_of,
         )
     }

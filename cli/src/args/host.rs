@@ -29,31 +29,36 @@ pub struct HostArguments {
 pub enum HostCommand {
     /// Create a cluster with this host as its first, start its services, and print the command for the other hosts.
     Create(NewCluster),
-    /// Join this host to a cluster, and start its services.
+    /// Join this host to a cluster, and start its services. Also for a host that was reinstalled, cloned or removed.
     Join(HostJoin),
-    /// On the first host: print a new command with which hosts join.
+    /// Give this host another address, more or fewer disks, or other labels. It keeps what is not given.
+    Update(HostUpdate),
+    /// List the cluster's hosts: their names, addresses, disks, votes, versions and last contacts.
+    List {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// On a voter: print a new command with which hosts join.
     Token(HostToken),
     /// Move this host's data and vote to the other hosts, then stop its services and delete its data and keys.
     Leave {
+        /// Only delete the files, without moving the data. For a host that the cluster no longer accepts.
+        #[arg(long)]
+        force: bool,
         /// Do not ask first.
         #[arg(long, short)]
         yes: bool,
     },
-    /// On the first host: take a lost host out of the cluster.
-    Remove {
-        /// The id of its storage node, as `holdfast admin status` shows it.
-        id: u64,
-        /// Do not ask first.
-        #[arg(long, short)]
-        yes: bool,
-    },
-    /// On the first host: set the number of metadata shards. Each takes three hosts that have no metadata server yet.
+    /// On a voter: take another host out of the cluster, and revoke its credential.
+    Remove(HostRemoval),
+    /// On a voter: set the number of metadata shards. Each takes three hosts that have no metadata server yet.
     Shards {
         /// The number of shards, from 1 to 8. More than one need feature level 3.
         #[arg(value_parser = holdfast_types::shards::parse_shard)]
         count: holdfast_types::ShardId,
     },
-    /// Keep this host in step with the cluster, in the foreground. On the first host, also admit the others.
+    /// Keep this host in step with the cluster, in the foreground. On a voter, also admit the others.
     Serve,
 }
 
@@ -73,14 +78,40 @@ pub struct NewCluster {
 /// `holdfast host join`
 #[derive(Debug, Args)]
 pub struct HostJoin {
-    /// The token from the first host. By default it is read from standard input, which `ps` does not show.
+    /// The token from a voter. By default it is read from standard input, which `ps` does not show.
     #[arg(env = "HOLDFAST_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Only mount volumes, and run no server.
-    #[arg(long, conflicts_with_all = ["address", "disks", "pools", "labels"])]
+    #[arg(long, conflicts_with_all = ["address", "disks", "pools", "labels", "metrics_port"])]
     pub client: bool,
+    /// Join through the voter with this --address, if those that the token names are gone.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub via: Option<Host>,
     #[command(flatten)]
     pub resources: Resources,
+}
+
+/// `holdfast host update`
+#[derive(Debug, Args)]
+pub struct HostUpdate {
+    #[command(flatten)]
+    pub resources: Resources,
+    /// Move the data off this disk, or rebuild it if the disk has failed, and stop using the disk. Can be repeated.
+    #[arg(long = "remove-disk", value_name = "DIR")]
+    pub removed_disks: Vec<PathBuf>,
+}
+
+/// `holdfast host remove`
+#[derive(Debug, Args)]
+pub struct HostRemoval {
+    /// Its id, name or address, as `holdfast host list` shows them.
+    pub id: String,
+    /// Also rotate the certificate authority, whose key a voter knows. Keep the host off the network meanwhile.
+    #[arg(long)]
+    pub rotate_ca: bool,
+    /// Do not ask first.
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// What a host brings to the cluster.
@@ -92,14 +123,19 @@ pub struct Resources {
     /// The storage pool of all disks, such as nvme. Or repeat it for each disk, in their order. Default: the default pool.
     #[arg(long = "pool", value_name = "NAME", value_delimiter = ',', value_parser = holdfast_types::pool::parse_pool)]
     pub pools: Vec<String>,
-    /// Where the other hosts reach this one. Default: the address of its route to the first host, or to its gateway.
+    /// Where the other hosts reach this one. Default: the address of its route to a voter, or to its gateway.
     ///
-    /// The ports are 4100 (UDP), 4200 (TCP) and, on the first host, 4300 (TCP). With PORT, they are that and the next two.
+    /// The ports are 4100 (UDP), 4200 (TCP) and, on a voter, 4300 (TCP). With PORT, they are that and the next two.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub address: Option<Host>,
     /// A failure domain of this host, such as zone=a. Can be repeated, with the widest first.
     #[arg(long = "label", value_name = "NAME=VALUE", value_delimiter = ',', value_parser = label)]
     pub labels: Vec<(String, String)>,
+    /// Serve metrics at this host's address: the metadata server's on this port, and the storage node's on the next.
+    ///
+    /// They need no credential. Default, and with 0: on free loopback ports.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(..65535))]
+    pub metrics_port: Option<u16>,
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

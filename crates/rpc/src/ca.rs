@@ -110,8 +110,13 @@ pub fn random() -> Result<u128, IdentityError> {
 /// # Errors
 /// [`IdentityError::Pem`].
 pub fn fingerprint(pem: &str) -> Result<String, IdentityError> {
-    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &keyring::certificates("certificate", pem)?[0]);
-    Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
+    Ok(sha256(&keyring::certificates("certificate", pem)?[0]))
+}
+
+/// The SHA-256 of some bytes, in hexadecimal.
+pub fn sha256(bytes: &[u8]) -> String {
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
 impl Authority {
@@ -235,7 +240,11 @@ impl Issued {
         files::replace(&certificate, self.certificate.as_bytes(), PUBLIC)
     }
 
-    pub(crate) fn read(from: &Files) -> Result<Self, IdentityError> {
+    /// Reads the files, without checking them.
+    ///
+    /// # Errors
+    /// [`IdentityError::File`].
+    pub fn read(from: &Files) -> Result<Self, IdentityError> {
         let certificate = files::read(&from.certificate)?;
         let authority = files::read(&from.authority)?;
         Ok(Self { certificate, key: files::read(&from.key)?, authority })

@@ -41,6 +41,7 @@ pub(crate) enum Side {
 pub(crate) struct Connection {
     shared: Arc<Shared>,
     peer: PeerIdentity,
+    chain: Vec<rustls::pki_types::CertificateDer<'static>>,
     reader: Reader<Box<dyn AsyncRead + Send + Unpin>>,
     writer: Box<Writer>,
     quic: Option<quinn::Connection>,
@@ -67,7 +68,7 @@ impl Connection {
                 let sent = writer.write(|| ()).await;
                 // A message that the other end sent before closing explains more than our write error.
                 let header = read_hello(&mut reader, &remote, sent.err()).await?;
-                let (peer, build) = check_hello(&header, &shared, proven)?;
+                let (peer, build) = check_hello(&header, &shared, proven.peer)?;
                 if !expected.accepts(peer) {
                     return Err(ConnectError::Stranger { address: remote, expected, found: peer });
                 }
@@ -75,7 +76,7 @@ impl Connection {
             }
             Side::Answered => {
                 let heard = read_hello(&mut reader, &remote, None).await;
-                let checked = heard.and_then(|header| check_hello(&header, &shared, proven));
+                let checked = heard.and_then(|header| check_hello(&header, &shared, proven.peer));
                 let may_know = matches!(
                     checked,
                     Ok(_)
@@ -94,12 +95,12 @@ impl Connection {
             }
         };
         shared.up(peer, build);
-        Ok(Self { shared, peer, reader, writer, quic, remote })
+        Ok(Self { shared, peer, chain: proven.chain, reader, writer, quic, remote })
     }
 
     /// Runs until either end closes. Then calls `ended`, which must close `shared`, and finally notifies the handler.
     pub async fn run(self, handler: Option<&dyn Handler>, ended: impl FnOnce(End)) {
-        let Self { shared, peer, mut reader, writer, quic, remote } = self;
+        let Self { shared, peer, chain, mut reader, writer, quic, remote } = self;
         let link = Link { shared: shared.clone() };
         tracing::debug!(peer = %peer, %remote, connection = shared.id(), "connected");
         if let Some(handler) = handler {
@@ -126,6 +127,7 @@ impl Connection {
                     }
                     reason
                 }
+                () = shared.identity().tls().keyring.until_distrusted(&chain) => "its authority was retired".into(),
                 () = shared.until_stopped() => "closed here".into(),
                 result = shared.run_writer(writer) => match result {
                     Err(error) => format!("cannot write: {}", whole(&error)).into(),

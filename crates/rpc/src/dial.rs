@@ -6,7 +6,7 @@ use crate::identity::Identity;
 use crate::port;
 use crate::records;
 use crate::role::{Expect, PeerIdentity};
-use crate::stream::{Address, Stream, Transport};
+use crate::stream::{Address, Proven, Stream, Transport};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::UnbufferedClientConnection;
 use std::io;
@@ -65,7 +65,7 @@ pub(crate) fn proven(
     chain: Option<&[rustls::pki_types::CertificateDer<'static>]>,
     identity: &Identity,
     remote: &str,
-) -> Result<PeerIdentity, ConnectError> {
+) -> Result<Proven, ConnectError> {
     let no = |reason: &str| ConnectError::Tls { address: remote.into(), reason: reason.into() };
     let certificate = chain.and_then(<[_]>::first).ok_or_else(|| no("the peer sent no certificate"))?;
     let (peer, cluster) =
@@ -73,7 +73,7 @@ pub(crate) fn proven(
     if cluster != identity.cluster() {
         return Err(ConnectError::Cluster { theirs: cluster, ours: identity.cluster() });
     }
-    Ok(peer)
+    Ok(Proven { peer, chain: chain.unwrap_or_default().to_vec() })
 }
 
 async fn quic(

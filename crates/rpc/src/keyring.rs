@@ -22,6 +22,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// A time in 1976, when every certificate that the cluster's authority has ever issued is valid.
 const ALWAYS: Duration = Duration::from_secs(200_000_000);
@@ -30,6 +31,7 @@ const ALWAYS: Duration = Duration::from_secs(200_000_000);
 #[derive(Debug)]
 pub(crate) struct Keys {
     own: Arc<CertifiedKey>,
+    roots: Arc<RootCertStore>,
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
 }
@@ -45,9 +47,10 @@ impl Keys {
         let unusable = |reason: String| IdentityError::Pem { what: "authority", reason };
         let own = Arc::new(CertifiedKey::from_der(chain, key, &provider)?);
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        let clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
+        let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider).build();
         Ok(Self {
             own,
+            roots,
             servers: servers.map_err(|error| unusable(error.to_string()))?,
             clients: clients.map_err(|error| unusable(error.to_string()))?,
         })
@@ -60,16 +63,33 @@ pub(crate) struct Keyring {
     keys: RwLock<Arc<Keys>>,
     /// The cluster's age as last heard, in seconds.
     age: AtomicU64,
+    /// Whether an authority was ever dropped. It is set again with each further one.
+    has_dropped: watch::Sender<bool>,
 }
 
 impl Keyring {
     pub fn new(keys: Keys) -> Self {
-        Self { keys: RwLock::new(Arc::new(keys)), age: AtomicU64::new(0) }
+        Self { keys: RwLock::new(Arc::new(keys)), age: AtomicU64::new(0), has_dropped: watch::Sender::new(false) }
     }
 
-    /// Uses `keys` for later handshakes. Open connections stay.
+    /// Uses `keys` for later handshakes. Open connections stay, unless their authority is dropped.
     pub fn replace(&self, keys: Keys) {
-        *self.keys.write() = Arc::new(keys);
+        let kept = keys.roots.clone();
+        let before = std::mem::replace(&mut *self.keys.write(), Arc::new(keys));
+        if before.roots.roots.iter().any(|root| !kept.roots.contains(root)) {
+            self.has_dropped.send_replace(true);
+        }
+    }
+
+    /// Returns once no trusted authority has signed a chain that a handshake has accepted. Whoever knows a retired
+    /// authority's key could otherwise keep a connection under any name.
+    pub async fn until_distrusted(&self, chain: &[CertificateDer<'static>]) {
+        let is_distrusted = || {
+            let keys = self.keys();
+            at_any_time(UnixTime::now(), |time| keys.clients.verify_client_cert(&chain[0], &chain[1..], time)).is_err()
+        };
+        // `self` has the sender, so the wait cannot fail.
+        let _ = self.has_dropped.subscribe().wait_for(|has_dropped| *has_dropped && is_distrusted()).await;
     }
 
     pub fn set_age(&self, age: u64) {

@@ -24,7 +24,7 @@ use crate::dial::proven;
 use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::role::{Expect, PeerIdentity};
-use crate::stream::{Address, Stream};
+use crate::stream::{Address, Proven, Stream};
 use crate::tls::ALPN_LOCAL_NAMED;
 use holdfast_types::ClusterId;
 use socket2::SockRef;
@@ -169,7 +169,7 @@ fn shown(server: PeerIdentity) -> String {
     format!("{server} on this host")
 }
 
-fn stream(socket: UnixStream, proven: PeerIdentity, remote: String) -> io::Result<Stream> {
+fn stream(socket: UnixStream, proven: Proven, remote: String) -> io::Result<Stream> {
     // Smaller buffers only cost more system calls.
     let _ = SockRef::from(&socket).set_send_buffer_size(BUFFER_BYTES);
     let (read, write) = socket.into_split();

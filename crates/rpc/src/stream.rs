@@ -80,12 +80,19 @@ impl fmt::Display for Address {
     }
 }
 
+/// What a peer has proved in its handshake.
+pub(crate) struct Proven {
+    pub peer: PeerIdentity,
+    /// Its certificates. There is at least one.
+    pub chain: Vec<rustls::pki_types::CertificateDer<'static>>,
+}
+
 /// An authenticated byte stream, before the hello exchange.
 pub(crate) struct Stream {
     pub read: Box<dyn AsyncRead + Send + Unpin>,
     pub write: Box<dyn AsyncWrite + Send + Unpin>,
     /// The identity in the peer's verified certificate.
-    pub proven: PeerIdentity,
+    pub proven: Proven,
     /// The other end's address, for logs.
     pub remote: String,
     /// Keeps a QUIC connection open.

@@ -133,7 +133,7 @@ pub enum Role {
     Node,
     /// Mounts one volume.
     Mount,
-    /// The built-in `client-1`: mounts, lists and creates volumes.
+    /// A host, or the built-in `client-1`: mounts, lists and creates volumes.
     Client,
     /// A metadata server.
     Metadata,
@@ -184,7 +184,7 @@ pub enum Scope {
         /// Root counts as `nobody`.
         root_squash: bool,
     },
-    /// See [`Role::Client`]. Cannot be issued.
+    /// See [`Role::Client`]. Only a host is issued one.
     Client,
 }
 

@@ -40,6 +40,8 @@ pub mod tag {
     pub const SHARD_WITNESS: u16 = 41;
     /// [`crate::shards::ShardList`]
     pub const SHARD_LIST: u16 = 42;
+    /// [`crate::hosts::HostList`]
+    pub const HOST_LIST: u16 = 72;
     /// [`crate::audit::AuditReport`]
     pub const AUDIT_REPORT: u16 = 25;
     /// [`crate::audit::AuditOrders`]

@@ -192,6 +192,8 @@ pub enum Feature {
     AbandonedShards,
     /// A promotion, a replacement and a loss of data start a branch of a volume's history.
     Branches,
+    /// The metadata service keeps the hosts of `holdfast host`, and each has its own credential.
+    Hosts,
     /// A mount resumes beside hosts that have not replaced it, and its open files are kept for it.
     Footprints,
 }
@@ -270,6 +272,7 @@ impl Feature {
             Self::GivenUpBlocks => (Level::V4, "marking given-up data"),
             Self::AbandonedShards => (Level::V4, "abandoning a metadata shard"),
             Self::Branches => (Level::V4, "a branch of a volume's history"),
+            Self::Hosts => (Level::V4, "the list of hosts"),
             Self::Footprints => (Level::V4, "resuming beside other writers"),
         }
     }

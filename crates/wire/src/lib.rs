@@ -41,6 +41,7 @@ pub mod growth;
 pub mod guard;
 pub mod health;
 pub mod history;
+pub mod hosts;
 pub mod inventory;
 mod key_range;
 pub mod kind;

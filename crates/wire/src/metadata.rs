@@ -474,6 +474,10 @@ pub enum Request {
     // ---- protocol level 4, shard 1 ----
     /// `Resume`, with the mount's footprint. It does not restore the opens of files that another session has leased.
     ResumeV2(Box<crate::resume::Resume>, Box<crate::footprint::Footprint>),
+
+    // ---- protocol level 4, shard 0 ----
+    /// A request about the hosts of `holdfast host`.
+    Hosts(crate::hosts::HostRequest),
 }
 
 /// The request that creates a volume, in the oldest form that can express its placement.
@@ -675,6 +679,10 @@ pub enum Response {
     Moves(Vec<crate::moves::Move>),
     /// The generations of a volume's instances.
     Generations(crate::moves::Generations),
+
+    // ---- protocol level 4 ----
+    /// An answer about hosts.
+    Hosts(crate::hosts::HostAnswer),
 }
 
 /// Why a request failed.

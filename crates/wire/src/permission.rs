@@ -85,6 +85,7 @@ impl Request {
             | Self::PlaceStorage { .. }
             | Self::RecoverGroups { .. }
             | Self::AbandonShard { .. }
+            | Self::Hosts(_)
             | Self::RaiseLevel { .. }
             | Self::UndeleteVolume { .. }
             | Self::PurgeVolume { .. }

@@ -3,6 +3,7 @@
 use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::Extensions;
+use crate::hosts::HostList;
 use crate::level::Level;
 use crate::pools::Pools;
 use holdfast_types::{NodeId, ServerId};
@@ -25,6 +26,11 @@ pub struct ClusterStatusV2 {
 }
 
 impl ClusterStatusV2 {
+    /// The hosts of `holdfast host`. There are none below feature level 4.
+    pub fn hosts(&self) -> HostList {
+        self.extensions.get().ok().flatten().unwrap_or_default()
+    }
+
     /// The pools. A leader of an earlier release reports none.
     pub fn pools(&self) -> Pools {
         self.extensions.get().ok().flatten().unwrap_or_default()

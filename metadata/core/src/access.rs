@@ -226,6 +226,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         | Request::AddToShard(_)
         | Request::RemoveServer { .. }
         | Request::AbandonShard { .. }
+        | Request::Hosts(_)
         | Request::PlaceStorage { .. }
         | Request::RecoverGroups { .. }
         | Request::RaiseLevel { .. }

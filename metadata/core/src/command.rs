@@ -18,6 +18,7 @@ use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::family::Family;
 use holdfast_wire::footprint::Footprint;
+use holdfast_wire::hosts::{Amendment, Purpose};
 use holdfast_wire::lease::Release;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
@@ -287,6 +288,19 @@ pub(crate) enum ClusterCommand {
     // ---- feature level 4 ----
     /// Concerns data that an operator gives up.
     Loss(LossCommand),
+    /// Concerns the hosts of `holdfast host`.
+    Hosts(HostCommand),
+}
+
+/// Shard 0's commands about hosts. Feature level 4.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum HostCommand {
+    /// Like `RaiseLevel`, but only before the pool has formed.
+    Begin { to: Level, checked: u64 },
+    /// Changes the roster.
+    Amend(Box<Amendment>),
+    /// Gives a host a credential.
+    Issue { version: LogIndex, host: u64, purpose: Purpose },
 }
 
 /// Shard 0's commands about given-up data. Feature level 4.

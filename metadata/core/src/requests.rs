@@ -95,6 +95,7 @@ pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
         | Request::AddToShard(_)
         | Request::RemoveServer { .. }
         | Request::AbandonShard { .. }
+        | Request::Hosts(_)
         | Request::PlaceStorage { .. }
         | Request::CreateVolume { .. }
         | Request::CreateReplicated { .. }

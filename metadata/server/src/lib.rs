@@ -37,9 +37,9 @@ mod service;
 mod snapshots;
 mod timings;
 
-pub use authority::SEED;
+pub use authority::{SEED, signing_keys};
 pub use holdfast_journal::private::create_files_private;
 pub use holdfast_metadata_core::authority::obstacles;
-pub use holdfast_metadata_core::health;
+pub use holdfast_metadata_core::{health, hosts};
 pub use mandate::Mandate;
 pub use run::{Error, Listening, run};

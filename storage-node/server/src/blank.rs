@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// An operator creates this file to declare a disk new. The node removes it once the store exists.
-const CONSENT: &str = "new-disk";
+pub const CONSENT: &str = "new-disk";
 
 /// Timeout of one request to the leader.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub(crate) async fn refused(
     let doubtful: Vec<&DiskConfig> = config.disks.iter().filter(|disk| is_doubtful(disk)).collect();
     let Some(first) = doubtful.first() else { return Ok(Some(BTreeMap::new())) };
     tracing::info!(path = %first.path.display(), "the directory holds no data: asking the metadata leader whether it is a new disk");
-    let kept = ServersFile::new(config.disks.iter().map(|disk| disk.path.clone()).collect());
+    let kept = ServersFile::new(config.disks.iter().map(|disk| disk.path.clone()).collect()).with_spare(config);
     let control = Control::new(identity, &config.metadata, kept)?;
     let map = tokio::select! {
         map = fetch_map(&control, config.node_id()) => Some(map),

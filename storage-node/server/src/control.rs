@@ -41,18 +41,21 @@ pub(crate) struct Control {
 impl Control {
     /// Must be called within a tokio runtime.
     pub fn new(identity: &Identity, servers: &[MetadataServer], file: ServersFile) -> Result<Self, ConnectError> {
+        let configured = servers.len();
         let servers = file.with(servers);
         let known = servers.iter().map(|server| connect(identity, ServerId(server.id), &server.address));
         let known = known.collect::<Result<Vec<Known>, _>>()?;
         let identity = identity.clone();
         let runtime = tokio::runtime::Handle::current();
+        // An earlier release has kept what it learned only on the disks.
+        let has_learned = servers.len() > configured;
         Ok(Self {
             servers: RwLock::new(known),
             identity,
             runtime,
             file: Arc::new(file),
             leader: AtomicUsize::new(0),
-            is_file_behind: AtomicBool::new(false),
+            is_file_behind: AtomicBool::new(has_learned),
         })
     }
 

@@ -45,6 +45,7 @@ mod timings;
 mod verdict;
 mod watermark_file;
 
+pub use blank::CONSENT;
 pub use error::Error;
 pub use holdfast_journal::volatile::in_memory_warning;
 pub use run::{Listening, run};

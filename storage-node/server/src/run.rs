@@ -329,7 +329,8 @@ impl Node {
         let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
         let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
         let families = Arc::new(FamiliesFile::open(directories.clone()));
-        let control = Arc::new(Control::new(identity, &config.metadata, ServersFile::new(directories))?);
+        let servers_file = ServersFile::new(directories).with_spare(config);
+        let control = Arc::new(Control::new(identity, &config.metadata, servers_file)?);
         let audit = Arc::new(Audit::new(Arc::clone(&control)));
 
         let inspector = Arc::new(Inspector::new(

@@ -1,8 +1,9 @@
 //! Stores the last map's metadata servers beside the data, because all configured ones may have been replaced.
+//! Another copy is beside the certificate, for the start after the only disk was replaced.
 //!
 //! It is best effort: if the file is corrupt or cannot be written, the node uses only its configuration.
 
-use crate::config::MetadataServer;
+use crate::config::{Config, MetadataServer};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -18,18 +19,25 @@ struct Kept {
 /// The server list in each of a node's disk directories.
 pub(crate) struct ServersFile {
     directories: Vec<PathBuf>,
+    /// The copy beside the certificate.
+    spare: Option<PathBuf>,
 }
 
 impl ServersFile {
     pub fn new(directories: Vec<PathBuf>) -> Self {
-        Self { directories }
+        Self { directories, spare: None }
+    }
+
+    /// Also uses the copy beside a node's certificate.
+    pub fn with_spare(self, config: &Config) -> Self {
+        Self { spare: Some(config.certificate.with_file_name(NAME)), ..self }
     }
 
     /// The servers to contact at a start: the configured ones, plus any others that the last map named.
     pub fn with(&self, configured: &[MetadataServer]) -> Vec<MetadataServer> {
         let mut all = configured.to_vec();
         let kept = self.directories.iter().find_map(|directory| read(&directory.join(NAME)));
-        for server in kept.unwrap_or_default() {
+        for server in kept.or_else(|| read(self.spare.as_ref()?)).unwrap_or_default() {
             if all.iter().all(|known| known.id != server.id) && holdfast_config::port(&server.address).is_some() {
                 all.push(server);
             }
@@ -43,6 +51,10 @@ impl ServersFile {
             Ok(text) => text,
             Err(error) => return tracing::warn!(%error, "cannot serialize the list of metadata servers"),
         };
+        if let Some(spare) = &self.spare {
+            // That directory may well be read-only, as in a pod.
+            let _ = holdfast_durable::replace(spare, text.as_bytes());
+        }
         for directory in &self.directories {
             if let Err(error) = holdfast_durable::replace(&directory.join(NAME), text.as_bytes()) {
                 tracing::warn!(directory = %directory.display(), %error, "cannot save the list of metadata servers in this directory");

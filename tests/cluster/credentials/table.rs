@@ -87,6 +87,7 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::RaiseLevel { to: Level::V2 }),
         ("a", Request::RecoverGroups { risk: Risk::DataLoss }),
         ("a", Request::AbandonShard { server }),
+        ("a", Request::Hosts(holdfast_wire::hosts::HostRequest::Heard { host: None })),
         ("M", Request::Loss(Box::new(LossRequest::Marked { term: Term(99), groups: Vec::new() }))),
         ("apnc", Request::CreateVolume { name: "new".into(), limits, open, labels: labels() }),
         ("ap", Request::CreateReplicated { name: "new".into(), limits, open, labels: labels(), replicas: 1 }),

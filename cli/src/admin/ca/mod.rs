@@ -2,10 +2,12 @@
 
 mod count;
 mod local;
+mod lockout;
 pub mod rotation;
 mod survey;
 
 pub use count::Rotations;
+pub use lockout::lock_out;
 
 use super::common::{LEADER_TIMEOUT, SERVER_TIMEOUT};
 use super::output::Output;

@@ -82,10 +82,19 @@ pub async fn await_renewals(cluster: &Cluster, patience: Duration) -> Result<()>
 
 /// Takes the cluster to `Settled`, and drops the old authority from the local files.
 pub async fn finish(path: &Path, cluster: &Cluster, force: bool) -> Result<Survey> {
+    finish_without(path, cluster, force, BTreeSet::new()).await
+}
+
+/// Like [`finish`], but it does not wait for the `waived` processes.
+pub async fn finish_without(
+    path: &Path,
+    cluster: &Cluster,
+    force: bool,
+    mut waived: BTreeSet<String>,
+) -> Result<Survey> {
     let directory = layout::directory_of(path)?;
     let id = ClusterFile::load(path)?.cluster;
     let mut survey = Survey::take(cluster).await?;
-    let mut waived = BTreeSet::new();
     let trust = survey.trust()?;
     ensure!(trust.generation > 0, "no rotation is in progress; begin one with `holdfast admin ca rotate`");
     ensure!(!is_restored_midway(trust), RESTORED_MIDWAY);
@@ -102,12 +111,20 @@ pub async fn finish(path: &Path, cluster: &Cluster, force: bool) -> Result<Surve
     for phase in [Phase::Issuing, Phase::Switching] {
         if survey.trust()?.phase == phase {
             local::renew_all(path).await?;
-            survey = advance(cluster, phase, force, &mut waived).await?;
+            // The last step closes the connections of the old authority, so this one has the renewed files.
+            survey = advance(&connect(path)?, phase, force, &mut waived).await?;
         }
     }
     local::follow(&directory, id, survey.trust()?)?;
     local::renew_all(path).await?;
     Ok(survey)
+}
+
+/// Connects as the administrator, with the files as they are now.
+pub fn connect(path: &Path) -> Result<Cluster> {
+    let mut file = ClusterFile::load(path)?;
+    layout::prefer_admin_certificate(&mut file);
+    Ok(Cluster::connect(&file)?)
 }
 
 /// Waits until no server or client would be cut off, leaves `phase`, and waits until the metadata servers know that.

@@ -1,19 +1,17 @@
 //! Which commands belong to which finding. Pure.
 
 use super::runner::Runner;
-use crate::args::DIRECTORY_DEFAULT;
 use crate::setup::host::Managed;
 use crate::setup::layout::kind_and_id;
 use crate::setup::pods::Pods;
 use crate::shell::quote;
-use holdfast_metadata_server::health::WITHOUT_MAJORITY;
+use holdfast_metadata_server::health::{AWAITS_HOST, WITHOUT_MAJORITY};
 use holdfast_metadata_server::health::{Code, shard_subject};
 use holdfast_types::ShardId;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{Finding, Severity};
 use serde::Serialize;
-use std::path::Path;
 
 /// The most servers that one finding says to start.
 const STARTS_MAX: usize = 8;
@@ -58,10 +56,9 @@ impl Tool {
             (Self::Host(here), Holder::Storage(_)) if here.own_node == Some(id) => {
                 Step::new("Or let another host join, and give up this host's servers", host_command("leave", here))
             }
-            (Self::Host(here), Holder::Storage(_)) => Step::new(
-                "Or remove its host, on the first host, and let another join",
-                host_command(&format!("remove {id}"), here),
-            ),
+            (Self::Host(here), Holder::Storage(_)) => {
+                Step::new("Or, if its host is gone for good, on a voter", host_command(&format!("remove {id}"), here))
+            }
             // The registrar gives the free vote to a host that runs.
             (Self::Host(_), _) => Step::new("Or replace it", format!("holdfast admin metadata remove {id}")),
         }
@@ -69,10 +66,7 @@ impl Tool {
 }
 
 fn host_command(words: &str, Managed { directory, .. }: &Managed) -> String {
-    if directory == Path::new(DIRECTORY_DEFAULT) {
-        return format!("holdfast host {words}");
-    }
-    format!("holdfast host {words} --directory {}", quote(&directory.to_string_lossy()))
+    crate::setup::host::host_command(directory, words)
 }
 
 /// A metadata server or a storage node.
@@ -123,6 +117,8 @@ enum Task {
     ReadLog,
     Start,
     Restart,
+    Update,
+    ChangeDisk,
     Replace,
     StartUnjoined,
     AddNode,
@@ -132,12 +128,14 @@ enum Task {
 fn tasks(finding: &Finding) -> &'static [Task] {
     let is_minor = finding.severity <= Severity::Warning;
     match Code::named(&finding.code) {
+        Some(Code::NodeDown) if finding.action == AWAITS_HOST => &[Task::AddNode],
         // Its data is elsewhere already.
         Some(Code::NodeDown) if is_minor => &[Task::ReadLog, Task::Start],
         Some(Code::MetadataServerDown) if finding.action == WITHOUT_MAJORITY => &[Task::ReadLog, Task::Start],
-        Some(Code::NodeDown | Code::MetadataServerDown) => &[Task::ReadLog, Task::Start, Task::Replace],
+        Some(Code::NodeDown) => &[Task::ReadLog, Task::Start, Task::Update, Task::Replace],
+        Some(Code::MetadataServerDown) => &[Task::ReadLog, Task::Start, Task::Replace],
         Some(Code::MetadataServerHalted) => &[Task::ReadLog, Task::Restart, Task::Replace],
-        Some(Code::DiskFailed | Code::DiskEmpty) => &[Task::ReadLog, Task::Restart],
+        Some(Code::DiskFailed | Code::DiskEmpty) => &[Task::ReadLog, Task::Restart, Task::ChangeDisk],
         Some(Code::NodeRefused | Code::CertificateExpiring) => &[Task::ReadLog],
         Some(Code::SettingIgnored) => &[Task::Restart],
         Some(Code::PoolNotFormed) => &[Task::StartUnjoined],
@@ -175,12 +173,24 @@ impl Remedies {
                 Task::Start => steps.extend(server.and_then(|server| server.step(|runner| Some(runner.start())))),
                 Task::Restart => steps.extend(server.and_then(|server| server.step(|runner| Some(runner.restart())))),
                 Task::Replace => steps.extend(server.map(|server| self.tool.replacement(server.holder))),
+                Task::Update => steps.extend(self.on_host(server, "Or, if its host has another address", "update")),
+                Task::ChangeDisk => {
+                    steps.extend(self.on_host(server, "Or, with an empty disk mounted at DIR", "update --disk DIR"));
+                    steps.extend(self.on_host(server, "Or go on without the disk at DIR", "update --remove-disk DIR"));
+                }
                 Task::StartUnjoined => steps.extend(self.start_unjoined()),
                 Task::AddNode => steps.push(self.add_node()),
                 Task::AddMetadataServer => steps.extend(self.add_metadata_server(finding)),
             }
         }
         steps
+    }
+
+    /// A subcommand of `holdfast host` for a server's own host.
+    fn on_host(&self, server: Option<&Server>, purpose: &str, words: &str) -> Option<Step> {
+        let Tool::Host(here) = &self.tool else { return None };
+        server.filter(|server| !here.added_by_hand.contains(&kind_and_id(server.holder).1))?;
+        Some(Step::new(&format!("{purpose}, on that host"), host_command(words, here)))
     }
 
     fn start_unjoined(&self) -> Vec<Step> {
@@ -203,9 +213,7 @@ impl Remedies {
                     format!("holdfast admin storage add {} HOST:PORT", self.next_storage_id),
                 ),
             },
-            Tool::Host(here) => {
-                Step::new("Print the command for a new host, on the first host", host_command("token", here))
-            }
+            Tool::Host(here) => Step::new("Print the command for a new host, on a voter", host_command("token", here)),
             Tool::Helm(pods) => {
                 let count = self.next_pod().map_or(1, |(_, ordinal)| ordinal);
                 Step::new("Add a node, if Helm manages them", pods.helm_upgrade(&format!("storage.replicas={count}")))
@@ -233,6 +241,7 @@ impl Remedies {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::DIRECTORY_DEFAULT;
     use holdfast_types::{NodeId, ServerId};
     use holdfast_wire::health::CLUSTER;
     use holdfast_wire::launch::Launch;
@@ -258,12 +267,17 @@ mod tests {
         let log = "journalctl -u holdfast-storage@103 -n 50";
         assert_eq!(
             commands(tool(), node.clone(), Code::NodeDown, "storage node 103"),
-            [log, "systemctl start holdfast-storage@103", "holdfast host remove 103"]
+            [log, "systemctl start holdfast-storage@103", "holdfast host update", "holdfast host remove 103"]
         );
         let with_disk = Server { disks: vec!["disk 1 of storage node 103".into()], ..node.clone() };
         assert_eq!(
             commands(tool(), with_disk, Code::DiskFailed, "disk 1 of storage node 103"),
-            [log, "systemctl restart holdfast-storage@103"]
+            [
+                log,
+                "systemctl restart holdfast-storage@103",
+                "holdfast host update --disk DIR",
+                "holdfast host update --remove-disk DIR"
+            ]
         );
         assert_eq!(commands(tool(), node, Code::PoolFull, CLUSTER), ["holdfast host token"]);
     }

@@ -95,7 +95,8 @@ async fn with_leader(
     };
     // The leader has answered, so a server without one is cut off, which the probes report.
     let own = own.into_iter().filter(|finding| !Code::NoQuorum.matches(finding));
-    let seen_here = own.chain(health::of_probes(&probes, None)).chain(survey.notices()).collect();
+    let mut seen_here: Vec<Finding> = own.chain(health::of_probes(&probes, None)).chain(survey.notices()).collect();
+    health::name_hosts(&mut seen_here, &status.hosts());
     health.findings = health::merge(health.findings, seen_here);
     if health.findings.iter().any(|finding| Code::BlocksDamaged.matches(finding)) {
         // Only an administrator may see the names of files. The leader's findings tell the others what to do.

@@ -10,6 +10,7 @@ use crate::admin::upgrade::Survey;
 use holdfast_metadata_server::health::{Code, Probe};
 use holdfast_wire::admin::{ServerPlace, SessionStatus};
 use holdfast_wire::health::{Finding, GroupState, Health, Severity, State};
+use holdfast_wire::hosts::{HostList, HostStatus};
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::shards::ShardSummary;
 use holdfast_wire::upgrade::ClusterStatusV2;
@@ -68,6 +69,8 @@ pub struct FindingReport {
 #[derive(Serialize)]
 pub struct MetadataReport {
     pub id: u64,
+    /// The name of its host, if `holdfast host` has set that up. `None` without a leader.
+    pub host: Option<String>,
     pub address: String,
     /// `voter`, `joining` or `leaving`.
     pub place: &'static str,
@@ -135,6 +138,7 @@ impl Report {
         remedies: &Remedies,
     ) -> Self {
         let pools = status.pools();
+        let hosts = status.hosts();
         let status = &status.status;
         let letter = |state: &GroupState| match state {
             GroupState::Healthy => 'h',
@@ -146,7 +150,8 @@ impl Report {
         let is_of_backups = |finding| Code::BackupFailed.matches(finding) || Code::BackupOverdue.matches(finding);
         Self {
             backups_failing: Some(health.findings.iter().any(is_of_backups)),
-            storage: status.storage.iter().map(|node| StorageReport::of(node, &pools)).collect(),
+            metadata: probes.iter().map(|probe| MetadataReport::of(probe, &hosts)).collect(),
+            storage: status.storage.iter().map(|node| StorageReport::of(node, &pools, &hosts)).collect(),
             pools: PoolReport::all(&pools),
             pool: health.pool,
             groups: GroupsReport {
@@ -180,7 +185,7 @@ impl Report {
             reasons: texts(true),
             notes: texts(false),
             findings,
-            metadata: probes.iter().map(MetadataReport::of).collect(),
+            metadata: probes.iter().map(|probe| MetadataReport::of(probe, &HostList::default())).collect(),
             shards: Vec::new(),
             storage: Vec::new(),
             pool: None,
@@ -218,11 +223,12 @@ impl FindingReport {
 }
 
 impl MetadataReport {
-    fn of(Probe { record, shard, status, .. }: &Probe) -> Self {
+    fn of(Probe { record, shard, status, .. }: &Probe, hosts: &HostList) -> Self {
         let held = status.iter().flat_map(|status| [0, shard.0].into_iter().zip(&status.shards));
         let leads: Vec<u32> = held.filter(|(_, held)| held.leader == Some(record.id)).map(|(shard, _)| shard).collect();
         Self {
             id: record.id.0,
+            host: hosts.of_server(record.id).and_then(HostStatus::name).map(str::to_owned),
             address: record.address.clone(),
             place: match record.place {
                 ServerPlace::Voter => "voter",

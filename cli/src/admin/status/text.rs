@@ -1,6 +1,7 @@
 //! The text of `admin status`.
 
 use super::report::{FindingReport, Report, ShardReport};
+use crate::admin::hosts::HostColumn;
 use crate::admin::pools;
 use crate::shell::quote;
 use holdfast_types::{escape, readable};
@@ -31,19 +32,22 @@ pub(super) fn format(report: &Report, cluster_file: Option<&str>) -> String {
     if let Some(path) = cluster_file.filter(|_| report.findings.iter().any(names_admin)) {
         lines.push(format!("  Before these commands, run: export HOLDFAST_CLUSTER={}", quote(path)));
     }
+    let of_servers = report.metadata.iter().map(|server| server.host.as_deref());
+    let column = HostColumn::of(of_servers.chain(report.storage.iter().map(|node| node.host.as_deref())));
     lines.push("metadata".into());
     for server in &report.metadata {
         let pid = server.pid.map_or("-".to_owned(), |pid| pid.to_string());
         let id = server.id;
+        let host = column.cell(server.host.as_deref());
         let address = &server.address;
         let state = server.state;
         let role = server.role;
-        lines.push(format!("  {id:>3}  {address:<22} pid {pid:<8} {state:<12} {role}"));
+        lines.push(format!("  {id:>3}  {host}{address:<22} pid {pid:<8} {state:<12} {role}"));
     }
     lines.extend((!report.shards.is_empty()).then(|| "shards".into()));
     lines.extend(report.shards.iter().map(shard_line));
     lines.extend(
-        leader_lines(report).unwrap_or_else(|| {
+        leader_lines(report, column).unwrap_or_else(|| {
             ["storage", "pool", "groups", "sessions"].map(|part| format!("{part:<9} unknown")).into()
         }),
     );
@@ -94,11 +98,11 @@ fn description(finding: &FindingReport) -> Vec<String> {
 }
 
 /// The lines for what only a leader knows.
-fn leader_lines(report: &Report) -> Option<Vec<String>> {
+fn leader_lines(report: &Report, column: HostColumn) -> Option<Vec<String>> {
     let groups = &report.groups;
     let sessions = report.sessions?;
     let mut lines = vec!["storage".to_owned()];
-    lines.extend(report.storage.iter().map(|node| node.line()));
+    lines.extend(report.storage.iter().map(|node| node.line(column)));
     let named = pools::lines(&report.pools);
     lines.extend(if named.is_empty() { vec![format!("pool      {}", pools::space(report.pool))] } else { named });
     lines.push(format!(

@@ -15,9 +15,19 @@ pub fn towards(peer: &str) -> Result<Host> {
         socket.connect(to)?;
         socket.local_addr()
     };
-    let mut found = peer.to_socket_addrs().with_context(|| format!("cannot resolve {peer}, the first host"))?;
+    let mut found = peer.to_socket_addrs().with_context(|| format!("cannot resolve {peer}, a voter"))?;
     let own = found.find_map(|to| source(to).ok());
-    host(own.with_context(|| format!("this host has no route to {peer}, the first host; check its network"))?.ip())
+    host(own.with_context(|| format!("this host has no route to {peer}, a voter; check its network"))?.ip())
+}
+
+/// Whether `HOST:PORT` is on this machine. A name that does not resolve now counts as such, so nothing is changed for it.
+pub fn is_own(address: &str) -> bool {
+    address.to_socket_addrs().ok().is_none_or(|mut found| {
+        found.any(|mut at| {
+            at.set_port(0);
+            UdpSocket::bind(at).err().is_none_or(|error| error.kind() != std::io::ErrorKind::AddrNotAvailable)
+        })
+    })
 }
 
 /// This host's only IPv4 address, or else the one in the network of its default gateway.

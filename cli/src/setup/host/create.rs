@@ -1,28 +1,32 @@
 //! `holdfast host create`: makes this host the first of a new cluster, with one metadata server and one storage node.
 
-use super::home::{self, Home, Progress, Record};
+use super::caller::Caller;
+use super::home::{Home, Progress, Record};
 use super::offer::Offer;
-use super::protocol::{Caller, Request, Standing};
-use super::roster::Roster;
 use super::services::Services;
-use super::{address, registrar, servers, start, tokens};
+use super::{address, contact, roster_file, servers, start, tokens, update};
 use crate::args::{NewCluster, REPLICAS_DEFAULT, Sizes, TOKEN_LIFETIME};
 use crate::setup::{layout, random, signing};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{ClusterFile, MetadataAddress};
 use holdfast_config::Span;
 use holdfast_metadata_server::config::{Server, Start};
+use holdfast_metadata_server::hosts::members;
 use holdfast_rpc::ca::Authority;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{ClusterId, limits};
+use holdfast_wire::hosts::Host;
 
 /// Runs `holdfast host create`.
 pub async fn run(home: &Home, new: &NewCluster) -> Result<()> {
     let lock = home.lock()?;
     let services = Services::of(home);
     let record = match home.record()? {
-        Some(record) if record.progress != Progress::Joining => {
-            check_repeated(home, &record, new)?;
+        Some(mut record) if record.progress != Progress::Joining => {
+            check_repeated(&record, new)?;
+            if !is_as_created(home, &record, new) {
+                update::own_host(home, &mut record, &new.resources, &[]).await?;
+            }
             record
         }
         attempt => found(home, attempt, new, &services)?,
@@ -32,13 +36,30 @@ pub async fn run(home: &Home, new: &NewCluster) -> Result<()> {
     start::report(home, &record, &services).await?;
     if services.has_systemd() {
         // The token is of no use until the registrar answers.
-        let poll = Request::Poll { secret: record.secret.clone() };
-        let _: Standing = Caller::of_member(home, &record)?.ask(&poll).await?;
+        Caller::of_member(home, &record)?.poll(&record).await?;
     }
-    tokens::print_join_command(home, &record, false, TOKEN_LIFETIME)
+    // The host is set up even if it has no vote now, or its services have yet to be started.
+    if let Err(error) = tokens::print_join_command(home, &record, false, TOKEN_LIFETIME).await {
+        eprintln!("holdfast: no token was made: {error}");
+    }
+    Ok(())
 }
 
-fn check_repeated(home: &Home, record: &Record, new: &NewCluster) -> Result<()> {
+/// Whether a repeated command asks for nothing new, so that it need not wait for a registrar.
+fn is_as_created(home: &Home, record: &Record, new: &NewCluster) -> bool {
+    let given = &new.resources;
+    let is_same = |offer: &Offer| {
+        (given.disks.is_empty() || given.disks == offer.disks)
+            && (given.pools.is_empty() || given.pools == offer.pools)
+            && offer.changed(given, true, address::main).is_ok_and(|changed| changed == *offer)
+    };
+    roster_file::exists(home)
+        && !record.needs_restart
+        && contact::has_address(home, record)
+        && record.offer.as_ref().is_none_or(is_same)
+}
+
+fn check_repeated(record: &Record, new: &NewCluster) -> Result<()> {
     if !record.is_first || record.progress == Progress::Left {
         bail!("this host belongs to cluster {}; to use it for a new one, run `holdfast host leave`", record.cluster);
     }
@@ -48,8 +69,11 @@ fn check_repeated(home: &Home, record: &Record, new: &NewCluster) -> Result<()> 
          volume another number",
         record.replicas
     );
-    let config = home.server("storage", 1).join("config.toml");
-    record.offer.as_ref().map_or(Ok(()), |offer| offer.check_same(&new.resources, &config))
+    ensure!(
+        record.offer.is_some() || new.resources.disks.is_empty(),
+        "this host has given up its servers; for new ones, run `holdfast host leave`, and join with a voter's token"
+    );
+    Ok(())
 }
 
 /// Writes a new cluster's files.
@@ -59,7 +83,7 @@ fn found(home: &Home, attempt: Option<Record>, new: &NewCluster, services: &Serv
     let places = layout::Places::Hosts(&[]);
     let plan = layout::Plan { sizes: &sizes, groups: new.groups, out_after: Span(limits::OUT_AFTER), places };
     plan.check()?;
-    let secret = servers::start_over(home, attempt)?;
+    let secret = servers::start_over(home, attempt, false)?;
     let offer = Offer::new(&new.resources, address::main, services.has_systemd())?;
     offer.check_registrar()?;
 
@@ -77,6 +101,7 @@ fn found(home: &Home, attempt: Option<Record>, new: &NewCluster, services: &Serv
         storage: Some(1),
         metadata: Some(1),
         seats: vec![1],
+        ..Record::default()
     };
     home.save(&record)?;
 
@@ -87,12 +112,14 @@ fn found(home: &Home, attempt: Option<Record>, new: &NewCluster, services: &Serv
     layout::write_certificate(&home.directory().join("admin"), &issue(Role::Admin)?)?;
     let voters = [Server { id: 1, address: offer.metadata_address.clone() }];
     let config = layout::metadata_config(cluster, &voters[0], 0, &voters, &plan);
-    servers::write_metadata(home, config, &issue(Role::Metadata)?, Start::Form)?;
+    servers::write_metadata(home, &offer, config, &issue(Role::Metadata)?, Start::Form)?;
     signing::seed(&home.server("metadata", 1), &authority)?;
     let config = layout::storage_config(cluster, 1, offer.storage_address.clone(), 0, &voters);
     servers::write_storage(home, &record, config, &issue(Role::Storage)?)?;
-    let roster = Roster::new(&record.secret, &offer.metadata_address, &offer.storage_address);
-    home::write(&registrar::roster_path(home), &roster)?;
+    let Offer { metadata_address, storage_address, .. } = offer;
+    let profile = contact::profile(home, &record);
+    let first = Host { secret: record.secret.clone(), metadata_address, storage_address, profile, ..Host::default() };
+    roster_file::write(home, &members::found(first))?;
 
     record.progress = Progress::Member;
     home.save(&record)?;

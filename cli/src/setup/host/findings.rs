@@ -2,7 +2,6 @@
 //! the leader does not count, and how servers are run here.
 
 use super::home::{Home, Record};
-use super::roster::VOTERS;
 use super::services::{Service, Services};
 use crate::setup::layout;
 use holdfast_client::ClusterFile;
@@ -10,11 +9,12 @@ use holdfast_metadata_server::health::Code;
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
+use holdfast_wire::hosts::VOTERS;
 use holdfast_wire::launch::Launch;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-pub const INVITE: &str = "On the first host, this prints the command for them: holdfast host token";
+pub const INVITE: &str = "On a voter, this prints the command for them: holdfast host token";
 
 /// How far a cluster is from being complete.
 pub struct Growth {

@@ -1,9 +1,9 @@
 //! A host's directory, and its record of what `holdfast host` has done there.
 //!
 //! ```text
-//! DIR/cluster.toml, client/, metadata-N/, storage-N/      as in `layout`; the first host also has ca/ and admin/
+//! DIR/cluster.toml, client/, metadata-N/, storage-N/      as in `layout`; a voter also has ca/ and admin/
 //! DIR/host/record.json                                    the record
-//! DIR/host/roster.json, tokens/                           the registrar's files, on the first host
+//! DIR/host/roster.json, tokens/                           see `roster_file`
 //! ```
 //!
 //! Invariants:
@@ -16,10 +16,13 @@ use crate::setup::{layout, random};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_client::ClusterFile;
 use holdfast_rpc::files;
+use rustix::fs::{CWD, RenameFlags};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The units' `StateDirectory`.
@@ -38,18 +41,18 @@ pub enum Progress {
 }
 
 /// What a host knows about itself.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub progress: Progress,
     /// Identifies the host to the registrar.
     pub secret: String,
-    /// Whether it has the administrator's key, and runs the registrar.
+    /// Whether it has created the cluster.
     pub is_first: bool,
     /// The cluster's id.
     pub cluster: String,
     /// The text of its first cluster.toml.
     pub cluster_file: String,
-    /// The registrar's `HOST:PORT`.
+    /// `HOST:PORT` of the registrar that it has joined through.
     pub registrar: String,
     /// The number of storage nodes that the pool waits for.
     pub replicas: u32,
@@ -61,6 +64,31 @@ pub struct Record {
     pub metadata: Option<u64>,
     /// The ids of all metadata servers that may have files here.
     pub seats: Vec<u64>,
+    /// Whether the agent keeps ca/ and admin/ here, because the host votes.
+    #[serde(default)]
+    pub administers: bool,
+    /// Whether its storage node may run with an older configuration.
+    #[serde(default)]
+    pub needs_restart: bool,
+    /// Whether the cluster has yet to learn its new address.
+    #[serde(default)]
+    pub is_moving: bool,
+    /// Whether the machine was found to be a copy of another host, and is being cleared.
+    #[serde(default)]
+    pub is_copy: bool,
+    /// The highest id of a disk that was added or removed. No later disk gets it.
+    #[serde(default)]
+    pub last_disk: u32,
+    /// The disks that were removed, so that the command can be repeated.
+    #[serde(default)]
+    pub removed_disks: BTreeSet<PathBuf>,
+}
+
+impl Record {
+    /// Where this host's registrar listens, if it has one.
+    pub fn own_registrar(&self) -> String {
+        self.offer.as_ref().map_or(&self.registrar, |offer| &offer.registrar_address).clone()
+    }
 }
 
 /// A new secret for a [`Record`].
@@ -120,13 +148,10 @@ impl Home {
         read(&self.own("record.json"))
     }
 
-    /// The record of the first host, for a command that works nowhere else.
-    pub fn record_of_first(&self) -> Result<Record> {
-        match self.record()?.filter(|record| record.progress == Progress::Member) {
-            Some(record) if record.is_first => Ok(record),
-            Some(record) => bail!("run this on the cluster's first host, whose registrar is at {}", record.registrar),
-            None => bail!("run this on the host where you ran `holdfast host create`"),
-        }
+    /// The record of a host that has joined.
+    pub fn member(&self) -> Result<Record> {
+        let record = self.record()?.filter(|record| record.progress == Progress::Member);
+        record.context("this host is in no cluster; run `holdfast host create` or `holdfast host join` first")
     }
 
     /// Durable on return.
@@ -141,8 +166,12 @@ impl Home {
             .with_context(|| format!("cannot create {}; {remedy}", self.directory.display()))?;
         rustix::fs::access(&self.directory, rustix::fs::Access::WRITE_OK)
             .with_context(|| format!("cannot write to {}; {remedy}", self.directory.display()))?;
-        if let Some(lock) = self.try_lock()? {
-            return Ok(lock);
+        // The agent takes the lock often, for a moment.
+        for _ in 0..10 {
+            if let Some(lock) = self.try_lock()? {
+                return Ok(lock);
+            }
+            std::thread::sleep(std::time::Duration::from_millis(30));
         }
         eprintln!("holdfast: waiting for another `holdfast host` command on this host");
         let lock = File::open(&self.directory)?;
@@ -152,17 +181,34 @@ impl Home {
 
     /// Like [`Self::lock`], but `None` instead of a wait.
     pub fn try_lock(&self) -> Result<Option<File>> {
-        let lock = File::open(&self.directory).with_context(|| format!("cannot open {}", self.directory.display()))?;
-        match lock.try_lock() {
-            Ok(()) => Ok(Some(lock)),
-            Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(error).context(format!("cannot lock {}", self.directory.display())),
-        }
+        try_lock(&self.directory)
     }
 
-    /// Refuses a host with the keys or the data of a cluster that the record does not know.
-    pub fn refuse_other_cluster(&self) -> Result<()> {
-        let is_server = |name: &str| name.starts_with("metadata-") || name.starts_with("storage-");
+    /// Locks the files in `host/` for one short step, also while a command runs.
+    pub fn lock_own(&self) -> Result<File> {
+        let lock = File::open(self.own("")).with_context(|| format!("cannot open {}", self.own("").display()))?;
+        lock.lock()?;
+        Ok(lock)
+    }
+
+    /// Like [`Self::lock_own`], but `None` instead of a wait.
+    pub fn try_lock_own(&self) -> Result<Option<File>> {
+        try_lock(&self.own(""))
+    }
+
+    /// The directories in which storage nodes without disks may have left data.
+    pub fn default_disks(&self) -> Vec<PathBuf> {
+        let nodes = |directory: &Path| entries(directory, |name| name.starts_with("storage-"));
+        if self.is_default() {
+            return nodes(Path::new(STATE));
+        }
+        nodes(&self.directory).iter().map(|node| node.join("data")).collect()
+    }
+
+    /// Refuses a host with the keys or the data of a cluster that the record does not know. One that `is_reinstalled` may
+    /// have its former servers' data.
+    pub fn refuse_other_cluster(&self, is_reinstalled: bool) -> Result<()> {
+        let is_server = |name: &str| !is_reinstalled && (name.starts_with("metadata-") || name.starts_with("storage-"));
         let is_of_cluster =
             |name: &str| is_server(name) || [layout::CLUSTER_FILE, "ca", "client", "admin"].contains(&name);
         let mut found = entries(&self.directory, is_of_cluster);
@@ -205,6 +251,31 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
 pub fn write(path: &Path, value: &impl Serialize) -> Result<()> {
     layout::create_private(path.parent().context("the file has no parent directory")?)?;
     Ok(files::replace(path, &serde_json::to_vec_pretty(value)?, files::PRIVATE)?)
+}
+
+/// Puts a directory in the place of another in one step, so that a key and its certificate always fit. Durable on return.
+pub fn replace_directory(new: &Path, old: &Path) -> Result<()> {
+    let failed = || format!("cannot replace {}", old.display());
+    // The operator may have opened the files to another user.
+    for name in ["", "ca.pem", "cert.pem", "key.pem"] {
+        if let Ok(found) = old.join(name).metadata() {
+            std::os::unix::fs::chown(new.join(name), Some(found.uid()), Some(found.gid())).with_context(failed)?;
+            std::fs::set_permissions(new.join(name), found.permissions()).with_context(failed)?;
+        }
+    }
+    let flags = if old.exists() { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
+    rustix::fs::renameat_with(CWD, new, CWD, old, flags).with_context(failed)?;
+    File::open(old.join(".."))?.sync_all()?;
+    remove(new)
+}
+
+fn try_lock(path: &Path) -> Result<Option<File>> {
+    let lock = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+    match lock.try_lock() {
+        Ok(()) => Ok(Some(lock)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error).context(format!("cannot lock {}", path.display())),
+    }
 }
 
 /// Removes a file or a tree, if it exists.

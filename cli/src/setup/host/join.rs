@@ -1,10 +1,11 @@
 //! `holdfast host join`: trades a token for this host's certificates, and starts its services. The keys are made here.
 
-use super::home::{Home, Progress, Record};
-use super::offer::Offer;
-use super::protocol::{Applying, Caller, Request, Stage, Standing, Welcome};
+use super::caller::Caller;
+use super::home::{self, Home, Progress, Record};
+use super::offer::{self, Offer};
+use super::protocol::{Applying, Joining, Request, Welcome};
 use super::services::Services;
-use super::{address, seat, servers, start};
+use super::{address, contact, rejoin, seat, servers, start};
 use crate::args::HostJoin;
 use crate::error::format_chain;
 use crate::setup::join::{REGISTRAR_TOKEN, read_token};
@@ -13,24 +14,48 @@ use anyhow::{Result, bail, ensure};
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
 
-const REMEDY: &str = "`holdfast host token` on the first host prints the whole command";
+/// Holds the resources of a host that joins anew, so that its data does not go to the root file system for lack of --disk.
+const FORMER: &str = "former.json";
+const REMEDY: &str = "`holdfast host token` on a voter prints the whole command";
 
 /// Runs `holdfast host join`.
 pub async fn run(home: &Home, mut join: HostJoin) -> Result<()> {
     let token = parse(&join.token.take().map_or_else(read_token, Ok)?)?;
     let lock = home.lock()?;
     let services = Services::of(home);
-    let mut record = match home.record()? {
-        Some(record) if record.progress != Progress::Joining => {
-            check_repeated(home, &record, &token, &join)?;
+    let cluster = token.bearer.cluster().to_string();
+    let via = join.via.as_ref().map(offer::registrar_of).transpose()?;
+    let registrars: Vec<String> = via.into_iter().chain(token.address.split(',').map(str::to_owned)).collect();
+    let bearer = Caller::new(token.bearer, registrars.clone());
+    let mut member = None;
+    if let Some(record) = home.record()?.filter(|record| record.progress != Progress::Joining) {
+        let is_free = record.cluster == cluster || record.progress == Progress::Left;
+        ensure!(is_free, "this host belongs to another cluster, {}; run `holdfast host leave` first", record.cluster);
+        let former = record.offer.clone();
+        member = rejoin::run(home, record, &bearer, &join).await?;
+        if let Some(former) = former.filter(|_| member.is_none()) {
+            home::write(&home.own(FORMER), &former)?;
+        }
+    }
+    if let Some(former) = home::read::<Offer>(&home.own(FORMER))? {
+        former.fill_in(&mut join.resources);
+    }
+    let record = match member {
+        Some(record) => record,
+        None => {
+            let blank = Record { cluster, registrar: registrars[0].clone(), ..Record::default() };
+            let mut record = enrol(home, blank, &bearer, &join, &services).await?;
+            start::services(home, &record, &services)?;
+            // The agent tries again.
+            if record.storage.is_some()
+                && let Err(error) = seat::take(home, &mut record, &bearer).await
+            {
+                eprintln!("holdfast: warning: {}", format_chain(&error));
+            }
             record
         }
-        attempt => enrol(home, attempt, token, &join, &services).await?,
     };
-    start::services(home, &record, &services)?;
-    if record.storage.is_some() {
-        take_seat(home, &mut record).await?;
-    }
+    home::remove(&home.own(FORMER))?;
     drop(lock);
     start::report(home, &record, &services).await
 }
@@ -45,35 +70,19 @@ fn parse(text: &str) -> Result<Token> {
     Ok(token)
 }
 
-fn check_repeated(home: &Home, record: &Record, token: &Token, join: &HostJoin) -> Result<()> {
-    let remedy = "run `holdfast host leave` first";
-    ensure!(record.progress != Progress::Left, "this host has not finished leaving its cluster; {remedy}");
-    ensure!(
-        record.cluster == token.bearer.cluster().to_string(),
-        "this host belongs to another cluster, {}; {remedy}",
-        record.cluster
-    );
-    ensure!(!record.is_first, "this is the cluster's first host; run the command on the other hosts");
-    match record.offer.as_ref().zip(record.storage) {
-        Some(_) if join.client => bail!("this host has joined with servers, and can mount already"),
-        Some((offer, id)) => offer.check_same(&join.resources, &home.server("storage", id).join("config.toml")),
-        None if join.client => Ok(()),
-        None => bail!("this host has joined with --client; to give it servers, {remedy}"),
-    }
-}
-
-/// Gets and writes this host's files.
+/// Gets and writes this host's files. `blank` names the cluster and a registrar.
 async fn enrol(
     home: &Home,
-    attempt: Option<Record>,
-    token: Token,
+    blank: Record,
+    bearer: &Caller,
     join: &HostJoin,
     services: &Services<'_>,
 ) -> Result<Record> {
-    let secret = servers::start_over(home, attempt)?;
-    let offer = || Offer::new(&join.resources, || address::towards(&token.address), services.has_systemd());
+    let found = servers::stores(home, &join.resources.disks, &blank.cluster);
+    let secret = servers::start_over(home, home.record()?, !found.is_empty())?;
+    let offer = || Offer::new(&join.resources, || address::towards(&blank.registrar), services.has_systemd());
     let offer = (!join.client).then(offer).transpose()?;
-    let mut record = Record { secret, offer, registrar: token.address, ..Record::default() };
+    let mut record = Record { secret, offer, registrar: blank.registrar, ..Record::default() };
     home.save(&record)?;
 
     let client = Applicant::new()?;
@@ -83,10 +92,13 @@ async fn enrol(
         metadata_address: offer.metadata_address.clone(),
         storage_address: offer.storage_address.clone(),
         application: node.application(),
+        found: found.iter().map(|(_, owner)| owner.node.0).collect(),
     });
-    record.cluster = token.bearer.cluster().to_string();
-    let request = Request::Join { client: client.application(), server };
-    let welcome: Welcome = Caller::new(token.bearer, &record.registrar)?.ask(&request).await?;
+    record.cluster = blank.cluster;
+    let profile = contact::profile(home, &record);
+    let request =
+        Request::Join(Joining { client: client.application(), server, secret: record.secret.clone(), profile });
+    let welcome: Welcome = bearer.ask(&request).await?;
     record.cluster_file = welcome.cluster_file;
     record.replicas = welcome.replicas;
     record.storage = welcome.storage.as_ref().map(|grant| grant.id);
@@ -99,19 +111,4 @@ async fn enrol(
     record.progress = Progress::Member;
     home.save(&record)?;
     Ok(record)
-}
-
-/// Does at once what the agent would do soon, so that the command can report it.
-async fn take_seat(home: &Home, record: &mut Record) -> Result<()> {
-    let registrar = Caller::of_member(home, record)?;
-    match registrar.ask::<Standing>(&Request::Poll { secret: record.secret.clone() }).await {
-        Ok(Standing { stage: Stage::Leaving | Stage::Left, .. }) => {
-            bail!("this host is being removed from the cluster; run `holdfast host leave`, then join again")
-        }
-        Ok(standing) => seat::follow(home, record, &registrar, &standing).await,
-        Err(error) => {
-            eprintln!("holdfast: warning: {}", format_chain(&error));
-            Ok(())
-        }
-    }
 }

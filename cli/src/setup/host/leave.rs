@@ -1,31 +1,39 @@
-//! `holdfast host leave` and `holdfast host remove`: take a host out of its cluster.
+//! `holdfast host leave`: takes this host out of its cluster.
 //!
 //! Invariants:
-//! * Data is deleted only after the cluster has removed its server, or if the pool has never formed.
-//! * The first host keeps the administrator's key and the registrar for as long as the cluster exists.
+//! * Data is deleted only after the cluster has removed its server, if the pool has never formed, if it is a copy of a
+//!   running host's, or by force.
+//! * A machine that lacks its host's address never takes that host out of the cluster.
+//! * The first host keeps the administrator's key and the registrar for as long as it has the roster.
 
+use super::caller::{self, Caller, Unanswered};
 use super::home::{self, Home, Progress, Record};
-use super::protocol::{Caller, Request, Stage, Standing};
+use super::paths::host_command;
+use super::protocol::{Request, Standing};
 use super::services::{Service, Services};
-use super::{registrar, servers, start};
+use super::{contact, credential, roster_file, servers, start};
 use crate::setup::layout;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
+use holdfast_metadata_server::hosts::members;
 use holdfast_types::ShardId;
+use holdfast_wire::hosts::Stage;
 use holdfast_wire::metadata::{self, Response};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
 /// How long the only metadata server, which runs on this host, may take to answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a mount may take to exit after it was unmounted.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The least time between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// States a consequence, and fails unless the user agrees.
-type Confirm<'a> = &'a dyn Fn(&str) -> Result<()>;
+pub type Confirm<'a> = &'a dyn Fn(&str) -> Result<()>;
 
 /// Runs `holdfast host leave`.
-pub async fn this_host(home: &Home, confirm: Confirm<'_>) -> Result<()> {
+pub async fn this_host(home: &Home, force: bool, confirm: Confirm<'_>) -> Result<()> {
     let _lock = home.lock()?;
     let record = home.record()?;
     let is_set_up = record.as_ref().is_some_and(|record| record.progress != Progress::Joining);
@@ -38,37 +46,115 @@ pub async fn this_host(home: &Home, confirm: Confirm<'_>) -> Result<()> {
         println!("this host is in no cluster");
         return Ok(());
     };
-    let services = Services::of(home);
     if record.progress == Progress::Member {
-        let stays_first = record.is_first && (!is_unused(home, &record)? || reports_pool(home).await);
-        if stays_first {
-            return servers_of_first(home, record, &services, confirm).await;
+        let is_last = record.is_first && is_unused(home, &record)? && !reports_pool(home).await;
+        if !home.cluster_path().exists() {
+            layout::replace_cluster_file(&home.cluster_path(), &record.cluster_file)?;
         }
-        refuse_mounts(home)?;
-        confirm(match record.storage {
-            _ if record.is_first => "This deletes the cluster, which has no other host and no data.",
-            Some(_) => "This moves this host's data to the other hosts, and then deletes its servers and keys.",
-            None => "This deletes this host's key, so that it can no longer mount.",
-        })?;
-        if record.storage.is_some() && !record.is_first {
-            depart(home, &record).await?;
+        if force {
+            refuse_mounts(home)?;
+            confirm(
+                "This deletes this host's data and keys without moving the data, and without telling the cluster.",
+            )?;
+        } else if is_last {
+            refuse_mounts(home)?;
+            confirm("This deletes the cluster, which has no other host and no data.")?;
+        } else if roster_file::exists(home) && contact::has_address(home, &record) {
+            return servers_of_first(home, record, &Services::of(home), confirm).await;
+        } else {
+            record.is_copy = take_out(home, &record, confirm).await?;
         }
+    }
+    let is_copy = record.is_copy;
+    clear(home, record)?;
+    if is_copy {
+        println!("this machine was a copy of another host, and is now in no cluster; the original stays");
+    } else {
+        println!("this host has left the cluster");
+    }
+    Ok(())
+}
+
+/// Takes this host out of the cluster, unless the machine is a copy. Returns whether it is.
+async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<bool> {
+    refuse_mounts(home)?;
+    let registrar = Caller::of_member(home, record)?;
+    let standing = contact::standing(home, record, &registrar, None).await;
+    if contact::is_copy(home, record, &registrar, standing.as_ref().ok()).await {
+        refuse_needed_copy(home, record).await?;
+        confirm("This machine is a copy of another host. This deletes the copied data and keys.")?;
+        return Ok(true);
+    }
+    // The departure revokes this key, which would cost a mount its buffered writes.
+    let started = Instant::now();
+    while !credential::is_shared(home) && credential::is_in_use(home) {
+        ensure!(started.elapsed() < UNMOUNT_TIMEOUT, "a volume is mounted with this host's key; unmount it first");
+        tokio::time::sleep(POLL).await;
+    }
+    let Some(id) = record.storage else {
+        confirm("This deletes this host's key, so that it can no longer mount.")?;
+        match standing {
+            Ok(_) => depart(home, record).await?,
+            Err(_) if credential::is_shared(home) => {}
+            Err(_) => {
+                eprintln!("holdfast: warning: the cluster was not told; if it lists this host, remove it on a voter")
+            }
+        }
+        return Ok(false);
+    };
+    let command = |words: &str| host_command(home.directory(), words);
+    let standing = match standing {
+        Err(error) if caller::is_unknown(&error) || matches!(error.downcast_ref(), Some(Unanswered::Distrusted(_))) => {
+            bail!(
+                "the cluster no longer accepts this host. If it is healthy without storage node {id}, delete this host's data \
+             and keys: {}",
+                command("leave --force")
+            )
+        }
+        other => other?,
+    };
+    ensure!(
+        standing.stage != Stage::Member || contact::has_address(home, record),
+        "this machine does not have the address of host {id}, and may be a copy; nothing was changed. If it is a copy, \
+         start the original first. If it is that host, first run: {}",
+        command("update")
+    );
+    confirm("This moves this host's data to the other hosts, and then deletes its servers and keys.")?;
+    depart(home, record).await.map(|()| false)
+}
+
+/// A machine that still has its host's former address is the original, whose place a copy has taken while it was off. Its
+/// data may be the newer one, so it stays until the cluster has all replicas.
+pub async fn refuse_needed_copy(home: &Home, record: &Record) -> Result<()> {
+    if record.storage.is_none() || !contact::has_address(home, record) {
+        return Ok(());
+    }
+    let status = holdfast_volume::Cluster::status(&Cluster::connect(&home.cluster_file()?)?).await?;
+    ensure!(
+        status.groups_degraded == 0,
+        "another machine runs as this host, but {} groups lack a replica, and may need the data here; repeat this command \
+         once `holdfast admin status` shows none",
+        status.groups_degraded
+    );
+    Ok(())
+}
+
+/// Stops this host's services, and deletes its files.
+pub fn clear(home: &Home, mut record: Record) -> Result<()> {
+    if record.progress != Progress::Joining {
         record.progress = Progress::Left;
         home.save(&record)?;
-    }
-    if record.progress == Progress::Left {
-        stop(&services, &record, true)?;
+        stop(&Services::of(home), &record, true)?;
     }
     servers::erase(home, &record)?;
-    home::remove(&home.own(""))?;
-    println!("this host has left the cluster");
-    Ok(())
+    home::remove(&home.own(""))
 }
 
 /// Whether the first host's files say that its cluster has never held data.
 fn is_unused(home: &Home, record: &Record) -> Result<bool> {
     let has_only_its_servers = layout::ids(home.directory())?.iter().all(|id| *id == 1);
-    Ok(record.replicas > 1 && has_only_its_servers && registrar::read_roster(home)?.is_unused())
+    let in_file = roster_file::read(home)?.map(|roster| members::is_unused(&roster));
+    Ok(record.replicas > 1 && has_only_its_servers && in_file.unwrap_or_else(|| home.own(roster_file::UNUSED).exists()))
 }
 
 /// Whether a leader says that the pool has formed. The roster misses that if it was restored, or the registrar is down.
@@ -92,7 +178,9 @@ async fn servers_of_first(
         record = Record { offer: None, storage: None, metadata: None, seats: Vec::new(), ..record };
         home.save(&record)?;
     }
-    println!("this host's servers have left the cluster; it keeps the administrator's key, and still admits hosts");
+    println!(
+        "this host's servers have left the cluster; it keeps the administrator's key, and admits hosts until the upgrade is finalized"
+    );
     Ok(())
 }
 
@@ -104,7 +192,7 @@ fn refuse_mounts(home: &Home) -> Result<()> {
     })
 }
 
-fn stop(services: &Services<'_>, record: &Record, with_agent: bool) -> Result<()> {
+pub fn stop(services: &Services<'_>, record: &Record, with_agent: bool) -> Result<()> {
     let running: Vec<Service> =
         start::of(record).rev().filter(|service| with_agent || *service != Service::Host).collect();
     // A server that was started just before an interruption is not recorded as running.
@@ -119,56 +207,50 @@ fn stop(services: &Services<'_>, record: &Record, with_agent: bool) -> Result<()
 
 /// Returns once the cluster has removed this host's servers.
 async fn depart(home: &Home, record: &Record) -> Result<()> {
-    let standing = wait(&Caller::of_member(home, record)?, &record.secret, false).await?;
+    let registrar = Caller::of_member(home, record)?;
+    // It goes on if this command is killed.
+    registrar.ask::<()>(&Request::Leave { secret: record.secret.clone(), is_lost: false }).await?;
+    let mut waiting = Waiting::new();
+    let mut standing = registrar.poll(record).await?;
+    while !waiting.is_over(&standing).await? {
+        standing = registrar.poll(record).await?;
+    }
     ensure!(standing.stage == Stage::Left, "the cluster has too few hosts without this one; let another join first");
     if let Some(id) = record.seats.iter().find(|id| standing.servers.contains(id)) {
-        bail!("metadata server {id} still votes; on the first host, run: holdfast admin metadata remove {id}");
+        bail!("metadata server {id} still votes; on a voter, run: holdfast admin metadata remove {id}");
     }
     Ok(())
 }
 
-/// Runs `holdfast host remove`.
-pub async fn other_host(home: &Home, id: u64, confirm: Confirm<'_>) -> Result<()> {
-    let record = home.record_of_first()?;
-    ensure!(id != 1, "storage node 1 is on this host; run `holdfast host leave`");
-    let roster = registrar::read_roster(home)?;
-    let host = roster.get(id).with_context(|| {
-        format!("no host has joined as storage node {id}; `holdfast admin status` shows the nodes' ids")
-    })?;
-    if host.stage == Stage::Member {
-        confirm(&format!("This removes the host of storage node {id} ({}) permanently.", host.storage_address))?;
-    }
-    match wait(&Caller::of_member(home, &record)?, &host.secret, true).await?.stage {
-        Stage::Left => {
-            println!("host {id} was removed; if it runs again, `holdfast host leave` there deletes its files")
-        }
-        Stage::Member | Stage::Lost | Stage::Leaving => println!(
-            "host {id} is removed as soon as another has joined, which may have the same address; \
-             `holdfast host token` prints the command"
-        ),
-    }
-    Ok(())
+/// The wait for a departure.
+pub struct Waiting {
+    reported: Instant,
 }
 
-/// Begins a departure, and waits until it has ended or needs another host. It goes on if this command is killed.
-async fn wait(registrar: &Caller, secret: &str, is_lost: bool) -> Result<Standing> {
-    registrar.ask::<()>(&Request::Leave { secret: secret.into(), is_lost }).await?;
-    let mut reported = Instant::now();
-    loop {
-        let standing: Standing = registrar.ask(&Request::Poll { secret: secret.into() }).await?;
+impl Waiting {
+    pub fn new() -> Self {
+        Self { reported: Instant::now() }
+    }
+
+    /// Whether the departure has ended, or needs another host. If not, it reports the progress and pauses.
+    pub async fn is_over(&mut self, standing: &Standing) -> Result<bool> {
         match standing.stage {
             Stage::Member => bail!("the host is back in use: an administrator has cancelled the drain"),
-            Stage::Left if standing.servers.len() == 2 => {
-                eprintln!("holdfast: warning: two metadata servers remain, and both must run; let another host join");
-                return Ok(standing);
+            Stage::Left | Stage::Lost if !standing.votes => {
+                if standing.servers.len() == 2 && !standing.has_heir {
+                    eprintln!(
+                        "holdfast: warning: two metadata servers remain, and both must run; let another host join"
+                    );
+                }
+                return Ok(true);
             }
-            Stage::Left | Stage::Lost => return Ok(standing),
-            Stage::Leaving if reported.elapsed() >= REPORT_EVERY => {
-                eprintln!("waiting for {}", standing.waits_for);
-                reported = Instant::now();
-            }
-            Stage::Leaving => {}
+            Stage::Leaving | Stage::Left | Stage::Lost => {}
+        }
+        if self.reported.elapsed() >= REPORT_EVERY {
+            eprintln!("waiting for {}", standing.waits_for);
+            self.reported = Instant::now();
         }
         tokio::time::sleep(POLL).await;
+        Ok(false)
     }
 }

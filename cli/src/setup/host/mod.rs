@@ -1,14 +1,14 @@
 //! `holdfast host`: one command makes a host the first of a cluster, joins it to one, or takes it out again.
 //!
 //! ```text
-//! first host                                     other hosts
-//!   create ──▶ ca/, admin/, the roster
+//! every voter                                    any host
 //!   registrar ◀──────── token, public keys ──────── join ──▶ certificates, services
 //!      │      ◀──────── "have I a seat?" ────────── agent ──▶ starts or stops a metadata server
-//!      └──▶ as administrator: adds voters, drains and removes servers
+//!      └──▶ as administrator: changes the roster in shard 0, adds voters, drains and removes servers
 //! ```
 //!
-//! The metadata servers' own tokens cannot serve here: they need a formed pool, and each stands for one known server.
+//! The tokens of `admin token create` cannot serve here: each stands for one known server, and ends with the process that
+//! has made it.
 //!
 //! Invariants:
 //! * No private key crosses the network, except that the voters share the signing key as in any cluster.
@@ -16,34 +16,54 @@
 //! * Mounts and servers never depend on the registrar or an agent.
 
 mod address;
+mod admission;
 mod agent;
+mod caller;
+mod contact;
 mod create;
+mod credential;
+mod desk;
+mod disks;
 mod findings;
 mod home;
 mod join;
 mod leave;
 mod offer;
+mod office;
 mod paths;
 mod protocol;
 mod registrar;
-mod roster;
+mod registry;
+mod rejoin;
+mod remove;
+mod roster_file;
 mod seat;
 mod servers;
 mod services;
 mod shards;
 mod start;
 mod tokens;
+mod update;
 
+pub use credential::before_mount;
 pub use findings::{Habit, Managed, explain};
+pub use paths::host_command;
 
 use crate::args::{HostArguments, HostCommand};
 use crate::runtime;
 use anyhow::Result;
+use holdfast_wire::hosts::Host;
 use home::Home;
+use std::path::Path;
 use std::process::ExitCode;
 
 /// Runs a subcommand of `holdfast host`. `confirm` gets `--yes` and a consequence, and fails unless the user agrees.
-pub fn run(arguments: HostArguments, confirm: fn(bool, &str) -> Result<()>) -> Result<ExitCode> {
+/// `rotate` gets the cluster file and a removed host with its id, and rotates the authority.
+pub fn run(
+    arguments: HostArguments,
+    confirm: fn(bool, &str) -> Result<()>,
+    rotate: impl AsyncFnOnce(&Path, u64, &Host) -> Result<()>,
+) -> Result<ExitCode> {
     // The servers' user must be able to enter the new directories. Those with keys get a mode of their own.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let home = Home::new(&arguments.directory)?;
@@ -52,10 +72,14 @@ pub fn run(arguments: HostArguments, confirm: fn(bool, &str) -> Result<()>) -> R
         match arguments.command {
             HostCommand::Create(new) => create::run(&home, &new).await,
             HostCommand::Join(join) => join::run(&home, join).await,
-            HostCommand::Token(token) => tokens::run(&home, &token),
-            HostCommand::Leave { yes } => leave::this_host(&home, &|text| confirm(yes, text)).await,
-            HostCommand::Remove { id, yes } => leave::other_host(&home, id, &|text| confirm(yes, text)).await,
+            HostCommand::Token(token) => tokens::run(&home, &token).await,
+            HostCommand::Update(update) => update::run(&home, &update).await,
+            HostCommand::Leave { yes, force } => leave::this_host(&home, force, &|text| confirm(yes, text)).await,
+            HostCommand::Remove(removal) => {
+                remove::run(&home, &removal, &|text| confirm(removal.yes, text), rotate).await
+            }
             HostCommand::Shards { count } => shards::run(&home, count).await,
+            HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
             HostCommand::Serve => agent::run(&home).await,
         }
     })?;

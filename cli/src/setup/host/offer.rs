@@ -1,9 +1,12 @@
 //! What a host brings to a cluster: addresses, disks and labels. They are checked before the cluster hears of them.
 
 use super::paths;
+use super::services::Service;
 use crate::args::Resources;
 use crate::hosts::Host;
+use crate::setup::layout;
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_client::MetadataAddress;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs, UdpSocket};
@@ -20,7 +23,7 @@ const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 pub struct Offer {
     pub metadata_address: String,
     pub storage_address: String,
-    /// Used only on the first host.
+    /// Used while the host votes.
     pub registrar_address: String,
     /// Absolute, and without symbolic links. The node keeps its data in a new directory inside each.
     pub disks: Vec<PathBuf>,
@@ -28,34 +31,39 @@ pub struct Offer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<String>,
     pub labels: Vec<(String, String)>,
+    /// The port of the metadata server's metrics. The storage node has the next. `None`: free ports on loopback.
+    pub metrics_port: Option<u16>,
 }
 
 impl Offer {
     /// Checks the arguments, and creates the disks' directories. `host` stands for a missing `--address`.
     pub fn new(given: &Resources, host: impl FnOnce() -> Result<Host>, has_systemd: bool) -> Result<Self> {
-        let pools = given.pools.clone();
-        ensure!(
-            pools.len() <= 1 || pools.len() == given.disks.len(),
-            "--pool is given {} times for {} disks; give it once, or once for each --disk",
-            pools.len(),
-            given.disks.len()
-        );
         let [metadata_address, storage_address, registrar_address] = match &given.address {
             Some(host) => addresses(host)?,
             None => addresses(&host()?)?,
         };
         check_port(&metadata_address, "UDP", UdpSocket::bind)?;
         check_port(&storage_address, "TCP", TcpListener::bind)?;
-        let mut disks: Vec<PathBuf> = Vec::new();
-        for given in &given.disks {
-            let disk = prepare_disk(given, has_systemd).with_context(|| format!("--disk {}", given.display()))?;
-            ensure!(!disks.contains(&disk), "--disk {} is given twice", given.display());
-            if let Some(other) = disks.iter().find(|other| device(other) == device(&disk)) {
-                eprintln!("holdfast: warning: {other:?} and {disk:?} are on one file system, whose space counts twice");
-            }
-            disks.push(disk);
+        let disks = prepare_disks(given, has_systemd)?;
+        let (pools, labels) = (given.pools.clone(), given.labels.clone());
+        let metrics_port = given.metrics_port.filter(|port| *port != 0);
+        let offer = Self { metadata_address, storage_address, registrar_address, disks, pools, labels, metrics_port };
+        offer.check_metrics(&[])?;
+        Ok(offer)
+    }
+
+    /// Supplies the arguments that were not given, except the address.
+    pub fn fill_in(self, given: &mut Resources) {
+        if given.pools.is_empty() && (given.disks.is_empty() || given.disks == self.disks) {
+            given.pools = self.pools;
         }
-        Ok(Self { metadata_address, storage_address, registrar_address, disks, pools, labels: given.labels.clone() })
+        if given.disks.is_empty() {
+            given.disks = self.disks;
+        }
+        if given.labels.is_empty() {
+            given.labels = self.labels;
+        }
+        given.metrics_port = given.metrics_port.or(self.metrics_port);
     }
 
     /// The pool of the disk at this position.
@@ -63,22 +71,54 @@ impl Offer {
         self.pools.get(disk).or(self.pools.first()).cloned()
     }
 
-    /// Refuses arguments that ask for something else than this host has, which a repeated command would ignore.
-    pub fn check_same(&self, given: &Resources, config: &Path) -> Result<()> {
-        let disks: Vec<PathBuf> = given.disks.iter().map(|disk| disk.canonicalize().unwrap_or(disk.clone())).collect();
-        let address = given.address.as_ref().map(addresses).transpose()?;
-        ensure!(
-            address.is_none_or(|[_, storage, _]| storage == self.storage_address),
-            "this host has already joined at {}; to change its address, run `holdfast host leave` and join again",
-            self.storage_address
-        );
-        ensure!(
-            (disks.is_empty() || disks == self.disks)
-                && (given.pools.is_empty() || given.pools == self.pools)
-                && (given.labels.is_empty() || given.labels == self.labels),
-            "this host has already joined with other disks, pools or labels; to change them, edit {} and restart the node",
-            config.display()
-        );
+    /// The offer with the given address, labels and metrics. `host` stands for a missing `--address` unless the machine
+    /// still `has_former` one. The ports stay unless one is given.
+    pub fn changed(&self, given: &Resources, has_former: bool, host: impl FnOnce() -> Result<Host>) -> Result<Self> {
+        let mut new = self.clone();
+        let former = [&self.metadata_address, &self.storage_address, &self.registrar_address];
+        if let Some(host) = given.address.clone().map(Ok).or_else(|| (!has_former).then(host)).transpose()? {
+            let with_port = |old: &String| format!("{}:{}", host.name(), old.rsplit(':').next().unwrap_or_default());
+            [new.metadata_address, new.storage_address, new.registrar_address] =
+                if host.first_port().is_some() { addresses(&host)? } else { former.map(with_port) };
+        }
+        if new.storage_address != self.storage_address {
+            check_port(&new.storage_address, "TCP", TcpListener::bind)?;
+        }
+        if new.metadata_address != self.metadata_address {
+            check_port(&new.metadata_address, "UDP", UdpSocket::bind)?;
+        }
+        if !given.labels.is_empty() {
+            new.labels.clone_from(&given.labels);
+        }
+        new.metrics_port = given.metrics_port.or(self.metrics_port).filter(|port| *port != 0);
+        new.check_metrics(&self.metrics().unwrap_or_default())?;
+        Ok(new)
+    }
+
+    /// Where the metadata server and the storage node serve their metrics.
+    fn metrics(&self) -> Option<[String; 2]> {
+        let (name, _) = self.storage_address.rsplit_once(':')?;
+        let first = u32::from(self.metrics_port?);
+        Some([first, first + 1].map(|port| format!("{name}:{port}")))
+    }
+
+    /// Checks the ports for metrics, except those that this host has `taken` already.
+    fn check_metrics(&self, taken: &[String]) -> Result<()> {
+        let remedy = "choose another --metrics-port";
+        for address in self.metrics().iter().flatten().filter(|address| !taken.contains(address)) {
+            ensure!(
+                ![&self.storage_address, &self.registrar_address].contains(&address),
+                "this host needs {address}; {remedy}"
+            );
+            TcpListener::bind(address).with_context(|| format!("cannot serve metrics on {address}; {remedy}"))?;
+        }
+        Ok(())
+    }
+
+    /// Sets a server's `telemetry-address`.
+    pub fn place_metrics(&self, address: &mut String, server: Service) -> Result<()> {
+        let Some([of_metadata, of_storage]) = self.metrics() else { return layout::choose_port(address) };
+        *address = if matches!(server, Service::Metadata(_)) { of_metadata } else { of_storage };
         Ok(())
     }
 
@@ -86,6 +126,40 @@ impl Offer {
     pub fn check_registrar(&self) -> Result<()> {
         check_port(&self.registrar_address, "TCP", TcpListener::bind)
     }
+}
+
+/// Checks the given disks, and creates their directories.
+pub fn prepare_disks(given: &Resources, has_systemd: bool) -> Result<Vec<PathBuf>> {
+    let pools = &given.pools;
+    ensure!(
+        pools.len() <= 1 || pools.len() == given.disks.len(),
+        "--pool is given {} times for {} disks; give it once, or once for each --disk",
+        pools.len(),
+        given.disks.len()
+    );
+    let mut disks: Vec<PathBuf> = Vec::new();
+    for given in &given.disks {
+        let disk = prepare_disk(given, has_systemd).with_context(|| format!("--disk {}", given.display()))?;
+        ensure!(!disks.contains(&disk), "--disk {} is given twice", given.display());
+        if let Some(other) = disks.iter().find(|other| device(other) == device(&disk)) {
+            eprintln!("holdfast: warning: {other:?} and {disk:?} are on one file system, whose space counts twice");
+        }
+        disks.push(disk);
+    }
+    Ok(disks)
+}
+
+/// Where the hosts of these metadata servers have their registrars. The default port may also be the first of three.
+pub fn registrars_beside(servers: &[MetadataAddress]) -> Vec<String> {
+    let hosts: Vec<Host> = servers.iter().filter_map(|server| server.address.parse().ok()).collect();
+    let usual = hosts.iter().filter(|host| host.first_port() == Some(PORTS[0]));
+    let in_a_row = hosts.iter().filter_map(|host| registrar_of(host).ok());
+    usual.map(|host| format!("{}:{}", host.name(), PORTS[2])).chain(in_a_row).collect()
+}
+
+/// The registrar of a host with this `--address`.
+pub fn registrar_of(host: &Host) -> Result<String> {
+    addresses(host).map(|[_, _, registrar]| registrar)
 }
 
 fn addresses(host: &Host) -> Result<[String; 3]> {

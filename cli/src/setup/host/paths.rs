@@ -1,5 +1,6 @@
 //! Paths as the servers' user and a shell see them.
 
+use crate::args::DIRECTORY_DEFAULT;
 use anyhow::{Result, bail};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -11,6 +12,14 @@ pub fn check_reachable(directory: &Path) -> Result<()> {
         Some(closed) => bail!("the user holdfast cannot enter {0}; run: chmod o+x {0}", quote(closed)),
         None => Ok(()),
     }
+}
+
+/// A subcommand of `holdfast host` as a line of shell, for the host with this directory.
+pub fn host_command(directory: &Path, words: &str) -> String {
+    if directory == Path::new(DIRECTORY_DEFAULT) {
+        return format!("holdfast host {words}");
+    }
+    format!("holdfast host {words} --directory {}", quote(directory))
 }
 
 /// A path as one word of shell.

@@ -1,41 +1,131 @@
-//! The registrar's messages, and a host's call to it: JSON over mutual TLS, with the cluster's certificates.
+//! The registrar's messages: JSON over mutual TLS, with the cluster's certificates.
 //!
 //! The registrar proves itself with the administrator's certificate. Fields may only be added, with a default.
 
-use super::home::{Home, Record};
-use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
-use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
-use holdfast_types::ShardId;
+use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_types::{DiskId, ShardId};
 use holdfast_wire::authority::{Application, Certified};
-use serde::de::DeserializeOwned;
+use holdfast_wire::credential::CredentialId;
+use holdfast_wire::hosts::{Host, Profile, Stage};
 use serde::{Deserialize, Serialize};
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
 
 /// The type of all its messages. No [`holdfast_wire::kind::Kind`] comes near it.
 pub const KIND: u16 = 0x4853;
-const REGISTRAR: PeerIdentity = PeerIdentity { role: Role::Admin, id: 1 };
-
-/// How long the registrar may be unreachable, how long the cluster may lack a leader, and how long one attempt may take.
-const UNREACHABLE_MAX: Duration = Duration::from_secs(10);
-const BUSY_MAX: Duration = Duration::from_secs(60);
-const ATTEMPT: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(250);
+pub const REGISTRAR: PeerIdentity = PeerIdentity { role: Role::Admin, id: 1 };
 
 /// A request. `secret` is that of the host's record. Each may be repeated.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
     /// The bearer of a token asks for a certificate for mounts, and maybe for a storage node. Answer: [`Welcome`].
-    Join { client: Application, server: Option<Applying> },
+    Join(Joining),
     /// Answer: [`Standing`].
-    Poll { secret: String },
+    Poll { secret: String, profile: Option<Profile> },
     /// A host asks for the files of the metadata server that its standing names. Answer: [`Grant`].
     Seat { secret: String, application: Application },
     /// A host begins to leave. One that `is_lost` may wait for its replacement. Answer: `()`.
     Leave { secret: String, is_lost: bool },
-    /// The first host sets the highest shard that the hosts run. Answer: how many more hosts that needs.
+    /// A voter sets the highest shard that the hosts run. Answer: how many more hosts that needs.
     Shards { secret: String, last: ShardId },
+
+    // ---- release 0.4.0 ----
+    /// A listed host shows a token, and gets new certificates. Answer: [`Welcome`].
+    Return(Returning),
+    /// An unlisted host calls with its storage node's certificate, or else with that for mounts. Answer: `()`.
+    Enrol(Enrolment),
+    /// A host asks for a certificate of its own credential. Answer: [`Certified`].
+    Credential { secret: String, application: Application },
+    /// A host changes its entry. Answer: `()`.
+    Change { secret: String, change: Change },
+    /// A voter administers.
+    Order { secret: String, order: Order },
+}
+
+impl Request {
+    /// What the sender says about itself.
+    pub fn profile(&self) -> Option<&Profile> {
+        match self {
+            Self::Join(Joining { profile, .. }) | Self::Enrol(Enrolment { profile, .. }) => Some(profile),
+            Self::Poll { profile, .. } => profile.as_ref(),
+            _ => None,
+        }
+    }
+}
+
+/// What a host changes about itself.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Change {
+    /// Unless the machine still `has_former` addresses, its node must be down. Otherwise it is a copy.
+    Address {
+        metadata: String,
+        storage: String,
+        has_former: bool,
+    },
+    RetiredDisks(BTreeSet<DiskId>),
+}
+
+/// What only a voter may ask for.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Order {
+    /// Makes a token. Answer: [`Ticket`].
+    Invite { id: u64, is_for_clients: bool, seconds: u64, application: Application },
+    /// Answer: `()`.
+    RevokeTokens,
+    /// Finds a host by its id, name or address. Answer: [`Described`].
+    Describe { host: String },
+    /// Begins a host's removal. Answer: `()`.
+    Remove { id: u64 },
+}
+
+/// The public parts of a token.
+#[derive(Serialize, Deserialize)]
+pub struct Ticket {
+    pub registrars: Vec<String>,
+    pub certified: Certified,
+}
+
+/// Another host.
+#[derive(Serialize, Deserialize)]
+pub struct Described {
+    pub id: u64,
+    pub host: Host,
+    pub standing: Standing,
+}
+
+/// A new host.
+#[derive(Serialize, Deserialize)]
+pub struct Joining {
+    /// The key for its mounts.
+    pub client: Application,
+    pub server: Option<Applying>,
+    #[serde(default)]
+    pub secret: String,
+    #[serde(default)]
+    pub profile: Profile,
+}
+
+/// A host that was locked out.
+#[derive(Serialize, Deserialize)]
+pub struct Returning {
+    pub secret: String,
+    /// The keys for its mounts, and for its storage node.
+    pub client: Application,
+    pub node: Option<Application>,
+    /// Whether its metadata server can no longer reach the others.
+    pub has_lost_vote: bool,
+}
+
+/// A host that the roster lacks.
+#[derive(Serialize, Deserialize)]
+pub struct Enrolment {
+    pub secret: String,
+    pub profile: Profile,
+    pub metadata_address: String,
+    /// The ids of all its metadata servers so far.
+    pub seats: Vec<u64>,
 }
 
 /// A host that wants to run servers.
@@ -46,6 +136,9 @@ pub struct Applying {
     pub storage_address: String,
     /// The storage node's key.
     pub application: Application,
+    /// The storage nodes whose data is on its disks.
+    #[serde(default)]
+    pub found: Vec<u64>,
 }
 
 /// What a new host gets.
@@ -66,20 +159,9 @@ pub struct Grant {
     pub certified: Certified,
 }
 
-/// Where a host stands in the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Stage {
-    Member,
-    /// It is down and to be removed, but the cluster has too few storage nodes without it.
-    Lost,
-    /// Its data and its vote are moving to other hosts.
-    Leaving,
-    Left,
-}
-
 /// What the registrar wants of a host.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Standing {
     pub stage: Stage,
     /// The id of the metadata server that it should run.
@@ -88,73 +170,50 @@ pub struct Standing {
     pub servers: Vec<u64>,
     /// What its departure waits for.
     pub waits_for: String,
+    /// Whether the metadata service has the roster, so that hosts have credentials of their own.
+    pub is_replicated: bool,
+    /// That of its storage node, or else its own without a port. Release 0.3.0 leaves it empty.
+    pub address: String,
+    /// Whether the cluster lists a metadata server on it.
+    pub votes: bool,
+    /// Whether its storage node counts as up.
+    pub is_up: bool,
+    /// Whether the cluster has a host for each vote.
+    pub has_heir: bool,
+    /// The credential for its mounts, and whether an administrator has revoked that.
+    pub credential: Option<CredentialId>,
+    pub is_revoked: bool,
+    /// Its administrator's credential.
+    pub admin: Option<CredentialId>,
+    /// Whether `client-1` is revoked.
+    pub is_shared_revoked: bool,
+    /// Whether no host has joined with it.
+    pub never_shared: bool,
+    pub retired_disks: BTreeSet<DiskId>,
 }
 
 /// Why a request has no answer.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Failure {
+    #[error("{0}")]
     Refused(String),
-    /// The cluster has no leader. The host asks again.
+    /// The host asks again, here or elsewhere.
+    #[error("{0}")]
     Busy(String),
-}
-
-/// A host's connection to the registrar.
-pub struct Caller {
-    peer: Peer,
-    address: String,
-}
-
-impl Caller {
-    pub fn new(identity: Identity, address: &str) -> Result<Self> {
-        let peer = Peer::new(identity, Transport::Tls, vec![address.parse()?], Some(REGISTRAR), PeerOptions::default());
-        Ok(Self { peer, address: address.into() })
-    }
-
-    /// Connects with the certificate of a host that has joined.
-    pub fn of_member(home: &Home, record: &Record) -> Result<Self> {
-        let tls = home.cluster_file()?.tls;
-        Self::new(Identity::load(&tls.certificate, &tls.key, &tls.authority)?, &record.registrar)
-    }
-
-    /// Repeats a request until the registrar answers it.
-    pub async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
-        let address = &self.address;
-        let message = Bytes::from(serde_json::to_vec(request)?);
-        let started = Instant::now();
-        loop {
-            match self.peer.call(KIND, message.clone(), Bytes::new(), ATTEMPT).await {
-                Ok(response) => {
-                    let answer = serde_json::from_slice(&response.message);
-                    match answer
-                        .context("cannot read the first host's answer; install the same release on both hosts")?
-                    {
-                        Ok(answer) => return Ok(answer),
-                        Err(Failure::Refused(reason)) => bail!("{reason}"),
-                        Err(Failure::Busy(reason)) => ensure!(
-                            started.elapsed() < BUSY_MAX,
-                            "{reason}; see `holdfast admin status` on the first host, then repeat this command"
-                        ),
-                    }
-                }
-                Err(RpcError::Unreachable { source, .. }) if matches!(*source, ConnectError::Tls { .. }) => bail!(
-                    "cannot trust {source}. Another cluster runs there, or the certificate authority was rotated. To \
-                     join, make a new token with `holdfast host token` on the first host"
-                ),
-                Err(error) => ensure!(
-                    started.elapsed() < UNREACHABLE_MAX,
-                    "cannot reach the first host at {address} (TCP): {error}. Check the firewall, and that \
-                     holdfast-host.service (`holdfast host serve`) runs there; then repeat this command"
-                ),
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
+    #[error("the first host has the list of hosts")]
+    OnlyFirst,
+    #[error(
+        "the cluster does not list this host. Make a token with `holdfast host token` on a voter, and run here: holdfast \
+         host join TOKEN"
+    )]
+    Unknown,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde::de::DeserializeOwned;
     use serde_json::{Value, json};
 
     /// Whether `new` has every field of `old`, with the same value.

@@ -2,14 +2,33 @@
 //!
 //! Invariant: a server that the cluster still lists is never stopped, and no server's data is deleted.
 
+use super::caller::Caller;
 use super::home::{Home, Record};
-use super::protocol::{Caller, Grant, Request, Standing};
+use super::protocol::{Grant, Request, Standing};
 use super::servers;
 use super::services::{Service, Services};
 use crate::setup::layout;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::ca::Applicant;
+use std::time::{Duration, Instant};
+
+/// How long a command waits for the cluster to remove this host's former server. The agent goes on afterwards.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(250);
+
+/// Does at once what the agent would do soon, so that a command can report it.
+pub async fn take(home: &Home, record: &mut Record, registrar: &Caller) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let standing = registrar.poll(record).await?;
+        follow(home, record, registrar, &standing).await?;
+        if record.metadata == standing.seat || started.elapsed() > REMOVAL_TIMEOUT {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
 
 /// Starts or stops a metadata server. The caller holds the host's lock.
 pub async fn follow(home: &Home, record: &mut Record, registrar: &Caller, standing: &Standing) -> Result<()> {
@@ -33,7 +52,8 @@ pub async fn follow(home: &Home, record: &mut Record, registrar: &Caller, standi
         let grant: Grant = registrar.ask(&request).await?;
         ensure!(grant.id == id, "this host's metadata server has changed meanwhile; repeat this command");
         let (config, start) = layout::parse_joining(&grant.config)?;
-        servers::write_metadata(home, config, &applicant.complete(grant.certified), start)?;
+        let offer = record.offer.as_ref().context("this host has no servers")?;
+        servers::write_metadata(home, offer, config, &applicant.complete(grant.certified), start)?;
     }
     list(home, record, id)?;
     services.start(Service::Metadata(id), &[])?;
@@ -41,10 +61,10 @@ pub async fn follow(home: &Home, record: &mut Record, registrar: &Caller, standi
     home.save(record)
 }
 
-/// Puts the server into cluster.toml before it votes, so that this host can mount without the first from then on.
+/// Puts the server into cluster.toml before it votes, so that this host can mount without the others from then on.
 fn list(home: &Home, record: &Record, id: u64) -> Result<()> {
     let mut listed = home.cluster_file()?.metadata;
-    listed.retain(|server| server.id != id);
+    listed.retain(|server| !record.seats.contains(&server.id));
     listed.extend(record.offer.iter().map(|offer| MetadataAddress { id, address: offer.metadata_address.clone() }));
     layout::rewrite(&home.cluster_path(), &listed)
 }

@@ -3,14 +3,24 @@
 //! A server's config.toml is written last, so a directory that has one is complete.
 
 use super::home::{self, Home, Record};
+use super::offer::Offer;
+use super::services::Service;
 use crate::setup::layout;
 use anyhow::{Context, Result, bail};
+use holdfast_client::MetadataAddress;
 use holdfast_config::Checked as _;
 use holdfast_metadata_server::{config as metadata, disk};
 use holdfast_rpc::ca::Issued;
+use holdfast_storage_server::CONSENT;
+use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config as storage;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
+
+/// The file that a running node locks in each of its directories.
+const STORE_LOCK: &str = ".lock";
 
 /// The directories that hold the data of a host's storage node. Their names differ from those of any earlier node.
 pub fn disks(home: &Home, record: &Record) -> Vec<PathBuf> {
@@ -18,69 +28,182 @@ pub fn disks(home: &Home, record: &Record) -> Vec<PathBuf> {
     if offer.disks.is_empty() {
         return vec![home.data("storage", id)];
     }
-    let cluster = record.cluster.get(..8).unwrap_or_default();
-    offer.disks.iter().map(|disk| disk.join(format!("holdfast-{cluster}-{id}"))).collect()
+    offer.disks.iter().map(|disk| disk.join(folder_name(record, id))).collect()
 }
 
-/// Writes the directory of the storage node that the record names.
-pub fn write_storage(home: &Home, record: &Record, mut config: storage::Config, issued: &Issued) -> Result<()> {
-    let at = home.server("storage", config.id);
-    layout::write_certificate(&at, issued)?;
-    let disks = disks(home, record);
-    disks.iter().try_for_each(|path| layout::create_private(path))?;
-    let pool = |id: u32| record.offer.as_ref()?.pool_of(id as usize - 1);
-    config.disks = (1..).zip(disks).map(|(id, path)| storage::DiskConfig::new(id, path, pool(id))).collect();
-    config.labels = record.offer.iter().flat_map(|offer| offer.labels.clone()).collect();
-    layout::choose_port(&mut config.telemetry_address)?;
-    if let Err(invalid) = config.validate() {
-        bail!("the storage node's {}: {}", invalid.key, invalid.reason);
+/// The name of a node's directory on each of its disks.
+pub fn folder_name(record: &Record, node: u64) -> String {
+    format!("holdfast-{}-{node}", record.cluster.get(..8).unwrap_or_default())
+}
+
+/// The `--disk` that has led to a node's directory, or else that directory.
+pub fn as_given<'a>(record: &Record, path: &'a Path) -> &'a Path {
+    let is_ours = record.storage.is_some_and(|id| path.ends_with(folder_name(record, id)));
+    path.parent().filter(|_| is_ours).unwrap_or(path)
+}
+
+/// The directories in the node's configuration, including those that were added by hand.
+pub fn configured_disks(home: &Home, record: &Record) -> Result<Vec<PathBuf>> {
+    let config = read_storage(home, record)?;
+    Ok(config.disks.iter().map(|disk| home.server("storage", config.id).join(&disk.path)).collect())
+}
+
+/// The data that earlier nodes of a cluster have left on these disks, or in the default place.
+pub fn stores(home: &Home, disks: &[PathBuf], cluster: &str) -> Vec<(PathBuf, DiskIdentity)> {
+    let on_disks = disks.iter().flat_map(|disk| home::entries(disk, |name| name.starts_with("holdfast-")));
+    let owner = |path: &Path| DiskIdentity::of_directory(path).filter(|owner| owner.cluster.to_string() == cluster);
+    on_disks.chain(home.default_disks()).filter_map(|path| owner(&path).map(|owner| (path, owner))).collect()
+}
+
+pub fn has_store(path: &Path) -> bool {
+    DiskIdentity::of_directory(path).is_some()
+}
+
+/// Whether a running node uses a directory.
+pub fn is_open(path: &Path) -> bool {
+    File::open(path.join(STORE_LOCK)).is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
+}
+
+/// Deletes a node's directory unless it is in use, and returns whether it did.
+pub fn delete_store(path: &Path) -> Result<bool> {
+    if is_open(path) { Ok(false) } else { home::remove(path).map(|()| true) }
+}
+
+/// Lets the node refill a directory that is missing or empty. Returns whether it is.
+pub fn declare_new(path: &Path) -> Result<bool> {
+    if !home::entries(path, |name| name != CONSENT && !name.starts_with('.')).is_empty() {
+        return Ok(false);
     }
-    write_config(&at, &config)
+    layout::create_private(path)?;
+    std::fs::write(path.join(CONSENT), "").with_context(|| format!("cannot write to {}", path.display()))?;
+    Ok(true)
+}
+
+/// Writes the directory of the storage node that the record names. It takes over the data that it finds of that node.
+pub fn write_storage(home: &Home, record: &Record, mut config: storage::Config, issued: &Issued) -> Result<()> {
+    let offer = record.offer.as_ref().context("this host has no servers")?;
+    layout::write_certificate(&home.server("storage", config.id), issued)?;
+    let planned = disks(home, record);
+    let pool = |path: &PathBuf| offer.pool_of(planned.iter().position(|other| other == path)?);
+    config.disks.clear();
+    for (path, owner) in stores(home, &offer.disks, &record.cluster) {
+        if owner.node == config.node_id() {
+            config.disks.push(storage::DiskConfig::new(owner.disk.0, path.clone(), pool(&path)));
+        } else if !is_open(&path) {
+            eprintln!(
+                "holdfast: {path:?} is left from storage node {}; delete it once the cluster is healthy",
+                owner.node.0
+            );
+        }
+    }
+    let is_reinstalled = !config.disks.is_empty();
+    for path in planned.iter().filter(|path| !has_store(path)) {
+        layout::create_private(path)?;
+        if is_reinstalled {
+            declare_new(path)?;
+        }
+        let id = (1..).find(|id| config.disks.iter().all(|disk| disk.id != *id)).expect("ids do not run out");
+        config.disks.push(storage::DiskConfig::new(id, path.clone(), pool(path)));
+    }
+    config.labels.clone_from(&offer.labels);
+    offer.place_metrics(&mut config.telemetry_address, Service::Storage(config.id))?;
+    rewrite_storage(home, &config)
+}
+
+pub fn check_storage(config: &storage::Config) -> Result<()> {
+    config.validate().or_else(|invalid| bail!("the storage node's {}: {}", invalid.key, invalid.reason))
+}
+
+pub fn rewrite_storage(home: &Home, config: &storage::Config) -> Result<()> {
+    check_storage(config)?;
+    write_config(&home.server("storage", config.id), config)
+}
+
+pub fn read_storage(home: &Home, record: &Record) -> Result<storage::Config> {
+    read_config(&home.server("storage", record.storage.context("this host has no servers")?))
+}
+
+pub fn read_metadata(home: &Home, id: u64) -> Result<metadata::Config> {
+    read_config(&home.server("metadata", id))
+}
+
+/// Its paths stay relative.
+fn read_config<T: DeserializeOwned>(at: &Path) -> Result<T> {
+    let path = at.join("config.toml");
+    let failed = || format!("cannot read {}", path.display());
+    toml::from_str(&std::fs::read_to_string(&path).with_context(failed)?).with_context(failed)
+}
+
+/// Gives the storage node and the cluster file these metadata servers.
+pub fn point_at(home: &Home, record: &Record, servers: &[MetadataAddress]) -> Result<()> {
+    if record.storage.is_some() {
+        let metadata = servers.iter().map(|at| storage::MetadataServer { id: at.id, address: at.address.clone() });
+        rewrite_storage(home, &storage::Config { metadata: metadata.collect(), ..read_storage(home, record)? })?;
+    }
+    layout::rewrite(&home.cluster_path(), servers)
 }
 
 /// Writes the directory of a metadata server that has never run.
-pub fn write_metadata(home: &Home, mut config: metadata::Config, issued: &Issued, start: disk::Start) -> Result<()> {
+pub fn write_metadata(
+    home: &Home,
+    offer: &Offer,
+    mut config: metadata::Config,
+    issued: &Issued,
+    start: disk::Start,
+) -> Result<()> {
     let at = home.server("metadata", config.id);
     layout::write_certificate(&at, issued)?;
     config.data = home.data("metadata", config.id);
     layout::create_private(&config.data)?;
     disk::prepare(&config.data, start).with_context(|| format!("cannot write to {}", config.data.display()))?;
-    layout::choose_port(&mut config.telemetry_address)?;
+    offer.place_metrics(&mut config.telemetry_address, Service::Metadata(config.id))?;
     write_config(&at, &config)
 }
 
-fn write_config(at: &Path, config: &impl Serialize) -> Result<()> {
+pub fn write_config(at: &Path, config: &impl Serialize) -> Result<()> {
     let path = at.join("config.toml");
     holdfast_durable::replace(&path, toml::to_string(config)?.as_bytes())
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Deletes the data and the keys of the servers that a record names. Only their retired configurations stay, from which
-/// the first host makes those of new servers.
+/// a registrar makes those of new servers.
 pub fn wipe(home: &Home, record: &Record) -> Result<()> {
-    disks(home, record).iter().try_for_each(|path| home::remove(path))?;
+    for path in disks(home, record).iter().filter(|path| !is_kept(record, path)) {
+        home::remove(path)?;
+    }
     for (kind, id) in all(record) {
-        home::remove(&home.data(kind, id))?;
+        if !is_kept(record, &home.data(kind, id)) {
+            home::remove(&home.data(kind, id))?;
+        }
         layout::retire(home.directory(), kind, id)?;
-        let files = home::entries(&home.server(kind, id), |name| name != "config.toml.removed");
+        let files = home::entries(&home.server(kind, id), |name| !["config.toml.removed", "data"].contains(&name));
         files.iter().try_for_each(|path| home::remove(path))?;
     }
     Ok(())
 }
 
+/// Whether a directory's data must outlast a record. An attempt to join has found it there. And a copy of a host may
+/// share a disk with the original, whose node then has it open.
+fn is_kept(record: &Record, path: &Path) -> bool {
+    has_store(path) && (record.progress == home::Progress::Joining || (record.is_copy && is_open(path)))
+}
+
 /// Deletes everything that was written for a record, but not the record.
 pub fn erase(home: &Home, record: &Record) -> Result<()> {
     wipe(home, record)?;
-    all(record).try_for_each(|(kind, id)| home::remove(&home.server(kind, id)))?;
-    let of_first = if record.is_first { &["ca", "admin"][..] } else { &[] };
+    let mut emptied =
+        all(record).map(|(kind, id)| home.server(kind, id)).filter(|at| !is_kept(record, &at.join("data")));
+    emptied.try_for_each(|at| home::remove(&at))?;
+    let of_voter = if record.is_first || record.administers { &["ca", "admin"][..] } else { &[] };
     let of_member = if record.progress == home::Progress::Joining { &[][..] } else { &[layout::CLUSTER_FILE] };
     let of_cluster = if record.cluster.is_empty() { &[][..] } else { &["client"] };
-    [of_first, of_member, of_cluster].concat().iter().try_for_each(|name| home::remove(&home.directory().join(name)))
+    [of_voter, of_member, of_cluster].concat().iter().try_for_each(|name| home::remove(&home.directory().join(name)))
 }
 
 /// Clears away an interrupted attempt to create or join a cluster, and checks that the host is then unused. Returns
 /// the secret to use: that of the attempt, which the registrar may know.
-pub fn start_over(home: &Home, attempt: Option<Record>) -> Result<String> {
+pub fn start_over(home: &Home, attempt: Option<Record>, is_reinstalled: bool) -> Result<String> {
     let secret = match attempt {
         Some(record) => {
             // An attempt writes no cluster file, so one that exists was put there by hand.
@@ -92,7 +215,7 @@ pub fn start_over(home: &Home, attempt: Option<Record>) -> Result<String> {
         }
         None => home::new_secret()?,
     };
-    home.refuse_other_cluster()?;
+    home.refuse_other_cluster(is_reinstalled)?;
     Ok(secret)
 }
 

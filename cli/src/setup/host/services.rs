@@ -16,7 +16,7 @@ const DROP_INS: &str = "/etc/systemd/system";
 pub enum Service {
     Metadata(u64),
     Storage(u64),
-    /// The agent, and on the first host the registrar.
+    /// The agent, and on a voter the registrar.
     Host,
 }
 
@@ -64,29 +64,56 @@ impl<'a> Services<'a> {
         self.obstacle.is_none()
     }
 
-    /// With systemd, gives a service its directories, and starts it now and at every boot. A running one is left alone.
+    /// With systemd, gives a service its directories, and starts it now and at every boot. A running one restarts
+    /// only if it could not write to all of them.
     pub fn start(&self, service: Service, disks: &[PathBuf]) -> Result<()> {
         if !self.has_systemd() {
             return Ok(());
         }
+        let is_changed = self.equip(service, disks)?;
+        // `enable` also reloads the units.
+        systemctl(&["enable", "--now", &service.unit()])?;
+        if is_changed { systemctl(&["restart", &service.unit()]) } else { Ok(()) }
+    }
+
+    /// Makes a service read its configuration again. Without systemd, it asks the operator to.
+    pub fn restart(&self, service: Service, disks: &[PathBuf]) -> Result<()> {
+        if !self.has_systemd() {
+            eprintln!("Restart this command if it runs: {}", self.command(service));
+            return Ok(());
+        }
+        self.equip(service, disks)?;
+        systemctl(&["daemon-reload"])?;
+        systemctl(&["restart", &service.unit()])
+    }
+
+    /// Gives a service its directories. Returns whether it had others before.
+    fn equip(&self, service: Service, disks: &[PathBuf]) -> Result<bool> {
         let own = match service {
             Service::Metadata(id) => vec![self.home.server("metadata", id), self.home.data("metadata", id)],
             Service::Storage(id) => vec![self.home.server("storage", id)],
             Service::Host => Vec::new(),
         };
         // chown(1) changes the top directory last.
-        for directory in own.iter().chain(disks).filter(|path| path.metadata().is_ok_and(|found| found.uid() == 0)) {
+        let owner = |path: &PathBuf| path.metadata().ok().map(|found| found.uid());
+        // After a reinstallation, the user may have another id than the owner of the data.
+        let is_foreign = |path: &&PathBuf| owner(path).is_some_and(|id| id == 0 || Some(id) != owner(&own[0]));
+        for directory in own.iter().chain(disks).filter(is_foreign) {
             run(Command::new("chown").args(["-R", "holdfast:"]).arg(directory))?;
         }
         own.iter().chain(disks).try_for_each(|directory| check_reachable(directory))?;
         let drop_in = service.drop_in();
-        if !disks.is_empty() && !drop_in.exists() {
+        let before = std::fs::read_to_string(&drop_in).unwrap_or_default();
+        // The operator may have added lines.
+        let missing: String =
+            writable(disks).split_inclusive('\n').filter(|line| !before.contains(line.trim_end())).collect();
+        let lacks_disks = !disks.is_empty() && !missing.is_empty();
+        if lacks_disks {
             std::fs::create_dir_all(drop_in.parent().context("the drop-in has no directory")?)?;
-            holdfast_durable::replace(&drop_in, writable(disks).as_bytes())
+            holdfast_durable::replace(&drop_in, format!("{}\n{missing}", before.trim_end()).trim_start().as_bytes())
                 .with_context(|| format!("cannot write {}", drop_in.display()))?;
         }
-        // `enable` also reloads the units.
-        systemctl(&["enable", "--now", &service.unit()])
+        Ok(lacks_disks && !before.is_empty())
     }
 
     /// With systemd, stops a service for good.

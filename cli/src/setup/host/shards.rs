@@ -1,17 +1,18 @@
 //! `holdfast host shards`: tells the registrar how many metadata shards the hosts are to run.
 
+use super::caller::Caller;
 use super::findings::{INVITE, more_hosts};
 use super::home::Home;
-use super::protocol::{Caller, Request};
+use super::protocol::Request;
 use super::services::Services;
 use anyhow::Result;
 use holdfast_types::ShardId;
 
 /// Returns once the number is durable. The registrar then adds the servers.
 pub async fn run(home: &Home, last: ShardId) -> Result<()> {
-    let record = home.record_of_first()?;
+    let record = home.member()?;
     let request = Request::Shards { secret: record.secret.clone(), last };
-    let missing: usize = Caller::of_member(home, &record)?.ask(&request).await?;
+    let missing: usize = Caller::of_administrator(home, &record)?.ask(&request).await?;
     println!("the number of metadata shards is set to {}; `holdfast admin status` shows their servers", last.0);
     if missing > 0 {
         println!("Three servers for each shard need {}. {INVITE}", more_hosts(missing));

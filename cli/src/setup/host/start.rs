@@ -1,15 +1,16 @@
 //! The end of `create` and `join`, which a repeated command also runs: starts the services, and reports the result.
 
+use super::contact;
 use super::findings::Growth;
 use super::home::{Home, Record};
 use super::paths::quote;
-use super::roster::VOTERS;
 use super::servers;
 use super::services::{Service, Services};
 use crate::setup::layout;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
 use holdfast_wire::admin::ClusterStatus;
+use holdfast_wire::hosts::VOTERS;
 use std::time::{Duration, Instant};
 
 /// How long a storage node may take to register: it first writes its journals.
@@ -27,12 +28,23 @@ pub fn of(record: &Record) -> impl DoubleEndedIterator<Item = Service> + use<> {
         .flatten()
 }
 
+/// Finishes an interrupted start, because a command may need this host's own registrar. A copy starts nothing.
+pub fn before_change(home: &Home, record: &Record) -> Result<()> {
+    write_cluster_file(home, record)?;
+    if contact::has_address(home, record) { services(home, record, &Services::of(home)) } else { Ok(()) }
+}
+
+fn write_cluster_file(home: &Home, record: &Record) -> Result<()> {
+    if home.cluster_path().exists() {
+        return Ok(());
+    }
+    layout::replace_cluster_file(&home.cluster_path(), &record.cluster_file)
+}
+
 /// Writes the cluster file unless there is one, and starts what does not run.
 pub fn services(home: &Home, record: &Record, services: &Services<'_>) -> Result<()> {
-    if !home.cluster_path().exists() {
-        layout::replace_cluster_file(&home.cluster_path(), &record.cluster_file)?;
-    }
-    let disks = servers::disks(home, record);
+    write_cluster_file(home, record)?;
+    let disks = servers::configured_disks(home, record).unwrap_or_else(|_| servers::disks(home, record));
     for service in of(record) {
         services.start(service, if matches!(service, Service::Storage(_)) { &disks } else { &[] })?;
     }

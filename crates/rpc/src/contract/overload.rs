@@ -52,7 +52,7 @@ fn a_caller_that_is_put_off_confirms_its_attempt() {
             accepted.put_off();
             accepted = next(&listeners).await;
         }
-        assert_eq!(accepted.admit(&server).await.expect("admitted").proven, client_identity().me());
+        assert_eq!(accepted.admit(&server).await.expect("admitted").proven.peer, client_identity().me());
     });
 }
 

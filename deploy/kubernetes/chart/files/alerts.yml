@@ -75,6 +75,14 @@ groups:
           summary: "The metadata quorum cannot lose another server"
           description: "Start, replace or add a metadata server."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-down
+      - alert: HoldfastVotersMissing
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="voters_missing"})
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "There are hosts for three metadata voters, but fewer vote"
+          description: "`holdfast admin status` names the host and the port that do not answer."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-host-gets-no-vote
       - alert: HoldfastMetadataMembershipChange
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_membership_change"})
         for: 30m

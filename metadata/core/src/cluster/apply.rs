@@ -7,7 +7,7 @@ use super::families::Families;
 use super::parameters::{NewSession, NewVolume};
 use super::schedules::Schedules;
 use super::shard_table::Shards;
-use super::{Cluster, losses, moves, sets, snapshots};
+use super::{Cluster, hosts, losses, moves, sets, snapshots};
 use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
@@ -27,6 +27,7 @@ impl Machine for Cluster {
         machine.families = Families::load(view)?;
         machine.schedules = Schedules::load(view)?;
         machine.ceilings = super::ceiling_table::Ceilings::load(view)?;
+        machine.hosts = super::host_table::Hosts::load(view)?;
         machine.shards = Shards::load(view)?;
         machine.moves = super::move_table::Moves::load(view)?;
         machine.unmarked = super::loss_table::Unmarked::load(view)?;
@@ -128,6 +129,7 @@ impl Cluster {
             ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
             ClusterCommand::Move(command) => moves::apply(self, txn, context, command)?,
             ClusterCommand::Loss(command) => losses::apply(self, txn, context, command)?,
+            ClusterCommand::Hosts(command) => hosts::apply(self, txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done

@@ -244,20 +244,28 @@ impl Credentials {
         if row.standing != Standing::Valid {
             return Ok(None);
         }
+        if !self.withdraw(txn, id) {
+            return Err(invalid(format!(
+                "{name:?} is the last administrator that does not expire. Create another first: holdfast admin \
+                 credential create NAME --role administrator --out DIR"
+            )));
+        }
+        Ok(Some(id))
+    }
+
+    /// Revokes a valid credential, unless it is the last administrator. Returns whether it did.
+    pub(super) fn withdraw(&mut self, txn: &mut Txn<'_>, id: CredentialId) -> bool {
         let remains = |(other, row): (CredentialId, &CredentialRow)| {
             other != id
                 && row.scope == Scope::Administrator
                 && row.expires_ms.is_none()
                 && row.name != scheduler::CREDENTIAL
         };
-        if !self.valid().any(remains) {
-            return Err(invalid(format!(
-                "{name:?} is the last administrator that does not expire. Create another first: holdfast admin \
-                 credential create NAME --role administrator --out DIR"
-            )));
+        let may_go = self.get(id).is_some_and(|row| row.standing == Standing::Valid) && self.valid().any(remains);
+        if may_go {
+            self.retire(txn, id, Standing::Revoked);
         }
-        self.retire(txn, id, Standing::Revoked);
-        Ok(Some(id))
+        may_go
     }
 
     /// Advances the uptime, and returns the credentials that expire with that.

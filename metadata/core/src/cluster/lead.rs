@@ -8,6 +8,7 @@ use super::context::ClusterContext;
 use super::fences::Fences;
 use super::growth;
 use super::heard::{Extras, Heard};
+use super::host_contacts::{HostContacts, hosts_of_sessions};
 use super::membership::{Membership, abandonment, are_servers_on_record, awaits_founders, may_leave, may_replace};
 use super::move_guard::{self, Cancellations, MoveGuard, Verdict};
 use super::move_plan;
@@ -24,8 +25,8 @@ use super::subscribers::{Known, Part, Subscribers};
 use super::uptime::Uptime;
 use crate::api::Caller;
 use crate::command::{
-    AccessCommand, ClusterCommand, Command, LossCommand, MoveCommand, ShardCommand, SnapshotCommand, ViewChange,
-    ViewStep,
+    AccessCommand, ClusterCommand, Command, HostCommand, LossCommand, MoveCommand, ShardCommand, SnapshotCommand,
+    ViewChange, ViewStep,
 };
 use crate::health::Observation;
 use crate::replica::members::Wanted;
@@ -41,6 +42,7 @@ use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::evidence::{NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::Watermark;
+use holdfast_wire::hosts::{HostAnswer, HostRequest};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::loss::LossRequest;
 use holdfast_wire::map::View;
@@ -113,6 +115,9 @@ enum ReadFor {
     StatusV2(Asker),
     Schedules(Asker, Box<ScheduleRequest>),
     Moves(Asker),
+    /// For a registrar, with the candidates that do not answer it.
+    Roster(Asker, u64, BTreeSet<u64>),
+    RosterVersion(Asker),
 }
 
 /// The in-memory state of shard 0's leader.
@@ -127,6 +132,7 @@ pub(crate) struct ClusterLead {
     subscribers: Subscribers,
     nodes: Nodes,
     membership: Membership,
+    hosts: HostContacts,
     retention: Retention,
     move_guard: MoveGuard,
     uptime: Uptime,
@@ -285,7 +291,10 @@ impl ClusterLead {
             }
             Request::Heartbeat(heartbeat) => self.heartbeat(cx, asker, heartbeat, None),
             Request::HeartbeatV2 { heartbeat, extensions } => self.heartbeat(cx, asker, heartbeat, Some(extensions)),
-            Request::RaiseLevel { to } => self.raise_level(cx, asker, to),
+            Request::RaiseLevel { to } => {
+                self.raise_level(cx, asker, to, |checked| ClusterCommand::RaiseLevel { to, checked });
+            }
+            Request::Hosts(request) => self.host_request(cx, asker, request),
             Request::RecoverGroups { risk } => self.recover_groups(cx, asker, risk),
             Request::Loss(request) => self.loss_request(cx, asker, from, *request),
             Request::Promote { group, epoch, member } => {
@@ -554,8 +563,39 @@ impl ClusterLead {
         }
     }
 
+    fn host_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: HostRequest) {
+        if !self.is_ready(cx) {
+            return cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() });
+        }
+        let command = match (request, cx.replica.machine.level().require(Feature::Hosts)) {
+            (HostRequest::Begin, _) if cx.replica.machine.groups.is_empty() => {
+                let to = Feature::Hosts.level();
+                let begin = |checked| ClusterCommand::Hosts(HostCommand::Begin { to, checked });
+                return self.raise_level(cx, asker, to, begin);
+            }
+            (_, Err(error)) => return cx.refuse(asker, error.into()),
+            (HostRequest::Begin, Ok(())) => return cx.answer(asker, None, Ok(Response::Done)),
+            (HostRequest::Read { registrar, silent }, Ok(())) => {
+                return self.read(cx, ReadFor::Roster(asker, registrar, silent));
+            }
+            (HostRequest::Heard { host }, Ok(())) => {
+                self.hosts.hear(&cx.replica.machine, host, cx.clock.ticks());
+                return self.read(cx, ReadFor::RosterVersion(asker));
+            }
+            (HostRequest::Amend(amendment), Ok(())) => HostCommand::Amend(amendment),
+            (HostRequest::Issue { version, host, purpose }, Ok(())) => HostCommand::Issue { version, host, purpose },
+        };
+        self.propose_for(cx, asker, ClusterCommand::Hosts(command));
+    }
+
     /// Proposes a higher feature level if every server and node is reachable and supports it.
-    fn raise_level(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, to: Level) {
+    fn raise_level(
+        &mut self,
+        cx: &mut ClusterContext<'_>,
+        asker: Asker,
+        to: Level,
+        command: impl FnOnce(u64) -> ClusterCommand,
+    ) {
         if to <= cx.replica.machine.level() {
             return cx.answer(asker, None, Ok(Response::Done));
         }
@@ -578,7 +618,7 @@ impl ClusterLead {
         let members: BTreeSet<Caller> = present.chain(voters).collect();
         let checked = machine.members_ever() as u64;
         match cx.builds.may_raise(to, members.into_iter().map(|member| (member, is_heard(member)))) {
-            Ok(()) => self.propose_for(cx, asker, ClusterCommand::RaiseLevel { to, checked }),
+            Ok(()) => self.propose_for(cx, asker, command(checked)),
             Err(error) => cx.refuse(asker, error),
         }
     }
@@ -667,6 +707,7 @@ impl ClusterLead {
             }
             Event::Leading => {
                 self.nodes.begin(cx.clock.ticks());
+                self.hosts = HostContacts::since(cx.clock.ticks());
                 self.retention.begin(cx);
                 self.uptime.stop();
             }
@@ -737,6 +778,8 @@ impl ClusterLead {
             | ReadFor::Credentials(asker, ..)
             | ReadFor::Schedules(asker, _)
             | ReadFor::Moves(asker)
+            | ReadFor::Roster(asker, ..)
+            | ReadFor::RosterVersion(asker)
             | ReadFor::Status(asker) => *asker,
         };
         if !leads {
@@ -804,16 +847,25 @@ impl ClusterLead {
                 scheduling::answer(machine, &request, Now { uptime_ms, wall: cx.clock.stamp() })
             }
             ReadFor::Moves(_) => Response::Moves(move_rules::statuses(machine, cx.clock.stamp())),
+            ReadFor::Roster(_, registrar, silent) => {
+                let reading = self.hosts.read(machine, registrar, silent, cx.clock.ticks());
+                Response::Hosts(HostAnswer::Reading(Box::new(reading)))
+            }
+            ReadFor::RosterVersion(_) => Response::Hosts(HostAnswer::Version(machine.hosts.version())),
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
         cx.answer(asker, None, Ok(response));
     }
 
     fn status(&self, cx: &ClusterContext<'_>) -> ClusterStatusV2 {
-        let seen = self.observe(cx);
+        let mut seen = self.observe(cx);
         let mut extensions = Extensions::default().with(&seen.faults);
         if !seen.shards.0.is_empty() {
             extensions.set(&seen.shards);
+        }
+        if !seen.hosts.hosts.is_empty() {
+            seen.hosts.sessions = hosts_of_sessions(&cx.replica.machine);
+            extensions.set(&seen.hosts);
         }
         ClusterStatusV2 {
             status: with_sessions(seen.status.clone(), &cx.replica.machine, cx.shards),
@@ -836,6 +888,7 @@ impl ClusterLead {
             (moving, outage)
         };
         Observation {
+            hosts: self.hosts.list(machine, cx.clock.ticks()),
             tasks,
             standbys,
             moves: move_rules::statuses(machine, now.wall).into_iter().map(with_outage).collect(),

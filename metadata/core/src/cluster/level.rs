@@ -29,12 +29,29 @@ impl Cluster {
         to: Level,
         checked: usize,
     ) -> Applied<Response> {
-        if to <= self.level() {
+        if to > self.level() && self.groups.is_empty() {
+            return unavailable("the pool is not formed yet: not all storage nodes have registered");
+        }
+        self.set_level(txn, context, to, checked)
+    }
+
+    /// Raises the level before the pool has formed. Afterwards only an operator may, because that rules out a rollback.
+    pub(super) fn raise_unformed(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &Context<'_>,
+        to: Level,
+        checked: usize,
+    ) -> Applied<Response> {
+        if !self.groups.is_empty() {
             return Ok(Response::Done);
         }
-        let unavailable = |reason: &str| Err(Fail::Refused(MetadataError::Unavailable { reason: reason.into() }));
-        if self.groups.is_empty() {
-            return unavailable("the pool is not formed yet: not all storage nodes have registered");
+        self.set_level(txn, context, to, checked)
+    }
+
+    fn set_level(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, to: Level, checked: usize) -> Applied<Response> {
+        if to <= self.level() {
+            return Ok(Response::Done);
         }
         if checked != self.members_ever() {
             return unavailable("a server has joined while the builds were checked");
@@ -57,4 +74,8 @@ impl Cluster {
         let servers = self.addresses().into_keys().map(Caller::Server);
         servers.chain(self.present().map(|(id, _)| Caller::Storage(*id)))
     }
+}
+
+fn unavailable(reason: &str) -> Applied<Response> {
+    Err(Fail::Refused(MetadataError::Unavailable { reason: reason.into() }))
 }

@@ -29,6 +29,9 @@ pub(crate) mod groups;
 mod growth;
 mod heard;
 pub(crate) mod homes;
+mod host_contacts;
+mod host_table;
+pub(crate) mod hosts;
 pub(crate) mod lead;
 mod level;
 mod liveness;
@@ -127,6 +130,7 @@ pub(crate) struct Cluster {
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
     pub(crate) events: EventList,
     pub(crate) credentials: Credentials,
+    pub(crate) hosts: host_table::Hosts,
     pub(crate) schedules: Schedules,
     pub(crate) moves: move_table::Moves,
     pub(crate) unmarked: loss_table::Unmarked,
@@ -386,7 +390,8 @@ impl Cluster {
         ensure_known(Level(feature_level))?;
         self.settings.replicas = replicas;
         self.settings.min_in_sync = replicas / 2 + 1;
-        self.settings.feature_level = feature_level;
+        // A cluster with hosts has its level already.
+        self.settings.feature_level = feature_level.max(self.settings.feature_level);
         self.settings.groups = views.len() as u32;
         let changed = MapVersion(context.index.0);
         for (group, view) in self.formed().ids().zip(views) {

@@ -149,8 +149,9 @@ impl Rebuild {
             let serves = matches!(disk_health(live, place), DiskHealth::Serves | DiskHealth::OtherIncarnation);
             let full = heard.and_then(|heard| heard.disks.iter().find(|state| state.id == disk));
             let full = full.is_some_and(is_too_full);
+            let is_retired = live.machine.hosts.is_retired(place);
             let emptied = match row.place {
-                StoragePlace::In => departing.contains(&place),
+                StoragePlace::In => is_retired || departing.contains(&place),
                 StoragePlace::Draining | StoragePlace::Leaving { successor: None } => true,
                 StoragePlace::Leaving { successor: Some(successor) } => self.is_succeeded(live, successor),
                 StoragePlace::Gone => continue,
@@ -159,6 +160,7 @@ impl Rebuild {
             let stand = match (emptied, serves) {
                 _ if self.is_given_up(live, place) => PlacementState::Out,
                 (true, false) if removed && live.is_silent(node) => PlacementState::Out,
+                (true, false) if is_retired && disk_health(live, place) == DiskHealth::Gone => PlacementState::Out,
                 (true, _) => PlacementState::Draining,
                 (false, true) if slow.is_out_for_slowness(place) => {
                     *is_disturbed = true;

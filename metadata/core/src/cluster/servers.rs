@@ -145,6 +145,15 @@ impl Cluster {
         self.publish_servers(txn, context);
     }
 
+    /// Records the new address of the cluster's only server. No peer can have the old one.
+    pub(super) fn move_only_server(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, server: ServerId, to: &str) {
+        let moved = self.servers.get(&server).filter(|row| row.address != to).cloned();
+        if let Some(row) = moved.filter(|_| self.addresses().into_keys().eq([server])) {
+            self.put_server(txn, server, ServerRow { address: to.into(), ..row });
+            self.publish_servers(txn, context);
+        }
+    }
+
     fn require_no_change(&self, shard: ShardId) -> Applied<()> {
         if self.servers_of(shard).any(|(_, row)| row.place != ServerPlace::Voter) {
             let reason = "another metadata server is joining or leaving; change them one at a time".into();

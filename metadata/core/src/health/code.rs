@@ -39,6 +39,7 @@ codes! {
     MetadataServerWaiting "metadata_server_waiting" Degraded "The server does not count towards the quorum yet.";
     NoSpareMetadataServer "no_spare_metadata_server" Degraded "If one more metadata server fails, all mounts wait.";
     SingleMetadataServer "single_metadata_server" Notice "While that server is down, all mounts wait.";
+    VotersMissing "voters_missing" Degraded "If one voter fails, mounts wait until it is back.";
     MetadataMembershipChange "metadata_membership_change" Degraded "No other metadata server can join or leave meanwhile.";
     MetadataDiskLow "metadata_disk_low" Warning "None while a majority of the metadata servers has space.";
     MetadataFull "metadata_full" Unavailable "New files, names and extended attributes fail with ENOSPC.";
@@ -75,6 +76,7 @@ codes! {
     StandbyBehind "standby_behind" Warning "A promotion would lack the source's latest changes.";
     CertificateExpiring "certificate_expiring" Warning "Once it has expired, the other servers refuse its new connections.";
     CaRotationUnfinished "ca_rotation_unfinished" Notice "Certificates of the old authority are still accepted.";
+    SharedCredential "shared_credential" Notice "A removed host can still mount with its copy of client-1.";
     MixedBuilds "mixed_builds" Notice "None.";
     UpgradeNotFinalized "upgrade_not_finalized" Notice "Features of the new release are off, and a rollback is possible.";
     SettingIgnored "setting_ignored" Warning "The cluster keeps the value that it was formed with.";

@@ -9,6 +9,7 @@
 
 mod certificates;
 mod code;
+mod hosts;
 mod moves;
 mod observation;
 mod pools;
@@ -20,6 +21,7 @@ mod storage;
 
 pub use certificates::{Expiry, expiries};
 pub use code::Code;
+pub use hosts::{AWAITS_HOST, name_hosts};
 pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation, PoolChange};
 pub use observation::{disk_subject, node_subject, server_subject};
 pub use servers::{Probe, WITHOUT_MAJORITY, of_probes, shard_subject};
@@ -51,6 +53,9 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     findings.extend(standbys::findings(seen));
     findings.extend(moves::findings(seen));
     findings.extend(certificates::findings(seen));
+    findings.extend(hosts::findings(seen));
+    hosts::note_removals(&mut findings, &seen.hosts);
+    name_hosts(&mut findings, &seen.hosts);
     merge(Vec::new(), findings)
 }
 

@@ -7,6 +7,7 @@ use holdfast_wire::build::Build;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
+use holdfast_wire::hosts::HostList;
 use holdfast_wire::level::Level;
 use holdfast_wire::moves::Move;
 use holdfast_wire::peer::PoolSpace;
@@ -59,6 +60,8 @@ pub struct Observation {
     pub shards: ShardList,
     /// The further shards without volumes and snapshots.
     pub empty_shards: BTreeSet<ShardId>,
+    /// The hosts of `holdfast host`.
+    pub hosts: HostList,
     /// Whether a shard refuses growth, because too few of its servers have space.
     pub metadata_full: bool,
     /// The volumes.
@@ -106,6 +109,7 @@ impl Observation {
             low_on_space: BTreeSet::new(),
             shards: ShardList::default(),
             empty_shards: BTreeSet::new(),
+            hosts: HostList::default(),
             metadata_full: false,
             volumes: Vec::new(),
             deleted: DeletedUse::default(),

@@ -6,12 +6,14 @@
 use super::audit::{credential_subject, is_administrator};
 use super::draft::Draft;
 use crate::api::{Caller, ticks};
+use crate::cluster::hosts::new_credential;
 use crate::cluster::{Cluster, move_plan, snapshots};
 use crate::health::{node_subject, server_subject, shard_subject};
 use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::credential::{NewCredential, Scope, Standing};
 use holdfast_wire::health::{CLUSTER, volume_subject};
+use holdfast_wire::hosts::HostRequest;
 use holdfast_wire::lineage;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::moves::{MoveChange, MoveRequest};
@@ -45,6 +47,9 @@ pub(super) struct Changes {
 impl Changes {
     /// Watches for the effect of a request that this leader has accepted, if it is an administrative change.
     pub(super) fn expect(&mut self, from: Caller, request: &Request, cluster: &Cluster, tick: u64) {
+        if let Request::Hosts(request) = request {
+            return credential_changes(request, cluster).iter().for_each(|one| self.expect(from, one, cluster, tick));
+        }
         if from.credential().is_none() || is_in_effect(request, cluster) {
             return;
         }
@@ -85,6 +90,18 @@ impl Changes {
             tick <= *until && !is_done
         });
         done
+    }
+}
+
+/// The requests that would do to the credentials what a registrar's request does.
+fn credential_changes(request: &HostRequest, cluster: &Cluster) -> Vec<Request> {
+    match request {
+        HostRequest::Issue { host, purpose, .. } => vec![Request::CreateCredential(new_credential(*host, *purpose, 0))],
+        HostRequest::Amend(amendment) => {
+            let dropped = cluster.hosts.dropped_by(amendment).into_iter().filter_map(|id| cluster.credentials.get(id));
+            dropped.map(|row| Request::RevokeCredential { name: row.name.clone() }).collect()
+        }
+        HostRequest::Begin | HostRequest::Read { .. } | HostRequest::Heard { .. } => Vec::new(),
     }
 }
 

@@ -42,6 +42,7 @@ use crate::tables::absence;
 use crate::tables::applied::{self, AppliedRow};
 use crate::tables::cluster::{self as rows, NodeRow, SettingsRow, VolumeEntryRow};
 use crate::tables::deleted::{self, DeletedRow};
+use crate::tables::hosts;
 use crate::tables::loss::{self, UnmarkedRow};
 use crate::tables::members;
 use crate::tables::schedule;
@@ -396,6 +397,7 @@ impl Restoration {
             rows::VOLUME,
             rows::SERVER,
             rows::POOL_NAMES,
+            hosts::ROSTER,
             deleted::DELETED,
             snapshot::TREE,
             snapshot::SNAPSHOT,
@@ -412,6 +414,9 @@ impl Restoration {
             if !key.first().is_some_and(|table| written.contains(table)) {
                 batch.put(key, value);
             }
+        }
+        if let Some(row) = machine.hosts.restored(LogIndex(version.0)) {
+            batch.put(hosts::roster(), row.encode());
         }
         // The metadata may have been lost while it marked given-up data.
         for &(shard, group) in newest.iter().flat_map(|map| &map.unmarked) {

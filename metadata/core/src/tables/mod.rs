@@ -70,6 +70,8 @@
 //! | 0x5e | 0 | shard, group | [`loss::UnmarkedRow`] |
 //! | 0x5f | 1 | volume, inode, generation | [`loss::TailRow`] |
 //! | 0x68 | 1 | 0, volume and inode, or 1 and session | the rows of [`kept`] (hot) |
+//! | 0x70 | 0 | | [`hosts::RosterRow`] |
+//! | 0x71 | 0 | host | [`holdfast_wire::hosts::Host`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -81,6 +83,7 @@ pub(crate) mod credential;
 pub(crate) mod deleted;
 pub(crate) mod entry;
 pub(crate) mod event;
+pub(crate) mod hosts;
 pub(crate) mod hot;
 pub(crate) mod inode;
 pub(crate) mod kept;

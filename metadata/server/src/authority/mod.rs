@@ -12,4 +12,4 @@ mod store;
 
 pub(crate) use keeper::Keeper;
 pub(crate) use store::RENEWED;
-pub use store::SEED;
+pub use store::{SEED, signing_keys};

@@ -7,7 +7,7 @@ use holdfast_rpc::files;
 use holdfast_rpc::renewal::Renewal;
 use holdfast_wire::authority::{Custody, Secret, Signing};
 use holdfast_wire::codec;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The key that `init` writes beside the server's `ca.pem`. It counts while the data directory has none.
 pub const SEED: &str = "ca.key";
@@ -20,17 +20,23 @@ pub(crate) const RENEWED: &str = "renewed.pem";
 pub(super) fn load(config: &Config, own: &Renewal) -> Custody {
     let path = config.data.join(KEYS);
     let report = own.report();
-    let parse = |bytes: Vec<u8>| {
-        let (body, sum) = bytes.split_last_chunk::<4>()?;
-        codec::decode::<Custody>(body).ok().filter(|_| crc32fast::hash(body).to_le_bytes() == *sum)
-    };
-    let stored = std::fs::read(&path).ok().map(parse);
+    let stored = std::fs::read(&path).ok().map(|bytes| parse(&bytes));
     if stored.as_ref().is_some_and(Option::is_none) {
         tracing::warn!(path = %path.display(), "ignoring a damaged file; the other metadata servers have the signing key too");
     }
     let Custody { signing, age_ms } = stored.flatten().unwrap_or_default();
     let signing = signing.filter(|signing| signing.trust.generation >= report.generation).or_else(|| seed(config, own));
     Custody { signing, age_ms: age_ms.max(report.validity.map_or(0, |validity| validity.issued.saturating_mul(1000))) }
+}
+
+/// The keys that the server with this data directory has saved.
+pub fn signing_keys(data: &Path) -> Option<Signing> {
+    parse(&std::fs::read(data.join(KEYS)).ok()?)?.signing
+}
+
+fn parse(bytes: &[u8]) -> Option<Custody> {
+    let (body, sum) = bytes.split_last_chunk::<4>()?;
+    codec::decode(body).ok().filter(|_| crc32fast::hash(body).to_le_bytes() == *sum)
 }
 
 fn seed(config: &Config, own: &Renewal) -> Option<Signing> {

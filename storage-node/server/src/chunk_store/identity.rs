@@ -33,6 +33,13 @@ pub struct DiskIdentity {
     pub disk: DiskId,
 }
 
+impl DiskIdentity {
+    /// The owner of the store in a directory. `None` if it has none, or that cannot be read.
+    pub fn of_directory(directory: &std::path::Path) -> Option<Self> {
+        Some(IdentityFile::decode(&std::fs::read(directory.join(NAME)).ok()?).ok()?.identity)
+    }
+}
+
 /// What the file says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IdentityFile {

@@ -22,7 +22,7 @@ macro_rules! catalogue {
     };
 }
 
-// The `others` are sent by mounts and servers, or wrap another kind.
+// The `others` are sent by mounts, servers and registrars, or wrap another kind.
 catalogue! {
     kind_of_admin(AdminRequest) {
         issued: [
@@ -43,7 +43,7 @@ catalogue! {
         ]
         others: [
             OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew ReleaseVolume
-            Query Mutate HeartbeatV2 Resume ResumeV2 ReportUses GetMapV2 BindSession Snapshot Schedule Move Loss
+            Query Mutate HeartbeatV2 Resume ResumeV2 ReportUses GetMapV2 BindSession Snapshot Schedule Move Loss Hosts
         ]
     }
     kind_of_snapshot(SnapshotRequest) {

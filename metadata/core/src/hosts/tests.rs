@@ -1,7 +1,12 @@
 //! The roster's decisions, against a cluster that carries out each step at once.
 
-use super::*;
-use holdfast_wire::shards::ShardSummary;
+use super::seats::{self, Step};
+use super::{Node, View, members, tokens};
+use holdfast_types::{ServerId, ShardId};
+use holdfast_wire::admin::{ServerPlace, StoragePlace};
+use holdfast_wire::credential::CredentialId;
+use holdfast_wire::hosts::{Host, Permit, Roster, Stage};
+use holdfast_wire::shards::{NewServer, ShardSummary};
 
 struct World {
     roster: Roster,
@@ -10,8 +15,13 @@ struct World {
     steps: Vec<Step>,
 }
 
-fn entry(name: &str) -> Entry {
-    Entry::new(name, &format!("{name}:4100"), &format!("{name}:4200"))
+fn entry(name: &str) -> Host {
+    Host {
+        secret: name.into(),
+        metadata_address: format!("{name}:4100"),
+        storage_address: format!("{name}:4200"),
+        ..Host::default()
+    }
 }
 
 fn add(id: u64, host: &str, replaces: Option<u64>) -> Step {
@@ -26,7 +36,7 @@ impl World {
     /// The first host, `a`, and these others, all running.
     fn with(others: &[&str]) -> Self {
         let view = View { servers: [(1, ServerPlace::Voter)].into(), ..View::default() };
-        let mut world = Self { roster: Roster::new("a", "a:4100", "a:4200"), view, steps: Vec::new() };
+        let mut world = Self { roster: members::found(entry("a")), view, steps: Vec::new() };
         world.start(1);
         for name in others {
             let id = world.admit(name);
@@ -36,14 +46,14 @@ impl World {
     }
 
     fn admit(&mut self, name: &str) -> u64 {
-        let id = self.roster.admit(entry(name), &self.view).expect("admitted");
+        let id = members::admit(&mut self.roster, entry(name), &[], &self.view).expect("admitted");
         self.view.present.insert(id);
         self.settle();
         id
     }
 
     fn start(&mut self, id: u64) {
-        let host = self.roster.get(id).expect("admitted");
+        let host = self.roster.hosts.get(&id).expect("admitted");
         let address = host.storage_address.clone();
         self.view.nodes.entry(id).or_insert(Node { address, place: StoragePlace::In, is_alive: true, groups_left: 0 });
         self.view.present.insert(id);
@@ -57,13 +67,13 @@ impl World {
 
     fn leave(&mut self, id: u64) {
         self.node(id).place = StoragePlace::Gone;
-        self.roster.depart(id, Stage::Leaving);
+        members::remove(&mut self.roster, id, Stage::Leaving, &self.view);
         self.settle();
     }
 
     fn settle(&mut self) {
-        self.roster.review(&self.view);
-        while let Some(step) = self.roster.steps(&self.view).pop() {
+        seats::review(&mut self.roster, &self.view);
+        while let Some(step) = seats::steps(&self.roster, &self.view).pop() {
             match step {
                 Step::AddServer { ref new, replaces } => {
                     self.arrive(new);
@@ -73,7 +83,7 @@ impl World {
                 Step::RemoveNode { id } => self.node(id).place = StoragePlace::Gone,
             }
             self.steps.push(step);
-            self.roster.review(&self.view);
+            seats::review(&mut self.roster, &self.view);
         }
     }
 
@@ -92,9 +102,9 @@ impl World {
     }
 
     fn set_shards(&mut self, count: u32) -> Result<usize, String> {
-        self.roster.set_last_shard(ShardId(count), &self.view)?;
+        seats::set_last_shard(&mut self.roster, ShardId(count), &self.view)?;
         self.settle();
-        Ok(self.roster.hosts_missing(&self.view))
+        Ok(seats::hosts_missing(&self.roster, &self.view))
     }
 
     fn servers(&self, shard: u32) -> Vec<u64> {
@@ -102,7 +112,7 @@ impl World {
     }
 
     fn host(&self, id: u64) -> (Stage, Option<u64>) {
-        self.roster.get(id).map(|host| (host.stage, host.seat)).expect("admitted")
+        self.roster.hosts.get(&id).map(|host| (host.stage, host.seat)).expect("admitted")
     }
 }
 
@@ -127,11 +137,11 @@ fn a_repeated_join_keeps_its_id_and_a_changed_one_gets_another() {
     let mut world = World::with(&[]);
     world.view.prepared.insert(2);
     assert_eq!([world.admit("b"), world.admit("b")], [3, 3]);
-    let moved = Entry { secret: "b".into(), ..entry("elsewhere") };
-    assert_eq!(world.roster.admit(moved, &world.view), Ok(4));
+    let moved = Host { secret: "b".into(), ..entry("elsewhere") };
+    assert_eq!(members::admit(&mut world.roster, moved, &[], &world.view), Ok(4));
     world.settle();
     assert_eq!(world.host(3), (Stage::Left, None));
-    assert_eq!(world.roster.find("b").map(|(id, _)| id), Some(4));
+    assert_eq!(members::find(&world.roster, "b").map(|(id, _)| id), Some(4));
 }
 
 #[test]
@@ -164,7 +174,7 @@ fn a_leaving_voter_waits_for_its_heir_and_is_replaced_in_one_step() {
     world.steps.clear();
     world.leave(2);
     assert_eq!((world.host(2), world.steps.len()), ((Stage::Leaving, Some(2)), 0));
-    assert!(world.roster.waits_for(2, &world.view).contains("d:4100"));
+    assert!(seats::waits_for(&world.roster, 2, &world.view).contains("d:4100"));
     world.start(4);
     assert_eq!(world.steps, [add(4, "d", Some(2))]);
     assert_eq!(world.host(2), (Stage::Left, None));
@@ -176,30 +186,20 @@ fn a_leaving_voter_waits_for_its_heir_and_is_replaced_in_one_step() {
 #[test]
 fn a_cancelled_drain_keeps_the_host() {
     let mut world = World::with(&["b", "c", "d"]);
-    world.roster.depart(2, Stage::Leaving);
+    members::remove(&mut world.roster, 2, Stage::Leaving, &world.view);
     world.settle();
     assert_eq!([world.host(2), world.host(4)], [(Stage::Member, Some(2)), (Stage::Member, None)]);
 }
 
 #[test]
-fn an_address_is_free_only_once_its_host_is_down_and_written_off() {
-    let mut world = World::with(&["b", "c"]);
-    let again = Entry { secret: "reinstalled".into(), ..entry("b") };
-    world.node(2).is_alive = false;
-    assert!(world.roster.admit(again.clone(), &world.view).expect_err("in use").contains("host remove 2"));
-    world.roster.depart(2, Stage::Lost);
-    assert_eq!(world.roster.admit(again, &world.view), Ok(4));
-}
-
-#[test]
 fn the_last_voter_cannot_leave_and_a_formed_cluster_is_never_unused() {
     let mut world = World::with(&[]);
-    assert!(world.roster.has_last_vote(1, &world.view) && world.roster.is_unused());
+    assert!(seats::has_last_vote(&world.roster, 1, &world.view) && members::is_unused(&world.roster,));
     world.view.is_formed = true;
     world.settle();
-    assert!(!world.roster.is_unused());
+    assert!(!members::is_unused(&world.roster,));
     let grown = World::with(&["b", "c"]);
-    assert!(!grown.roster.has_last_vote(1, &grown.view));
+    assert!(!seats::has_last_vote(&grown.roster, 1, &grown.view));
 }
 
 #[test]
@@ -221,7 +221,9 @@ fn a_shard_begins_once_three_spare_hosts_run_its_servers_and_replaces_its_own_vo
     world.start(7);
     assert_eq!(world.steps, [Step::AddServer { new: server(2, 7, "g"), replaces: Some(5) }]);
     [4, 6].into_iter().for_each(|id| world.leave(id));
-    assert!(world.roster.has_last_vote(7, &world.view) && !world.roster.has_last_vote(1, &world.view));
+    assert!(
+        seats::has_last_vote(&world.roster, 7, &world.view) && !seats::has_last_vote(&world.roster, 1, &world.view)
+    );
 }
 
 #[test]
@@ -258,8 +260,89 @@ fn a_shard_that_a_restore_has_dropped_gets_a_successor_with_the_next_number() {
 }
 
 #[test]
-fn a_roster_of_an_earlier_release_has_one_shard() {
-    let host = r#"{"secret":"a","metadata_address":"a:4100","storage_address":"a:4200","stage":"member","seat":1}"#;
-    let text = format!(r#"{{"hosts":{{"1":{host}}},"seats":[1],"has_formed":false}}"#);
-    assert_eq!(serde_json::from_str::<Roster>(&text).expect("readable"), Roster::new("a", "a:4100", "a:4200"));
+fn a_reinstalled_host_replaces_the_one_at_its_address_only_if_that_is_down() {
+    let mut world = World::with(&["b", "c"]);
+    let again = Host { secret: "reinstalled".into(), ..entry("a") };
+    let refusal = members::admit(&mut world.roster, again.clone(), &[], &world.view).expect_err("in use");
+    assert!(refusal.contains("storage node 1 runs at a:4200"), "{refusal}");
+    world.node(1).is_alive = false;
+    assert_eq!(members::admit(&mut world.roster, again, &[], &world.view), Ok(4));
+    world.view.present.insert(4);
+    world.settle();
+    world.start(4);
+    assert_eq!((world.host(1), world.servers(1)), ((Stage::Left, None), vec![2, 3, 4]));
+}
+
+#[test]
+fn a_host_with_the_disk_of_a_node_that_is_down_keeps_the_id_but_not_the_vote_or_the_credential() {
+    let mut world = World::with(&["b", "c"]);
+    world.roster.hosts.get_mut(&2).expect("listed").credential = Some(CredentialId(7));
+    assert_eq!(members::admit(&mut world.roster.clone(), entry("copy"), &[2], &world.view), Ok(4), "node 2 runs");
+    world.node(2).is_alive = false;
+    for _ in 0..2 {
+        assert_eq!(members::admit(&mut world.roster, entry("new"), &[2], &world.view), Ok(2));
+        world.settle();
+    }
+    world.start(2);
+    assert_eq!((world.servers(1), world.roster.hosts[&2].credential), (vec![1, 3, 4], None));
+    assert_eq!(members::find(&world.roster, "b"), None);
+}
+
+#[test]
+fn a_voter_that_moves_gets_a_new_server_unless_it_is_the_only_one() {
+    let mut world = World::with(&["b", "c"]);
+    world.steps.clear();
+    assert!(members::relocate(&mut world.roster, 3, "b:4100", "b:4200", &world.view).is_err());
+    members::relocate(&mut world.roster, 3, "x:4100", "x:4200", &world.view).expect("moved");
+    world.settle();
+    world.start(3);
+    assert_eq!(world.steps, [Step::RemoveServer { id: 3 }, add(4, "x", None)]);
+
+    let mut alone = World::with(&[]);
+    alone.view.addresses.insert(1, "a:4100".into());
+    members::relocate(&mut alone.roster, 1, "x:4100", "x:4200", &alone.view).expect("moved");
+    assert_eq!(alone.host(1), (Stage::Member, Some(1)));
+}
+
+#[test]
+fn a_removed_host_does_not_become_a_member_by_running_again() {
+    let mut world = World::with(&["b", "c"]);
+    world.node(2).is_alive = false;
+    members::remove(&mut world.roster, 2, Stage::Lost, &world.view);
+    world.node(2).is_alive = true;
+    seats::review(&mut world.roster, &world.view);
+    assert_eq!(world.host(2), (Stage::Lost, None));
+    assert!(world.roster.hosts[&2].has_voted);
+}
+
+#[test]
+fn a_host_that_only_mounts_takes_no_seat_and_no_id_of_a_node() {
+    let mut world = World::with(&[]);
+    for (secret, id) in [("x", 10_001), ("x", 10_001), ("", 10_002), ("", 10_003)] {
+        let new = Host { secret: secret.into(), ..Host::default() };
+        assert_eq!(members::admit_client(&mut world.roster, new, &world.view), Ok(id));
+        world.view.present.insert(id);
+    }
+    assert_eq!((world.admit("b"), world.host(10_001)), (2, (Stage::Member, None)));
+}
+
+#[test]
+fn an_old_copy_of_the_file_undoes_nothing() {
+    let mut world = World::with(&["b", "c", "d"]);
+    let copy = world.roster.clone();
+    world.leave(4);
+    world.admit("e");
+    let before = world.roster.clone();
+    members::merge(&mut world.roster, copy);
+    assert_eq!(world.roster, before);
+}
+
+#[test]
+fn a_token_admits_its_kind_of_host_until_it_expires() {
+    let permit = Permit { is_for_clients: true, until: 10 };
+    let admits = |has_servers, now| tokens::check(Some(permit), has_servers, now).is_ok();
+    assert_eq!([admits(false, 10), admits(true, 10), admits(false, 11)], [true, false, false]);
+    let mut roster = Roster { tokens: [(1, permit)].into(), ..Roster::default() };
+    tokens::add(&mut roster, 2, Permit { until: 20, ..permit }, 11).expect("added");
+    assert!(roster.tokens.keys().eq([&2]));
 }

@@ -1,0 +1,131 @@
+//! `holdfast host join` on a host that has joined before. It finds out what has happened since:
+//!
+//! | the host is | so it |
+//! | --- | --- |
+//! | a member | takes the given address, disks and labels, even with an expired token |
+//! | removed but not yet replaced, revoked, or has missed a rotation | shows the token, and keeps its id and data |
+//! | a copy of a running host, or removed and replaced | deletes its files, and joins as a new host |
+//! | unknown to the cluster | keeps only its data, and joins like a reinstalled host |
+
+use super::caller::{self, Caller, Unanswered};
+use super::home::{Home, Progress, Record};
+use super::protocol::{Request, Returning, Welcome};
+use super::services::Services;
+use super::{contact, credential, leave, servers, start, update};
+use crate::args::HostJoin;
+use crate::setup::layout;
+use anyhow::{Result, bail, ensure};
+use holdfast_client::MetadataAddress;
+use holdfast_rpc::ca::Applicant;
+use holdfast_wire::hosts::Stage;
+
+/// Returns `None` if the host must join as a new one. `bearer` calls with the token.
+pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJoin) -> Result<Option<Record>> {
+    if record.progress == Progress::Left {
+        return leave::clear(home, record).map(|()| None);
+    }
+    start::before_change(home, &record)?;
+    let member = Caller::of_member(home, &record)?;
+    if contact::is_copy(home, &record, &member, None).await {
+        return clear_copy(home, record).await;
+    }
+    let mut standing = contact::standing(home, &record, &member, None).await;
+    let problem = standing.as_ref().err().and_then(|error| error.downcast_ref());
+    let is_cut_off = matches!(problem, Some(Unanswered::Distrusted(_) | Unanswered::Unreachable(_)));
+    let is_distrusted = matches!(problem, Some(Unanswered::Distrusted(_)));
+    if is_cut_off {
+        standing = bearer.poll(&record).await;
+    }
+    if contact::is_copy(home, &record, bearer, standing.as_ref().ok()).await {
+        return clear_copy(home, record).await;
+    }
+    let is_left = standing.as_ref().is_ok_and(|listed| listed.stage == Stage::Left);
+    // Until the upgrade is finalized, a first host without servers is needed for its roster.
+    if is_left && !super::roster_file::exists(home) {
+        return leave::clear(home, record).map(|()| None);
+    }
+    if standing.as_ref().is_err_and(caller::is_unknown) {
+        return forget(home, record, bearer).await.map(|()| None);
+    }
+    match (record.storage, join.client) {
+        (Some(_), true) => bail!("this host has joined with servers, and can mount already"),
+        (None, false) => bail!("this host only mounts; to give it servers, run `holdfast host leave` first"),
+        (Some(_), false) | (None, true) => {}
+    }
+    if let Ok(listed) = &standing {
+        ensure!(
+            listed.stage != Stage::Leaving,
+            "this host is being removed from the cluster; run `holdfast host leave`, then join again"
+        );
+        let needs = Needs {
+            credential: is_distrusted || listed.is_revoked || listed.stage == Stage::Lost,
+            servers: is_distrusted || (is_cut_off && !listed.votes),
+        };
+        if needs.credential || needs.servers {
+            come_back(home, &mut record, bearer, needs).await?;
+            standing = bearer.poll(&record).await;
+        }
+    }
+    update::apply(home, &mut record, standing, &join.resources, &[]).await?;
+    Ok(Some(record))
+}
+
+async fn clear_copy(home: &Home, record: Record) -> Result<Option<Record>> {
+    if credential::is_in_use(home) {
+        eprintln!("holdfast: warning: its mounts still have the original's credential; mount them again afterwards");
+    }
+    leave::refuse_needed_copy(home, &record).await?;
+    eprintln!("This machine is a copy of a host that runs. It deletes the copied files, and joins as a new host.");
+    leave::clear(home, Record { is_copy: true, ..record }).map(|()| None)
+}
+
+/// Leaves only what a reinstalled host has.
+async fn forget(home: &Home, mut record: Record, bearer: &Caller) -> Result<()> {
+    // The registrar checks the token first, so a bad one costs the host nothing.
+    match come_back(home, &mut record, bearer, Needs::default()).await {
+        Err(error) if caller::is_unknown(&error) => {}
+        Err(error) => return Err(error),
+        Ok(()) => bail!("the cluster has just listed this host; repeat this command"),
+    }
+    leave::stop(&Services::of(home), &record, true)?;
+    let is_running =
+        servers::configured_disks(home, &record).unwrap_or_default().iter().any(|disk| servers::is_open(disk));
+    ensure!(!is_running, "the cluster does not list this host; stop its services, and repeat this command");
+    super::home::remove(&home.cluster_path())?;
+    home.save(&Record { progress: Progress::Joining, ..record })
+}
+
+/// What a host has lost.
+#[derive(Clone, Copy, Default)]
+struct Needs {
+    /// A certificate for its mounts.
+    credential: bool,
+    /// The voters' addresses, and certificates for its servers.
+    servers: bool,
+}
+
+/// Shows the token, and replaces what the host has lost.
+async fn come_back(home: &Home, record: &mut Record, bearer: &Caller, needs: Needs) -> Result<()> {
+    #[derive(serde::Deserialize)]
+    struct Listed {
+        metadata: Vec<MetadataAddress>,
+    }
+    let client = Applicant::new()?;
+    let node = Applicant::new()?;
+    let returning = Returning {
+        secret: record.secret.clone(),
+        client: client.application(),
+        node: record.storage.map(|_| node.application()),
+        has_lost_vote: needs.servers,
+    };
+    let welcome: Welcome = bearer.ask(&Request::Return(returning)).await?;
+    if needs.servers {
+        record.needs_restart = true;
+        home.save(record)?;
+        if let Some(grant) = welcome.storage {
+            layout::write_certificate(&home.server("storage", grant.id), &node.complete(grant.certified))?;
+        }
+        servers::point_at(home, record, &toml::from_str::<Listed>(&welcome.cluster_file)?.metadata)?;
+    }
+    if needs.credential { credential::replace(home, &client.complete(welcome.client)) } else { Ok(()) }
+}

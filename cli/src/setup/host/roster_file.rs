@@ -1,0 +1,78 @@
+//! The roster and the tokens in the first host's directory, in the form of release 0.3.0.
+//!
+//! They are there only until the metadata service can take them: from `host create` to the first start, or until an
+//! upgrade is finalized. Whoever changes the tokens or hands the files over holds [`Home::lock_own`].
+
+use super::home::{self, Home};
+use anyhow::Result;
+use holdfast_rpc::ca;
+use holdfast_wire::hosts::{Permit, Roster};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+const ROSTER: &str = "roster.json";
+const TOKENS: &str = "tokens";
+/// Once the roster is handed over, this file exists while the cluster has never held data and has no other host.
+pub const UNUSED: &str = "unused";
+
+pub fn exists(home: &Home) -> bool {
+    home.own(ROSTER).exists()
+}
+
+/// The roster with its tokens.
+pub fn read(home: &Home) -> Result<Option<Roster>> {
+    let Some(roster) = home::read(&home.own(ROSTER))? else { return Ok(None) };
+    Ok(Some(Roster { tokens: tokens(home)?, ..roster }))
+}
+
+/// Writes the roster without its tokens. Durable on return.
+pub fn write(home: &Home, roster: &Roster) -> Result<()> {
+    home::write(&home.own(ROSTER), &Roster { tokens: BTreeMap::new(), ..roster.clone() })
+}
+
+pub fn remove(home: &Home) -> Result<()> {
+    revoke_tokens(home)?;
+    home::remove(&home.own(ROSTER))?;
+    Ok(std::fs::File::open(home.own(""))?.sync_all()?)
+}
+
+/// Adds a token, and drops those that have expired.
+pub fn add_token(home: &Home, id: u64, permit: Permit) -> Result<()> {
+    for (old, _) in tokens(home)?.into_iter().filter(|(_, old)| old.until < ca::wall_clock()) {
+        home::remove(&token_path(home, old))?;
+    }
+    home::write(&token_path(home, id), &permit)
+}
+
+pub fn revoke_tokens(home: &Home) -> Result<()> {
+    home::remove(&home.own(TOKENS))
+}
+
+fn token_path(home: &Home, id: u64) -> PathBuf {
+    home.own(TOKENS).join(format!("{id:x}.json"))
+}
+
+fn tokens(home: &Home) -> Result<BTreeMap<u64, Permit>> {
+    let mut all = BTreeMap::new();
+    for path in home::entries(&home.own(TOKENS), |name| name.ends_with(".json")) {
+        let id = path.file_stem().and_then(|stem| u64::from_str_radix(stem.to_str()?, 16).ok());
+        all.extend(id.zip(home::read::<Permit>(&path)?));
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_wire::shards::HeldShard;
+
+    #[test]
+    fn a_roster_of_an_earlier_release_has_one_shard_and_a_shared_credential() {
+        let host = r#"{"secret":"a","metadata_address":"a:4100","storage_address":"a:4200","stage":"member","seat":1}"#;
+        let text = format!(r#"{{"hosts":{{"1":{host}}},"seats":[1],"has_formed":false}}"#);
+        let roster: Roster = serde_json::from_str(&text).expect("readable");
+        assert_eq!((roster.last_shard, roster.never_shared), (HeldShard::default(), false));
+        let written = serde_json::to_string(&roster).expect("written");
+        assert!(written.contains(host.trim_end_matches('}')), "{written}");
+    }
+}

@@ -1,0 +1,88 @@
+//! What shard 0's leader knows about hosts besides their rows: when each last called, and which registrar has the turn.
+//!
+//! The turn only saves work. Two registrars that both think they have it are safe, because the roster has a version and
+//! the leader checks each change of the servers.
+
+use super::Cluster;
+use crate::api::ticks;
+use crate::hosts::ABSENT_AFTER;
+use holdfast_types::{ServerId, SessionId};
+use holdfast_wire::credential::CredentialId;
+use holdfast_wire::hosts::{Host, HostList, HostStatus, Reading, Roster, Stage};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A registrar loses its turn after this silence: a pause of 2 s, a probe of 2 s, and some slack.
+const TURN_TICKS: u64 = ticks(Duration::from_secs(6));
+
+/// All times are ticks.
+#[derive(Debug, Default)]
+pub(super) struct HostContacts {
+    /// When this server became leader.
+    since: u64,
+    heard: BTreeMap<u64, u64>,
+    /// The registrar with the turn, and when it last asked.
+    turn: Option<(u64, u64)>,
+    /// The candidates that do not answer that registrar.
+    silent: BTreeSet<u64>,
+}
+
+impl HostContacts {
+    pub(super) fn since(tick: u64) -> Self {
+        Self { since: tick, ..Self::default() }
+    }
+
+    pub(super) fn hear(&mut self, machine: &Cluster, host: Option<u64>, tick: u64) {
+        self.heard.extend(host.filter(|id| machine.hosts.all().contains_key(id)).map(|id| (id, tick)));
+    }
+
+    fn silence(&self, host: u64, tick: u64) -> u64 {
+        tick.saturating_sub(*self.heard.get(&host).unwrap_or(&self.since))
+    }
+
+    pub(super) fn read(&mut self, machine: &Cluster, registrar: u64, silent: BTreeSet<u64>, tick: u64) -> Reading {
+        let has_turn = self.turn.is_none_or(|(holder, asked)| holder == registrar || tick > asked + TURN_TICKS);
+        if has_turn {
+            self.turn = Some((registrar, tick));
+            self.silent = silent;
+        }
+        let hosts = machine.hosts.all();
+        self.heard.retain(|id, _| hosts.contains_key(id));
+        let held = hosts.values().flat_map(|host| [host.credential, host.admin]).flatten();
+        let credentials = held.chain([CredentialId::CLIENT, CredentialId::ADMIN]);
+        Reading {
+            version: machine.hosts.version(),
+            roster: Roster { hosts: hosts.clone(), ..machine.hosts.head().clone() },
+            present: hosts.keys().copied().filter(|id| self.silence(*id, tick) < ticks(ABSENT_AFTER)).collect(),
+            revoked: credentials.filter(|id| machine.valid_credential(*id).is_err()).collect(),
+            has_turn,
+        }
+    }
+
+    pub(super) fn list(&self, machine: &Cluster, tick: u64) -> HostList {
+        let is_silent = |seat| self.silent.contains(&seat) && !machine.servers.contains_key(&ServerId(seat));
+        let status = |(id, host): (&u64, &Host)| HostStatus {
+            id: *id,
+            host: Host { secret: String::new(), ..host.clone() },
+            silent_seconds: self.silence(*id, tick) / ticks(Duration::from_secs(1)),
+            is_heard: self.heard.contains_key(id),
+            is_candidate_silent: host.seat.is_some_and(is_silent),
+        };
+        let hosts: Vec<_> =
+            machine.hosts.all().iter().filter(|(_, host)| host.stage != Stage::Left).map(status).collect();
+        let was_shared = !hosts.is_empty() && !machine.hosts.head().never_shared;
+        let is_shared = was_shared && machine.valid_credential(CredentialId::CLIENT).is_ok();
+        let sessions = || machine.describe(|id, _| id == CredentialId::CLIENT, 0).iter().map(|one| one.sessions).sum();
+        HostList { hosts, shared_sessions: is_shared.then(sessions), sessions: BTreeMap::new() }
+    }
+}
+
+/// The host of each live session that was opened with a host's credential.
+pub(super) fn hosts_of_sessions(machine: &Cluster) -> BTreeMap<SessionId, u64> {
+    let mut holders = BTreeMap::new();
+    for (id, host) in machine.hosts.all() {
+        holders.extend([host.credential, host.admin].into_iter().flatten().map(|credential| (credential, *id)));
+    }
+    let host_of = |session| holders.get(&machine.credentials.owner(session)?.credential).copied();
+    machine.live.keys().filter_map(|session| Some((*session, host_of(*session)?))).collect()
+}

@@ -1,0 +1,82 @@
+//! Applies the changes of the roster. [`crate::hosts`] decides them.
+//!
+//! Invariants:
+//! * A change applies only to the version that it was decided on, so registrars on several voters never give one id twice.
+//! * The entry that takes a credential from a host also revokes it, and fences its sessions.
+
+use super::Cluster;
+use super::deltas::Change;
+use crate::command::HostCommand;
+use crate::error::{Applied, Fail};
+use crate::machine::Context;
+use crate::txn::Txn;
+use holdfast_types::ServerId;
+use holdfast_wire::credential::{CredentialId, NewCredential, Scope};
+use holdfast_wire::hosts::{Amendment, HostAnswer, Purpose, Roster};
+use holdfast_wire::metadata::{MetadataError, Response};
+
+pub(super) fn apply(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &mut Context<'_>,
+    command: &HostCommand,
+) -> Applied<Response> {
+    let current = cluster.hosts.version();
+    match command {
+        HostCommand::Begin { to, checked } => return cluster.raise_unformed(txn, context, *to, *checked as usize),
+        HostCommand::Amend(amendment) if amendment.version == current => amend(cluster, txn, context, amendment),
+        HostCommand::Issue { version, host, purpose } if *version == current => {
+            issue(cluster, txn, context, *host, *purpose)?;
+        }
+        HostCommand::Amend(_) | HostCommand::Issue { .. } => return Ok(Response::Hosts(HostAnswer::Outdated)),
+    }
+    Ok(Response::Hosts(HostAnswer::Version(cluster.hosts.version())))
+}
+
+/// The request for a host's credential.
+pub(crate) fn new_credential(host: u64, purpose: Purpose, nonce: u128) -> NewCredential {
+    let scope = match purpose {
+        Purpose::Mount => Scope::Client,
+        Purpose::Administer => Scope::Administrator,
+    };
+    NewCredential { name: purpose.name(host), scope, lifetime_seconds: None, nonce }
+}
+
+fn amend(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, amendment: &Amendment) {
+    let dropped = cluster.hosts.dropped_by(amendment).into_iter();
+    let revoked: Vec<CredentialId> = dropped.filter(|id| cluster.credentials.withdraw(txn, *id)).collect();
+    if !revoked.is_empty() {
+        cluster.fence_retired(txn, context, &revoked);
+    }
+    for host in amendment.changed.hosts.values() {
+        if let Some(seat) = host.seat {
+            cluster.move_only_server(txn, context, ServerId(seat), &host.metadata_address);
+        }
+    }
+    cluster.hosts.amend(txn, context.index, amendment);
+}
+
+fn issue(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: u64, purpose: Purpose) -> Applied<()> {
+    let Some(mut host) = cluster.hosts.all().get(&id).cloned() else {
+        return Err(Fail::Refused(MetadataError::Invalid { reason: format!("there is no host {id}") }));
+    };
+    if host.credential_for(purpose).is_some_and(|held| cluster.valid_credential(held).is_ok()) {
+        return Ok(());
+    }
+    let new = new_credential(id, purpose, context.index.0.into());
+    let level = cluster.level();
+    let uptime_ms = cluster.credentials.uptime_ms();
+    let created = cluster.credentials.create(txn, context, &new, uptime_ms, level)?;
+    match purpose {
+        Purpose::Mount => host.credential = Some(created),
+        Purpose::Administer => {
+            host.admin = Some(created);
+            // Storage nodes learn the administrators with the map.
+            cluster.publish(txn, context, Change::default());
+        }
+    }
+    let changed = Roster { hosts: [(id, host)].into(), ..cluster.hosts.head().clone() };
+    let amendment = Amendment { version: cluster.hosts.version(), changed, forgotten: Vec::new() };
+    cluster.hosts.amend(txn, context.index, &amendment);
+    Ok(())
+}

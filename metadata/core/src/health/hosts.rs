@@ -1,0 +1,190 @@
+//! Findings about the hosts of `holdfast host`, and their names in the findings about their servers.
+//!
+//! A host chooses its own name, so a name appears only in a summary, never in an action that an operator may paste.
+
+use super::code::Code;
+use super::observation::{Observation, node_subject, server_subject, some_of};
+use super::servers::shard_subject;
+use holdfast_types::{NodeId, ServerId, ShardId, escape, readable};
+use holdfast_wire::admin::{ServerPlace, ServerRecord};
+use holdfast_wire::health::{CLUSTER, Finding, Severity};
+use holdfast_wire::hosts::{HostList, HostStatus, Stage, VOTERS};
+use holdfast_wire::shards::ShardList;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The action for the storage node of a removed host, which stays listed while no other can take its data.
+pub const AWAITS_HOST: &str = "Its host was removed. Let another host join, which then gets its data.";
+
+/// The findings of shard 0's leader.
+pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
+    let seated = seen.hosts.hosts.iter().filter(|one| one.host.seat.is_some());
+    let shards: BTreeSet<ShardId> = seated.map(|one| one.host.shard.0).collect();
+    let of_shard = |shard| voters_missing(shard, &seen.hosts, &seen.status.metadata, &seen.shards);
+    shards.into_iter().filter_map(of_shard).chain(shared_credential(&seen.hosts)).collect()
+}
+
+/// The finding for a shard that has fewer than three voters, although there are hosts for three.
+fn voters_missing(shard: ShardId, hosts: &HostList, servers: &[ServerRecord], shards: &ShardList) -> Option<Finding> {
+    let votes = |server: &&ServerRecord| server.place == ServerPlace::Voter && shards.shard_of(server.id) == shard;
+    let voters: BTreeSet<u64> = servers.iter().filter(votes).map(|server| server.id.0).collect();
+    let could_vote = |HostStatus { host, .. }: &&HostStatus| {
+        let is_free = host.seat.is_none_or(|seat| host.shard.0 == shard && !voters.contains(&seat));
+        host.stage == Stage::Member && host.has_servers() && is_free
+    };
+    let waiting: Vec<&HostStatus> = hosts.hosts.iter().filter(could_vote).collect();
+    if voters.len() >= VOTERS || voters.len() + waiting.len() < VOTERS {
+        return None;
+    }
+    let (subject, owner) = match shard == ShardId::VOLUMES && shards.0.is_empty() {
+        true => (CLUSTER.to_owned(), "the metadata".to_owned()),
+        false => (shard_subject(shard), shard_subject(shard)),
+    };
+    let obstacles: Vec<String> = waiting.into_iter().filter_map(obstacle).collect();
+    let (cause, action) = if obstacles.is_empty() {
+        ("more are starting".into(), "Wait. If this lasts, see which hosts have no vote: holdfast host list")
+    } else {
+        let action = "Let the hosts reach each other's ports through any firewall. The vote then follows by itself. If \
+                      the ports are open, check on that host that its services run: journalctl -u 'holdfast-*' -n 50";
+        (some_of(&obstacles), action)
+    };
+    let summary = format!("{owner} has {} of {VOTERS} voters: {cause}", voters.len());
+    let finding = Code::VotersMissing.finding(subject, summary, action);
+    if voters.is_empty() {
+        return Some(Finding {
+            severity: Severity::Warning,
+            effect: "The shard takes no volumes yet.".into(),
+            ..finding
+        });
+    }
+    Some(finding)
+}
+
+/// What keeps a host from getting a vote.
+fn obstacle(one: &HostStatus) -> Option<String> {
+    if one.is_candidate_silent {
+        return Some(format!("{} does not answer at {} (UDP)", named(one), one.host.metadata_address));
+    }
+    let silence = readable::seconds(one.silent_seconds);
+    (one.silent_seconds >= crate::hosts::ABSENT_AFTER.as_secs())
+        .then(|| format!("{} has not reached a voter's host service (TCP, by default 4300) for {silence}", named(one)))
+}
+
+/// The finding for a cluster whose hosts once shared `client-1`, until that is revoked.
+fn shared_credential(hosts: &HostList) -> Option<Finding> {
+    let sessions = hosts.shared_sessions?;
+    let sharing = hosts.hosts.iter().filter(|one| one.host.stage == Stage::Member && one.host.profile.uses_shared);
+    let mut users: Vec<String> = sharing.map(named).collect();
+    users.extend((sessions > 0).then(|| format!("{sessions} {}", if sessions == 1 { "mount" } else { "mounts" })));
+    let (summary, action) = if users.is_empty() {
+        let action = "Check that `holdfast host list` shows every machine that mounts, and that no plugin has a copy of \
+                      it. Then run: holdfast admin credential revoke client-1";
+        ("no host needs the shared credential client-1 any more".into(), action)
+    } else {
+        let action = "Upgrade each host. Then unmount its volumes and mount them again, or reboot it.";
+        (format!("the shared credential client-1 is still used by {}", some_of(&users)), action)
+    };
+    Some(Code::SharedCredential.finding(CLUSTER, summary, action))
+}
+
+fn named(one: &HostStatus) -> String {
+    match one.name() {
+        Some(name) => format!("host {} ({})", one.id, escape::name(name)),
+        None => format!("host {}", one.id),
+    }
+}
+
+/// Keeps a finding from advising the removal of a host that is removed already.
+pub(super) fn note_removals(findings: &mut [Finding], hosts: &HostList) {
+    for one in hosts.hosts.iter().filter(|one| one.host.stage == Stage::Lost) {
+        let subject = node_subject(NodeId(one.id));
+        if let Some(down) = findings.iter_mut().find(|found| Code::NodeDown.matches(found) && found.subject == subject)
+        {
+            down.action = AWAITS_HOST.into();
+        }
+    }
+}
+
+/// Adds the host to each summary that begins with a server or a disk: `storage node 3 on db-3 (10.0.0.3:4200) is down`.
+pub fn name_hosts(findings: &mut [Finding], hosts: &HostList) {
+    let mut names = BTreeMap::new();
+    for one in hosts.hosts.iter().filter(|one| one.host.has_servers()) {
+        let Some(name) = one.name() else { continue };
+        names.insert(node_subject(NodeId(one.id)), name);
+        names.extend(one.host.seat.map(|seat| (server_subject(ServerId(seat)), name)));
+    }
+    for Finding { subject, summary, .. } in findings {
+        let of_disk = subject.strip_prefix("disk ").and_then(|rest| rest.split_once(" of "));
+        let server = of_disk.map_or(subject.as_str(), |(_, node)| node);
+        if let Some(name) = names.get(server).filter(|_| summary.starts_with(&format!("{subject} "))) {
+            summary.insert_str(subject.len(), &format!(" on {}", escape::name(name)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_wire::hosts::{Host, Profile};
+
+    fn hosts(count: u64) -> HostList {
+        let host = |id| Host {
+            metadata_address: format!("10.0.0.{id}:4100"),
+            storage_address: format!("10.0.0.{id}:4200"),
+            seat: Some(id),
+            profile: Profile { name: format!("db-{id}"), ..Profile::default() },
+            ..Host::default()
+        };
+        let hosts = (1..=count).map(|id| HostStatus { id, host: host(id), ..HostStatus::default() }).collect();
+        HostList { hosts, ..HostList::default() }
+    }
+
+    fn with_voters(count: u64, hosts: &HostList) -> Option<Finding> {
+        let voter = |id| ServerRecord { id: ServerId(id), address: String::new(), place: ServerPlace::Voter };
+        voters_missing(ShardId::VOLUMES, hosts, &(1..=count).map(voter).collect::<Vec<_>>(), &ShardList::default())
+    }
+
+    #[test]
+    fn three_hosts_with_fewer_voters_are_degraded_and_name_the_silent_port() {
+        let mut three = hosts(3);
+        three.hosts[2].is_candidate_silent = true;
+        for voters in [1, 2] {
+            let finding = with_voters(voters, &three).expect("a finding");
+            assert_eq!(finding.severity, Severity::Degraded);
+            assert!(finding.summary.ends_with("voters: host 3 (db-3) does not answer at 10.0.0.3:4100 (UDP)"));
+        }
+        three.hosts[2].host.stage = Stage::Lost;
+        assert_eq!(with_voters(2, &three), None);
+        assert_eq!(with_voters(1, &hosts(2)), None);
+        assert_eq!(with_voters(3, &hosts(4)), None);
+    }
+
+    #[test]
+    fn client_1_may_be_revoked_only_when_no_host_and_no_mount_uses_it() {
+        let advises_revoking = |shared_sessions, uses_shared| {
+            let mut list = HostList { shared_sessions, ..hosts(2) };
+            list.hosts[1].host.profile.uses_shared = uses_shared;
+            shared_credential(&list).map(|finding| finding.action.contains("revoke"))
+        };
+        assert_eq!(advises_revoking(None, false), None);
+        assert_eq!(advises_revoking(Some(1), false), Some(false));
+        assert_eq!(advises_revoking(Some(0), true), Some(false));
+        assert_eq!(advises_revoking(Some(0), false), Some(true));
+    }
+
+    #[test]
+    fn a_summary_names_the_host_of_its_server_or_disk() {
+        let mut list = hosts(2);
+        list.hosts[0].host.seat = Some(7);
+        for (subject, host) in [
+            ("storage node 2", " on db-2"),
+            ("disk 1 of storage node 2", " on db-2"),
+            ("metadata server 7", " on db-1"),
+            ("metadata server 1", ""),
+            ("volume copy of storage node 2", ""),
+        ] {
+            let mut findings = [Code::NodeDown.finding(subject, format!("{subject} is down"), "")];
+            name_hosts(&mut findings, &list);
+            assert_eq!(findings[0].summary, format!("{subject}{host} is down"));
+        }
+    }
+}
