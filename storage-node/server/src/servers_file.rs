@@ -1,8 +1,9 @@
 //! Stores the last map's metadata servers beside the data, because all configured ones may have been replaced.
+//! Another copy is beside the certificate, for the start after the only disk was replaced.
 //!
 //! It is best effort: if the file is corrupt or cannot be written, the node uses only its configuration.
 
-use crate::config::MetadataServer;
+use crate::config::{Config, MetadataServer};
 use crate::kept::{Format, KeptFile};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -18,17 +19,24 @@ struct Kept {
 /// The server list in each of a node's disk directories.
 pub(crate) struct ServersFile {
     directories: Vec<PathBuf>,
+    /// The certificate's directory, which has a further copy.
+    spare: Option<PathBuf>,
 }
 
 impl ServersFile {
     pub fn new(directories: Vec<PathBuf>) -> Self {
-        Self { directories }
+        Self { directories, spare: None }
+    }
+
+    /// Also uses the copy beside a node's certificate.
+    pub fn with_spare(self, config: &Config) -> Self {
+        Self { spare: config.certificate.parent().map(PathBuf::from), ..self }
     }
 
     /// The servers to contact at a start: the configured ones, plus any others that the last map named.
     pub fn with(&self, configured: &[MetadataServer]) -> Vec<MetadataServer> {
         let mut all = configured.to_vec();
-        let kept = self.directories.iter().find_map(|directory| FILE.read(directory));
+        let kept = self.directories.iter().chain(&self.spare).find_map(|directory| FILE.read(directory));
         for server in kept.into_iter().flat_map(|kept| kept.metadata) {
             if all.iter().all(|known| known.id != server.id) && holdfast_config::port(&server.address).is_some() {
                 all.push(server);
@@ -40,6 +48,10 @@ impl ServersFile {
     /// Atomically replaces the stored list.
     pub fn keep(&self, servers: Vec<MetadataServer>) {
         let kept = Kept { metadata: servers };
+        if let Some(spare) = &self.spare {
+            // That directory may well be read-only, as in a pod.
+            let _ = FILE.replace(spare, &kept);
+        }
         for directory in &self.directories {
             FILE.save(directory, &kept);
         }
