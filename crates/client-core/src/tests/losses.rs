@@ -148,7 +148,7 @@ fn uncommitted_bytes_that_are_given_up_are_stored_again_before_their_commit() {
 #[test]
 fn staged_content_that_is_given_up_is_stored_again_before_its_file_is_created() {
     let mut world = early(1, false);
-    let files = ["first", "second"].map(|name| world.create(name));
+    let files = ["held", "stored"].map(|name| world.create(name));
     // The second create waits for the first, whose content is held up.
     world.service.stuck = Some(world.core.mount().cx.session.group(files[0].0, ChunkIndex(0)));
     for (_, handle) in files.into_iter().rev() {
