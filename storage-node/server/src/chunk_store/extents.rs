@@ -59,42 +59,61 @@ pub(crate) struct FileLimits {
 }
 
 impl<D: Disk> Extents<D> {
-    /// Finds all files. [`Extents::adopt`] must follow once the free blocks are known.
-    pub fn open(disk: D, limits: FileLimits) -> Result<Self, OpenError>
+    /// Knows no file yet. [`Extents::survey`] must follow the replay, which may lengthen files.
+    pub fn new(disk: D, limits: FileLimits) -> Self
     where
         D: Clone,
     {
         let files = Arc::new(Files::new(disk.clone(), limits.files_cached_max));
-        let mut sizes = BTreeMap::new();
-        for id in disk.list()?.iter().filter_map(|name| parse_name(name)) {
-            let file = disk.open(&name(id))?;
-            let blocks = u32::try_from(file.bytes_len()? / BLOCK_BYTES)
-                .map_err(|_| OpenError::Damaged(format!("{} is too long", name(id))))?;
-            sizes.insert(id, blocks);
-        }
-        let blocks = sizes.values().map(|blocks| u64::from(*blocks)).sum();
         let holes = Holes::new((limits.step_bytes / BLOCK_BYTES) as u32);
         let mut ballast = Ballast::open(disk.clone(), limits.ballast_bytes);
         ballast.tick();
-        Ok(Self { disk, files, sizes, blocks, dirty: BTreeMap::new(), limits, holes, ballast, borrowed: 0 })
+        Self {
+            disk,
+            files,
+            sizes: BTreeMap::new(),
+            blocks: 0,
+            dirty: BTreeMap::new(),
+            limits,
+            holes,
+            ballast,
+            borrowed: 0,
+        }
     }
 
-    /// Takes the blocks that may lack space out of `free`, which starts with every unused block.
-    pub fn adopt(&mut self, free: &mut FreeSpace) -> io::Result<()> {
-        for (id, blocks) in self.sizes.clone() {
+    /// Finds all files and their sizes. Returns the allocated blocks of each file that may have holes, for
+    /// [`Extents::adopt`].
+    pub fn survey(&mut self) -> Result<BTreeMap<u32, u64>, OpenError> {
+        let mut sparse = BTreeMap::new();
+        for id in self.disk.list()?.iter().filter_map(|name| parse_name(name)) {
             let file = self.files.open(id)?;
+            let blocks = u32::try_from(file.bytes_len()? / BLOCK_BYTES)
+                .map_err(|_| OpenError::Damaged(format!("{} is too long", name(id))))?;
+            self.note_size(id, blocks);
             let allocated = file.bytes_allocated()? / BLOCK_BYTES;
             // The count includes the file system's own blocks, which may hide a small hole.
-            if allocated >= u64::from(blocks) && allocate(&*file, Run { file: id, start: 0, blocks })? {
+            if allocated < u64::from(blocks) || !allocate(&*file, Run { file: id, start: 0, blocks })? {
+                sparse.insert(id, allocated);
+            }
+        }
+        Ok(sparse)
+    }
+
+    /// Takes the blocks that may lack space out of `free`, which starts with every unused block. Opens only the files
+    /// that need a sync or more space.
+    pub fn adopt(&mut self, sparse: &BTreeMap<u32, u64>, free: &mut FreeSpace) -> io::Result<()> {
+        for (id, blocks) in self.sizes.clone() {
+            let Some(&allocated) = sparse.get(&id) else {
                 // A killed process may not have synced its last step. The checkpoint of the opening does that.
                 if free.of_file(id).next().is_some() {
                     self.open_dirty(id)?;
                 }
                 continue;
-            }
+            };
             let unused = free.take_file(id);
             // A sparse copy of the directory lacks the space of blocks that are reserved but unwritten.
             if allocated < u64::from(blocks - unused.iter().map(|run| run.blocks).sum::<u32>()) {
+                let file = self.files.open(id)?;
                 let starts = std::iter::once(0).chain(unused.iter().map(Run::end));
                 for (start, end) in starts.zip(unused.iter().map(|run| run.start).chain([blocks])) {
                     allocate(&*file, Run { file: id, start, blocks: end - start })?;

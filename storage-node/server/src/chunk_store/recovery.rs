@@ -25,11 +25,12 @@ use super::{ChunkStore, Shared, StoreOptions};
 use bytes::Bytes;
 use holdfast_journal::{Buffers, Disk, Journal, JournalConfig, Position};
 use holdfast_storage_core::local::KeyRange;
-use holdfast_store::{Batch, Table};
+use holdfast_store::{Batch, Pair, Table};
 use holdfast_types::prng::mix;
 use holdfast_types::{GroupId, Incarnation, OpNumber};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
@@ -85,13 +86,14 @@ impl<D: Disk + Clone> ChunkStore<D> {
         };
         let history =
             if stored.ready { History::read(&disk, stored.incarnation, journal.end().0)? } else { History::default() };
-        let mut extents = Extents::open(disk.clone(), limits)?;
+        let mut extents = Extents::new(disk.clone(), limits);
         for position in positions.into_iter().filter(|position| position.0 >= from) {
             replay(&journal, position, table.as_ref(), &mut extents)?;
         }
+        let sparse = extents.survey()?;
         let mut damage = Damage::default();
         let (mut free, shares) = find_free(table.as_ref(), &extents, &mut damage)?;
-        extents.adopt(&mut free)?;
+        extents.adopt(&sparse, &mut free)?;
         let groups = load_groups(table.as_ref())?;
         let touched = load_touched(table.as_ref())?;
         let deferred = Arc::new(DeferredTable::new(table));
@@ -252,7 +254,10 @@ fn scan<T>(
     kind: u8,
     decode: impl Fn(&[u8], &[u8]) -> Option<T>,
 ) -> impl Iterator<Item = Result<T, OpenError>> {
-    table.range(keys::all(kind).into()).map(move |pair| {
+    // A range without an end bypasses the table's scan cache, which would copy each key.
+    let onwards = holdfast_store::KeyRange { end: Bound::Unbounded, ..keys::all(kind).into() };
+    let is_beyond = move |(key, _): &Pair| key.first() != Some(&kind);
+    table.range(onwards).take_while(move |pair| !pair.as_ref().is_ok_and(is_beyond)).map(move |pair| {
         let (key, value) = pair?;
         decode(&key, &value).ok_or_else(|| OpenError::Damaged(format!("index row {key:02x?} is malformed")))
     })

@@ -20,6 +20,7 @@ const FILE_BYTES: usize = 64 << 10;
 struct Handles {
     open: usize,
     open_max: usize,
+    opened: usize,
     closed_unsynced: usize,
     lacks_descriptors: bool,
 }
@@ -41,6 +42,7 @@ impl CountingDisk {
             return Err(rustix::io::Errno::MFILE.into());
         }
         counts.open += 1;
+        counts.opened += 1;
         counts.open_max = counts.open_max.max(counts.open);
         drop(counts);
         Ok(CountedFile { file, handles, is_dirty: AtomicBool::new(false) })
@@ -204,6 +206,13 @@ fn open_files_do_not_grow_with_the_data_and_none_closes_before_its_sync() {
         punch(&mut rig.store);
         rig.assert_bounded();
     }
+}
+
+#[test]
+fn a_start_opens_each_full_file_once() {
+    let mut rig = Rig::with_files(20);
+    rig.store.checkpoint().expect("durable");
+    assert_eq!(rig.after_power_loss().disk.1.lock().opened, 20);
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! A large disk, made of sparse extent files and generated index rows. It prints the figures of `docs/sizing.md`.
 //!
 //! `HOLDFAST_TEST_DISK_GIB` sets the size. Only group 0 has checksum rows, which would otherwise take a GiB for each TiB.
+//!
+//! With `HOLDFAST_TEST_DISK_PATH`, the test only fills the empty disk of a stopped node in this way. That node must then
+//! run without `fallocate`, or it fills its file system.
 
 use super::*;
 use crate::chunk_store::rows::{ChunkRow, Extent, ROW_BLOCKS, SumsRow};
@@ -135,6 +138,11 @@ fn measure(path: &Path, gib: u64) {
 #[test]
 fn a_large_disk_serves_with_few_descriptors() {
     let gib = std::env::var("HOLDFAST_TEST_DISK_GIB").map_or(64, |gib| gib.parse().expect("a number of at least 64"));
+    if let Some(path) = std::env::var_os("HOLDFAST_TEST_DISK_PATH") {
+        let path = Path::new(&path);
+        assert!(!path.join(files::name(0)).exists(), "the disk holds data");
+        return println!("{} blocks", generate(path, gib));
+    }
     let directory = tempfile::tempdir().expect("a directory for the test");
     std::thread::spawn(move || measure(directory.path(), gib)).join().expect("no panic");
 }
