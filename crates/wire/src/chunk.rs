@@ -389,3 +389,11 @@ pub enum Refusal {
     #[error("the source of the copy cannot be read")]
     SourceUnread,
 }
+
+impl Refusal {
+    /// The answer to [`ChunkOp::DeleteVolume`] when the group has removed some chunks and has more. The leader knows it by
+    /// its text, which must not change. Leaders before 0.4.0 take it for a failure, and also repeat the request.
+    pub fn unfinished() -> Self {
+        Self::NotServing { reason: "the deleted volume has more chunks".into() }
+    }
+}

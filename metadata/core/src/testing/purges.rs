@@ -93,6 +93,15 @@ fn a_trim_overtakes_a_backlog_of_purges() {
 
 #[test]
 fn a_trim_that_meets_a_damaged_block_does_not_hold_up_its_group() {
+    a_refused_job_rests_alone(Refusal::BadBlock);
+}
+
+#[test]
+fn an_unfinished_job_does_not_hold_up_its_group() {
+    a_refused_job_rests_alone(Refusal::unfinished());
+}
+
+fn a_refused_job_rests_alone(refusal: Refusal) {
     let (mut world, session, inodes, first) = busy_group(3);
     for (inode, size) in [(inodes[1], 4), (inodes[2], 5)] {
         let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
@@ -100,7 +109,7 @@ fn a_trim_that_meets_a_damaged_block_does_not_hold_up_its_group() {
     }
     succeed(&mut world, &first);
     let damaged = sent(&mut world).remove(0);
-    let result = Ok(ChunkAnswer::Refused(Refusal::BadBlock));
+    let result = Ok(ChunkAnswer::Refused(refusal));
     world.step(1, Input::ChunkDone { job: damaged.sequence.0, result });
     let other = sent(&mut world);
     assert!(matches!(other[..], [ChunkRequest { op: ChunkOp::Cut { length: 5, .. }, .. }]), "{other:?}");

@@ -383,10 +383,11 @@ impl Cleaner {
             Ok(ChunkAnswer::End { end }) => Some(end),
             _ => None,
         };
-        let meets_damage = matches!(result, Ok(ChunkAnswer::Refused(Refusal::BadBlock)));
-        let Some(answered) = self.dispatcher.on_answer(cx.ticks, job, end.is_none() && !meets_damage) else { return };
+        let concerns_job = |refusal: &Refusal| *refusal == Refusal::BadBlock || *refusal == Refusal::unfinished();
+        let rests_alone = matches!(&result, Ok(ChunkAnswer::Refused(refusal)) if concerns_job(refusal));
+        let Some(answered) = self.dispatcher.on_answer(cx.ticks, job, end.is_none() && !rests_alone) else { return };
         let Answered { target, group, ends_batch, is_back } = answered;
-        if meets_damage {
+        if rests_alone {
             self.dispatcher.defer(cx.ticks, target, group);
         }
         self.look |= ends_batch;

@@ -394,6 +394,9 @@ impl RequestQueue {
         {
             return only(Change::MarkLost { chunk, marks: Marks::NONE });
         }
+        if let (&Change::DeleteVolume { volume }, None) = (&*change, &family) {
+            return self.versions.delete_volume(pipeline, base, ctx, volume, planning);
+        }
         let Some((keys, readers)) = family else { return only(change.clone()) };
         // Otherwise it goes to the volume's newest layer, its `head`, and may need a new version of the chunk first.
         let requester = asker.requester;

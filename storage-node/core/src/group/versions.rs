@@ -6,13 +6,15 @@
 //! * An operation *reshapes* a chunk if it may create or delete a version. A chunk is planned only from a listing that
 //!   no such operation overlapped, so every decision rests on committed versions.
 //! * After a volume's first write to a chunk, its later ones need no listing.
+//! * A deleted volume loses one page for each request, so that no operation's cost grows with its data.
 
 use crate::group::base::{Base, Tag};
 use crate::group::pipeline::Pipeline;
 use crate::local::{Change, KeyRange, LocalCommand, Version};
 use crate::node_state::Ctx;
 use crate::plan;
-use holdfast_types::{ChunkKey, SnapshotNumber as Layer};
+use holdfast_types::{ChunkKey, SnapshotNumber as Layer, VolumeId};
+use holdfast_wire::chunk::Refusal;
 use holdfast_wire::family::Readers;
 use std::collections::BTreeMap;
 
@@ -155,6 +157,46 @@ impl Versions {
         Some(Step { leading, last, reshapes: true })
     }
 
+    /// Advances a volume's deletion. Returns `None` while it waits for the disk or for commits.
+    ///
+    /// If more than a page is left, the request is refused once that page is gone, and the leader repeats it. The leader
+    /// sends a group one request at a time, so truncations would wait for a request that went on to the end.
+    pub(crate) fn delete_volume(
+        &mut self,
+        pipeline: &Pipeline,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
+        volume: VolumeId,
+        planning: &mut Planning,
+    ) -> Result<Option<Step>, Refusal> {
+        let range = KeyRange::volume(volume);
+        let rest = Step { leading: Vec::new(), last: Some(Change::DeleteVolume { volume }), reshapes: true };
+        let Some(limit) = ctx.config.limits.deleted_chunks else { return Ok(Some(rest)) };
+        match &planning.stage {
+            Stage::Due if pipeline.reshaped_keys().any(|keys| keys.overlaps(&range)) => Ok(None),
+            Stage::Due if planning.cursor.is_some() => Err(Refusal::unfinished()),
+            Stage::Due => {
+                let command = LocalCommand::Versions { group: base.group, range, limit, measures: false };
+                base.local(ctx, command, self.begin_listing(planning));
+                Ok(None)
+            }
+            Stage::Listing(_) => Ok(None),
+            Stage::Listed(listed, through) => {
+                let Some(after) = range.after(*through) else { return Ok(Some(rest)) };
+                let leading = listed.iter().map(|version| Change::DeleteChunk { chunk: version.chunk }).collect();
+                *planning = Planning { cursor: Some(after.first), ..Planning::default() };
+                Ok(Some(Step { leading, last: None, reshapes: true }))
+            }
+        }
+    }
+
+    /// Makes a request wait for a new listing, and returns that listing's tag.
+    fn begin_listing(&mut self, planning: &mut Planning) -> Tag {
+        self.listings += 1;
+        planning.stage = Stage::Listing(self.listings);
+        Tag::Versions(self.listings)
+    }
+
     /// Starts a listing, unless its first chunk is being reshaped.
     fn list(
         &mut self,
@@ -169,11 +211,9 @@ impl Versions {
         if disturbed.iter().any(|keys| keys.contains(range.first)) {
             return;
         }
-        self.listings += 1;
-        planning.stage = Stage::Listing(self.listings);
         planning.disturbed = disturbed;
         let command = LocalCommand::Versions { group: base.group, range, limit: LISTED_MAX, measures: false };
-        base.local_for(ctx, request, command, Tag::Versions(self.listings));
+        base.local_for(ctx, request, command, self.begin_listing(planning));
     }
 }
 

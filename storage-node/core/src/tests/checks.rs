@@ -233,7 +233,7 @@ fn requests_are_checked_before_they_touch_anything() {
 
 #[test]
 fn the_services_own_session_may_delete_volumes() {
-    let mut core = serving(Limits::default());
+    let mut core = serving(Limits { deleted_chunks: None, ..Limits::default() });
     let mut asked = request(ChunkOp::DeleteVolume { volume: VOLUME });
     asked.session = SessionId::SERVICE;
     let effects = ask(&mut core, 1, asked, Bytes::new());

@@ -6,7 +6,9 @@ use super::rig::{CHUNK, Rig, SECOND_DISK, SESSION, member, view};
 use super::world::{World, at};
 use crate::local::{Change, GroupState, LocalCommand};
 use crate::node::StorageCore;
-use holdfast_types::{ChunkKey, DiskId, GroupId, GroupRange, InjectedBugs, MemberId, NodeId, SessionId, SetId};
+use holdfast_types::{
+    ChunkIndex, ChunkKey, DiskId, GroupId, GroupRange, InjectedBugs, MemberId, NodeId, SessionId, SetId, VolumeId,
+};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::group::GroupBody;
 use holdfast_wire::level::Level;
@@ -149,6 +151,30 @@ fn a_vacant_group_with_fewer_homes_than_a_majority_removes_a_volumes_chunks_but_
         let answer = rig.answers.get(&id);
         assert_eq!(matches!(answer, Some(ChunkAnswer::Done { .. })), is_removed, "{answer:?}");
     }
+}
+
+#[test]
+fn a_deleted_volume_loses_one_page_of_chunks_for_each_request() {
+    let mut rig = Rig::new(view(2, &[1], &[]));
+    rig.map.min_in_sync = 1;
+    rig.publish();
+    rig.sync();
+    let neighbour = ChunkKey { volume: VolumeId(CHUNK.volume.0 + 1), ..CHUNK };
+    let chunks = (0..40).map(|index| ChunkKey { index: ChunkIndex(index), ..CHUNK }).chain([neighbour]);
+    rig.store.groups.entry(G).or_default().chunks.extend(chunks.map(|chunk| (chunk, vec![7])));
+    for (sequence, left) in [(1, 24), (2, 8), (3, 0)] {
+        let op = ChunkOp::DeleteVolume { volume: CHUNK.volume };
+        let id = rig.ask(ChunkRequest { session: SessionId::SERVICE, ..rig.request(sequence, op) });
+        rig.finish(|command| matches!(command, LocalCommand::Versions { .. }));
+        assert!(!rig.answers.contains_key(&id), "the leader would ask again before the disk is done");
+        rig.sync();
+        assert_eq!(rig.store.chunks(G).len(), left + 1);
+        match &rig.answers[&id] {
+            ChunkAnswer::Done { .. } => assert_eq!(left, 0),
+            other => assert!(left > 0 && *other == ChunkAnswer::Refused(Refusal::unfinished()), "{other:?}"),
+        }
+    }
+    assert!(rig.store.groups[&G].chunks.contains_key(&neighbour));
 }
 
 #[test]

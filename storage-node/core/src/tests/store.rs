@@ -3,7 +3,7 @@
 use crate::blocks::ZERO_SUM;
 use crate::local::{
     BlockSet, Change, Checked, ChunkSummary, ChunkSums, Contenders, Cover, GroupState, KeyRange, LocalCommand,
-    LocalError, LocalOp, LocalOutcome, Ticket,
+    LocalError, LocalOp, LocalOutcome, Ticket, Version,
 };
 use bytes::Bytes;
 use holdfast_types::checksum::{crc32, piece_sums};
@@ -336,6 +336,19 @@ impl FakeStore {
                 let chunks = keys.into_iter().map(summary).take(*limit as usize).collect();
                 LocalOutcome::Chunks { chunks }
             }
+            LocalCommand::Versions { group, range, limit, .. } => {
+                let version = |(chunk, content): (&ChunkKey, &Vec<u8>)| Version {
+                    chunk: *chunk,
+                    length: content.len() as u32,
+                    has_contenders: false,
+                    reserved_end: 0,
+                    unshared_blocks: 0,
+                };
+                let mut held = stored(group).chunks.range(range.first..=range.last).map(version);
+                let versions: Vec<Version> = held.by_ref().take(*limit as usize).collect();
+                let through = held.next().and(versions.last()).map_or(range.last, |last| last.chunk);
+                LocalOutcome::Versions { versions, through }
+            }
             LocalCommand::BlockSums { group, chunk } => {
                 let content = self.content(*group, *chunk);
                 let contenders = self.contenders(*group, *chunk);
@@ -358,7 +371,6 @@ impl FakeStore {
             }
             LocalCommand::End { .. }
             | LocalCommand::Through { .. }
-            | LocalCommand::Versions { .. }
             | LocalCommand::Stored { .. }
             | LocalCommand::Composition { .. } => unreachable!("not requested"),
             LocalCommand::Cover { group, chunk, blocks } => {

@@ -5,6 +5,7 @@
 //!   batch, and its own requests may arrive and be answered in any order.
 //! * If any request of a batch fails, the group rests. It then gets single requests until one succeeds.
 //! * A trim that meets a damaged block rests alone. It may wait minutes for an absent replica, and its group goes on.
+//!   So does a volume's deletion between two of its steps.
 //! * A sequence is the term and a 32-bit count. A leader that has used up the count sends nothing more.
 
 use super::jobs::{JOB_WEIGHT_MAX, Job, Target, nothing_of};
@@ -49,7 +50,7 @@ pub(super) struct Dispatcher {
     /// By sequence.
     requests: BTreeMap<u64, (Target, GroupId)>,
     rest_until: BTreeMap<GroupId, u64>,
-    /// The jobs that have met a damaged block, and the tick of their next attempt.
+    /// The jobs that rest alone, and the tick of their next attempt.
     deferred: BTreeMap<(Target, GroupId), u64>,
     /// The requests of this term.
     count: u32,
@@ -208,7 +209,7 @@ impl Dispatcher {
         Some(Answered { target, group, ends_batch, is_back })
     }
 
-    /// Lets a group's other jobs go before one that has met a damaged block at tick `now`.
+    /// Lets a group's other jobs go before one that has met a damaged block, or ended a step, at tick `now`.
     pub(super) fn defer(&mut self, now: u64, target: Target, group: GroupId) {
         self.deferred.insert((target, group), now + RETRY_TICKS);
     }
