@@ -353,6 +353,19 @@ def uninstall(cluster: Cluster) -> None:
         until(f"the processes on {node} to end", lambda node=node: "holdfast" not in cluster.on(node, "ps", "-eo", "comm"))
 
 
+def reinstall(cluster: Cluster) -> None:
+    """After `uninstall`, starts afresh on the same nodes. A kubelet refuses a plugin whose topology label has changed."""
+    labels = [label for node in NODES for label in cluster.get("node", node)["metadata"]["labels"] if "holdfast" in label]
+    check(not labels, f"the uninstall has left node labels: {labels}")
+    cluster.kubectl("delete", "pvc", "data-db-0")
+    cluster.kubectl("delete", "pvc,secrets", "--all", "--namespace=holdfast")
+    install(cluster)
+    for node in NODES:
+        drivers = [driver["name"] for driver in cluster.get("csinode", node)["spec"]["drivers"] or []]
+        check("csi.holdfast.io" in drivers, f"the plugin has not registered on {node}")
+    restart_database(cluster)
+
+
 def check_permissions(cluster: Cluster) -> None:
     requests = [one for one in cluster.requests() if one["user"]["username"].startswith("system:serviceaccount:")]
     denied = {f"{one['user']['username']} {one['verb']} {one['requestURI']}" for one in requests if one["responseStatus"]["code"] == 403}
@@ -377,6 +390,7 @@ def main() -> int:
         "power": power,
         "rbac": check_permissions,
         "uninstall": uninstall,
+        "reinstall": reinstall,
     }
 
     def absolute(path: str) -> Path:

@@ -14,7 +14,7 @@ use holdfast_tests::mount::Mount;
 use holdfast_tests::process::Process;
 use holdfast_tests::{Janitor, Up, can_mount, skip, until};
 
-use crate::old_kernel::run_guest;
+use crate::old_kernel::{LINUX_6_1, run_guest};
 
 const LIMIT: Duration = Duration::from_secs(60);
 /// The page's mount point.
@@ -176,5 +176,12 @@ fn the_kernels_nfs_server_exports_a_mount() {
         ("export.sh", block("exportfs")),
         ("client.sh", block("-t nfs4")),
     ];
-    run_guest("gateways::the_kernels_nfs_server_exports_a_mount", "nfs_guest.py", &programs, modules, &files);
+    run_guest(
+        "gateways::the_kernels_nfs_server_exports_a_mount",
+        LINUX_6_1,
+        "nfs_guest.py",
+        &programs,
+        modules,
+        &files,
+    );
 }

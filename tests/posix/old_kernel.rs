@@ -1,5 +1,5 @@
 //! The checks of `permissions.py` and `two_hosts.py`, and some programs of `tests/oracle`, on Debian 12's Linux 6.1,
-//! which cannot map a file that is open for direct I/O.
+//! which cannot map a file that is open for direct I/O, and on Debian 11's Linux 5.10.
 
 use std::process::Command;
 use std::time::Duration;
@@ -9,18 +9,22 @@ use holdfast_tests::report::long;
 use holdfast_tests::{can_mount, note, skip};
 
 const LIMIT: Duration = Duration::from_secs(3600);
+/// The variables that name the unpacked kernel packages.
+pub const LINUX_6_1: &str = "HOLDFAST_TEST_KERNEL";
+const LINUX_5_10: &str = "HOLDFAST_TEST_OLDEST_KERNEL";
 
 /// Runs a script of this directory under qemu, as the test `name`. The guest gets these programs, loads these modules
 /// in their order, and has these files in its root directory.
-pub fn run_guest(name: &str, script: &str, programs: &[&str], modules: &str, files: &[(&str, String)]) {
+pub fn run_guest(name: &str, kernel: &str, script: &str, programs: &[&str], modules: &str, files: &[(&str, String)]) {
     if !long() {
         return skip(name, "takes minutes; HOLDFAST_TEST_LONG=1 runs it");
     }
     if !can_mount(name, &[&["qemu-system-x86_64", "busybox", "mkfs.ext4", "python3"], programs].concat()) {
         return;
     }
-    let kernel = std::env::var_os("HOLDFAST_TEST_KERNEL")
-        .expect("HOLDFAST_TEST_KERNEL names an unpacked kernel package; `cargo xtask posix --long` downloads one");
+    let kernel = std::env::var_os(kernel).unwrap_or_else(|| {
+        panic!("{kernel} names an unpacked kernel package; `cargo xtask posix --long` downloads one")
+    });
     let folder = tempfile::tempdir().expect("a folder");
     let root = folder.path().join("root");
     std::fs::create_dir(&root).expect("made");
@@ -36,5 +40,10 @@ pub fn run_guest(name: &str, script: &str, programs: &[&str], modules: &str, fil
 
 #[test]
 fn the_basic_cases_pass_on_an_old_kernel() {
-    run_guest("old_kernel::the_basic_cases_pass_on_an_old_kernel", "old_kernel_guest.py", &[], "", &[]);
+    run_guest("old_kernel::the_basic_cases_pass_on_an_old_kernel", LINUX_6_1, "old_kernel_guest.py", &[], "", &[]);
+}
+
+#[test]
+fn the_basic_cases_pass_on_linux_5_10() {
+    run_guest("old_kernel::the_basic_cases_pass_on_linux_5_10", LINUX_5_10, "old_kernel_guest.py", &[], "", &[]);
 }

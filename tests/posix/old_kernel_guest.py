@@ -26,7 +26,8 @@ def main(top):
     failed += permissions.check_all(first)
     tester = [sys.executable, "/oracle", "--binary=/bin/holdfast", "--seed=1", "--programs=12", "--shrink-seconds=0"]
     # The guest has no modules for links, and a cut does not depend on the kernel.
-    tester.append("--without=cuts")
+    # Two more features need `O_TMPFILE` and `FALLOC_FL_ZERO_RANGE`.
+    tester.append("--without=cuts" if permissions.HAS_TMPFILE else "--without=cuts,descriptors,sizes")
     failed += subprocess.run([*tester, "--verbose", "--keep-going", f"--out={top}/findings"], check=False).returncode != 0
     print(f"Linux {os.uname().release}: {failed} checks failed")
 

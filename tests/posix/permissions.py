@@ -22,6 +22,9 @@ CAPABILITY = "security.capability"
 NET_BIND_SERVICE = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
 # Longer than a tick of the clock by which the kernel stamps files.
 TICK = 0.02
+# What FUSE lacks in older kernels. docs/posix.md lists it.
+LINUX = tuple(int(part) for part in os.uname().release.replace("-", ".").split(".")[:2])
+HAS_TMPFILE, HAS_ZERO_RANGE, REPORTS_UNPRIVILEGED_WRITES = LINUX >= (6, 1), LINUX >= (5, 14), LINUX >= (5, 11)
 
 
 def fallocate(fd, mode, offset, length):
@@ -61,7 +64,7 @@ def through(flags, action):
 
 def copied(copy):
     def change(fd):
-        source = os.open(".", os.O_TMPFILE | os.O_RDWR, 0o600)
+        source = os.open(".", os.O_TMPFILE | os.O_RDWR, 0o600) if HAS_TMPFILE else tempfile.mkstemp(dir=".")[0]
         os.pwrite(source, b"new", 0)
         assert copy(source, fd) == 3
         os.close(source)
@@ -88,6 +91,8 @@ CHANGES = {
     "zero": through(os.O_WRONLY, lambda fd: fallocate(fd, ZERO_RANGE, 0, 2)),
     "punch": through(os.O_WRONLY, lambda fd: fallocate(fd, PUNCH_HOLE | KEEP_SIZE, 0, 2)),
 }
+if not HAS_ZERO_RANGE:
+    del CHANGES["zero"]
 
 
 def a_change_takes_capabilities():
@@ -124,7 +129,13 @@ def a_change_from_outside_the_group_takes_set_group_id():
             os.chown(name, USER if how == "chown" else 1, GROUP)
             os.chmod(name, 0o2666)
             as_user(uid, groups, partial(change, name))
-            assert os.stat(name).st_mode & 0o7777 == left, name
+            mode = os.stat(name).st_mode & 0o7777
+            if who == "outsider" and mode == 0o2666 and not REPORTS_UNPRIVILEGED_WRITES:
+                print(f"an outsider's {how} keeps the set-group-id bit")
+                continue
+            assert mode == left, name
+    if not REPORTS_UNPRIVILEGED_WRITES:
+        return
     as_user(USER, [], lambda: CHANGES["append"]("append-member"))
     assert os.stat("append-member").st_mode & 0o7777 == 0o666, "after a member's write"
 
@@ -190,6 +201,8 @@ def a_listing_ends_while_its_files_are_renamed():
 def zeroing_costs_what_the_range_holds():
     # ZERO_RANGE allocates its range on ext4, so it must stay small.
     for mode, size in ((PUNCH_HOLE | KEEP_SIZE, 1 << 42), (ZERO_RANGE, 1 << 27)):
+        if mode == ZERO_RANGE and not HAS_ZERO_RANGE:
+            continue
         marks, unsynced = [0, size // 5, size // 2, size - 4], size // 8
         fd = os.open(f"image-{mode}", os.O_CREAT | os.O_RDWR)
         for at in marks:

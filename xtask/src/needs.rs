@@ -241,10 +241,27 @@ pub fn old_kernel(target: &Path) -> Result<PathBuf> {
     const UNPACK: &str = r"package=$(apt-cache search --names-only '^linux-image-6\.1\.0-[0-9]+-cloud-amd64$' | sort -V | tail -n 1)
         rm -f ./*.deb; apt-get download ${package%% *}; dpkg -x ./*.deb partial; mv partial root";
     install(&[("qemu-system-x86_64", "qemu-system-x86"), ("rpc.nfsd", "nfs-kernel-server")])?;
-    let folder = tools(target).join("linux-6.1");
+    unpack_kernel(&tools(target).join("linux-6.1"), UNPACK)
+}
+
+/// Debian 11's Linux 5.10, unpacked in the same way. apt gets package lists of its own, so the host's stay as they are.
+///
+/// # Errors
+/// When apt cannot download it.
+pub fn oldest_kernel(target: &Path) -> Result<PathBuf> {
+    const UNPACK: &str = r#"mkdir -p lists/partial
+        echo 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian bullseye main' >sources.list
+        set -- -o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD"
+        apt-get "$@" -qq update
+        package=$(apt-cache "$@" search --names-only '^linux-image-5\.10\.0-[0-9]+-cloud-amd64$' | sort -V | tail -n 1)
+        rm -f ./*.deb; apt-get "$@" download ${package%% *}; dpkg -x ./*.deb partial; mv partial root"#;
+    unpack_kernel(&tools(target).join("linux-5.10"), UNPACK)
+}
+
+fn unpack_kernel(folder: &Path, script: &str) -> Result<PathBuf> {
     if !folder.join("root").exists() {
-        std::fs::create_dir_all(&folder)?;
-        must(Command::new("sh").args(["-ec", UNPACK]).current_dir(&folder))?;
+        std::fs::create_dir_all(folder)?;
+        must(Command::new("sh").args(["-ec", script]).current_dir(folder))?;
     }
     Ok(folder.join("root"))
 }

@@ -151,6 +151,7 @@ impl Run<'_> {
         }
         if tier == Tier::Long && is_chosen("posix") {
             provide("HOLDFAST_TEST_KERNEL", needs::old_kernel(target));
+            provide("HOLDFAST_TEST_OLDEST_KERNEL", needs::oldest_kernel(target));
         }
         let with_steps = self.chosen.iter().filter(|_| self.filter.is_none());
         let steps = with_steps.map(|suite| Ok((suite.name, (suite.steps)(&self.context)?))).collect::<Result<_>>()?;

@@ -221,7 +221,10 @@ fn kubernetes(context: &Context<'_>) -> Result<Vec<Step>> {
     Ok(vec![
         cargo("the packages", "xtask package"),
         Step::exits("four nodes", &command),
-        Step::exits("an upgrade of the chart", &[&command[..], &["--steps=upgrade,rotate,rbac"]].concat()),
+        Step::exits(
+            "an upgrade of the chart",
+            &[&command[..], &["--steps=upgrade,rotate,uninstall,reinstall,rbac"]].concat(),
+        ),
     ])
 }
 
