@@ -22,9 +22,6 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     if role.is_some() {
         raise_descriptor_limit();
     }
-    if role == Some("mount") {
-        holdfast_client::shift_beats();
-    }
     #[cfg(feature = "faults")]
     if let Some(plan) = FAULT_PLAN.get() {
         holdfast_faults::follow(plan.clone())?;
@@ -33,6 +30,9 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     if let Some(most) = workers_max(role, cores).filter(|_| std::env::var_os("TOKIO_WORKER_THREADS").is_none()) {
         builder.worker_threads(cores.min(most));
+    }
+    if role == Some("mount") {
+        holdfast_client::shift_beats();
     }
     let runtime = builder.enable_all().build()?;
     if role.is_some() {

@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 /// Setting this extended attribute on any file syncs the whole mount. It also works where the kernel sends no `SYNCFS`.
@@ -30,6 +30,7 @@ const UNMOUNT_FOLLOWS: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
     state: Mutex<State>,
+    sync_arrived: Notify,
     destroyed: watch::Sender<bool>,
     /// The process that only makes the kernel write back its pages (see `syncfs`), or 0.
     writeback_helper: AtomicU32,
@@ -80,6 +81,10 @@ impl Barriers {
     pub async fn watch(self: Arc<Self>, is_over: impl Fn() -> bool, is_detached: impl Fn() -> bool) {
         let mut detached_since = None;
         loop {
+            if self.state.lock().syncs.is_empty() {
+                detached_since = None;
+                self.sync_arrived.notified().await;
+            }
             tokio::time::sleep_until(holdfast_client::next_beat(CHECK_INTERVAL)).await;
             let waits = !self.state.lock().syncs.is_empty();
             detached_since = (waits && is_detached()).then(|| detached_since.unwrap_or_else(Instant::now));
@@ -118,6 +123,7 @@ impl<S: Service> Guarded<S> {
             return reply.done();
         }
         self.barriers.state.lock().syncs.insert(unique, reply);
+        self.barriers.sync_arrived.notify_one();
         let request = Request { operation: Operation::SyncAll, ..request };
         self.inner.serve(request, Reply::new(unique, pid, self.barriers.clone()));
     }

@@ -322,12 +322,15 @@ impl Signals {
     ) -> std::io::Result<(ExitStatus, bool)> {
         let begun = Instant::now();
         let mut upgraded = false;
-        let mut look = tokio::time::interval(LOOK);
+        let look = holdfast_client::Timer::new()?;
+        look.set(begun + LOOK);
         let mut ended = false;
         loop {
             let told = tokio::select! {
                 status = worker.wait() => return Ok((status?, upgraded)),
-                _ = look.tick() => {
+                fired = look.fired() => {
+                    fired?;
+                    look.set(Instant::now() + LOOK);
                     // One of its threads may be blocked in the kernel on a FUSE request, which only the next worker can
                     // answer.
                     let before = std::mem::replace(&mut ended, worker.id().is_some_and(has_ended));

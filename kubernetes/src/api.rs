@@ -2,11 +2,15 @@
 
 use holdfast_telemetry::http::ListenError;
 use holdfast_volume::VolumeError;
-use kube::Client;
+use kube::{Client, Config};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// How long one request may take. Short, so that a connection to a dead API server is given up within a failover.
 const TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The API server's host. Pods usually get an address, but a kubeconfig file and some providers give a name.
+static HOST: OnceLock<String> = OnceLock::new();
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -52,11 +56,28 @@ impl Error {
 
 /// Connects with the kubeconfig file if there is one, and otherwise with the pod's service account.
 pub(crate) async fn connect() -> Result<Client, Error> {
-    Client::try_default().await.map_err(|error| Error::NoCluster(Box::new(error)))
+    let no_cluster = |error| Error::NoCluster(Box::new(error));
+    let config = Config::infer().await.map_err(kube::Error::InferConfig).map_err(no_cluster)?;
+    if let Some(host) = config.cluster_url.host() {
+        HOST.get_or_init(|| host.trim_matches(['[', ']']).to_owned());
+    }
+    Client::try_from(config).map_err(no_cluster)
 }
 
 /// Awaits a request. `what` completes the sentence "cannot ...".
 pub(crate) async fn call<T>(what: &'static str, request: impl Future<Output = kube::Result<T>>) -> Result<T, Error> {
-    let answer = tokio::time::timeout(TIMEOUT, Box::pin(request)).await.map_err(|_| Error::Timeout(what))?;
-    answer.map_err(|error| Error::Api { what, source: Box::new(error) })
+    tokio::select! {
+        biased;
+        answer = Box::pin(request) => answer.map_err(|error| Error::Api { what, source: Box::new(error) }),
+        () = until_overdue() => Err(Error::Timeout(what)),
+    }
+}
+
+/// Waits for [`TIMEOUT`], and then for as long as a lookup of the API server takes. Each new connection begins with
+/// one, and while the first name server is down, that alone takes 5 s.
+async fn until_overdue() {
+    tokio::time::sleep(TIMEOUT).await;
+    if let Some(host) = HOST.get() {
+        let _ = tokio::time::timeout(holdfast_rpc::LOOKUP_MAX, tokio::net::lookup_host((host.as_str(), 0))).await;
+    }
 }

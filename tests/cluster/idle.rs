@@ -1,7 +1,7 @@
 //! An idle cluster sleeps, and an idle mount returns its memory.
 
 use crate::memory::{MIB, status};
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use holdfast_tests::{Cluster, Options, can_mount, note, until};
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -13,6 +13,10 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Per second, for six servers and a mount. Only the long run checks it: on an overloaded machine heartbeats are late,
 /// which rightly keeps the servers awake.
 const WAKE_UPS_MAX: u64 = 550;
+/// Per second, for the three processes of a mount. It leaves room for the contended locks of an overloaded machine.
+const MOUNT_WAKE_UPS_MAX: f64 = 8.0;
+/// Covers two rounds of a mount's slowest periodic task.
+const MOUNT_WINDOW: Duration = Duration::from_secs(8);
 
 /// The voluntary context switches of a process's current threads.
 fn wake_ups(pid: i32) -> u64 {
@@ -30,6 +34,28 @@ fn wake_ups_per_second(pids: &[i32]) -> Vec<u64> {
     let rate =
         |(pid, before): (&i32, u64)| wake_ups(*pid).saturating_sub(before) * 1000 / begun.elapsed().as_millis() as u64;
     pids.iter().zip(before).map(rate).collect()
+}
+
+#[test]
+fn an_idle_mount_seldom_wakes() {
+    if !can_mount("idle::an_idle_mount_seldom_wakes", &[]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, groups: Some(16), ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("healthy");
+    let mount = cluster.mount().expect("mounted");
+    let family = cluster.mounted(mount).process().family().expect("runs");
+    let count = || family.iter().copied().map(wake_ups).sum::<u64>();
+    let sleeps = || {
+        let (begun, before) = (Instant::now(), count());
+        std::thread::sleep(MOUNT_WINDOW);
+        let rate = count().checked_sub(before).context("a thread has ended")? as f64 / begun.elapsed().as_secs_f64();
+        ensure!(rate < MOUNT_WAKE_UPS_MAX, "{rate:.1} wake-ups per second");
+        Ok(rate)
+    };
+    let rate = until("the mount to sleep", LIMIT / 2, sleeps).expect("asleep");
+    note(&format!("an idle mount wakes {rate:.1} times a second"));
+    cluster.mounted(mount).unmount().expect("unmounts");
 }
 
 #[test]

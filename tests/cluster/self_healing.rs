@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::cluster::free_address;
-use holdfast_tests::command::{quote, shell};
+use holdfast_tests::command::{holdfast, quote, repository, shell};
 use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Options, Up, can_mount, until};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
@@ -195,6 +195,17 @@ fn a_new_mount_reaches_a_leader_and_a_storage_node_whose_names_are_gone() {
     });
     finish(begin(&mount(&mut cluster), write_files));
     cluster.wait_healthy(LIMIT).expect("the admin command reaches them too");
+}
+
+#[test]
+fn a_join_and_the_failover_controller_outlast_a_dead_name_server() {
+    if !can_mount("a_join_and_the_failover_controller_outlast_a_dead_name_server", &["ip", "python3"]) {
+        return;
+    }
+    let folder = tempfile::tempdir().expect("a folder");
+    let words = [repository().join("tests/cluster/name_servers.py"), holdfast().expect("built"), folder.path().into()];
+    let line = format!("unshare --net --mount-proc --pid --kill-child python3 {}", words.map(quote).join(" "));
+    shell(&line, 2 * LIMIT).expect("both connect");
 }
 
 #[test]

@@ -242,6 +242,7 @@ async fn live(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
 /// The volumes of a cluster that the command can do without, such as one that is lost.
 async fn live_if_known(cluster: Option<(&ClusterFile, &Cluster)>) -> Live {
     let Some((file, cluster)) = cluster else { return Live::new() };
+    cluster.until_looked_up().await;
     tokio::time::timeout(NAMES_TIMEOUT, live(file, cluster)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 

@@ -34,7 +34,7 @@ pub use holdfast_client_core::{
     Notice, OpenMode, PageLease, Privileges, Reopened, Reply, Seek, ZeroMode, recovery_journal,
 };
 pub use holdfast_config::{Size, Span, nearest, port};
-pub use holdfast_rpc::{next_beat, shift_beats};
+pub use holdfast_rpc::{Timer, next_beat, shift_beats};
 pub use metrics::Metrics;
 pub use mount::{Client, Notices, Pending};
 pub use moves::Moves;

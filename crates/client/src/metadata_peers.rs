@@ -13,17 +13,22 @@ use tokio::runtime::Handle;
 /// Maximum pause before redialling a metadata server. It is short because a request must wait for it to end before the
 /// core tries another server. The core decides how often to retry.
 const REDIAL_PAUSE: Duration = Duration::from_millis(50);
+/// A mount always has a call at its leaders. It closes its other connections after this long, since their heartbeats
+/// would wake it. That outlasts the pauses of a search for the leader, but not those of the polls for certificates,
+/// which use every open connection.
+pub(crate) const FOLLOWER_UNUSED_MAX: Duration = Duration::from_millis(1500);
 
 /// The servers of the cluster file, and those that maps and referrals have named since.
 pub(crate) struct MetadataPeers {
     identity: Identity,
     runtime: Handle,
+    unused_max: Option<Duration>,
     peers: Mutex<BTreeMap<ServerId, Peer>>,
 }
 
 impl MetadataPeers {
-    pub fn new(identity: Identity, runtime: Handle) -> Self {
-        Self { identity, runtime, peers: Mutex::default() }
+    pub fn new(identity: Identity, runtime: Handle, unused_max: Option<Duration>) -> Self {
+        Self { identity, runtime, unused_max, peers: Mutex::default() }
     }
 
     /// Adds a server, unless it is already known.
@@ -34,7 +39,12 @@ impl MetadataPeers {
         }
         let parsed: Address = address.parse().map_err(|e: holdfast_rpc::ConnectError| e.to_string())?;
         let expected = Expect::Exactly(PeerIdentity { role: Role::Metadata, id: server.0 });
-        let options = PeerOptions { local: true, pause_most: REDIAL_PAUSE, ..PeerOptions::default() };
+        let options = PeerOptions {
+            local: true,
+            pause_most: REDIAL_PAUSE,
+            close_unused_after: self.unused_max,
+            ..PeerOptions::quiet()
+        };
         let _guard = self.runtime.enter();
         peers.insert(server, Peer::new(self.identity.clone(), Transport::Quic, vec![parsed], expected, options));
         Ok(())

@@ -623,7 +623,9 @@ async fn tick(shared: std::sync::Weak<Shared>) {
         let Some(strong) = shared.upgrade() else { return };
         let wait = {
             let mut state = strong.lock();
-            let Some(wait) = state.timer.sleep(now()) else {
+            // A sleep does not count time spent suspended, so the task reads the timer at every beat.
+            let until_beat = holdfast_rpc::next_beat(holdfast_rpc::IDLE_BEAT) - tokio::time::Instant::now();
+            let Some(wait) = state.timer.sleep(now(), until_beat) else {
                 strong.step(state, Input::Tick);
                 continue;
             };

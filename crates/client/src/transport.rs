@@ -157,10 +157,11 @@ pub(crate) trait Transport: Send + Sync + 'static {
 }
 
 /// Prepares connections to a cluster, and follows its certificate authority until the transport is dropped. Must be called within a tokio runtime.
+/// A connection to a metadata server is closed once it has been unused for `unused_max`.
 ///
 /// # Errors
 /// A description of the problem with the certificate, key or addresses.
-pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, String> {
+pub(crate) fn connect(cluster: &ClusterFile, unused_max: Option<Duration>) -> Result<Box<dyn Transport>, String> {
     let tls = &cluster.tls;
     let renewal =
         Renewal::of_client(Files::new(&tls.certificate, &tls.key, &tls.authority)).map_err(|e| e.to_string())?;
@@ -173,7 +174,7 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
         ));
     }
     let runtime = Handle::current();
-    let metadata = Arc::new(MetadataPeers::new(identity.clone(), runtime.clone()));
+    let metadata = Arc::new(MetadataPeers::new(identity.clone(), runtime.clone(), unused_max));
     let servers = Arc::clone(&metadata);
     let paths = PathWatch::new(identity.clone(), Box::new(move |report| report_paths(&servers, report)));
     let sockets = Sockets {
@@ -233,7 +234,7 @@ impl Sockets {
             close_unused_after: Some(STORAGE_UNUSED_MAX),
             local: true,
             bytes_max: STORAGE_LANE_BYTES,
-            ..PeerOptions::default()
+            ..PeerOptions::quiet()
         };
         let peer = Peer::new(self.identity.clone(), holdfast_rpc::Transport::Tls, vec![parsed], expected, options);
         storage.insert(node, (address.to_owned(), peer.clone()));

@@ -5,7 +5,7 @@
 
 use crate::message::{Message, Purpose, Trouble};
 use holdfast_client_core::Ticket;
-use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_rpc::{IDLE_BEAT, PeerIdentity, Role};
 use holdfast_types::{GroupId, InodeId, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,8 +22,9 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const OUTAGE: Duration = Duration::from_secs(5);
 /// A failure that has not recurred for this long is over. The core retries more often.
 const STALE: Duration = Duration::from_secs(6);
-/// How often the waits are worked out.
+/// How often the waits are worked out, while there may be any.
 const LOOK: Duration = Duration::from_millis(500);
+const _: () = assert!(IDLE_BEAT.as_millis() <= PATIENCE.as_millis(), "the first wait after a rest is reported on time");
 /// A wait is logged again after the first of these times if its description has changed, and else after the second.
 const REPEAT: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(60);
 
@@ -172,6 +173,11 @@ impl State {
         }
     }
 
+    /// Whether there is nothing that could turn into a wait.
+    fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && self.stalls.is_empty() && self.shards.values().all(|shard| shard.failing.is_none())
+    }
+
     /// The groups that have left a message unanswered for long.
     fn stuck_groups(&self, now: Instant) -> BTreeSet<GroupId> {
         let messages = self.in_flight.values().chain(self.stalls.values().map(|stall| &stall.message));
@@ -258,12 +264,13 @@ pub(crate) async fn report(
     published: watch::Sender<Vec<Wait>>,
 ) {
     let mut logged: Option<(String, Instant)> = None;
+    let mut period = LOOK;
     loop {
-        let fell_asleep = Instant::now();
-        tokio::time::sleep_until(holdfast_rpc::next_beat(LOOK)).await;
+        let due = holdfast_rpc::next_beat(period);
+        tokio::time::sleep_until(due).await;
         let Some(waits) = waits.upgrade() else { return };
         let now = Instant::now();
-        if now - fell_asleep >= PATIENCE {
+        if due.elapsed() + LOOK >= PATIENCE {
             waits.state.lock().woke = Some(now);
         }
         let list = waits.list(now, &missing_nodes);
@@ -283,7 +290,10 @@ pub(crate) async fn report(
             }
             None | Some(_) => {}
         }
-        published.send_replace(list);
+        period = if waits.state.lock().is_idle() { IDLE_BEAT } else { LOOK };
+        if !(list.is_empty() && published.borrow().is_empty()) {
+            published.send_replace(list);
+        }
     }
 }
 

@@ -270,7 +270,7 @@ async fn read_frame<R: AsyncRead + Unpin>(
     let (message, payload) = reader.bodies(&header, progress).await?;
     match header.kind {
         FrameKind::Hello => return Err(Broken::Rule("the peer sent a second hello")),
-        FrameKind::Alive => {}
+        FrameKind::Alive => shared.on_heartbeat(),
         FrameKind::Cancel => shared.cancelled(header.request),
         FrameKind::Response => {
             shared.answered(header.request, Ok(Response { message, payload, delay: Delay::decode(header.trace) }))

@@ -176,7 +176,7 @@ pub(crate) fn transport_config() -> Arc<quinn::TransportConfig> {
         .receive_window((32u32 << 20).into())
         .send_window(32 << 20)
         // Heartbeat frames come sooner, unless flow control holds them back.
-        .keep_alive_interval(Some(Duration::from_secs(2)))
+        .keep_alive_interval(Some(Duration::from_secs(3)))
         .max_idle_timeout(Some(idle));
     Arc::new(config)
 }

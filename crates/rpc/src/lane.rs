@@ -15,6 +15,7 @@
 //! * A peer whose build has no protocol level in common with ours is not dialled again for [`INCOMPATIBLE_PAUSE`].
 //!   Meanwhile calls fail immediately, with an error that names both builds.
 
+use crate::bounds::Bounds;
 use crate::connection::{Connection, Side};
 use crate::dial::{dial, quic_endpoint};
 use crate::error::{ConnectError, RpcError};
@@ -24,9 +25,10 @@ use crate::options::{HELLO_TIMEOUT, PeerOptions};
 use crate::resolver;
 use crate::retry::Backoff;
 use crate::role::Expect;
-use crate::shared::{Bounds, Shared};
+use crate::shared::Shared;
 use crate::stream::{Address, Transport};
 use crate::table::{Completion, Draft, End};
+use crate::timers::next_beat;
 use holdfast_wire::build::Incompatible;
 use parking_lot::Mutex;
 use std::io::ErrorKind;
@@ -141,7 +143,9 @@ impl Lane {
     async fn close_when_unused(&self) {
         let Some(limit) = self.target.options.close_unused_after else { return std::future::pending().await };
         while let Err(left) = self.renew_if_unused(limit) {
-            tokio::time::sleep(left).await;
+            // A connection in use comes here again and again, so it shares the wake-ups of its beats.
+            let beat = self.target.bounds.beat;
+            tokio::time::sleep_until(next_beat(beat) + beat * left.div_duration_f32(beat) as u32).await;
         }
     }
 

@@ -16,6 +16,7 @@
 //! * A connection exists only between builds that have a protocol level in common.
 
 mod admission;
+mod bounds;
 mod buffers;
 mod build;
 pub mod ca;
@@ -71,9 +72,9 @@ pub use kernel::kernel_label;
 pub use options::PeerOptions;
 pub use peer::{Peer, Request};
 pub use probe::{PROBE_PAUSE, Prober};
-pub use resolver::look_up;
+pub use resolver::{LOOKUP_MAX, look_up};
 pub use role::{Expect, PeerIdentity, Role};
 pub use server::{Server, ServerOptions};
 pub use stream::{Address, Transport};
 pub use table::Response;
-pub use timers::{next_beat, shift_beats};
+pub use timers::{IDLE_BEAT, Timer, next_beat, shift_beats};

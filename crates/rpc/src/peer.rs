@@ -1,12 +1,12 @@
 //! The calling side: a [`Peer`] holds a few connections ([`crate::lane`]), opened on demand and reopened when lost.
 
+use crate::bounds::Bounds;
 use crate::error::{CastError, RpcError};
 use crate::handler::Link;
 use crate::identity::Identity;
 use crate::lane::{Lane, Names, Target};
-use crate::options::PeerOptions;
+use crate::options::{PeerOptions, beat_of};
 use crate::role::{Expect, PeerIdentity};
-use crate::shared::Bounds;
 use crate::stream::{Address, Transport};
 use crate::table::{Completion, Draft, Response};
 use bytes::Bytes;
@@ -99,8 +99,12 @@ impl Peer {
             // Many mounts share one certificate, and must not retry in step.
             RandomState::new().hash_one(&name)
         });
-        let bounds =
-            Bounds { bytes_max: options.bytes_max, heartbeat: options.heartbeat, idle_timeout: options.idle_timeout };
+        let bounds = Bounds {
+            bytes_max: options.bytes_max,
+            heartbeat: options.heartbeat,
+            beat: options.beat.unwrap_or(beat_of(options.heartbeat)),
+            idle_timeout: options.idle_timeout,
+        };
         let lanes = options.lanes;
         let dropped_casts = Arc::new(AtomicU64::new(0));
         let name = name.into();
@@ -112,9 +116,7 @@ impl Peer {
     /// Waits up to 15 s for the first lookup of each of the peer's names. A caller that takes a missed deadline for a
     /// stopped server does this first, because a slow name server would use up that deadline.
     pub async fn until_looked_up(&self) {
-        for address in &self.inner.lanes[0].target.addresses {
-            crate::resolver::until_known(address).await;
-        }
+        crate::resolver::look_up(&self.inner.lanes[0].target.addresses).await;
     }
 
     /// Calls and waits for the answer. Dropping the future cancels the call.

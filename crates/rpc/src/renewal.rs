@@ -12,6 +12,7 @@ use crate::error::{ConnectError, IdentityError, RpcError};
 use crate::files::Files;
 use crate::identity::Identity;
 use crate::peer::Peer;
+use crate::timers::{IDLE_BEAT, next_beat};
 use crate::vault::Vault;
 use bytes::Bytes;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
@@ -23,7 +24,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The pause between polls, and so the time that a process may take to notice a rotation.
-const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE: Duration = IDLE_BEAT.saturating_mul(2);
 /// The pause before the first poll, during a rotation, and with short lifetimes.
 const PAUSE_SHORT: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -181,7 +182,8 @@ impl Renewal {
     pub async fn run(mut self, servers: impl Fn() -> Option<Vec<Peer>> + Send) {
         let mut wait = PAUSE_SHORT;
         for turn in 0.. {
-            tokio::time::sleep(wait).await;
+            let due = if wait == PAUSE { next_beat(PAUSE) } else { tokio::time::Instant::now() + wait };
+            tokio::time::sleep_until(due).await;
             let Some(servers) = servers() else { return };
             let outcome = match self.poll(&servers, turn).await {
                 Ok(Some((bulletin, server))) => {

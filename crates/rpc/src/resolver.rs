@@ -16,10 +16,9 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 /// How long glibc takes by default to reach the last of its three name servers, and to wait for that one.
-const LOOKUP_MAX: Duration = Duration::from_secs(15);
+pub const LOOKUP_MAX: Duration = Duration::from_secs(15);
 /// How long a caller waits for a lookup if there is an earlier answer. A working name server needs much less.
 const REFRESH_MAX: Duration = Duration::from_millis(200);
 
@@ -54,12 +53,14 @@ impl Resolver {
         }
     }
 
-    /// Waits only if no lookup of `name` has ended yet.
-    async fn until_known(&self, name: &str) {
-        let is_known = self.hosts.lock().get(name).is_some_and(|host| host.borrow().answer.is_some());
-        if !is_known {
+    /// Looks up, at the same time, those of `names` for which no lookup has ended yet.
+    async fn look_up(&self, names: &[&str]) {
+        let is_known = |name: &str| self.hosts.lock().get(name).is_some_and(|host| host.borrow().answer.is_some());
+        let unknown: Vec<_> = names.iter().filter(|name| !is_known(name)).map(|name| self.refresh(name)).collect();
+        let deadline = tokio::time::Instant::now() + LOOKUP_MAX;
+        for mut host in unknown {
             // The connection attempt reports a failure.
-            let _ = self.find(name).await;
+            let _ = tokio::time::timeout_at(deadline, host.wait_for(|host| host.answer.is_some())).await;
         }
     }
 
@@ -96,19 +97,11 @@ pub(crate) async fn find(address: &Address) -> io::Result<Vec<SocketAddr>> {
     Ok(found)
 }
 
-/// Waits up to 15 s until the name in `address`, if it has one, has been looked up once.
-pub(crate) async fn until_known(address: &Address) {
-    if let Some((name, _port)) = address.name().and_then(|text| text.rsplit_once(':')) {
-        SYSTEM.until_known(name).await;
-    }
-}
-
-/// Waits up to 15 s until each `HOST:PORT` has been looked up once. A caller that judges servers by a short timeout does
-/// this first, so that it does not blame them for a slow name server.
-pub async fn look_up(addresses: Vec<String>) {
-    let valid = addresses.iter().filter_map(|text| text.parse::<Address>().ok());
-    let lookups: JoinSet<_> = valid.map(|address| async move { find(&address).await }).collect();
-    lookups.join_all().await;
+/// Waits up to [`LOOKUP_MAX`] until each name in `addresses` has been looked up once. A caller that judges servers by a
+/// short timeout does this first, so that it does not blame them for a slow name server.
+pub async fn look_up(addresses: &[Address]) {
+    let names: Vec<&str> = addresses.iter().filter_map(|address| Some(address.name()?.rsplit_once(':')?.0)).collect();
+    SYSTEM.look_up(&names).await;
 }
 
 #[cfg(test)]
@@ -117,12 +110,22 @@ mod tests {
     use std::sync::mpsc;
 
     #[tokio::test]
+    async fn several_names_are_looked_up_at_the_same_time() {
+        let both = std::sync::Barrier::new(2);
+        let resolver = Resolver::new(move |_| {
+            both.wait();
+            Ok(Vec::new())
+        });
+        tokio::time::timeout(LOOKUP_MAX / 2, resolver.look_up(&["one", "two"])).await.expect("both have ended");
+    }
+
+    #[tokio::test]
     async fn only_the_first_lookup_is_waited_for() {
         let resolver = Resolver::new(|_| Err(io::ErrorKind::NotFound.into()));
-        resolver.until_known("store").await;
+        resolver.look_up(&["store"]).await;
         let host = resolver.hosts.lock()["store"].subscribe();
         assert!(host.borrow().answer.is_some());
-        resolver.until_known("store").await;
+        resolver.look_up(&["store"]).await;
         assert!(!host.has_changed().expect("open"), "a second lookup has started");
     }
 

@@ -1,15 +1,16 @@
 //! The RPC server: a listening socket, its connections, and graceful shutdown.
 
 use crate::admission::{Admission, Origin, Surge, Verdict};
+use crate::bounds::Bounds;
 use crate::connection::{Connection, Side};
 use crate::error::ConnectError;
 use crate::handler::Handler;
 use crate::identity::Identity;
 use crate::listen::{Accepted, Listeners};
 use crate::local;
-use crate::options::HELLO_TIMEOUT;
+use crate::options::{HELLO_TIMEOUT, SLOW_HEARTBEAT, beat_of};
 use crate::role::Role;
-use crate::shared::{Bounds, Shared};
+use crate::shared::Shared;
 use crate::stream::{Address, Transport};
 use crate::table::End;
 use holdfast_wire::credential::{CONNECTIONS_MAX, Caller, CredentialId};
@@ -32,7 +33,7 @@ pub struct ServerOptions {
     pub bytes_max: u64,
     /// Listen on a Unix socket, too, for callers on this host. Default: false.
     pub local: bool,
-    /// A heartbeat is sent after 1 to 1.5 times this long without a frame. Default: 1 s.
+    /// A heartbeat is sent after this long without a frame, or up to 500 ms later. Default: 1.5 s.
     pub heartbeat: Duration,
     /// A connection is closed after this long without receiving anything. Default: 5 s.
     pub idle_timeout: Duration,
@@ -52,7 +53,7 @@ impl Default for ServerOptions {
         Self {
             bytes_max: 64 << 20,
             local: false,
-            heartbeat: Duration::from_secs(1),
+            heartbeat: SLOW_HEARTBEAT,
             idle_timeout: Duration::from_secs(5),
             hello_timeout: HELLO_TIMEOUT,
             strangers_max: 128,
@@ -296,6 +297,7 @@ impl Host {
         let bounds = Bounds {
             bytes_max: self.options.bytes_max,
             heartbeat: self.options.heartbeat,
+            beat: beat_of(self.options.heartbeat),
             idle_timeout: self.options.idle_timeout,
         };
         let units = Shared::semaphore(&bounds);

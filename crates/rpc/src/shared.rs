@@ -12,6 +12,7 @@
 //! * Bytes are sent in queue order, because only the thread that has the writer takes frames from the queue.
 //! * A sender never waits for the socket. It leaves what the socket does not accept to the connection's task.
 
+use crate::bounds::Bounds;
 use crate::buffers;
 use crate::cork::{self, Flush};
 use crate::directory::Informant;
@@ -19,7 +20,7 @@ use crate::error::{CastError, Refusal, RpcError};
 use crate::identity::Identity;
 use crate::role::PeerIdentity;
 use crate::table::{Completion, DEADLINE_MAX, Draft, End, Phase, Response, Returned, Table, UNIT_BYTES, units};
-use crate::timers::next_beat;
+use crate::timers::{SLOT, next_beat};
 use crate::writer::{Out, Writer};
 use bytes::Bytes;
 use holdfast_types::limits;
@@ -33,18 +34,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-
-/// Bounds of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
-    /// Maximum bytes of our unanswered calls, and of queued one-way messages. Reading pauses at twice this many bytes
-    /// of unanswered incoming requests.
-    pub bytes_max: u64,
-    /// A heartbeat is sent after 1 to 1.5 times this long without a frame.
-    pub heartbeat: Duration,
-    /// The connection is closed after this long without receiving anything.
-    pub idle_timeout: Duration,
-}
 
 /// The most bytes that a sender writes itself. For more, waking the connection's task costs little in comparison, and
 /// lets another core encrypt while the sender goes on.
@@ -263,8 +252,8 @@ impl Shared {
         let mut header = self.header(FrameKind::Request, kind, request);
         header.trace = trace;
         self.put(table, Out { header, deadline: Some(deadline), message, payload });
-        // The timers wake within a heartbeat anyway.
-        if sooner && deadline < Instant::now() + self.bounds.heartbeat {
+        // The timers wake within a beat anyway.
+        if sooner && deadline < Instant::now() + self.bounds.beat + SLOT {
             self.timers.notify_one();
         }
         if waited <= PROMPT {
@@ -313,6 +302,10 @@ impl Shared {
     /// Completes a call with its response. Ignores responses to cancelled or expired calls.
     pub fn answered(&self, request: u64, result: Result<Response, Refusal>) {
         let Some(call) = self.table.lock().remove(request) else { return };
+        // A server answers a long poll just before its deadline, for which the timers would wake in vain.
+        if call.waited > PROMPT && call.deadline < Instant::now() + PROMPT / 2 {
+            self.timers.notify_one();
+        }
         call.complete(result.map_err(|refusal| RpcError::Refused { peer: self.name(), refusal }));
     }
 
@@ -557,10 +550,14 @@ impl Shared {
                 call.complete(Err(error));
             }
             buffers::POOL.release_idle(now);
-            if let Some(reason) = self.check_silence() {
-                return reason;
+            let mut next = next.unwrap_or(now + DEADLINE_MAX).min(next_beat(self.bounds.beat).into_std());
+            if matches!(self.table.lock().phase, Phase::Up) && !self.paused.load(Ordering::SeqCst) {
+                let Some(left) = self.bounds.idle_timeout.checked_sub(self.silent_for()) else {
+                    return format!("silent for {:?}", self.bounds.idle_timeout).into();
+                };
+                next = next.min(now + left);
             }
-            let next = next.unwrap_or(now + DEADLINE_MAX).min(next_beat(self.bounds.heartbeat / 2).into_std());
+            self.send_heartbeat(self.bounds.heartbeat);
             tokio::select! {
                 () = tokio::time::sleep_until(next.into()) => {}
                 () = self.timers.notified() => {}
@@ -568,22 +565,20 @@ impl Shared {
         }
     }
 
-    fn check_silence(&self) -> Option<Arc<str>> {
-        let mut table = self.table.lock();
-        if !matches!(table.phase, Phase::Up) {
-            return None;
-        }
-        if self.silent_for() > self.bounds.idle_timeout && !self.paused.load(Ordering::SeqCst) {
-            return Some(format!("silent for {:?}", self.bounds.idle_timeout).into());
-        }
-        // Queued frames make a heartbeat unnecessary, and a stuck writer could not send it anyway.
+    /// Answers the peer's heartbeat if ours is due soon, because this process is awake now. The peer has just written,
+    /// so it does not answer in turn.
+    pub fn on_heartbeat(&self) {
+        self.send_heartbeat(self.bounds.heartbeat / 2);
+    }
+
+    /// Sends a heartbeat if nothing was written for this long.
+    fn send_heartbeat(&self, unused_min: Duration) {
+        let table = self.table.lock();
         let unused_for = Duration::from_millis(self.now_ms().saturating_sub(self.write_ms.load(Ordering::Relaxed)));
-        if unused_for >= self.bounds.heartbeat && table.queue.is_empty() {
-            table.push(Out::bare(self.header(FrameKind::Alive, 0, 0)));
-            drop(table);
-            self.work.notify_one();
+        // Queued frames make a heartbeat unnecessary, and a stuck writer could not send it anyway.
+        if matches!(table.phase, Phase::Up) && unused_for >= unused_min && table.queue.is_empty() {
+            self.put(table, Out::bare(self.header(FrameKind::Alive, 0, 0)));
         }
-        None
     }
 }
 

@@ -83,7 +83,7 @@ pub(crate) type Returned = Box<(RpcError, Draft, Completion, OwnedSemaphorePermi
 /// A call that waits for its answer.
 pub(crate) struct Call {
     completion: Completion,
-    deadline: Instant,
+    pub deadline: Instant,
     pub waited: Duration,
     pub sent: bool,
     /// The call's share of the in-flight limit, released when it completes.

@@ -17,6 +17,8 @@ use rustix::net::{
 use std::collections::BTreeMap;
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 
 /// The mount has ended, so the supervisor can drop its descriptors.
 const OVER: &str = "over";
@@ -184,6 +186,14 @@ impl Keeper {
     /// Whether no worker can resume the mount. This process must then only call [`give_up`](crate::give_up).
     pub fn gives_up(&self) -> bool {
         self.begin.gives_up
+    }
+
+    /// Waits until the supervisor has sent something. Returns at once if the socket cannot be watched.
+    #[allow(deprecated, reason = "the hazard is a descriptor that closes early, and this one is borrowed")]
+    pub(crate) async fn until_message(&self) {
+        if let Ok(socket) = AsyncFd::with_interest(self.socket.as_fd(), Interest::READABLE) {
+            let _ = socket.readable().await;
+        }
     }
 
     /// Why an upgrade has failed, if the supervisor has said so since the last call.

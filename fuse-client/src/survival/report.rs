@@ -13,6 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn reporting<T>(client: &Client, keeper: Option<&Keeper>, serve: impl Future<Output = T>) -> T {
     let Some(keeper) = keeper else { return serve.await };
     let report = async {
+        keeper.until_message().await;
         let mut failure = None;
         loop {
             failure = keeper.upgrade_failure().map(|reason| TakeoverFailure { reason }).or(failure);

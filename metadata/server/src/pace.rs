@@ -11,11 +11,7 @@
 //!   silence.
 
 use holdfast_metadata_core::api::TICK;
-use rustix::fd::OwnedFd;
-use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
-use std::time::{Duration, Instant};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
+use std::time::Instant;
 
 /// The count of ticks, and the time of the next.
 #[derive(Debug)]
@@ -58,43 +54,10 @@ impl Pace {
     }
 }
 
-/// A timer that any thread can set without waking its task. A tokio timer would also wake the runtime at each time
-/// that it was set to before, and once more to move between the levels of the timer wheel.
-#[derive(Debug)]
-pub(crate) struct Timer(AsyncFd<OwnedFd>);
-
-impl Timer {
-    /// Must be called within a tokio runtime.
-    #[allow(deprecated, reason = "the hazard is a descriptor that closes early, and this one is owned")]
-    pub fn new() -> std::io::Result<Self> {
-        let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
-        let descriptor = rustix::time::timerfd_create(TimerfdClockId::Monotonic, flags)?;
-        Ok(Self(AsyncFd::with_interest(descriptor, Interest::READABLE)?))
-    }
-
-    /// Replaces the time at which the timer fires.
-    pub fn set(&self, at: Instant) {
-        // Zero would disarm it.
-        let wait = at.saturating_duration_since(Instant::now()).max(Duration::from_nanos(1));
-        let it_value = Timespec { tv_sec: wait.as_secs().cast_signed(), tv_nsec: wait.subsec_nanos().into() };
-        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
-        rustix::time::timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once).expect("a valid timer and time");
-    }
-
-    /// Waits until the timer fires.
-    ///
-    /// # Errors
-    /// If the runtime is shutting down.
-    pub async fn fired(&self) -> std::io::Result<()> {
-        // Each expiry is a new edge, and setting the timer resets its count, so there is nothing to read.
-        self.0.readable().await?.clear_ready();
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     /// A pace that has delivered its first tick at the returned time.
     fn started() -> (Pace, Instant) {
@@ -123,18 +86,6 @@ mod tests {
             let resumed = start + Duration::from_secs(10);
             assert_eq!((pace.take_due(resumed), pace.take_due(resumed)), (ticks, 0));
             assert_eq!(pace.wake_at(wake_tick + 1), Some(resumed + TICK));
-        }
-    }
-
-    #[tokio::test]
-    async fn the_timer_fires_each_time_that_it_is_set() {
-        let timer = Timer::new().expect("a descriptor");
-        for wait in [Duration::ZERO, Duration::from_millis(5), Duration::ZERO] {
-            let at = Instant::now() + wait;
-            timer.set(at + Duration::from_secs(3600));
-            timer.set(at);
-            tokio::time::timeout(Duration::from_secs(60), timer.fired()).await.expect("fires").expect("runs");
-            assert!(Instant::now() >= at);
         }
     }
 }

@@ -46,7 +46,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
     let voter =
         |at: &MetadataAddress| ServerRecord { id: at.server(), address: at.address.clone(), place: ServerPlace::Voter };
     let listed: Vec<ServerRecord> = file.metadata.iter().map(voter).collect();
-    holdfast_rpc::look_up(listed.iter().map(|server| server.address.clone()).collect()).await;
+    cluster.until_looked_up().await;
     let (error, probed) = tokio::select! {
         answer = ask_status_v2(cluster) => match answer {
             Ok(status) => return with_leader(file, cluster, status, listed).await,

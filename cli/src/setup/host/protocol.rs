@@ -121,6 +121,7 @@ impl Caller {
     pub async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         let address = &self.address;
         let message = Bytes::from(serde_json::to_vec(request)?);
+        self.peer.until_looked_up().await;
         let started = Instant::now();
         loop {
             match self.peer.call(KIND, message.clone(), Bytes::new(), ATTEMPT).await {

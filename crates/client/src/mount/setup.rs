@@ -2,6 +2,7 @@
 
 use crate::clock::now;
 use crate::cluster_file::ClusterFile;
+use crate::metadata_peers::FOLLOWER_UNUSED_MAX;
 use crate::options::{MountError, MountOptions};
 use crate::transport::Transport;
 use holdfast_client_core::Config;
@@ -10,7 +11,7 @@ pub(super) fn prepare(
     cluster: &ClusterFile,
     options: &MountOptions,
 ) -> Result<(Config, Box<dyn Transport>), MountError> {
-    let transport = crate::transport::connect(cluster).map_err(MountError::Identity)?;
+    let transport = crate::transport::connect(cluster, Some(FOLLOWER_UNUSED_MAX)).map_err(MountError::Identity)?;
     let servers = cluster.metadata.iter().map(|m| m.server()).collect();
     let mut config = Config::new(options.volume.clone(), options.client.clone(), servers, random_u128());
     config.read_only = options.read_only;

@@ -3,9 +3,6 @@
 use holdfast_types::Instant;
 use std::time::Duration;
 
-/// The task reads the timer at least this often, because its sleep does not count time spent suspended.
-const SLEEP_MAX: Duration = Duration::from_secs(1);
-
 #[derive(Default)]
 pub(super) struct Timer {
     due: Option<Instant>,
@@ -20,12 +17,12 @@ impl Timer {
         due < self.wakes || self.wakes < now
     }
 
-    /// Returns how long the task sleeps now. If the timer is due, clears it and returns `None`.
-    pub(super) fn sleep(&mut self, now: Instant) -> Option<Duration> {
+    /// Returns how long the task sleeps now, at most `most`. If the timer is due, clears it and returns `None`.
+    pub(super) fn sleep(&mut self, now: Instant, most: Duration) -> Option<Duration> {
         if self.due.take_if(|due| *due <= now).is_some() {
             return None;
         }
-        let sleep = self.due.map_or(SLEEP_MAX, |due| due.since(now).min(SLEEP_MAX));
+        let sleep = self.due.map_or(most, |due| due.since(now).min(most));
         self.wakes = now + sleep;
         Some(sleep)
     }
@@ -35,19 +32,21 @@ impl Timer {
 mod tests {
     use super::*;
 
+    const SLEEP_MAX: Duration = Duration::from_secs(1);
+
     #[test]
     fn the_task_is_woken_only_if_it_would_be_late() {
         let mut timer = Timer::default();
         let ms = Duration::from_millis;
         let at = |time| Instant(0) + ms(time);
-        assert_eq!(timer.sleep(at(0)), Some(SLEEP_MAX));
+        assert_eq!(timer.sleep(at(0), SLEEP_MAX), Some(SLEEP_MAX));
         assert!(!timer.set(at(5000), at(1)));
         assert!(timer.set(at(20), at(2)));
-        assert_eq!(timer.sleep(at(2)), Some(ms(18)));
+        assert_eq!(timer.sleep(at(2), SLEEP_MAX), Some(ms(18)));
         assert!(!timer.set(at(30), at(3)));
-        assert_eq!(timer.sleep(at(20)), Some(ms(10)));
-        assert_eq!(timer.sleep(at(30)), None);
-        assert_eq!(timer.sleep(at(30)), Some(SLEEP_MAX));
+        assert_eq!(timer.sleep(at(20), SLEEP_MAX), Some(ms(10)));
+        assert_eq!(timer.sleep(at(30), SLEEP_MAX), None);
+        assert_eq!(timer.sleep(at(30), SLEEP_MAX), Some(SLEEP_MAX));
         assert!(timer.set(at(60_001), at(60_000)), "the host was suspended");
     }
 }

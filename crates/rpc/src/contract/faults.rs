@@ -259,10 +259,13 @@ async fn silence_ends_a_connection_and_heartbeats_prevent_it(way: Way) {
     let heartbeat = Duration::from_millis(50);
     let world = World::start_with(way, ServerOptions { idle_timeout, heartbeat, ..ServerOptions::default() }).await;
     let lively = world.peer_with(PeerOptions { heartbeat, idle_timeout, ..PeerOptions::default() });
+    // Has no beat of its own within that time, and only answers the server's heartbeats.
+    let sleepy = world.peer_with(PeerOptions { heartbeat, beat: Some(LONG), ..PeerOptions::default() });
     // Sends no heartbeat within the server's idle timeout.
     let quiet = world.peer_with(PeerOptions { heartbeat: LONG, ..PeerOptions::default() });
     echo(&lively, "a").await.expect("answered");
     echo(&quiet, "b").await.expect("answered");
+    echo(&sleepy, "c").await.expect("answered");
     let first = lively.link().expect("connected").id();
     until("the quiet one is dropped", || world.recorder.see(|seen| seen.disconnected) == 1).await;
     tokio::time::sleep(2 * idle_timeout).await;

@@ -1,8 +1,9 @@
 //! Who writes a frame and when: senders, corks, partial writes and full sockets.
 
 use super::{ECHO, HOLD, LONG, Way, World, client_identity, contract, echo, run, server_identity, text, until};
+use crate::bounds::Bounds;
 use crate::reader::Reader;
-use crate::shared::{Bounds, Shared};
+use crate::shared::Shared;
 use crate::writer::Writer;
 use crate::{Cork, Request, RpcError, ServerOptions, TraceContext};
 use bytes::Bytes;
@@ -177,7 +178,7 @@ impl AsyncWrite for Socket {
 
 /// A connection over a scripted socket, and its task, which has lent out the writer.
 fn scripted(room: usize) -> (Arc<Shared>, Socket, tokio::task::JoinHandle<io::Result<()>>) {
-    let bounds = Bounds { bytes_max: 1 << 20, heartbeat: LONG, idle_timeout: LONG };
+    let bounds = Bounds { bytes_max: 1 << 20, heartbeat: LONG, beat: LONG, idle_timeout: LONG };
     let socket = Socket::default();
     let shared = Shared::new(client_identity(), "script".into(), bounds, Shared::semaphore(&bounds), Arc::default());
     shared.up(server_identity().me(), server_identity().build());
