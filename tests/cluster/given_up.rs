@@ -195,6 +195,9 @@ fn a_restore_of_older_metadata_does_not_hide_the_loss() {
     lose_disk(&mut lab, 1);
     give_up(&lab);
     lab.run("volume accept-zeros main");
+    // A running node saves its map up to a second late.
+    lab.restart("storage-1").expect("ready");
+    assert_eq!(look(&mut lab, "main", "a"), "00");
 
     restore(&mut lab, &saved);
     lab.run(&format!("backup create main {url}"));

@@ -111,8 +111,8 @@ impl MapFile {
     }
 }
 
-/// Hashes the views, homes, feature level, nodes, servers and replaced volumes. Sessions change constantly, and are
-/// irrelevant once the metadata service is lost.
+/// Hashes the views, homes, feature level, nodes, servers, replaced volumes and unmarked groups. Sessions change
+/// constantly, and are irrelevant once the metadata service is lost.
 fn sum(map: &ClusterMap) -> u64 {
     let epochs = map.groups().fold(0, |sum: u64, (_, view)| sum.wrapping_add(view.epoch.0));
     let homes = map.groups().flat_map(|(group, _)| map.homes_of(group));
@@ -121,7 +121,9 @@ fn sum(map: &ClusterMap) -> u64 {
     let servers = map.servers.keys().fold(nodes, |sum, server| prng::mix(sum ^ server.0));
     // Every other break changes a view.
     let replaced = map.breaks.replaced.values().fold(servers, |sum, index| prng::mix(sum ^ index.0));
-    prng::mix(epochs) ^ prng::mix(replaced ^ u64::from(map.feature_level))
+    // A restore marks the unmarked groups, which would undo the zeros that the operator has accepted since.
+    let unmarked = prng::mix(replaced ^ map.unmarked.len() as u64);
+    prng::mix(epochs) ^ prng::mix(unmarked ^ u64::from(map.feature_level))
 }
 
 fn read(path: &Path) -> Option<ClusterMap> {
@@ -187,5 +189,16 @@ mod tests {
         std::fs::create_dir(&away).expect("made");
         assert!(file.write_pending() && file.write_pending());
         assert_eq!([here, away].map(|disk| super::read(&disk.join(NAME))), [Some(map(7, 3)), Some(map(7, 3))]);
+    }
+
+    #[test]
+    fn the_end_of_marking_and_a_replaced_volume_are_worth_a_write() {
+        use holdfast_types::{GroupId, LogIndex, ShardId, VolumeId};
+        let plain = map(1, 1);
+        let unmarked = ClusterMap { unmarked: [(ShardId::VOLUMES, GroupId(0))].into(), ..plain.clone() };
+        assert_ne!(sum(&unmarked), sum(&plain));
+        let mut replaced = plain.clone();
+        replaced.breaks.replaced.insert(VolumeId(1), LogIndex(1));
+        assert_ne!(sum(&replaced), sum(&plain));
     }
 }
