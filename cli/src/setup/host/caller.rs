@@ -148,6 +148,7 @@ impl Caller {
             probes.spawn(async move {
                 tokio::time::sleep(PAUSE * position).await;
                 let peer = Peer::new(identity, Transport::Tls, vec![address], Some(REGISTRAR), PeerOptions::default());
+                peer.until_looked_up().await;
                 peer.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), PROBE_TIMEOUT).await?;
                 Ok(peer)
             });
@@ -176,6 +177,7 @@ pub async fn answers(identity: Identity, who: PeerIdentity, address: &str) -> bo
     let Ok(address) = address.parse() else { return false };
     let transport = if who.role == Role::Metadata { Transport::Quic } else { Transport::Tls };
     let peer = Peer::new(identity, transport, vec![address], Some(who), PeerOptions::default());
+    peer.until_looked_up().await;
     peer.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), PROBE_TIMEOUT).await.is_ok()
 }
 
