@@ -243,8 +243,19 @@ def make_hosts(program: str, archive: Path) -> None:
     pack(HOSTS, archive)
 
 
+def await_own_credentials(program: str, folder: Path) -> None:
+    """Waits until the cluster lists all four hosts, and says that none needs client-1."""
+    deadline = time.monotonic() + 90
+    while "host/10001" not in retry(program, "admin", "credential", "list") or "revoke client-1" not in retry(program, "admin", "status"):
+        if time.monotonic() > deadline:
+            sys.exit(f"the hosts have not migrated: {retry(program, 'admin', 'status')}")
+        time.sleep(0.5)
+    if (folder / "1/host/roster.json").exists():
+        sys.exit("the first host still has its own list")
+
+
 def check_hosts(program: str, archive: Path, scratch: Path) -> None:
-    """The hosts serve their data, the registrar knows them, and it admits another one."""
+    """The hosts serve their data, and are known. Once finalized they need neither the first host nor client-1."""
     folder = scratch / "hosts"
     folder.mkdir()
     run("tar", "-xf", archive, "-C", folder)
@@ -255,8 +266,16 @@ def check_hosts(program: str, archive: Path, scratch: Path) -> None:
     retry(program, "admin", "status")
     hosts.join(2)
     hosts.join(3)
+    token = hosts.command(1, "token").split()[-1]
     retry(program, "admin", "upgrade", "finalize", "--yes")
-    hosts.join(4)
+    await_own_credentials(program, folder)
+    first_agent = hosts.running.pop(folder / "1")
+    first_agent.kill()
+    first_agent.wait()
+    run(program, "admin", "--cluster", folder / "2/cluster.toml", "credential", "revoke", "client-1", "--yes")
+    hosts.command(4, "join", token, "--via", "127.0.0.1:5200", "--address", "127.0.0.1:5400")
+    for number in (4, 9):
+        run(program, "admin", "--cluster", folder / f"{number}/cluster.toml", "volume", "list")
     ids = [(hosts.record(number)["storage"], hosts.record(number)["metadata"]) for number in (1, 2, 3, 4, 9)]
     if ids != [(1, 1), (2, 2), (3, 3), (4, None), (None, None)]:
         sys.exit(f"the hosts have the storage nodes and metadata servers {ids}")

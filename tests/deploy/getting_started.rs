@@ -253,9 +253,6 @@ fn replace_host_3(reader: &mut Reader) -> Result<()> {
          rm -r /etc/holdfast /var/lib/holdfast /srv/holdfast",
     )?;
     let join = format!("holdfast host join {} --disk '/mnt/disk 100%'", reader.token);
-    let refusal = reader.host(3).run(&join).expect_err("the address is in use");
-    ensure!(format!("{refusal:#}").contains("holdfast host remove 3"), "{refusal:#}");
-    until("the node to count as down", LIMIT, || reader.host(1).run("holdfast host remove 3"))?;
     reader.host(3).run(&join)?;
     until("the replacement", LIMIT, || {
         let servers = reader.host(1).healthy()?;

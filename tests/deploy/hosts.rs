@@ -1,10 +1,14 @@
 //! `holdfast host` without systemd: each host is a directory with a loopback address, and runs the printed commands.
 
 use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use holdfast_rpc::ca::{Authority, Issued};
+use holdfast_rpc::{Peer, PeerIdentity, PeerOptions, Role, Transport};
 use holdfast_tests::cluster::temporary_folder;
 use holdfast_tests::command::{Said, holdfast, must, quote, run};
 use holdfast_tests::process::Process;
 use holdfast_tests::{Janitor, can_mount, until};
+use holdfast_wire::kind::Kind;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Command;
@@ -125,6 +129,14 @@ impl Host {
         Ok(said)
     }
 
+    fn switch_off(&mut self) -> Result<()> {
+        self.processes.drain(..).try_for_each(|mut process| process.kill())
+    }
+
+    fn disk(&self, name: &str) -> String {
+        self.directory.with_extension(name).to_string_lossy().into_owned()
+    }
+
     fn files(&self) -> Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.directory)? {
@@ -166,7 +178,7 @@ fn a_cluster_grows_and_shrinks_with_one_command_on_each_host() -> Result<()> {
     assert_eq!(first.voters()?, [1, 2, 3]);
     let mut spare = if third.directory.join("storage-4").exists() { third } else { fourth };
     assert_eq!(spare.files()?, ["client", "cluster.toml", "host", "storage-4"]);
-    let refused = second.admin(&["volume", "delete", "main"])?;
+    let refused = spare.admin(&["volume", "delete", "main"])?;
     assert!(!refused.success && refused.stderr.contains("permission denied"), "{}", refused.stderr);
     second.in_volume("echo hello > greeting")?;
 
@@ -197,30 +209,81 @@ fn a_cluster_grows_and_shrinks_with_one_command_on_each_host() -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn the_first_host_admits_others_without_its_servers_and_after_a_rotation() -> Result<()> {
-    let [mut first, mut second, mut third, mut fourth] = hosts()?;
-    let created = first.must(&["create", "--address", &first.address, "--groups", "8", "--replicas", "2"])?;
+/// Makes a healthy cluster of three hosts, each with its disk "a". Returns a token that names all voters.
+fn three([first, second, third]: [&mut Host; 3]) -> Result<String> {
+    let created = first.must(&["create", "--address", &first.address, "--groups", "8", "--disk", &first.disk("a")])?;
     first.start(&created)?;
-    first.shows("volumes need 1 more host ")?;
-    second.start(&second.join(&token(&created)?)?)?;
-    third.start(&third.join(&token(&created)?)?)?;
+    first.shows("volumes need 2 more hosts")?;
+    for host in [second, third] {
+        host.start(&host.must(&["join", &token(&created)?, "--address", &host.address, "--disk", &host.disk("a")])?)?;
+    }
     first.has_voters(3)?;
     first.shows("healthy\n")?;
+    token(&first.must(&["token"])?)
+}
 
-    let admin = |words: &[&str]| must(first.command()?.arg("admin").args(words), LIMIT);
-    admin(&["ca", "rotate"])?;
-    until("every process to follow the rotation", LIMIT, || admin(&["ca", "finish"]))?;
+#[test]
+fn a_survivor_replaces_the_first_host_and_a_rotation_locks_its_directory_out() -> Result<()> {
+    let [mut first, mut second, mut third, mut fourth] = hosts()?;
+    let earlier = three([&mut first, &mut second, &mut third])?;
+    first.switch_off()?;
+    fourth.must(&["join", &earlier, "--client"])?;
+    assert!(fourth.admin(&["volume", "list"])?.success);
+    second.must(&["remove", "10001"])?;
+    assert!(fourth.admin(&["volume", "list"])?.stderr.contains("was revoked"));
 
-    // Its servers are lost, as after a restore of its directory.
-    first.processes[..2].iter_mut().try_for_each(Process::kill)?;
-    let left = until("its servers to count as down", LIMIT, || first.must(&["leave"]))?;
-    assert!(left.stderr.contains("two metadata servers remain"), "{}", left.stderr);
-    assert!(!first.directory.join("metadata-1/ca.key").exists() && first.directory.join("admin/key.pem").exists());
-    fourth.start(&fourth.join(&token(&first.must(&["token"])?)?)?)?;
-    first.has_voters(3)?;
-    assert_eq!(first.voters()?, [2, 3, 4]);
-    Ok(())
+    let removed = second.must(&["remove", "1"])?;
+    assert!(removed.stdout.contains("still has the cluster's signing key"), "{}", removed.stdout);
+    // The key in the removed voter's directory makes a certificate that the cluster accepts.
+    let read = |name: &str| std::fs::read_to_string(first.directory.join(name));
+    let cluster = Issued::load(&first.directory.join("client"))?.cluster();
+    let authority = Authority::open(cluster, read("ca/ca.pem")?, &read("ca/ca.key")?)?;
+    let made = authority.issue(PeerIdentity { role: Role::Admin, id: 1 })?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let _entered = runtime.enter();
+    let node = Some(PeerIdentity { role: Role::Storage, id: 2 });
+    let address = vec![format!("{}:4200", second.address).parse()?];
+    let peer = Peer::new(made.identity()?, Transport::Tls, address, node, PeerOptions::default());
+    let is_served = || {
+        let probe = peer.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), Duration::from_secs(10));
+        runtime.block_on(probe).is_ok()
+    };
+    assert!(is_served());
+
+    let rotated = second.must(&["remove", "1", "--rotate-ca"])?;
+    assert!(rotated.stdout.contains("  host/2 (client)") && !rotated.stdout.contains("host/1"), "{}", rotated.stdout);
+    until("the old authority's connection to close", LIMIT, || {
+        ensure!(!is_served(), "it is open");
+        Ok(())
+    })?;
+    fourth.start(&fourth.join(rotated.stdout.lines().last().context("no join command")?)?)?;
+    third.has_voters(3)?;
+    assert_eq!(third.voters()?, [2, 3, 4]);
+    third.shows("healthy\n")
+}
+
+#[test]
+fn a_reinstalled_host_keeps_its_disk_at_another_address_and_can_exchange_it() -> Result<()> {
+    let [mut first, mut second, mut third, elsewhere, ..] = hosts::<7>()?;
+    let token = three([&mut first, &mut second, &mut third])?;
+    first.switch_off()?;
+    std::fs::remove_dir_all(&first.directory)?;
+    let joined = first.must(&["join", &token, "--address", &elsewhere.address, "--disk", &first.disk("a")])?;
+    assert!(joined.stderr.contains("This host is storage node 1 "), "{}", joined.stderr);
+    first.refuses(&["update", "--remove-disk", &first.disk("a")], "no disk left")?;
+    first.start(&first.must(&["update", "--disk", &first.disk("b")])?)?;
+    let updated = first.must(&["update", "--remove-disk", &first.disk("a")])?;
+    first.switch_off()?;
+    first.start(&updated)?;
+    first.must(&["update", "--remove-disk", &first.disk("a")])?;
+    assert_eq!(std::fs::read_dir(first.disk("a"))?.count(), 0);
+    until("the node to serve from its new disk alone", LIMIT, || {
+        let said = second.admin(&["status", "--json"])?;
+        let status: Value = serde_json::from_str(&said.stdout)?;
+        let disks = status["storage"][0]["disks"].as_array().context("no disks")?;
+        ensure!(said.success && disks.len() == 1 && second.voters()? == [2, 3, 4], "{status}");
+        Ok(())
+    })
 }
 
 #[test]
@@ -245,7 +308,7 @@ fn one_command_gives_the_spare_hosts_a_second_shard() -> Result<()> {
     })?;
     first.refuses(&["shards", "1"], "cannot be removed")?;
     first.refuses(&["shards", "9"], "from 1 to 8")?;
-    others[0].refuses(&["shards", "3"], "first host")?;
+    others[0].must(&["shards", "2"])?;
 
     first.has_running_nodes(6)?;
     others[2].must(&["leave"])?;
@@ -289,9 +352,10 @@ fn refused_and_interrupted_commands_can_be_repeated() -> Result<()> {
     interrupt(&second)?;
     second.join(&valid)?;
     assert_eq!(second.files()?, ["client", "cluster.toml", "host", "metadata-2", "storage-2"]);
-    second.refuses(&["join", &valid, "--disk", "/srv"], "other disks")?;
+    second.refuses(&["update", "--disk", "/dev/null"], "formats no device")?;
+    second.refuses(&["update", "--remove-disk", "/srv"], "not a disk of this host")?;
     second.refuses(&["create"], "belongs to cluster")?;
-    second.refuses(&["token"], "first host")?;
+    second.refuses(&["token"], "on a voter")?;
 
     third.directory.set_file_name("by hand");
     must(Command::new(holdfast()?).arg("init").arg(&third.directory), LIMIT)?;

@@ -1,6 +1,11 @@
 //! Adds, replaces and removes the disks of a host's storage node. Its config.toml says which it has.
 //!
-//! Invariant: a disk leaves the configuration, and its data is deleted, only after no group is placed on it.
+//! A node never serves a group from two disks. So if no other host can take a disk's groups, as on three hosts, the node
+//! first stops using the disk, and its other disks then refill from the other hosts.
+//!
+//! Invariants:
+//! * A disk leaves the configuration only if each of its groups has a majority in sync without it.
+//! * Its data is deleted only after no group is placed on it.
 
 use super::caller::Caller;
 use super::home::{Home, Record};
@@ -11,6 +16,7 @@ use super::{offer, servers};
 use crate::args::Resources;
 use anyhow::{Context, Result, ensure};
 use holdfast_client::Cluster;
+use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config::{Config, DiskConfig};
 use holdfast_types::{DiskId, NodeId};
 use std::collections::BTreeSet;
@@ -19,6 +25,8 @@ use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(500);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// A drain without progress for this long has no target. A node that has just started takes no groups for 10 s.
+const STALLED_AFTER: Duration = Duration::from_secs(15);
 /// The least time between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
@@ -44,10 +52,11 @@ pub fn add(record: &mut Record, config: &mut Config, given: &Resources, has_syst
             continue;
         }
         let path = directory.join(servers::folder_name(record, config.id));
-        ensure!(!servers::has_store(&path), "{} is left from a disk that was removed; delete it first", path.display());
         servers::declare_new(&path)?;
         record.last_disk = config.disks.iter().fold(record.last_disk, |most, disk| most.max(disk.id)) + 1;
-        config.disks.push(DiskConfig::new(record.last_disk, path, pool));
+        // A disk that was removed may still have its data.
+        let id = DiskIdentity::of_directory(&path).map_or(record.last_disk, |owner| owner.disk.0);
+        config.disks.push(DiskConfig::new(id, path, pool));
         let offered = &mut record.offer.as_mut().context("this host has no servers")?.disks;
         offered.retain(|other| *other != directory);
         offered.push(directory);
@@ -67,69 +76,108 @@ pub async fn remove(
     removed: &[PathBuf],
 ) -> Result<()> {
     let mut config = servers::read_storage(home, record)?;
-    let is_among = |disk: &DiskConfig, all: &[PathBuf]| all.iter().any(|given| is_named(record, disk, given));
-    for given in removed.iter().filter(|given| !config.disks.iter().any(|disk| is_named(record, disk, given))) {
-        let was_removed = record.removed_disks.contains(&resolved(given));
-        ensure!(was_removed, "{} is not a disk of this host; see `holdfast host list`", given.display());
+    let id_of = |given: &PathBuf| config.disks.iter().find(|disk| is_named(record, disk, given)).map(|disk| disk.id);
+    let mut named = Vec::new();
+    for given in removed {
+        let id = id_of(given).or(record.removed_disks.get(&resolved(given)).copied());
+        let id =
+            id.with_context(|| format!("{} is not a disk of this host; see `holdfast host list`", given.display()))?;
+        named.push((resolved(given), id));
     }
-    let is_retired = |disk: &&DiskConfig| {
-        is_among(disk, removed) || (standing.retired_disks.contains(&disk.disk_id()) && !is_among(disk, kept))
-    };
-    let retired: BTreeSet<DiskId> = config.disks.iter().filter(is_retired).map(DiskConfig::disk_id).collect();
+    let leaving: BTreeSet<DiskId> = named.iter().map(|(_, id)| DiskId(*id)).collect();
+    let kept: BTreeSet<DiskId> = kept.iter().filter_map(id_of).map(DiskId).collect();
+    let retired = &(&standing.retired_disks - &kept) | &leaving;
+    let staying: Vec<&DiskConfig> = config.disks.iter().filter(|disk| !retired.contains(&disk.disk_id())).collect();
     ensure!(
-        retired.len() < config.disks.len(),
+        !staying.is_empty(),
         "this host would have no disk left; add its replacement with --disk DIR, or run `holdfast host leave`"
     );
-    let (leaving, staying): (Vec<_>, Vec<_>) = config.disks.iter().cloned().partition(|disk| is_among(disk, removed));
     if retired != standing.retired_disks {
         let request = Request::Change { secret: record.secret.clone(), change: Change::RetiredDisks(retired) };
         Caller::of_member(home, record)?.ask::<()>(&request).await?;
     }
-    if let Some(first) = leaving.first() {
-        let cancel =
-            host_command(home.directory(), &format!("update --disk {}", quote(servers::as_given(record, &first.path))));
-        eprintln!(
-            "The data moves to other disks of its pool, as far as they have room. To cancel, interrupt this and run `{cancel}`."
-        );
-        await_drain(home, config.node_id(), &leaving).await?;
+    let Some((first, _)) = named.first() else { return Ok(()) };
+    let cancel = host_command(home.directory(), &format!("update --disk {}", quote(first)));
+    eprintln!(
+        "The data moves to other disks of its pool that have room. To cancel, interrupt this and run `{cancel}`."
+    );
+    let used: Vec<&DiskConfig> = config.disks.iter().filter(|disk| leaving.contains(&disk.disk_id())).collect();
+    let drain = Drain { cluster: Cluster::connect(&home.cluster_file()?)?, node: config.node_id(), leaving };
+    let services = Services::of(home);
+    if !used.is_empty() {
+        let heirs = staying.iter().filter(|disk| used.iter().all(|old| old.pool == disk.pool));
+        drain.wait(&heirs.map(|disk| disk.disk_id()).collect()).await?;
         record.last_disk = config.disks.iter().fold(record.last_disk, |most, disk| most.max(disk.id));
-        record.removed_disks.extend(removed.iter().map(|given| resolved(given)));
+        record.removed_disks.extend(named.clone());
         record.needs_restart = true;
         home.save(record)?;
-        config.disks = staying;
+        config.disks.retain(|disk| !drain.leaving.contains(&disk.disk_id()));
         servers::rewrite_storage(home, &config)?;
-        Services::of(home).restart(Service::Storage(config.id), &servers::configured_disks(home, record)?)?;
+        services.restart(Service::Storage(config.id), &servers::configured_disks(home, record)?)?;
         record.needs_restart = false;
+        home.save(record)?;
+        if !services.has_systemd() {
+            eprintln!("Keep the disk until you have done that and have repeated this command, which then clears it.");
+            return Ok(());
+        }
     }
-    for given in removed.iter().map(|given| resolved(given)) {
-        let store = given.join(servers::folder_name(record, config.id));
-        // A failed disk cannot be cleared, and without systemd the node still has it open.
-        if !servers::delete_store(&store).unwrap_or(false) || servers::has_store(&given) {
-            eprintln!(
-                "The node's data in {} is no longer needed; delete it once the node has restarted.",
-                given.display()
-            );
+    drain.wait(&BTreeSet::new()).await?;
+    for (given, _) in named {
+        // A failed disk cannot be cleared, and a directory that was added by hand may hold other files.
+        let is_cleared = servers::delete_store(&given.join(servers::folder_name(record, config.id))).unwrap_or(false);
+        if !is_cleared || servers::has_store(&given) {
+            eprintln!("The node's data in {} is no longer needed, but was not deleted.", given.display());
         }
         record.offer.iter_mut().for_each(|offer| offer.disks.retain(|other| *other != given));
     }
     home.save(record)
 }
 
-async fn await_drain(home: &Home, node: NodeId, disks: &[DiskConfig]) -> Result<()> {
-    let cluster = Cluster::connect(&home.cluster_file()?)?;
-    let mut reported = Instant::now();
-    loop {
-        // A move onto the disk may have been planned before it was retired.
-        tokio::time::sleep(POLL).await;
-        let map = cluster.map(LEADER_TIMEOUT).await?;
-        let is_kept = |group| disks.iter().any(|disk| map.homes_of(group).contains(&(node, disk.disk_id())));
-        let left = map.groups().filter(|(group, _)| is_kept(*group)).count();
-        if left == 0 {
-            return Ok(());
+/// The disks of a node that give up their groups.
+struct Drain {
+    cluster: Cluster,
+    node: NodeId,
+    leaving: BTreeSet<DiskId>,
+}
+
+impl Drain {
+    /// Waits until no group is left, or until the rest can only go to the `heirs` on this node, and can spare a replica.
+    async fn wait(&self, heirs: &BTreeSet<DiskId>) -> Result<()> {
+        let is_leaving = |(node, disk): &(NodeId, DiskId)| *node == self.node && self.leaving.contains(disk);
+        let mut reported = Instant::now();
+        let mut progress = (0, Instant::now());
+        loop {
+            // A move onto the disk may have been planned before it was retired.
+            tokio::time::sleep(POLL).await;
+            let map = self.cluster.map(LEADER_TIMEOUT).await?;
+            let left: Vec<_> =
+                map.groups().map(|(id, _)| id).filter(|id| map.homes_of(*id).iter().any(is_leaving)).collect();
+            if left.len() != progress.0 {
+                progress = (left.len(), Instant::now());
+            }
+            let can_spare = left.iter().all(|group| {
+                let in_sync = map.view(*group).into_iter().flat_map(|view| &view.in_sync);
+                in_sync.filter(|member| member.node != self.node).count() * 2 > map.homes_of(*group).len()
+            });
+            let is_everywhere = left.iter().all(|group| map.homes_of(*group).len() >= map.nodes.len());
+            let is_stalled = is_everywhere || progress.1.elapsed() > STALLED_AFTER;
+            if left.is_empty() || (is_stalled && can_spare && self.can_refill(heirs).await?) {
+                return Ok(());
+            }
+            if reported.elapsed() >= REPORT_EVERY {
+                eprintln!("waiting for {} groups to move to other disks; see `holdfast admin status`", left.len());
+                reported = Instant::now();
+            }
         }
-        if reported.elapsed() >= REPORT_EVERY {
-            eprintln!("waiting for {left} groups to move to other disks");
-            reported = Instant::now();
-        }
+    }
+
+    /// Whether nothing is being copied, and the `heirs` have room. A disk takes no groups into its last eighth.
+    async fn can_refill(&self, heirs: &BTreeSet<DiskId>) -> Result<bool> {
+        let status = holdfast_volume::Cluster::status(&self.cluster).await?;
+        let disks = status.storage.iter().filter(|node| node.id == self.node).flat_map(|node| &node.disks);
+        let usable = disks.filter(|disk| heirs.contains(&disk.id) && !disk.failed);
+        let room: u64 = usable.map(|disk| disk.free.saturating_sub(disk.capacity / 8)).sum();
+        let rebuild = &status.rebuild;
+        Ok(rebuild.draining > 0 && rebuild.under_way == 0 && room > rebuild.bytes_left)
     }
 }

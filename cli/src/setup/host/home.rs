@@ -19,7 +19,7 @@ use holdfast_rpc::files;
 use rustix::fs::{CWD, RenameFlags};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -79,9 +79,9 @@ pub struct Record {
     /// The highest id of a disk that was added or removed. No later disk gets it.
     #[serde(default)]
     pub last_disk: u32,
-    /// The disks that were removed, so that the command can be repeated.
+    /// The disks that were removed, with their ids, so that the command can be repeated.
     #[serde(default)]
-    pub removed_disks: BTreeSet<PathBuf>,
+    pub removed_disks: BTreeMap<PathBuf, u32>,
 }
 
 impl Record {

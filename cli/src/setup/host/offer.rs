@@ -1,12 +1,12 @@
 //! What a host brings to a cluster: addresses, disks and labels. They are checked before the cluster hears of them.
 
 use super::paths;
-use super::services::Service;
 use crate::args::Resources;
 use crate::hosts::Host;
 use crate::setup::layout;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_client::MetadataAddress;
+use holdfast_rpc::Role;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs, UdpSocket};
@@ -116,9 +116,9 @@ impl Offer {
     }
 
     /// Sets a server's `telemetry-address`.
-    pub fn place_metrics(&self, address: &mut String, server: Service) -> Result<()> {
+    pub fn place_metrics(&self, address: &mut String, server: Role) -> Result<()> {
         let Some([of_metadata, of_storage]) = self.metrics() else { return layout::choose_port(address) };
-        *address = if matches!(server, Service::Metadata(_)) { of_metadata } else { of_storage };
+        *address = if server == Role::Metadata { of_metadata } else { of_storage };
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 
 use super::home::{self, Home, Record};
 use super::protocol::{Failure, REGISTRAR};
-use super::{caller, office, roster_file};
+use super::{caller, credential, office, roster_file};
 use crate::setup::layout;
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
@@ -172,7 +172,9 @@ impl<'a> Registry<'a> {
     async fn take_over(&self) -> Result<Reading> {
         let reading = self.read().await?;
         if !roster_file::exists(self.home) {
-            let awaits_first = reading.version.0 == 0 && !self.is_replicated() && !self.record.is_first;
+            // If this host has its own credential, the file is gone, and an older backup was restored.
+            let has_migrated = self.is_replicated() || !credential::is_shared(self.home);
+            let awaits_first = reading.version.0 == 0 && !has_migrated && !self.record.is_first;
             if awaits_first && caller::answers(caller::identity(&self.file)?, REGISTRAR, &self.record.registrar).await {
                 bail!(Failure::OnlyFirst);
             }

@@ -4,12 +4,12 @@
 
 use super::home::{self, Home, Record};
 use super::offer::Offer;
-use super::services::Service;
 use crate::setup::layout;
 use anyhow::{Context, Result, bail};
 use holdfast_client::MetadataAddress;
 use holdfast_config::Checked as _;
 use holdfast_metadata_server::{config as metadata, disk};
+use holdfast_rpc::Role;
 use holdfast_rpc::ca::Issued;
 use holdfast_storage_server::CONSENT;
 use holdfast_storage_server::chunk_store::DiskIdentity;
@@ -106,7 +106,7 @@ pub fn write_storage(home: &Home, record: &Record, mut config: storage::Config, 
         config.disks.push(storage::DiskConfig::new(id, path.clone(), pool(path)));
     }
     config.labels.clone_from(&offer.labels);
-    offer.place_metrics(&mut config.telemetry_address, Service::Storage(config.id))?;
+    offer.place_metrics(&mut config.telemetry_address, Role::Storage)?;
     rewrite_storage(home, &config)
 }
 
@@ -156,7 +156,7 @@ pub fn write_metadata(
     config.data = home.data("metadata", config.id);
     layout::create_private(&config.data)?;
     disk::prepare(&config.data, start).with_context(|| format!("cannot write to {}", config.data.display()))?;
-    offer.place_metrics(&mut config.telemetry_address, Service::Metadata(config.id))?;
+    offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
     write_config(&at, &config)
 }
 

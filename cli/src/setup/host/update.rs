@@ -12,6 +12,7 @@ use crate::args::{HostUpdate, Resources};
 use crate::error::format_chain;
 use anyhow::{Context, Result, ensure};
 use holdfast_client::MetadataAddress;
+use holdfast_rpc::Role;
 use std::path::PathBuf;
 
 /// Runs `holdfast host update`.
@@ -79,7 +80,7 @@ pub async fn apply(
     }
     let sets_metrics = given.metrics_port.is_some() || ((is_moved || is_resumed) && offer.metrics_port.is_some());
     if sets_metrics {
-        offer.place_metrics(&mut config.telemetry_address, Service::Storage(config.id))?;
+        offer.place_metrics(&mut config.telemetry_address, Role::Storage)?;
     }
     servers::check_storage(&config)?;
     match &standing {
@@ -140,7 +141,7 @@ fn adjust_metadata(home: &Home, record: &Record, offer: &Offer, is_alone: bool, 
             .for_each(|own| own.address.clone_from(&offer.metadata_address));
     }
     if sets_metrics {
-        offer.place_metrics(&mut config.telemetry_address, Service::Metadata(id))?;
+        offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
     }
     // An interrupted command may have written it already.
     if config == old && !is_alone && !sets_metrics {

@@ -18,6 +18,7 @@ mod guards;
 mod health;
 mod holes;
 mod hostile;
+mod hosts;
 mod inspections;
 mod late_commands;
 mod lease_memory;

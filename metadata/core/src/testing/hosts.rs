@@ -1,0 +1,65 @@
+//! The replicated roster: its version, the hosts' credentials, and the level that it needs.
+
+use super::credentials::open;
+use super::levels::formed_with;
+use super::{World, envelope};
+use crate::api::Caller;
+use holdfast_types::{LogIndex, SessionId, ShardId};
+use holdfast_wire::build::Build;
+use holdfast_wire::hosts::{Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster};
+use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
+
+fn ask(world: &mut World, request: HostRequest) -> Result<Response, MetadataError> {
+    world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, Request::Hosts(request))).result
+}
+
+fn read(world: &mut World, registrar: u64) -> Reading {
+    match ask(world, HostRequest::Read { registrar, silent: [].into() }) {
+        Ok(Response::Hosts(HostAnswer::Reading(reading))) => *reading,
+        other => panic!("no roster: {other:?}"),
+    }
+}
+
+/// Stores these hosts without credentials. Returns whether the version was current.
+fn store(world: &mut World, version: LogIndex, ids: &[u64]) -> bool {
+    let changed = Roster { hosts: ids.iter().map(|id| (*id, Host::default())).collect(), ..Roster::default() };
+    let amendment = Amendment { version, changed, forgotten: Vec::new() };
+    ask(world, HostRequest::Amend(amendment.into())).expect("answered") != Response::Hosts(HostAnswer::Outdated)
+}
+
+#[test]
+fn of_two_registrars_one_has_the_turn_and_one_changes_a_version() {
+    let mut world = World::formed(3, 3);
+    let (first, second) = (read(&mut world, 1), read(&mut world, 2));
+    assert!(first.has_turn && !second.has_turn);
+    assert!(store(&mut world, second.version, &[2]) && !store(&mut world, first.version, &[3]));
+    let leader = world.leader(ShardId::CLUSTER).expect("a leader");
+    world.crash(leader, 1);
+    assert!(read(&mut world, 2).roster.hosts.keys().eq([&2]));
+}
+
+#[test]
+fn taking_a_credential_from_a_host_ends_only_its_own_sessions() {
+    let mut world = World::formed(3, 3);
+    assert!(store(&mut world, LogIndex(0), &[1, 2]));
+    let mount = |world: &mut World, from| open(world, from, "main", &ClientRecord::default(), false);
+    let [(removed, ended), (_, kept)] = [1, 2].map(|host| {
+        let version = read(&mut world, 1).version;
+        ask(&mut world, HostRequest::Issue { version, host, purpose: Purpose::Mount }).expect("issued");
+        let from = Caller::Issued(read(&mut world, 1).roster.hosts[&host].credential.expect("recorded"));
+        (from, mount(&mut world, from).expect("mounted").0)
+    });
+    let version = read(&mut world, 1).version;
+    assert!(store(&mut world, version, &[1]));
+    assert_eq!([ended, kept].map(|session| world.map().sessions.contains_key(&session)), [false, true]);
+    assert!(matches!(mount(&mut world, removed), Err(MetadataError::Denied { .. })));
+}
+
+#[test]
+fn a_registrar_does_not_finalize_the_upgrade_of_a_formed_cluster() {
+    let mut world = formed_with(Build::RELEASE_0_3);
+    for request in [HostRequest::Begin, HostRequest::Heard { host: None }] {
+        let refusal = ask(&mut world, request).expect_err("level 3").to_string();
+        assert!(refusal.contains("upgrade finalize"), "{refusal}");
+    }
+}
