@@ -231,11 +231,14 @@ fn refusals_use_the_numbers_and_places_that_users_know() {
     let mut lab = Lab::start(1, 1);
     let (_, first) = lab.attach("main", "instance=db,generation=2");
     let (_, second) = lab.attach("main", "");
+    // Of several mounts, the refusal of an exclusive one names whichever the leader hears from first.
+    lab.run("volume create single");
+    lab.attach("single", "");
     let folder = lab.folder().display();
     std::fs::create_dir(lab.folder().join("third")).expect("made");
     for (line, wanted) in [
         (format!("mount main {folder}/third -o instance=db,generation=1"), "superseded by generation 2".into()),
-        (format!("mount main {folder}/third --exclusive"), "(session 1)".into()),
+        (format!("mount single {folder}/third --exclusive"), "(session 3)".into()),
         ("admin volume delete main".into(), format!("{} (session 1)", first.display())),
         ("admin volume delete main".into(), format!("{} (session 2)", second.display())),
         (format!("admin standby create main --replace --from {folder}/third"), first.display().to_string()),
