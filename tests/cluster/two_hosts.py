@@ -176,7 +176,9 @@ def a_write_takes_privileges_that_another_host_has_given(a, b):
             os.setuid(4242)
             os._exit(os.write(fd, b"new") != 3)
         assert os.wait()[1] == 0
-        assert os.stat(there).st_mode & 0o7777 == 0o666
+        # Before Linux 5.11, a write does not say that its caller is unprivileged.
+        linux = tuple(int(part) for part in os.uname().release.replace("-", ".").split(".")[:2])
+        assert os.stat(there).st_mode & 0o7777 in ((0o666,) if linux >= (5, 11) else (0o666, 0o2666))
         os.close(fd)
 
 
