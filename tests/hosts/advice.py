@@ -119,6 +119,9 @@ class Operator:
         answers: list[Answer] = []
         for line in _COMMAND.findall(text):
             command = [self.token() if word == "TOKEN" else word for word in shlex.split(line)]
+            if "DIR" in command:
+                # The event's own command has named the disks already.
+                continue
             if _is_for_a_survivor(command):
                 answers.append(self.administer(command))
             elif machine:

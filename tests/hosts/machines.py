@@ -172,7 +172,7 @@ class Machine:
             self._unshare.wait()
             self._unshare = None
 
-    def start(self, words: list[str]) -> subprocess.Popen[str]:
+    def _start(self, words: list[str]) -> subprocess.Popen[str]:
         assert self._unshare, f"{self.name} is switched off"
         return subprocess.Popen(
             ["nsenter", f"--target={self._init}", "--net", "--mount", "--uts", "--pid", *words],
@@ -186,7 +186,7 @@ class Machine:
 
     def ask(self, words: list[str], seconds: float = PATIENCE_SECONDS) -> Answer:
         """Runs a command as root, and kills it after `seconds`."""
-        process = self.start(["timeout", "--foreground", "--signal=KILL", f"{seconds:.3f}", *words])
+        process = self._start(["timeout", "--foreground", "--signal=KILL", f"{seconds:.3f}", *words])
         output, errors = process.communicate()
         return Answer(process.returncode, output, errors)
 

@@ -122,6 +122,10 @@ class Story:
         host.destroy()
         self.operator.write_off(host.address)
         if len(self._hosts) < HOSTS_MIN:
+            self.operator.wait_for(
+                lambda status: "host token" in describe(status) and "host remove" not in describe(status),
+                "status does not say what follows the removal",
+            )
             self._admit(self._new_machine(self._random.choice([host.address, None])))
 
     def reinstall(self, host: Machine) -> None:
