@@ -187,7 +187,10 @@ class Machine:
     def ask(self, words: list[str], seconds: float = PATIENCE_SECONDS) -> Answer:
         """Runs a command as root, and kills it after `seconds`."""
         process = self._start(["timeout", "--foreground", "--signal=KILL", f"{seconds:.3f}", *words])
-        output, errors = process.communicate()
+        try:
+            output, errors = process.communicate(timeout=seconds + PATIENCE_SECONDS)
+        except subprocess.TimeoutExpired:
+            raise DeadEnd(f"a process of `{shlex.join(words[:3])}` hangs on {self.name}") from None
         return Answer(process.returncode, output, errors)
 
     def run(self, words: list[str]) -> Answer:
