@@ -246,7 +246,8 @@ def make_hosts(program: str, archive: Path) -> None:
 def await_own_credentials(program: str, folder: Path) -> None:
     """Waits until the cluster lists all four hosts, and says that none needs client-1."""
     deadline = time.monotonic() + 90
-    while "host/10001" not in retry(program, "admin", "credential", "list") or "revoke client-1" not in retry(program, "admin", "status"):
+    awaited = {"host/10001": ["credential", "list"], "revoke client-1": ["status"]}
+    while not all(text in retry(program, "admin", *words) for text, words in awaited.items()):
         if time.monotonic() > deadline:
             sys.exit(f"the hosts have not migrated: {retry(program, 'admin', 'status')}")
         time.sleep(0.5)

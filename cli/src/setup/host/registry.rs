@@ -5,8 +5,8 @@
 //! * The first host's file is deleted only after the metadata service has its content.
 
 use super::home::{self, Home, Record};
-use super::protocol::{Failure, REGISTRAR};
-use super::{caller, credential, office, roster_file};
+use super::protocol::Failure;
+use super::{caller, office, roster_file};
 use crate::setup::layout;
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
@@ -172,10 +172,8 @@ impl<'a> Registry<'a> {
     async fn take_over(&self) -> Result<Reading> {
         let reading = self.read().await?;
         if !roster_file::exists(self.home) {
-            // If this host has its own credential, the file is gone, and an older backup was restored.
-            let has_migrated = self.is_replicated() || !credential::is_shared(self.home);
-            let awaits_first = reading.version.0 == 0 && !has_migrated && !self.record.is_first;
-            if awaits_first && caller::answers(caller::identity(&self.file)?, REGISTRAR, &self.record.registrar).await {
+            let may_have_file = reading.version.0 == 0 && !self.is_replicated() && !self.record.is_first;
+            if may_have_file && self.is_known_to_first().await? {
                 bail!(Failure::OnlyFirst);
             }
             return Ok(reading);
@@ -194,6 +192,12 @@ impl<'a> Registry<'a> {
         roster_file::remove(self.home)?;
         tracing::info!("the metadata service now keeps the list of hosts");
         self.read().await
+    }
+
+    /// Whether the first host still serves from its file. After a restore it may run, but have none.
+    async fn is_known_to_first(&self) -> Result<bool> {
+        let first = caller::Caller::new(caller::identity(&self.file)?, [self.record.registrar.clone()]);
+        Ok(matches!(tokio::time::timeout(LEADER_TIMEOUT, first.poll(&self.record)).await, Ok(Ok(_))))
     }
 
     /// Lets `host leave` undo a cluster without data even while its server is down.
