@@ -85,7 +85,7 @@ impl<C: Cluster> NodeService<C> {
         let name = params::required("volume_id", &request.volume_id)?;
         let staging = params::path("staging_target_path", &request.staging_target_path)?;
         let wanted = params::wanted(request.volume_capability.as_ref())?;
-        let _turn = self.mounts.turn(name).await.map_err(status)?;
+        let _lock = self.mounts.lock_volume(name).await.map_err(status)?;
         let (facts, attached) = self.granted(name, &request.publish_context, &wanted, staging).await?;
         self.take_credentials(name, staging, &request.secrets).await?;
         let staged = self.mount(&facts, &attached, staging, false, wanted.options).await;
@@ -145,7 +145,7 @@ impl<C: Cluster> NodeService<C> {
     async fn unstage(self, request: NodeUnstageVolumeRequest) -> Result<NodeUnstageVolumeResponse, Status> {
         let name = params::required("volume_id", &request.volume_id)?;
         let staging = params::path("staging_target_path", &request.staging_target_path)?;
-        let _turn = self.mounts.turn(name).await.map_err(status)?;
+        let _lock = self.mounts.lock_volume(name).await.map_err(status)?;
         self.mounts.unmount(name, staging).await.map_err(status)?;
         self.kept.forget(staging);
         Ok(NodeUnstageVolumeResponse {})
@@ -156,7 +156,7 @@ impl<C: Cluster> NodeService<C> {
         let target = params::path("target_path", &request.target_path)?;
         let wanted = params::wanted(request.volume_capability.as_ref())?;
         let ephemeral = params::ephemeral(&request.volume_context)?;
-        let _turn = self.mounts.turn(name).await.map_err(status)?;
+        let _lock = self.mounts.lock_volume(name).await.map_err(status)?;
         if let Some(inline) = ephemeral {
             // The marker comes first, before anything is created that would need cleaning up.
             let in_use = self.kept.begin_inline(name)?;
@@ -211,7 +211,7 @@ impl<C: Cluster> NodeService<C> {
     async fn unpublish(self, request: NodeUnpublishVolumeRequest) -> Result<NodeUnpublishVolumeResponse, Status> {
         let id = params::required("volume_id", &request.volume_id)?;
         let target = params::path("target_path", &request.target_path)?;
-        let _turn = self.mounts.turn(id).await.map_err(status)?;
+        let _lock = self.mounts.lock_volume(id).await.map_err(status)?;
         // An inline volume is deleted now. Other volumes are unpublished without asking the cluster.
         if self.kept.is_inline(id) {
             self.take_back_ephemeral(id, target).await?;

@@ -28,10 +28,10 @@ use tonic::Status;
 use tonic::transport::Server;
 
 /// How long startup waits for the cluster before it reports ready. Registration continues in the background.
-const START_PATIENCE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long calls in flight may take at shutdown. Work that they started continues, and the next driver process resumes
 /// it.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between attempts to register this node.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The directory for files that need not survive a reboot.
@@ -103,7 +103,7 @@ async fn serve(
     if config.role.mounts() {
         let registering = tokio::spawn(register(volumes.clone(), config.node_id.clone(), kept.clone(), written));
         // If the cluster is up, register first, so that volumes can be published to this node as soon as it is ready.
-        if let Ok(Ok(Err(error))) = timeout(START_PATIENCE, registering).await {
+        if let Ok(Ok(Err(error))) = timeout(START_TIMEOUT, registering).await {
             return Err(Error::Node(error));
         }
     }
@@ -144,7 +144,7 @@ async fn serve(
         () = sweep(volumes.clone()), if config.role.controls() => {}
         _ = stopped.wait_for(|stop| *stop) => {}
     }
-    if timeout(STOP_PATIENCE, served).await.is_err() {
+    if timeout(STOP_TIMEOUT, served).await.is_err() {
         tracing::warn!("stopping with calls in flight; the next driver process resumes them");
     }
     Ok(())

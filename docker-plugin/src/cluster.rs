@@ -33,7 +33,7 @@ const FROM: &str = "from";
 /// timeout of one mount attempt.
 const STUCK_HOLDER_SECONDS: u32 = 45;
 /// Timeout for detaching after an unmount. A leftover attachment is harmless: the next host takes the volume over.
-const DETACH_PATIENCE: Duration = Duration::from_secs(10);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The volumes of a cluster, mounted below a directory of this host.
 #[derive(Clone, Debug)]
@@ -346,7 +346,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         self.mounts.unmount(&known, &point).await?;
         self.gates.remove(&known);
         let detached = self.volumes.detach(&known, Some(&self.node));
-        match tokio::time::timeout(DETACH_PATIENCE, detached).await {
+        match tokio::time::timeout(DETACH_TIMEOUT, detached).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(volume = name, %error, "cannot detach; this host stays attached"),
             Err(_) => tracing::warn!(volume = name, "detaching timed out; this host stays attached"),

@@ -206,7 +206,7 @@ impl<V: Volumes> Plugin<V> {
     /// When an option is invalid, the volume exists with other options, or the cluster refuses.
     pub async fn create(&self, name: &str, options: &BTreeMap<String, String>) -> Result<(), CallError> {
         let lock = self.lock_of(name);
-        let _turn = lock.lock().await;
+        let _guard = lock.lock().await;
         self.create_locked(name, options).await
     }
 
@@ -244,7 +244,7 @@ impl<V: Volumes> Plugin<V> {
         let names = self.catalog.lock().assumed();
         for name in names {
             let lock = self.lock_of(&name);
-            let Ok(_turn) = lock.try_lock() else { continue };
+            let Ok(_guard) = lock.try_lock() else { continue };
             if let Err(error) = self.find_settled(&name).await {
                 tracing::debug!(volume = name, %error, "the claimed name has no volume");
             }
@@ -295,7 +295,7 @@ impl<V: Volumes> Plugin<V> {
     /// When it is in use here or elsewhere, or the cluster refuses.
     pub async fn remove(&self, name: &str) -> Result<(), CallError> {
         let lock = self.lock_of(name);
-        let _turn = lock.lock().await;
+        let _guard = lock.lock().await;
         match self.find(name).await {
             Ok(_) => self.delete(name).await?,
             Err(CallError::NoVolume(_) | CallError::NeverCreated(_)) => {}
@@ -340,7 +340,7 @@ impl<V: Volumes> Plugin<V> {
         let mut previous = None;
         let error = loop {
             let error = match by_deadline(deadline, async { Ok(lock.lock().await) }).await {
-                Ok(_turn) => match self.mount_once(name, id, caller, deadline).await {
+                Ok(_guard) => match self.mount_once(name, id, caller, deadline).await {
                     Ok(at) => return Ok(at),
                     // During an outage a cleanup would only delay the answer; `reconcile` does it later.
                     Err(error) if error.cause() == Cause::Unavailable => error,
@@ -423,7 +423,7 @@ impl<V: Volumes> Plugin<V> {
             return Some(Verdict::Pass);
         }
         let lock = self.lock_of(&name);
-        let _turn = lock.lock().await;
+        let _guard = lock.lock().await;
         // This check must follow `needs_takeover`, which takes a caller that has already exited for a container.
         if is_abandoned() {
             return None;
@@ -450,7 +450,7 @@ impl<V: Volumes> Plugin<V> {
             return Err(CallError::Missing("Name"));
         }
         let lock = self.lock_of(name);
-        let _turn = lock.lock().await;
+        let _guard = lock.lock().await;
         let volume = name.to_owned();
         let kept = id.to_owned();
         self.keep(move |requests| requests.remove(&volume, &kept)).await?;
@@ -540,7 +540,7 @@ impl<V: Volumes> Plugin<V> {
         for name in self.volumes.mounted() {
             let lock = self.lock_of(&name);
             // A volume with a call in flight is checked in the next round.
-            let Ok(_turn) = lock.try_lock() else { continue };
+            let Ok(_guard) = lock.try_lock() else { continue };
             self.clean_up(&name).await;
         }
         // Without the locks, so that no call waits behind a slow cluster.

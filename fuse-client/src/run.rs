@@ -47,13 +47,13 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// How long `umount` waits for the session to close once the data is durable. A closed session spares the next host a
 /// wait.
-const CLOSE_PATIENCE: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a requested unmount waits for open files to be closed before it uses force.
-const BUSY_PATIENCE: Duration = Duration::from_secs(3);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the release of the volume lease waits for the write calls in progress. The lease of a file waits as long.
-const WRITE_CALL_PATIENCE: Duration = Duration::from_secs(3);
+const WRITE_CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the serving threads may take to end once the mount is gone.
-const END_PATIENCE: Duration = Duration::from_secs(5);
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Called with the absolute mount point and the telemetry address once the mount is usable.
 pub type Ready<'a> = Box<dyn FnOnce(&Path, Option<SocketAddr>) + Send + 'a>;
@@ -413,7 +413,7 @@ async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch:
             let client = fs.volume().clone();
             tokio::spawn(async move {
                 // Until then, programs may still write. They would make more dirty pages than the servers take in time.
-                tokio::time::sleep(BUSY_PATIENCE).await;
+                tokio::time::sleep(BUSY_TIMEOUT).await;
                 client.stopping();
             });
             // Unmounting writes back dirty mapped pages, so it may wait for the cluster.
@@ -429,7 +429,7 @@ async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch:
     }
     // The threads exit when the mount is gone. A lazily detached mount (an ordinary user's) is gone when its last file
     // is closed.
-    if timeout(END_PATIENCE, apart(move || mounted.session.join())).await.is_err() {
+    if timeout(END_TIMEOUT, apart(move || mounted.session.join())).await.is_err() {
         tracing::warn!("files are still open in the mount; calls on them will fail once this process exits");
     }
 }
@@ -439,7 +439,7 @@ fn take_down(mount: &Mount, fs: &Shared<Client>) -> Result<(), MountError> {
     let begun = std::time::Instant::now();
     loop {
         match mount.unmount() {
-            Err(MountError::InUse { point }) if begun.elapsed() >= BUSY_PATIENCE => {
+            Err(MountError::InUse { point }) if begun.elapsed() >= BUSY_TIMEOUT => {
                 tracing::warn!(point = %point.display(), "the mount is still in use; unmounting by force, so calls on open files will fail");
                 fs.write_back().stop_writers();
                 return mount.unmount_by_force();
@@ -456,7 +456,7 @@ async fn flush(client: &Client, barriers: &Barriers, deadline: Instant) -> Resul
     let release = async {
         // Refused writes leave nothing to wait for. The unmount reports them if no writer was told.
         if client.sync_all().await.err().is_none_or(|error| error.is_out_of_space()) {
-            tokio::time::sleep(CLOSE_PATIENCE).await;
+            tokio::time::sleep(CLOSE_TIMEOUT).await;
             barriers.release();
         }
         std::future::pending().await
@@ -556,7 +556,7 @@ async fn stop_caching<V: Volume>(fs: &Shared<V>, invalidator: Arc<Invalidator>, 
         return;
     }
     let writing = fs.clone();
-    if timeout(WRITE_CALL_PATIENCE, apart(move || writing.await_all_write_calls())).await.is_err() {
+    if timeout(WRITE_CALL_TIMEOUT, apart(move || writing.await_all_write_calls())).await.is_err() {
         tracing::info!("releasing the volume lease although a write call is still in progress");
     }
     if let Some(until) = fs.told_before() {

@@ -51,7 +51,7 @@ const PAUSE_ENDS: Duration = Duration::from_millis(500);
 /// A crash within this time may have been caused by a request that was in flight when the worker started.
 const SUSPICIOUS: Duration = Duration::from_secs(60);
 /// How long workers may fail to shut a mount down before it is abandoned. Callers often send `SIGKILL` after 30 s.
-const ENDS_PATIENCE: Duration = Duration::from_secs(20);
+const ENDS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often to check for a worker that has exited but cannot be reaped yet.
 const LOOK: Duration = Duration::from_secs(1);
 /// Exit status of a Rust program that panicked.
@@ -221,11 +221,11 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
         // `umount` of a `fuseblk` mount waits for a worker, and must not wait forever if none can start.
         begin.ends |= ends_soon >= ENDS_WITHOUT_PAUSE && is_detached(&held);
         begin.failed = end == End::Fault && lived < SUSPICIOUS && !upgraded;
-        if lived >= ENDS_PATIENCE || upgraded {
+        if lived >= ENDS_TIMEOUT || upgraded {
             // That worker did not fail early, so restart the deadline.
             ending = None;
         } else if begin.ends {
-            begin.gives_up = ending.get_or_insert_with(Instant::now).elapsed() >= ENDS_PATIENCE;
+            begin.gives_up = ending.get_or_insert_with(Instant::now).elapsed() >= ENDS_TIMEOUT;
         }
         if ends_soon.is_multiple_of(ENDS_WITHOUT_PAUSE) && ends_soon > 0 {
             let pid = begin.supervisor;

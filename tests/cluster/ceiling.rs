@@ -1,4 +1,4 @@
-//! The ceiling of one metadata shard: its CPU time for each operation, and its memory, disk and failover time with many
+//! The capacity of one metadata shard: its CPU time for each operation, and its memory, disk and failover time with many
 //! files. The files are generated: one volume is filled by requests, and its rows are then copied into the others.
 
 use crate::memory::{MIB, status};
@@ -257,7 +257,7 @@ async fn measure(mut sessions: Vec<Session>, size: Size, pids: [i32; 2]) -> Resu
         let count = (size.operations * size.sessions) as u32;
         let [leader, follower] = [(cpu_time(pids[0])? - before[0]) / count, (cpu_time(pids[1])? - before[1]) / count];
         let rate = f64::from(count) / begun.elapsed().as_secs_f64();
-        note(&format!("ceiling: {kind}: leader {leader:.0?}, follower {follower:.0?}, {rate:.0} a second"));
+        note(&format!("shard capacity: {kind}: leader {leader:.0?}, follower {follower:.0?}, {rate:.0} a second"));
     }
     Ok(sessions)
 }
@@ -274,7 +274,7 @@ fn a_shard_serves_generated_tables_and_fails_over() -> Result<()> {
     let records = runtime.block_on(prepare(&service, size))?;
     let mib = generate(&mut cluster, &records)?;
     let inodes = size.volumes * (1 + size.directories * (PER_DIRECTORY + 1));
-    note(&format!("ceiling: {inodes} inodes in {} volumes take {mib} MiB on each server", size.volumes));
+    note(&format!("shard capacity: {inodes} inodes in {} volumes take {mib} MiB on each server", size.volumes));
     if !report::long() {
         let (found, is_clean) = cluster.admin_json(&["fsck", "--json"], LIMIT)?;
         assert!(is_clean && found["inodes"] == inodes, "{found}");
@@ -287,7 +287,7 @@ fn a_shard_serves_generated_tables_and_fails_over() -> Result<()> {
     let pids = [cluster.server(&leader)?.pid(), cluster.server(follower)?.pid()].map(|pid| pid.expect("it runs"));
     sessions = runtime.block_on(measure(sessions, size, pids))?;
     let [resident, peak] = ["VmRSS", "VmHWM"].map(|field| status(pids[0], field) / MIB);
-    note(&format!("ceiling: the leader has {resident} MiB resident, and had {peak} at its peak"));
+    note(&format!("shard capacity: the leader has {resident} MiB resident, and had {peak} at its peak"));
 
     for round in 0..3 {
         let (leader, begun) = (cluster.leader_of(1)?, Instant::now());
@@ -296,7 +296,7 @@ fn a_shard_serves_generated_tables_and_fails_over() -> Result<()> {
         let (failover, begun) = (begun.elapsed(), Instant::now());
         cluster.restart(&leader)?;
         note(&format!(
-            "ceiling: a create {failover:.0?} after the kill; the server restarted in {:.0?}",
+            "shard capacity: a create {failover:.0?} after the kill; the server restarted in {:.0?}",
             begun.elapsed()
         ));
         cluster.wait_healthy(LIMIT)?;

@@ -166,7 +166,7 @@ fn a_standby_whose_backup_is_pruned_keeps_what_it_has_written() {
     // The import is more than the follower reads ahead and buffers. The moved file is parked meanwhile.
     lab.within("main", "head -c 160M <(yes) > import; head -c 1M /dev/urandom > table; mv before zafter");
     back_up(&lab);
-    let turn = wait("the follower", || {
+    let attempt = wait("the follower", || {
         let sessions = lab.json("sessions");
         let own = sessions.as_array().into_iter().flatten().find(|session| session["mount_point"] == "(standby)");
         own.map(|session| session["generation"].clone()).ok_or_else(|| anyhow::anyhow!("{sessions}"))
@@ -183,7 +183,7 @@ fn a_standby_whose_backup_is_pruned_keeps_what_it_has_written() {
         Ok(())
     });
     let snapshots = lab.column("snapshot list --quick", "name");
-    assert!(snapshots.contains(&format!("standby-{turn}")), "turn {turn} was undone: {snapshots:?}");
+    assert!(snapshots.contains(&format!("standby-{attempt}")), "attempt {attempt} was undone: {snapshots:?}");
     assert_eq!(read(&mut lab, "copy", check), expected);
 }
 

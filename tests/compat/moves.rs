@@ -10,12 +10,12 @@ pub(crate) fn check(fixtures: &mut Fixtures) {
     let (volume, copy, last_writer) = (VolumeId(1), VolumeId(2), SessionId(8));
     let placement = Placement { pool: Some("hdd".into()), replicas: Some(2) };
     let destination = Destination { placement, shard: Some(ShardId(3)) };
-    let renew = |activity| MoveChange::Renew { turn: 4, activity };
+    let renew = |activity| MoveChange::Renew { attempt: 4, activity };
     let changes = [
         renew(Activity::Copying),
         renew(Activity::Ready),
         renew(Activity::Stopped),
-        MoveChange::Switch { turn: 4, copy, holds: VolumeId(5), last_writer, labels_version: 6 },
+        MoveChange::Switch { attempt: 4, copy, holds: VolumeId(5), last_writer, labels_version: 6 },
         MoveChange::Cancel { copy },
     ];
     fixtures.check("move.changes", &changes.map(|change| MoveRequest::Change { volume, change }));
@@ -23,7 +23,7 @@ pub(crate) fn check(fixtures: &mut Fixtures) {
     let requests = [MoveRequest::List, begin, MoveRequest::Generations { volume }];
     fixtures.check("move.requests", &requests.map(|request| samples::envelope(Request::Move(Box::new(request)))));
     let (volume, copy, unchanged_since) = (samples::volume(), samples::volume(), Some(VolumeId(5)));
-    let moving = Move { volume, copy, turn: 4, activity: Activity::Ready, mounts: 9, unchanged_since, last_writer };
+    let moving = Move { volume, copy, attempt: 4, activity: Activity::Ready, mounts: 9, unchanged_since, last_writer };
     let answers = [Response::Moves(vec![moving]), Response::Generations(vec![("db".into(), InstanceGeneration(3))])];
     fixtures.check("move.answers", &answers.map(|answer| samples::answer(Ok(answer))));
 }

@@ -3,13 +3,13 @@
 use crate::Fixtures;
 use holdfast_types::{ClusterId, Timestamp, VolumeId};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, StandbyStatus, Task};
-use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Turn};
+use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Attempt};
 
 pub(crate) fn check(fixtures: &mut Fixtures) {
     let (volume, time) = (VolumeId(1), Timestamp { seconds: 2, nanos: 3 });
     let following = Following { target: "disk".into(), source: "db".into(), every_seconds: 4, lag_seconds_max: 5 };
     let point = Point {
-        turn: 6,
+        attempt: 6,
         snapshot: VolumeId(7),
         inventory: (VolumeId(8), "db@name".into()),
         backup: 9,
@@ -34,7 +34,7 @@ pub(crate) fn check(fixtures: &mut Fixtures) {
         following,
         number: 14,
         since: time,
-        turn: 15,
+        attempt: 15,
         is_applying: true,
         is_stopped: false,
         point: point.clone(),
@@ -48,9 +48,9 @@ pub(crate) fn check(fixtures: &mut Fixtures) {
         lag_ms: 16,
         task: None,
     };
-    let turn = Turn { number: 15, base: point.clone() };
+    let attempt = Attempt { number: 15, base: point.clone() };
     fixtures.check(
         "standby.answers",
-        &[ScheduleAnswer::Standbys(vec![status]), ScheduleAnswer::Turn(turn), ScheduleAnswer::Promoted(point)],
+        &[ScheduleAnswer::Standbys(vec![status]), ScheduleAnswer::Attempt(attempt), ScheduleAnswer::Promoted(point)],
     );
 }

@@ -1,4 +1,4 @@
-//! What a file handle must not reach. The tester compares the ordinary use of handles with ext4.
+//! What a file handle must not reach. The oracle compares the ordinary use of handles with ext4.
 
 use std::fs::{self, Permissions};
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! Runs the tester of `tests/oracle`, which compares random programs on real mounts with ext4.
+//! Runs the oracle in `tests/oracle`, which compares random programs on real mounts with ext4.
 //!
 //! The default run has fixed seeds and takes about a minute in all. `--long` takes 30 minutes, on fresh seeds.
 
@@ -23,7 +23,7 @@ struct Extent {
 
 const NEEDS: [&str; 3] = ["python3", "mkfs.ext4", "ip"];
 
-fn tester() -> Command {
+fn oracle() -> Command {
     let mut command = Command::new("python3");
     command.arg("-IB").arg(repository().join("tests/oracle"));
     command.arg("--binary").arg(holdfast().expect("built"));
@@ -35,7 +35,7 @@ fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
     if !can_mount(name, &NEEDS) {
         return;
     }
-    let mut command = tester();
+    let mut command = oracle();
     command.args(arguments);
     if long() {
         command.args([format!("--seed={}", seed()), format!("--minutes={}", extent.minutes)]);
@@ -77,7 +77,7 @@ fn races_that_once_failed_match_ext4() {
         return;
     }
     for program in std::fs::read_dir(repository().join("tests/oracle/found")).expect("listed") {
-        let mut command = tester();
+        let mut command = oracle();
         command.arg("--programs=3").arg("--replay").arg(program.expect("listed").path());
         let said = run(&mut command, LIMIT).expect("ends");
         assert!(said.success, "{command:?}\n{}{}", said.stdout, said.stderr);
@@ -109,7 +109,7 @@ fn every_call_matches_ext4_on_two_hosts() {
 }
 
 #[test]
-fn each_rule_of_the_tester_is_one_documented_difference() {
+fn each_rule_of_the_oracle_is_one_documented_difference() {
     let read = |path: &str| std::fs::read_to_string(repository().join(path)).expect("readable");
     let (rules, page) = (read("tests/oracle/rules.py"), read("docs/reference/posix.md"));
     let defined = rules.lines().filter_map(|line| Some(line.strip_prefix("def ")?.split_once('(')?.0));

@@ -95,11 +95,11 @@ pub async fn check(file: &ClusterFile, cluster: &Cluster, command: &AdminCommand
         Some(_) | None => {}
     }
     let mut asked = JoinSet::new();
-    for (turn, server) in (0..).zip(cluster.servers()) {
+    for (position, server) in (0..).zip(cluster.servers()) {
         let cluster = cluster.clone();
         let request = AdminRequest::Authorize { command: format!("`admin {name}`"), roles };
         asked.spawn(async move {
-            tokio::time::sleep(HEAD_START * turn).await;
+            tokio::time::sleep(HEAD_START * position).await;
             cluster.ask_server(server, request, PROBE_TIMEOUT).await
         });
     }

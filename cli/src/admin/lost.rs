@@ -33,7 +33,7 @@ const DELETED: &str = " (deleted)";
 /// The most files of a volume that `status` names.
 const SHOWN_MAX: usize = 8;
 /// How long `status` waits for the storage nodes, and then searches for paths.
-const STATUS_PATIENCE: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why no in-sync replica has a block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,7 +94,7 @@ pub(super) struct Found {
 
 /// Adds a finding for each volume that has lost blocks, in itself or in its snapshots.
 pub(super) async fn explain(cluster: &Cluster, findings: &mut Vec<Finding>) -> Result<()> {
-    let found = find(cluster, &ask_map(cluster).await?, STATUS_PATIENCE).await?;
+    let found = find(cluster, &ask_map(cluster).await?, STATUS_TIMEOUT).await?;
     let mut by_volume: BTreeMap<(&str, Cause), Vec<String>> = BTreeMap::new();
     for file in &found.files {
         let (volume, place) = match split_name(&file.volume) {

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the check of the pool's room waits for the sizes of the snapshots.
-const SURVEY_PATIENCE: Duration = Duration::from_secs(10);
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where a volume is.
 #[derive(Clone, PartialEq, Eq, Serialize)]
@@ -152,7 +152,7 @@ async fn bytes_needed(cluster: &Cluster, record: &VolumeRecord, files_bytes: u64
     if own.is_empty() {
         return Ok(files_bytes);
     }
-    let held = Snapshots::of(cluster, LEADER_TIMEOUT).measure(record.family(), SURVEY_PATIENCE).await?;
+    let held = Snapshots::of(cluster, LEADER_TIMEOUT).measure(record.family(), SURVEY_TIMEOUT).await?;
     let held = held.unwrap_or_default();
     let exclusive: u64 = own.iter().filter_map(|snapshot| held.get(&snapshot.id)).sum();
     // That leaves out what several snapshots share. But whatever one holds beyond the size of the next is not in the next.

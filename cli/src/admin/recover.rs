@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long the command waits for the marks of lost data. The cluster goes on without it.
-const MARKING_PATIENCE: Duration = Duration::from_secs(30);
+const MARKING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Restarts the blocked groups whose recovery risks no more than `risk`.
 pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
@@ -23,7 +23,7 @@ pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
     let (accepted, left): (Vec<_>, Vec<_>) = faults.blocked.iter().partition(|groups| groups.risk <= risk);
     if !accepted.is_empty() {
         cluster.request(ShardId::CLUSTER, Request::RecoverGroups { risk }, LEADER_TIMEOUT).await?;
-        let deadline = Instant::now() + MARKING_PATIENCE;
+        let deadline = Instant::now() + MARKING_TIMEOUT;
         while !ask_map(cluster).await?.unmarked.is_empty() {
             if Instant::now() > deadline {
                 eprintln!("holdfast: the groups serve once their lost data is marked; see `holdfast admin status`");

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 
 const LIST: &str = "`holdfast admin snapshot list`";
 /// How long a listing waits for the surveys of space.
-const MEASURE_PATIENCE: Duration = Duration::from_secs(30);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many families are surveyed at once. Each survey asks every group.
 const MEASURED_AT_ONCE: usize = 4;
 
@@ -199,7 +199,7 @@ async fn measure(cluster: &Cluster, mut families: BTreeSet<VolumeId>) -> BTreeMa
     let mut surveys = JoinSet::new();
     let mut done = BTreeMap::new();
     loop {
-        let patience = MEASURE_PATIENCE.saturating_sub(started.elapsed());
+        let patience = MEASURE_TIMEOUT.saturating_sub(started.elapsed());
         if surveys.len() < MEASURED_AT_ONCE
             && !patience.is_zero()
             && let Some(family) = families.pop_first()

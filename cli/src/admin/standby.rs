@@ -217,11 +217,11 @@ async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -
         return output.print(&json!({ "volume": name, "accepted": false }), text);
     };
     prompt.ask(&format!("This lets {name:?} give up its point: {sides}."))?;
-    let turn = point.turn.to_string();
+    let attempt = point.attempt.to_string();
     let mut facts = describe(cluster, name).await?;
-    while facts.labels.get(RELEASED_LABEL) != Some(&turn) {
+    while facts.labels.get(RELEASED_LABEL) != Some(&attempt) {
         let mut labels = facts.labels.clone();
-        labels.insert(RELEASED_LABEL.into(), turn.clone());
+        labels.insert(RELEASED_LABEL.into(), attempt.clone());
         facts = relabel(cluster, &facts, labels).await?;
     }
     let text = format!("standby {shown} gives up backup {}, and follows its source again", BackupId(point.backup));

@@ -10,7 +10,7 @@ use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::{Began, Rules};
 use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, Run, SCHEDULED_LABEL, Task, began};
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
-use holdfast_wire::standby::turn_of;
+use holdfast_wire::standby::attempt_of;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -78,11 +78,11 @@ async fn sweep(cluster: &Cluster, timeout: Duration) -> Result<Duration, Request
     let is_needed = |snapshot: &Snapshot| {
         jobs.iter().any(|job| job.volume == snapshot.source && name_of(job.task, &job.run) == snapshot.name)
     };
-    // Also last, because a turn begins before it has a snapshot.
-    let standbys = if all.iter().any(|one| turn_of(one).is_some()) { schedules.standbys().await? } else { Vec::new() };
+    // Also last, because an attempt begins before it has a snapshot.
+    let standbys = if all.iter().any(|one| attempt_of(one).is_some()) { schedules.standbys().await? } else { Vec::new() };
     let is_past = |snapshot: &Snapshot| {
         let standby = standbys.iter().find(|status| status.volume == snapshot.source);
-        turn_of(snapshot).is_some_and(|turn| standby.is_none_or(|status| !status.standby.needs(turn)))
+        attempt_of(snapshot).is_some_and(|attempt| standby.is_none_or(|status| !status.standby.needs(attempt)))
     };
     let finished = all.iter().filter(|one| is_past(one) || (one.labels.contains_key(RUN_LABEL) && !is_needed(one)));
     for snapshot in finished.collect::<Vec<_>>().into_iter().chain(expired(&all, &rules, &purged)) {

@@ -14,9 +14,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// How long symbolic links in the path may take to resolve.
-const RESOLVE_PATIENCE: Duration = Duration::from_secs(2);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a mount may be without a listening worker: at its start, and when the worker is replaced.
-const WORKER_PATIENCE: Duration = Duration::from_secs(3);
+const WORKER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Moves the cursor to the top left corner and clears the screen below it.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
@@ -61,7 +61,7 @@ fn find(path: &Path) -> Result<Mounted> {
     }
     let (sender, resolved) = std::sync::mpsc::channel();
     std::thread::Builder::new().spawn(move || sender.send(absolute.canonicalize()))?;
-    let Ok(real) = resolved.recv_timeout(RESOLVE_PATIENCE) else {
+    let Ok(real) = resolved.recv_timeout(RESOLVE_TIMEOUT) else {
         bail!("a file system on the way to {} does not answer; name the mount point itself", path.display());
     };
     ours(&real.with_context(missing)?).with_context(|| {
@@ -81,7 +81,7 @@ async fn connect(mounted: &Mounted) -> Result<Option<Watcher>, WatchError> {
         .any(|other| other.device == mounted.device && other.source == mounted.source)
     {
         match Watcher::connect(mounted).await {
-            Err(WatchError::Connect(_) | WatchError::Closed) if begun.elapsed() < WORKER_PATIENCE => {
+            Err(WatchError::Connect(_) | WatchError::Closed) if begun.elapsed() < WORKER_TIMEOUT => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             connected => return connected.map(Some),

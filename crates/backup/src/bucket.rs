@@ -321,8 +321,8 @@ pub async fn change_key(store: &dyn Store, options: &Options, new: &[u8]) -> Res
 /// Writes the configuration of a new repository, unless another process is quicker.
 async fn start(store: &dyn Store, options: &Options) -> Result<()> {
     /// One process, such as the scheduler, must not race with itself.
-    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _turn = TURN.lock().await;
+    static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _guard = ONE_AT_A_TIME.lock().await;
     for folder in [Folder::Manifests, Folder::Backups, Folder::Packs] {
         if !store.list(folder).await?.is_empty() {
             return Ok(());

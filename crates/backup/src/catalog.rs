@@ -33,7 +33,7 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn add(&self, slots: &[Slot]) -> Table {
-        let _turn = self.adding.lock();
+        let _guard = self.adding.lock();
         let table = self.rows.end();
         for slot in slots.iter().copied() {
             self.last

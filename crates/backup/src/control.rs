@@ -90,12 +90,12 @@ pub(crate) async fn compute<T: Send + 'static>(bytes: usize, work: impl FnOnce()
     if bytes as u64 <= INLINE_BYTES_MAX {
         return Ok(work());
     }
-    // The thread waits for the turn. The caller may not be polled for a long time, and would keep its turn unused.
-    let in_turn = move || {
-        let _turn = Handle::current().block_on(THREADS.acquire());
+    // The thread waits for the permit. The caller may not be polled for a long time, and would keep its permit unused.
+    let with_permit = move || {
+        let _permit = Handle::current().block_on(THREADS.acquire());
         work()
     };
-    joined(tokio::task::spawn_blocking(in_turn).await)
+    joined(tokio::task::spawn_blocking(with_permit).await)
 }
 
 /// A task's result. Its panic continues here.

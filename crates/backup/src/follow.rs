@@ -1,10 +1,10 @@
 //! One run of a standby's follower: applies the backup that its `course` gives, or another if that one fails.
 //!
 //! A follower with read access cannot keep a prune from removing its backup. It then keeps what it has written, and goes
-//! on with the newest backup in the same turn. Only the difference is left, so each attempt is shorter.
+//! on with the newest backup in the same attempt. Only the difference is left, so each pass is shorter.
 
 use crate::bucket::Bucket;
-use crate::cluster::{Turn, course_of, keep_contents};
+use crate::cluster::{Attempt, course_of, keep_contents};
 use crate::control::{Control, Phase, Progress};
 use crate::course::Obstacle;
 use crate::error::{Error, Result};
@@ -18,7 +18,7 @@ use holdfast_wire::scheduler::StandbyStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// The attempts in a row that may lose their backup without getting nearer to its end. One or two may be bad luck.
+/// The passes in a row that may lose their backup without getting nearer to its end. One or two may be bad luck.
 const STALLS_MAX: u32 = 3;
 
 pub struct Follower<'a> {
@@ -27,9 +27,9 @@ pub struct Follower<'a> {
     cluster: &'a Cluster,
     status: &'a StandbyStatus,
     control: Control,
-    /// The fewest bytes that any attempt had left.
+    /// The fewest bytes that any pass had left.
     bytes_left: Arc<AtomicU64>,
-    turn: Option<Turn<'a>>,
+    attempt: Option<Attempt<'a>>,
 }
 
 impl<'a> Follower<'a> {
@@ -50,13 +50,13 @@ impl<'a> Follower<'a> {
             outer.report(progress);
         };
         let control = Control { progress: Some(Arc::new(report)), ..control.clone() };
-        Self { bucket, file, cluster, status, control, bytes_left, turn: None }
+        Self { bucket, file, cluster, status, control, bytes_left, attempt: None }
     }
 
     /// Returns why the standby still lacks its source's newest data, if that is known.
     pub async fn run(mut self) -> Result<Option<Obstacle>> {
         let course = course_of(self.file, self.cluster, self.status).await?;
-        let mut has_own_contents = self.status.standby.turn == 0;
+        let mut has_own_contents = self.status.standby.attempt == 0;
         let mut damaged = Vec::new();
         let mut damage = None;
         let mut stalls = 0;
@@ -84,13 +84,13 @@ impl<'a> Follower<'a> {
                         return Err(Error::Outrun);
                     }
                     // Before the next backup is chosen, because this may take longer than that is kept.
-                    if let Some(turn) = &mut self.turn {
-                        turn.survey(self.bucket.keys(), &self.control).await?;
+                    if let Some(attempt) = &mut self.attempt {
+                        attempt.survey(self.bucket.keys(), &self.control).await?;
                     }
                 }
-                // An older backup may still be newer than the point. A new turn starts from that.
+                // An older backup may still be newer than the point. A new attempt starts from that.
                 Err(Error::Damaged(why)) => {
-                    self.turn = None;
+                    self.attempt = None;
                     damaged.push(id);
                     damage.get_or_insert(Error::Damaged(format!("cannot apply backup {id}: {why}")));
                 }
@@ -105,11 +105,11 @@ impl<'a> Follower<'a> {
         let applied = async {
             let manifest = self.bucket.manifest(id).await?;
             let reader = Reader::open(self.bucket).await?;
-            let turn = match self.turn.take() {
-                Some(turn) => turn,
-                None => Turn::begin(self.file, self.cluster, self.status).await?,
+            let attempt = match self.attempt.take() {
+                Some(attempt) => attempt,
+                None => Attempt::begin(self.file, self.cluster, self.status).await?,
             };
-            self.turn.insert(turn).reach(&reader, &manifest, labels, &self.control).await
+            self.attempt.insert(attempt).reach(&reader, &manifest, labels, &self.control).await
         };
         let applied = applied.await;
         if let Some(presence) = presence {

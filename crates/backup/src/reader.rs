@@ -74,7 +74,7 @@ impl Reader {
 
     /// Lists the repository again, and reads the tables of new packs.
     pub async fn refresh(&self) -> Result<Arc<Index>> {
-        let _turn = self.refreshing.lock().await;
+        let _guard = self.refreshing.lock().await;
         let old = self.index();
         let condemned = self.bucket.names::<PackName>(Folder::Condemned).await?;
         let mut damaged = self.bucket.names::<PackName>(Folder::Damaged).await?;

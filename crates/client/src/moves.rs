@@ -34,7 +34,7 @@ impl<'a> Moves<'a> {
         }
     }
 
-    /// Begins a move, or the next turn of one. `None` if the volume is at its destination.
+    /// Begins a move, or the next attempt of one. `None` if the volume is at its destination.
     pub async fn begin(self, facts: &VolumeFacts, destination: &Destination) -> Result<Option<Move>, RequestError> {
         let volume = facts.record.id;
         let nonce = nonce();
@@ -49,9 +49,9 @@ impl<'a> Moves<'a> {
         }
     }
 
-    /// Says what the mover of this turn is doing.
+    /// Says what the mover of this attempt is doing.
     pub async fn renew(self, own: &Move, activity: Activity) -> Result<(), RequestError> {
-        self.change(own, MoveChange::Renew { turn: own.turn, activity }).await.map(drop)
+        self.change(own, MoveChange::Renew { attempt: own.attempt, activity }).await.map(drop)
     }
 
     /// Gives the copy the volume's place, once it refuses the same former instances. It must have had the contents
@@ -65,9 +65,9 @@ impl<'a> Moves<'a> {
     ) -> Result<Option<VolumeRecord>, RequestError> {
         self.carry_generations(own).await?;
         let labels_version = facts.labels_version;
-        let Move { turn, last_writer, .. } = *own;
+        let Move { attempt, last_writer, .. } = *own;
         match self
-            .change(own, MoveChange::Switch { turn, copy: own.copy.id, holds, last_writer, labels_version })
+            .change(own, MoveChange::Switch { attempt, copy: own.copy.id, holds, last_writer, labels_version })
             .await?
         {
             Response::Volume(record) => Ok(Some(record)),

@@ -7,7 +7,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::scheduler::{
     Job, Outcome, ScheduleAnswer, ScheduleRequest, StandbyStatus, Target, Task, TaskStatus,
 };
-use holdfast_wire::standby::{Following, Point, StandbyChange, Turn};
+use holdfast_wire::standby::{Following, Point, StandbyChange, Attempt};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -127,8 +127,8 @@ impl<'a> Schedules<'a> {
         self.change(status.volume, StandbyChange::Cancel { number: status.standby.number }).await.map(drop)
     }
 
-    /// For the scheduler: fences what earlier turns of a follower have left, and begins a new one.
-    pub async fn begin_turn(self, status: &StandbyStatus) -> Result<Turn, RequestError> {
+    /// For the scheduler: fences what earlier attempts of a follower have left, and begins a new one.
+    pub async fn begin_attempt(self, status: &StandbyStatus) -> Result<Attempt, RequestError> {
         let begin = || self.change(status.volume, StandbyChange::Begin { number: status.standby.number });
         let answer = match begin().await {
             Err(RequestError::Refused(MetadataError::Busy { .. })) => {
@@ -138,12 +138,12 @@ impl<'a> Schedules<'a> {
             answer => answer?,
         };
         match answer {
-            Response::Schedules(ScheduleAnswer::Turn(turn)) => Ok(turn),
+            Response::Schedules(ScheduleAnswer::Attempt(attempt)) => Ok(attempt),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// For the scheduler: ends a follower's turn.
+    /// For the scheduler: ends a follower's attempt.
     pub async fn reach(self, volume: VolumeId, point: Point) -> Result<(), RequestError> {
         self.change(volume, StandbyChange::Reach(point)).await.map(drop)
     }

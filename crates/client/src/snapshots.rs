@@ -6,7 +6,7 @@ use holdfast_wire::family::Held;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
-use holdfast_wire::snapshot::{FLUSH_PATIENCE, NewSnapshot, PAUSE_PATIENCE, Snapshot, SnapshotRequest};
+use holdfast_wire::snapshot::{FLUSH_TIMEOUT, NewSnapshot, PAUSE_TIMEOUT, Snapshot, SnapshotRequest};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ impl<'a> Snapshots<'a> {
         if let Some(found) = self.find(volume, name).await? {
             return Err(RequestError::Refused(MetadataError::SnapshotExists { name: found.full_name() }));
         }
-        let patient = Self { timeout: self.timeout + FLUSH_PATIENCE + PAUSE_PATIENCE, ..self };
+        let patient = Self { timeout: self.timeout + FLUSH_TIMEOUT + PAUSE_TIMEOUT, ..self };
         match patient.ask(SnapshotRequest::Create(new)).await? {
             Response::Snapshots(mut one) if one.len() == 1 => Ok(one.remove(0)),
             other => Err(unexpected(&other)),

@@ -29,7 +29,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// How long [`is_dead`] waits for a mount to respond.
-const ALIVE_PATIENCE: Duration = Duration::from_secs(5);
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the source field of a Holdfast mount.
 pub fn source_of(volume: &str) -> String {
@@ -55,7 +55,7 @@ pub fn split_options(lists: &[String]) -> impl Iterator<Item = &str> {
 /// Whether a Holdfast mount, or the mount that it was bound from, was made with `subdir=`. The mount table does not
 /// show that, but the root's inode number does. `false` if no mount in `table` shows the root.
 ///
-/// Sends a request only to a mount that has never reported its root, and waits at most `ALIVE_PATIENCE` for it.
+/// Sends a request only to a mount that has never reported its root, and waits at most `ALIVE_TIMEOUT` for it.
 pub fn shows_subdirectory(table: &[Mounted], mounted: &Mounted) -> bool {
     let mut roots = table.iter().filter(|other| {
         other.is_holdfast()
@@ -109,7 +109,7 @@ pub fn log_file(point: &Path) -> Option<PathBuf> {
     Some(base.join(format!("mount-{name}.log")))
 }
 
-/// Whether a mount's FUSE server is gone. A mount that does not respond within `ALIVE_PATIENCE` counts as alive.
+/// Whether a mount's FUSE server is gone. A mount that does not respond within `ALIVE_TIMEOUT` counts as alive.
 ///
 /// Leaks a thread if the mount never responds. A caller that polls should use [`ask_whether_dead`] on its own thread.
 pub fn is_dead(point: &Path) -> bool {
@@ -118,7 +118,7 @@ pub fn is_dead(point: &Path) -> bool {
     let asked = std::thread::Builder::new().name("is-it-dead".into()).spawn(move || {
         let _ = sender.send(ask_whether_dead(&point));
     });
-    asked.is_ok() && answer.recv_timeout(ALIVE_PATIENCE).unwrap_or(false)
+    asked.is_ok() && answer.recv_timeout(ALIVE_TIMEOUT).unwrap_or(false)
 }
 
 /// Whether a mount's FUSE server is gone. Blocks until the mount responds, possibly forever.

@@ -248,7 +248,7 @@ struct Driver {
     not_before: Instant,
     endpoint: Option<quinn::Endpoint>,
     /// Which address the next attempt begins with.
-    turn: usize,
+    rotation: usize,
     /// How many attempts in a row have timed out.
     timeouts: u32,
     /// Since when attempts have failed.
@@ -278,7 +278,7 @@ impl Driver {
             backoff,
             not_before: Instant::now(),
             endpoint: None,
-            turn: 0,
+            rotation: 0,
             timeouts: 0,
             failing_since: None,
             warned: false,
@@ -327,7 +327,7 @@ impl Driver {
             }
             Err(error) => {
                 self.not_before = Instant::now() + self.backoff.failed();
-                self.turn += 1;
+                self.rotation += 1;
                 self.log_failure(&error);
                 if let (true, Some(handler)) = (error.is_refused(), &lane.target.options.handler) {
                     handler.refused();
@@ -395,7 +395,7 @@ impl Driver {
             }
         }
         let unresolved = !failures.is_empty();
-        let first = self.turn % places.len().max(1);
+        let first = self.rotation % places.len().max(1);
         places.rotate_left(first);
         if let Some(connection) = self.attempt_each(shared, &places, &mut failures).await? {
             return Ok(connection);

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 
 /// How long a closing QUIC endpoint waits for its peers to acknowledge the close.
-const CLOSE_PATIENCE: Duration = Duration::from_millis(300);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Milliseconds to wait for a QUIC port to become free. It has never taken more than a few.
 const FREE_WAITS: u32 = 1000;
 
@@ -151,7 +151,7 @@ impl Listener {
         let Self::Quic(endpoint, held) = self else { return };
         endpoint.close(0u32.into(), b"");
         // Dead peers never acknowledge the close, and QUIC would wait three probe timeouts for them.
-        let _ = tokio::time::timeout(CLOSE_PATIENCE, endpoint.wait_idle()).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
         drop(endpoint);
         // quinn's task releases the socket slightly later, without a notification.
         for _ in 0..FREE_WAITS {

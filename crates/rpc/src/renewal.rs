@@ -181,11 +181,11 @@ impl Renewal {
     /// Polls the metadata servers until `servers` returns `None`. It opens a connection only if there is none.
     pub async fn run(mut self, servers: impl Fn() -> Option<Vec<Peer>> + Send) {
         let mut wait = PAUSE_SHORT;
-        for turn in 0.. {
+        for round in 0.. {
             let due = if wait == PAUSE { next_beat(PAUSE) } else { tokio::time::Instant::now() + wait };
             tokio::time::sleep_until(due).await;
             let Some(servers) = servers() else { return };
-            let outcome = match self.poll(&servers, turn).await {
+            let outcome = match self.poll(&servers, round).await {
                 Ok(Some((bulletin, server))) => {
                     wait = pause(&bulletin.trust);
                     let sign = |request| async move { certified(ask(server, request).await) };
@@ -202,9 +202,9 @@ impl Renewal {
     }
 
     /// Reports to every connected server, and returns the newest bulletin.
-    async fn poll<'a>(&self, servers: &'a [Peer], turn: usize) -> Result<Option<(Bulletin, &'a Peer)>, String> {
+    async fn poll<'a>(&self, servers: &'a [Peer], round: usize) -> Result<Option<(Bulletin, &'a Peer)>, String> {
         if servers.iter().all(|server| server.build().is_none())
-            && let Some(server) = servers.get(turn % servers.len().max(1))
+            && let Some(server) = servers.get(round % servers.len().max(1))
             && let Err(RpcError::Unreachable { source, .. }) =
                 server.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), DEADLINE).await
             && matches!(*source, ConnectError::Tls { .. })

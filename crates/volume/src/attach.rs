@@ -110,7 +110,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// [`VolumeError::NotAttached`] if the node has no attachment of that generation; then no other node is fenced.
     pub async fn take_over(&self, name: &str, node: &str, generation: u64) -> Result<Attachment, VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         loop {
             let facts = self.get(name).await?;
             let Some(own) = self.attachment_in(&facts, node)?.filter(|own| own.generation == generation) else {
@@ -149,7 +149,7 @@ impl<C: Cluster> Volumes<C> {
         instance: Option<&str>,
         counts: impl Fn(&Attachment) -> bool,
     ) -> Result<Attachment, VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         let mut facts = self.get(name).await?;
         match Ledger::of(&facts).ephemeral_on() {
             // A node plugin may not read the registry, and only that of the volume's node creates an inline volume.
@@ -218,7 +218,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// When the cluster does not answer or cannot fence yet; the caller should retry.
     pub async fn detach(&self, name: &str, node: Option<&str>) -> Result<(), VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         let which = |other: &Attachment| other.driver == self.driver() && node.is_none_or(|node| node == other.node);
         self.detach_all(name, which).await
     }
@@ -228,7 +228,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// As [`Volumes::detach`].
     pub async fn detach_guest(&self, name: &str, guest: &Attachment) -> Result<(), VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         self.detach_all(name, |other| other.generation == guest.generation && !other.access.is_single_node()).await
     }
 
@@ -237,7 +237,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// As [`Volumes::detach`].
     pub async fn detach_generation(&self, name: &str, generation: u64) -> Result<(), VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         self.detach_all(name, |other| other.generation == generation).await
     }
 

@@ -46,7 +46,7 @@ impl<'a, C: Cluster> Clones<'a, C> {
     /// [`VolumeError::NotTaken`], [`VolumeError::Unfinalized`].
     pub async fn create(&self, spec: &VolumeSpec, source: &Source) -> Result<VolumeFacts, VolumeError> {
         let name = volume_name(&spec.name)?;
-        let _turn = self.volumes.turn(&name).await?;
+        let _lock = self.volumes.lock_volume(&name).await?;
         loop {
             if let Some(facts) = self.volumes.existing(&name, spec, Some(source)).await? {
                 if let Source::Volume(volume) = source {

@@ -22,7 +22,7 @@ pub const PAGE: u32 = 1000;
 /// the reason.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How long storage nodes may take to acknowledge a fence. Longer than it takes to remove a silent node.
-const FENCE_PATIENCE: Duration = Duration::from_secs(60);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a request to the cluster failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -366,7 +366,7 @@ impl Cluster for holdfast_client::Cluster {
         let instance = instance.to_owned();
         let generation = InstanceGeneration(generation);
         let request = Request::RaiseGeneration { volume: of, instance, generation };
-        match self.request(of.shard(), request, FENCE_PATIENCE).await? {
+        match self.request(of.shard(), request, FENCE_TIMEOUT).await? {
             Response::Done => Ok(()),
             other => odd(&other),
         }
@@ -381,7 +381,7 @@ impl Cluster for holdfast_client::Cluster {
         text: String,
     ) -> Result<(), Refusal> {
         let request = Request::PublishVolume { volume, node: node.into(), publication, if_label: Some((key, text)) };
-        let publish = async || self.request(ShardId::CLUSTER, request.clone(), FENCE_PATIENCE).await.map(drop);
+        let publish = async || self.request(ShardId::CLUSTER, request.clone(), FENCE_TIMEOUT).await.map(drop);
         match publish().await {
             Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => {
                 // The upgrade may have been finalized since the refusal.

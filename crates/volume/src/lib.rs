@@ -68,4 +68,4 @@ pub use rates::{RATE_OPTIONS, RateChange, describe_rates, parse_burst, parse_rat
 pub use snapshots::{Snapshots, snapshot_id, snapshot_size};
 pub use socket::{ListenError, listen};
 pub use spec::{BYTES_MAX, Capacity, Source, VolumeSpec, volume_name};
-pub use turns::Turn;
+pub use turns::VolumeLock;

@@ -8,7 +8,7 @@ use crate::ledger::Ledger;
 use crate::rates::RateChange;
 use crate::space;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
-use crate::turns::{Turn, Turns};
+use crate::turns::{VolumeLock, VolumeLocks};
 use holdfast_wire::admin::SessionStatus;
 use holdfast_wire::level::Feature;
 use holdfast_wire::moves::COPY_LABEL;
@@ -28,7 +28,7 @@ pub struct Volumes<C> {
     own_only: bool,
     /// See [`Volumes::publishing`].
     publishes: bool,
-    turns: Turns,
+    locks: VolumeLocks,
 }
 
 /// The plugins' record of a volume.
@@ -50,7 +50,7 @@ impl<C: Cluster> Volumes<C> {
     /// The volumes available to the orchestrator `driver`: its own, and those that an administrator created. Other
     /// orchestrators' volumes are never touched.
     pub fn new(cluster: C, driver: &'static str) -> Self {
-        Self { cluster, driver, own_only: false, publishes: false, turns: Turns::default() }
+        Self { cluster, driver, own_only: false, publishes: false, locks: VolumeLocks::default() }
     }
 
     /// Protects an administrator's volumes from an orchestrator that may delete any volume that it lists. The
@@ -81,8 +81,8 @@ impl<C: Cluster> Volumes<C> {
         &self.cluster
     }
 
-    pub(crate) async fn turn(&self, name: &str) -> Result<Turn, VolumeError> {
-        self.turns.take(name).await
+    pub(crate) async fn lock_volume(&self, name: &str) -> Result<VolumeLock, VolumeError> {
+        self.locks.take(name).await
     }
 
     /// Looks a volume up by its name in the cluster, whichever orchestrator manages it.
@@ -148,7 +148,7 @@ impl<C: Cluster> Volumes<C> {
     /// [`VolumeError::Different`] if a volume of that name has other properties, [`VolumeError::Invalid`].
     pub async fn create(&self, spec: &VolumeSpec) -> Result<VolumeFacts, VolumeError> {
         let name = volume_name(&spec.name)?;
-        let _turn = self.turn(&name).await?;
+        let _lock = self.lock_volume(&name).await?;
         loop {
             if let Some(facts) = self.existing(&name, spec, None).await? {
                 return Ok(facts);
@@ -248,7 +248,7 @@ impl<C: Cluster> Volumes<C> {
     /// [`VolumeError::InUse`] while it is attached or mounted, [`VolumeError::Foreign`],
     /// [`VolumeError::Administrators`].
     pub async fn delete(&self, name: &str, lost: &[Attachment]) -> Result<(), VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         loop {
             let Some(facts) = self.usable(name).await? else { return Ok(()) };
             if self.is_spared(&facts) {
@@ -285,7 +285,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// [`VolumeError::NoVolume`], [`VolumeError::OutOfRange`] if the volume already exceeds `capacity.limit`.
     pub async fn expand(&self, name: &str, capacity: Capacity) -> Result<Option<u64>, VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         let limits = self.get(name).await?.record.limits();
         if capacity.admits(limits.bytes) {
             return Ok(limits.bytes);
@@ -309,7 +309,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// [`VolumeError::NoVolume`].
     pub async fn set_limits(&self, name: &str, change: impl FnOnce(Limits) -> Limits) -> Result<Limits, VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         let before = self.get(name).await?.record.limits();
         let after = change(before);
         if after != before {
@@ -323,7 +323,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// [`VolumeError::NoVolume`].
     pub async fn set_open(&self, name: &str, change: impl FnOnce(OpenPolicy) -> OpenPolicy) -> Result<(), VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         let before = self.get(name).await?.record.open;
         let after = change(before);
         if after != before {
@@ -341,7 +341,7 @@ impl<C: Cluster> Volumes<C> {
         name: &str,
         change: impl Fn(&Schedule) -> Result<Schedule, String>,
     ) -> Result<(), VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         loop {
             let mut facts = self.get(name).await?;
             let before = Schedule::of(&facts.labels).unwrap_or_default();
@@ -362,7 +362,7 @@ impl<C: Cluster> Volumes<C> {
     /// # Errors
     /// [`VolumeError::NoVolume`], [`VolumeError::Invalid`] before the upgrade is finalized.
     pub async fn set_rates(&self, name: &str, change: &RateChange) -> Result<(), VolumeError> {
-        let _turn = self.turn(name).await?;
+        let _lock = self.lock_volume(name).await?;
         loop {
             let mut facts = self.get(name).await?;
             let before = Rates::of(&facts.labels).unwrap_or_default();

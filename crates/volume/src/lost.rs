@@ -50,7 +50,7 @@ impl<C: Cluster> Volumes<C> {
             return Err(VolumeError::InUse { name: name.clone(), by });
         }
         {
-            let _turn = self.turn(name).await?;
+            let _lock = self.lock_volume(name).await?;
             self.detach_all(name, |attached| seen.contains(attached)).await?;
         }
         self.delete(name, &[]).await

@@ -18,7 +18,7 @@ use crate::error::VolumeError;
 use crate::lifecycle::Volumes;
 use crate::outlive::Launcher;
 use crate::scratch::remove_scratch;
-use crate::turns::{Turn, Turns};
+use crate::turns::{VolumeLock, VolumeLocks};
 use holdfast_mounts::{MountFailure, Mounted, source_of};
 use holdfast_types::SessionId;
 use holdfast_wire::admin::{SessionState, SessionStatus};
@@ -33,11 +33,11 @@ use std::time::{Duration, Instant};
 
 /// How long a mount may take to become usable before the caller is told to retry; it continues meanwhile. Longer than
 /// the wait for a silent predecessor.
-const MOUNT_PATIENCE: Duration = Duration::from_secs(50);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long the flush after an unmount may take before the caller is told to retry.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(50);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long a mount may take to answer a status query.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most stacked mounts that are removed from one path. Each killed mount and each restart may have left one.
 pub(crate) const LAYERS_MAX: usize = 16;
 /// The first and the longest pause between polls.
@@ -84,7 +84,7 @@ pub struct Amounts {
 #[derive(Clone, Debug)]
 pub struct Mounts<C> {
     volumes: Volumes<C>,
-    turns: Turns,
+    locks: VolumeLocks,
     launcher: Launcher,
     cluster_file: PathBuf,
     /// The orchestrator's id for this host.
@@ -101,7 +101,7 @@ impl<C: Cluster> Mounts<C> {
     pub fn new(volumes: Volumes<C>, launcher: Launcher, cluster_file: PathBuf, node: String) -> Self {
         Self {
             volumes,
-            turns: Turns::default(),
+            locks: VolumeLocks::default(),
             launcher,
             cluster_file,
             node,
@@ -116,8 +116,8 @@ impl<C: Cluster> Mounts<C> {
     ///
     /// # Errors
     /// [`VolumeError::Pending`] if earlier callers take too long.
-    pub async fn turn(&self, name: &str) -> Result<Turn, VolumeError> {
-        self.turns.take(name).await
+    pub async fn lock_volume(&self, name: &str) -> Result<VolumeLock, VolumeError> {
+        self.locks.take(name).await
     }
 
     /// Mounts a volume on a directory under an attachment. Idempotent; a mount whose process or session has ended is
@@ -137,7 +137,7 @@ impl<C: Cluster> Mounts<C> {
         let point = absolute(point).await?;
         let name = &facts.record.name;
         let read_only = how.read_only || attachment.read_only || asks_for_read_only(&how.options);
-        let deadline = Instant::now() + MOUNT_PATIENCE;
+        let deadline = Instant::now() + MOUNT_TIMEOUT;
         for _ in 0..LAYERS_MAX {
             let Some(there) = mounted_at(&point).await else {
                 let lock = self.lock(&point, deadline).await?;
@@ -227,7 +227,7 @@ impl<C: Cluster> Mounts<C> {
         let child = command.spawn().map_err(|error| {
             failed(format!("{} cannot be started: {error}", command.as_std().get_program().display()))
         })?;
-        let Ok(ended) = tokio::time::timeout(MOUNT_PATIENCE, child.wait_with_output()).await else {
+        let Ok(ended) = tokio::time::timeout(MOUNT_TIMEOUT, child.wait_with_output()).await else {
             return Err(VolumeError::Pending { what: format!("the mount of volume {name:?} on {}", point.display()) });
         };
         let ended = ended.map_err(|error| failed(error.to_string()))?;
@@ -255,7 +255,7 @@ impl<C: Cluster> Mounts<C> {
         let begun = Instant::now();
         if mounted_at(&point).await.is_none() && point.is_dir() {
             // Wait for a mount in progress, which would otherwise be left behind.
-            drop(self.lock(&point, begun + MOUNT_PATIENCE).await?);
+            drop(self.lock(&point, begun + MOUNT_TIMEOUT).await?);
         }
         if let Some(other) = self.shown_elsewhere(name, &point).await {
             let by = format!("it is published on {}, too; unpublish it there first", other.display());
@@ -273,7 +273,7 @@ impl<C: Cluster> Mounts<C> {
             self.take_down(name, &copy).await?;
             remove_scratch(&copy);
         }
-        let closed = self.wait_closed(name, &point, begun + FLUSH_PATIENCE).await?;
+        let closed = self.wait_closed(name, &point, begun + FLUSH_TIMEOUT).await?;
         if closed.is_some_and(|waited| waited || was_there)
             && let Some(log) = holdfast_mounts::log_file(&point)
         {
@@ -344,8 +344,8 @@ impl<C: Cluster> Mounts<C> {
     /// [`VolumeError::Mount`] when the mount hangs or answers with an error, and so is unusable.
     pub async fn usage(&self, at: &Path) -> Result<PathUsage, VolumeError> {
         let failed = |reason: String| VolumeError::Mount { point: at.into(), reason };
-        let Some(answer) = self.usages.run(at, ANSWER_PATIENCE, usage).await? else {
-            return Err(failed(format!("no answer within {ANSWER_PATIENCE:?}: is the cluster up?")));
+        let Some(answer) = self.usages.run(at, ANSWER_TIMEOUT, usage).await? else {
+            return Err(failed(format!("no answer within {ANSWER_TIMEOUT:?}: is the cluster up?")));
         };
         answer.map_err(|errno| match errno {
             Errno::NOTCONN | Errno::CONNABORTED => failed("the mount's process is gone".into()),
@@ -356,7 +356,7 @@ impl<C: Cluster> Mounts<C> {
 
     /// Whether the mount's process is gone. A mount that does not answer counts as alive.
     async fn is_dead(&self, point: &Path) -> Result<bool, VolumeError> {
-        Ok(self.deaths.run(point, ANSWER_PATIENCE, holdfast_mounts::ask_whether_dead).await?.unwrap_or(false))
+        Ok(self.deaths.run(point, ANSWER_TIMEOUT, holdfast_mounts::ask_whether_dead).await?.unwrap_or(false))
     }
 
     /// Unmounts after all writes are durable.
@@ -365,7 +365,7 @@ impl<C: Cluster> Mounts<C> {
             return self.take_away(point).await;
         }
         let unmount = |at: &Path| rustix::mount::unmount(at, UnmountFlags::NOFOLLOW);
-        match self.unmounts.run(point, FLUSH_PATIENCE, unmount).await? {
+        match self.unmounts.run(point, FLUSH_TIMEOUT, unmount).await? {
             None => Err(VolumeError::Pending { what: format!("the unmount of {}", point.display()) }),
             Some(Ok(()) | Err(Errno::INVAL)) => Ok(()),
             Some(Err(Errno::BUSY)) => {
@@ -379,7 +379,7 @@ impl<C: Cluster> Mounts<C> {
     /// Detaches a mount lazily, even if it is in use.
     pub(crate) async fn take_away(&self, point: &Path) -> Result<(), VolumeError> {
         let detach = |at: &Path| rustix::mount::unmount(at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW);
-        match self.detachments.run(point, ANSWER_PATIENCE, detach).await? {
+        match self.detachments.run(point, ANSWER_TIMEOUT, detach).await? {
             None => Err(VolumeError::Pending { what: format!("the unmount of {}", point.display()) }),
             Some(Ok(()) | Err(Errno::INVAL)) => Ok(()),
             Some(Err(errno)) => Err(VolumeError::Mount { point: point.into(), reason: errno.to_string() }),

@@ -38,7 +38,7 @@ pub(crate) fn taker(snapshot: &Snapshot) -> Option<&str> {
 
 /// Whether a snapshot only serves a clone or a move that is in progress.
 fn is_internal(snapshot: &Snapshot) -> bool {
-    snapshot.labels.contains_key(TEMPORARY) || moves::turn_of(snapshot).is_some()
+    snapshot.labels.contains_key(TEMPORARY) || moves::attempt_of(snapshot).is_some()
 }
 
 /// The snapshots available to an orchestrator. Every method fails if the cluster does not answer.
@@ -62,7 +62,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
     pub async fn take(&self, volume: &str, asked: &str) -> Result<Snapshot, VolumeError> {
         let name = volume_name(asked)?;
         // No volume's name contains a slash.
-        let _turn = self.volumes.turn(&format!("snapshot/{name}")).await?;
+        let _lock = self.volumes.lock_volume(&format!("snapshot/{name}")).await?;
         let exists = |difference: String| VolumeError::SnapshotExists { name: asked.into(), difference };
         let mut taken = None::<VolumeId>;
         let mut was_refused = false;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tokio::net::{UnixListener, UnixStream};
 
 /// How long to wait for plugins that start concurrently; each makes only a few system calls.
-const TURN_PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between polls.
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -44,7 +44,7 @@ pub async fn listen(path: &Path) -> Result<UnixListener, ListenError> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     std::fs::create_dir_all(folder).map_err(failed)?;
     // Held until the socket has its name. The kernel releases it if the process dies.
-    let _turn = turn_in(folder).await.map_err(failed)?;
+    let _lock = lock_folder(folder).await.map_err(failed)?;
     match UnixStream::connect(path).await {
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {}
         // A server with a full backlog is alive too.
@@ -68,14 +68,14 @@ pub async fn listen(path: &Path) -> Result<UnixListener, ListenError> {
 }
 
 /// Locks a directory for binding sockets.
-async fn turn_in(folder: &Path) -> io::Result<OwnedFd> {
+async fn lock_folder(folder: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let turn = rustix::fs::open(folder, flags, Mode::empty())?;
-    let deadline = Instant::now() + TURN_PATIENCE;
+    let lock = rustix::fs::open(folder, flags, Mode::empty())?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
-        match rustix::fs::flock(&turn, FlockOperation::NonBlockingLockExclusive) {
+        match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
-            done => return Ok(done.map(|()| turn)?),
+            done => return Ok(done.map(|()| lock)?),
         }
     }
 }

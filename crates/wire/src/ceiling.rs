@@ -1,6 +1,6 @@
 //! What one server lets one session do on a volume with rate limits. Needs feature level 3.
 //!
-//! Mounts keep to the limits by themselves ([`crate::rates`]). The ceiling stops one that does not, because it is old or
+//! Mounts keep to the limits by themselves ([`crate::rates`]). The rate cap stops one that does not, because it is old or
 //! modified. It leaves room for all that a mount may have buffered, so that it delays no flush of a mount that does.
 
 use crate::async_ops::ASYNC_OPS_MAX;
@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A ceiling is this many times the limit. The rest is for retries and read-ahead.
+/// A rate cap is this many times the limit. The rest is for retries and read-ahead.
 const FACTOR: u64 = 2;
-/// A ceiling's burst exceeds the volume's by this time, and by one of the amounts below.
+/// A rate cap's burst exceeds the volume's by this time, and by one of the amounts below.
 const SLACK: Duration = Duration::from_secs(30);
 /// A mount's default write buffer.
 const SLACK_BYTES: u64 = 256 << 20;
@@ -39,12 +39,12 @@ impl Extension for VolumeRates {
 
 /// A server's buckets for the sessions of volumes with limits.
 #[derive(Debug, Default)]
-pub struct Ceilings {
+pub struct RateCaps {
     buckets: BTreeMap<(SessionId, Resource), Bucket>,
 }
 
-impl Ceilings {
-    /// Charges a request, unless its session is over the ceiling of a resource that it needs.
+impl RateCaps {
+    /// Charges a request, unless its session is over the rate cap of a resource that it needs.
     ///
     /// # Errors
     /// That resource.
@@ -56,7 +56,7 @@ impl Ceilings {
         now: Instant,
     ) -> Result<(), Resource> {
         for (resource, _) in costs {
-            let Some(flow) = ceiling(rates, *resource) else { continue };
+            let Some(flow) = rate_cap(rates, *resource) else { continue };
             let bucket = self.buckets.entry((session, *resource)).or_insert_with(|| Bucket::new(flow, now));
             bucket.advance(flow, now);
             if bucket.is_in_debt() {
@@ -77,7 +77,7 @@ impl Ceilings {
     }
 }
 
-fn ceiling(rates: &Rates, resource: Resource) -> Option<Flow> {
+fn rate_cap(rates: &Rates, resource: Resource) -> Option<Flow> {
     let per_second = rates.get(resource)?.saturating_mul(FACTOR);
     let buffered = if resource.is_bytes() { SLACK_BYTES } else { ASYNC_OPS_MAX as u64 };
     Some(Flow { per_second, capacity: amount_in(rates.burst() + SLACK, per_second).saturating_add(buffered) })
@@ -97,15 +97,15 @@ mod tests {
     #[test]
     fn a_session_gets_its_slack_and_then_twice_the_limit() {
         let rates = Rates::default().with(Resource::WriteBytes, Some(MIB));
-        let mut ceilings = Ceilings::default();
+        let mut rate_caps = RateCaps::default();
         let mut flood = |session, resource, second| {
             let now = Instant(0) + Duration::from_secs(second);
             let costs = [(Resource::Requests, 1), (resource, MIB)];
-            (0..1000).filter(|_| ceilings.admit(SessionId(session), &rates, &costs, now).is_ok()).count()
+            (0..1000).filter(|_| rate_caps.admit(SessionId(session), &rates, &costs, now).is_ok()).count()
         };
         assert_eq!(flood(1, Resource::WriteBytes, 0), 256 + 62 + 1);
         assert_eq!(flood(1, Resource::WriteBytes, 10), 20);
         assert_eq!(flood(1, Resource::ReadBytes, 10), 1000, "reads have no limit");
-        assert_eq!(flood(2, Resource::WriteBytes, 10), 256 + 62 + 1, "each session has its own ceiling");
+        assert_eq!(flood(2, Resource::WriteBytes, 10), 256 + 62 + 1, "each session has its own rate cap");
     }
 }

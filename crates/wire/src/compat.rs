@@ -146,7 +146,7 @@ fn knows(caller: &Build, event: &Event) -> bool {
     match event {
         // Without these the snapshot fails, and names this mount.
         Event::Flush | Event::Pause => caller.speaks(Level::V2),
-        // Only the servers' ceilings hold this mount.
+        // Only the servers' rate caps hold this mount.
         Event::Limited(_) => caller.speaks(Level::V3),
         Event::RecallVolume | Event::GrantVolume | Event::Ended { .. } | Event::RecordLocks => true,
     }

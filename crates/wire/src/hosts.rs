@@ -176,11 +176,11 @@ impl Amendment {
 pub enum HostRequest {
     /// Raises a cluster whose pool has not formed to the level that has hosts. Answer: `Response::Done`.
     Begin,
-    /// Reads the roster, and asks for the turn to add and remove servers. Answer: `Reading`.
+    /// Reads the roster, and asks for the duty to add and remove servers. Answer: `Reading`.
     Read {
         /// A random number that tells the registrars apart.
         registrar: u64,
-        /// The candidates that did not answer in its last turn.
+        /// The candidates that did not answer when it last had the duty.
         silent: BTreeSet<u64>,
     },
     /// A host's agent has called. Answer: `Version`.
@@ -223,8 +223,8 @@ pub struct Reading {
     pub present: BTreeSet<u64>,
     /// The credentials of hosts, and the built-in ones, that are no longer valid.
     pub revoked: BTreeSet<CredentialId>,
-    /// Whether the asking registrar has the turn.
-    pub has_turn: bool,
+    /// Whether the asking registrar has the duty.
+    pub has_duty: bool,
 }
 
 /// A host in the cluster's status.

@@ -185,7 +185,7 @@ pub enum Feature {
     /// A move keeps the old volume and its snapshots for a metadata restore, and records the volume's former place.
     RetiredVolumes,
     /// A mover or a follower does nothing outside its turn, even where its move or standby has ended.
-    StrictTurns,
+    StrictAttempts,
     /// Data that an operator gives up reads as an error.
     GivenUpBlocks,
     /// A metadata shard without volumes can be removed.
@@ -267,7 +267,7 @@ impl Feature {
             Self::Moves => (Level::V3, "moving a volume"),
             Self::ReaderLocks => (Level::V4, "a reader's lock beside shared memory"),
             Self::RetiredVolumes => (Level::V4, "keeping a moved volume's old snapshots"),
-            Self::StrictTurns => (Level::V4, "refusing a former mover or follower"),
+            Self::StrictAttempts => (Level::V4, "refusing a former mover or follower"),
             Self::Launches => (Level::V3, "a report of launches"),
             Self::GivenUpBlocks => (Level::V4, "marking given-up data"),
             Self::AbandonedShards => (Level::V4, "abandoning a metadata shard"),

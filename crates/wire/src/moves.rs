@@ -6,7 +6,7 @@
 //!    └─────Cancel──────┘
 //! ```
 //! A volume's id says where it is, so a move fills a second volume, the *copy*, and then gives it the first one's place.
-//! The *mover* is the client that fills it. Each of its runs is a *turn*, and only the latest turn may change the copy.
+//! The *mover* is the client that fills it. Each of its runs is an *attempt*, and only the latest attempt may change the copy.
 //!
 //! While the mover is ready and the volume has no mount, the volume is *closed*: new mounts wait. That only lets the
 //! mover finish. Safety rests on [`Move::unchanged_since`], which needs no clock.
@@ -18,10 +18,10 @@ use holdfast_types::{InstanceGeneration, SessionId, ShardId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The instance of the mover's sessions. Their generation is the [`Move::turn`].
+/// The instance of the mover's sessions. Their generation is the [`Move::attempt`].
 pub const MOVER_INSTANCE: &str = ".mover";
-/// The label of the mover's snapshots. Its value is the [`Move::turn`].
-pub const TURN_LABEL: &str = "holdfast.io/move-turn";
+/// The label of the mover's snapshots. Its value is the [`Move::attempt`].
+pub const ATTEMPT_LABEL: &str = "holdfast.io/move-turn";
 /// A further label of the copy's snapshots. Its value is the id of the volume's snapshot with the same contents.
 pub const ORIGINAL_LABEL: &str = "holdfast.io/copy-of";
 /// The label of a copy. Its value is the id of its volume.
@@ -35,14 +35,14 @@ pub const MOVES_MAX: usize = 256;
 /// The bytes of a volume's name in the names that are derived from it.
 const PREFIX_BYTES_MAX: usize = 96;
 
-/// The turn in which a mover took a snapshot, if one did.
-pub fn turn_of(snapshot: &Snapshot) -> Option<u64> {
-    snapshot.labels.get(TURN_LABEL)?.parse().ok()
+/// The attempt in which a mover took a snapshot, if one did.
+pub fn attempt_of(snapshot: &Snapshot) -> Option<u64> {
+    snapshot.labels.get(ATTEMPT_LABEL)?.parse().ok()
 }
 
-/// Whether a mover took a snapshot only to read it. The copy's snapshots outlast their turn.
+/// Whether a mover took a snapshot only to read it. The copy's snapshots outlast their attempt.
 pub fn is_temporary(snapshot: &Snapshot) -> bool {
-    turn_of(snapshot).is_some() && original_of(snapshot).is_none()
+    attempt_of(snapshot).is_some() && original_of(snapshot).is_none()
 }
 
 /// The snapshot whose contents one of the copy has.
@@ -86,7 +86,7 @@ pub enum Activity {
     Copying,
     /// It finishes as soon as the volume has no mount.
     Ready,
-    /// Its turn is over.
+    /// Its attempt is over.
     Stopped,
 }
 
@@ -97,8 +97,8 @@ pub struct Move {
     pub volume: VolumeRecord,
     /// Its copy.
     pub copy: VolumeRecord,
-    /// The mover's latest turn. Later ones have greater numbers.
-    pub turn: u64,
+    /// The mover's latest attempt. Later ones have greater numbers.
+    pub attempt: u64,
     /// `Stopped` too if the mover is silent.
     pub activity: Activity,
     /// The sessions on the volume and its snapshots, except the mover's.
@@ -119,18 +119,18 @@ impl Move {
 /// A change of a move. Each is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveChange {
-    /// Says what the mover is doing. `Stopped` ends the turn for good. Answer: `Moves` of one.
+    /// Says what the mover is doing. `Stopped` ends the attempt for good. Answer: `Moves` of one.
     Renew {
-        /// The mover's turn.
-        turn: u64,
+        /// The mover's attempt.
+        attempt: u64,
         /// What it is doing.
         activity: Activity,
     },
     /// Gives the copy the volume's name, snapshots, settings and rights, and deletes the volume. Answer: `Volume`, or
     /// `Moves` of one if the volume is mounted, or has something that the copy lacks.
     Switch {
-        /// The mover's turn.
-        turn: u64,
+        /// The mover's attempt.
+        attempt: u64,
         /// The copy, by which a retry finds its result.
         copy: VolumeId,
         /// The volume's snapshot whose contents the copy has, durably.
@@ -152,16 +152,16 @@ pub enum MoveChange {
 pub enum MoveRequest {
     /// Answer: `Moves`.
     List,
-    /// Begins a move, or the next turn of one. Answer: `Moves` of one; of none if the volume is there already; or
+    /// Begins a move, or the next attempt of one. Answer: `Moves` of one; of none if the volume is there already; or
     /// `VolumeFacts` if its labels have another version.
     Begin {
         /// The volume.
         volume: VolumeId,
-        /// The version of its labels. A new turn raises it, so a late duplicate does nothing.
+        /// The version of its labels. A new attempt raises it, so a late duplicate does nothing.
         labels_version: u64,
         /// Where it is to be.
         destination: Destination,
-        /// A random number, by which a retry finds the same turn.
+        /// A random number, by which a retry finds the same attempt.
         nonce: u128,
     },
     /// Changes a move.

@@ -1,6 +1,6 @@
 //! Outside writers: the clients that fill a volume on the cluster's behalf.
 //!
-//! Each run of one is a *turn*, which shard 0 numbers. The writer names its turn in each session, as the generation of its
+//! Each run of one is an *attempt*, which shard 0 numbers. The writer names its attempt in each session, as the generation of its
 //! instance, and in each snapshot, as a label. So shard 0 can refuse a writer that was replaced and still runs.
 
 use crate::level::Feature;
@@ -34,19 +34,19 @@ impl OutsideWriter {
         }
     }
 
-    /// The feature from which an ended turn leaves nothing behind: no late snapshot, and no session that may resume.
+    /// The feature from which an ended attempt leaves nothing behind: no late snapshot, and no session that may resume.
     pub fn confined_from(self) -> Feature {
         match self {
-            Self::Follower => Feature::StrictTurns,
+            Self::Follower => Feature::StrictAttempts,
             Self::Mover => Feature::Moves,
         }
     }
 
-    /// The turn in which it took a snapshot, if it did.
-    pub fn turn_of(self, snapshot: &Snapshot) -> Option<u64> {
+    /// The attempt in which it took a snapshot, if it did.
+    pub fn attempt_of(self, snapshot: &Snapshot) -> Option<u64> {
         match self {
-            Self::Follower => standby::turn_of(snapshot),
-            Self::Mover => moves::turn_of(snapshot),
+            Self::Follower => standby::attempt_of(snapshot),
+            Self::Mover => moves::attempt_of(snapshot),
         }
     }
 }

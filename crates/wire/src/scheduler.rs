@@ -12,7 +12,7 @@ use crate::namespace::Labels;
 use crate::run_error::RunError;
 use crate::schedule::{Began, Rules, check_target_name};
 use crate::snapshot::Snapshot;
-use crate::standby::{Point, Standby, StandbyChange, TURN_LABEL, Turn};
+use crate::standby::{Point, Standby, StandbyChange, ATTEMPT_LABEL, Attempt};
 use holdfast_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 
 /// Whether the scheduler took a snapshot, and will delete it.
 pub fn is_scheduled(snapshot: &Snapshot) -> bool {
-    [SCHEDULED_LABEL, RUN_LABEL, TURN_LABEL].iter().any(|label| snapshot.labels.contains_key(*label))
+    [SCHEDULED_LABEL, RUN_LABEL, ATTEMPT_LABEL].iter().any(|label| snapshot.labels.contains_key(*label))
 }
 
 /// When the run began whose result has these labels, if it was scheduled. Release 0.2.0 noted only when it was `taken`.
@@ -365,8 +365,8 @@ pub enum ScheduleAnswer {
     Repositories(BTreeMap<String, String>),
     /// Standbys. Level 3.
     Standbys(Vec<StandbyStatus>),
-    /// A follower's new turn. Level 3.
-    Turn(Turn),
+    /// A follower's new attempt. Level 3.
+    Attempt(Attempt),
     /// The point at which a standby was promoted. `None` if an earlier request has promoted it. Level 3.
     Promoted(Option<Point>),
 }

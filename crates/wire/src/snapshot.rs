@@ -23,9 +23,9 @@ pub const LABELS_BYTES_MAX: usize = 2048;
 /// The most snapshots in a cluster.
 pub const SNAPSHOTS_MAX: usize = 100_000;
 /// How long the mounts may take to flush. They go on writing meanwhile.
-pub const FLUSH_PATIENCE: Duration = Duration::from_secs(15);
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the writers may be paused before the snapshot fails.
-pub const PAUSE_PATIENCE: Duration = Duration::from_secs(10);
+pub const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The label of a request that may fence the silent mounts which could have unflushed writes. They can resume. Its
 /// value is unused, and the snapshot does not keep it. Without effect below feature level 3.

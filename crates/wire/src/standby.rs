@@ -3,7 +3,7 @@
 //! ```text
 //! volume ──Follow──▶ standby ──Stop──▶ stopped ──Promote──▶ volume
 //!                     │   ▲
-//!                 Begin   Reach          one *turn* of the follower, which is a scheduled task
+//!                 Begin   Reach          one *attempt* of the follower, which is a scheduled task
 //!                     ▼   │
 //!                    applying
 //! ```
@@ -18,16 +18,16 @@ use holdfast_types::limits::NAME_BYTES_MAX;
 use holdfast_types::{ClusterId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 
-/// The label of the follower's snapshots. Its value is the [`Standby::turn`].
-pub const TURN_LABEL: &str = "holdfast.io/standby-turn";
-/// The label by which the operator lets a standby leave its point for another branch. Its value is the [`Point::turn`].
+/// The label of the follower's snapshots. Its value is the [`Standby::attempt`].
+pub const ATTEMPT_LABEL: &str = "holdfast.io/standby-turn";
+/// The label by which the operator lets a standby leave its point for another branch. Its value is the [`Point::attempt`].
 pub const RELEASED_LABEL: &str = "holdfast.io/standby-released";
-/// The instance of the follower's sessions that write. Their generation is the [`Standby::turn`].
+/// The instance of the follower's sessions that write. Their generation is the [`Standby::attempt`].
 pub const FOLLOWER_INSTANCE: &str = ".follower";
 
-/// The turn in which the follower took a snapshot, if it did.
-pub fn turn_of(snapshot: &Snapshot) -> Option<u64> {
-    snapshot.labels.get(TURN_LABEL)?.parse().ok()
+/// The attempt in which the follower took a snapshot, if it did.
+pub fn attempt_of(snapshot: &Snapshot) -> Option<u64> {
+    snapshot.labels.get(ATTEMPT_LABEL)?.parse().ok()
 }
 
 /// What an operator chooses for a standby.
@@ -68,8 +68,8 @@ impl Following {
 /// A backup that a standby holds in full.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Point {
-    /// The turn that reached it.
-    pub turn: u64,
+    /// The attempt that reached it.
+    pub attempt: u64,
     /// The snapshot that equals the backup.
     pub snapshot: VolumeId,
     /// The id and the full name of a snapshot that also has the follower's inventory of it.
@@ -92,7 +92,7 @@ impl Point {
         self.inventory.0 == VolumeId(0)
     }
 
-    /// The point after data was given up. It has no inventory, so the next turn reads every file.
+    /// The point after data was given up. It has no inventory, so the next attempt reads every file.
     #[must_use]
     pub fn after_data_loss(self) -> Self {
         Self { inventory: (VolumeId(0), self.inventory.1), ..self }
@@ -108,9 +108,9 @@ pub struct Standby {
     pub number: u64,
     /// When it became a standby.
     pub since: Timestamp,
-    /// The follower's latest turn. Later ones have greater numbers. While it is 0, the volume has its own contents.
-    pub turn: u64,
-    /// That turn has not reached its point.
+    /// The follower's latest attempt. Later ones have greater numbers. While it is 0, the volume has its own contents.
+    pub attempt: u64,
+    /// That attempt has not reached its point.
     pub is_applying: bool,
     /// The follower may do nothing more.
     pub is_stopped: bool,
@@ -124,9 +124,9 @@ impl Standby {
         format!("before-standby-{}", self.number)
     }
 
-    /// Whether a snapshot of this turn is its point, or may become it.
-    pub fn needs(&self, turn: u64) -> bool {
-        turn == self.turn || self.point.as_ref().is_some_and(|point| point.turn == turn)
+    /// Whether a snapshot of this attempt is its point, or may become it.
+    pub fn needs(&self, attempt: u64) -> bool {
+        attempt == self.attempt || self.point.as_ref().is_some_and(|point| point.attempt == attempt)
     }
 }
 
@@ -150,16 +150,16 @@ pub enum StandbyChange {
         /// The [`Standby::number`].
         number: u64,
     },
-    /// Fences the sessions of earlier turns. Sent by the scheduler. Answer: `Fenced`.
+    /// Fences the sessions of earlier attempts. Sent by the scheduler. Answer: `Fenced`.
     Fence,
-    /// Begins a turn, or is refused as `Busy` until those are fenced. Sent by the scheduler. Answer: `Turn`.
+    /// Begins an attempt, or is refused as `Busy` until those are fenced. Sent by the scheduler. Answer: `Attempt`.
     Begin {
         /// The [`Standby::number`].
         number: u64,
     },
-    /// Ends the current turn with a new point. Sent by the scheduler. Answer: `Done`.
+    /// Ends the current attempt with a new point. Sent by the scheduler. Answer: `Done`.
     Reach(Point),
-    /// Makes a standby an ordinary volume with the contents that it has. Refused once a turn has begun. Answer: `Done`.
+    /// Makes a standby an ordinary volume with the contents that it has. Refused once an attempt has begun. Answer: `Done`.
     Cancel {
         /// The [`Standby::number`].
         number: u64,
@@ -178,9 +178,9 @@ impl StandbyChange {
     }
 }
 
-/// A turn that has begun.
+/// An attempt that has begun.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Turn {
+pub struct Attempt {
     /// Its number.
     pub number: u64,
     /// The point that the volume now equals, if it is known to equal one.

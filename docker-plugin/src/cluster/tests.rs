@@ -114,9 +114,9 @@ async fn each_takeover_fences_the_previous_host() {
     let b = host(&cluster, "b");
     let volume = made(&a, Access::SingleWriter).await;
     let mut former = None;
-    for (turn, host) in [&a, &b, &a].into_iter().enumerate() {
+    for (round, host) in [&a, &b, &a].into_iter().enumerate() {
         let attachment = host.attach(&volume).await.expect("attached");
-        assert!(former.is_none_or(|session| !cluster.is_open(session)), "turn {turn}: the former host still writes");
+        assert!(former.is_none_or(|session| !cluster.is_open(session)), "round {round}: the former host still writes");
         let again = host.attach(&volume).await.expect("attached");
         assert_eq!(again, attachment, "containers on one host share it");
         former = Some(cluster.open("db", &attachment.instance, attachment.generation).expect("let in"));

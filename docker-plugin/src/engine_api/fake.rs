@@ -10,11 +10,11 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 
 /// A process can be only one engine at a time.
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Runs `test` while the API serves `answers` by path. The test gets the engine, and the paths requested so far.
 pub(crate) async fn with_engine(answers: Value, test: impl AsyncFnOnce(Engine, &Mutex<Vec<String>>)) {
-    let _turn = TURN.lock().await;
+    let _guard = ONE_AT_A_TIME.lock().await;
     let folder = tempfile::tempdir().expect("a folder");
     let paths = Arc::default();
     let server = serve(&folder, answers, Arc::clone(&paths));

@@ -80,7 +80,7 @@ impl Appends {
         } else if write.has_append_flag {
             let this = self.clone();
             self.split_calls
-                .in_turn(write.inode, move |turn| this.place_shared(Write { turn: Some(turn), ..write }, then));
+                .one_at_a_time(write.inode, move |append_guard| this.place_shared(Write { append_guard: Some(append_guard), ..write }, then));
         } else {
             self.place_shared(write, then);
         }

@@ -6,7 +6,7 @@ use super::common::Common;
 use super::dispatch::Server;
 use super::locks::Locks;
 use super::mappings::Mappings;
-use super::moves::Moves;
+use super::moves::RemoteRenames;
 use super::view::View;
 use super::write_back::WriteBack;
 use crate::cache::Name;
@@ -28,7 +28,7 @@ pub struct FileSystem<V> {
     appends: Arc<Appends>,
     write_back: Arc<WriteBack>,
     mappings: Arc<Mappings>,
-    moves: Arc<Moves>,
+    remote_renames: Arc<RemoteRenames>,
 }
 
 /// A file system that several tasks use.
@@ -45,7 +45,7 @@ impl<V: Volume> FileSystem<V> {
             appends: Appends::new(&common),
             write_back: WriteBack::new(&common),
             mappings: Mappings::new(&common),
-            moves: Moves::new(&common),
+            remote_renames: RemoteRenames::new(&common),
             common,
         })
     }
@@ -138,7 +138,7 @@ impl<V: Volume> FileSystem<V> {
     /// Drops the stale pages, names and pins that are due, and checks places. Call this a few times a second.
     pub fn sweep_cache(&self) {
         self.common.cache.sweep(self.volume());
-        self.moves.sweep();
+        self.remote_renames.sweep();
         self.common.retries.sweep(Instant::now());
     }
 

@@ -3,7 +3,7 @@
 use super::access_time::AccessTimes;
 use super::calls::{Calls, unexpected};
 use super::common::Common;
-use super::moves::Moves;
+use super::moves::RemoteRenames;
 use super::replaced::ReplacedNames;
 use super::replies::Replies;
 use super::view::MountView;
@@ -35,7 +35,7 @@ pub(super) struct AttributeReads {
     calls: Arc<Calls>,
     replies: Arc<Replies>,
     replaced: Arc<ReplacedNames>,
-    moves: Arc<Moves>,
+    remote_renames: Arc<RemoteRenames>,
     access_times: Arc<AccessTimes>,
 }
 
@@ -48,7 +48,7 @@ impl AttributeReads {
             calls: common.calls.clone(),
             replies: Replies::new(common),
             replaced: ReplacedNames::new(common),
-            moves: Moves::new(common),
+            remote_renames: RemoteRenames::new(common),
             access_times: AccessTimes::new(common),
         })
     }
@@ -67,7 +67,7 @@ impl AttributeReads {
         self.fetch(reply, inode, None, true);
     }
 
-    /// `may_follow`: if another host has moved the directory, the kernel learns its new place first (see `moves`).
+    /// `may_follow`: if another host has moved the directory, the kernel learns its new place first (see `remote_renames`).
     fn fetch(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>, may_follow: bool) {
         if let Some(last) = self.cache.known().last_of(inode) {
             return self.replies.answer_attributes(reply, last);
@@ -77,9 +77,9 @@ impl AttributeReads {
         let fetch = Fetch { inode, handle, asked: Asked::by(reply.pid(), handle), look };
         let this = self.clone();
         self.calls.ask_all_within(reply, Call::GetAttributes { inode }, patience, move |reply, result| match result {
-            Ok(Answered::Attributes(attributes)) if may_follow && this.moves.needs_walk(&attributes, reply.pid()) => {
+            Ok(Answered::Attributes(attributes)) if may_follow && this.remote_renames.needs_walk(&attributes, reply.pid()) => {
                 let again = this.clone();
-                this.moves.follow_then(&attributes, reply.pid(), move || again.fetch(reply, inode, handle, false));
+                this.remote_renames.follow_then(&attributes, reply.pid(), move || again.fetch(reply, inode, handle, false));
             }
             Ok(Answered::Attributes(attributes)) => this.count_read(reply, fetch, attributes),
             Ok(_) => unexpected(reply),

@@ -11,7 +11,7 @@
 //! | `exports` | the lookups that resolve file handles |
 //! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
 //! | `locks`, `appends`, `write_back` | lock owners, appends in progress, the kernel's dirty pages |
-//! | `replaced`, `races`, `moves`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
+//! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
 //! | `calls`, `waiting`, `squash`, `retries` | calls to the volume, their cancellation, and `ESTALE` |
 //!

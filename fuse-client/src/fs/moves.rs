@@ -31,9 +31,9 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 /// How long a request waits for the walk. The walk may need a directory's lock that the request's caller holds.
-const WALK_PATIENCE: Duration = Duration::from_secs(1);
+const WALK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the search for a path waits for each answer of the cluster.
-const CALL_PATIENCE: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A longer path has no room in `PATH_MAX`. Concurrent renames can also make the search go in a circle.
 const DEPTH_MAX: usize = 2048;
 /// How often the mount searches for a directory's path, if other hosts keep changing it before the walk ends.
@@ -52,13 +52,13 @@ struct Step {
 }
 
 /// Corrects the places of the kernel's directories.
-pub(super) struct Moves {
+pub(super) struct RemoteRenames {
     volume: Arc<dyn Volume>,
     view: Arc<MountView>,
     cache: Arc<Cache>,
 }
 
-impl Moves {
+impl RemoteRenames {
     pub fn new(common: &Common) -> Arc<Self> {
         Arc::new(Self { volume: common.volume.clone(), view: common.view.clone(), cache: common.cache.clone() })
     }
@@ -113,7 +113,7 @@ impl Moves {
                 }
                 drop(done);
             });
-            let _ = finished.recv_timeout(WALK_PATIENCE);
+            let _ = finished.recv_timeout(WALK_TIMEOUT);
             then();
         });
     }
@@ -266,7 +266,7 @@ impl Moves {
     fn try_blocking(&self, call: Call) -> Option<Result<Answered, ClientError>> {
         let (sender, answer) = mpsc::channel();
         let id = self.volume.call(call, Box::new(move |result| drop(sender.send(result))));
-        answer.recv_timeout(CALL_PATIENCE).inspect_err(|_| self.volume.cancel(id)).ok()
+        answer.recv_timeout(CALL_TIMEOUT).inspect_err(|_| self.volume.cancel(id)).ok()
     }
 
     /// Looks a path up through the kernel. Returns whether it led to `directory`.

@@ -2,7 +2,7 @@
 
 use super::calls::{Calls, Outcome, unexpected};
 use super::common::Common;
-use super::moves::Moves;
+use super::moves::RemoteRenames;
 use super::owners::OwnerChecks;
 use super::races::RenameRaces;
 use super::replaced::ReplacedNames;
@@ -69,7 +69,7 @@ pub(super) struct Names {
     replies: Arc<Replies>,
     replaced: Arc<ReplacedNames>,
     races: Arc<RenameRaces>,
-    moves: Arc<Moves>,
+    remote_renames: Arc<RemoteRenames>,
     owners: Arc<OwnerChecks>,
 }
 
@@ -83,7 +83,7 @@ impl Names {
             replies: Replies::new(common),
             replaced: ReplacedNames::new(common),
             races: RenameRaces::new(common),
-            moves: Moves::new(common),
+            remote_renames: RemoteRenames::new(common),
             owners: OwnerChecks::new(common),
         })
     }
@@ -105,7 +105,7 @@ impl Names {
     }
 
     fn found(&self, reply: Reply, asked: Asked, place: Place, attributes: Attributes) {
-        self.moves.note_arrival(&attributes, place.parent, reply.pid());
+        self.remote_renames.note_arrival(&attributes, place.parent, reply.pid());
         let replies = self.replies.clone();
         self.races.unless_rename_restarts(reply, place, attributes.inode, move |reply, place| {
             replies.clone().after_pages(asked, attributes, move |attributes| {

@@ -54,14 +54,14 @@ pub(super) struct Piece {
     pub written_to: u64,
 }
 
-type Waiting = Box<dyn FnOnce(Turn) + Send>;
+type Waiting = Box<dyn FnOnce(AppendGuard) + Send>;
 
 #[derive(Default)]
 struct Table {
     /// The kernel holds a file's lock during an append, so a file has one such call at a time.
     calls: HashMap<InodeId, (SplitCall, Piece)>,
     /// The files with an append in progress, and the appends that wait for it.
-    turns: HashMap<InodeId, VecDeque<Waiting>>,
+    append_queues: HashMap<InodeId, VecDeque<Waiting>>,
     store: Option<Arc<Store>>,
 }
 
@@ -80,20 +80,20 @@ fn key(inode: InodeId) -> Key {
 }
 
 /// The right to append to a file. Dropping it starts the next append.
-pub(super) struct Turn {
+pub(super) struct AppendGuard {
     table: Arc<Mutex<Table>>,
     inode: InodeId,
 }
 
-impl Drop for Turn {
+impl Drop for AppendGuard {
     fn drop(&mut self) {
         let mut table = self.table.lock();
-        match table.turns.get_mut(&self.inode).and_then(VecDeque::pop_front) {
+        match table.append_queues.get_mut(&self.inode).and_then(VecDeque::pop_front) {
             Some(next) => {
                 drop(table);
                 next(Self { table: self.table.clone(), inode: self.inode });
             }
-            None => drop(table.turns.remove(&self.inode)),
+            None => drop(table.append_queues.remove(&self.inode)),
         }
     }
 }
@@ -125,12 +125,12 @@ impl SplitCalls {
     }
 
     /// Runs an append once the earlier ones to its file are written.
-    pub fn in_turn(&self, inode: InodeId, append: impl FnOnce(Turn) + Send + 'static) {
-        match self.table.lock().turns.entry(inode) {
+    pub fn one_at_a_time(&self, inode: InodeId, append: impl FnOnce(AppendGuard) + Send + 'static) {
+        match self.table.lock().append_queues.entry(inode) {
             Entry::Occupied(mut waiting) => return waiting.get_mut().push_back(Box::new(append)),
             Entry::Vacant(free) => _ = free.insert(VecDeque::new()),
         }
-        append(Turn { table: self.table.clone(), inode });
+        append(AppendGuard { table: self.table.clone(), inode });
     }
 
     /// The call that a request may belong to, as it was before that request.

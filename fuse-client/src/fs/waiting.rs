@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// How long a stuck call continues after a signal that is unknown, or stops its caller. It then fails with `EINTR`.
-const INTERRUPT_PATIENCE: Duration = Duration::from_secs(10);
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a call must be stuck before it is cancelled. A host that wakes from a pause hears from the cluster meanwhile.
 const STUCK_MIN: Duration = Duration::from_millis(300);
 /// A lock that is not granted within this time counts as held. Its holder may be a silent host with a write lease.
@@ -94,7 +94,7 @@ impl Request {
         match callers.pending_signals(self.pid) {
             Ok(Pending::Kill) => true,
             Ok(Pending::End) => self.stays_stuck(),
-            Ok(Pending::Other) | Err(Unknown) => self.stays_stuck() && since >= INTERRUPT_PATIENCE,
+            Ok(Pending::Other) | Err(Unknown) => self.stays_stuck() && since >= INTERRUPT_TIMEOUT,
             Ok(Pending::Harmless) => false,
         }
     }
@@ -273,7 +273,7 @@ mod tests {
                 waiting.begin(1, pid, Patience::Long);
                 waiting.started(1, CallId(5));
                 assert_eq!(waiting.interrupted(1), None, "{what}");
-                let long_ago = Instant::now().checked_sub(INTERRUPT_PATIENCE);
+                let long_ago = Instant::now().checked_sub(INTERRUPT_TIMEOUT);
                 waiting.state.lock().change(1, |request| (request.interrupted, request.stuck) = (long_ago, long_ago));
                 assert_eq!(waiting.overdue().len(), usize::from(is_stuck), "{what}");
             }
@@ -286,7 +286,7 @@ mod tests {
         for (unique, pid) in [(1, std::process::id()), (2, 0)] {
             waiting.begin(unique, pid, Patience::Long);
             waiting.started(unique, CallId(unique));
-            let long_ago = Instant::now().checked_sub(INTERRUPT_PATIENCE);
+            let long_ago = Instant::now().checked_sub(INTERRUPT_TIMEOUT);
             waiting.state.lock().change(unique, |request| (request.interrupted, request.stuck) = (long_ago, long_ago));
         }
         assert_eq!(waiting.overdue(), [CallId(2)]);

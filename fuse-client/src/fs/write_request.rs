@@ -1,6 +1,6 @@
 //! A write request, while the mount serves it.
 
-use super::split::{Origin, Turn};
+use super::split::{Origin, AppendGuard};
 use crate::cache::Busy;
 use crate::device::Caller;
 use bytes::Bytes;
@@ -31,7 +31,7 @@ pub(super) struct Write {
     /// Set if the kernel has also copied the data into the page cache.
     pub fill: Option<Busy>,
     /// Set if later appends to the file wait for this one.
-    pub turn: Option<Turn>,
+    pub append_guard: Option<AppendGuard>,
 }
 
 impl Write {

@@ -119,7 +119,7 @@ impl Writes {
             from_cache,
             clears_set_ids: kill_set_ids && !from_cache,
             fill,
-            turn: None,
+            append_guard: None,
         };
         write.sync = self.sync_after(flags, &write);
         self.handles.set_writer(handle, if from_cache { 0 } else { caller.pid });
@@ -245,7 +245,7 @@ impl Writes {
         }
         reply.finish(Ok(Answer::Written(write.length)));
         drop(write.fill);
-        drop(write.turn);
+        drop(write.append_guard);
     }
 
     /// Fails a write that the client has not taken. If its pages were cached, the program's call has already

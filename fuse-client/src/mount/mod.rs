@@ -33,7 +33,7 @@ use std::time::Duration;
 /// The most dead mounts removed from one mount point. Each `kill -9` and restart may have stacked another.
 const REPAIRS_MAX: usize = 16;
 /// How long a remount waits for the kernel to release closed files.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The kernel's read-ahead in KiB, equal to the largest request. The default of 128 would take eight requests.
 const READ_AHEAD_KIB: u32 = 1024;
 
@@ -284,7 +284,7 @@ pub fn remount(point: &Path, given: &[String]) -> Result<(), RemountError> {
             Ok(()) => return Ok(()),
             // The kernel holds an unlinked file until the reply to RELEASE, shortly after `close(2)` returns. Until
             // then the file system cannot become read-only.
-            Err(Errno::BUSY) if begun.elapsed() < RELEASE_PATIENCE => std::thread::sleep(Duration::from_millis(10)),
+            Err(Errno::BUSY) if begun.elapsed() < RELEASE_TIMEOUT => std::thread::sleep(Duration::from_millis(10)),
             Err(Errno::BUSY) => return Err(MountError::InUse { point }.into()),
             Err(errno) => return Err(MountError::Refused { point, errno }.into()),
         }

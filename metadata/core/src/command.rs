@@ -315,7 +315,7 @@ pub(crate) enum LossCommand {
 /// Shard 0's commands about moves. Their fields are those of the requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MoveCommand {
-    /// Begins a turn. `create` makes the copy, if the volume needs one.
+    /// Begins an attempt. `create` makes the copy, if the volume needs one.
     Begin { volume: VolumeId, labels_version: u64, nonce: u128, create: Option<Box<ClusterCommand>> },
     /// Changes a move. A switch keeps the old volume from the reading `clock_ms` of the retention clock on.
     Change { volume: VolumeId, change: MoveChange, clock_ms: u64 },

@@ -44,7 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a request from another server is worked on before that server must retry.
-const FORWARD_PATIENCE: Duration = Duration::from_secs(10);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The ticks between two summations of the deleted volumes' bytes.
 const DELETED_TICKS: u64 = 10;
 
@@ -706,7 +706,7 @@ impl MetadataCore {
     }
 
     fn forward_request(&mut self, asker: Asker, from: ServerId, envelope: Envelope) {
-        self.request(Waiter { asker, deadline: self.clock.now() + FORWARD_PATIENCE }, Caller::Server(from), envelope);
+        self.request(Waiter { asker, deadline: self.clock.now() + FORWARD_TIMEOUT }, Caller::Server(from), envelope);
     }
 
     fn forward_answered(&mut self, id: u64, answer: &Answer) {

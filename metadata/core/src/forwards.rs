@@ -129,8 +129,8 @@ impl Forwards {
         // If its replica of shard 0 has halted, this server learns of no leader, so it tries each voter in turn.
         let leader = cluster.leader().or_else(|| {
             let voters = cluster.halted().map(|_| cluster.members().voters)?;
-            let turn = (tick / FORWARD_AGAIN_TICKS) as usize % voters.len().max(1);
-            voters.get(turn).copied().map(ServerId).filter(|id| *id != self.me)
+            let position = (tick / FORWARD_AGAIN_TICKS) as usize % voters.len().max(1);
+            voters.get(position).copied().map(ServerId).filter(|id| *id != self.me)
         });
         forward.sent = tick;
         let envelope = forward.request.clone().envelope();

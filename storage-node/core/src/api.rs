@@ -119,7 +119,7 @@ pub struct Limits {
     /// How long a request may wait before it is refused with a reason.
     pub request_wait: Duration,
     /// How long a member may owe a reply before the primary requests its eviction.
-    pub member_patience: Duration,
+    pub member_timeout: Duration,
     /// Unanswered messages are sent again after this.
     pub resend: Duration,
     /// Requests to the metadata service are repeated after this.
@@ -152,7 +152,7 @@ impl Default for Limits {
             copy_bytes: 32 << 20,
             syncing_bytes: 64 << 20,
             request_wait: Duration::from_secs(3),
-            member_patience: limits::MEMBER_PATIENCE,
+            member_timeout: limits::MEMBER_TIMEOUT,
             resend: Duration::from_millis(300),
             ask_again: Duration::from_secs(1),
             leader_ttl: limits::NODE_TTL,

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// Resumes the groups whose turn has come, and announces the use of this node's disks. Runs after every input.
 pub(crate) fn settle(replicas: &mut Replicas, ctx: &mut Ctx<'_>) {
-    while let Some(group) = ctx.node_state.fairness.next_turn(ctx.now) {
+    while let Some(group) = ctx.node_state.fairness.next_admitted(ctx.now) {
         replicas.with(group, ctx, Group::start_queued);
     }
     while let Some((disk, report)) = ctx.node_state.fairness.take_news(ctx.now) {

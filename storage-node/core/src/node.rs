@@ -227,7 +227,7 @@ impl StorageCore {
     /// Whether ticks only have to notice a due scrub. They may then come ten times less often.
     pub fn is_idle(&self) -> bool {
         let state = &self.node_state;
-        let scrubs = state.scrubs.running().is_some() || state.shared.awaits_scrub_turn();
+        let scrubs = state.scrubs.running().is_some() || state.shared.awaits_scrub_ticket();
         state.active.is_empty() && self.copier.is_idle() && !scrubs && !state.lacks_map(self.map.version)
     }
 
@@ -331,7 +331,7 @@ impl StorageCore {
         let slice = ctx.node_state.slice;
         loop {
             match ctx.node_state.shared.next(slice, &ctx.config.limits) {
-                Next::Here(turn) => replicas.with(turn.group, &mut ctx, |group, ctx| group.begin_copy(ctx, turn)),
+                Next::Here(ticket) => replicas.with(ticket.group, &mut ctx, |group, ctx| group.begin_copy(ctx, ticket)),
                 Next::Elsewhere(group) => return ctx.effects.push(Effect::Relay(Box::new(Input::CopyDue { group }))),
                 Next::Nothing => return,
             }
@@ -366,7 +366,7 @@ impl StorageCore {
         }
         self.node_state.access.update(&self.map, access, ended.keys());
         for session in ended.keys() {
-            self.node_state.shared.ceilings(|ceilings| ceilings.forget(*session));
+            self.node_state.shared.rate_caps(|rate_caps| rate_caps.forget(*session));
         }
         if self.node_state.slice.index == 0 {
             effects.extend(ended.keys().copied().map(Effect::SessionEnded));
@@ -576,7 +576,7 @@ fn scrub_next(replicas: &mut Replicas, ctx: &mut Ctx<'_>) {
     }
     let may = |group: GroupId| groups.get(&group).is_some_and(Group::may_scrub);
     let due = ctx.node_state.scrubs.next(now, may);
-    let next = ctx.node_state.shared.take_scrub_turn(ctx.node_state.slice, due);
+    let next = ctx.node_state.shared.take_scrub_ticket(ctx.node_state.slice, due);
     ctx.node_state.scrubs.begins(next, now);
     if let Some(next) = next {
         replicas.with(next, ctx, Group::begin_scrub);

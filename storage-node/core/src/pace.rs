@@ -26,7 +26,7 @@ const CHUNK: usize = CHUNK_BYTES as usize;
 /// Bytes in flight to a node under full client load: one chunk is read while the previous one is written.
 const PIPELINE: usize = 2 * CHUNK;
 /// A copy that takes longer to become durable has been queued, and so delays client writes. An eighth of
-/// `Limits::member_patience`.
+/// `Limits::member_timeout`.
 const LATE: Duration = Duration::from_millis(250);
 /// Averaging period of the client load. Longer than a typical application's pause between requests.
 const LOAD_OVER: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ const FORGOTTEN: Duration = Duration::from_secs(60);
 
 /// A group that has a chunk to copy to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct CopyTicket {
     pub(crate) group: GroupId,
     /// The disk of this node that has the chunk.
     pub(crate) from: DiskId,
@@ -62,7 +62,7 @@ fn value(counter: &Counter) -> usize {
 /// A copy's share of the bytes in flight to its node. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    turn: Turn,
+    ticket: CopyTicket,
     bytes: usize,
     counter: Counter,
 }
@@ -140,8 +140,8 @@ struct QueueKey {
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     targets: BTreeMap<NodeId, Target>,
-    /// Waiting turns, oldest first. The number gives the arrival order across all queues.
-    queues: BTreeMap<QueueKey, VecDeque<(u64, Turn)>>,
+    /// Waiting tickets, oldest first. The number gives the arrival order across all queues.
+    queues: BTreeMap<QueueKey, VecDeque<(u64, CopyTicket)>>,
     last_place: u64,
     /// Bytes of hung copy reads on each local disk.
     hanging: BTreeMap<DiskId, Counter>,
@@ -166,7 +166,7 @@ fn cost(bytes: usize, bytes_per_second: u64) -> i64 {
 }
 
 impl Pace {
-    /// Whether a turn is queued, or a copy was in flight at the last update.
+    /// Whether a ticket is queued, or a copy was in flight at the last update.
     pub(crate) fn is_at_work(&self) -> bool {
         !self.queues.is_empty() || self.targets.values().any(|target| target.works)
     }
@@ -176,28 +176,28 @@ impl Pace {
         if self.load < LOAD_MIN { 0.0 } else { self.load }
     }
 
-    /// Queues a turn. One that is already queued keeps its place.
-    pub(crate) fn want(&mut self, turn: Turn) {
-        let node = turn.member.node;
+    /// Queues a ticket. One that is already queued keeps its place.
+    pub(crate) fn want(&mut self, ticket: CopyTicket) {
+        let node = ticket.member.node;
         let known = self
-            .leave(QueueKey { node, urgent: false }, turn)
-            .or_else(|| self.leave(QueueKey { node, urgent: true }, turn));
+            .leave(QueueKey { node, urgent: false }, ticket)
+            .or_else(|| self.leave(QueueKey { node, urgent: true }, ticket));
         let place = known.unwrap_or_else(|| {
             self.last_place += 1;
             self.last_place
         });
-        let queue = self.queues.entry(QueueKey { node, urgent: turn.urgent }).or_default();
-        queue.insert(queue.partition_point(|(other, _)| *other < place), (place, turn));
+        let queue = self.queues.entry(QueueKey { node, urgent: ticket.urgent }).or_default();
+        queue.insert(queue.partition_point(|(other, _)| *other < place), (place, ticket));
     }
 
-    /// Removes the group's turn for this member from a queue. Returns its place in the arrival order.
-    fn leave(&mut self, key: QueueKey, turn: Turn) -> Option<u64> {
-        let waits = |(_, other): &(u64, Turn)| (other.group, other.member) == (turn.group, turn.member);
+    /// Removes the group's ticket for this member from a queue. Returns its place in the arrival order.
+    fn leave(&mut self, key: QueueKey, ticket: CopyTicket) -> Option<u64> {
+        let waits = |(_, other): &(u64, CopyTicket)| (other.group, other.member) == (ticket.group, ticket.member);
         let at = self.queues.get(&key)?.iter().position(waits)?;
         self.take(key, at).map(|(place, _)| place)
     }
 
-    fn take(&mut self, key: QueueKey, at: usize) -> Option<(u64, Turn)> {
+    fn take(&mut self, key: QueueKey, at: usize) -> Option<(u64, CopyTicket)> {
         let queue = self.queues.get_mut(&key)?;
         let taken = queue.remove(at);
         if queue.is_empty() {
@@ -206,7 +206,7 @@ impl Pace {
         taken
     }
 
-    /// Updates the load and the credits to `now`. Returns whether any turn is queued.
+    /// Updates the load and the credits to `now`. Returns whether any ticket is queued.
     pub(crate) fn pass(&mut self, now: Instant, limits: &Limits) -> bool {
         // Another slice may have read the clock later, and come here first.
         let now = now.max(self.counted);
@@ -232,25 +232,25 @@ impl Pace {
         !self.queues.is_empty()
     }
 
-    /// The next turn, if another copy may start now. It leaves its queue only if the caller `takes` it. The caller
+    /// The next ticket, if another copy may start now. It leaves its queue only if the caller `takes` it. The caller
     /// gets a [`Self::permit`] when it starts the copy.
-    pub(crate) fn next_if(&mut self, limits: &Limits, takes: impl FnOnce(Turn) -> bool) -> Option<Turn> {
-        let first = |(key, queue): (&QueueKey, &VecDeque<(u64, Turn)>)| {
-            let at = queue.iter().position(|(_, turn)| self.can_go(turn))?;
+    pub(crate) fn next_if(&mut self, limits: &Limits, takes: impl FnOnce(CopyTicket) -> bool) -> Option<CopyTicket> {
+        let first = |(key, queue): (&QueueKey, &VecDeque<(u64, CopyTicket)>)| {
+            let at = queue.iter().position(|(_, ticket)| self.can_go(ticket))?;
             Some((*key, at))
         };
         let firsts = self.queues.iter().filter(|(key, _)| self.has_room(**key, limits)).filter_map(first);
-        // Urgent turns go first, and otherwise the oldest.
+        // Urgent tickets go first, and otherwise the oldest.
         let (key, at) = firsts.min_by_key(|(key, at)| (!key.urgent, self.queues[key][*at].0))?;
-        let (_, turn) = self.queues[&key][at];
-        if takes(turn) {
+        let (_, ticket) = self.queues[&key][at];
+        if takes(ticket) {
             self.take(key, at);
         }
-        Some(turn)
+        Some(ticket)
     }
 
     #[cfg(test)]
-    fn next(&mut self, limits: &Limits) -> Option<Turn> {
+    fn next(&mut self, limits: &Limits) -> Option<CopyTicket> {
         self.next_if(limits, |_| true)
     }
 
@@ -269,21 +269,21 @@ impl Pace {
     }
 
     /// Whether neither of the copy's two disks is known to be stuck.
-    fn can_go(&self, turn: &Turn) -> bool {
-        let hangs = self.hanging.get(&turn.from).is_some_and(|bytes| value(bytes) > 0);
-        !hangs && !self.resting.contains_key(&turn.member)
+    fn can_go(&self, ticket: &CopyTicket) -> bool {
+        let hangs = self.hanging.get(&ticket.from).is_some_and(|bytes| value(bytes) > 0);
+        !hangs && !self.resting.contains_key(&ticket.member)
     }
 
     /// Starts a copy. The chunk's whole `length` counts until [`Self::measured`] gives the real size.
-    pub(crate) fn permit(&mut self, turn: Turn, length: usize, limits: &Limits) -> Permit {
+    pub(crate) fn permit(&mut self, ticket: CopyTicket, length: usize, limits: &Limits) -> Permit {
         let now = self.counted;
-        let target = self.target(turn.member.node, limits);
+        let target = self.target(ticket.member.node, limits);
         if now.since(target.worked) >= OUTDATED {
             target.window = target.window.min(first_window(limits));
         }
         target.works = true;
         target.worked = now;
-        let mut permit = Permit { turn, bytes: 0, counter: Arc::clone(target.counter(turn.urgent)) };
+        let mut permit = Permit { ticket, bytes: 0, counter: Arc::clone(target.counter(ticket.urgent)) };
         self.measured(&mut permit, length, limits);
         permit
     }
@@ -301,12 +301,12 @@ impl Pace {
     /// Marks a copy's local read as hung. That frees its share of the target's window, and blocks further copies from
     /// the same disk.
     pub(crate) fn hangs(&mut self, permit: &mut Permit) {
-        permit.count_in(self.hanging.entry(permit.turn.from).or_default());
+        permit.count_in(self.hanging.entry(permit.ticket.from).or_default());
     }
 
     /// Charges a fully read copy to its target's window as it is sent.
     pub(crate) fn leaves(&mut self, permit: &mut Permit, limits: &Limits) {
-        let Turn { member, urgent, .. } = permit.turn;
+        let CopyTicket { member, urgent, .. } = permit.ticket;
         permit.count_in(self.target(member.node, limits).counter(urgent));
     }
 
@@ -316,7 +316,7 @@ impl Pace {
     }
 
     fn count(&mut self, permit: &mut Permit, bytes: usize, limits: &Limits) {
-        if !permit.turn.urgent {
+        if !permit.ticket.urgent {
             let rate = limits.rebuild_rate;
             self.saved = self.saved.saturating_add(cost(permit.bytes, rate) - cost(bytes, rate));
         }
@@ -338,12 +338,12 @@ impl Pace {
     }
 
     /// Backs off from a member that was abandoned with copies in flight. They no longer count, but are still in its
-    /// queues. It gets no more until another group's copy arrives there or `member_patience` has passed.
+    /// queues. It gets no more until another group's copy arrives there or `member_timeout` has passed.
     pub(crate) fn gave_up(&mut self, member: MemberId, now: Instant, limits: &Limits) {
         let target = self.target(member.node, limits);
         target.window = CHUNK.min(limits.copy_bytes);
         target.fell = now;
-        self.resting.insert(member, now + limits.member_patience);
+        self.resting.insert(member, now + limits.member_timeout);
     }
 
     /// The most bytes in flight to any node.
@@ -362,13 +362,13 @@ mod tests {
         Instant(1_000_000_000 + ms * 1_000_000)
     }
 
-    fn turn(group: u32, node: u64) -> Turn {
+    fn ticket(group: u32, node: u64) -> CopyTicket {
         let member = MemberId { node: NodeId(node), disk: DiskId(0), incarnation: Incarnation(1) };
-        Turn { group: GroupId(group), from: DiskId(0), member, urgent: false }
+        CopyTicket { group: GroupId(group), from: DiskId(0), member, urgent: false }
     }
 
-    fn urgent(group: u32, node: u64) -> Turn {
-        Turn { urgent: true, ..turn(group, node) }
+    fn urgent(group: u32, node: u64) -> CopyTicket {
+        CopyTicket { urgent: true, ..ticket(group, node) }
     }
 
     /// Starts all copies that may start, for groups that always have more. Returns their groups.
@@ -388,22 +388,22 @@ mod tests {
         let mut pace = Pace::default();
         let mut under_way = VecDeque::new();
         for group in [1, 2, 1, 1] {
-            pace.want(turn(group, 7));
+            pace.want(ticket(group, 7));
         }
         assert!(pace.pass(at(0), &limits));
         let mut begun = begin(&mut pace, &limits, &mut under_way);
         assert_eq!(begun, [1, 2], "few at first");
         for round in 1..200 {
             drop(under_way.pop_front());
-            pace.arrived(turn(1, 7).member, CHUNK, Duration::from_millis(20), at(10 * round), &limits);
+            pace.arrived(ticket(1, 7).member, CHUNK, Duration::from_millis(20), at(10 * round), &limits);
             pace.pass(at(10 * round), &limits);
             begun.extend(begin(&mut pace, &limits, &mut under_way));
             assert!(pace.most_under_way() <= limits.copy_bytes);
         }
         assert_eq!(pace.most_under_way(), limits.copy_bytes, "the bound rises as long as they arrive soon");
         assert!(begun.windows(2).all(|pair| pair[0] != pair[1]), "{begun:?}");
-        pace.want(turn(3, 8));
-        assert_eq!(pace.next(&limits).map(|turn| turn.group), Some(GroupId(3)), "another node has its own");
+        pace.want(ticket(3, 8));
+        assert_eq!(pace.next(&limits).map(|ticket| ticket.group), Some(GroupId(3)), "another node has its own");
     }
 
     #[test]
@@ -411,18 +411,18 @@ mod tests {
         let limits = Limits { copy_bytes: 1, ..Limits::default() };
         let mut pace = Pace::default();
         for group in 1..4 {
-            pace.want(turn(group, 7));
+            pace.want(ticket(group, 7));
         }
         pace.pass(at(0), &limits);
-        let first = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits));
+        let first = pace.next(&limits).map(|ticket| pace.permit(ticket, CHUNK, &limits));
         assert!(first.is_some() && pace.next(&limits).is_none(), "one at a time");
         // The member died, which drops the stream and its items.
         drop(first);
-        let mut second = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits)).expect("the next one");
+        let mut second = pace.next(&limits).map(|ticket| pace.permit(ticket, CHUNK, &limits)).expect("the next one");
         pace.measured(&mut second, 0, &limits);
         assert!(pace.next(&limits).is_none(), "a deletion counts as well");
         pace.give_back(second, &limits);
-        assert_eq!((pace.most_under_way(), pace.next(&limits)), (0, Some(turn(3, 7))));
+        assert_eq!((pace.most_under_way(), pace.next(&limits)), (0, Some(ticket(3, 7))));
     }
 
     /// Simulates 10 s of copies that take 50 ms each. Returns the milliseconds with a copy in flight, and the copies
@@ -432,7 +432,7 @@ mod tests {
         let mut begun = 0;
         let mut worked = 0;
         let mut under_way: Vec<(u64, Permit)> = Vec::new();
-        pace.want(turn(1, 7));
+        pace.want(ticket(1, 7));
         for ms in 0..10_000 {
             pace.open_requests = usize::from(waits(ms));
             under_way.retain(|(end, _)| *end > ms);
@@ -479,11 +479,11 @@ mod tests {
         let limits = Limits::default();
         let mut pace = Pace::default();
         let mut under_way = VecDeque::new();
-        pace.want(turn(1, 7));
+        pace.want(ticket(1, 7));
         pace.pass(at(0), &limits);
         assert_eq!(begin(&mut pace, &limits, &mut under_way).len(), 2);
         for ms in [300, 310, 320, 600, 900] {
-            pace.arrived(turn(1, 7).member, CHUNK, Duration::from_millis(300), at(ms), &limits);
+            pace.arrived(ticket(1, 7).member, CHUNK, Duration::from_millis(300), at(ms), &limits);
         }
         under_way.clear();
         pace.pass(at(900), &limits);
@@ -496,14 +496,14 @@ mod tests {
         let mut pace = Pace::default();
         let mut under_way = VecDeque::new();
         for group in 1..4 {
-            pace.want(turn(group, 7));
+            pace.want(ticket(group, 7));
         }
         pace.pass(at(0), &limits);
         assert_eq!(begin(&mut pace, &limits, &mut under_way), [1], "the rate is used up for seconds");
         pace.want(urgent(9, 7));
         pace.want(urgent(3, 7));
-        assert_eq!(pace.next(&limits).map(|turn| turn.group), Some(GroupId(3)));
-        assert_eq!(pace.next(&limits).map(|turn| turn.group), Some(GroupId(9)));
+        assert_eq!(pace.next(&limits).map(|ticket| ticket.group), Some(GroupId(3)));
+        assert_eq!(pace.next(&limits).map(|ticket| ticket.group), Some(GroupId(9)));
         assert_eq!(pace.next(&limits), None);
     }
 
@@ -530,7 +530,7 @@ mod tests {
                 } else {
                     longest = longest.max(ms - since);
                     let took = Duration::from_millis(ms - since);
-                    nodes[node].arrived(turn(1, 7).member, CHUNK, took, at(ms), &limits);
+                    nodes[node].arrived(ticket(1, 7).member, CHUNK, took, at(ms), &limits);
                 }
             }
             idle += u64::from(writes > 0);
@@ -553,15 +553,15 @@ mod tests {
             pace.want(urgent(group, 7));
         }
         pace.pass(at(0), &limits);
-        let permits = [(); 2].map(|()| pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits)));
+        let permits = [(); 2].map(|()| pace.next(&limits).map(|ticket| pace.permit(ticket, CHUNK, &limits)));
         assert!(permits.iter().all(Option::is_some));
         drop(permits);
-        let member = turn(1, 7).member;
+        let member = ticket(1, 7).member;
         pace.gave_up(member, at(0), &limits);
         pace.pass(at(1_900), &limits);
         assert_eq!(pace.next(&limits), None);
         pace.pass(at(2_000), &limits);
-        let third = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits));
+        let third = pace.next(&limits).map(|ticket| pace.permit(ticket, CHUNK, &limits));
         assert!(third.is_some() && pace.next(&limits).is_none(), "one at a time");
         pace.gave_up(member, at(2_000), &limits);
         drop(third);
@@ -574,12 +574,12 @@ mod tests {
     fn a_hung_disk_blocks_only_its_own_copies() {
         let limits = Limits { copy_bytes: 1, ..Limits::default() };
         let mut pace = Pace::default();
-        let healthy = Turn { from: DiskId(1), ..turn(3, 7) };
-        for turn in [turn(1, 7), turn(2, 7), healthy] {
-            pace.want(turn);
+        let healthy = CopyTicket { from: DiskId(1), ..ticket(3, 7) };
+        for ticket in [ticket(1, 7), ticket(2, 7), healthy] {
+            pace.want(ticket);
         }
         pace.pass(at(0), &limits);
-        let mut first = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits)).expect("the first");
+        let mut first = pace.next(&limits).map(|ticket| pace.permit(ticket, CHUNK, &limits)).expect("the first");
         assert_eq!(pace.next(&limits), None, "one at a time");
         pace.hangs(&mut first);
         assert_eq!(pace.next(&limits), Some(healthy));
@@ -587,6 +587,6 @@ mod tests {
         pace.leaves(&mut first, &limits);
         assert_eq!((pace.most_under_way(), pace.next(&limits)), (CHUNK, None), "it counts again");
         drop(first);
-        assert_eq!(pace.next(&limits), Some(turn(2, 7)));
+        assert_eq!(pace.next(&limits), Some(ticket(2, 7)));
     }
 }

@@ -1,4 +1,4 @@
-//! Learns the rate limits of the volumes that a slice serves, and holds their sessions to the node's ceilings.
+//! Learns the rate limits of the volumes that a slice serves, and holds their sessions to the node's rate caps.
 //!
 //! Each heartbeat names the volumes in use, and its answer has their limits. So a node knows only the limits that it
 //! needs.
@@ -38,7 +38,7 @@ impl ServedVolumes {
     /// Charges a request of a session of `volume`.
     ///
     /// # Errors
-    /// A refusal that makes the mount retry, if the session is over its ceiling.
+    /// A refusal that makes the mount retry, if the session is over its rate cap.
     pub(crate) fn admit(
         &mut self,
         shared: &mut SharedLimits,
@@ -60,7 +60,7 @@ impl ServedVolumes {
             // One call can cause any number of the others, such as one for each chunk of a hole.
             _ => return Ok(()),
         };
-        let admitted = shared.ceilings(|ceilings| ceilings.admit(request.session, rates, costs, now));
+        let admitted = shared.rate_caps(|rate_caps| rate_caps.admit(request.session, rates, costs, now));
         admitted.map_err(|resource| Refusal::NotServing { reason: ceiling::refusal(resource) })
     }
 

@@ -10,7 +10,7 @@ use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::level::Feature;
 
-/// Checks the map version, session, volume, bounds and ceilings.
+/// Checks the map version, session, volume, bounds and rate caps.
 ///
 /// # Errors
 /// The refusal to send. If the request implies a newer map, that map is also fetched.

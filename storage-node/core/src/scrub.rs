@@ -1,6 +1,6 @@
 //! Scrub schedule and rate limit. A node scrubs one group at a time as primary, the most overdue first.
 //!
-//! * Each slice has the schedule of its groups. The slices share the [`ScrubTurn`] and the [`Budgets`].
+//! * Each slice has the schedule of its groups. The slices share the [`ScrubTicket`] and the [`Budgets`].
 //! * Each disk has a read budget that refills over time. Every scrub read is charged to it, whether this node or
 //!   another primary runs the scrub.
 //! * A group's first scrub is due at a random point in the first period, to spread the load. The shell stores that
@@ -127,15 +127,15 @@ impl Scrubs {
 
 /// Which slice runs the node's one scrub. More at once would divide the budgets until their checks timed out.
 #[derive(Debug, Default)]
-pub(crate) struct ScrubTurn {
+pub(crate) struct ScrubTicket {
     holder: Option<usize>,
     /// The most overdue group of each slice that waits, as of its last tick.
     waiting: BTreeMap<usize, Due>,
 }
 
-impl ScrubTurn {
-    /// Ends the slice's turn, if it had it, and returns the group that it may scrub now. A slice calls this on every
-    /// tick at which it runs no scrub, so a turn or a claim that it no longer needs lasts one tick at most.
+impl ScrubTicket {
+    /// Takes back the slice's ticket, if it had it, and returns the group that it may scrub now. A slice calls this on every
+    /// tick at which it runs no scrub, so a ticket or a claim that it no longer needs lasts one tick at most.
     pub(crate) fn take(&mut self, slice: usize, due: Option<Due>) -> Option<GroupId> {
         self.holder = self.holder.filter(|holder| *holder != slice);
         self.waiting.remove(&slice);

@@ -1,5 +1,5 @@
 //! The limits of a whole node, which are the only state that its slices share: request bytes, resync slots, scrubs,
-//! the sessions' ceilings, the queues of shared disks, and the [`Pace`] and progress of copies.
+//! the sessions' rate caps, the queues of shared disks, and the [`Pace`] and progress of copies.
 //!
 //! These limits cannot be divided. One stuck group would use up its slice's part of the bytes or slots, a lone scrub
 //! would get a fraction of the rate, and a window of one chunk per slice would flood a slow disk.
@@ -7,16 +7,16 @@
 //! * The lock is held for one call, and no other lock is taken under it. An undivided node has no lock and no atomic.
 //! * While nothing is being copied, a client's request takes no lock unless it meets a damaged block, its volume has
 //!   rate limits, or it shares a disk on which small writes are frequent.
-//! * A slice that waits for a resync slot or the scrub turn is not idle, and asks again on every tick.
+//! * A slice that waits for a resync slot or the scrub ticket is not idle, and asks again on every tick.
 //! * Slices that start copies at the same instant may each exceed the window by one chunk.
 
 use crate::api::Limits;
 use crate::catch_up::Resyncs;
-use crate::pace::{Pace, Turn};
-use crate::scrub::{Budgets, Due, ScrubTurn};
+use crate::pace::{Pace, CopyTicket};
+use crate::scrub::{Budgets, Due, ScrubTicket};
 use crate::slice::{Slice, Slices};
 use holdfast_types::{DiskId, GroupId, Instant, NodeId};
-use holdfast_wire::ceiling::Ceilings;
+use holdfast_wire::ceiling::RateCaps;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,13 +26,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 struct State {
     pace: Pace,
     progress: Resyncs,
-    /// Slices that were told of their turn to copy, and have not looked at the queue since.
+    /// Slices that were told of their ticket to copy, and have not looked at the queue since.
     called: BTreeSet<usize>,
     /// Groups that hold a resync slot: a general one (`None`) or, if clients are blocked, one of the target node's.
     resync_slots: BTreeMap<GroupId, Option<NodeId>>,
-    scrub_turn: ScrubTurn,
+    scrub_ticket: ScrubTicket,
     scrub_budgets: Budgets,
-    ceilings: Ceilings,
+    rate_caps: RateCaps,
     disk_queues: BTreeMap<DiskId, usize>,
 }
 
@@ -72,13 +72,13 @@ pub(crate) struct SharedLimits {
     node: Node,
     bytes_here: usize,
     resyncs_here: usize,
-    awaits_scrub_turn: bool,
+    awaits_scrub_ticket: bool,
 }
 
 /// Which copy may start now.
 pub(crate) enum Next {
     /// One of this slice.
-    Here(Turn),
+    Here(CopyTicket),
     /// One of a group in another slice, which must be told.
     Elsewhere(GroupId),
     Nothing,
@@ -165,16 +165,16 @@ impl SharedLimits {
         self.resyncs_here
     }
 
-    /// Calls [`ScrubTurn::take`] with this slice's most overdue group.
-    pub(crate) fn take_scrub_turn(&mut self, slice: Slice, due: Option<Due>) -> Option<GroupId> {
-        let group = self.state(|state| state.scrub_turn.take(slice.index, due));
-        self.awaits_scrub_turn = due.is_some() && group.is_none();
+    /// Calls [`ScrubTicket::take`] with this slice's most overdue group.
+    pub(crate) fn take_scrub_ticket(&mut self, slice: Slice, due: Option<Due>) -> Option<GroupId> {
+        let group = self.state(|state| state.scrub_ticket.take(slice.index, due));
+        self.awaits_scrub_ticket = due.is_some() && group.is_none();
         group
     }
 
     /// Whether this slice has a due scrub that waits for another slice's.
-    pub(crate) fn awaits_scrub_turn(&self) -> bool {
-        self.awaits_scrub_turn
+    pub(crate) fn awaits_scrub_ticket(&self) -> bool {
+        self.awaits_scrub_ticket
     }
 
     /// Calls the scrub budgets of the node's disks.
@@ -182,9 +182,9 @@ impl SharedLimits {
         self.state(|state| call(&mut state.scrub_budgets))
     }
 
-    /// Calls the ceilings of the node's sessions.
-    pub(crate) fn ceilings<T>(&mut self, call: impl FnOnce(&mut Ceilings) -> T) -> T {
-        self.state(|state| call(&mut state.ceilings))
+    /// Calls the rate caps of the node's sessions.
+    pub(crate) fn rate_caps<T>(&mut self, call: impl FnOnce(&mut RateCaps) -> T) -> T {
+        self.state(|state| call(&mut state.rate_caps))
     }
 
     /// Calls the weight that all slices have counted in a disk's queue.
@@ -227,19 +227,19 @@ impl SharedLimits {
         }
     }
 
-    /// Calls [`Pace::pass`] after an input. Returns whether any turn is queued.
+    /// Calls [`Pace::pass`] after an input. Returns whether any ticket is queued.
     pub(crate) fn pass(&mut self, now: Instant, limits: &Limits, is_tick: bool) -> bool {
         let rests = matches!(&self.node, Node::Shared(shared) if !shared.is_at_work.load(Ordering::Relaxed));
         (is_tick || !rests) && self.pace(|pace| pace.pass(now, limits))
     }
 
-    /// Takes the node's next turn if it is this slice's. Turns keep one order across all slices.
+    /// Takes the node's next ticket if it is this slice's. Tickets keep one order across all slices.
     pub(crate) fn next(&mut self, slice: Slice, limits: &Limits) -> Next {
         self.state(|State { pace, called, .. }| {
             called.remove(&slice.index);
-            match pace.next_if(limits, |turn| slice.owns(turn.group)) {
-                Some(turn) if slice.owns(turn.group) => Next::Here(turn),
-                Some(turn) if called.insert(slice.among.of(turn.group)) => Next::Elsewhere(turn.group),
+            match pace.next_if(limits, |ticket| slice.owns(ticket.group)) {
+                Some(ticket) if slice.owns(ticket.group) => Next::Here(ticket),
+                Some(ticket) if called.insert(slice.among.of(ticket.group)) => Next::Elsewhere(ticket.group),
                 Some(_) | None => Next::Nothing,
             }
         })

@@ -35,7 +35,7 @@ const ELSEWHERE: &str = "send this request to a metadata server";
 pub(crate) struct Inspector {
     node: NodeId,
     disks: Vec<(DiskId, Incarnation, Reader<Medium>)>,
-    turn: Mutex<()>,
+    one_at_a_time: Mutex<()>,
     owner: Arc<OnceLock<Weak<Owner>>>,
     map_file: Arc<MapFile>,
     families: Arc<FamiliesFile>,
@@ -58,7 +58,7 @@ impl Inspector {
         Self {
             node,
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, disk.reader())).collect(),
-            turn: Mutex::new(()),
+            one_at_a_time: Mutex::new(()),
             owner,
             map_file,
             families,
@@ -109,7 +109,7 @@ impl Inspector {
             _ => {
                 let inspector = Arc::clone(self);
                 self.runtime.spawn_blocking(move || {
-                    let _turn = inspector.turn.lock();
+                    let _guard = inspector.one_at_a_time.lock();
                     if !respond.cancelled() {
                         let answer = compat::answer_for(&respond.link().build(), inspector.answer(&request));
                         send(&answer, respond);

@@ -29,7 +29,7 @@ use std::time::Duration;
 /// Deadline of a request from the core to the leader. The core retries.
 const ASK_DEADLINE: Duration = Duration::from_secs(3);
 /// How long one metadata server may take to answer such a request.
-const ASK_PATIENCE: Duration = Duration::from_secs(1);
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The destinations of a core's effects. The slices of a node share all but the timings and totals.
 pub(crate) struct Shell {
@@ -168,7 +168,7 @@ impl Shell {
         let control = Arc::clone(&self.control);
         let owner = Weak::clone(&self.owner);
         self.runtime.spawn(async move {
-            let result = control.ask(request, ASK_DEADLINE, ASK_PATIENCE).await;
+            let result = control.ask(request, ASK_DEADLINE, ASK_TIMEOUT).await;
             if let Some(owner) = owner.upgrade() {
                 owner.send(Input::ViewAnswer { token, result });
             }
@@ -225,7 +225,7 @@ pub(crate) fn fetch_map(
     let fetching = Arc::clone(fetching);
     runtime.spawn(async move {
         let have = MapVersion(shared_status.map_version.load(Ordering::Relaxed));
-        let result = control.ask(Request::GetMapV2 { have, wait: false }, ASK_DEADLINE, ASK_PATIENCE).await;
+        let result = control.ask(Request::GetMapV2 { have, wait: false }, ASK_DEADLINE, ASK_TIMEOUT).await;
         fetching.store(false, Ordering::Release);
         take_map(&control, &shared_status, &owner, result).await;
     });

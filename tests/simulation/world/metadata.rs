@@ -38,7 +38,7 @@ use std::time::Duration;
 /// Log entries between two checks of a shard's table. A check after each would take most of a run's time.
 const CHECKED_EVERY: u64 = 64;
 /// How long the service waits for a storage node.
-const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Latency of writing the history.
 const HISTORY_WRITE: Duration = Duration::from_millis(3);
 /// For this many ticks after its peers report a node down, the leader may treat it as down. An estimate.
@@ -348,9 +348,9 @@ impl Sim {
                 self.send(
                     actor,
                     to,
-                    Body::Chunk { call, request, payload: Default::default(), patience: CHUNK_PATIENCE },
+                    Body::Chunk { call, request, payload: Default::default(), patience: CHUNK_TIMEOUT },
                 );
-                self.after_local(actor, CHUNK_PATIENCE, Local::CallTimeout { call });
+                self.after_local(actor, CHUNK_TIMEOUT, Local::CallTimeout { call });
             }
             Effect::Servers { .. } | Effect::Report(_) => {}
             Effect::Stop { .. } if self.hosts.may_be_removed(self.servers[at].id) => self.switch_off(actor),

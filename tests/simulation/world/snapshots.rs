@@ -114,7 +114,7 @@ impl Sim {
                 self.send(admin, to, Body::Ask { call, envelope, patience: PATIENCE });
                 self.world.after(admin, PATIENCE, Local::CallTimeout { call });
             }
-            Step::Wants(Want::Mount { name, read_only, turn }) => self.visit(task, name, read_only, turn),
+            Step::Wants(Want::Mount { name, read_only, attempt }) => self.visit(task, name, read_only, attempt),
             Step::Wants(Want::Call(call)) => self.visitor_call(task, call),
         }
     }

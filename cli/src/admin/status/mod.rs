@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// How long to wait for a leader before the servers are asked whether there is one. An election takes up to a second.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(4);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Prints the status. Exits with 0 if the cluster is healthy, 1 if not, and 2 if no leader answers. If `strict`, a
 /// warning makes it 1 too.
@@ -64,7 +64,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
 /// Ends only if no server in the list knows a leader, so that the caller need not wait for one any longer.
 async fn until_leaderless(cluster: &Cluster, listed: &[ServerRecord]) -> (Vec<Probe>, Vec<Finding>) {
     loop {
-        tokio::time::sleep(ELECTION_PATIENCE).await;
+        tokio::time::sleep(ELECTION_TIMEOUT).await;
         let (probes, own) = probe_all(cluster, listed, None).await;
         let mut answers = probes.iter().filter_map(|probe| probe.status.as_ref()?.shards.first());
         if answers.all(|shard| shard.leader.is_none()) {

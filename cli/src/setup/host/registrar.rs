@@ -133,7 +133,7 @@ impl Registrar<'_> {
         let outcome = match &self.obstacle {
             Some(Failure::OnlyFirst) => Ok(Vec::new()),
             Some(obstacle) => self.regain_office().await.map(|()| vec![obstacle.to_string()]),
-            None if self.registry.has_turn => self.take_turn().await,
+            None if self.registry.has_duty => self.take_duty().await,
             None => Ok(Vec::new()),
         };
         let failures = outcome.unwrap_or_else(|error| vec![failure(&error).to_string()]);
@@ -156,7 +156,7 @@ impl Registrar<'_> {
     }
 
     /// Returns the steps that the cluster has refused.
-    async fn take_turn(&mut self) -> Result<Vec<String>> {
+    async fn take_duty(&mut self) -> Result<Vec<String>> {
         let registry = &mut self.registry;
         registry.commit(registry.roster.clone()).await?;
         probe_candidates(registry).await?;

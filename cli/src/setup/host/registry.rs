@@ -33,8 +33,8 @@ pub struct Registry<'a> {
     pub roster: Roster,
     pub view: View,
     /// Whether this registrar is the one that adds and removes servers.
-    pub has_turn: bool,
-    /// The candidates that did not answer in its last turn, and since when.
+    pub has_duty: bool,
+    /// The candidates that did not answer when it last had the duty, and since when.
     pub silent: BTreeMap<u64, Instant>,
     /// When the roster or the cluster was last seen to change.
     pub changed: Instant,
@@ -58,7 +58,7 @@ impl<'a> Registry<'a> {
             file,
             roster: Roster::default(),
             view: View::default(),
-            has_turn: false,
+            has_duty: false,
             silent: BTreeMap::new(),
             changed: Instant::now(),
             nonce,
@@ -130,8 +130,8 @@ impl<'a> Registry<'a> {
         let ready = std::mem::take(&mut self.view.ready);
         self.view = View { present: reading.present, revoked: reading.revoked, ready, ..view };
         self.roster = reading.roster;
-        self.has_turn = reading.has_turn;
-        self.silent.retain(|_, _| reading.has_turn);
+        self.has_duty = reading.has_duty;
+        self.silent.retain(|_, _| reading.has_duty);
         // A candidate behind a firewall must not keep the vote from another host.
         let is_stalled = |seat| self.silent.get(&seat).is_some_and(|since| since.elapsed() > ABSENT_AFTER);
         self.view.present.retain(|id| !self.roster.hosts.get(id).and_then(|host| host.seat).is_some_and(is_stalled));
@@ -156,7 +156,7 @@ impl<'a> Registry<'a> {
         let roster = roster_file::read(self.home)?.ok_or(Failure::OnlyFirst)?;
         let is_present = |id: &u64| self.heard.entry(*id).or_insert_with(Instant::now).elapsed() < ABSENT_AFTER;
         let present = roster.hosts.keys().copied().filter(is_present).collect();
-        Ok(Reading { roster, present, has_turn: true, ..Reading::default() })
+        Ok(Reading { roster, present, has_duty: true, ..Reading::default() })
     }
 
     async fn read(&self) -> Result<Reading> {

@@ -16,7 +16,7 @@ use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::snapshot::Snapshot;
 use std::sync::Arc;
 
-/// One turn's hold on the copy.
+/// One attempt's hold on the copy.
 pub struct Copier<'a> {
     file: &'a ClusterFile,
     cluster: &'a Cluster,
@@ -60,6 +60,6 @@ impl<'a> Copier<'a> {
     }
 
     async fn open(&self, name: &str, id: VolumeId, read_only: bool) -> Result<Session> {
-        Session::in_turn(self.file, name, id, read_only, OutsideWriter::Mover, self.own.turn).await
+        Session::in_attempt(self.file, name, id, read_only, OutsideWriter::Mover, self.own.attempt).await
     }
 }

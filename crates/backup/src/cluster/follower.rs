@@ -1,11 +1,11 @@
-//! One turn of a standby's follower. [`holdfast_wire::standby`] has the states.
+//! One attempt of a standby's follower. [`holdfast_wire::standby`] has the states.
 //!
 //! ```text
 //! begin ──▶ apply ──▶ write the inventory ──▶ snapshot ──▶ remove it ──▶ snapshot ──▶ reach
 //! ```
-//! So the point has exactly the backup's files, and the next turn reads the inventory from the other snapshot.
+//! So the point has exactly the backup's files, and the next attempt reads the inventory from the other snapshot.
 //!
-//! Invariant: a turn that ends anywhere before `reach` leaves the previous point, and the next turn starts from that.
+//! Invariant: an attempt that ends anywhere before `reach` leaves the previous point, and the next attempt starts from that.
 
 use super::session::{LEADER_TIMEOUT, Session, describe};
 use super::sink::VolumeSink;
@@ -24,7 +24,7 @@ use holdfast_wire::namespace::{Attributes, Labels, NamespaceError, SetAttributes
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::snapshot::{Snapshot, split_name};
-use holdfast_wire::standby::{Point, RELEASED_LABEL, TURN_LABEL};
+use holdfast_wire::standby::{Point, RELEASED_LABEL, ATTEMPT_LABEL};
 use std::sync::Arc;
 
 /// Takes a snapshot of what a volume held when it became a standby, unless the follower has begun or it was empty.
@@ -47,7 +47,7 @@ async fn try_to_keep(cluster: &Cluster, status: &StandbyStatus) -> Result<Option
     let snapshots = Snapshots::of(cluster, LEADER_TIMEOUT);
     let name = status.standby.kept_name();
     let find = async || Ok(snapshots.find(&status.name, &name).await?.filter(|found| found.source == status.volume));
-    if status.standby.turn > 0 {
+    if status.standby.attempt > 0 {
         return find().await;
     }
     let kept = match snapshots.create(&status.name, &name, Labels::new()).await {
@@ -79,7 +79,7 @@ pub async fn course_of<'a>(file: &ClusterFile, cluster: &Cluster, status: &'a St
         followed: last.map(|point| VolumeKey { cluster: point.source.0, id: point.source.1 }),
         point,
         may_lack_data: last.is_some_and(Point::may_lack_data),
-        is_released: last.is_some_and(|point| volume.labels.get(RELEASED_LABEL) == Some(&point.turn.to_string())),
+        is_released: last.is_some_and(|point| volume.labels.get(RELEASED_LABEL) == Some(&point.attempt.to_string())),
     })
 }
 
@@ -95,8 +95,8 @@ async fn backup_of(cluster: &Cluster, point: &Point) -> Result<Backup> {
     Ok(Backup { id: BackupId(point.backup), sequence: 0, origin, labels, bytes, inodes, is_unconfirmed: false })
 }
 
-/// A turn that has begun.
-pub struct Turn<'a> {
+/// An attempt that has begun.
+pub struct Attempt<'a> {
     file: &'a ClusterFile,
     cluster: &'a Cluster,
     status: &'a StandbyStatus,
@@ -105,24 +105,24 @@ pub struct Turn<'a> {
     inventory: Option<Inventory>,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Attempt<'a> {
     pub async fn begin(file: &'a ClusterFile, cluster: &'a Cluster, status: &'a StandbyStatus) -> Result<Self> {
-        let turn = Schedules::of(cluster, LEADER_TIMEOUT).begin_turn(status).await?;
-        let inventory = match &turn.base {
+        let attempt = Schedules::of(cluster, LEADER_TIMEOUT).begin_attempt(status).await?;
+        let inventory = match &attempt.base {
             Some(base) => read_inventory(file, base).await?,
             None => None,
         };
-        Ok(Self { file, cluster, status, number: turn.number, inventory })
+        Ok(Self { file, cluster, status, number: attempt.number, inventory })
     }
 
     async fn open(&self) -> Result<Session> {
         let StandbyStatus { name, volume, .. } = self.status;
-        Session::in_turn(self.file, name, *volume, false, OutsideWriter::Follower, self.number).await
+        Session::in_attempt(self.file, name, *volume, false, OutsideWriter::Follower, self.number).await
     }
 
     async fn snapshot(&self, prefix: &str, mut labels: Labels) -> Result<Snapshot, RequestError> {
         let name = format!("{prefix}-{}", self.number);
-        labels.insert(TURN_LABEL.into(), self.number.to_string());
+        labels.insert(ATTEMPT_LABEL.into(), self.number.to_string());
         Snapshots::of(self.cluster, LEADER_TIMEOUT).create(&self.status.name, &name, labels).await
     }
 
@@ -137,7 +137,7 @@ impl<'a> Turn<'a> {
     }
 
     /// Makes a backup the standby's point, whose snapshot gets these labels. If the backup cannot be read, the volume
-    /// keeps what was written, and the turn can go on with another.
+    /// keeps what was written, and the attempt can go on with another.
     pub async fn reach(
         &mut self,
         reader: &Arc<Reader>,
@@ -147,7 +147,7 @@ impl<'a> Turn<'a> {
     ) -> Result<()> {
         let backup = &manifest.backup;
         let spare = spare_name(self.number);
-        // An attempt at another backup may have left its own.
+        // A pass over another backup may have left its own.
         let parking = format!(".holdfast-parked-{}-{}", self.number, backup.id);
         let parking = FileName::new(parking.as_bytes()).expect("it is a valid name");
         let known = self.inventory.take();
@@ -171,7 +171,7 @@ impl<'a> Turn<'a> {
         end(session, removed).await?;
         let origin = &backup.origin;
         let point = Point {
-            turn: self.number,
+            attempt: self.number,
             snapshot: self.snapshot("standby", labels).await?.id,
             inventory: (inventory.id, inventory.full_name()),
             backup: backup.id.0,
@@ -198,9 +198,9 @@ async fn end<T>(session: Session, result: Result<T>) -> Result<T> {
     result
 }
 
-/// A turn's name in the root. Its first number is the inventory's format. If the source has it, only this turn fails.
-fn spare_name(turn: u64) -> FileName {
-    FileName::new(format!(".holdfast-standby-1-{turn}").as_bytes()).expect("it is a valid name")
+/// An attempt's name in the root. Its first number is the inventory's format. If the source has it, only this attempt fails.
+fn spare_name(attempt: u64) -> FileName {
+    FileName::new(format!(".holdfast-standby-1-{attempt}").as_bytes()).expect("it is a valid name")
 }
 
 fn failed(action: &'static str, name: &FileName) -> impl Fn(ClientError) -> Error {
@@ -210,7 +210,7 @@ fn failed(action: &'static str, name: &FileName) -> impl Fn(ClientError) -> Erro
 
 /// `None` if it is damaged, or has another format.
 async fn read_inventory(file: &ClusterFile, point: &Point) -> Result<Option<Inventory>> {
-    let ((id, snapshot), name) = (&point.inventory, spare_name(point.turn));
+    let ((id, snapshot), name) = (&point.inventory, spare_name(point.attempt));
     let session = Session::open(file, snapshot, *id, true).await?;
     let read = async {
         let client = &session.client;

@@ -13,7 +13,7 @@ mod sink;
 mod source;
 mod staging;
 
-pub use follower::{Turn, course_of, keep_contents};
+pub use follower::{Attempt, course_of, keep_contents};
 pub use mover::{MoveStep, finish_move};
 pub use reading::{Reading, remove_abandoned_snapshots};
 pub use staging::Staging;

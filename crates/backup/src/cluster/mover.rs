@@ -1,11 +1,11 @@
-//! One turn of a move. [`holdfast_wire::moves`] has the states.
+//! One attempt of a move. [`holdfast_wire::moves`] has the states.
 //!
 //! ```text
 //!    ┌─▶ copy the snapshots that the copy lacks ──▶ is the volume unmounted, and as in the copy? ──▶ switch
 //!    │                                                     │ no
 //!    └── wait a while, or for the last unmount ◀── a *pass*: take a snapshot, copy it, delete it
 //! ```
-//! Invariant: the volume is only read, so a turn may end anywhere. The next one compares the copy with it again.
+//! Invariant: the volume is only read, so an attempt may end anywhere. The next one compares the copy with it again.
 
 use super::copier::Copier;
 use super::pulse::Pulse;
@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, Moves, RequestError, Snapshots};
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::moves::{Activity, Move, ORIGINAL_LABEL, RENEWAL, TURN_LABEL, is_temporary, original_of};
+use holdfast_wire::moves::{Activity, Move, ORIGINAL_LABEL, RENEWAL, ATTEMPT_LABEL, is_temporary, original_of};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::snapshot::Snapshot;
 use std::collections::BTreeSet;
@@ -47,10 +47,10 @@ pub enum MoveStep {
     Blocked(String),
 }
 
-/// Carries a turn out, and returns the moved volume. It waits for as long as the volume is mounted.
+/// Carries an attempt out, and returns the moved volume. It waits for as long as the volume is mounted.
 ///
 /// # Errors
-/// If a file cannot be copied, the cluster does not answer, or the turn is over. The volume is then as it was, unless
+/// If a file cannot be copied, the cluster does not answer, or the attempt is over. The volume is then as it was, unless
 /// the answer to the last request was lost.
 pub fn finish_move<'a>(
     file: &'a ClusterFile,
@@ -66,13 +66,13 @@ pub fn finish_move<'a>(
         let control = &pulse.watching(control);
         let mut mover = Mover { cluster, own, copier, activity, pulse, announce, control, passes: 0 };
         let moves = mover.moves();
-        let turn = async {
+        let attempt = async {
             tokio::select! {
                 moved = mover.run() => moved,
                 error = renew(moves, own, activities, pulse, announce) => Err(error),
             }
         };
-        let error = match control.guard(turn).await {
+        let error = match control.guard(attempt).await {
             Ok(record) => return Ok(record),
             Err(error) => error,
         };
@@ -89,7 +89,7 @@ pub fn finish_move<'a>(
     .boxed()
 }
 
-/// Renews the turn until the leader says that it is over, which also ends a mover that hangs. A missed renewal only
+/// Renews the attempt until the leader says that it is over, which also ends a mover that hangs. A missed renewal only
 /// opens the volume.
 async fn renew(
     moves: Moves<'_>,
@@ -158,9 +158,9 @@ impl<'a> Mover<'a> {
         }
     }
 
-    /// The move, as long as this turn lasts.
+    /// The move, as long as this attempt lasts.
     async fn look(&self) -> Result<Move> {
-        let now = self.moves().find(self.own.volume.id).await?.filter(|now| now.turn == self.own.turn);
+        let now = self.moves().find(self.own.volume.id).await?.filter(|now| now.attempt == self.own.attempt);
         now.ok_or_else(|| Error::Invalid("the move was cancelled, or another command has taken it over".into()))
     }
 
@@ -204,7 +204,7 @@ impl<'a> Mover<'a> {
             if self.copier.copy(original, self.control).await? {
                 let mut labels = self.labels();
                 labels.insert(ORIGINAL_LABEL.into(), original.id.0.to_string());
-                let name = format!("copy-{}-{}", self.own.turn, original.id.0);
+                let name = format!("copy-{}-{}", self.own.attempt, original.id.0);
                 self.snapshots().create(&self.own.copy.name, &name, labels).await?;
             }
         }
@@ -212,14 +212,14 @@ impl<'a> Mover<'a> {
     }
 
     fn labels(&self) -> Labels {
-        Labels::from([(TURN_LABEL.into(), self.own.turn.to_string())])
+        Labels::from([(ATTEMPT_LABEL.into(), self.own.attempt.to_string())])
     }
 
     /// Returns why the copy may lack writes that it would otherwise have.
     async fn pass(&mut self) -> Result<Option<String>> {
         (self.announce)(MoveStep::Pass);
         self.passes += 1;
-        let name = format!("move-{}-{}", self.own.turn, self.passes);
+        let name = format!("move-{}-{}", self.own.attempt, self.passes);
         let snapshot = match self.snapshots().create(&self.own.volume.name, &name, self.labels()).await {
             Err(RequestError::Refused(MetadataError::SnapshotFailed { reason })) => return Ok(Some(reason)),
             taken => taken?,

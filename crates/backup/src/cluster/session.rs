@@ -47,14 +47,14 @@ impl Session {
         Self::open_as(file, name, id, read_only, ClientRecord { mount_point, ..ClientRecord::default() }).await
     }
 
-    /// Opens a volume or a snapshot for one turn of an outside writer.
-    pub async fn in_turn(
+    /// Opens a volume or a snapshot for one attempt of an outside writer.
+    pub async fn in_attempt(
         file: &ClusterFile,
         name: &str,
         id: VolumeId,
         read_only: bool,
         writer: OutsideWriter,
-        turn: u64,
+        attempt: u64,
     ) -> Result<Self> {
         let mount_point = match writer {
             OutsideWriter::Follower => FOLLOWER_MOUNT_POINT,
@@ -63,7 +63,7 @@ impl Session {
         let record = ClientRecord {
             mount_point: mount_point.into(),
             instance: writer.instance().into(),
-            instance_generation: InstanceGeneration(turn),
+            instance_generation: InstanceGeneration(attempt),
             ..ClientRecord::default()
         };
         Self::open_as(file, name, id, read_only, record).await

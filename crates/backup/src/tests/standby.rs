@@ -19,12 +19,12 @@ use std::sync::atomic::Ordering::SeqCst;
 struct Follower {
     volume: Volume,
     inventory: Option<Vec<u8>>,
-    turns: u64,
+    attempts: u64,
 }
 
 impl Follower {
     fn new(volume: Volume) -> Self {
-        Self { volume, inventory: None, turns: 0 }
+        Self { volume, inventory: None, attempts: 0 }
     }
 
     /// Returns the calls that it has made, and the bytes that it has written.
@@ -41,8 +41,8 @@ impl Follower {
         };
         let mounted = Mounted::new(&self.volume, calls_max);
         let manifest = process.bucket.manifest(id).await?;
-        self.turns += 1;
-        let spare = name(&format!("spare-{}", self.turns));
+        self.attempts += 1;
+        let spare = name(&format!("spare-{}", self.attempts));
         let rows =
             apply(&reader, &manifest, Arc::clone(&mounted) as Arc<dyn Editor>, &inventory, &spare, &control).await;
         self.volume = mounted.volume.lock().clone();
@@ -144,7 +144,7 @@ async fn a_survey_replaces_what_is_damaged_in_the_standby() {
     let process = World::new(1 << 20).open().await;
     let mut source = Volume::new();
     let file = source.file("file", &noise(1, 3 << 20));
-    let mut follower = Follower { volume: source.clone(), inventory: None, turns: 0 };
+    let mut follower = Follower { volume: source.clone(), inventory: None, attempts: 0 };
     follower.volume.touch(file).is_damaged = true;
     let id = process.back_up(&source).await.unwrap().backup.id;
     assert_eq!(follower.apply(&process, id, u64::MAX).await.unwrap().1, 1 << 20);

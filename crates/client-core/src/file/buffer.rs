@@ -36,7 +36,7 @@ pub(crate) struct Buffer {
     /// The flushes in flight, and their limits.
     in_flight: Load,
     in_flight_max: Load,
-    /// Files that wait for those limits, and the one that had the last turn.
+    /// Files that wait for those limits, and the one that flushed last.
     throttled: BTreeSet<InodeId>,
     cursor: Option<InodeId>,
     /// Calls that wait for memory, or for space in the cluster.
@@ -165,7 +165,7 @@ impl Buffer {
     }
 
     /// The next throttled file that may flush, round robin.
-    pub fn next_turn(&mut self) -> Option<InodeId> {
+    pub fn next_to_flush(&mut self) -> Option<InodeId> {
         let first = self.throttled.first().filter(|_| self.may_flush())?;
         let after = (self.cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         let inode = *self.throttled.range(after).next().unwrap_or(first);

@@ -224,7 +224,7 @@ impl Poll {
         Self { last: now, pause: POLL_PAUSE_MIN, is_hurried: false }
     }
 
-    pub fn take_turn(&mut self, now: Instant) -> bool {
+    pub fn take_due(&mut self, now: Instant) -> bool {
         let is_due = std::mem::take(&mut self.is_hurried) || now >= self.last + self.pause;
         if is_due {
             self.last = now;

@@ -23,10 +23,10 @@ use std::time::Duration;
 
 /// The longest that an operation waits for its file to be closed. By eye: a program that writes a small file needs far
 /// less, also on a busy host. All later operations wait too.
-const CLOSE_PATIENCE_MAX: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT_MAX: Duration = Duration::from_millis(500);
 /// How long a round waits for storage. Several times a failover. Without a limit, one unavailable group would stop every
 /// `fsync` of the mount, and the flushes of all later new files.
-const STORAGE_PATIENCE: Duration = Duration::from_secs(10);
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
@@ -104,7 +104,7 @@ impl Staging {
     /// The asynchronous operation `number` has created or emptied a file that is open for writing.
     pub fn on_emptied(&mut self, inode: InodeId, number: u64, now: Instant, writeback_delay: Duration) {
         // The writes cannot leave before the operation, and must within the delay.
-        let close_by = now + CLOSE_PATIENCE_MAX.min(writeback_delay / 2);
+        let close_by = now + CLOSE_TIMEOUT_MAX.min(writeback_delay / 2);
         let file = Pending { number, close_by, content: None, has_set_mtime: false, is_sent: false };
         let earlier = self.files.insert(inode, file);
         assert!(earlier.is_none(), "{inode} is emptied by two uncommitted operations");
@@ -192,7 +192,7 @@ impl Staging {
 
     /// The leader has answered `Stage`. Returns when [`Self::expire`] will end the round.
     pub fn on_announced(&mut self, now: Instant) -> Instant {
-        *self.writes_due.insert(now + STORAGE_PATIENCE)
+        *self.writes_due.insert(now + STORAGE_TIMEOUT)
     }
 
     /// Forgets the content whose writes are overdue. The files still have the bytes, and flush them after the commit.

@@ -116,7 +116,7 @@ pub(super) fn is_overtaken(sink: &Sink, file: &File, id: CallId) -> bool {
     sink.calls.origin(id).is_some_and(|origin| file.blocks.is_allocation_cut(origin.request, file.base()))
 }
 
-/// The call has its turn.
+/// The call is first in its queue.
 pub(super) fn begin(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, allocating: Allocating) {
     let is_limited = cx.is_limited();
     let Some(file) = files.get_mut(inode) else { return };

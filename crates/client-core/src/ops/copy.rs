@@ -102,7 +102,7 @@ fn may_extend(cx: &Requester<'_>, files: &Files, copying: &Copying) -> bool {
         && files.get(copying.target).is_some_and(|file| is_sound(file) && is_extended(file))
 }
 
-/// The call has its turn. It gets another after each request to the metadata service.
+/// The call is first in its queue. This runs again after each request to the metadata service.
 pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, copying: Copying) {
     let Copying { id, target, range, .. } = copying;
     let need = Need { inode: target, start: Some(range.start), end: range.end, pool_bytes: range.bytes() };
@@ -139,7 +139,7 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
     cx.mutate(mutation, Purpose::File(target, FilePurpose::PrepareCopy));
 }
 
-/// Declines a call that has had its turn and has sent nothing to storage.
+/// Declines a call that was first in its queue and has sent nothing to storage.
 fn give_up(sink: &mut Sink, files: &mut Files, copying: &Copying) {
     if let Some(file) = files.touch(copying.target) {
         copied::forget_blocks(file, copying.range);
@@ -172,7 +172,7 @@ fn send(cx: &mut Requester<'_>, data: &mut FileData, copying: Copying) {
     let stamp = (!cx.config.kernel_write_back).then_some(cx.stamp());
     let pieces = copying.pieces(request_bytes(cx));
     cx.keep_lease(target);
-    let file = data.files.touch(target).expect("it has its turn");
+    let file = data.files.touch(target).expect("it is first in its queue");
     let base = file.base().clone();
     let sent = SentCopy { copying, old_length: file.length(), has_failed: false };
     file.queue.begin_copy(sent, pieces.len());

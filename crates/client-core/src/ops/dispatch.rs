@@ -16,7 +16,7 @@ use crate::lock::Locks;
 use crate::rpc::MetadataRpc;
 use crate::sink::{Sink, Timer, WaitFor};
 use holdfast_wire::namespace::Mutation;
-use holdfast_wire::snapshot::PAUSE_PATIENCE;
+use holdfast_wire::snapshot::PAUSE_TIMEOUT;
 
 pub(crate) fn accept(mount: &mut Mount, id: CallId, request: u64, call: Call) {
     mount.cx.sink.calls.begin(id, request, &call);
@@ -51,7 +51,7 @@ pub(crate) fn on_timeout(
     id: CallId,
 ) {
     if sink.calls.take_was_held(id) {
-        return sink.timer_in(PAUSE_PATIENCE, Timer::Call(id));
+        return sink.timer_in(PAUSE_TIMEOUT, Timer::Call(id));
     }
     // A call that waits for another host's close does not wait for the cluster.
     match config.soft.filter(|_| sink.calls.open_wait(id).is_some() && !metadata.is_unreachable()) {

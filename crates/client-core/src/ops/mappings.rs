@@ -47,10 +47,10 @@ fn is_suspect(
     let Some(file) = files.get(inode) else { return false };
     // The same program's lock on another file may order the stores, unless it is older than the open, as on a PID file.
     let processes = sharing.mappings.processes(inode);
-    let takes_turns = || held.is_empty() && sharing.locks.has_exclusive_since(processes, file.open.opened_at());
+    let uses_locks = || held.is_empty() && sharing.locks.has_exclusive_since(processes, file.open.opened_at());
     is_watched(config, cluster, files, &sharing.guards, inode)
         && sharing.mappings.is_shared_memory(inode, file.length(), held)
-        && !takes_turns()
+        && !uses_locks()
 }
 
 /// Whether a file becomes shared memory unless a sync follows in time.

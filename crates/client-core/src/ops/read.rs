@@ -45,7 +45,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, cal
         let lacks_lease = cx.leases.may(inode, Rights::CACHE_NAMES, now)
             && cx.names.data_lease(inode).is_none()
             && cx.leases.is_contended(inode);
-        if lacks_lease && !file.open.has_writers() && file.poll.take_turn(now) {
+        if lacks_lease && !file.open.has_writers() && file.poll.take_due(now) {
             // The other hosts may have stopped writing.
             return cx.attributes(inode, Purpose::Size(id, Box::new(call)));
         }

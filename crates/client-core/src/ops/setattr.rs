@@ -85,7 +85,7 @@ fn enqueue(
     }
 }
 
-/// The change has its turn in the file's queue.
+/// The change is first in the file's queue.
 pub(super) fn run(
     cx: &mut Requester<'_>,
     data: &mut FileData,

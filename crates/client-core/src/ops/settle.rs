@@ -30,8 +30,8 @@ pub(crate) fn run(mount: &mut Mount) {
         while let Some(inode) = mount.data.files.next_touched() {
             follow_file(mount, inode);
         }
-        // Files that wait for the limit on flushes get their turns one at a time, before anything counts on them.
-        if let Some(inode) = mount.data.buffer.next_turn() {
+        // Files that wait for the limit on flushes go on one at a time, before anything counts on them.
+        if let Some(inode) = mount.data.buffer.next_to_flush() {
             mount.data.files.touch(inode);
             continue;
         }

@@ -191,7 +191,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         Acknowledge::Committed => file.await_writes(id, false, Then::Reply(reply)),
     }
 
-    let asks_for_lease = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_turn(now);
+    let asks_for_lease = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_due(now);
     data.files.on_written(&cx.leases, inode, offset, bytes, is_through.then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.

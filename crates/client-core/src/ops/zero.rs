@@ -54,7 +54,7 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id
     file.queue.push(Change::Zero(zeroing));
 }
 
-/// The call has its turn. A large range is surveyed first.
+/// The call is first in its queue. A large range is surveyed first.
 pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zeroing) {
     if !cx.sink.calls.is_pending(zeroing.id) {
         // An interrupted call must not zero what is written next.

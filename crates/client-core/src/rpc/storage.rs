@@ -79,7 +79,7 @@ enum Choice {
     Nearest,
     Primary,
     /// After a damaged reply, the in-sync members take turns.
-    InTurn,
+    RoundRobin,
 }
 
 /// A sum of reads.
@@ -110,8 +110,8 @@ impl<T> StorageRequest<T> {
         }
     }
 
-    /// The chunk whose other contended changes it takes turns with.
-    fn turn(&self) -> Option<ChunkKey> {
+    /// The chunk whose other contended changes it queues with.
+    fn contended_chunk(&self) -> Option<ChunkKey> {
         self.op.chunk().filter(|_| self.is_contended)
     }
 
@@ -170,7 +170,7 @@ pub(crate) struct StorageRpc<T> {
     /// Requests that wait for a map in which their group has a primary.
     unrouted: BTreeSet<u64>,
     /// Each chunk's contended changes. The first is in flight.
-    turns: BTreeMap<ChunkKey, VecDeque<u64>>,
+    chunk_queues: BTreeMap<ChunkKey, VecDeque<u64>>,
     retries: Retries,
     routing: Routing,
     suspects_map: bool,
@@ -186,7 +186,7 @@ impl<T: Copy> StorageRpc<T> {
             unanswered: BTreeMap::new(),
             due: VecDeque::new(),
             unrouted: BTreeSet::new(),
-            turns: BTreeMap::new(),
+            chunk_queues: BTreeMap::new(),
             retries: Retries::default(),
             routing: Routing::new(config),
             suspects_map: false,
@@ -222,7 +222,7 @@ impl<T: Copy> StorageRpc<T> {
     }
 
     fn must_wait(&self, request: &StorageRequest<T>) -> bool {
-        request.turn().is_some_and(|chunk| self.turns.contains_key(&chunk))
+        request.contended_chunk().is_some_and(|chunk| self.chunk_queues.contains_key(&chunk))
     }
 
     fn add(&mut self, request: StorageRequest<T>) {
@@ -232,8 +232,8 @@ impl<T: Copy> StorageRpc<T> {
         self.last_number += 1;
         let number = self.last_number;
         self.due.extend((!self.must_wait(&request)).then_some(number));
-        if let Some(chunk) = request.turn() {
-            self.turns.entry(chunk).or_default().push_back(number);
+        if let Some(chunk) = request.contended_chunk() {
+            self.chunk_queues.entry(chunk).or_default().push_back(number);
         }
         self.requests.insert(number, request);
     }
@@ -243,7 +243,7 @@ impl<T: Copy> StorageRpc<T> {
             let number = self.due.pop_front()?;
             let Some(request) = self.requests.get(&number) else { continue };
             if let Some(target) = target(&self.routing, now, map, request) {
-                let view = (request.choice != Choice::InTurn).then_some((request.group, target.epoch));
+                let view = (request.choice != Choice::RoundRobin).then_some((request.group, target.epoch));
                 return Some(Due { tag: request.tag, view, number, target });
             }
             self.unrouted.insert(number);
@@ -387,17 +387,17 @@ impl<T: Copy> StorageRpc<T> {
                 self.unanswered.remove(&done.group);
             }
         }
-        if let Some(chunk) = done.turn()
-            && let Some(turn) = self.turns.get_mut(&chunk)
+        if let Some(chunk) = done.contended_chunk()
+            && let Some(queue) = self.chunk_queues.get_mut(&chunk)
         {
-            turn.retain(|other| *other != number);
-            match turn.front().and_then(|next| Some((*next, self.requests.get(next)?))) {
+            queue.retain(|other| *other != number);
+            match queue.front().and_then(|next| Some((*next, self.requests.get(next)?))) {
                 Some((number, next)) => {
                     journal.remove(Key(Kind::Change, next.sequence.unwrap_or_default().0, WAITING));
                     next.journal(journal, false);
                     self.due.push_back(number);
                 }
-                None => drop(self.turns.remove(&chunk)),
+                None => drop(self.chunk_queues.remove(&chunk)),
             }
         }
         done
@@ -415,7 +415,7 @@ fn target<T>(routing: &Routing, now: Instant, map: &ClusterMap, request: &Storag
         (Choice::Nearest, ChunkOp::Read { chunk, length, .. }) => {
             routing.nearest(now, map, request.group, view, *chunk, *length)
         }
-        (Choice::InTurn, ChunkOp::Read { .. }) => view.in_sync[request.damaged as usize % view.in_sync.len()],
+        (Choice::RoundRobin, ChunkOp::Read { .. }) => view.in_sync[request.damaged as usize % view.in_sync.len()],
         _ => view.primary,
     };
     let replica = match request.attempt {
@@ -496,7 +496,7 @@ fn judge<T>(
         Refusal::OldMap { .. } | Refusal::NotServing { .. } => {}
         Refusal::BadBlock if request.damaged + 1 < DAMAGED_READS_MAX => {
             request.damaged += 1;
-            request.choice = Choice::InTurn;
+            request.choice = Choice::RoundRobin;
             // The group works, and these retries are few. In its budget they would hold up those of other requests.
             return Ok(Verdict::Retry { is_free: true });
         }

@@ -69,10 +69,10 @@ fn fsync_returns_when_storage_has_the_bytes_and_others_will_find_them() {
 /// Also with the deliberate bug that the client is content with what it has told storage.
 #[test]
 fn who_sends_two_pieces_at_once_says_how_long_the_file_is() {
-    for planted in [false, true] {
+    for is_injected in [false, true] {
         let mut config = config();
         config.request_bytes = 64 * KIB;
-        config.bugs = InjectedBugs::of(planted.then_some(InjectedBug::SizeNotCommitted));
+        config.bugs = InjectedBugs::of(is_injected.then_some(InjectedBug::SizeNotCommitted));
         let mut world = World::with(3, config, Service::new());
         world.mount();
         let (inode, handle) = world.create("a");
@@ -81,7 +81,7 @@ fn who_sends_two_pieces_at_once_says_how_long_the_file_is() {
         }
         world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
         let found = world.service.content(inode).len() as u64;
-        assert_eq!(found, if planted { 64 * KIB } else { 128 * KIB }, "planted: {planted}");
+        assert_eq!(found, if is_injected { 64 * KIB } else { 128 * KIB }, "is_injected: {is_injected}");
         let mutations = world.service.mutations;
         world.write(handle, 128 * KIB, &b"end"[..]).expect("buffered");
         world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");

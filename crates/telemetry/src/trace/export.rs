@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::runtime::{Handle, Runtime};
 
 /// How long an exiting process waits for its last spans to be exported.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same if the last export has failed: enough for a nearby collector that has returned.
-const FLUSH_PATIENCE_FAILING: Duration = Duration::from_millis(100);
+const FLUSH_TIMEOUT_FAILING: Duration = Duration::from_millis(100);
 
 static PIPELINE: OnceLock<Pipeline> = OnceLock::new();
 
@@ -66,7 +66,7 @@ pub fn start(role: &str) {
 /// Exports the spans that are still queued, waiting at most two seconds. Later spans are dropped.
 pub fn flush() {
     if let Some(pipeline) = pipeline() {
-        let patience = if pipeline.failing.load(Ordering::Relaxed) { FLUSH_PATIENCE_FAILING } else { FLUSH_PATIENCE };
+        let patience = if pipeline.failing.load(Ordering::Relaxed) { FLUSH_TIMEOUT_FAILING } else { FLUSH_TIMEOUT };
         // The exporter logs failures.
         let _ = pipeline.processor.shutdown_with_timeout(patience);
     }

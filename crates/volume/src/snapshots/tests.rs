@@ -129,7 +129,7 @@ async fn the_copy_and_the_snapshots_of_a_mover_are_not_listed() {
     let (cluster, volumes) = world().await;
     let label = |name: &str| Labels::from([(name.into(), "1".into())]);
     cluster.create("a.moving-1", Default::default(), Default::default(), label(moves::COPY_LABEL)).await.expect("made");
-    cluster.snapshot("a", "move-1-1", label(moves::TURN_LABEL)).await.expect("taken");
+    cluster.snapshot("a", "move-1-1", label(moves::ATTEMPT_LABEL)).await.expect("taken");
     assert_eq!(volumes.list("", 0).await.expect("listed").0.len(), 2);
     assert_eq!(Snapshots::of(&volumes).list(None, 0, 0).await.expect("listed").0, []);
 }

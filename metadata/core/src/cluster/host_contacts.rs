@@ -1,6 +1,6 @@
-//! What shard 0's leader knows about hosts besides their rows: when each last called, and which registrar has the turn.
+//! What shard 0's leader knows about hosts besides their rows: when each last called, and which registrar has the duty.
 //!
-//! The turn only saves work. Two registrars that both think they have it are safe, because the roster has a version and
+//! The duty only saves work. Two registrars that both think they have it are safe, because the roster has a version and
 //! the leader checks each change of the servers.
 
 use super::Cluster;
@@ -12,8 +12,8 @@ use holdfast_wire::hosts::{Host, HostList, HostStatus, Reading, Roster, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A registrar loses its turn after this silence: a pause of 2 s, a probe of 2 s, and some slack.
-const TURN_TICKS: u64 = ticks(Duration::from_secs(6));
+/// A registrar loses its duty after this silence: a pause of 2 s, a probe of 2 s, and some slack.
+const DUTY_TICKS: u64 = ticks(Duration::from_secs(6));
 
 /// All times are ticks.
 #[derive(Debug, Default)]
@@ -21,8 +21,8 @@ pub(super) struct HostContacts {
     /// When this server became leader.
     since: u64,
     heard: BTreeMap<u64, u64>,
-    /// The registrar with the turn, and when it last asked.
-    turn: Option<(u64, u64)>,
+    /// The registrar with the duty, and when it last asked.
+    duty: Option<(u64, u64)>,
     /// The candidates that do not answer that registrar.
     silent: BTreeSet<u64>,
 }
@@ -41,9 +41,9 @@ impl HostContacts {
     }
 
     pub(super) fn read(&mut self, machine: &Cluster, registrar: u64, silent: BTreeSet<u64>, tick: u64) -> Reading {
-        let has_turn = self.turn.is_none_or(|(holder, asked)| holder == registrar || tick > asked + TURN_TICKS);
-        if has_turn {
-            self.turn = Some((registrar, tick));
+        let has_duty = self.duty.is_none_or(|(holder, asked)| holder == registrar || tick > asked + DUTY_TICKS);
+        if has_duty {
+            self.duty = Some((registrar, tick));
             self.silent = silent;
         }
         let hosts = machine.hosts.all();
@@ -55,7 +55,7 @@ impl HostContacts {
             roster: Roster { hosts: hosts.clone(), ..machine.hosts.head().clone() },
             present: hosts.keys().copied().filter(|id| self.silence(*id, tick) < ticks(ABSENT_AFTER)).collect(),
             revoked: credentials.filter(|id| machine.valid_credential(*id).is_err()).collect(),
-            has_turn,
+            has_duty,
         }
     }
 

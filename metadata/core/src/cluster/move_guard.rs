@@ -43,7 +43,7 @@ pub(super) enum Verdict {
 /// The leader's in-memory state of the moves. Each has at most one entry in each map, by the id of its copy.
 #[derive(Debug, Default)]
 pub(super) struct MoveGuard {
-    /// The switches that wait for heartbeats, each with the tick of its first attempt.
+    /// The switches that wait for heartbeats, each with the tick of its first request.
     switches: BTreeMap<VolumeId, (MoveChange, u64)>,
     /// The events of the cancellations in flight.
     unrecorded: BTreeMap<VolumeId, ClusterEvent>,
@@ -61,10 +61,10 @@ impl MoveGuard {
         let Some(row) = live.machine.moves.get(volume) else { return Ok(Verdict::Propose(change)) };
         let is_out = || outage(live, cx.shards, row.copy).is_some();
         match change {
-            MoveChange::Renew { turn, activity: Activity::Ready } if is_out() => {
-                Ok(Verdict::Propose(MoveChange::Renew { turn, activity: Activity::Copying }))
+            MoveChange::Renew { attempt, activity: Activity::Ready } if is_out() => {
+                Ok(Verdict::Propose(MoveChange::Renew { attempt, activity: Activity::Copying }))
             }
-            MoveChange::Switch { turn, .. } if turn == row.turn => {
+            MoveChange::Switch { attempt, .. } if attempt == row.attempt => {
                 let earlier = self.switches.remove(&row.copy).filter(|(asked, _)| *asked == change);
                 if is_out() || shortage_for(live, cx.shards, row.copy).is_some() {
                     let status = move_rules::status(live.machine, volume, &row, cx.clock.stamp());
@@ -107,7 +107,7 @@ impl MoveGuard {
             if !self.unrecorded.contains_key(&row.copy)
                 && let Some(cause) = cause(row.copy)
             {
-                self.unrecorded.insert(row.copy, cancellation(cx, volume, row.turn, cause));
+                self.unrecorded.insert(row.copy, cancellation(cx, volume, row.attempt, cause));
                 let change = MoveChange::Cancel { copy: row.copy };
                 // Only a switch reads the clock.
                 commands.push((row.copy, ClusterCommand::Move(MoveCommand::Change { volume, change, clock_ms: 0 })));
@@ -163,11 +163,11 @@ fn is_purged(machine: &Cluster, copy: VolumeId) -> bool {
     machine.volumes.get(&copy).is_some_and(|row| row.deleting)
 }
 
-fn cancellation(cx: &ClusterContext<'_>, volume: VolumeId, turn: u64, cause: String) -> ClusterEvent {
+fn cancellation(cx: &ClusterContext<'_>, volume: VolumeId, attempt: u64, cause: String) -> ClusterEvent {
     let subject = volume_subject(&cx.replica.machine.volumes[&volume].record.name);
     ClusterEvent {
-        // A turn is cancelled once.
-        id: prng::mix(prng::mix(turn) ^ volume.0),
+        // An attempt is cancelled once.
+        id: prng::mix(prng::mix(attempt) ^ volume.0),
         at: cx.clock.stamp(),
         code: "volume_move_cancelled".into(),
         message: format!("{subject} is no longer being moved"),

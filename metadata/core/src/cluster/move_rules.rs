@@ -9,7 +9,7 @@ use crate::tables::moves::MoveRow;
 use crate::txn::Txn;
 use holdfast_types::{SessionId, Timestamp, VolumeId};
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::moves::{Activity, MOVER_INSTANCE, Move, SILENCE_MAX, turn_of};
+use holdfast_wire::moves::{Activity, MOVER_INSTANCE, Move, SILENCE_MAX, attempt_of};
 use holdfast_wire::snapshot::Snapshot;
 
 /// What the mover is doing. A clock that has jumped either way makes it look silent until its next renewal.
@@ -29,7 +29,7 @@ pub(super) fn status(cluster: &Cluster, volume: VolumeId, row: &MoveRow, now: Ti
     Move {
         volume: cluster.volumes[&volume].record.clone(),
         copy: cluster.volumes[&row.copy].record.clone(),
-        turn: row.turn,
+        attempt: row.attempt,
         activity: activity(row, now),
         mounts: mounts(cluster, volume) as u32,
         unchanged_since: row.unchanged_since,
@@ -59,7 +59,7 @@ pub(super) fn require_open(cluster: &Cluster, context: &Context<'_>, id: VolumeI
 
 /// Refuses a snapshot that would keep the mover from finishing.
 pub(super) fn may_take(cluster: &Cluster, context: &Context<'_>, snapshot: &Snapshot) -> Applied<()> {
-    match closure(cluster, snapshot.source, context.stamp).filter(|_| turn_of(snapshot).is_none()) {
+    match closure(cluster, snapshot.source, context.stamp).filter(|_| attempt_of(snapshot).is_none()) {
         Some(reason) => Err(Fail::Refused(MetadataError::SnapshotFailed { reason })),
         None => Ok(()),
     }

@@ -21,7 +21,7 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL, first_volume_id};
 use holdfast_wire::metadata::Response;
 use holdfast_wire::moves::{
-    Activity, MOVES_MAX, MoveChange, ORIGINAL_LABEL, TURN_LABEL, is_temporary, original_of, retired_name,
+    Activity, MOVES_MAX, MoveChange, ORIGINAL_LABEL, ATTEMPT_LABEL, is_temporary, original_of, retired_name,
 };
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::outside_writer::OutsideWriter::Mover;
@@ -45,22 +45,22 @@ pub(super) fn apply(
                 _ => begin(cluster, txn, context, *volume, *nonce, create.as_deref()),
             }
         }
-        MoveCommand::Change { volume, change: MoveChange::Renew { turn, activity }, .. } => {
-            let row = cluster.moves.get(*volume).filter(|row| row.turn == *turn).ok_or_else(|| turns::ended(Mover))?;
+        MoveCommand::Change { volume, change: MoveChange::Renew { attempt, activity }, .. } => {
+            let row = cluster.moves.get(*volume).filter(|row| row.attempt == *attempt).ok_or_else(|| turns::ended(Mover))?;
             if row.activity != Activity::Stopped {
                 cluster.moves.put(txn, *volume, MoveRow { activity: *activity, renewed: context.stamp, ..row });
             }
             if *activity == Activity::Stopped {
-                end_turn(cluster, txn, context, *volume);
+                end_attempt(cluster, txn, context, *volume);
             }
             Ok(answer(cluster, context, *volume))
         }
         MoveCommand::Change {
             volume,
-            change: MoveChange::Switch { turn, copy, holds, last_writer, labels_version },
+            change: MoveChange::Switch { attempt, copy, holds, last_writer, labels_version },
             clock_ms,
         } => {
-            let Some(row) = cluster.moves.get(*volume).filter(|_| turns::is_current(cluster, *volume, Mover, *turn))
+            let Some(row) = cluster.moves.get(*volume).filter(|_| turns::is_current(cluster, *volume, Mover, *attempt))
             else {
                 return switched(cluster, *copy).map(Response::Volume).ok_or_else(|| turns::ended(Mover));
             };
@@ -116,10 +116,10 @@ fn begin(
             record.id
         }
     };
-    let turn = context.index.0;
+    let attempt = context.index.0;
     let row = MoveRow {
         copy,
-        turn,
+        attempt,
         nonce,
         activity: Activity::Copying,
         renewed: context.stamp,
@@ -127,7 +127,7 @@ fn begin(
         last_writer: SessionId::NONE,
     };
     cluster.moves.put(txn, volume, row);
-    end_turn(cluster, txn, context, volume);
+    end_attempt(cluster, txn, context, volume);
     let entry = cluster.volumes[&volume].clone();
     cluster.put_volume(txn, VolumeEntryRow { labels_version: entry.labels_version + 1, ..entry });
     Ok(answer(cluster, context, volume))
@@ -151,7 +151,7 @@ fn require_movable(cluster: &Cluster, volume: VolumeId) -> Applied<()> {
 }
 
 /// Fences the mover's sessions, and deletes its snapshots of the volume.
-fn end_turn(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
+fn end_attempt(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
     turns::fence(cluster, txn, context, volume, Mover);
     remove_snapshots(cluster, txn, context, volume, is_temporary);
 }
@@ -175,7 +175,7 @@ fn remove_snapshots(
 /// Ends a volume's move, if it has one, and purges the copy.
 pub(super) fn cancel(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
     let Some(MoveRow { copy, .. }) = cluster.moves.get(volume) else { return };
-    end_turn(cluster, txn, context, volume);
+    end_attempt(cluster, txn, context, volume);
     remove_snapshots(cluster, txn, context, copy, |_| true);
     cluster.moves.remove(txn, volume);
     cluster.put_volume(txn, VolumeEntryRow { deleting: true, ..cluster.volumes[&copy].clone() });
@@ -190,7 +190,7 @@ fn pair_snapshots(cluster: &Cluster, volume: VolumeId, copy: VolumeId) -> Option
         let Snapshot { id, source, family, bytes, inodes, .. } = **copies.get(&original.id)?;
         let mut labels = original.labels.clone();
         // It has these if its volume is a copy that a metadata restore has left.
-        labels.retain(|name, _| ![TURN_LABEL, ORIGINAL_LABEL].contains(&name.as_str()));
+        labels.retain(|name, _| ![ATTEMPT_LABEL, ORIGINAL_LABEL].contains(&name.as_str()));
         labels.insert(VOLUME_LABEL.into(), original.first_source().0.to_string());
         labels.insert(SNAPSHOT_LABEL.into(), original.first_id().0.to_string());
         let snapshot = Snapshot { id, source, family, bytes, inodes, labels, ..original.clone() };
@@ -222,7 +222,7 @@ fn switch(
     clock_ms: u64,
 ) -> Applied<Response> {
     ensure!(cluster.live.of(volume).next().is_none(), "a volume is mounted at the end of its move");
-    end_turn(cluster, txn, context, volume);
+    end_attempt(cluster, txn, context, volume);
     cluster.moves.remove(txn, volume);
     let keeps_old = cluster.level().has(Feature::RetiredVolumes);
     let places = if keeps_old { places_so_far(cluster, volume) } else { FormerPlaces::default() };

@@ -246,8 +246,8 @@ fn refilled(cluster: &Cluster, group: GroupId, row: &GroupRow, replicas: usize) 
     let is_free = |node: &&NodeRow| row.homes.iter().all(|place| place.0 != node.record.id);
     let pool = Pool::Numbered(group.set().pool());
     let mut free: Vec<&NodeRow> = nodes_in_use(cluster, pool).filter(is_free).collect();
-    let turn = group.number() as usize % free.len().max(1);
-    free.rotate_left(turn);
+    let rotation = group.number() as usize % free.len().max(1);
+    free.rotate_left(rotation);
     let mut row = row.clone();
     for node in free.into_iter().take(replicas - row.homes.len()) {
         let former = row.leaving.iter().position(|place| place.0 == node.record.id).map(|at| row.leaving.remove(at));

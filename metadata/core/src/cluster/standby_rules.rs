@@ -7,7 +7,7 @@ use super::turns::invalid;
 use crate::error::{Applied, Fail};
 use holdfast_types::VolumeId;
 use holdfast_wire::snapshot::Snapshot;
-use holdfast_wire::standby::{Point, Standby, turn_of};
+use holdfast_wire::standby::{Point, Standby, attempt_of};
 
 /// A standby's point, if that has its snapshot.
 pub(super) fn point_of<'a>(cluster: &'a Cluster, standby: &'a Standby) -> Option<(&'a Point, &'a Snapshot)> {
@@ -34,7 +34,7 @@ pub(super) fn resolve(cluster: &Cluster, name: &str, read_only: bool) -> Applied
 
 /// The volume whose rights apply to a session on `id`: for a point, its standby.
 pub(crate) fn rights_of(cluster: &Cluster, id: VolumeId) -> VolumeId {
-    cluster.families.listed(id).filter(|snapshot| turn_of(snapshot).is_some()).map_or(id, |snapshot| snapshot.source)
+    cluster.families.listed(id).filter(|snapshot| attempt_of(snapshot).is_some()).map_or(id, |snapshot| snapshot.source)
 }
 
 /// Refuses to delete a snapshot of a point.

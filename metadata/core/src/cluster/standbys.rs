@@ -1,6 +1,6 @@
 //! Applies the changes of standbys.
 //!
-//! Invariant: a volume stops being a standby only before its first turn, or in the command that rolls it back to its point.
+//! Invariant: a volume stops being a standby only before its first attempt, or in the command that rolls it back to its point.
 
 use super::standby_rules::{point_of, require_point};
 use super::turns::{self, invalid};
@@ -15,9 +15,9 @@ use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::outside_writer::OutsideWriter::Follower;
 use holdfast_wire::scheduler::ScheduleAnswer;
 use holdfast_wire::snapshot::Snapshot;
-use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Turn, turn_of};
+use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Attempt, attempt_of};
 
-/// An interrupted turn is undone by a rollback only while the volume's history has fewer branches than this. Later
+/// An interrupted attempt is undone by a rollback only while the volume's history has fewer branches than this. Later
 /// the follower compares the volume with the backup instead, which leaves the other branches to promotions and users.
 const UNDO_DEPTH_MAX: usize = 256;
 
@@ -52,7 +52,7 @@ pub(super) fn apply(
             Some(standby) if point_of(cluster, &standby).is_some() => {
                 return Err(invalid(format!("{name:?} holds a backup; run: holdfast admin standby promote")));
             }
-            Some(standby) if standby.turn > 0 => {
+            Some(standby) if standby.attempt > 0 => {
                 return Err(invalid(format!(
                     "the follower has begun to change {name:?}. Promote it once it holds a backup. If it had files, \
                      `volume create NEW --from {name}@{}` brings them back",
@@ -65,16 +65,16 @@ pub(super) fn apply(
         StandbyChange::Fence => turns::fence(cluster, txn, context, volume, Follower),
         StandbyChange::Begin { number } => {
             let standby = meant(number).filter(|standby| !standby.is_stopped).ok_or_else(halted)?;
-            let turn = begin(cluster, txn, context, volume, &name, standby)?;
-            return Ok(Response::Schedules(ScheduleAnswer::Turn(turn)));
+            let attempt = begin(cluster, txn, context, volume, &name, standby)?;
+            return Ok(Response::Schedules(ScheduleAnswer::Attempt(attempt)));
         }
         StandbyChange::Reach(point) => {
             if standby.as_ref().is_some_and(|standby| standby.point.as_ref() == Some(point)) {
                 return Ok(Response::Done);
             }
-            let is_current = turns::is_current(cluster, volume, Follower, point.turn);
+            let is_current = turns::is_current(cluster, volume, Follower, point.attempt);
             let standby = standby.clone().filter(|_| is_current).ok_or_else(halted)?;
-            let is_own = |found: &Snapshot| found.source == volume && turn_of(found) == Some(point.turn);
+            let is_own = |found: &Snapshot| found.source == volume && attempt_of(found) == Some(point.attempt);
             if !cluster.families.listed(point.snapshot).is_some_and(is_own) {
                 return Err(invalid(format!("the new point of {name:?} has no snapshot")));
             }
@@ -118,7 +118,7 @@ fn follow(
                 old.following.source
             )));
         }
-        // The follower of the old source can neither begin nor end a turn.
+        // The follower of the old source can neither begin nor end an attempt.
         Some(old) if old.following.source != following.source => {
             Standby { following, number: context.index.0, is_applying: false, is_stopped: false, point: None, ..old }
         }
@@ -127,7 +127,7 @@ fn follow(
             snapshots::require_unmounted(cluster, volume, name)?;
             let number = context.index.0;
             let since = context.stamp;
-            Standby { following, number, since, turn: 0, is_applying: false, is_stopped: false, point: None }
+            Standby { following, number, since, attempt: 0, is_applying: false, is_stopped: false, point: None }
         }
     };
     cluster.schedules.put_standby(txn, volume, standby);
@@ -141,9 +141,9 @@ fn begin(
     volume: VolumeId,
     name: &str,
     standby: Standby,
-) -> Applied<Turn> {
+) -> Applied<Attempt> {
     snapshots::require_unmounted(cluster, volume, name.into())?;
-    if standby.turn == 0 && standby.point.is_none() {
+    if standby.attempt == 0 && standby.point.is_none() {
         // The source may hold more than the volume's own limits allow.
         let open = cluster.volumes[&volume].record.open;
         set_settings(cluster, txn, volume, Limits::default(), open);
@@ -160,14 +160,14 @@ fn begin(
             snapshots::start_again(cluster, txn, context, point.snapshot, None)?;
         }
     }
-    if standby.turn == 0 {
+    if standby.attempt == 0 {
         branches::before_replacement(cluster, txn, context, volume);
     }
     // A killed follower may have been reading the inventory.
     turns::fence(cluster, txn, context, volume, Follower);
     let number = context.index.0;
-    cluster.schedules.put_standby(txn, volume, Standby { turn: number, is_applying: true, ..standby });
-    Ok(Turn { number, base: base.filter(|point| cluster.families.listed(point.inventory.0).is_some()) })
+    cluster.schedules.put_standby(txn, volume, Standby { attempt: number, is_applying: true, ..standby });
+    Ok(Attempt { number, base: base.filter(|point| cluster.families.listed(point.inventory.0).is_some()) })
 }
 
 fn promote(

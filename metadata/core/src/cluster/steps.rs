@@ -19,7 +19,7 @@ use super::source::{Candidates, Presence, Verdict};
 use crate::api::ticks;
 use crate::command::{ViewChange, ViewStep, home};
 use crate::tables::cluster::GroupRow;
-use holdfast_types::limits::{NODE_TTL, REFORM_PATIENCE};
+use holdfast_types::limits::{NODE_TTL, REFORM_TIMEOUT};
 use holdfast_types::{GroupId, InjectedBug, MemberId, NodeId};
 use holdfast_wire::evidence::BlockedGroups;
 use holdfast_wire::map::View;
@@ -59,7 +59,7 @@ impl ViewPlanner {
 
     /// The groups that have waited long enough to restart.
     pub(super) fn waits_ended(&self, now: u64) -> impl Iterator<Item = GroupId> + '_ {
-        let ended = self.reforming.iter().filter(move |(_, since)| now >= **since + ticks(REFORM_PATIENCE));
+        let ended = self.reforming.iter().filter(move |(_, since)| now >= **since + ticks(REFORM_TIMEOUT));
         ended.map(|(group, _)| *group)
     }
 
@@ -115,7 +115,7 @@ impl ViewPlanner {
         };
         // Waiting for the other members spares them a resync.
         let since = *self.reforming.entry(group).or_insert(live.ticks);
-        if is_final || live.ticks >= since + ticks(REFORM_PATIENCE) {
+        if is_final || live.ticks >= since + ticks(REFORM_TIMEOUT) {
             self.reforming.remove(&group);
             steps.push(step);
             let gone = health.iter().filter(|(member, s)| view.syncing.contains(member) && !stays(s));

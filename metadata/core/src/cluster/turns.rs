@@ -1,9 +1,9 @@
 //! The fence around [outside writers](holdfast_wire::outside_writer): a standby's follower, and a volume's mover.
 //!
 //! Invariants:
-//! * Only the current turn mounts the volume that is being filled, or takes snapshots of it. No user rolls it back.
-//! * A turn that is over opens no session and adds no snapshot anywhere.
-//! * The command that begins a turn leaves no session of an earlier one.
+//! * Only the current attempt mounts the volume that is being filled, or takes snapshots of it. No user rolls it back.
+//! * An attempt that is over opens no session and adds no snapshot anywhere.
+//! * The command that begins an attempt leaves no session of an earlier one.
 
 use super::Cluster;
 use crate::error::{Applied, Fail};
@@ -25,11 +25,11 @@ struct Claim {
     volume: VolumeId,
     /// The volume that the writer fills: the standby, or the copy.
     filled: VolumeId,
-    /// `None` between two turns.
-    turn: Option<u64>,
-    /// A turn has begun, so the filled volume may be half written.
+    /// `None` between two attempts.
+    attempt: Option<u64>,
+    /// An attempt has begun, so the filled volume may be half written.
     has_begun: bool,
-    /// A snapshot whose sessions all end with the turn.
+    /// A snapshot whose sessions all end with the attempt.
     inventory: Option<VolumeId>,
 }
 
@@ -41,8 +41,8 @@ impl Claim {
                 writer: OutsideWriter::Follower,
                 volume: id,
                 filled: id,
-                turn: (standby.is_applying && !standby.is_stopped).then_some(standby.turn),
-                has_begun: standby.turn > 0,
+                attempt: (standby.is_applying && !standby.is_stopped).then_some(standby.attempt),
+                has_begun: standby.attempt > 0,
                 inventory: standby.point.as_ref().map(|point| point.inventory.0),
             });
         }
@@ -50,7 +50,7 @@ impl Claim {
             writer: OutsideWriter::Mover,
             volume,
             filled: row.copy,
-            turn: (row.activity != Activity::Stopped).then_some(row.turn),
+            attempt: (row.activity != Activity::Stopped).then_some(row.attempt),
             has_begun: true,
             inventory: None,
         })
@@ -80,12 +80,12 @@ impl Claim {
     }
 }
 
-/// Whether this is the current turn of the writer that works on a volume.
-pub(super) fn is_current(cluster: &Cluster, volume: VolumeId, writer: OutsideWriter, turn: u64) -> bool {
-    Claim::on(cluster, volume).is_some_and(|claim| claim.writer == writer && claim.turn == Some(turn))
+/// Whether this is the current attempt of the writer that works on a volume.
+pub(super) fn is_current(cluster: &Cluster, volume: VolumeId, writer: OutsideWriter, attempt: u64) -> bool {
+    Claim::on(cluster, volume).is_some_and(|claim| claim.writer == writer && claim.attempt == Some(attempt))
 }
 
-/// The answer to a writer whose turn is over.
+/// The answer to a writer whose attempt is over.
 pub(super) fn ended(writer: OutsideWriter) -> Fail {
     let reason = match writer {
         OutsideWriter::Follower => "the volume no longer follows its source, or is a standby with a later follower",
@@ -101,7 +101,7 @@ pub(super) fn admit(cluster: &Cluster, by: CredentialId, id: VolumeId, client: &
     let is_used_by = |writer| claim.as_ref().is_some_and(|claim| claim.writer == writer && claim.is_used(id));
     let writer = OutsideWriter::of(client).filter(|writer| match writer {
         OutsideWriter::Follower => cluster.credentials.named(CREDENTIAL).is_some_and(|(scheduler, _)| scheduler == by),
-        OutsideWriter::Mover => cluster.level().has(Feature::StrictTurns) || is_used_by(*writer),
+        OutsideWriter::Mover => cluster.level().has(Feature::StrictAttempts) || is_used_by(*writer),
     });
     if let Some(writer) = writer {
         let is_admitted = is_used_by(writer) && is_current(cluster, owner, writer, client.instance_generation.0);
@@ -113,24 +113,24 @@ pub(super) fn admit(cluster: &Cluster, by: CredentialId, id: VolumeId, client: &
     }
 }
 
-/// Refuses a snapshot of a turn that is over, and one that could hold half of a turn's work.
+/// Refuses a snapshot of an attempt that is over, and one that could hold half of an attempt's work.
 pub(super) fn may_take(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
     if let Some(writer) = outdated_taker(cluster, snapshot) {
         return Err(ended(writer));
     }
     let Some(claim) = filling(cluster, snapshot.source) else { return Ok(()) };
-    match claim.writer.turn_of(snapshot) {
-        Some(turn) if claim.turn != Some(turn) => Err(ended(claim.writer)),
+    match claim.writer.attempt_of(snapshot) {
+        Some(attempt) if claim.attempt != Some(attempt) => Err(ended(claim.writer)),
         None if claim.has_begun => Err(claim.refusal(cluster)),
         Some(_) | None => Ok(()),
     }
 }
 
-/// The writer that took a snapshot, if that turn is over.
+/// The writer that took a snapshot, if that attempt is over.
 pub(super) fn outdated_taker(cluster: &Cluster, snapshot: &Snapshot) -> Option<OutsideWriter> {
     OutsideWriter::ALL.into_iter().find(|writer| {
-        let is_over = |turn| !is_current(cluster, snapshot.source, *writer, turn);
-        cluster.level().has(writer.confined_from()) && writer.turn_of(snapshot).is_some_and(is_over)
+        let is_over = |attempt| !is_current(cluster, snapshot.source, *writer, attempt);
+        cluster.level().has(writer.confined_from()) && writer.attempt_of(snapshot).is_some_and(is_over)
     })
 }
 

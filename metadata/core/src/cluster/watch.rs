@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Ticks between periodic checks of all nodes.
 pub(super) const LOOK_TICKS: u64 = 10;
 /// Groups per step of the full scan. One step covers a typical pool, and the largest takes under two minutes.
-const TURNS: usize = 256;
+const SCAN_GROUPS: usize = 256;
 
 /// The state of a node that views may depend on.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(super) struct Watch {
     /// Groups that wait for a heartbeat, or for more members after a power loss.
     waiting: BTreeSet<GroupId>,
     /// The next group in the full scan.
-    turn: GroupId,
+    scan_next: GroupId,
 }
 
 impl Watch {
@@ -95,11 +95,11 @@ impl Watch {
     }
 
     /// The next groups in the full scan.
-    fn take_turns(&mut self, groups: &Groups) -> Vec<GroupId> {
-        let round = groups.starting_at(self.turn).chain(groups.iter()).map(|(group, _)| group);
-        let turns: Vec<GroupId> = round.take(TURNS.min(groups.len())).collect();
-        self.turn = turns.last().map_or(self.turn, |last| last.next());
-        turns
+    fn advance_scan(&mut self, groups: &Groups) -> Vec<GroupId> {
+        let round = groups.starting_at(self.scan_next).chain(groups.iter()).map(|(group, _)| group);
+        let scanned: Vec<GroupId> = round.take(SCAN_GROUPS.min(groups.len())).collect();
+        self.scan_next = scanned.last().map_or(self.scan_next, |last| last.next());
+        scanned
     }
 
     /// The view changes called for by `nodes`, changed rows and ended waits. `all` means that `nodes` lists every node.
@@ -121,8 +121,8 @@ impl Watch {
         changes.extend(due.iter().filter_map(|group| self.look_at(live, slow, planner, *group)));
         let found = changes.len();
         if all && live.ticks.is_multiple_of(LOOK_TICKS) {
-            let turns = self.take_turns(&live.machine.groups).into_iter().filter(|group| !due.contains(group));
-            changes.extend(turns.filter_map(|group| self.look_at(live, slow, planner, group)));
+            let scanned = self.advance_scan(&live.machine.groups).into_iter().filter(|group| !due.contains(group));
+            changes.extend(scanned.filter_map(|group| self.look_at(live, slow, planner, group)));
         }
         counters.views_overlooked += (changes.len() - found) as u64;
         changes

@@ -8,7 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, Raft};
 
 /// The ticks between the first campaigns of two voters. Simultaneous campaigns would split the vote.
-const TURN_TICKS: u64 = 2;
+const STAGGER_TICKS: u64 = 2;
 
 /// The time after a leader's exit. The default is over.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub(super) struct Succession {
     /// That leader's term.
     term: u64,
     /// The tick at which this follower starts to campaign.
-    turn: u64,
+    start: u64,
     /// The tick at which it goes back to its election timeout.
     end: u64,
 }
@@ -28,7 +28,7 @@ impl Succession {
         let ahead = voters.filter(|voter| **voter != raft.leader_id && **voter < raft.id).count() as u64;
         let term = raft.term;
         raft.become_follower(term, INVALID_ID);
-        Self { term, turn: tick + ahead * TURN_TICKS, end: tick + raft.election_timeout() as u64 }
+        Self { term, start: tick + ahead * STAGGER_TICKS, end: tick + raft.election_timeout() as u64 }
     }
 
     /// Whether a successor is expected within moments.
@@ -38,7 +38,7 @@ impl Succession {
 
     /// The pre-vote is repeated at every tick until an election begins, because other voters may learn of the exit later.
     pub(super) fn is_campaign_due(&self, raft: &Raft<LogStore>, tick: u64) -> bool {
-        self.is_awaited(raft, tick) && tick >= self.turn && raft.term == self.term
+        self.is_awaited(raft, tick) && tick >= self.start && raft.term == self.term
     }
 
     /// Whether a message asks for a pre-vote that has crossed this server's own, and should give way to it.

@@ -68,8 +68,8 @@ impl Known<'_> {
             of_pool.flat_map(|(_, holders)| holders).map(|(member, _)| (member.node, *member)).collect();
         let of_pool: Vec<MemberId> = by_node.into_values().collect();
         let disks = if of_pool.is_empty() { disks } else { &of_pool };
-        let turn = disks.iter().cycle().skip(group.number() as usize % disks.len().max(1));
-        let mut in_sync: Vec<MemberId> = turn.take(replicas.min(disks.len())).copied().collect();
+        let rotated = disks.iter().cycle().skip(group.number() as usize % disks.len().max(1));
+        let mut in_sync: Vec<MemberId> = rotated.take(replicas.min(disks.len())).copied().collect();
         let primary = *in_sync.first()?;
         in_sync.sort_unstable();
         Some((GroupRow::new(View { epoch: Epoch(0), primary, in_sync, syncing: Vec::new() }, MapVersion(0)), false))

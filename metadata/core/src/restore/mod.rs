@@ -467,7 +467,7 @@ impl Restoration {
         let number = self.settings.version.0;
         for volume in &self.decided.volumes {
             let Some(standby) = machine.schedules.standbys().get(&volume.id) else { continue };
-            let mut stopped = Standby { number, turn: 0, is_applying: false, is_stopped: true, ..standby.clone() };
+            let mut stopped = Standby { number, attempt: 0, is_applying: false, is_stopped: true, ..standby.clone() };
             if self.history.later_loss(SetId::of(volume.family())).is_some() {
                 stopped.point = stopped.point.map(Point::after_data_loss);
             }

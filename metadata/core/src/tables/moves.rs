@@ -12,8 +12,8 @@ pub(crate) const MOVE: u8 = 0x5b;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MoveRow {
     pub(crate) copy: VolumeId,
-    pub(crate) turn: u64,
-    /// Of the request that began the turn.
+    pub(crate) attempt: u64,
+    /// Of the request that began the attempt.
     pub(crate) nonce: u128,
     /// What the mover said last, and when.
     pub(crate) activity: Activity,

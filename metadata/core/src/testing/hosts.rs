@@ -28,10 +28,10 @@ fn store(world: &mut World, version: LogIndex, ids: &[u64]) -> bool {
 }
 
 #[test]
-fn of_two_registrars_one_has_the_turn_and_one_changes_a_version() {
+fn of_two_registrars_one_has_the_duty_and_one_changes_a_version() {
     let mut world = World::formed(3, 3);
     let (first, second) = (read(&mut world, 1), read(&mut world, 2));
-    assert!(first.has_turn && !second.has_turn);
+    assert!(first.has_duty && !second.has_duty);
     assert!(store(&mut world, second.version, &[2]) && !store(&mut world, first.version, &[3]));
     let leader = world.leader(ShardId::CLUSTER).expect("a leader");
     world.crash(leader, 1);

@@ -15,7 +15,7 @@ use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::lineage::VOLUME_LABEL;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::moves::{
-    Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, SILENCE_MAX, TURN_LABEL,
+    Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, SILENCE_MAX, ATTEMPT_LABEL,
 };
 use holdfast_wire::namespace::{Labels, Limits, NewNode, VolumeFacts, VolumeRecord};
 use holdfast_wire::places::FormerPlaces;
@@ -69,12 +69,12 @@ fn change(world: &mut World, own: &Move, change: MoveChange) -> Result<Response,
 }
 
 fn renew(world: &mut World, own: &Move, activity: Activity) {
-    change(world, own, MoveChange::Renew { turn: own.turn, activity }).unwrap();
+    change(world, own, MoveChange::Renew { attempt: own.attempt, activity }).unwrap();
 }
 
-fn open(world: &mut World, name: &str, turn: Option<u64>) -> Result<(SessionId, VolumeRecord), MetadataError> {
-    let instance = turn.map(|_| MOVER_INSTANCE.into()).unwrap_or_default();
-    let instance_generation = InstanceGeneration(turn.unwrap_or(0));
+fn open(world: &mut World, name: &str, attempt: Option<u64>) -> Result<(SessionId, VolumeRecord), MetadataError> {
+    let instance = attempt.map(|_| MOVER_INSTANCE.into()).unwrap_or_default();
+    let instance_generation = InstanceGeneration(attempt.unwrap_or(0));
     let client = ClientRecord { instance, instance_generation, ..ClientRecord::default() };
     let (read_only, nonce) = (name.contains('@'), world.requests.into());
     let request = Request::OpenSession { volume: name.into(), client: client.clone(), read_only, nonce };
@@ -85,8 +85,8 @@ fn open(world: &mut World, name: &str, turn: Option<u64>) -> Result<(SessionId, 
     Ok((session, volume))
 }
 
-fn write(world: &mut World, name: &str, turn: Option<u64>, file: &str) {
-    let (session, _) = open(world, name, turn).unwrap();
+fn write(world: &mut World, name: &str, attempt: Option<u64>, file: &str) {
+    let (session, _) = open(world, name, attempt).unwrap();
     world.create(session, InodeId::ROOT, file, NewNode::File);
     unmount(world, session);
 }
@@ -105,17 +105,17 @@ fn take(world: &mut World, volume: VolumeId, labels: &[(&str, u64)]) -> Result<S
 }
 
 fn pass(world: &mut World, own: &Move) -> VolumeId {
-    take(world, own.volume.id, &[(TURN_LABEL, own.turn)]).unwrap().id
+    take(world, own.volume.id, &[(ATTEMPT_LABEL, own.attempt)]).unwrap().id
 }
 
 fn copy_snapshot(world: &mut World, own: &Move, original: VolumeId) {
-    take(world, own.copy.id, &[(TURN_LABEL, own.turn), (ORIGINAL_LABEL, original.0)]).unwrap();
+    take(world, own.copy.id, &[(ATTEMPT_LABEL, own.attempt), (ORIGINAL_LABEL, original.0)]).unwrap();
 }
 
 fn switch_request(world: &mut World, own: &Move, holds: VolumeId) -> MoveChange {
     let labels_version = facts(world, &own.volume.name).labels_version;
     let last_writer = listed(world)[0].last_writer;
-    MoveChange::Switch { turn: own.turn, copy: own.copy.id, holds, last_writer, labels_version }
+    MoveChange::Switch { attempt: own.attempt, copy: own.copy.id, holds, last_writer, labels_version }
 }
 
 fn switches(world: &mut World, own: &Move, request: MoveChange) -> bool {
@@ -147,7 +147,7 @@ fn moving() -> (World, Move) {
     let mut world = World::formed(3, 3);
     write(&mut world, "main", None, "old");
     let own = begin(&mut world, "main", replicas(2)).unwrap().unwrap();
-    write(&mut world, &own.copy.name, Some(own.turn), "copied");
+    write(&mut world, &own.copy.name, Some(own.attempt), "copied");
     (world, own)
 }
 
@@ -172,10 +172,10 @@ fn the_copy_gets_the_name_the_snapshots_the_settings_and_the_rights() {
     world.run(100);
 
     let own = begin(&mut world, "main", Destination { shard: Some(TWO), ..replicas(2) }).unwrap().unwrap();
-    write(&mut world, &own.copy.name, Some(own.turn), "early");
+    write(&mut world, &own.copy.name, Some(own.attempt), "early");
     copy_snapshot(&mut world, &own, original.id);
     copy_snapshot(&mut world, &own, VolumeId(999));
-    write(&mut world, &own.copy.name, Some(own.turn), "late");
+    write(&mut world, &own.copy.name, Some(own.attempt), "late");
     let generations = send(&mut world, MoveRequest::Generations { volume: MAIN });
     assert_eq!(generations, Ok(Response::Generations(vec![("db".into(), InstanceGeneration(9))])));
     let last = pass(&mut world, &own);
@@ -238,7 +238,7 @@ fn no_switch_takes_a_copy_that_may_lack_something() {
     label(&mut world, "main", |_| {});
     assert!(!switches(&mut world, &own, request), "a plugin may have raised a generation");
     let request = switch_request(&mut world, &own, last);
-    write(&mut world, &own.copy.name, Some(own.turn), "half");
+    write(&mut world, &own.copy.name, Some(own.attempt), "half");
     assert!(!switches(&mut world, &own, request), "the copy was changed");
 
     let labels_version = facts(&world, "main").labels_version;
@@ -247,7 +247,7 @@ fn no_switch_takes_a_copy_that_may_lack_something() {
 
     let (writer, _) = mount(&mut world, "main");
     let mut new = new_snapshot(&mut world, MAIN, "beside-a-writer");
-    new.labels.insert(TURN_LABEL.into(), own.turn.to_string());
+    new.labels.insert(ATTEMPT_LABEL.into(), own.attempt.to_string());
     let early = finish(&mut world, &new, Some(writer)).unwrap().id;
     unmount(&mut world, writer);
     assert!(!switch(&mut world, &own, early), "its writer went on");
@@ -280,7 +280,7 @@ fn a_move_waits_for_a_mount_that_may_resume_but_not_for_a_superseded_one_or_a_de
         instance_generation: InstanceGeneration(generation),
         ..ClientRecord::default()
     };
-    displace(&mut world, &own.copy.name, client(MOVER_INSTANCE, own.turn), client(MOVER_INSTANCE, own.turn));
+    displace(&mut world, &own.copy.name, client(MOVER_INSTANCE, own.attempt), client(MOVER_INSTANCE, own.attempt));
     displace(&mut world, "main", client("db", 1), ClientRecord::default());
     let lacking = pass(&mut world, &own);
     assert!(!switch(&mut world, &own, lacking));
@@ -315,7 +315,7 @@ fn a_volume_is_closed_only_while_a_ready_mover_lives_and_nothing_has_it_mounted(
 }
 
 #[test]
-fn only_the_current_turn_changes_the_copy() {
+fn only_the_current_attempt_changes_the_copy() {
     let (mut world, first) = moving();
     let copy = first.copy.name.clone();
     refuses(open(&mut world, &copy, None), "unfinished copy");
@@ -325,21 +325,21 @@ fn only_the_current_turn_changes_the_copy() {
     refuses(begin(&mut world, "main", replicas(1)), "is being moved to pool=default replicas=2 shard=1");
     let last = pass(&mut world, &first);
     let late = switch_request(&mut world, &first, last);
-    let (zombie, _) = open(&mut world, &copy, Some(first.turn)).unwrap();
+    let (zombie, _) = open(&mut world, &copy, Some(first.attempt)).unwrap();
 
     let request = begin_request(&world, "main", Destination::default());
     let answer = send(&mut world, request.clone());
-    assert_eq!(send(&mut world, request.clone()), answer, "a retry finds its turn");
+    assert_eq!(send(&mut world, request.clone()), answer, "a retry finds its attempt");
     assert!(!cluster(&world).live.contains_key(&zombie) && snapshots(&world).is_empty());
-    refuses(open(&mut world, &copy, Some(first.turn)), "taken it over");
-    refuses(take(&mut world, first.copy.id, &[(TURN_LABEL, first.turn)]), "taken it over");
+    refuses(open(&mut world, &copy, Some(first.attempt)), "taken it over");
+    refuses(take(&mut world, first.copy.id, &[(ATTEMPT_LABEL, first.attempt)]), "taken it over");
     refuses(change(&mut world, &first, late), "taken it over");
 
     let third = begin(&mut world, "main", replicas(2)).unwrap().unwrap();
     assert!(matches!(send(&mut world, request), Ok(Response::VolumeFacts(_))), "a late duplicate begins nothing");
     renew(&mut world, &third, Activity::Stopped);
     renew(&mut world, &third, Activity::Ready);
-    refuses(open(&mut world, &copy, Some(third.turn)), "taken it over");
+    refuses(open(&mut world, &copy, Some(third.attempt)), "taken it over");
     assert!(holds(&mut world, "main", "old"));
     world.check();
 }
@@ -351,7 +351,7 @@ fn a_cancellation_and_a_deletion_purge_the_copy() {
         let kept = take(&mut world, MAIN, &[]).unwrap();
         copy_snapshot(&mut world, &own, kept.id);
         pass(&mut world, &own);
-        open(&mut world, &own.copy.name, Some(own.turn)).unwrap();
+        open(&mut world, &own.copy.name, Some(own.attempt)).unwrap();
         match deletes {
             true => world.admin(Request::DeleteVolume { name: "main".into(), seen: None }).unwrap(),
             false => change(&mut world, &own, MoveChange::Cancel { copy: own.copy.id }).unwrap(),
@@ -366,7 +366,7 @@ fn a_cancellation_and_a_deletion_purge_the_copy() {
 fn a_silent_mover_keeps_no_snapshot_from_being_deleted() {
     let (mut world, own) = moving();
     let snapshot = take(&mut world, MAIN, &[]).unwrap();
-    let (session, _) = open(&mut world, &snapshot.full_name(), Some(own.turn)).unwrap();
+    let (session, _) = open(&mut world, &snapshot.full_name(), Some(own.attempt)).unwrap();
     let delete = SnapshotRequest::Delete { snapshot: snapshot.id };
     assert!(matches!(ask(&mut world, delete.clone()), Err(MetadataError::Busy { .. })));
     world.run(ticks(SILENCE_MAX) + 10);
@@ -394,7 +394,7 @@ fn only_a_move_sets_a_lineage() {
     let (mut world, own) = moving();
     label(&mut world, "main", |labels| _ = labels.insert(VOLUME_LABEL.into(), "77".into()));
     assert_eq!(facts(&world, "main").first_id(), MAIN);
-    let forged = take(&mut world, MAIN, &[(VOLUME_LABEL, 77), (TURN_LABEL, own.turn)]).unwrap();
+    let forged = take(&mut world, MAIN, &[(VOLUME_LABEL, 77), (ATTEMPT_LABEL, own.attempt)]).unwrap();
     assert_eq!(forged.first_source(), MAIN);
     assert!(switch(&mut world, &own, forged.id));
     label(&mut world, "main", Labels::clear);
@@ -411,7 +411,7 @@ fn a_metadata_restore_keeps_both_volumes_of_a_move_that_may_have_ended_since() {
     let mut world = restore::restored(&restore::backup(&world, 1), &restore::plan(), &world);
     assert_eq!(listed(&mut world), []);
     assert!(holds(&mut world, "main", "old") && holds(&mut world, &own.copy.name, "copied"));
-    refuses(open(&mut world, &own.copy.name, Some(own.turn)), "taken it over");
+    refuses(open(&mut world, &own.copy.name, Some(own.attempt)), "taken it over");
     begin(&mut world, &own.copy.name, replicas(3)).unwrap().unwrap();
     assert_eq!(snapshots(&world).len(), 1, "a move of the former copy keeps its snapshots");
 }

@@ -1,4 +1,4 @@
-//! Tests of rate limits: what the leader tells mounts and storage nodes, and its own ceiling.
+//! Tests of rate limits: what the leader tells mounts and storage nodes, and its own rate cap.
 
 use super::sessions::{renew, two_sessions};
 use super::{World, envelope};
@@ -75,7 +75,7 @@ fn a_mount_learns_of_limits_at_once_unless_it_cannot_decode_them() {
 }
 
 #[test]
-fn a_session_that_ignores_the_limit_meets_the_ceiling() {
+fn a_session_that_ignores_the_limit_meets_the_rate_cap() {
     let mut world = World::formed(1, 3);
     let (session, _) = world.attach();
     limit(&mut world, Some(1));

@@ -665,7 +665,7 @@ fn cluster_rows_of_level_3(lines: &mut Lines) {
     lines.row("ceiling", ceiling::key(VOLUME), CEILING);
     let row = moves::MoveRow {
         copy: VolumeId(11),
-        turn: 12,
+        attempt: 12,
         nonce: 13,
         activity: Activity::Stopped,
         renewed: time(1),
@@ -684,6 +684,6 @@ fn cluster_rows_of_level_3(lines: &mut Lines) {
     lines.raw("progress", &[&schedule::progress(VOLUME, Task::Follow)]);
     let following = Following { target: "main".into(), source: "db".into(), every_seconds: 11, lag_seconds_max: 12 };
     let row =
-        Standby { following, number: 13, since: time(1), turn: 14, is_applying: true, is_stopped: false, point: None };
+        Standby { following, number: 13, since: time(1), attempt: 14, is_applying: true, is_stopped: false, point: None };
     lines.row("standby", schedule::standby(VOLUME), row);
 }

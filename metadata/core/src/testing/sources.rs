@@ -2,7 +2,7 @@
 
 use super::{Storage, World, envelope};
 use crate::api::{Caller, Input, ticks};
-use holdfast_types::limits::{NODE_TTL, REFORM_PATIENCE};
+use holdfast_types::limits::{NODE_TTL, REFORM_TIMEOUT};
 use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, NodeId, OpCount, OpNumber, SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::evidence::{DiskEvidence, IncarnationRecord, NodeEvidence, Risk};
@@ -23,7 +23,7 @@ pub(super) fn evidence(node: &Storage, groups: impl Iterator<Item = GroupId>) ->
 }
 
 fn wait(world: &mut World) {
-    world.run(ticks(NODE_TTL) + ticks(REFORM_PATIENCE) + 40);
+    world.run(ticks(NODE_TTL) + ticks(REFORM_TIMEOUT) + 40);
 }
 
 fn stop(world: &mut World, node: u64) {

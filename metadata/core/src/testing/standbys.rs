@@ -1,4 +1,4 @@
-//! Who may use a standby, and what its turns and its promotion leave.
+//! Who may use a standby, and what its attempts and its promotion leave.
 
 use super::levels::formed_with;
 use super::snapshots::{admin, ask, finish, mount, new_snapshot, unmount};
@@ -12,7 +12,7 @@ use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, NewNode, Query, VolumeRecord};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, StandbyStatus, Target};
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
-use holdfast_wire::standby::{FOLLOWER_INSTANCE, Following, Point, StandbyChange, TURN_LABEL, Turn};
+use holdfast_wire::standby::{FOLLOWER_INSTANCE, Following, Point, StandbyChange, ATTEMPT_LABEL, Attempt};
 
 const MAIN: VolumeId = VolumeId(1);
 
@@ -47,22 +47,22 @@ fn status(world: &mut World) -> Option<StandbyStatus> {
     }
 }
 
-fn begin(world: &mut World) -> Result<Turn, MetadataError> {
+fn begin(world: &mut World) -> Result<Attempt, MetadataError> {
     let number = status(world).unwrap().standby.number;
-    let Response::Schedules(ScheduleAnswer::Turn(turn)) = change(world, StandbyChange::Begin { number })? else {
+    let Response::Schedules(ScheduleAnswer::Attempt(attempt)) = change(world, StandbyChange::Begin { number })? else {
         panic!()
     };
-    Ok(turn)
+    Ok(attempt)
 }
 
 fn open(
     world: &mut World,
     from: Caller,
-    turn: u64,
+    attempt: u64,
     read_only: bool,
 ) -> Result<(SessionId, VolumeRecord), MetadataError> {
-    let instance = if turn > 0 { FOLLOWER_INSTANCE } else { "" }.into();
-    let client = ClientRecord { instance, instance_generation: InstanceGeneration(turn), ..ClientRecord::default() };
+    let instance = if attempt > 0 { FOLLOWER_INSTANCE } else { "" }.into();
+    let client = ClientRecord { instance, instance_generation: InstanceGeneration(attempt), ..ClientRecord::default() };
     let request = Request::OpenSession { volume: "main".into(), client, read_only, nonce: u128::from(world.requests) };
     let opened = world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, request)).result?;
     let Response::SessionOpened { session, volume, .. } = opened else { panic!("{opened:?}") };
@@ -70,9 +70,9 @@ fn open(
 }
 
 /// Creates a file as the follower, and leaves its session open.
-fn write(world: &mut World, turn: u64, file: &str) -> SessionId {
+fn write(world: &mut World, attempt: u64, file: &str) -> SessionId {
     let from = follower(world);
-    let (session, volume) = open(world, from, turn, false).unwrap();
+    let (session, volume) = open(world, from, attempt, false).unwrap();
     let attach = Request::Attach { volume, client: ClientRecord::default(), read_only: false };
     world.call_as(from, envelope(ShardId::VOLUMES, session, attach)).result.unwrap();
     let create = world.mutation(session, super::create(InodeId::ROOT, file, NewNode::File, false));
@@ -80,21 +80,21 @@ fn write(world: &mut World, turn: u64, file: &str) -> SessionId {
     session
 }
 
-fn take(world: &mut World, turn: Option<u64>) -> Result<Snapshot, MetadataError> {
+fn take(world: &mut World, attempt: Option<u64>) -> Result<Snapshot, MetadataError> {
     let mut new = new_snapshot(world, MAIN, &format!("s{}", world.requests));
-    new.labels.extend(turn.map(|turn| (TURN_LABEL.into(), turn.to_string())));
+    new.labels.extend(attempt.map(|attempt| (ATTEMPT_LABEL.into(), attempt.to_string())));
     finish(world, &new, None)
 }
 
-/// A whole turn, which creates a file.
+/// A whole attempt, which creates a file.
 fn reach(world: &mut World, file: &str) -> Point {
-    let turn = begin(world).unwrap().number;
-    write(world, turn, file);
+    let attempt = begin(world).unwrap().number;
+    write(world, attempt, file);
     change(world, StandbyChange::Fence).unwrap();
     world.run(100);
-    let (snapshot, (source, order, taken, settings)) = (take(world, Some(turn)).unwrap(), Default::default());
+    let (snapshot, (source, order, taken, settings)) = (take(world, Some(attempt)).unwrap(), Default::default());
     let inventory = (snapshot.id, snapshot.full_name());
-    let point = Point { turn, snapshot: snapshot.id, inventory, backup: 1, source, order, taken, settings };
+    let point = Point { attempt, snapshot: snapshot.id, inventory, backup: 1, source, order, taken, settings };
     change(world, StandbyChange::Reach(point.clone())).unwrap();
     point
 }
@@ -106,19 +106,19 @@ pub(super) fn standby() -> World {
 }
 
 #[test]
-fn only_the_current_turn_writes_a_standby_and_readers_get_its_point() {
+fn only_the_current_attempt_writes_a_standby_and_readers_get_its_point() {
     let mut world = standby();
     take(&mut world, None).expect("it still has its own contents");
     refuses(open(&mut world, Caller::Client, 0, true), "no complete backup");
     let point = reach(&mut world, "first");
-    let (turn, scheduler) = (begin(&mut world).unwrap(), follower(&world));
-    assert_eq!(turn.base.as_ref(), Some(&point));
-    for (from, turn) in [(Caller::Client, turn.number), (Caller::Admin, turn.number), (scheduler, point.turn)] {
-        refuses(open(&mut world, from, turn, false), "is a standby");
+    let (attempt, scheduler) = (begin(&mut world).unwrap(), follower(&world));
+    assert_eq!(attempt.base.as_ref(), Some(&point));
+    for (from, attempt) in [(Caller::Client, attempt.number), (Caller::Admin, attempt.number), (scheduler, point.attempt)] {
+        refuses(open(&mut world, from, attempt, false), "is a standby");
     }
     assert_eq!(open(&mut world, Caller::Client, 0, true).unwrap().1.id, point.snapshot);
     refuses(take(&mut world, None), "is a standby");
-    refuses(take(&mut world, Some(point.turn)), "is a standby");
+    refuses(take(&mut world, Some(point.attempt)), "is a standby");
     refuses(ask(&mut world, SnapshotRequest::Delete { snapshot: point.snapshot }), "last point");
     let rollback = SnapshotRequest::Rollback { snapshot: point.snapshot, labels_version: 0, nonce: 5 };
     refuses(ask(&mut world, rollback), "is a standby");
@@ -137,19 +137,19 @@ fn a_promotion_gives_the_last_point_whatever_the_follower_has_done_since() {
     assert!(matches!(begin(&mut world), Err(MetadataError::Busy { .. })));
     change(&mut world, StandbyChange::Fence).unwrap();
     let point = reach(&mut world, "second");
-    let turn = begin(&mut world).unwrap().number;
-    write(&mut world, turn, "unfinished");
+    let attempt = begin(&mut world).unwrap().number;
+    write(&mut world, attempt, "unfinished");
 
     refuses(change(&mut world, StandbyChange::Promote { number }), "not promoted");
     change(&mut world, StandbyChange::Stop { number }).unwrap();
     let scheduler = follower(&world);
-    refuses(open(&mut world, scheduler, turn, false), "is a standby");
+    refuses(open(&mut world, scheduler, attempt, false), "is a standby");
     refuses(begin(&mut world), "no longer follows");
-    refuses(change(&mut world, StandbyChange::Reach(Point { turn, ..point.clone() })), "no longer follows");
+    refuses(change(&mut world, StandbyChange::Reach(Point { attempt, ..point.clone() })), "no longer follows");
     let promoted = |point| Ok(Response::Schedules(ScheduleAnswer::Promoted(point)));
     assert_eq!(change(&mut world, StandbyChange::Promote { number }), promoted(Some(point)));
-    refuses(open(&mut world, scheduler, turn, false), "no longer follows");
-    refuses(take(&mut world, Some(turn)), "no longer follows");
+    refuses(open(&mut world, scheduler, attempt, false), "no longer follows");
+    refuses(take(&mut world, Some(attempt)), "no longer follows");
 
     let (session, _) = mount(&mut world, "main");
     world.create(session, InodeId::ROOT, "own", NewNode::File);
@@ -166,7 +166,7 @@ fn a_promotion_gives_the_last_point_whatever_the_follower_has_done_since() {
 }
 
 #[test]
-fn a_standby_can_be_cancelled_only_before_its_first_turn() {
+fn a_standby_can_be_cancelled_only_before_its_first_attempt() {
     let mut world = standby();
     let number = status(&mut world).unwrap().standby.number;
     change(&mut world, StandbyChange::Cancel { number }).unwrap();
@@ -186,7 +186,7 @@ fn a_metadata_restore_stops_a_standby_which_may_have_been_promoted_since() {
     reach(&mut world, "first");
     let mut world = restore::restored(&restore::backup(&world, 1), &restore::plan(), &world);
     let stopped = status(&mut world).unwrap();
-    assert!(stopped.standby.is_stopped && stopped.task.is_none() && stopped.standby.turn == 0, "{stopped:?}");
+    assert!(stopped.standby.is_stopped && stopped.task.is_none() && stopped.standby.attempt == 0, "{stopped:?}");
 }
 
 #[test]

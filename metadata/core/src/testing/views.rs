@@ -2,7 +2,7 @@
 
 use super::{World, envelope};
 use crate::api::{Caller, ticks};
-use holdfast_types::limits::{NODE_TTL, REFORM_PATIENCE};
+use holdfast_types::limits::{NODE_TTL, REFORM_TIMEOUT};
 use holdfast_types::{
     DiskId, Epoch, GroupId, Incarnation, InjectedBug, InjectedBugs, MapVersion, MemberId, NodeId, SessionId, ShardId,
 };
@@ -133,7 +133,7 @@ fn the_last_member_stays_listed() {
     world.storage.get_mut(&1).unwrap().alive = true;
     world.storage.get_mut(&2).unwrap().incarnation = 2;
     world.storage.get_mut(&2).unwrap().alive = true;
-    world.run(ticks(REFORM_PATIENCE) + 30);
+    world.run(ticks(REFORM_TIMEOUT) + 30);
     assert!(all(&world, |view| view.in_sync == [member(3, 1)] && view.syncing.is_empty()));
     world.storage.get_mut(&3).unwrap().incarnation = 2;
     world.storage.get_mut(&3).unwrap().alive = true;
@@ -154,7 +154,7 @@ fn group_waits_a_bounded_time_for_members_after_power_loss() {
     world.until("a leader exists", |world| world.leader(CLUSTER).is_some());
     world.run(12);
     assert!(all(&world, |view| view.epoch == Epoch(1)), "patience");
-    world.run(ticks(NODE_TTL) + ticks(REFORM_PATIENCE) + 20);
+    world.run(ticks(NODE_TTL) + ticks(REFORM_TIMEOUT) + 20);
     assert!(all(&world, |view| view.in_sync == [member(1, 2), member(2, 2)]));
     world.storage.get_mut(&3).unwrap().alive = true;
     world.run(12);

@@ -69,7 +69,7 @@ pub(super) fn ended(
         // A mount that did not leave by itself may have used the lease again after a report.
         volume_lease_ended(txn, context, row.volume, (*reason == EndReason::Detached).then_some(session))?;
     }
-    // The next turn redoes its work, and the moved or promoted volume must not wait for a dead writer.
+    // The next attempt redoes its work, and the moved or promoted volume must not wait for a dead writer.
     let level = txn.level()?;
     let is_outside_writer = OutsideWriter::of(&row.client).is_some_and(|writer| level.has(writer.confined_from()));
     if reason.is_silence() && level.has(Feature::Resume) && !is_outside_writer {

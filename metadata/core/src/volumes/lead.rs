@@ -93,7 +93,7 @@ impl VolumesLead {
         if let Some(release) = compat::leases::release_in(&request) {
             return self.leasing.with_leases(cx, |leases, _, out| leases.release(session, release, waiter, out));
         }
-        if let Err(error) = self.leasing.meters().check_ceiling(cx, session, &request) {
+        if let Err(error) = self.leasing.meters().check_rate_cap(cx, session, &request) {
             return cx.refuse(waiter.asker, error);
         }
         match request {

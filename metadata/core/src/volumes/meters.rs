@@ -7,7 +7,7 @@ use super::context::VolumesContext;
 use crate::api::ticks;
 use holdfast_types::bucket::{Bucket, Position};
 use holdfast_types::{Instant, SessionId, VolumeId};
-use holdfast_wire::ceiling::{self, Ceilings};
+use holdfast_wire::ceiling::{self, RateCaps};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Event, MetadataError, Request};
 use holdfast_wire::namespace::Query;
@@ -87,13 +87,13 @@ fn wait(buckets: &BTreeMap<Resource, Bucket>, spender: &Spender, resource: Resou
     charge.map_or(Duration::ZERO, |(bucket, position)| bucket.wait(*position))
 }
 
-/// The meters of the volumes that are spending, and this server's ceilings.
+/// The meters of the volumes that are spending, and this server's rate caps.
 #[derive(Debug, Default)]
 pub(super) struct Meters {
     meters: BTreeMap<VolumeId, Meter>,
     /// The sessions that this leader has told of their volumes' limits.
     told: BTreeSet<SessionId>,
-    ceilings: Ceilings,
+    rate_caps: RateCaps,
 }
 
 impl Meters {
@@ -133,8 +133,8 @@ impl Meters {
         Some((0, Event::Limited(meter.allowance(session, &rates))))
     }
 
-    /// Refuses a request of a session that is over its ceiling. The mount repeats it.
-    pub(super) fn check_ceiling(
+    /// Refuses a request of a session that is over its rate cap. The mount repeats it.
+    pub(super) fn check_rate_cap(
         &mut self,
         cx: &VolumesContext<'_>,
         session: SessionId,
@@ -148,7 +148,7 @@ impl Meters {
         // A mount that does not know of the limits yet would use up the slack that its buffered changes need.
         let known = self.told.contains(&session).then(|| limits_of(cx, session));
         let Some((_, rates)) = known.flatten() else { return Ok(()) };
-        let admitted = self.ceilings.admit(session, &rates, &[cost], cx.now);
+        let admitted = self.rate_caps.admit(session, &rates, &[cost], cx.now);
         admitted.map_err(|resource| MetadataError::Unavailable { reason: ceiling::refusal(resource) })
     }
 
@@ -160,7 +160,7 @@ impl Meters {
     /// Forgets a session that is gone or has no limits. Its volume keeps its debts.
     pub(super) fn remove_session(&mut self, session: SessionId) {
         self.told.remove(&session);
-        self.ceilings.forget(session);
+        self.rate_caps.forget(session);
     }
 
     pub(super) fn tick(&mut self, cx: &VolumesContext<'_>) {

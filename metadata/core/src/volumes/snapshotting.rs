@@ -32,7 +32,7 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Response};
 use holdfast_wire::namespace::Outcome;
 use holdfast_wire::snapshot::{
-    FENCE_SILENT_LABEL, FLUSH_PATIENCE, LACKS_WRITES_LABEL, NewSnapshot, PAUSE_PATIENCE, Seal, Snapshot,
+    FENCE_SILENT_LABEL, FLUSH_TIMEOUT, LACKS_WRITES_LABEL, NewSnapshot, PAUSE_TIMEOUT, Seal, Snapshot,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -139,7 +139,7 @@ impl Snapshotting {
                 .refuse(waiter.asker, MetadataError::Unavailable { reason: "too many snapshots are queued".into() });
         }
         let stage = Stage::Queued;
-        let until = cx.ticks + ticks(FLUSH_PATIENCE);
+        let until = cx.ticks + ticks(FLUSH_TIMEOUT);
         let waiters = vec![waiter];
         let acknowledged = BTreeSet::new();
         self.attempts.push(Attempt {
@@ -267,7 +267,7 @@ impl Snapshotting {
                 self.count = self.count.wrapping_add(1);
                 // Above every number of every earlier leader.
                 attempt.number = cx.volumes.term().0 << 32 | u64::from(self.count);
-                attempt.until = cx.ticks + ticks(if stage == Stage::Pausing { PAUSE_PATIENCE } else { FLUSH_PATIENCE });
+                attempt.until = cx.ticks + ticks(if stage == Stage::Pausing { PAUSE_TIMEOUT } else { FLUSH_TIMEOUT });
                 attempt.acknowledged.clear();
             }
             Stage::Sealing(writers) => {
@@ -423,7 +423,7 @@ impl Attempt {
             Some(_) => {
                 if silent.iter().any(|session| !self.fenced.contains(session)) {
                     self.fenced.extend(&silent);
-                    self.until = cx.ticks + ticks(FLUSH_PATIENCE);
+                    self.until = cx.ticks + ticks(FLUSH_TIMEOUT);
                 }
                 Next::Fence(silent)
             }

@@ -174,7 +174,7 @@ impl Fairness {
 
 // The windows.
 impl Fairness {
-    /// Decides whether a change may be numbered. If not, [`Self::next_turn`] will name its group, or the group has
+    /// Decides whether a change may be numbered. If not, [`Self::next_admitted`] will name its group, or the group has
     /// stalled.
     pub(crate) fn admit(
         &mut self,
@@ -264,7 +264,7 @@ impl Fairness {
     }
 
     /// Takes a group out of its line, if it can go on now.
-    pub(crate) fn next_turn(&mut self, now: Instant) -> Option<GroupId> {
+    pub(crate) fn next_admitted(&mut self, now: Instant) -> Option<GroupId> {
         while let Some(&tenant) = self.due.first() {
             if let Some(key) = self.first_able(tenant, now)
                 && let Some(line) = self.lines.get_mut(&tenant)

@@ -188,7 +188,7 @@ impl Adoptions {
         if base.has(Tag::Adopt(adoption.theirs.chunk)) {
             return; // The apply is in flight and will report its result.
         }
-        if ctx.now.since(adoption.since) >= ctx.config.limits.member_patience {
+        if ctx.now.since(adoption.since) >= ctx.config.limits.member_timeout {
             self.cannot_adopt();
         } else if ctx.now.since(adoption.asked_at) >= ctx.config.limits.resend {
             adoption.asked_at = ctx.now;

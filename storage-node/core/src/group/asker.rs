@@ -14,13 +14,13 @@ pub(crate) struct Asker {
     pub(crate) origin: Origin,
     pub(crate) requester: Requester,
     /// The request has stayed in the queue beyond the step in which it arrived.
-    pub(crate) awaits_turn: bool,
+    pub(crate) awaits_admission: bool,
 }
 
 impl Asker {
     /// The request that a lookup names in its effect. Later lookups are part of the wait for its turn, and name none.
     pub(crate) fn named_by_lookups(self) -> Option<u64> {
-        (!self.awaits_turn).then_some(self.id)
+        (!self.awaits_admission).then_some(self.id)
     }
 
     /// Gives the disk a command that reads a family's chunks as the sender sees them.

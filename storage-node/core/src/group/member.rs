@@ -135,7 +135,7 @@ impl Member {
         let Some(since) = lost.into_iter().chain(silent).min() else { return false };
         let limits = &ctx.config.limits;
         let due = self.reported_at.is_none_or(|at| ctx.now.since(at) >= limits.ask_again);
-        let patience = limits.member_patience * 3 / 4;
+        let patience = limits.member_timeout * 3 / 4;
         if due && base.view.in_sync.contains(&base.me) && ctx.now.since(since) >= patience {
             self.reported_at = Some(ctx.now);
             ctx.ask_view(Request::Evict {
@@ -171,7 +171,7 @@ impl Member {
     }
 
     /// Switches to a newer stream, which ends the era.
-    pub(crate) fn turn_to(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, stream: u64) {
+    pub(crate) fn switch_to(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, stream: u64) {
         if stream > self.stream {
             self.stream = stream;
             self.received = 0;
@@ -196,7 +196,7 @@ impl Member {
         if stream <= self.stream {
             return;
         }
-        self.turn_to(base, checks, ctx, stream);
+        self.switch_to(base, checks, ctx, stream);
         for (chunk, block) in std::mem::take(&mut self.hopeless) {
             let length = BLOCK_BYTES as u32;
             let change = Change::Zero { chunk, offset: block * length, length };
@@ -351,7 +351,7 @@ impl Member {
             self.hopeless.clear();
             self.reads.on_query(base);
         }
-        self.turn_to(base, checks, ctx, stream);
+        self.switch_to(base, checks, ctx, stream);
         if stream == self.stream && self.received == 0 {
             self.query = Some(stream);
             self.drained(base, ctx);

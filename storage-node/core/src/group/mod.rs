@@ -41,7 +41,7 @@ pub(crate) mod watch;
 
 use crate::local::{LocalError, LocalOutcome, Ticket};
 use crate::node_state::Ctx;
-use crate::pace::Turn;
+use crate::pace::CopyTicket;
 use base::{Base, Tag};
 use bytes::Bytes;
 use checks::{CheckedBatch, Checks};
@@ -388,10 +388,10 @@ impl Group {
         }
     }
 
-    /// Starts to copy a chunk to a member, now that it is this group's turn.
-    pub(crate) fn begin_copy(&mut self, ctx: &mut Ctx<'_>, turn: Turn) {
+    /// Starts to copy a chunk to a member, now that this group's ticket is called.
+    pub(crate) fn begin_copy(&mut self, ctx: &mut Ctx<'_>, ticket: CopyTicket) {
         if let Role::Primary(primary) = &mut self.role {
-            primary.begin_copy(&mut self.base, &self.checks, ctx, turn);
+            primary.begin_copy(&mut self.base, &self.checks, ctx, ticket);
         }
     }
 

@@ -25,7 +25,7 @@ use crate::group::stream::Ack;
 use crate::group::verification::Verified;
 use crate::local::{LocalError, LocalOutcome};
 use crate::node_state::Ctx;
-use crate::pace::Turn;
+use crate::pace::CopyTicket;
 use bytes::Bytes;
 use holdfast_types::{Instant, MemberId, OpCount, SessionId, VolumeId};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
@@ -275,9 +275,9 @@ impl Primary {
         }
     }
 
-    /// Uses this group's turn to start the next chunk that can be copied now.
-    pub(crate) fn begin_copy(&mut self, base: &mut Base, checks: &Checks, ctx: &mut Ctx<'_>, turn: Turn) {
-        self.repairs.begin_copy(&self.pipeline, base, checks, ctx, turn, |chunk| self.queue.changes(chunk));
+    /// Uses this group's ticket to start the next chunk that can be copied now.
+    pub(crate) fn begin_copy(&mut self, base: &mut Base, checks: &Checks, ctx: &mut Ctx<'_>, ticket: CopyTicket) {
+        self.repairs.begin_copy(&self.pipeline, base, checks, ctx, ticket, |chunk| self.queue.changes(chunk));
     }
 
     /// Ends a member's repair and stream, and releases the chunks held for it.

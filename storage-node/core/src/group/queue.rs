@@ -5,7 +5,7 @@
 //! * It may then need answers from the disk, in this order: whether an earlier primary has applied it ([`Lookup`]),
 //!   whether it would keep a part of a lost block (`edges.rs`), whether it has space on a nearly full disk
 //!   (`space_check.rs`), and which versions its chunk has (`versions.rs`). Most changes need none of them.
-//! * Beside other volumes, it also waits for its volume's turn ([`crate::fair`]). Its session's later changes then wait
+//! * Beside other volumes, it also waits for its volume's share ([`crate::fair`]). Its session's later changes then wait
 //!   behind it, and those of other sessions pass.
 //! * The queues are bounded. A request that waits too long is refused with the reason.
 
@@ -90,7 +90,7 @@ impl RequestQueue {
     ) -> Result<Option<Waiting>, Refusal> {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
-        let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_turn: false };
+        let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_admission: false };
         let history = self.sessions.entry(request.session).or_default();
         history.raise_floor(request.floor);
         let tenant = ctx.tenant(session, request.op.volume());
@@ -167,7 +167,7 @@ impl RequestQueue {
     /// Records that the newest change, if it is still queued after its arrival, now waits for its turn.
     pub(crate) fn begin_wait(&mut self, id: u64) {
         if let Some(waiting) = self.waiting.back_mut().filter(|waiting| waiting.asker.id == id) {
-            waiting.asker.awaits_turn = true;
+            waiting.asker.awaits_admission = true;
         }
     }
 
@@ -318,7 +318,7 @@ impl RequestQueue {
         ctx: &mut Ctx<'_>,
     ) {
         let mut at = 0;
-        // The sessions that have a change which waits for its volume's turn, or for one of its pieces.
+        // The sessions that have a change which waits for its volume's share, or for one of its pieces.
         let mut delayed = BTreeSet::new();
         while at < self.waiting.len() && pipeline.has_room(ctx) {
             let Wanted::Change(change, span) = &self.waiting[at].wanted else { break };

@@ -15,7 +15,7 @@
 //!   the older one, which is therefore copied first.
 //! * Blocks that no member can supply are copied as lost. The chunk is checked again while it is held, because they may
 //!   have been overwritten or repaired since.
-//! * A copy starts on this group's turn ([`crate::pace`]), which bounds the bytes in flight to a node across all
+//! * A copy starts on this group's ticket ([`crate::pace`]), which bounds the bytes in flight to a node across all
 //!   groups.
 //! * Under continuous writes, a slower member would never hold all committed operations. A [`Brake`] therefore slows
 //!   commits down until it does.
@@ -29,7 +29,7 @@ use crate::group::pipeline::Pipeline;
 use crate::group::verification::Verified;
 use crate::local::{BadBlock, Change, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
-use crate::pace::{Permit, Turn};
+use crate::pace::{Permit, CopyTicket};
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount, SnapshotNumber};
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, ChunkDigest, Difference, GroupBody};
@@ -306,7 +306,7 @@ impl Repairs {
         true
     }
 
-    /// Queues for a turn to copy a chunk to the member, if one is left.
+    /// Queues for a ticket to copy a chunk to the member, if one is left.
     fn want_copy(&self, pipeline: &Pipeline, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
         let limits = &ctx.config.limits;
         let (Some(repair), Some(stream)) = (self.of.get(&member), pipeline.stream(member)) else { return };
@@ -316,11 +316,11 @@ impl Repairs {
             let urgent = pipeline.is_urgent(base, ctx);
             ctx.node_state
                 .shared
-                .pace(|pace| pace.want(Turn { group: base.group, from: base.me.disk, member, urgent }));
+                .pace(|pace| pace.want(CopyTicket { group: base.group, from: base.me.disk, member, urgent }));
         }
     }
 
-    /// Uses this group's turn to start the next chunk that can be copied now. `is_changed` tells whether a queued
+    /// Uses this group's ticket to start the next chunk that can be copied now. `is_changed` tells whether a queued
     /// change touches a chunk.
     pub(crate) fn begin_copy(
         &mut self,
@@ -328,12 +328,12 @@ impl Repairs {
         base: &mut Base,
         checks: &Checks,
         ctx: &mut Ctx<'_>,
-        turn: Turn,
+        ticket: CopyTicket,
         is_changed: impl Fn(ChunkKey) -> bool,
     ) {
         let changes_go_on =
             pipeline.is_serving() && pipeline.may_number(base, ctx) && !pipeline.solo_stopped(base, ctx);
-        let Some(repair) = self.of.get_mut(&turn.member) else { return };
+        let Some(repair) = self.of.get_mut(&ticket.member) else { return };
         let can_be_copied = |theirs: &Difference| {
             // A queued change that can proceed goes first, or copies could starve it.
             let gives_way = changes_go_on && is_changed(theirs.chunk);
@@ -348,11 +348,11 @@ impl Repairs {
         let Some(theirs) = repair.todo.remove(at) else { return };
         let chunk = theirs.chunk;
         let length = repair.lengths.get(&chunk).map_or(0, |length| *length as usize);
-        let permit = ctx.node_state.shared.pace(|pace| pace.permit(turn, length, &ctx.config.limits));
+        let permit = ctx.node_state.shared.pace(|pace| pace.permit(ticket, length, &ctx.config.limits));
         *self.held.entry(chunk).or_default() += 1;
         repair.copying.insert(chunk, Copying { theirs, lost: Vec::new(), stage: Stage::Held, permit, began: ctx.now });
         self.poll_copies(pipeline, base, ctx);
-        self.want_copy(pipeline, base, ctx, turn.member);
+        self.want_copy(pipeline, base, ctx, ticket.member);
     }
 
     /// Looks up the checksums of held chunks that have no local change in flight.

@@ -82,7 +82,7 @@ impl Waiting {
         }
     }
 
-    /// Records that it waits for its volume's turn. It may then wait twice as long, because a refusal would only make its
+    /// Records that it waits for its volume's share. It may then wait twice as long, because a refusal would only make its
     /// sender repeat it.
     pub(super) fn on_delayed(&mut self, ctx: &Ctx<'_>) {
         self.expires = self.expires.max(self.deadline.min(self.arrived + 2 * ctx.config.limits.request_wait));

@@ -66,7 +66,7 @@ impl Primary {
         }
         let limits = &ctx.config.limits;
         let bytes_max = limits.syncing_bytes;
-        let patience = limits.member_patience;
+        let patience = limits.member_timeout;
         for member in base.view.syncing.clone() {
             if self.pipeline.is_promoting(member) {
                 continue;
@@ -156,7 +156,7 @@ impl Primary {
     /// The `silent` list of a request to evict `member`, from which the leader tells the sides of a partition.
     fn silent_members(&self, base: &Base, ctx: &Ctx<'_>, member: MemberId) -> Vec<MemberId> {
         let now = ctx.now;
-        let patience = ctx.config.limits.member_patience;
+        let patience = ctx.config.limits.member_timeout;
         let is_silent = |other: &MemberId| {
             if *other == member {
                 // Listing it may leave this primary as the only member in sync, which a damaged one must not be.
@@ -172,7 +172,7 @@ impl Primary {
     /// Requests the eviction of counted members that are silent or stuck. Also requests this primary's own eviction if
     /// its replica is damaged and another member is in sync.
     fn lose_patience(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>) {
-        let patience = ctx.config.limits.member_patience;
+        let patience = ctx.config.limits.member_timeout;
         let mut gone: Vec<MemberId> = Vec::new();
         let mut given_up = false;
         for member in base.others_in_sync().chain(self.pipeline.promoting()) {

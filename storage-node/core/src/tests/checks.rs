@@ -444,7 +444,7 @@ fn only_an_unknown_operator_at_a_node_without_a_map_is_told_to_try_again() {
 }
 
 #[test]
-fn a_session_that_ignores_its_volumes_limit_meets_the_ceiling() {
+fn a_session_that_ignores_its_volumes_limit_meets_the_rate_cap() {
     use holdfast_wire::ceiling::VolumeRates;
     use holdfast_wire::rates::{Rates, Resource};
 
@@ -468,7 +468,7 @@ fn a_session_that_ignores_its_volumes_limit_meets_the_ceiling() {
     step(&mut core, Input::Rates(VolumeRates([(VOLUME, rates)].into())));
     assert!((0..400).all(|_| !is_refused(&mut core, 3, 4)), "the mount may not know of the limit yet");
     assert_eq!((0..400).filter(|_| !is_refused(&mut core, 3, 6)).count(), 256 + 62 + 1);
-    assert!(!is_refused(&mut core, 4, 6), "another session has its own ceiling");
+    assert!(!is_refused(&mut core, 4, 6), "another session has its own rate cap");
     core.step(NOW + Duration::from_secs(6), Input::Rates(VolumeRates::default()), &mut Vec::new());
     assert!(!is_refused(&mut core, 3, 6));
 }

@@ -127,9 +127,9 @@ fn a_group_that_stops_committing_leaves_the_window_to_the_others() {
     };
     let pass = admit(&mut fairness, 0, 0).expect("an empty window");
     fairness.charge(pass, GroupId(0), OpCount(1), 1 << 20, at(0));
-    assert!(admit(&mut fairness, 1, 0).is_none() && fairness.next_turn(at(0)).is_none());
+    assert!(admit(&mut fairness, 1, 0).is_none() && fairness.next_admitted(at(0)).is_none());
     fairness.tick(at(250));
-    assert_eq!(fairness.next_turn(at(250)), Some(GroupId(1)));
+    assert_eq!(fairness.next_admitted(at(250)), Some(GroupId(1)));
     assert!(admit(&mut fairness, 1, 250).is_some() && admit(&mut fairness, 0, 250).is_none());
     fairness.on_committed(GroupId(0), OpCount(1), at(300));
     assert!(admit(&mut fairness, 0, 300).is_some());

@@ -9,7 +9,7 @@ use crate::combine::{self, Acknowledgements};
 use crate::lineage::Lineage;
 use crate::local::{GroupState, LocalError, Ticket};
 use crate::node::StorageCore;
-use crate::pace::{Permit, Turn};
+use crate::pace::{Permit, CopyTicket};
 use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Route, Slice, Slices};
 use bytes::Bytes;
@@ -202,7 +202,7 @@ fn volumes_and_periodic_primaries_spread_over_all_slices() {
             assert!(most - least <= 1, "{count} slices have {least} to {most} of {groups} groups");
         }
         for nodes in 2..=8 {
-            let (least, most) = range(&mut (0..100 * count).map(|turn| turn * nodes));
+            let (least, most) = range(&mut (0..100 * count).map(|round| round * nodes));
             assert!(least >= 50 && most <= 150, "{count} slices, {nodes} nodes: {least} to {most} primaries");
         }
     }
@@ -382,17 +382,17 @@ fn slices_take_turns_in_one_window_of_copies() {
     let mut shared = SharedLimits::for_each_of(among, at(NOW_MS));
     let groups = [0, 1].map(|index| (0..2).map(GroupId).find(|group| among.of(*group) == index).expect("one each"));
     for (slice, group) in shared.iter_mut().zip(groups) {
-        slice.pace(|pace| pace.want(Turn { group, from: DISK, member: member(2), urgent: false }));
+        slice.pace(|pace| pace.want(CopyTicket { group, from: DISK, member: member(2), urgent: false }));
     }
     let mut next = |index: usize| -> Result<Permit, Option<GroupId>> {
         assert!(shared[index].pass(at(NOW_MS), &limits, false));
         match shared[index].next(Slice { index, among }, &limits) {
-            Next::Here(turn) => Ok(shared[index].pace(|pace| pace.permit(turn, CHUNK_BYTES as usize, &limits))),
+            Next::Here(ticket) => Ok(shared[index].pace(|pace| pace.permit(ticket, CHUNK_BYTES as usize, &limits))),
             Next::Elsewhere(group) => Err(Some(group)),
             Next::Nothing => Err(None),
         }
     };
-    let first = next(0).expect("the first turn");
+    let first = next(0).expect("the first ticket");
     assert_eq!(next(1).err(), Some(None), "the other slice's copy fills the window");
     drop(first);
     assert_eq!([next(0).err(), next(0).err()], [Some(Some(groups[1])), Some(None)], "the next slice is told once");

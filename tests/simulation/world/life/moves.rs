@@ -7,13 +7,13 @@ use crate::snapshots::hands::{Hands, unexpected};
 use crate::snapshots::plan::delete;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::moves::{Activity, Destination, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, TURN_LABEL, turn_of};
+use holdfast_wire::moves::{Activity, Destination, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, ATTEMPT_LABEL, attempt_of};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot, SnapshotRequest};
 use std::collections::BTreeMap;
 
-/// The switches that one turn tries. The service may take a while to learn of an unmount.
+/// The switches that one attempt tries. The service may take a while to learn of an unmount.
 const SWITCHES: usize = 4;
 
 /// Moves a volume that has a snapshot and a clone, which random commands rarely do.
@@ -37,7 +37,7 @@ pub(crate) async fn use_move(mut hands: Hands) -> Result<(), String> {
     Ok(())
 }
 
-/// Moves a volume in one turn or several, or gives that up.
+/// Moves a volume in one attempt or several, or gives that up.
 pub(super) async fn move_volume(hands: &mut Hands, volume: &Member, destination: Destination) -> Result<(), String> {
     if !hands.with(|sim| sim.is_finalized()).await {
         return Ok(());
@@ -47,7 +47,7 @@ pub(super) async fn move_volume(hands: &mut Hands, volume: &Member, destination:
     hands.album().families.push(copy.id);
     hands.album().add(copy);
     let mut mover = Mover { hands, volume, own, copies: BTreeMap::new() };
-    match mover.take_turns().await {
+    match mover.make_attempts().await {
         Ok(true) => mover.adopt().await,
         Ok(false) => mover.cancel().await,
         Err(_) if mover.was_cancelled().await? => mover.cancel().await,
@@ -101,8 +101,8 @@ impl Mover<'_> {
     }
 
     /// Returns false if the move is to be given up.
-    async fn take_turns(&mut self) -> Result<bool, String> {
-        while !self.take_turn().await? {
+    async fn make_attempts(&mut self) -> Result<bool, String> {
+        while !self.make_attempt().await? {
             if self.hands.prng.chance(1, 6) {
                 return Ok(false);
             }
@@ -132,7 +132,7 @@ impl Mover<'_> {
 
     /// `None` if the service has given up on it.
     async fn take(&mut self, volume: VolumeId, mut labels: Labels) -> Result<Option<Snapshot>, String> {
-        labels.insert(TURN_LABEL.into(), self.own.turn.to_string());
+        labels.insert(ATTEMPT_LABEL.into(), self.own.attempt.to_string());
         let new =
             NewSnapshot { volume, name: self.hands.draw_name(), labels, nonce: self.hands.prng.next_u64().into() };
         match self.hands.ask_snapshots(SnapshotRequest::Create(new)).await {
@@ -146,9 +146,9 @@ impl Mover<'_> {
     async fn write_copy(&mut self) -> Result<Content, String> {
         let id = self.own.copy.id;
         let copy = self.hands.album().members[&id].clone();
-        self.hands.turn = Some(self.own.turn);
+        self.hands.attempt = Some(self.own.attempt);
         let written = self.hands.visit(&copy, 3).await;
-        self.hands.turn = None;
+        self.hands.attempt = None;
         written?;
         Ok(self.hands.album().members[&id].content.clone())
     }
@@ -161,7 +161,7 @@ impl Mover<'_> {
             }
         }
         let mut lacking = self.snapshots_of(self.volume.id).await?;
-        lacking.retain(|one| turn_of(one).is_none() && !self.copies.contains_key(&one.id));
+        lacking.retain(|one| attempt_of(one).is_none() && !self.copies.contains_key(&one.id));
         for original in lacking {
             let content = self.write_copy().await?;
             let labels = Labels::from([(ORIGINAL_LABEL.into(), original.id.0.to_string())]);
@@ -173,7 +173,7 @@ impl Mover<'_> {
     }
 
     /// Returns whether the copy has become the volume.
-    async fn take_turn(&mut self) -> Result<bool, String> {
+    async fn make_attempt(&mut self) -> Result<bool, String> {
         if !self.copy_snapshots().await? {
             return Ok(false);
         }
@@ -184,15 +184,15 @@ impl Mover<'_> {
             let volume = self.hands.album().members[&self.volume.id].clone();
             self.hands.visit(&volume, 2).await?;
         }
-        let Move { turn, .. } = self.own;
+        let Move { attempt, .. } = self.own;
         let activity = if self.hands.prng.chance(1, 6) { Activity::Stopped } else { Activity::Ready };
-        self.change(MoveChange::Renew { turn, activity }).await.map_err(unexpected)?;
+        self.change(MoveChange::Renew { attempt, activity }).await.map_err(unexpected)?;
         let labels_version = self.hands.describe(&self.volume.name).await?.labels_version;
         ask(self.hands, MoveRequest::Generations { volume: self.volume.id }).await.map_err(unexpected)?;
         for _ in 0..SWITCHES {
             let Some(Move { last_writer, .. }) = find(self.hands, self.volume.id).await? else { break };
             let switch =
-                MoveChange::Switch { turn, copy: self.own.copy.id, holds: pass.id, last_writer, labels_version };
+                MoveChange::Switch { attempt, copy: self.own.copy.id, holds: pass.id, last_writer, labels_version };
             match self.change(switch).await {
                 Ok(Response::Volume(_)) => break,
                 Ok(Response::Moves(_)) => self.hands.sleep(100, 500).await,
@@ -202,7 +202,7 @@ impl Mover<'_> {
         }
         let has_moved = self.hands.describe(&self.volume.name).await?.record.id == self.own.copy.id;
         if has_moved && (is_disturbed || activity == Activity::Stopped) {
-            return Err("the copy has replaced a volume that was written since, or after its turn".into());
+            return Err("the copy has replaced a volume that was written since, or after its attempt".into());
         }
         Ok(has_moved)
     }

@@ -7,7 +7,7 @@ use holdfast_types::VolumeId;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, Target};
 use holdfast_wire::snapshot::{NewSnapshot, SnapshotRequest};
-use holdfast_wire::standby::{Following, Point, StandbyChange, TURN_LABEL};
+use holdfast_wire::standby::{Following, Point, StandbyChange, ATTEMPT_LABEL};
 
 /// Makes a volume a standby, interrupts its follower, and promotes it. It must then have the files of its point.
 pub(crate) async fn use_standby(mut hands: Hands) -> Result<(), String> {
@@ -31,8 +31,8 @@ pub(crate) async fn use_standby(mut hands: Hands) -> Result<(), String> {
     }
     let point = loop {
         let answer = as_follower(&mut hands, request(StandbyChange::Begin { number })).await?;
-        let Response::Schedules(ScheduleAnswer::Turn(turn)) = answer else { return Err(unexpected(answer)) };
-        if let Some(point) = take_point(&mut hands, id, turn.number).await? {
+        let Response::Schedules(ScheduleAnswer::Attempt(attempt)) = answer else { return Err(unexpected(answer)) };
+        if let Some(point) = take_point(&mut hands, id, attempt.number).await? {
             break point;
         }
     };
@@ -60,8 +60,8 @@ async fn as_follower(hands: &mut Hands, request: ScheduleRequest) -> Result<Resp
 }
 
 /// `None` if the service has given up on the snapshot.
-async fn take_point(hands: &mut Hands, volume: VolumeId, turn: u64) -> Result<Option<Point>, String> {
-    let (labels, nonce) = ([(TURN_LABEL.into(), turn.to_string())].into(), hands.prng.next_u64().into());
+async fn take_point(hands: &mut Hands, volume: VolumeId, attempt: u64) -> Result<Option<Point>, String> {
+    let (labels, nonce) = ([(ATTEMPT_LABEL.into(), attempt.to_string())].into(), hands.prng.next_u64().into());
     let new = NewSnapshot { volume, name: hands.draw_name(), labels, nonce };
     let snapshot = match hands.ask_snapshots(SnapshotRequest::Create(new)).await {
         Ok(Response::Snapshots(mut one)) if one.len() == 1 => one.remove(0),
@@ -69,5 +69,5 @@ async fn take_point(hands: &mut Hands, volume: VolumeId, turn: u64) -> Result<Op
         other => return Err(unexpected(other)),
     };
     let (inventory, (source, order, taken, settings)) = ((snapshot.id, snapshot.full_name()), Default::default());
-    Ok(Some(Point { turn, snapshot: snapshot.id, inventory, backup: 1, source, order, taken, settings }))
+    Ok(Some(Point { attempt, snapshot: snapshot.id, inventory, backup: 1, source, order, taken, settings }))
 }

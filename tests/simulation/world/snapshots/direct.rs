@@ -39,7 +39,7 @@ impl Sim {
 
     /// Replaces the operator's mount.
     pub(crate) fn mount_member(&mut self, name: &str, read_only: bool) -> Result<(), String> {
-        let mounted = self.on_mount_now(Want::Mount { name: name.into(), read_only, turn: None })?;
+        let mounted = self.on_mount_now(Want::Mount { name: name.into(), read_only, attempt: None })?;
         mounted.map(drop).map_err(|error| format!("cannot mount {name}: {error}"))
     }
 

@@ -48,8 +48,8 @@ pub(crate) fn unexpected(what: impl Debug) -> String {
 /// A task's means. Only one task at a time may use the mount.
 pub(crate) struct Hands {
     pub(crate) prng: Prng,
-    /// While this is set, it mounts as a mover of this turn.
-    pub(crate) turn: Option<u64>,
+    /// While this is set, it mounts as a mover of this attempt.
+    pub(crate) attempt: Option<u64>,
     port: Port,
     album: Rc<RefCell<Album>>,
     leaders: [usize; SHARDS_MAX as usize + 1],
@@ -57,7 +57,7 @@ pub(crate) struct Hands {
 
 impl Hands {
     pub(super) fn new(port: Port, album: Rc<RefCell<Album>>, prng: Prng) -> Self {
-        Self { prng, turn: None, port, album, leaders: Default::default() }
+        Self { prng, attempt: None, port, album, leaders: Default::default() }
     }
 
     pub(crate) fn album(&self) -> RefMut<'_, Album> {
@@ -265,7 +265,7 @@ impl Hands {
     }
 
     async fn mount(&self, member: &Member, read_only: bool) -> Result<(VolumeRecord, Attributes), Stop> {
-        let reply = self.on_mount(Want::Mount { name: member.name.clone(), read_only, turn: self.turn }).await?;
+        let reply = self.on_mount(Want::Mount { name: member.name.clone(), read_only, attempt: self.attempt }).await?;
         let Reply::Mounted { volume, root, .. } = reply else { unreachable!("the reply to a mount") };
         self.album().excuses.mounted = Some(volume.clone());
         Ok((volume, root))
@@ -301,7 +301,7 @@ impl Hands {
                 self.touch(member, &content, inode);
                 orphan = self.change(&mut image, inode).await?;
             }
-            if change == snapshot_after && self.turn.is_none() {
+            if change == snapshot_after && self.attempt.is_none() {
                 let (content, _) = halfway.insert((content.unsettled(), image.clone()));
                 let snapshot = self.take(member.id, content.clone()).await.map_err(Stop::Wrong)?;
                 snapshot.into_iter().for_each(|snapshot| self.album().add(snapshot));

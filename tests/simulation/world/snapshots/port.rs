@@ -20,8 +20,8 @@ pub(super) enum Want {
     Mount {
         name: String,
         read_only: bool,
-        /// For a mover, its turn.
-        turn: Option<u64>,
+        /// For a mover, its attempt.
+        attempt: Option<u64>,
     },
     /// A call on that mount.
     Call(Call),

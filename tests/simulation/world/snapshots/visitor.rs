@@ -39,12 +39,12 @@ impl Sim {
         &mut self.operator().visitor
     }
 
-    pub(super) fn visit(&mut self, task: u64, name: String, read_only: bool, turn: Option<u64>) {
+    pub(super) fn visit(&mut self, task: u64, name: String, read_only: bool, attempt: Option<u64>) {
         let (actor, seed) = (self.visitor().actor, self.operator().prng.next_u64());
         let client = ClientRecord {
             host: "visitor".into(),
-            instance: turn.map(|_| holdfast_wire::moves::MOVER_INSTANCE.into()).unwrap_or_default(),
-            instance_generation: holdfast_types::InstanceGeneration(turn.unwrap_or(0)),
+            instance: attempt.map(|_| holdfast_wire::moves::MOVER_INSTANCE.into()).unwrap_or_default(),
+            instance_generation: holdfast_types::InstanceGeneration(attempt.unwrap_or(0)),
             ..ClientRecord::default()
         };
         let config = Config {
