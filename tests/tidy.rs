@@ -31,7 +31,6 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mounts", &[]),
     ("volume", &["client", "mounts"]),
     ("allocator", &["rpc"]),
-    ("fsck", &["client"]),
     ("backup", &["client"]),
     ("metadata-core", &["wire", "store"]),
     ("metadata-server", &["metadata-core", "journal", "rpc", "telemetry", "config"]),
@@ -41,9 +40,18 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("csi-driver", &["volume", "telemetry"]),
     ("docker-plugin", &["volume", "telemetry"]),
     ("kubernetes", &["volume", "telemetry"]),
+    ("terminal", &["types"]),
+    ("args", &["csi-driver"]),
+    ("setup", &["args", "terminal", "metadata-server", "storage-server"]),
+    ("host", &["setup"]),
+    ("admin", &["host", "backup"]),
+    ("console", &["admin"]),
+    ("fsck", &["admin"]),
+    ("scheduler", &["admin"]),
+    ("helm-hooks", &["admin", "kubernetes"]),
 ];
 
-/// The binary: the one crate that may depend on several products.
+/// The binary: the one crate that may depend on every part of the product.
 const BINARY: &str = "holdfast";
 /// These may depend on anything, and nothing may depend on them.
 const AROUND: &[&str] = &["tests", "simulation", "benches", "xtask"];

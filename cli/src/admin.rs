@@ -1,61 +1,16 @@
 //! `holdfast admin`: connects to the cluster and dispatches the subcommands.
 
-mod admission;
-mod authorize;
-mod backup;
-pub mod ca;
-mod clock;
-mod common;
-mod compat;
-mod confirm;
-pub mod console;
-mod copy;
-mod credential;
-mod deleted;
-mod events;
-mod fsck;
-mod held_tables;
-mod holders;
-pub mod holds;
-pub mod hosts;
-mod in_pods;
-mod last_backup;
-mod lost;
-mod metadata;
-mod mounted;
-mod moves;
-mod names;
-mod output;
-pub mod own_mount;
-mod pools;
-mod progress;
-mod rates;
-mod recover;
-mod remedies;
-mod schedule;
-mod scrub;
-mod sessions;
-mod snapshot;
-mod standby;
-mod status;
-mod storage;
-mod stored_data;
-mod token;
-mod upgrade;
-mod volume;
-mod volume_backup;
-mod zeros;
-
-pub use backup::write_metadata;
-pub use common::{ask_map, labelled_volumes};
-pub use confirm::Prompt;
-
-use crate::args::{Admin, AdminCommand, CLUSTER_DEFAULT, MetadataCommand};
-use crate::error::format_chain;
-use crate::setup::layout;
 use anyhow::{Context, Result};
+use holdfast_admin::confirm::Prompt;
+use holdfast_admin::output::Output;
+use holdfast_admin::{
+    admission, authorize, backup, ca, credential, events, holders, in_pods, metadata, schedule, scrub, sessions,
+    snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
+};
+use holdfast_args::{Admin, AdminCommand, CLUSTER_DEFAULT, MetadataCommand};
 use holdfast_client::{Cluster, ClusterFile};
-use output::Output;
+use holdfast_setup::layout;
+use holdfast_terminal::error::format_chain;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -107,8 +62,12 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     match admin.command {
         AdminCommand::Status { strict } => status::run(&path, &file, &cluster, strict, output).await,
         AdminCommand::Events(options) => events::run(&cluster, options, output).await,
-        AdminCommand::Console { listen, changes } => console::run(file, cluster, listen, changes, output).await,
-        AdminCommand::Fsck { quick } => fsck::run(&file, &cluster, &fsck::Options { json, quick }).await,
+        AdminCommand::Console { listen, changes } => {
+            holdfast_console::run(file, cluster, listen, changes, output).await
+        }
+        AdminCommand::Fsck { quick } => {
+            holdfast_fsck::run(&file, &cluster, &holdfast_fsck::Options { json, quick }).await
+        }
         AdminCommand::Scrub { now } => scrub::run(&cluster, json, now).await,
         AdminCommand::Sessions { which } => sessions::list(&cluster, &which, json).await,
         AdminCommand::Leases { path } => holders::of_path(&cluster, &path, json).await,

@@ -8,11 +8,11 @@
 //! A volume's source is `holdfast:VOLUME`, as in the mount table, so that `mount -a` recognizes what is already
 //! mounted. A plain `mount` also accepts `VOLUME`.
 
-use crate::args::{self, SOURCE_PREFIX};
-use crate::mount;
+use crate::{args, mount};
 use anyhow::{Context, Result, bail};
 use clap::Parser;
 use holdfast_fuse_client::Options;
+use holdfast_mounts::SOURCE_PREFIX;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -86,7 +86,7 @@ pub fn run(arguments: Vec<OsString>) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let named = split.cluster.or_else(|| std::env::var_os("HOLDFAST_CLUSTER").map(PathBuf::from));
-    let cluster = named.unwrap_or_else(|| args::CLUSTER_DEFAULT.into());
+    let cluster = named.unwrap_or_else(|| holdfast_args::CLUSTER_DEFAULT.into());
     if !cluster.is_file() {
         bail!("no cluster file at {}; give its path with the mount option cluster=FILE", cluster.display());
     }

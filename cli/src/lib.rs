@@ -5,20 +5,13 @@
 mod admin;
 mod args;
 mod csi;
-mod error;
-mod helm;
 mod helper;
-mod hosts;
 mod launch;
 mod manual;
 mod mount;
 mod reference;
 mod role;
 mod runtime;
-mod scheduler;
-mod setup;
-mod shell;
-mod signals;
 mod sync;
 mod top;
 mod up;
@@ -28,7 +21,9 @@ use anyhow::{Context, Result};
 use args::{Cli, Command};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use error::format_chain;
+use holdfast_admin::confirm::Prompt;
+use holdfast_args::{HostArguments, HostCommand};
+use holdfast_terminal::error::format_chain;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -65,16 +60,21 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             holdfast_fuse_client::protection::from_reclaim();
             runtime::start(Some("up"))?.block_on(up::run(up))
         }
-        Command::Host(args::HostArguments { directory, command: args::HostCommand::List { json } }) => {
-            runtime::start(None)?.block_on(admin::hosts::list(&directory, json))
+        Command::Host(HostArguments { directory, command: HostCommand::List { json } }) => {
+            runtime::start(None)?.block_on(holdfast_admin::hosts::list(&directory, json))
         }
         Command::Host(host) => {
-            setup::host::run(host, |yes, consequence| admin::Prompt::new(yes).ask(consequence), admin::ca::lock_out)
+            let role = matches!(host.command, HostCommand::Serve).then_some("host");
+            runtime::start(role)?.block_on(holdfast_host::run(
+                host,
+                |yes, consequence| Prompt::new(yes).ask(consequence),
+                holdfast_admin::ca::lock_out,
+            ))
         }
-        Command::Init(init) => setup::init::run(&init),
-        Command::Join(join) => runtime::start(None)?.block_on(setup::join::run(join)),
+        Command::Init(init) => holdfast_setup::init::run(&init),
+        Command::Join(join) => runtime::start(None)?.block_on(holdfast_setup::join::run(join)),
         Command::Secrets(secrets) => {
-            println!("{:#}", setup::secrets::pack(&secrets.directory)?);
+            println!("{:#}", holdfast_setup::secrets::pack(&secrets.directory)?);
             Ok(ExitCode::SUCCESS)
         }
         Command::Metadata(server) => runtime::start(Some("metadata"))?.block_on(role::metadata(&server.config)),
@@ -86,7 +86,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::Mount(mount) if mount.background => mount::background(&mount, true),
         Command::Mount(mount) if mount.worker => mount::worker(mount),
         Command::Mount(mount) => {
-            if let Err(error) = setup::host::before_mount(&mount.cluster) {
+            if let Err(error) = holdfast_host::before_mount(&mount.cluster) {
                 eprintln!("holdfast: warning: {}", format_chain(&error));
             }
             mount::foreground(arguments)
@@ -96,14 +96,14 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::FailoverController(controller) => {
             runtime::start(Some("failover-controller"))?.block_on(role::failover_controller(controller))
         }
-        Command::HelmHook(hook) => runtime::start(None)?.block_on(helm::run(hook)),
+        Command::HelmHook(hook) => runtime::start(None)?.block_on(holdfast_helm_hooks::run(hook)),
         Command::Top(top) => runtime::start(None)?.block_on(top::run(top)),
         Command::Sync { paths } => sync::run(paths),
         Command::Watchdog { detached } => {
             holdfast_fuse_client::watchdog(detached).context("the mount's watchdog failed")?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::ScheduledBackup => runtime::start(None)?.block_on(scheduler::run_backup()),
+        Command::ScheduledBackup => runtime::start(None)?.block_on(holdfast_scheduler::run_backup()),
         Command::Syncfs { directory } => {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)

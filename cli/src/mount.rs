@@ -4,9 +4,10 @@
 //! unexpectedly.
 
 use crate::args::Mount;
-use crate::{role, runtime, signals};
+use crate::{role, runtime};
 use anyhow::{Context, Result, bail};
 use holdfast_fuse_client::{Keeper, protection};
+use holdfast_terminal::signals;
 use holdfast_types::escape;
 use holdfast_volume::ZONE_VARIABLE;
 use std::ffi::OsString;

@@ -2,12 +2,11 @@
 
 use crate::args;
 use crate::launch;
-use crate::scheduler;
-use crate::setup::layout;
-use crate::signals;
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::create_files_private;
+use holdfast_setup::layout;
+use holdfast_terminal::signals;
 use holdfast_wire::authority::Holder;
 use holdfast_wire::map::ZONE_LABEL;
 use std::io::Write;
@@ -34,13 +33,17 @@ pub async fn metadata(path: &Path) -> Result<ExitCode> {
     create_files_private();
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;
-    scheduler::with_server(config, stopped, Box::new(move |at| print_ready("metadata", id, &at.address, at.telemetry)))
-        .await?;
+    holdfast_scheduler::with_server(
+        config,
+        stopped,
+        Box::new(move |at| print_ready("metadata", id, &at.address, at.telemetry)),
+    )
+    .await?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Runs a storage node.
-pub async fn storage(node: &args::Storage) -> Result<ExitCode> {
+pub async fn storage(node: &holdfast_args::Storage) -> Result<ExitCode> {
     let mut config = holdfast_storage_server::config::Config::read(&node.server.config)?;
     let mut options = vec![("--config", node.server.config.as_path())];
     options.extend(node.zone_file.as_deref().map(|path| ("--zone-file", path)));
@@ -108,8 +111,8 @@ pub async fn docker_plugin(plugin: args::DockerPlugin) -> Result<ExitCode> {
 }
 
 /// Runs a replica of the failover controller.
-pub async fn failover_controller(controller: args::FailoverController) -> Result<ExitCode> {
-    let args::FailoverController { cluster, driver_name, lease, telemetry } = controller;
+pub async fn failover_controller(controller: holdfast_args::FailoverController) -> Result<ExitCode> {
+    let holdfast_args::FailoverController { cluster, driver_name, lease, telemetry } = controller;
     let mut file = ClusterFile::load(&cluster)?;
     layout::prefer_admin_certificate(&mut file);
     let volumes = holdfast_csi_driver::volumes(holdfast_client::Cluster::connect(&file)?);

@@ -3,12 +3,13 @@
 //! The servers run the same code as standalone ones, with their own directories, logs and sockets, and talk over
 //! loopback. `up` therefore behaves like a real cluster, and its directory can also be started as separate processes.
 
-use crate::admin::console::{self, Console};
-use crate::args::{ConsoleAddress, ConsoleChanges, Up};
-use crate::setup::layout;
-use crate::{role, scheduler, signals};
+use crate::role;
 use anyhow::{Context, Result, anyhow, bail};
+use holdfast_args::{ConsoleAddress, ConsoleChanges, Up};
 use holdfast_client::{Cluster, ClusterFile};
+use holdfast_console::Console;
+use holdfast_setup::layout;
+use holdfast_terminal::signals;
 use holdfast_types::InstanceGeneration;
 use std::fs::{File, TryLockError};
 use std::io::Write;
@@ -48,9 +49,11 @@ pub async fn run(up: Up) -> Result<ExitCode> {
     let mount = std::path::absolute(up.mount.clone().unwrap_or_else(|| data.join("mnt")))?;
     let console = match up.console {
         Some(ConsoleAddress::Off) => None,
-        Some(ConsoleAddress::At(address)) => Some(console::bind(Some(address), "--console").await?),
+        Some(ConsoleAddress::At(address)) => Some(holdfast_console::bind(Some(address), "--console").await?),
         // The cluster is useful without its console.
-        None => console::bind(None, "--console").await.inspect_err(|error| eprintln!("holdfast: {error:#}")).ok(),
+        None => {
+            holdfast_console::bind(None, "--console").await.inspect_err(|error| eprintln!("holdfast: {error:#}")).ok()
+        }
     };
     let (stop, stopped) = signals::shutdown()?;
     let servers = Servers::start(&data)?;
@@ -169,7 +172,7 @@ impl Servers {
             let stopped = metadata_stopped.clone();
             let ready_sender = ready_sender.clone();
             let ready = Box::new(move |_| ready_sender.send(()).unwrap_or_default());
-            metadata.spawn(scheduler::with_server(config, stopped, ready));
+            metadata.spawn(holdfast_scheduler::with_server(config, stopped, ready));
         }
         for path in layout::servers(data, "storage")? {
             let mut config = holdfast_storage_server::config::Config::read(&path)?;

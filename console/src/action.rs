@@ -3,12 +3,12 @@
 //! * The command line's own parser reads the values, so both accept the same ones.
 //! * A value is always one argument, and never an option, whatever it contains.
 
-use crate::admin::volume::{VolumeReport, limits_after};
-use crate::args::{AdminCommand, LimitArguments};
 use anyhow::{Result, anyhow, ensure};
 use clap::Subcommand;
+use holdfast_admin::volume::{VolumeReport, limits_after};
+use holdfast_args::{AdminCommand, LimitArguments};
 use holdfast_types::escape;
-use holdfast_wire::namespace::Limits;
+use holdfast_wire::volume::Limits;
 use std::collections::BTreeMap;
 use std::error::Error;
 
@@ -177,7 +177,7 @@ fn parse<T: Subcommand>(verb: &str, options: &[String], operands: &[&str]) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Limit, VolumeCommand};
+    use holdfast_args::{Limit, VolumeCommand};
     use holdfast_config::Size;
 
     fn action(kind: Kind, query: &str) -> Result<Action> {

@@ -2,16 +2,16 @@
 //!
 //! Every reply is a [`Reading`]: a value, its age, and the error of the latest query.
 
-use super::events::{EVENTS_MAX, EventCopy};
-use super::feed::{Feed, Reading};
-use super::jobs::Jobs;
-use super::placement::Placement;
-use super::protection;
-use super::rights::Rights;
-use super::traffic::History;
-use crate::admin::common::{LEADER_TIMEOUT, ask_map};
-use crate::admin::{deleted, holders, names, sessions, status, volume};
-use crate::args::ConsoleChanges;
+use crate::events::{EVENTS_MAX, EventCopy};
+use crate::feed::{Feed, Reading};
+use crate::jobs::Jobs;
+use crate::placement::Placement;
+use crate::protection;
+use crate::rights::Rights;
+use crate::traffic::History;
+use holdfast_admin::common::{LEADER_TIMEOUT, ask_map};
+use holdfast_admin::{deleted, holders, names, sessions, status, volume};
+use holdfast_args::ConsoleChanges;
 use holdfast_client::{Cluster, ClusterFile, Schedules};
 use parking_lot::Mutex;
 use std::collections::VecDeque;

@@ -3,18 +3,18 @@
 //! Nothing changes unless the console allows changes, the credential has the command's role, and the request repeats
 //! the name of what a destructive action affects. The page's own checks count for nothing here.
 
-use super::action::{Action, Confirmation, Form, Kind};
-use super::jobs::{Jobs, State};
-use crate::admin::common::LEADER_TIMEOUT;
-use crate::admin::confirm::Prompt;
-use crate::admin::{authorize, names, snapshot, storage, volume, volume_backup};
-use crate::args::{
+use crate::action::{Action, Confirmation, Form, Kind};
+use crate::jobs::{Jobs, State};
+use anyhow::{Result, bail, ensure};
+use holdfast_admin::common::LEADER_TIMEOUT;
+use holdfast_admin::confirm::Prompt;
+use holdfast_admin::{authorize, names, snapshot, storage, volume, volume_backup};
+use holdfast_args::{
     AdminCommand, BackupCommand, ConsoleChanges, RepositoryArguments, SnapshotCommand, StorageCommand, VolumeCommand,
 };
-use crate::error::format_chain;
-use anyhow::{Result, bail, ensure};
 use holdfast_backup::{Control, Options, directory_of};
 use holdfast_client::{Cluster, ClusterFile, Schedules};
+use holdfast_terminal::error::format_chain;
 use holdfast_types::readable;
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::scheduler::Target;

@@ -1,7 +1,7 @@
 //! A copy of the cluster's events, so that a poll fetches only the new ones.
 
-use crate::admin::events::{EventReader, EventReport};
 use anyhow::Result;
+use holdfast_admin::events::{EventReader, EventReport};
 use holdfast_client::Cluster;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -4,8 +4,8 @@
 //! * A page waits at most [`PATIENCE`]. It then gets the last value with its true age, so a cluster that does not
 //!   answer shows as stale and does not hold a connection.
 
-use crate::error::format_chain;
 use anyhow::Result;
+use holdfast_terminal::error::format_chain;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::sync::Arc;

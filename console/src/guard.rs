@@ -6,7 +6,7 @@
 //! * The page loads only from the console, runs no inline script, and cannot turn a string into markup.
 //! * The browser sends the address in no `Referer`, and caches no reply.
 
-use super::token::Token;
+use crate::token::Token;
 use holdfast_telemetry::http::{Reply, plain};
 use hyper::header::{ALLOW, HOST, HeaderName, HeaderValue, LOCATION, ORIGIN};
 use hyper::http::request::Parts;

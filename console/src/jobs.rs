@@ -2,10 +2,10 @@
 //!
 //! An action runs in a task of its own, so it goes on when its page is closed. A running one is never forgotten.
 
-use crate::admin::clock::{date, now};
-use crate::error::format_chain;
 use anyhow::{Result, ensure};
+use holdfast_admin::clock::{date, now};
 use holdfast_backup::{Control, Progress};
+use holdfast_terminal::error::format_chain;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Starts `work`, and returns its state once it has ended or [`PATIENCE`] has passed. `work` returns its result in
+    /// Starts `work`, and returns its state once it has ended or `PATIENCE` has passed. `work` returns its result in
     /// words.
     pub async fn run<F>(
         &self,

@@ -1,8 +1,8 @@
 //! The web console of `holdfast admin console` and `holdfast up`: a page, and the JSON that it polls.
 //!
-//! * It listens only on loopback, and answers only requests that have its [`token`].
+//! * It listens only on loopback, and answers only requests that have its `token`.
 //! * It uses the certificate that `holdfast admin` would use. The browser never sees that.
-//! * It changes the cluster only through [`changes`], and only if it was started with `--allow-changes`.
+//! * It changes the cluster only through `changes`, and only if it was started with `--allow-changes`.
 //! * The page has the same figures and actions as the admin commands, because it calls their code.
 
 mod action;
@@ -19,11 +19,11 @@ mod rights;
 mod token;
 mod traffic;
 
-use super::output::{Output, write_line};
-use crate::args::{ConsoleChanges, Loopback};
 use anyhow::{Context, Result};
 use api::Api;
 use changes::Changes;
+use holdfast_admin::output::{Output, write_line};
+use holdfast_args::{ConsoleChanges, Loopback};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_telemetry::http::{Endpoint, Reply, plain};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -43,14 +43,14 @@ const PORT_DEFAULT: u16 = 7410;
 const JSON: &str = "application/json";
 
 /// Runs `holdfast admin console` until Ctrl-C or SIGTERM. It starts even if the cluster is down.
-pub(super) async fn run(
+pub async fn run(
     file: ClusterFile,
     cluster: Cluster,
     address: Option<Loopback>,
     changes: ConsoleChanges,
     output: Output,
 ) -> Result<ExitCode> {
-    let (_stop, mut stopped) = crate::signals::shutdown()?;
+    let (_stop, mut stopped) = holdfast_terminal::signals::shutdown()?;
     let console = Console::start(bind(address, "--listen").await?, file, cluster, changes)?;
     let url = console.url();
     write_line(&if output.json {

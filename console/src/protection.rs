@@ -2,16 +2,16 @@
 //!
 //! Each list is fetched once for all volumes, so the number of requests does not grow with theirs.
 
-use crate::admin::clock::date;
-use crate::admin::common::{LEADER_TIMEOUT, ask_map, ask_status_v2};
-use crate::admin::remedies::{self, Known};
-use crate::admin::schedule::TaskReport;
-use crate::admin::snapshot::SnapshotReport;
-use crate::admin::standby::StandbyReport;
-use crate::admin::status::FindingReport;
-use crate::admin::volume::{self, VolumeReport};
-use crate::admin::{last_backup, names};
 use anyhow::Result;
+use holdfast_admin::clock::date;
+use holdfast_admin::common::{LEADER_TIMEOUT, ask_map, ask_status_v2};
+use holdfast_admin::remedies::{self, Known};
+use holdfast_admin::schedule::TaskReport;
+use holdfast_admin::snapshot::SnapshotReport;
+use holdfast_admin::standby::StandbyReport;
+use holdfast_admin::status::FindingReport;
+use holdfast_admin::volume::{self, VolumeReport};
+use holdfast_admin::{last_backup, names};
 use holdfast_client::ClusterFile;
 use holdfast_client::{Cluster, Schedules, Snapshots};
 use holdfast_types::sets::GroupRange;

@@ -1,10 +1,10 @@
 //! Tells the page which actions it should offer. This decides nothing: each request is checked when it arrives.
 
-use super::action::Kind;
-use crate::admin::authorize;
-use crate::admin::common::LEADER_TIMEOUT;
-use crate::args::ConsoleChanges;
+use crate::action::Kind;
 use anyhow::{Result, bail};
+use holdfast_admin::authorize;
+use holdfast_admin::common::LEADER_TIMEOUT;
+use holdfast_args::ConsoleChanges;
 use holdfast_client::{Cluster, list_credentials};
 use holdfast_wire::credential::{Caller, Role};
 use serde::Serialize;

@@ -3,7 +3,7 @@
 //! It is the first segment of the path, as in `http://127.0.0.1:7410/TOKEN/`. A cookie would also be sent to every
 //! other port of the host. With a query or a fragment, a program could no longer append a path to the address.
 
-use crate::setup::random;
+use holdfast_setup::random;
 
 /// The token. It has no `Debug` and no `Display`, so that it stays out of logs.
 pub struct Token(String);

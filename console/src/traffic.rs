@@ -3,7 +3,7 @@
 //! * A rate is the difference between two consecutive reports of one server, over that server's own clock.
 //! * What no server reported is `None`, never 0. A sample says how many servers it covers.
 
-use crate::admin::common::ask_map;
+use holdfast_admin::common::ask_map;
 use holdfast_client::{Cluster, Member};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::level::Feature;

@@ -9,13 +9,13 @@
 //!
 //! The servers' Secrets keep their first certificates, because each server saves its renewed one on its disk.
 
-use super::directory::Directory;
-use crate::admin::ca::Rotations;
-use crate::admin::ca::rotation::{self, CutOff, Rotation};
-use crate::args::HelmRotations;
-use crate::setup::layout;
+use crate::directory::Directory;
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_admin::ca::Rotations;
+use holdfast_admin::ca::rotation::{self, CutOff, Rotation};
+use holdfast_args::HelmRotations;
 use holdfast_client::Cluster;
+use holdfast_setup::layout;
 use holdfast_types::NodeId;
 use std::time::Duration;
 

@@ -4,15 +4,15 @@
 //! No pod mounts it. A cluster from `holdfast init` lacks it; its owner keeps the directory, and a hook only drops
 //! removed storage nodes from the Secrets.
 
-use crate::args::{HelmRotations, HelmServers, Sizes};
-use crate::setup::pods::Pods;
-use crate::setup::{layout, secrets, signing};
 use anyhow::{Context, Result, ensure};
+use holdfast_args::{HelmRotations, HelmServers, Sizes};
 use holdfast_client::ClusterFile;
 use holdfast_config::Span;
 use holdfast_kubernetes::hooks::{Files, Kubernetes};
 use holdfast_metadata_server::SEED;
 use holdfast_metadata_server::config::Config;
+use holdfast_setup::pods::Pods;
+use holdfast_setup::{layout, secrets, signing};
 use holdfast_types::ShardId;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

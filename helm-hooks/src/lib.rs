@@ -9,8 +9,8 @@ mod directory;
 mod plan;
 mod servers;
 
-use crate::args::HelmHook;
 use anyhow::{Context, Result, ensure};
+use holdfast_args::HelmHook;
 use holdfast_csi_driver::topology;
 use holdfast_kubernetes::hooks::{self, Kubernetes};
 use std::process::ExitCode;

@@ -6,8 +6,8 @@
 //! Invariant: a replacement starts only if the server is down, and deletes its disk only if the cluster has all data
 //! without it.
 
-use crate::setup::pods;
 use anyhow::{Result, bail, ensure};
+use holdfast_setup::pods;
 use holdfast_types::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
 

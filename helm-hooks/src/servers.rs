@@ -5,16 +5,16 @@
 //! * A claim is deleted only while its pod is still configured as the server to replace, never under the successor.
 //! * If the values change no server, the hook succeeds without the cluster, so that an upgrade can repair a broken one.
 
-use super::authority;
-use super::directory::Directory;
-use super::plan::{Change, Servers, State, new_shard_pods};
-use crate::args::HelmServers;
-use crate::setup::pods::Pods;
-use crate::setup::{layout, signing};
+use crate::authority;
+use crate::directory::Directory;
+use crate::plan::{Change, Servers, State, new_shard_pods};
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::HelmServers;
 use holdfast_client::{Cluster, MetadataAddress};
 use holdfast_kubernetes::hooks::Kubernetes;
 use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_setup::pods::Pods;
+use holdfast_setup::{layout, signing};
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, StoragePlace};
 use holdfast_wire::metadata::Request;

@@ -1,7 +1,7 @@
 //! Finds the address at which the other hosts reach this one. Nothing here sends a packet.
 
-use crate::hosts::Host;
 use anyhow::{Context, Result, anyhow, bail};
+use holdfast_args::hosts::Host;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 use std::path::Path;

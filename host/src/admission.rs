@@ -3,13 +3,13 @@
 //! Invariant: the registrar chooses whom each certificate names: the caller's credential, its storage node, or its
 //! candidate.
 
-use super::protocol::{Applying, Enrolment, Failure, Grant, Joining, Returning, Welcome};
-use super::registry::Registry;
-use crate::setup::layout;
+use crate::protocol::{Applying, Enrolment, Failure, Grant, Joining, Returning, Welcome};
+use crate::registry::Registry;
 use anyhow::{Context, Error, Result, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_metadata_server::hosts::{members, seats, tokens};
 use holdfast_rpc::{PeerIdentity, Role, ca};
+use holdfast_setup::layout;
 use holdfast_types::NodeId;
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::authority::{Application, Certified};
@@ -25,7 +25,7 @@ fn check_token(registry: &Registry<'_>, from: PeerIdentity, has_servers: bool) -
 /// Checks that a host's two addresses are ports of one machine.
 pub fn check_addresses(metadata: &str, storage: &str) -> Result<()> {
     let parse = |address: &str| {
-        let host = address.parse::<crate::hosts::Host>().ok().filter(|host| host.first_port().is_some());
+        let host = address.parse::<holdfast_args::hosts::Host>().ok().filter(|host| host.first_port().is_some());
         host.with_context(|| format!("{address:?} is not HOST:PORT"))
     };
     ensure!(parse(metadata)?.name() == parse(storage)?.name(), "{metadata} and {storage} are not on one host");

@@ -3,16 +3,16 @@
 //! It keeps the metadata servers in cluster.toml current and the certificate for mounts renewed, and follows the
 //! registrar's decisions about this host. On a voter it also runs a registrar. It ends when the host has left.
 
-use super::caller::{self, Caller};
-use super::home::{Home, Progress, Record};
-use super::protocol::Standing;
-use super::services::{Service, Services};
-use super::{contact, credential, office, registrar, seat, update};
-use crate::error::format_chain;
-use crate::setup::layout;
-use crate::signals;
+use crate::caller::{self, Caller};
+use crate::home::{Home, Progress, Record};
+use crate::protocol::Standing;
+use crate::services::{Service, Services};
+use crate::{contact, credential, office, registrar, seat, update};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::{Cluster, MetadataAddress};
+use holdfast_setup::layout;
+use holdfast_terminal::error::format_chain;
+use holdfast_terminal::signals;
 use holdfast_types::{MapVersion, ServerId, ShardId};
 use holdfast_wire::hosts::Stage;
 use holdfast_wire::map::MapUpdate;

@@ -1,19 +1,20 @@
 //! A host's calls to the registrars. Every voter has one, and any that answers will do.
 
-use super::home::{Home, Record};
-use super::offer;
-use super::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
-use crate::setup::layout;
+use crate::home::{Home, Record};
+use crate::offer;
+use crate::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use holdfast_client::ClusterFile;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, Transport};
+use holdfast_setup::layout;
 use holdfast_wire::kind::Kind;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// How long all registrars may be unreachable, how long the cluster may lack a leader, and how long one attempt may take.
+/// How long all registrars may be unreachable, how long the cluster may lack a leader, and how long one attempt may
+/// take.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(10);
 const BUSY_MAX: Duration = Duration::from_secs(60);
 const ATTEMPT: Duration = Duration::from_secs(30);
@@ -108,7 +109,7 @@ impl Caller {
         answers(self.identity.clone(), PeerIdentity { role: Role::Storage, id }, address).await
     }
 
-    /// Repeats a request until a registrar answers it. The error is a [`Failure`] or [`Unanswered`].
+    /// Repeats a request until a registrar answers it. The error is a `Failure` or [`Unanswered`].
     pub async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
         let message = Bytes::from(serde_json::to_vec(request)?);
         let started = Instant::now();

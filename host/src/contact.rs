@@ -1,9 +1,9 @@
 //! What a host tells the registrars about itself, and whether this machine is the host that its files describe.
 
-use super::caller::{self, Caller};
-use super::home::{Home, Record};
-use super::protocol::{Enrolment, Request, Standing};
-use super::{address, credential, servers};
+use crate::caller::{self, Caller};
+use crate::home::{Home, Record};
+use crate::protocol::{Enrolment, Request, Standing};
+use crate::{address, credential, servers};
 use anyhow::Result;
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;

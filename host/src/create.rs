@@ -1,19 +1,19 @@
 //! `holdfast host create`: makes this host the first of a new cluster, with one metadata server and one storage node.
 
-use super::caller::Caller;
-use super::home::{Home, Progress, Record};
-use super::offer::Offer;
-use super::services::Services;
-use super::{address, contact, roster_file, servers, start, tokens, update};
-use crate::args::{NewCluster, REPLICAS_DEFAULT, Sizes, TOKEN_LIFETIME};
-use crate::setup::{layout, random, signing};
+use crate::caller::Caller;
+use crate::home::{Home, Progress, Record};
+use crate::offer::Offer;
+use crate::services::Services;
+use crate::{address, contact, roster_file, servers, start, tokens, update};
 use anyhow::{Result, bail, ensure};
+use holdfast_args::{NewCluster, REPLICAS_DEFAULT, Sizes, TOKEN_LIFETIME};
 use holdfast_client::{ClusterFile, MetadataAddress};
 use holdfast_config::Span;
 use holdfast_metadata_server::config::{Server, Start};
 use holdfast_metadata_server::hosts::members;
 use holdfast_rpc::ca::Authority;
 use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_setup::{layout, random, signing};
 use holdfast_types::{ClusterId, limits};
 use holdfast_wire::hosts::Host;
 

@@ -4,14 +4,14 @@
 //! So while a mount uses a valid credential, the new certificate waits in `host/client/`. The agent or the next
 //! `holdfast mount` puts it in place once no such mount runs.
 
-use super::caller::Caller;
-use super::home::{self, Home, Record};
-use super::protocol::{Request, Standing};
-use crate::args::CLUSTER_DEFAULT;
-use crate::setup::layout;
+use crate::caller::Caller;
+use crate::home::{self, Home, Record};
+use crate::protocol::{Request, Standing};
 use anyhow::Result;
+use holdfast_args::CLUSTER_DEFAULT;
 use holdfast_client::ClusterFile;
 use holdfast_rpc::ca::{Applicant, Issued};
+use holdfast_setup::layout;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::Stage;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Routes a registrar's requests, checks who sends them, and answers those about hosts that have joined.
 
-use super::protocol::{Change, Described, Failure, Order, REGISTRAR, Request, Standing, Ticket};
-use super::registry::Registry;
-use super::{admission, office};
+use crate::protocol::{Change, Described, Failure, Order, REGISTRAR, Request, Standing, Ticket};
+use crate::registry::Registry;
+use crate::{admission, office};
 use anyhow::{Error, Result, bail, ensure};
 use holdfast_client::RequestError;
 use holdfast_metadata_server::hosts::{members, seats, tokens};
@@ -171,7 +171,7 @@ async fn obey(registry: &mut Registry<'_>, order: Order) -> Result<Value> {
         }
         Order::RevokeTokens => {
             roster.tokens.clear();
-            super::roster_file::revoke_tokens(registry.home)?;
+            crate::roster_file::revoke_tokens(registry.home)?;
             Ok(json!(registry.commit(roster).await?))
         }
         Order::Describe { host } => {
@@ -195,7 +195,7 @@ async fn invite(registry: &mut Registry<'_>, id: u64, permit: Permit, applicatio
         .map_err(|error| Failure::Busy(error.to_string()))?;
     let mut registrars = vec![registry.record.own_registrar()];
     if !registry.is_replicated() {
-        super::roster_file::add_token(registry.home, id, permit)?;
+        crate::roster_file::add_token(registry.home, id, permit)?;
         return Ok(Ticket { registrars, certified });
     }
     let mut roster = registry.roster.clone();

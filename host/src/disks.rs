@@ -7,14 +7,14 @@
 //! * A disk leaves the configuration only if each of its groups has a majority in sync without it.
 //! * Its data is deleted only after no group is placed on it.
 
-use super::caller::Caller;
-use super::home::{Home, Record};
-use super::paths::{host_command, quote};
-use super::protocol::{Change, Request, Standing};
-use super::services::{Service, Services};
-use super::{offer, servers};
-use crate::args::Resources;
+use crate::caller::Caller;
+use crate::home::{Home, Record};
+use crate::paths::{host_command, quote};
+use crate::protocol::{Change, Request, Standing};
+use crate::services::{Service, Services};
+use crate::{offer, servers};
 use anyhow::{Context, Result, ensure};
+use holdfast_args::Resources;
 use holdfast_client::Cluster;
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config::{Config, DiskConfig};

@@ -1,11 +1,11 @@
 //! What this host adds to the findings of `admin status`: what a cluster that `holdfast host` set up still lacks, which
 //! the leader does not count, and how servers are run here.
 
-use super::home::{Home, Record};
-use super::services::{Service, Services};
-use crate::setup::layout;
+use crate::home::{Home, Record};
+use crate::services::{Service, Services};
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::health::Code;
+use holdfast_setup::layout;
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
@@ -81,6 +81,7 @@ fn record_in(directory: &Path) -> Option<Record> {
 /// A host that `holdfast host` has set up.
 #[derive(Clone, Debug)]
 pub struct Managed {
+    /// Where the host keeps its configuration and keys.
     pub directory: PathBuf,
     /// The id of its storage node.
     pub own_node: Option<u64>,
@@ -105,6 +106,7 @@ pub struct Habit {
 }
 
 impl Habit {
+    /// Looks at the host that has this directory.
     pub fn of(directory: &Path) -> Self {
         let has_units = Home::new(directory).is_ok_and(|home| Services::of(&home).has_systemd());
         Self { directory: directory.into(), has_units }

@@ -10,12 +10,12 @@
 //! * The record names a server before any of its files exists, so that they can always be removed again.
 //! * No server is started before the record says `Member`.
 
-use super::offer::Offer;
-use crate::args::DIRECTORY_DEFAULT;
-use crate::setup::{layout, random};
+use crate::offer::Offer;
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::DIRECTORY_DEFAULT;
 use holdfast_client::ClusterFile;
 use holdfast_rpc::files;
+use holdfast_setup::{layout, random};
 use rustix::fs::{CWD, RenameFlags};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,18 +1,18 @@
 //! `holdfast host join`: trades a token for this host's certificates, and starts its services. The keys are made here.
 
-use super::caller::Caller;
-use super::home::{self, Home, Progress, Record};
-use super::offer::{self, Offer};
-use super::protocol::{Applying, Joining, Request, Welcome};
-use super::services::Services;
-use super::{address, contact, rejoin, seat, servers, start};
-use crate::args::HostJoin;
-use crate::error::format_chain;
-use crate::setup::join::{REGISTRAR_TOKEN, read_token};
-use crate::setup::layout;
+use crate::caller::Caller;
+use crate::home::{self, Home, Progress, Record};
+use crate::offer::{self, Offer};
+use crate::protocol::{Applying, Joining, Request, Welcome};
+use crate::services::Services;
+use crate::{address, contact, rejoin, seat, servers, start};
 use anyhow::{Result, bail, ensure};
+use holdfast_args::HostJoin;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
+use holdfast_setup::join::{REGISTRAR_TOKEN, read_token};
+use holdfast_setup::layout;
+use holdfast_terminal::error::format_chain;
 
 /// Holds the resources of a host that joins anew, so that its data does not go to the root file system for lack of --disk.
 const FORMER: &str = "former.json";

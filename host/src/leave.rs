@@ -6,16 +6,16 @@
 //! * A machine that lacks its host's address never takes that host out of the cluster.
 //! * The first host keeps the administrator's key and the registrar for as long as it has the roster.
 
-use super::caller::{self, Caller, Unanswered};
-use super::home::{self, Home, Progress, Record};
-use super::paths::host_command;
-use super::protocol::{Request, Standing};
-use super::services::{Service, Services};
-use super::{contact, credential, roster_file, servers, start};
-use crate::setup::layout;
+use crate::caller::{self, Caller, Unanswered};
+use crate::home::{self, Home, Progress, Record};
+use crate::paths::host_command;
+use crate::protocol::{Request, Standing};
+use crate::services::{Service, Services};
+use crate::{contact, credential, roster_file, servers, start};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::hosts::members;
+use holdfast_setup::layout;
 use holdfast_types::ShardId;
 use holdfast_wire::hosts::Stage;
 use holdfast_wire::metadata::{self, Response};

@@ -49,9 +49,8 @@ pub use credential::before_mount;
 pub use findings::{Habit, Managed, explain};
 pub use paths::host_command;
 
-use crate::args::{HostArguments, HostCommand};
-use crate::runtime;
 use anyhow::Result;
+use holdfast_args::{HostArguments, HostCommand};
 use holdfast_wire::hosts::Host;
 use home::Home;
 use std::path::Path;
@@ -59,7 +58,7 @@ use std::process::ExitCode;
 
 /// Runs a subcommand of `holdfast host`. `confirm` gets `--yes` and a consequence, and fails unless the user agrees.
 /// `rotate` gets the cluster file and a removed host with its id, and rotates the authority.
-pub fn run(
+pub async fn run(
     arguments: HostArguments,
     confirm: fn(bool, &str) -> Result<()>,
     rotate: impl AsyncFnOnce(&Path, u64, &Host) -> Result<()>,
@@ -67,21 +66,17 @@ pub fn run(
     // The servers' user must be able to enter the new directories. Those with keys get a mode of their own.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let home = Home::new(&arguments.directory)?;
-    let role = matches!(arguments.command, HostCommand::Serve).then_some("host");
-    runtime::start(role)?.block_on(async {
-        match arguments.command {
-            HostCommand::Create(new) => create::run(&home, &new).await,
-            HostCommand::Join(join) => join::run(&home, join).await,
-            HostCommand::Token(token) => tokens::run(&home, &token).await,
-            HostCommand::Update(update) => update::run(&home, &update).await,
-            HostCommand::Leave { yes, force } => leave::this_host(&home, force, &|text| confirm(yes, text)).await,
-            HostCommand::Remove(removal) => {
-                remove::run(&home, &removal, &|text| confirm(removal.yes, text), rotate).await
-            }
-            HostCommand::Shards { count } => shards::run(&home, count).await,
-            HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
-            HostCommand::Serve => agent::run(&home).await,
-        }
-    })?;
+
+    match arguments.command {
+        HostCommand::Create(new) => create::run(&home, &new).await,
+        HostCommand::Join(join) => join::run(&home, join).await,
+        HostCommand::Token(token) => tokens::run(&home, &token).await,
+        HostCommand::Update(update) => update::run(&home, &update).await,
+        HostCommand::Leave { yes, force } => leave::this_host(&home, force, &|text| confirm(yes, text)).await,
+        HostCommand::Remove(removal) => remove::run(&home, &removal, &|text| confirm(removal.yes, text), rotate).await,
+        HostCommand::Shards { count } => shards::run(&home, count).await,
+        HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
+        HostCommand::Serve => agent::run(&home).await,
+    }?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,12 +1,12 @@
 //! What a host brings to a cluster: addresses, disks and labels. They are checked before the cluster hears of them.
 
-use super::paths;
-use crate::args::Resources;
-use crate::hosts::Host;
-use crate::setup::layout;
+use crate::paths;
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::Resources;
+use holdfast_args::hosts::Host;
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::Role;
+use holdfast_setup::layout;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs, UdpSocket};

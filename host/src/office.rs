@@ -3,15 +3,15 @@
 //! Both come from the keys of the host's own metadata server, which root can read anyway. So this needs no quorum, and
 //! no copy goes stale.
 
-use super::home::{self, Home, Record};
-use super::protocol::REGISTRAR;
-use crate::setup::layout;
+use crate::home::{self, Home, Record};
+use crate::protocol::REGISTRAR;
 use anyhow::{Context, Result};
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::signing_keys;
 use holdfast_rpc::ca::{Authority, Issued};
 use holdfast_rpc::files::{self, Files, PRIVATE, PUBLIC};
 use holdfast_rpc::{Identity, PeerIdentity};
+use holdfast_setup::layout;
 use holdfast_wire::authority::{Application, Certified, Signing, Trust, Validity};
 use holdfast_wire::credential::CredentialId;
 

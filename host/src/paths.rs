@@ -1,7 +1,7 @@
 //! Paths as the servers' user and a shell see them.
 
-use crate::args::DIRECTORY_DEFAULT;
 use anyhow::{Result, bail};
+use holdfast_args::DIRECTORY_DEFAULT;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -24,5 +24,5 @@ pub fn host_command(directory: &Path, words: &str) -> String {
 
 /// A path as one word of shell.
 pub fn quote(path: &Path) -> String {
-    crate::shell::quote(&path.to_string_lossy())
+    holdfast_terminal::shell::quote(&path.to_string_lossy())
 }

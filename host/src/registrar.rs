@@ -3,20 +3,20 @@
 //!
 //! Invariant: the roster is durable before a host or the cluster hears of a change.
 
-use super::caller::{self, PROBE_TIMEOUT};
-use super::desk::Desk;
-use super::home::{Home, Record};
-use super::office;
-use super::protocol::{Failure, KIND, Request};
-use super::registry::Registry;
-use crate::error::format_chain;
-use crate::setup::random;
+use crate::caller::{self, PROBE_TIMEOUT};
+use crate::desk::Desk;
+use crate::home::{Home, Record};
+use crate::office;
+use crate::protocol::{Failure, KIND, Request};
+use crate::registry::Registry;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use holdfast_client::RequestError;
 use holdfast_metadata_server::hosts::seats::{self, Step};
 use holdfast_rpc::{Handler, Identity, Incoming, Peer, PeerIdentity, PeerOptions, Refusal, Responder, Role};
 use holdfast_rpc::{Server, ServerOptions, Transport};
+use holdfast_setup::random;
+use holdfast_terminal::error::format_chain;
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, StoragePlace};
 use holdfast_wire::control::ControlMessage;

@@ -4,14 +4,14 @@
 //! * The view is newer than the roster, and a change is stored only if the roster is still the same.
 //! * The first host's file is deleted only after the metadata service has its content.
 
-use super::home::{self, Home, Record};
-use super::protocol::Failure;
-use super::{caller, office, roster_file};
-use crate::setup::layout;
+use crate::home::{self, Home, Record};
+use crate::protocol::Failure;
+use crate::{caller, office, roster_file};
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::hosts::{ABSENT_AFTER, View, members, seats};
 use holdfast_rpc::{PeerIdentity, Role, ca};
+use holdfast_setup::layout;
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::authority::{Application, Certified, LIFETIME_DEFAULT, Validity};
 use holdfast_wire::hosts::{Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster};
@@ -255,7 +255,7 @@ impl<'a> Registry<'a> {
         self.look().await
     }
 
-    /// Whether a storage node runs. It is [`Failure::Busy`] in the seconds until the leader notices that it has stopped.
+    /// Whether a storage node runs. It is `Failure::Busy` in the seconds until the leader notices that it has stopped.
     pub async fn runs(&self, id: u64) -> Result<bool> {
         let Some(node) = self.view.nodes.get(&id).filter(|node| node.is_alive) else { return Ok(false) };
         if !caller::answers(caller::identity(&self.file)?, PeerIdentity { role: Role::Storage, id }, &node.address)

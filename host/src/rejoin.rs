@@ -7,16 +7,16 @@
 //! | a copy of a running host, or removed and replaced | deletes its files, and joins as a new host |
 //! | unknown to the cluster | keeps only its data, and joins like a reinstalled host |
 
-use super::caller::{self, Caller, Unanswered};
-use super::home::{Home, Progress, Record};
-use super::protocol::{Request, Returning, Welcome};
-use super::services::Services;
-use super::{contact, credential, leave, servers, start, update};
-use crate::args::HostJoin;
-use crate::setup::layout;
+use crate::caller::{self, Caller, Unanswered};
+use crate::home::{Home, Progress, Record};
+use crate::protocol::{Request, Returning, Welcome};
+use crate::services::Services;
+use crate::{contact, credential, leave, servers, start, update};
 use anyhow::{Result, bail, ensure};
+use holdfast_args::HostJoin;
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::ca::Applicant;
+use holdfast_setup::layout;
 use holdfast_wire::hosts::Stage;
 
 /// Returns `None` if the host must join as a new one. `bearer` calls with the token.
@@ -41,7 +41,7 @@ pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJo
     }
     let is_left = standing.as_ref().is_ok_and(|listed| listed.stage == Stage::Left);
     // Until the upgrade is finalized, a first host without servers is needed for its roster.
-    if is_left && !super::roster_file::exists(home) {
+    if is_left && !crate::roster_file::exists(home) {
         return leave::clear(home, record).map(|()| None);
     }
     if standing.as_ref().is_err_and(caller::is_unknown) {
@@ -91,7 +91,7 @@ async fn forget(home: &Home, mut record: Record, bearer: &Caller) -> Result<()> 
     let is_running =
         servers::configured_disks(home, &record).unwrap_or_default().iter().any(|disk| servers::is_open(disk));
     ensure!(!is_running, "the cluster does not list this host; stop its services, and repeat this command");
-    super::home::remove(&home.cluster_path())?;
+    crate::home::remove(&home.cluster_path())?;
     home.save(&Record { progress: Progress::Joining, ..record })
 }
 

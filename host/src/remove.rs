@@ -1,15 +1,15 @@
 //! `holdfast host remove`: takes another host out of the cluster, and says what that host still knows.
 
-use super::caller::Caller;
-use super::home::Home;
-use super::leave::{Confirm, Waiting};
-use super::paths::host_command;
-use super::protocol::{Described, Order, Request};
-use super::tokens;
-use crate::args::{HostRemoval, TOKEN_LIFETIME};
-use crate::setup::layout;
+use crate::caller::Caller;
+use crate::home::Home;
+use crate::leave::{Confirm, Waiting};
+use crate::paths::host_command;
+use crate::protocol::{Described, Order, Request};
+use crate::tokens;
 use anyhow::{Result, bail, ensure};
+use holdfast_args::{HostRemoval, TOKEN_LIFETIME};
 use holdfast_client::Cluster;
+use holdfast_setup::layout;
 use holdfast_types::escape;
 use holdfast_wire::hosts::{Host, Purpose, Stage};
 use std::path::Path;

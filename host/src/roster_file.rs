@@ -3,7 +3,7 @@
 //! They are there only until the metadata service can take them: from `host create` to the first start, or until an
 //! upgrade is finalized. Whoever changes the tokens or hands the files over holds [`Home::lock_own`].
 
-use super::home::{self, Home};
+use crate::home::{self, Home};
 use anyhow::Result;
 use holdfast_rpc::ca;
 use holdfast_wire::hosts::{Permit, Roster};

@@ -2,15 +2,15 @@
 //!
 //! Invariant: a server that the cluster still lists is never stopped, and no server's data is deleted.
 
-use super::caller::Caller;
-use super::home::{Home, Record};
-use super::protocol::{Grant, Request, Standing};
-use super::servers;
-use super::services::{Service, Services};
-use crate::setup::layout;
+use crate::caller::Caller;
+use crate::home::{Home, Record};
+use crate::protocol::{Grant, Request, Standing};
+use crate::servers;
+use crate::services::{Service, Services};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::ca::Applicant;
+use holdfast_setup::layout;
 use std::time::{Duration, Instant};
 
 /// How long a command waits for the cluster to remove this host's former server. The agent goes on afterwards.

@@ -2,15 +2,15 @@
 //!
 //! A server's config.toml is written last, so a directory that has one is complete.
 
-use super::home::{self, Home, Record};
-use super::offer::Offer;
-use crate::setup::layout;
+use crate::home::{self, Home, Record};
+use crate::offer::Offer;
 use anyhow::{Context, Result, bail};
 use holdfast_client::MetadataAddress;
 use holdfast_config::Checked as _;
 use holdfast_metadata_server::{config as metadata, disk};
 use holdfast_rpc::Role;
 use holdfast_rpc::ca::Issued;
+use holdfast_setup::layout;
 use holdfast_storage_server::CONSENT;
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config as storage;

@@ -1,7 +1,7 @@
 //! Starts and stops a host's processes through systemd, or else names the commands that run them.
 
-use super::home::{self, Home};
-use super::paths::{check_reachable, quote};
+use crate::home::{self, Home};
+use crate::paths::{check_reachable, quote};
 use anyhow::{Context, Result, ensure};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

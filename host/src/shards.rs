@@ -1,10 +1,10 @@
 //! `holdfast host shards`: tells the registrar how many metadata shards the hosts are to run.
 
-use super::caller::Caller;
-use super::findings::{INVITE, more_hosts};
-use super::home::Home;
-use super::protocol::Request;
-use super::services::Services;
+use crate::caller::Caller;
+use crate::findings::{INVITE, more_hosts};
+use crate::home::Home;
+use crate::protocol::Request;
+use crate::services::Services;
 use anyhow::Result;
 use holdfast_types::ShardId;
 

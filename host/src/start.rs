@@ -1,14 +1,13 @@
 //! The end of `create` and `join`, which a repeated command also runs: starts the services, and reports the result.
 
-use super::contact;
-use super::findings::Growth;
-use super::home::{Home, Record};
-use super::paths::quote;
-use super::servers;
-use super::services::{Service, Services};
-use crate::setup::layout;
+use crate::findings::Growth;
+use crate::home::{Home, Record};
+use crate::paths::quote;
+use crate::services::{Service, Services};
+use crate::{contact, servers};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
+use holdfast_setup::layout;
 use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::hosts::VOTERS;
 use std::time::{Duration, Instant};

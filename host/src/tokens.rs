@@ -3,18 +3,18 @@
 //! A token is a [`Token`]: a throw-away certificate that no server gives any right, and the registrars' addresses. Every
 //! registrar accepts it while the roster has its id.
 
-use super::caller::Caller;
-use super::home::{Home, Record};
-use super::protocol::{Order, Request, Ticket};
-use super::{office, roster_file};
-use crate::args::HostToken;
-use crate::setup::join::REGISTRAR_TOKEN;
-use crate::setup::random;
+use crate::caller::Caller;
+use crate::home::{Home, Record};
+use crate::protocol::{Order, Request, Ticket};
+use crate::{office, roster_file};
 use anyhow::{Result, ensure};
+use holdfast_args::HostToken;
 use holdfast_config::Span;
 use holdfast_rpc::ca::{self, Applicant};
 use holdfast_rpc::token::Token;
 use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_setup::join::REGISTRAR_TOKEN;
+use holdfast_setup::random;
 use holdfast_wire::authority::TOKEN_LIFETIME_MAX;
 use holdfast_wire::hosts::Permit;
 

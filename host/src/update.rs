@@ -2,17 +2,17 @@
 //!
 //! Invariant: the record asks for a restart before a configuration changes, so that a repeated command makes up for it.
 
-use super::caller::{Caller, Unanswered};
-use super::home::{Home, Record};
-use super::offer::Offer;
-use super::protocol::{Change, Request, Standing};
-use super::services::{Service, Services};
-use super::{address, contact, credential, disks, roster_file, seat, servers, start};
-use crate::args::{HostUpdate, Resources};
-use crate::error::format_chain;
+use crate::caller::{Caller, Unanswered};
+use crate::home::{Home, Record};
+use crate::offer::Offer;
+use crate::protocol::{Change, Request, Standing};
+use crate::services::{Service, Services};
+use crate::{address, contact, credential, disks, roster_file, seat, servers, start};
 use anyhow::{Context, Result, ensure};
+use holdfast_args::{HostUpdate, Resources};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::Role;
+use holdfast_terminal::error::format_chain;
 use std::path::PathBuf;
 
 /// Runs `holdfast host update`.
@@ -113,7 +113,7 @@ pub async fn apply(
 }
 
 /// The address of the route to another voter, or else this host's main one.
-fn find_address(home: &Home, record: &Record) -> Result<crate::hosts::Host> {
+fn find_address(home: &Home, record: &Record) -> Result<holdfast_args::hosts::Host> {
     let mut others = home.cluster_file()?.metadata.into_iter().filter(|server| Some(server.id) != record.metadata);
     others.find_map(|server| address::towards(&server.address).ok()).map_or_else(address::main, Ok)
 }

@@ -16,8 +16,8 @@ use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Options, Up, can_mount, note, report, until};
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::{ClientRecord, Request};
-use holdfast_wire::namespace::{Labels, Limits};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::volume::{Labels, Limits};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use serde_json::{Value, json};
 

@@ -14,7 +14,8 @@ use holdfast_types::{FileName, Generation, InodeId, Sequence, SessionId, ShardId
 use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, RenameMode, SetAttributes, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, RenameMode, SetAttributes};
+use holdfast_wire::volume::VolumeRecord;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -55,7 +55,7 @@ fn messages_of_level_3_keep_their_encoding() {
 /// `0.3.0.txt` has the values of these extensions, but not their tags.
 #[test]
 fn the_extensions_of_rate_limits_keep_their_tags() {
-    use holdfast_wire::ceiling::{VolumeRates, VolumesInUse};
+    use holdfast_wire::rate_cap::{VolumeRates, VolumesInUse};
     let mut fixtures = Fixtures::load("0.3.0/tags");
     fixtures.check("volumes-in-use", &Extensions::default().with(&VolumesInUse(Default::default())));
     fixtures.check("volume-rates", &Extensions::default().with(&VolumeRates(Default::default())));
@@ -275,8 +275,8 @@ fn growth(fixtures: &mut Fixtures) {
 }
 
 fn rate_limits(fixtures: &mut Fixtures) {
-    use holdfast_wire::ceiling::{VolumeRates, VolumesInUse};
     use holdfast_wire::metadata::Event;
+    use holdfast_wire::rate_cap::{VolumeRates, VolumesInUse};
     use holdfast_wire::rates::{Allowance, Rates, Resource, Share, Spent};
 
     let spent = Spent { id: 7, amounts: Resource::ALL.into_iter().zip(1..).collect() };

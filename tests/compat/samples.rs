@@ -25,11 +25,12 @@ use holdfast_wire::metadata::{
     Answer, ClientRecord, DiskState, Envelope, Event, Heartbeat, MetadataError, Request, Response,
 };
 use holdfast_wire::namespace::{
-    AccessTime, Attributes, DirectoryEntry, FileKind, Labels, Limits, Mutation, NamespaceError, NewNode, Outcome,
-    Query, RenameMode, SetAttributes, SetTime, VolumeFacts, VolumeRecord, VolumeUsage, XattrMode,
+    AccessTime, Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode,
+    SetAttributes, SetTime, VolumeUsage, XattrMode,
 };
 use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
 use holdfast_wire::peer::{PeerMessage, PoolSpace, SnapshotPart};
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts, VolumeRecord};
 
 type Named<T> = Vec<(&'static str, T)>;
 

@@ -8,8 +8,9 @@ use holdfast_wire::family::Family;
 use holdfast_wire::family::Held;
 use holdfast_wire::group::{GroupChange, KeyRange, SharedBlocks};
 use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, Limits, Outcome, Query};
+use holdfast_wire::namespace::{Outcome, Query};
 use holdfast_wire::snapshot::{NewSnapshot, Seal, Snapshot, SnapshotRequest};
+use holdfast_wire::volume::{Labels, Limits};
 
 pub fn check(fixtures: &mut Fixtures) {
     let (volume, snapshot, nonce, name) = (VolumeId(4), VolumeId(5), 6, || "name".to_owned());

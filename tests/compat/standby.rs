@@ -3,7 +3,7 @@
 use crate::Fixtures;
 use holdfast_types::{ClusterId, Timestamp, VolumeId};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, StandbyStatus, Task};
-use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Attempt};
+use holdfast_wire::standby::{Attempt, Following, Point, Standby, StandbyChange};
 
 pub(crate) fn check(fixtures: &mut Fixtures) {
     let (volume, time) = (VolumeId(1), Timestamp { seconds: 2, nanos: 3 });

@@ -22,7 +22,7 @@ CAPABILITY = "security.capability"
 NET_BIND_SERVICE = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
 # Longer than a tick of the clock by which the kernel stamps files.
 TICK = 0.02
-# What FUSE lacks in older kernels. docs/posix.md lists it.
+# What FUSE lacks in older kernels. docs/reference/posix.md lists it.
 LINUX = tuple(int(part) for part in os.uname().release.replace("-", ".").split(".")[:2])
 HAS_TMPFILE, HAS_ZERO_RANGE, REPORTS_UNPRIVILEGED_WRITES = LINUX >= (6, 1), LINUX >= (5, 14), LINUX >= (5, 11)
 

@@ -1,51 +1,26 @@
 //! The command line, which the README and scripts rely on. The doc comments here are the `--help` texts.
+//!
+//! The arguments that other crates read are in `holdfast_args`.
 
-mod admin;
-mod backup;
-mod certificates;
-mod cluster;
-mod console;
-mod credential;
 mod definition;
 mod examples;
 mod guesses;
-mod host;
-mod kubernetes;
 mod mount;
 mod parse;
 mod plugins;
 mod slips;
-mod snapshot;
-mod standby;
 mod top;
-mod volume;
 
-pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
-pub use backup::{BackupCommand, ExtractArguments, KeepArguments, RepositoryArguments};
-pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
-pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
-pub use console::{ConsoleAddress, ConsoleChanges, Loopback};
-pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 pub use definition::{DAILY, definition, summary};
-pub use host::{CLUSTER_DEFAULT, DIRECTORY_DEFAULT, REPLICAS_DEFAULT, TOKEN_LIFETIME};
-pub use host::{HostArguments, HostCommand, HostJoin, HostRemoval, HostToken, HostUpdate, NewCluster, Resources};
-pub use kubernetes::{FailoverController, HelmHook, HelmRotations, HelmServers};
 pub use mount::Mount;
 pub use parse::parse;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
 pub use slips::warn_of_mount_options;
-pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
-pub use standby::{NewStandby, StandbyCommand};
 pub use top::Top;
-pub use volume::{Limit, LimitArguments, MoveArguments, NewVolume, VolumeCommand};
 
 use clap::{Parser, Subcommand};
+use holdfast_args::{Admin, FailoverController, HelmHook, HostArguments, Init, Join, Secrets, Server, Storage, Up};
 use std::path::PathBuf;
-
-/// The hidden subcommand that makes a scheduled backup.
-pub const BACKUP_SUBCOMMAND: &str = "scheduled-backup";
-/// The prefix of a mount's source.
-pub const SOURCE_PREFIX: &str = "holdfast:";
 
 /// A fault-tolerant distributed POSIX file system for containers.
 #[derive(Debug, Parser)]
@@ -123,7 +98,7 @@ pub enum Command {
         detached: bool,
     },
     /// Make one scheduled backup. Used internally by the metadata server.
-    #[command(name = BACKUP_SUBCOMMAND, hide = true)]
+    #[command(name = holdfast_scheduler::BACKUP_SUBCOMMAND, hide = true)]
     ScheduledBackup,
     /// Flush the kernel's write-back cache for a mount. Used internally by the mount.
     #[command(name = holdfast_fuse_client::SYNCFS_SUBCOMMAND, hide = true)]

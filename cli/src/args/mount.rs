@@ -1,7 +1,7 @@
 //! The arguments of `holdfast mount`.
 
-use super::host::CLUSTER_DEFAULT;
 use clap::Args;
+use holdfast_args::CLUSTER_DEFAULT;
 use std::path::PathBuf;
 
 /// `holdfast mount`

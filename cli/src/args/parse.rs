@@ -1,8 +1,9 @@
 //! Reads the program's arguments.
 
 use super::definition::definition;
-use super::{Admin, AdminCommand, Cli, Command, guesses, slips};
+use super::{Cli, Command, guesses, slips};
 use clap::{ArgMatches, FromArgMatches, Subcommand};
+use holdfast_args::{Admin, AdminCommand};
 use std::ffi::OsString;
 
 /// Parses the arguments, and warns of probable slips. Exits after it has printed the help or a usage error.

@@ -1,8 +1,8 @@
 //! Metadata servers that wait for their peers before they vote: `admin metadata proceed`.
 
-use super::common::PROBE_TIMEOUT;
-use super::output::Output;
-use super::remedies;
+use crate::common::PROBE_TIMEOUT;
+use crate::output::Output;
+use crate::remedies;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile, Member};
 use holdfast_types::ServerId;

@@ -2,12 +2,12 @@
 //!
 //! The servers check each request again. If none answers here, the command runs and reports that itself.
 
-use super::common::PROBE_TIMEOUT;
-use crate::args::{
+use crate::common::PROBE_TIMEOUT;
+use anyhow::Result;
+use holdfast_args::{
     AdminCommand, CaCommand, CredentialCommand, MetadataCommand, ScheduleCommand, SnapshotCommand, StandbyCommand,
     StorageCommand, TargetCommand, UpgradeCommand, VolumeCommand,
 };
-use anyhow::Result;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::credential::{Caller, Role};

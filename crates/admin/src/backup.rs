@@ -5,15 +5,15 @@
 //! restore:  check that no metadata server runs ──▶ verify FILE ──▶ query storage nodes ──▶ write the data directories
 //! ```
 
-use super::clock::{date, now};
-use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT};
-use super::compat;
-use super::held_tables::HeldTables;
-use super::output::Output;
-use super::progress::Progress;
-use super::stored_data::{self, Nodes};
-use crate::args::MetadataCommand;
+use crate::clock::{date, now};
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT};
+use crate::compat;
+use crate::held_tables::HeldTables;
+use crate::output::Output;
+use crate::progress::Progress;
+use crate::stored_data::{self, Nodes};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use holdfast_args::MetadataCommand;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::backup::{Head, Totals};
 use holdfast_metadata_server::config::Config;
@@ -34,7 +34,7 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 /// Runs `backup` or `restore`, which can start without a leader. Returns `None` for any other command.
-pub async fn run(
+pub(crate) async fn run(
     file: &ClusterFile,
     cluster: &Cluster,
     command: &MetadataCommand,

@@ -1,7 +1,7 @@
 //! What the admin subcommands share: timeouts, queries to the leader, and table output.
 
-use super::compat;
-use super::output::write_line;
+use crate::compat;
+use crate::output::write_line;
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, Member, RequestError};
 use holdfast_types::{ShardId, escape};
@@ -9,8 +9,8 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus};
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::namespace::{VolumeFacts, VolumeRecord};
 use holdfast_wire::upgrade::ClusterStatusV2;
+use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -19,10 +19,10 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long one metadata server or storage node may take to answer a request for work.
 pub const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one server may take to report its status. Long enough for any server that is running.
-pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fetches the cluster status from the leader.
-pub async fn ask_status(cluster: &Cluster) -> Result<ClusterStatus> {
+pub(crate) async fn ask_status(cluster: &Cluster) -> Result<ClusterStatus> {
     match cluster.request(ShardId::CLUSTER, Request::Status, LEADER_TIMEOUT).await? {
         Response::Status(status) => Ok(*status),
         other => unexpected_response(&other),
@@ -53,7 +53,7 @@ pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap> {
 }
 
 /// Lists all volumes.
-pub async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
+pub(crate) async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
     match cluster.request(ShardId::CLUSTER, Request::ListVolumes, LEADER_TIMEOUT).await? {
         Response::Volumes(volumes) => Ok(volumes),
         other => unexpected_response(&other),
@@ -78,7 +78,7 @@ pub async fn labelled_volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>> {
 
 /// The answers of the metadata servers to a request that needs [`Feature::ServerReports`].
 #[derive(Default)]
-pub struct Answers {
+pub(crate) struct Answers {
     pub answers: Vec<AdminAnswer>,
     /// Whether a server runs release 0.1.0, which was not asked.
     any_older: bool,
@@ -97,7 +97,11 @@ impl Answers {
 }
 
 /// Asks all metadata servers concurrently. An answer that `is_final` ends the wait, and is the only one returned.
-pub async fn ask_all(cluster: &Cluster, request: AdminRequest, is_final: impl Fn(&AdminAnswer) -> bool) -> Answers {
+pub(crate) async fn ask_all(
+    cluster: &Cluster,
+    request: AdminRequest,
+    is_final: impl Fn(&AdminAnswer) -> bool,
+) -> Answers {
     let mut asked = JoinSet::new();
     for id in cluster.servers() {
         let cluster = cluster.clone();
@@ -123,7 +127,7 @@ pub async fn ask_all(cluster: &Cluster, request: AdminRequest, is_final: impl Fn
 }
 
 /// Prints rows in aligned columns. The first row is the header. Cells may hold any name.
-pub fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Result<()> {
+pub(crate) fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Result<()> {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| escape::name(cell))).collect();
     let widths: [usize; COLUMNS] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
@@ -137,6 +141,6 @@ pub fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Result<(
 }
 
 /// Returns the error for a response of an unexpected type.
-pub fn unexpected_response<T>(answer: &Response) -> Result<T> {
+pub(crate) fn unexpected_response<T>(answer: &Response) -> Result<T> {
     bail!("the leader sent an unexpected response: {answer:?}")
 }

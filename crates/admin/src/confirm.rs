@@ -1,8 +1,8 @@
 //! Asks a person before a command destroys something. Scripts are never asked.
 
-use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status};
-use crate::args::{AdminCommand, CaCommand, CredentialCommand, MetadataCommand, StorageCommand, VolumeCommand};
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status};
 use anyhow::{Result, ensure};
+use holdfast_args::{AdminCommand, CaCommand, CredentialCommand, MetadataCommand, StorageCommand, VolumeCommand};
 use holdfast_client::Cluster;
 use holdfast_types::{NodeId, ServerId, ShardId, escape};
 use holdfast_wire::admin::{AdminRequest, ServerPlace, StoragePlace};

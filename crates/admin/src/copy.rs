@@ -1,12 +1,12 @@
 //! `holdfast admin volume import` and `snapshot extract`, and the progress of all commands that copy files.
 
-use super::output::Output;
-use super::progress::Progress;
-use crate::args::ExtractArguments;
-use crate::signals;
+use crate::output::Output;
+use crate::progress::Progress;
 use anyhow::Result;
+use holdfast_args::ExtractArguments;
 use holdfast_backup::{Control, Copied, Extract, Phase, Repository};
 use holdfast_client::ClusterFile;
+use holdfast_terminal::signals;
 use holdfast_types::{escape, readable};
 use holdfast_wire::snapshot::Snapshot;
 use parking_lot::Mutex;

@@ -1,15 +1,15 @@
 //! `holdfast admin credential`: creates, lists and revokes credentials.
 
-use super::clock::date;
-use super::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response};
-use super::names;
-use super::output::Output;
-use super::sessions::age;
-use crate::args::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
-use crate::setup::{layout, random, signing};
+use crate::clock::date;
+use crate::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response};
+use crate::names;
+use crate::output::Output;
+use crate::sessions::age;
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, TlsFiles, list_credentials};
 use holdfast_rpc::PeerIdentity;
+use holdfast_setup::{layout, random, signing};
 use holdfast_types::{ShardId, VolumeId, escape};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::credential::{self, Caller, Credential, CredentialId, Role, Scope, Standing};
@@ -131,7 +131,7 @@ async fn ask(cluster: &Cluster, request: Request) -> Result<Vec<Credential>> {
 }
 
 /// The id of the valid credential with this name.
-pub async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> {
+pub(crate) async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> {
     let found = list_credentials(cluster, LEADER_TIMEOUT)
         .await?
         .into_iter()
@@ -193,7 +193,7 @@ fn scope(new: &NewCredential, names: &BTreeMap<VolumeId, String>) -> Result<Scop
 }
 
 /// The cluster file of a credential's directory.
-pub async fn cluster_file(file: &ClusterFile, cluster: &Cluster) -> Result<ClusterFile> {
+pub(crate) async fn cluster_file(file: &ClusterFile, cluster: &Cluster) -> Result<ClusterFile> {
     let servers = ask_map(cluster).await?.servers;
     // The cluster file's addresses come first, because hosts may reach a server at another address than its peers do.
     let address = |(id, address): (holdfast_types::ServerId, String)| {

@@ -1,19 +1,19 @@
 //! `holdfast admin volume delete`, `undelete`, `purge`, `retention` and `list --deleted`.
 
-use super::clock::date;
-use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
-use super::confirm::Prompt;
-use super::output::Output;
-use super::{mounted, names};
+use crate::clock::date;
+use crate::common::{LEADER_TIMEOUT, print_table, unexpected_response};
+use crate::confirm::Prompt;
+use crate::output::Output;
+use crate::{mounted, names};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError};
 use holdfast_config::Span;
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::deletion::{DeletedPage, DeletedVolume, INLINE_LABEL};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::{VolumeFacts, VolumeRecord};
 use holdfast_wire::scheduler::is_scheduled;
 use holdfast_wire::snapshot::{Snapshot, split_name};
+use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
@@ -24,8 +24,8 @@ const LIST: &str = "`holdfast admin volume list --deleted`";
 #[derive(Serialize)]
 pub struct DeletedReport {
     id: u64,
-    pub name: String,
-    pub bytes_used: u64,
+    pub(crate) name: String,
+    pub(crate) bytes_used: u64,
     inodes_used: u64,
     deleted_at: String,
     seconds_left: u64,
@@ -95,7 +95,7 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<DeletedReport>> {
 }
 
 /// Prints the deleted volumes.
-pub async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
+pub(crate) async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
     let volumes = list(cluster).await?;
     if output.json {
         return output.print(&volumes, "");
@@ -110,7 +110,7 @@ pub async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
 }
 
 /// Deletes a volume. `now` also purges it.
-pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, output: Output) -> Result<()> {
+pub(crate) async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, output: Output) -> Result<()> {
     let facts = match ask(cluster, Request::DescribeVolume { name: name.into() }).await {
         Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => one.swap_remove(0),
         Ok(other) => return unexpected_response(&other),
@@ -197,7 +197,12 @@ async fn require_gone(cluster: &Cluster, facts: &VolumeFacts) -> Result<()> {
 }
 
 /// Undeletes the volume with this id, or else the last one that was deleted under this name.
-pub async fn undelete(cluster: &Cluster, name: &str, id: Option<u64>, new: Option<String>) -> Result<VolumeRecord> {
+pub(crate) async fn undelete(
+    cluster: &Cluster,
+    name: &str,
+    id: Option<u64>,
+    new: Option<String>,
+) -> Result<VolumeRecord> {
     let mut found = named(cluster, name, id).await?;
     let volume = found.swap_remove(found.len() - 1).record.id;
     let record = match ask(cluster, Request::UndeleteVolume { volume, name: new.unwrap_or_else(|| name.into()) }).await
@@ -216,7 +221,13 @@ pub async fn undelete(cluster: &Cluster, name: &str, id: Option<u64>, new: Optio
 }
 
 /// Purges a deleted volume. Unlike `undelete`, it never chooses among several.
-pub async fn purge(cluster: &Cluster, name: &str, id: Option<u64>, prompt: Prompt, output: Output) -> Result<()> {
+pub(crate) async fn purge(
+    cluster: &Cluster,
+    name: &str,
+    id: Option<u64>,
+    prompt: Prompt,
+    output: Output,
+) -> Result<()> {
     let found = named(cluster, name, id).await?;
     let [DeletedVolume { record, bytes, .. }] = found.as_slice() else {
         bail!(
@@ -234,7 +245,7 @@ pub async fn purge(cluster: &Cluster, name: &str, id: Option<u64>, prompt: Promp
 }
 
 /// Shows the retention, after setting it if `new` is given.
-pub async fn retention(cluster: &Cluster, new: Option<u64>, output: Output) -> Result<()> {
+pub(crate) async fn retention(cluster: &Cluster, new: Option<u64>, output: Output) -> Result<()> {
     if let Some(seconds) = new {
         ask(cluster, Request::SetRetention { seconds }).await?;
     }

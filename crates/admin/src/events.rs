@@ -2,11 +2,11 @@
 //!
 //! Every metadata server holds the list, so it can be read without a quorum.
 
-use super::clock::date;
-use super::common::ask_all;
-use super::output::{Output, write_line};
-use crate::args::EventOptions;
+use crate::clock::date;
+use crate::common::ask_all;
+use crate::output::{Output, write_line};
 use anyhow::{Result, bail};
+use holdfast_args::EventOptions;
 use holdfast_client::Cluster;
 use holdfast_types::escape;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
@@ -26,16 +26,16 @@ const IDS_MAX: usize = 1 << 16;
 #[derive(Clone, Serialize)]
 pub struct EventReport {
     /// The position in the replicated list; `None` while only one server holds the event.
-    pub sequence: Option<u64>,
+    pub(crate) sequence: Option<u64>,
     /// RFC 3339, in UTC.
-    pub time: String,
-    pub code: String,
-    pub subject: String,
-    pub phase: Phase,
-    pub severity: Severity,
-    pub message: String,
-    pub cause: String,
-    pub actor: String,
+    pub(crate) time: String,
+    pub(crate) code: String,
+    pub(crate) subject: String,
+    pub(crate) phase: Phase,
+    pub(crate) severity: Severity,
+    pub(crate) message: String,
+    pub(crate) cause: String,
+    pub(crate) actor: String,
 }
 
 impl EventReport {

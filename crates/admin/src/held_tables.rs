@@ -6,15 +6,15 @@
 //! ```
 //! The backup takes the newest snapshot of shard 0. So that has every session and volume that another shard refers to.
 
-use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status, unexpected_response};
-use super::compat;
-use super::progress::Progress;
-use crate::error::format_chain;
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status, unexpected_response};
+use crate::compat;
+use crate::progress::Progress;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_metadata_server::backup::{Head, Row, Totals, Writer};
 use holdfast_metadata_server::restore::Survey;
+use holdfast_terminal::error::format_chain;
 use holdfast_types::{LogIndex, ServerId, ShardId, Term, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldTable, ServerPlace, ServerStatus};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -37,7 +37,7 @@ const KEEP_INTERVAL: Duration = Duration::from_secs(5);
 type Sources = BTreeMap<ShardId, Vec<ServerId>>;
 
 /// A snapshot of every shard's table.
-pub(super) struct HeldTables<'a> {
+pub(crate) struct HeldTables<'a> {
     cluster: &'a Cluster,
     is_confirmed: bool,
     /// The chosen server, if it has halted shard 0. It may hold the only copy of changes that the others have lost.
@@ -47,7 +47,7 @@ pub(super) struct HeldTables<'a> {
 
 impl<'a> HeldTables<'a> {
     /// Has servers hold the snapshots. With `unconfirmed`, no leader is asked, and that server provides its shard.
-    pub(super) async fn hold(cluster: &'a Cluster, unconfirmed: Option<ServerId>) -> Result<Self> {
+    pub(crate) async fn hold(cluster: &'a Cluster, unconfirmed: Option<ServerId>) -> Result<Self> {
         if let Some(server) = unconfirmed {
             return Self::hold_once(cluster, furthest_servers(cluster, server).await?, unconfirmed).await;
         }
@@ -159,13 +159,13 @@ impl<'a> HeldTables<'a> {
     }
 
     /// The server that provides shard 0, and the last applied entries of shards 0 and 1.
-    pub(super) fn first(&self) -> (ServerId, [(LogIndex, Term); 2]) {
+    pub(crate) fn first(&self) -> (ServerId, [(LogIndex, Term); 2]) {
         let [cluster, volumes] = [ShardId::CLUSTER, ShardId::VOLUMES].map(|shard| self.tables[&shard]);
         (cluster.0, [cluster.1, volumes.1].map(|table| (table.index, table.term)))
     }
 
     /// Writes a whole backup.
-    pub(super) async fn write<W: Write>(&self, head: &Head, out: W) -> Result<(W, Totals)> {
+    pub(crate) async fn write<W: Write>(&self, head: &Head, out: W) -> Result<(W, Totals)> {
         let progress = Progress::new("copying tables, in KiB");
         let mut writer = Writer::begin(out, head)?;
         let mut survey = Survey::default();
@@ -224,7 +224,7 @@ impl<'a> HeldTables<'a> {
     }
 
     /// Releases the snapshots. If a request is lost, the server releases them after a timeout.
-    pub(super) async fn release(self) {
+    pub(crate) async fn release(self) {
         for (server, table) in self.tables.range(ShardId::VOLUMES..).map(|(_, held)| held) {
             self.ask(*server, AdminRequest::BackupEnd { backup: table.backup }).await;
         }

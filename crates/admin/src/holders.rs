@@ -1,11 +1,11 @@
 //! `holdfast admin leases` and `holdfast admin locks`: the holders of opens, leases and locks, and their waiters.
 
-use super::common::{LEADER_TIMEOUT, ask_status, print_table, unexpected_response};
-use super::names;
-use super::sessions::{SessionReport, age, seconds_since};
-use crate::args::SOURCE_PREFIX;
+use crate::common::{LEADER_TIMEOUT, ask_status, print_table, unexpected_response};
+use crate::names;
+use crate::sessions::{SessionReport, age, seconds_since};
 use anyhow::{Context, Result, bail};
 use holdfast_client::Cluster;
+use holdfast_mounts::SOURCE_PREFIX;
 use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
 use holdfast_wire::admin::{HOLDERS_MAX, Held, Holders, Holding, SessionStatus};
 use holdfast_wire::lock::{LockKind, LockSpace};

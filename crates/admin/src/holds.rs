@@ -1,8 +1,8 @@
 //! The words for a break in a volume's history that waits for the operator, and the commands that decide.
 
-use super::clock::date;
-use crate::shell::quote;
+use crate::clock::date;
 use holdfast_backup::{BackupId, Hold, Side, VolumeKey};
+use holdfast_terminal::shell::quote;
 use holdfast_types::readable;
 use holdfast_wire::branches::Cause;
 use holdfast_wire::scheduler::Target;
@@ -21,7 +21,7 @@ pub fn sides(hold: &Hold) -> String {
 }
 
 /// Whether a text of [`sides`] is about keeping this backup.
-pub fn keeps(sides: &str, backup: BackupId) -> bool {
+pub(crate) fn keeps(sides: &str, backup: BackupId) -> bool {
     sides.split_once("backup ").is_some_and(|(_, rest)| rest.starts_with(&backup.to_string()))
 }
 

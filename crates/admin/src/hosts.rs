@@ -1,10 +1,10 @@
 //! `holdfast host list`, and the column of host names in the lists of servers.
 
-use super::common::{ask_status_v2, print_table};
-use super::output::Output;
-use crate::setup::layout;
+use crate::common::{ask_status_v2, print_table};
+use crate::output::Output;
 use anyhow::{Result, ensure};
 use holdfast_client::{Cluster, ClusterFile};
+use holdfast_setup::layout;
 use holdfast_types::{escape, readable};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::hosts::{HostStatus, Stage};
@@ -125,7 +125,7 @@ impl<'a> HostReport<'a> {
 
 /// The column of host names in a list of servers. It takes no space if no server has one.
 #[derive(Clone, Copy)]
-pub struct HostColumn {
+pub(crate) struct HostColumn {
     width: Option<usize>,
 }
 

@@ -1,17 +1,17 @@
 //! Admin commands that change the cluster's directory. If that directory lives in a Helm release's Secrets, they name
 //! the Helm command that does their work.
 
-use super::ca::Rotations;
-use crate::args::{AdminCommand, CaCommand, MetadataCommand, StorageCommand};
-use crate::setup::layout;
-use crate::setup::pods::Pods;
+use crate::ca::Rotations;
 use anyhow::{Result, bail};
+use holdfast_args::{AdminCommand, CaCommand, MetadataCommand, StorageCommand};
 use holdfast_client::ClusterFile;
+use holdfast_setup::layout;
+use holdfast_setup::pods::Pods;
 use rustix::fs::{Access, access};
 use std::path::Path;
 
 /// The cluster's pods, if it runs in pods and the cluster file's directory is not the one that `init` wrote.
-pub fn release(directory: &Path, file: &ClusterFile) -> Option<Pods> {
+pub(crate) fn release(directory: &Path, file: &ClusterFile) -> Option<Pods> {
     let is_from_init = directory.join("ca").is_dir() || layout::servers(directory, "metadata").is_ok();
     file.metadata.iter().find_map(|server| Pods::of_address(&server.address)).filter(|_| !is_from_init)
 }

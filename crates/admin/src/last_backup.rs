@@ -2,20 +2,20 @@
 //!
 //! The time only rises. It stays if that backup is removed from its repository.
 
-use super::common::labelled_volumes;
-use super::schedule;
+use crate::common::labelled_volumes;
+use crate::schedule;
 use anyhow::Result;
 use holdfast_backup::Origin;
 use holdfast_client::Cluster;
 use holdfast_types::{Timestamp, VolumeId};
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::volume::Labels;
 use std::collections::BTreeMap;
 
 /// Its value is when the backup's snapshot was taken, in seconds since 1970.
 const LABEL: &str = "holdfast.io/backed-up";
 
 /// Records a complete backup, unless its volume is deleted or has a newer one.
-pub async fn record(cluster: &Cluster, origin: &Origin) -> Result<()> {
+pub(crate) async fn record(cluster: &Cluster, origin: &Origin) -> Result<()> {
     let volumes = labelled_volumes(cluster).await?;
     let Some(mut facts) = volumes.into_iter().find(|facts| facts.first_id() == origin.source) else { return Ok(()) };
     while read(&facts.labels).is_none_or(|at| at.seconds < origin.taken.seconds) {

@@ -5,8 +5,8 @@
 //!                given-up chunks ──those of the primaries────────▶
 //! ```
 
-use super::common::{SERVER_TIMEOUT, ask_map, unexpected_response};
-use super::names;
+use crate::common::{SERVER_TIMEOUT, ask_map, unexpected_response};
+use crate::names;
 use anyhow::{Context, Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health::{self, Code};
@@ -37,7 +37,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why no in-sync replica has a block.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Cause {
+pub enum Cause {
     /// It fails its checksum on all of them.
     Damaged,
     /// An operator has restarted its group without it.
@@ -56,9 +56,10 @@ struct Extent {
 type ByMember = BTreeMap<VolumeId, BTreeMap<(InodeId, Cause), Extent>>;
 
 /// A file with blocks that no in-sync replica has.
-pub(super) struct LostFile {
+pub struct LostFile {
     /// The name of its volume or snapshot.
     pub volume: String,
+    /// Why the blocks are lost.
     pub cause: Cause,
     inode: InodeId,
     /// `None` if it has no name, or the search took too long.
@@ -83,7 +84,7 @@ impl LostFile {
 }
 
 /// The result of a search.
-pub(super) struct Found {
+pub struct Found {
     /// Those of volumes before those of snapshots.
     pub files: Vec<LostFile>,
     /// Why files may be missing.
@@ -93,7 +94,7 @@ pub(super) struct Found {
 }
 
 /// Adds a finding for each volume that has lost blocks, in itself or in its snapshots.
-pub(super) async fn explain(cluster: &Cluster, findings: &mut Vec<Finding>) -> Result<()> {
+pub(crate) async fn explain(cluster: &Cluster, findings: &mut Vec<Finding>) -> Result<()> {
     let found = find(cluster, &ask_map(cluster).await?, STATUS_TIMEOUT).await?;
     let mut by_volume: BTreeMap<(&str, Cause), Vec<String>> = BTreeMap::new();
     for file in &found.files {
@@ -129,7 +130,7 @@ fn finding(volume: &str, cause: Cause, files: &[String]) -> Finding {
             "A standby fetches the data again by itself. Otherwise restore or remove the files that `holdfast admin \
              fsck` lists, and delete the snapshots that have them. To read zeros instead: holdfast admin volume \
              accept-zeros {}",
-            crate::shell::quote(volume)
+            holdfast_terminal::shell::quote(volume)
         )
     };
     let summary = format!("{subject} has data that was given up: {files}");
@@ -139,7 +140,7 @@ fn finding(volume: &str, cause: Cause, files: &[String]) -> Finding {
 }
 
 /// Finds the files with lost blocks. Lists the blocks, and then searches for paths, each for as long as `patience` allows.
-pub(super) async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration) -> Result<Found> {
+pub async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration) -> Result<Found> {
     if !map.level().has(Feature::LostBlocks) {
         return Ok(Found { files: Vec::new(), omission: None, has_damage: false });
     }
@@ -165,7 +166,7 @@ pub(super) async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration
 }
 
 /// Lists the chunks with given-up blocks, as their primaries have them.
-pub(super) struct GivenUpPages<'a> {
+pub(crate) struct GivenUpPages<'a> {
     map: &'a ClusterMap,
     /// The nodes that have more to list, each with its last chunk so far.
     nodes: BTreeMap<NodeId, Option<(DiskId, GroupId, ChunkKey)>>,
@@ -198,7 +199,7 @@ impl<'a> GivenUpPages<'a> {
 }
 
 /// For each version, the volumes and snapshots in which a file reads it, with their layers.
-pub(super) async fn readers_of(cluster: &Cluster, lost: &[DamagedChunk]) -> Result<Vec<Vec<(VolumeId, Layer)>>> {
+pub(crate) async fn readers_of(cluster: &Cluster, lost: &[DamagedChunk]) -> Result<Vec<Vec<(VolumeId, Layer)>>> {
     let mut all = Vec::new();
     let by_shard = lost.chunk_by(|one, next| one.chunk.volume.shard() == next.chunk.volume.shard());
     for page in by_shard.flat_map(|chunks| chunks.chunks(CHUNKS_PER_REQUEST)) {
@@ -263,11 +264,7 @@ async fn name(cluster: &Cluster, map: &ClusterMap, by_member: ByMember, patience
 }
 
 /// The damaged chunks of the nodes that answer.
-pub(super) async fn damaged_chunks(
-    cluster: &Cluster,
-    map: &ClusterMap,
-    timeout: Duration,
-) -> Vec<(NodeId, DamagedChunk)> {
+pub async fn damaged_chunks(cluster: &Cluster, map: &ClusterMap, timeout: Duration) -> Vec<(NodeId, DamagedChunk)> {
     let ask = |node: NodeId, address: String, cluster: Cluster| async move {
         match cluster.ask_storage(node, &address, AdminRequest::ListDamage, timeout).await {
             Some(AdminAnswer::Damage(chunks)) => chunks.into_iter().map(|chunk| (node, chunk)).collect(),

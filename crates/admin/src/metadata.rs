@@ -1,15 +1,15 @@
 //! `holdfast admin metadata`: adds, removes and replaces metadata servers.
 
-use super::backup;
-use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status, ask_status_v2};
-use super::output::Output;
-use super::remedies::{self, Replaced};
-use crate::args::MetadataCommand;
-use crate::setup::{layout, signing};
+use crate::backup;
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status, ask_status_v2};
+use crate::output::Output;
+use crate::remedies::{self, Replaced};
 use anyhow::{Result, bail, ensure};
+use holdfast_args::MetadataCommand;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::disk;
 use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_setup::{layout, signing};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::authority::Holder;
@@ -150,13 +150,13 @@ fn update_local_files(directory: &Path, path: &Path, file: &ClusterFile, known: 
 }
 
 /// The cluster file with the metadata servers that the cluster has now.
-pub async fn current(file: &ClusterFile, cluster: &Cluster) -> Result<ClusterFile> {
+pub(crate) async fn current(file: &ClusterFile, cluster: &Cluster) -> Result<ClusterFile> {
     let metadata = records(cluster).await?.iter().filter(|r| r.place != ServerPlace::Gone).map(place_of).collect();
     Ok(ClusterFile { metadata, ..file.clone() })
 }
 
 /// Describes a server that is to join. Refuses an id that a new server cannot have.
-pub async fn new_server(
+pub(crate) async fn new_server(
     cluster: &Cluster,
     directory: &Path,
     id: u64,
@@ -171,7 +171,7 @@ pub async fn new_server(
 }
 
 /// Asks the leader to add a server, and lists it in the cluster file.
-pub async fn add(
+pub(crate) async fn add(
     path: &Path,
     here: ClusterFile,
     cluster: &Cluster,

@@ -1,7 +1,7 @@
 //! Says where a volume is mounted when its mounts are in a command's way. The leader's refusal only counts them.
 
-use super::common::ask_status;
-use super::names;
+use crate::common::ask_status;
+use crate::names;
 use anyhow::{Error, Result, anyhow};
 use holdfast_client::{Cluster, RequestError};
 use holdfast_wire::metadata::MetadataError;

@@ -1,22 +1,22 @@
 //! `holdfast admin volume move`.
 
-use super::common::{LEADER_TIMEOUT, ask_status_v2};
-use super::names;
-use super::output::Output;
-use super::progress::Progress;
-use super::schedule::describe;
-use crate::args::MoveArguments;
-use crate::signals;
+use crate::common::{LEADER_TIMEOUT, ask_status_v2};
+use crate::names;
+use crate::output::Output;
+use crate::progress::Progress;
+use crate::schedule::describe;
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::MoveArguments;
 use holdfast_backup::{Control, MoveStep, finish_move};
 use holdfast_client::{Cluster, ClusterFile, Moves, Snapshots, list_pools};
+use holdfast_terminal::signals;
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{escape, readable};
 use holdfast_volume::Volumes;
 use holdfast_wire::moves::{Destination, Move, RENEWAL, retired_name};
-use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::upgrade::ClusterStatusV2;
+use holdfast_wire::volume::VolumeRecord;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;

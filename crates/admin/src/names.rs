@@ -1,6 +1,6 @@
 //! The names of what can be mounted: volumes, and snapshots as `VOLUME@NAME`. No two have the same name.
 
-use super::common::{LEADER_TIMEOUT, volumes};
+use crate::common::{LEADER_TIMEOUT, volumes};
 use anyhow::{Context, Result};
 use holdfast_client::{Cluster, RequestError, Snapshots};
 use holdfast_types::VolumeId;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub type Names = BTreeMap<VolumeId, String>;
 
 /// The error for a volume that does not exist.
-pub fn no_volume(name: &str) -> String {
+pub(crate) fn no_volume(name: &str) -> String {
     let hint = if split_name(name).is_some() { ", and the snapshots with `holdfast admin snapshot list`" } else { "" };
     format!("there is no volume {name:?}; list the volumes with `holdfast admin volume list`{hint}")
 }
@@ -33,14 +33,18 @@ pub async fn of_volumes(cluster: &Cluster) -> Result<Names> {
 }
 
 /// The snapshots that were taken of a volume, oldest first. They keep its former name if it is undeleted under another.
-pub async fn snapshots_of(cluster: &Cluster, id: VolumeId) -> Result<Vec<Snapshot>> {
+pub(crate) async fn snapshots_of(cluster: &Cluster, id: VolumeId) -> Result<Vec<Snapshot>> {
     let mut all = or_none(Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await)?;
     all.retain(|snapshot| snapshot.source == id);
     Ok(all)
 }
 
 /// Adds the names of those ids that are snapshots.
-pub async fn add_snapshots(cluster: &Cluster, names: &mut Names, ids: impl Iterator<Item = VolumeId>) -> Result<()> {
+pub(crate) async fn add_snapshots(
+    cluster: &Cluster,
+    names: &mut Names,
+    ids: impl Iterator<Item = VolumeId>,
+) -> Result<()> {
     let mut unknown: BTreeSet<VolumeId> = ids.filter(|id| !names.contains_key(id)).collect();
     while let Some(first) = unknown.first().copied() {
         let after = VolumeId(first.0.saturating_sub(1));
@@ -54,7 +58,7 @@ pub async fn add_snapshots(cluster: &Cluster, names: &mut Names, ids: impl Itera
 }
 
 /// The id of a volume or a snapshot. Adds a snapshot to `names`.
-pub async fn resolve(cluster: &Cluster, names: &mut Names, wanted: &str) -> Result<VolumeId> {
+pub(crate) async fn resolve(cluster: &Cluster, names: &mut Names, wanted: &str) -> Result<VolumeId> {
     if let Some((id, _)) = names.iter().find(|(_, name)| *name == wanted) {
         return Ok(*id);
     }

@@ -14,7 +14,7 @@ pub struct Output {
 
 impl Output {
     /// Prints `value`, or else `text` and a newline. Empty text prints nothing.
-    pub fn print(self, value: &impl Serialize, text: impl Display) -> Result<()> {
+    pub(crate) fn print(self, value: &impl Serialize, text: impl Display) -> Result<()> {
         let text = if self.json { serde_json::to_string_pretty(value)? } else { text.to_string() };
         if !text.is_empty() {
             write_line(&text)?;

@@ -2,7 +2,7 @@
 //!
 //! A container or a gateway can hide the mount from this check. The backup then finds its repository in its snapshot.
 
-use super::common::{ask_status, volumes};
+use crate::common::{ask_status, volumes};
 use anyhow::Result;
 use holdfast_backup::{Error, directory_of};
 use holdfast_client::Cluster;

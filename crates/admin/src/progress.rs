@@ -1,6 +1,6 @@
 //! Shows the progress of long-running admin commands on standard error: a bar on a terminal, and lines elsewhere.
 
-use super::clock::{date, now};
+use crate::clock::{date, now};
 use holdfast_types::{Timestamp, readable};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
@@ -30,6 +30,7 @@ struct State {
 }
 
 impl Progress {
+    /// Begins to report on a phase of the work.
     pub fn new(phase: &'static str) -> Self {
         let style = ProgressStyle::with_template(TEMPLATE).expect("the template is valid").progress_chars("=> ");
         let bar = ProgressBar::new(0).with_style(style).with_prefix(phase).with_finish(ProgressFinish::AndClear);
@@ -71,6 +72,7 @@ impl Progress {
         }
     }
 
+    /// Ends the phase's report.
     pub fn end(&self) {
         let state = self.0.lock();
         state.bar.finish_and_clear();

@@ -1,7 +1,7 @@
 //! The rate limits of volumes, which their labels hold.
 
-use super::common::{LEADER_TIMEOUT, labelled_volumes};
-use super::schedule::{describe, relabel};
+use crate::common::{LEADER_TIMEOUT, labelled_volumes};
+use crate::schedule::{describe, relabel};
 use anyhow::Result;
 use holdfast_client::{Cluster, feature_level};
 use holdfast_types::VolumeId;

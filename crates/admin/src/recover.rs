@@ -1,7 +1,7 @@
 //! `holdfast admin storage recover`: restarts groups that wait for an operator after all their members have stopped.
 
-use super::common::{LEADER_TIMEOUT, ask_map, ask_status_v2};
-use super::output::Output;
+use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2};
+use crate::output::Output;
 use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health;

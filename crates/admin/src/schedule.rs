@@ -1,18 +1,17 @@
 //! `holdfast admin schedule`: sets and lists schedules and their backup targets.
 
-use super::clock::date;
-use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
-use super::names;
-use super::output::Output;
-use super::own_mount;
-use crate::args::{MaybeRules, ScheduleArguments, ScheduleCommand, TargetCommand};
+use crate::clock::date;
+use crate::common::{LEADER_TIMEOUT, print_table, unexpected_response};
+use crate::output::Output;
+use crate::{names, own_mount};
 use anyhow::{Result, bail, ensure};
+use holdfast_args::{MaybeRules, ScheduleArguments, ScheduleCommand, TargetCommand};
 use holdfast_client::{Cluster, RequestError, Schedules};
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, VolumeFacts};
 use holdfast_wire::schedule::{Schedule, TARGET_DEFAULT};
 use holdfast_wire::scheduler::{Target, Task, TaskStatus};
+use holdfast_wire::volume::{Labels, VolumeFacts};
 use serde::Serialize;
 use serde_json::json;
 use std::path::Path;
@@ -118,13 +117,13 @@ pub async fn run(cluster: &Cluster, command: ScheduleCommand, output: Output) ->
 }
 
 /// The tasks of a volume.
-pub async fn of_volume(cluster: &Cluster, volume: VolumeId) -> Result<Vec<TaskReport>> {
+pub(crate) async fn of_volume(cluster: &Cluster, volume: VolumeId) -> Result<Vec<TaskReport>> {
     let tasks = names::or_none(Schedules::of(cluster, LEADER_TIMEOUT).of_volume(volume).await)?;
     Ok(tasks.into_iter().map(TaskReport::new).collect())
 }
 
 /// Returns `before` with the given settings replaced. Defines a target that is given as a URL.
-pub async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArguments) -> Result<Schedule> {
+pub(crate) async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArguments) -> Result<Schedule> {
     let (old_rules, old_target) = before.backups.unzip();
     let replaced = |given: &Option<MaybeRules>, old| given.clone().map_or(old, |MaybeRules(new)| new);
     let snapshots = replaced(&given.snapshots, before.snapshots);
@@ -138,7 +137,7 @@ pub async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArgument
 }
 
 /// Defines a target that is given as a URL. Any other must exist.
-pub async fn require_target(schedules: Schedules<'_>, name: &str) -> Result<()> {
+pub(crate) async fn require_target(schedules: Schedules<'_>, name: &str) -> Result<()> {
     if !schedules.targets().await?.contains_key(name) {
         ensure!(
             name.contains('/'),
@@ -203,7 +202,7 @@ fn check_target(target: &Target) -> Result<()> {
 }
 
 /// A volume and its labels.
-pub async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
+pub(crate) async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
     match cluster.request(ShardId::CLUSTER, Request::DescribeVolume { name: name.into() }, LEADER_TIMEOUT).await {
         Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => Ok(one.swap_remove(0)),
         Ok(other) => unexpected_response(&other),
@@ -213,7 +212,7 @@ pub async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
 }
 
 /// Replaces a volume's labels unless they have changed since `seen`. Either way, returns the volume as it is now.
-pub async fn relabel(cluster: &Cluster, seen: &VolumeFacts, labels: Labels) -> Result<VolumeFacts> {
+pub(crate) async fn relabel(cluster: &Cluster, seen: &VolumeFacts, labels: Labels) -> Result<VolumeFacts> {
     let request = Request::LabelVolume { volume: seen.record.id, version: seen.labels_version, labels };
     match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
         Response::VolumeFacts(mut one) if !one.is_empty() => Ok(one.swap_remove(0)),

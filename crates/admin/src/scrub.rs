@@ -1,7 +1,7 @@
 //! `holdfast admin scrub`: reports each group's last scrub, its findings, and the progress of a running scrub.
 
-use super::common::{SERVER_TIMEOUT, ask_map};
-use super::progress::Progress;
+use crate::common::{SERVER_TIMEOUT, ask_map};
+use crate::progress::Progress;
 use anyhow::Result;
 use holdfast_client::Cluster;
 use holdfast_types::{GroupId, NodeId, readable};
@@ -46,7 +46,7 @@ struct Group {
 
 /// Prints the scrub status. With `now`, first scrubs all groups and waits for that. Exits with 0 if all is clean, 1 if
 /// damage remains unrepaired, and 2 if a node is unreachable.
-pub(super) async fn run(cluster: &Cluster, json: bool, now: bool) -> Result<ExitCode> {
+pub async fn run(cluster: &Cluster, json: bool, now: bool) -> Result<ExitCode> {
     let started = Instant::now();
     if now {
         ask(cluster, &AdminRequest::ScrubNow).await?;

@@ -1,15 +1,15 @@
 //! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
-use super::clock::now;
-use super::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
-use super::confirm::Prompt;
-use super::names;
-use super::output::Output;
-use super::upgrade::mount_builds;
-use crate::args::SessionFilter;
-use crate::error::format_chain;
+use crate::clock::now;
+use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
+use crate::confirm::Prompt;
+use crate::names;
+use crate::output::Output;
+use crate::upgrade::mount_builds;
 use anyhow::{Result, bail};
+use holdfast_args::SessionFilter;
 use holdfast_client::Cluster;
+use holdfast_terminal::error::format_chain;
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::hosts::{HostList, HostStatus};
@@ -29,7 +29,7 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One entry of `sessions --json`, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
-pub struct SessionReport<'a> {
+pub(crate) struct SessionReport<'a> {
     id: u64,
     volume: &'a str,
     pub host: &'a str,
@@ -110,7 +110,7 @@ impl<'a> SessionReport<'a> {
 }
 
 /// Formats seconds in a readable unit.
-pub fn age(seconds: u64) -> String {
+pub(crate) fn age(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),
@@ -120,7 +120,7 @@ pub fn age(seconds: u64) -> String {
 }
 
 /// Seconds since `then` by this host's clock, which may differ from the leader's.
-pub fn seconds_since(then: Timestamp) -> u64 {
+pub(crate) fn seconds_since(then: Timestamp) -> u64 {
     u64::try_from((now().as_nanos() - then.as_nanos()) / 1_000_000_000).unwrap_or(0)
 }
 

@@ -1,19 +1,19 @@
 //! `holdfast admin snapshot`, and the volume commands that start from a snapshot: clones and rollbacks.
 
-use super::clock::date;
-use super::common::{LEADER_TIMEOUT, print_table, volumes};
-use super::confirm::Prompt;
-use super::output::Output;
-use super::{copy, deleted, mounted, names};
-use crate::args::{SnapshotCommand, SnapshotName};
+use crate::clock::date;
+use crate::common::{LEADER_TIMEOUT, print_table, volumes};
+use crate::confirm::Prompt;
+use crate::output::Output;
+use crate::{copy, deleted, mounted, names};
 use anyhow::{Result, anyhow, bail, ensure};
+use holdfast_args::{SnapshotCommand, SnapshotName};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
 use holdfast_types::{VolumeId, escape, readable};
 use holdfast_wire::family::Held;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::scheduler::is_scheduled;
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot, split_name};
+use holdfast_wire::volume::Labels;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,7 +115,7 @@ pub async fn run(
 }
 
 /// A snapshot that must exist.
-pub async fn get(cluster: &Cluster, volume: &str, name: &str) -> Result<Snapshot> {
+pub(crate) async fn get(cluster: &Cluster, volume: &str, name: &str) -> Result<Snapshot> {
     let found = Snapshots::of(cluster, LEADER_TIMEOUT).find(volume, name).await?;
     found.ok_or_else(|| anyhow!("there is no snapshot {:?}; see {LIST}", format!("{volume}@{name}")))
 }
@@ -161,7 +161,7 @@ pub async fn delete(cluster: &Cluster, which: &SnapshotName, prompt: Prompt) -> 
 }
 
 /// Prints all snapshots, those of a volume name, or one.
-pub async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, output: Output) -> Result<()> {
+pub(crate) async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, output: Output) -> Result<()> {
     let known = volumes(cluster).await?;
     let source = known.iter().find(|record| Some(record.name.as_str()) == only).map(|record| record.id);
     let mut snapshots = Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await?;
@@ -219,7 +219,7 @@ async fn measure(cluster: &Cluster, mut families: BTreeSet<VolumeId>) -> BTreeMa
 }
 
 /// Gives a volume the contents of one of its snapshots.
-pub async fn roll_back(cluster: &Cluster, which: &SnapshotName, prompt: Prompt, output: Output) -> Result<()> {
+pub(crate) async fn roll_back(cluster: &Cluster, which: &SnapshotName, prompt: Prompt, output: Output) -> Result<()> {
     let (volume, name) = which.split()?;
     let snapshot = get(cluster, volume, name).await?;
     let full = snapshot.full_name();

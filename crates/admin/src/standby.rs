@@ -1,22 +1,22 @@
 //! `holdfast admin standby`: creates, lists and promotes volumes that follow the backups of others.
 
-use super::clock::date;
-use super::common::{LEADER_TIMEOUT, ask_map, print_table, unexpected_response};
-use super::confirm::Prompt;
-use super::holds;
-use super::output::Output;
-use super::schedule::{describe, relabel, require_target};
-use crate::args::{NewStandby, StandbyCommand};
+use crate::clock::date;
+use crate::common::{LEADER_TIMEOUT, ask_map, print_table, unexpected_response};
+use crate::confirm::Prompt;
+use crate::holds;
+use crate::output::Output;
+use crate::schedule::{describe, relabel, require_target};
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::{NewStandby, StandbyCommand};
 use holdfast_backup::{BackupId, VolumeKey, keep_contents};
 use holdfast_client::{Cluster, RequestError, Schedules};
 use holdfast_config::Span;
 use holdfast_types::{ShardId, escape, readable};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response, create_volume};
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::standby::{Following, RELEASED_LABEL};
+use holdfast_wire::volume::Labels;
 use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl StandbyReport {
     }
 
     /// Its line in the status.
-    pub fn line(&self) -> String {
+    pub(crate) fn line(&self) -> String {
         format!("  {}  lag {}  {}", escape::name(&self.volume), readable::seconds(self.lag_seconds), self.state)
     }
 
@@ -83,7 +83,7 @@ impl StandbyReport {
 }
 
 /// The value of `standby list --json`.
-pub async fn list(cluster: &Cluster, timeout: Duration) -> Result<Vec<StandbyReport>> {
+pub(crate) async fn list(cluster: &Cluster, timeout: Duration) -> Result<Vec<StandbyReport>> {
     let all = Schedules::of(cluster, timeout).standbys().await?;
     Ok(all.iter().filter(|status| !status.is_deleted).map(StandbyReport::new).collect())
 }
@@ -92,7 +92,7 @@ pub async fn list(cluster: &Cluster, timeout: Duration) -> Result<Vec<StandbyRep
 pub async fn run(cluster: &Cluster, command: StandbyCommand, prompt: Prompt, output: Output) -> Result<()> {
     match command {
         StandbyCommand::Create(new) => match create(cluster, &new, prompt, output).await {
-            Err(error) => Err(super::mounted::explain(cluster, error, &format!("make {:?} a standby", new.name)).await),
+            Err(error) => Err(crate::mounted::explain(cluster, error, &format!("make {:?} a standby", new.name)).await),
             created => created,
         },
         StandbyCommand::List => {

@@ -1,18 +1,18 @@
 //! `holdfast admin storage`: adds, drains and removes storage nodes. Also formats their part of `admin status`.
 
-use super::common::{LEADER_TIMEOUT, ask_status, ask_status_v2};
-use super::hosts::HostColumn;
-use super::output::Output;
-use super::pools::{self, PoolReport};
-use super::progress::Progress;
-use super::recover;
-use super::remedies::{self, Replaced};
-use crate::args::StorageCommand;
-use crate::setup::{layout, signing};
+use crate::common::{LEADER_TIMEOUT, ask_status, ask_status_v2};
+use crate::hosts::HostColumn;
+use crate::output::Output;
+use crate::pools::{self, PoolReport};
+use crate::progress::Progress;
+use crate::recover;
+use crate::remedies::{self, Replaced};
 use anyhow::{Result, bail, ensure};
+use holdfast_args::StorageCommand;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::health;
 use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_setup::{layout, signing};
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{NodeId, ShardId, escape, readable};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
@@ -159,7 +159,7 @@ fn successor(
 }
 
 /// Refuses an id or address that a new node cannot have. It may take the address of a stopped node that it `replaces`.
-pub async fn check_new(cluster: &Cluster, id: u64, address: &str, replaces: Option<u64>) -> Result<()> {
+pub(crate) async fn check_new(cluster: &Cluster, id: u64, address: &str, replaces: Option<u64>) -> Result<()> {
     let known = ask_status(cluster).await?;
     if known.storage.iter().any(|node| node.id.0 == id) || known.storage_gone.contains(&NodeId(id)) || id == 0 {
         bail!("cannot add storage node {id}: the id is 0, or this cluster uses or has used it; choose a new one");
@@ -268,7 +268,7 @@ async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatusV2> {
 
 /// A storage node in `status --json`.
 #[derive(Serialize)]
-pub struct StorageReport {
+pub(crate) struct StorageReport {
     id: u64,
     /// The name of its host, if `holdfast host` has set that up.
     pub host: Option<String>,
@@ -388,7 +388,7 @@ impl StorageReport {
 
 /// Rebuild and rebalancing progress in `status --json`. By default, all is unknown.
 #[derive(Default, Serialize)]
-pub struct RebuildReport {
+pub(crate) struct RebuildReport {
     lost: Option<u32>,
     draining: Option<u32>,
     moving: Option<u32>,

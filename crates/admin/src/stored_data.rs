@@ -1,6 +1,6 @@
 //! What a metadata restore learns of the stored data from the storage nodes, and what it tells the operator about it.
 
-use super::common::{PROBE_TIMEOUT, SERVER_TIMEOUT};
+use crate::common::{PROBE_TIMEOUT, SERVER_TIMEOUT};
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, Member};
 use holdfast_metadata_server::restore::Outcome;
@@ -12,7 +12,7 @@ use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 
 /// The storage nodes that have answered.
-pub(super) struct Nodes<'a> {
+pub(crate) struct Nodes<'a> {
     pub cluster: &'a Cluster,
     pub addresses: BTreeMap<NodeId, String>,
 }
@@ -59,7 +59,7 @@ fn failure(node: NodeId, answer: Option<AdminAnswer>) -> String {
 }
 
 /// What has happened to volumes and files since the backup, one line for each kind.
-pub(super) fn changes(outcome: &Outcome) -> Vec<String> {
+pub(crate) fn changes(outcome: &Outcome) -> Vec<String> {
     let mut lines = Vec::new();
     let names = |names: &[String]| escape::line(&names.join(", ")).to_string();
     if !outcome.gone.is_empty() {

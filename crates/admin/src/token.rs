@@ -1,15 +1,15 @@
 //! `holdfast admin token create`: prepares a host's configuration, and leaves it with a metadata server for `join`.
 
-use super::common::LEADER_TIMEOUT;
-use super::output::Output;
-use super::{credential, metadata, storage};
-use crate::args::{Joiner, TokenCommand};
-use crate::setup::{layout, signing};
+use crate::common::LEADER_TIMEOUT;
+use crate::output::Output;
+use crate::{credential, metadata, storage};
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::{Joiner, TokenCommand};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
+use holdfast_setup::{layout, signing};
 use holdfast_types::NodeId;
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder, Invitation};
 use serde_json::json;

@@ -1,14 +1,14 @@
 //! `holdfast admin volume`: creates, clones, lists, describes, changes and deletes volumes.
 
-use super::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
-use super::confirm::Prompt;
-use super::output::Output;
-use super::remedies::{self, Known};
-use super::sessions::SessionReport;
-use super::status::{FindingReport, finding_lines};
-use super::{deleted, names, rates, schedule, snapshot};
-use crate::args::{Limit, LimitArguments, NewVolume, VolumeCommand};
+use crate::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
+use crate::confirm::Prompt;
+use crate::output::Output;
+use crate::remedies::{self, Known};
+use crate::sessions::SessionReport;
+use crate::status::{FindingReport, finding_lines};
+use crate::{deleted, names, rates, schedule, snapshot};
 use anyhow::{Context, Result};
+use holdfast_args::{Limit, LimitArguments, NewVolume, VolumeCommand};
 use holdfast_client::ClusterFile;
 use holdfast_client::{Cluster, Snapshots, list_pools};
 use holdfast_config::Size;
@@ -19,11 +19,11 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::health::Finding;
 use holdfast_wire::health::{Health, VolumeUse};
 use holdfast_wire::metadata::{Request, Response, create_volume};
-use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::{Placement, Pools};
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::snapshot::split_name;
+use holdfast_wire::volume::{Labels, Limits, VolumeRecord};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -33,16 +33,23 @@ use std::process::ExitCode;
 /// A volume in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct VolumeReport {
+    /// The volume's id.
     pub id: u64,
+    /// Its name.
     pub name: String,
     /// `None`: no limit.
     pub bytes_limit: Option<u64>,
+    /// `None`: no limit.
     pub inodes_limit: Option<u64>,
+    /// Its open policy.
     pub open: String,
+    /// How long an open waits under that policy.
     pub open_wait_seconds: u16,
     /// `None`: unknown, as with servers of release 0.1.0.
     pub bytes_used: Option<u64>,
+    /// Its number of inodes, if that is known.
     pub inodes_used: Option<u64>,
+    /// The number of its sessions, if that is known.
     pub sessions: Option<u32>,
     /// For a clone: the id of the first volume among those that share data with it.
     pub family: Option<u64>,
@@ -50,6 +57,7 @@ pub struct VolumeReport {
     pub replicas: Option<u32>,
     /// `None`: the default pool.
     pub pool: Option<String>,
+    /// The number of groups that its chunks are placed in.
     pub groups: u32,
     /// `None`: unknown, because the credential may not read labels.
     #[serde(serialize_with = "rates::serialize")]
@@ -78,14 +86,14 @@ pub async fn run(
             output.print(&volume, format!("created volume {}{from}", escape::name(&volume.name)))?;
         }
         VolumeCommand::Import { name, directory, replicas, pool } => {
-            return super::copy::import(file, &directory, &name, &Placement { pool, replicas }, output).await;
+            return crate::copy::import(file, &directory, &name, &Placement { pool, replicas }, output).await;
         }
         VolumeCommand::Move(wanted) => {
             let used = described(cluster, &named(cluster, &wanted.name).await?).await.bytes_used;
-            super::moves::run(file, cluster, wanted, used, output).await?;
+            crate::moves::run(file, cluster, wanted, used, output).await?;
         }
         VolumeCommand::AcceptZeros { name } => {
-            super::zeros::accept(cluster, &named(cluster, &name).await?, output).await?
+            crate::zeros::accept(cluster, &named(cluster, &name).await?, output).await?
         }
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits, rates } => {

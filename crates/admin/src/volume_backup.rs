@@ -1,19 +1,19 @@
 //! `holdfast admin backup`: backups of volumes, in an S3 bucket or a directory.
 
-use super::clock::date;
-use super::common::{LEADER_TIMEOUT, labelled_volumes, print_table, volumes};
-use super::confirm::Prompt;
-use super::copy::{control, print_extracted};
-use super::output::Output;
-use super::{holds, last_backup, own_mount};
-use crate::args::{BackupCommand, KeepArguments, RepositoryArguments};
-use crate::error::format_chain;
+use crate::clock::date;
+use crate::common::{LEADER_TIMEOUT, labelled_volumes, print_table, volumes};
+use crate::confirm::Prompt;
+use crate::copy::{control, print_extracted};
+use crate::output::Output;
+use crate::{holds, last_backup, own_mount};
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::{BackupCommand, KeepArguments, RepositoryArguments};
 use holdfast_backup::{
     Affected, Backup, BackupId, Control, Copied, Extract, Hold, Keep, Listing, Live, NewBackup, Options, Prune,
     Repository, Restore, UNREAD_CAUSE, VolumeKey,
 };
 use holdfast_client::{Cluster, ClusterFile, Snapshots};
+use holdfast_terminal::error::format_chain;
 use holdfast_types::{escape, readable};
 use holdfast_wire::branches::FIRST_BRANCH;
 use holdfast_wire::scheduler::Target;

@@ -3,17 +3,17 @@
 //! Each round lists the blocks and has the shard's leader change them, until a listing finds none. A version that another
 //! volume reads too is first split among its readers, so that the other volume keeps its errors.
 
-use super::common::{LEADER_TIMEOUT, ask_map};
-use super::lost::{self, GivenUpPages};
-use super::names;
-use super::output::Output;
+use crate::common::{LEADER_TIMEOUT, ask_map};
+use crate::lost::{self, GivenUpPages};
+use crate::names;
+use crate::output::Output;
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
 use holdfast_types::{ChunkKey, GroupRange, VolumeId, escape};
 use holdfast_wire::level::Feature;
 use holdfast_wire::loss::{ACCEPTED_MAX, LossRequest};
 use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::volume::VolumeRecord;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! The arguments of `holdfast admin`.
 
-use super::backup::BackupCommand;
-use super::certificates::{CaCommand, TokenCommand};
-use super::console::{ConsoleChanges, Loopback};
-use super::credential::CredentialCommand;
-use super::snapshot::{ScheduleCommand, SnapshotCommand};
-use super::standby::StandbyCommand;
-use super::volume::VolumeCommand;
+use crate::backup::BackupCommand;
+use crate::certificates::{CaCommand, TokenCommand};
+use crate::console::{ConsoleChanges, Loopback};
+use crate::credential::CredentialCommand;
+use crate::snapshot::{ScheduleCommand, SnapshotCommand};
+use crate::standby::StandbyCommand;
+use crate::volume::VolumeCommand;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
@@ -46,6 +46,7 @@ pub enum AdminCommand {
         /// The port, or a loopback address and port. By default 7410, or a free port if that is taken.
         #[arg(long, value_name = "[HOST:]PORT")]
         listen: Option<Loopback>,
+        /// Whether the console may change the cluster.
         #[command(flatten)]
         changes: ConsoleChanges,
     },
@@ -67,6 +68,7 @@ pub enum AdminCommand {
     },
     /// List the sessions (one per mount) with their volume, host, mount point and state.
     Sessions {
+        /// Which sessions are meant.
         #[command(flatten)]
         which: SessionFilter,
     },
@@ -87,6 +89,7 @@ pub enum AdminCommand {
     Fence {
         /// Session ids, as shown by `admin sessions`.
         ids: Vec<u64>,
+        /// Which sessions are meant.
         #[command(flatten)]
         which: SessionFilter,
     },

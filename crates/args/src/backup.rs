@@ -67,6 +67,7 @@ pub enum BackupCommand {
         /// The volume, or one of its snapshots.
         #[arg(value_name = "VOLUME[@NAME]")]
         volume: String,
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// The size of the objects to write, up to 64 MiB. By default 4 to 32 MiB, by the volume's size.
@@ -78,6 +79,7 @@ pub enum BackupCommand {
     },
     /// List the complete backups, oldest first. Needs no cluster.
     List {
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// Only the backups of this volume: its name, or its VOLUME ID in the list.
@@ -89,6 +91,7 @@ pub enum BackupCommand {
     /// Exits with 1 if a backup cannot be restored in full, or a marker or a copy of the configuration is lost. The next
     /// backup replaces those, and sends damaged data again.
     Verify {
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// Ids, or the beginnings of ids. By default all backups.
@@ -102,6 +105,7 @@ pub enum BackupCommand {
     ///
     /// The volume appears once it is complete and durable. If the command is interrupted, run it again.
     Restore {
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// A backup's id, or a volume's name or VOLUME ID for its newest backup. Optional if all backups are of one volume.
@@ -122,11 +126,13 @@ pub enum BackupCommand {
     },
     /// Restore one file or directory of a backup to a local path, which may be in a mounted volume. Needs no cluster.
     Extract {
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// A backup's id, or a volume's name or VOLUME ID for its newest backup.
         #[arg(value_name = "ID|VOLUME[@NAME]")]
         backup: String,
+        /// What to extract, and to where.
         #[command(flatten)]
         what: ExtractArguments,
         /// Restore damaged files with holes in place of the lost data, name them, and exit with 1.
@@ -137,11 +143,13 @@ pub enum BackupCommand {
     ///
     /// It is safe beside any other command. Without ids and rules, it removes no backup.
     Prune {
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// The backups to remove: ids, or the beginnings of ids.
         #[arg(value_name = "ID", conflicts_with = "keep")]
         ids: Vec<String>,
+        /// Which backups to keep.
         #[command(flatten)]
         keep: KeepArguments,
         /// Apply the rules only to this volume: its name, or its VOLUME ID in `list`.
@@ -159,6 +167,7 @@ pub enum BackupCommand {
     /// Its held backups then expire by the usual rules, and its standbys go on to the newest backup. Restore or extract
     /// what you need first. It does not cover later losses.
     Accept {
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// The volume: its name, or its VOLUME ID in `list`.
@@ -169,6 +178,7 @@ pub enum BackupCommand {
     /// The old key together with an old copy of the file holdfast-backup.json can still decrypt all backups there,
     /// including later ones. If it is interrupted, run it again.
     ChangeKey {
+        /// Where the backups are.
         #[command(flatten)]
         repository: RepositoryArguments,
         /// A file with the new key.

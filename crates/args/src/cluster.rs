@@ -1,6 +1,6 @@
 //! The arguments of the subcommands that create a cluster or run its servers.
 
-use super::console::{ConsoleAddress, ConsoleChanges};
+use crate::console::{ConsoleAddress, ConsoleChanges};
 use crate::hosts::Host;
 use clap::Args;
 use holdfast_config::Span;
@@ -46,6 +46,7 @@ pub struct Up {
     /// The web console's port or loopback address, or `off`. By default 7410, or a free port if that is taken.
     #[arg(long, value_name = "[HOST:]PORT")]
     pub console: Option<ConsoleAddress>,
+    /// Whether the console may change the cluster.
     #[command(flatten)]
     pub console_changes: ConsoleChanges,
     /// Used only when the data directory is new.

@@ -6,9 +6,11 @@ use holdfast_config::Span;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Where a host keeps its configuration, and its cluster file there.
+/// Where a host keeps its configuration.
 pub const DIRECTORY_DEFAULT: &str = "/etc/holdfast";
+/// The cluster file in that directory.
 pub const CLUSTER_DEFAULT: &str = "/etc/holdfast/cluster.toml";
+/// The replicas of each chunk, unless `--replicas` says otherwise.
 pub const REPLICAS_DEFAULT: u32 = 3;
 /// How long a token lasts by default.
 pub const TOKEN_LIFETIME: Span = Span(Duration::from_secs(3600));
@@ -65,6 +67,7 @@ pub enum HostCommand {
 /// `holdfast host create`
 #[derive(Debug, Args)]
 pub struct NewCluster {
+    /// What this host brings to the cluster.
     #[command(flatten)]
     pub resources: Resources,
     /// Number of replicas of each chunk; by default 3. Volumes can be used once as many hosts have joined.
@@ -87,6 +90,7 @@ pub struct HostJoin {
     /// Join through the voter with this --address, if those that the token names are gone.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub via: Option<Host>,
+    /// What this host brings to the cluster.
     #[command(flatten)]
     pub resources: Resources,
 }
@@ -94,6 +98,7 @@ pub struct HostJoin {
 /// `holdfast host update`
 #[derive(Debug, Args)]
 pub struct HostUpdate {
+    /// What this host brings to the cluster.
     #[command(flatten)]
     pub resources: Resources,
     /// Move the data off this disk, or rebuild it if the disk has failed, and stop using the disk. Can be repeated.

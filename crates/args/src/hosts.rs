@@ -19,6 +19,7 @@ impl Host {
         &self.name
     }
 
+    /// The port of the host's first server, if one was given.
     pub fn first_port(&self) -> Option<u16> {
         self.first_port
     }

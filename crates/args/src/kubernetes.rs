@@ -67,6 +67,7 @@ pub struct HelmServers {
     /// A storage node whose disk is gone. Can be repeated.
     #[arg(long, value_name = "ID")]
     pub replace_storage: Vec<u64>,
+    /// The rotations of the authority that the values ask for.
     #[command(flatten)]
     pub rotations: HelmRotations,
 }

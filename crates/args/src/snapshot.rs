@@ -1,6 +1,6 @@
 //! The arguments of `holdfast admin snapshot` and `holdfast admin schedule`.
 
-use super::backup::ExtractArguments;
+use crate::backup::ExtractArguments;
 use clap::{Args, Subcommand};
 use holdfast_wire::schedule::{Rules, TARGET_DEFAULT, split_zone};
 use holdfast_wire::snapshot::split_name;
@@ -29,6 +29,7 @@ pub enum SnapshotCommand {
     ///
     /// Fails, and fences no session, if a mount that may have unflushed writes does not flush in time.
     Create {
+        /// The snapshot.
         #[command(flatten)]
         which: SnapshotName,
         /// Fence such a mount if it is silent, and take the snapshot without its unflushed writes. It can resume.
@@ -50,6 +51,7 @@ pub enum SnapshotCommand {
         /// The snapshot.
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: String,
+        /// What to extract, and to where.
         #[command(flatten)]
         what: ExtractArguments,
     },
@@ -100,6 +102,7 @@ pub enum ScheduleCommand {
     Set {
         /// Name of the volume.
         volume: String,
+        /// When snapshots and backups are made, and which are kept.
         #[command(flatten)]
         schedule: ScheduleArguments,
     },

@@ -1,6 +1,6 @@
 //! The arguments of `holdfast admin volume`.
 
-use super::snapshot::{ScheduleArguments, SnapshotName};
+use crate::snapshot::{ScheduleArguments, SnapshotName};
 use clap::{Args, Subcommand};
 use holdfast_config::{Count, Size, Span, UnitError};
 use holdfast_types::pool::parse_pool;
@@ -114,12 +114,16 @@ pub struct NewVolume {
     /// The storage pool. By default the default pool; a clone is in its source's.
     #[arg(long, value_name = "NAME", value_parser = parse_pool, conflicts_with = "from")]
     pub pool: Option<String>,
+    /// The limits on size and inodes.
     #[command(flatten)]
     pub limits: LimitArguments,
+    /// The rate limits.
     #[command(flatten)]
     pub rates: RateArguments,
+    /// The open policy.
     #[command(flatten)]
     pub open: OpenArguments,
+    /// When snapshots and backups are made, and which are kept.
     #[command(flatten)]
     pub schedule: ScheduleArguments,
 }
@@ -177,6 +181,7 @@ pub enum VolumeCommand {
     Open {
         /// Name of the volume.
         name: String,
+        /// The open policy.
         #[command(flatten)]
         open: OpenArguments,
     },
@@ -185,8 +190,10 @@ pub enum VolumeCommand {
     Limit {
         /// Name of the volume.
         name: String,
+        /// The limits on size and inodes.
         #[command(flatten)]
         limits: LimitArguments,
+        /// The rate limits.
         #[command(flatten)]
         rates: RateArguments,
     },

@@ -32,7 +32,8 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_client::ClientError;
 use holdfast_types::Timestamp;
 use holdfast_types::prng::mix;
-use holdfast_wire::namespace::{FileKind, Labels};
+use holdfast_wire::namespace::FileKind;
+use holdfast_wire::volume::Labels;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -13,7 +13,7 @@ use crate::reader::Reader;
 use crate::scratch::Map;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::branches::{Branch, Branches, Cause, DESCENT_LABEL, Descent, FIRST_BRANCH, Moment, Position};
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::volume::Labels;
 use std::sync::Arc;
 
 /// The labels that place a snapshot's backup in the history of the volume with the labels `volume`.

@@ -13,8 +13,8 @@ use crate::presence::Presence;
 use crate::reader::Reader;
 use crate::{descent, markers};
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::scheduler::StandbyStatus;
+use holdfast_wire::volume::Labels;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

@@ -7,9 +7,10 @@ use bytes::{Bytes, BytesMut};
 use holdfast_types::{FileName, InodeId, SessionId, Timestamp};
 use holdfast_wire::lock::{HeldLock, Lock};
 use holdfast_wire::namespace::{
-    Attributes, DirectoryEntry, NewNode, RenameMode, SetAttributes, VolumeRecord, VolumeUsage, XattrMode,
+    Attributes, DirectoryEntry, NewNode, RenameMode, SetAttributes, VolumeUsage, XattrMode,
 };
 use holdfast_wire::open::Access;
+use holdfast_wire::volume::VolumeRecord;
 use serde::{Deserialize, Serialize};
 
 /// Names a call, chosen by the caller; unique among the calls not yet completed.

@@ -6,7 +6,7 @@ use crate::snapshots::nonce;
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::moves::{Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest};
-use holdfast_wire::namespace::{VolumeFacts, VolumeRecord};
+use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::time::Duration;
 use tokio::task::JoinSet;
 

@@ -7,7 +7,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::scheduler::{
     Job, Outcome, ScheduleAnswer, ScheduleRequest, StandbyStatus, Target, Task, TaskStatus,
 };
-use holdfast_wire::standby::{Following, Point, StandbyChange, Attempt};
+use holdfast_wire::standby::{Attempt, Following, Point, StandbyChange};
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -4,9 +4,9 @@ use crate::cluster::{Cluster, RequestError};
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::family::Held;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::{FLUSH_TIMEOUT, NewSnapshot, PAUSE_TIMEOUT, Snapshot, SnapshotRequest};
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts, VolumeRecord};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 

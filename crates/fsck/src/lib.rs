@@ -1,14 +1,12 @@
-//! The part of `holdfast admin fsck` that visits every chunk. The command line, which is built without optimization,
-//! runs it for each group and reports what it finds.
+//! `holdfast admin fsck`: checks a cluster's consistency, as its client. Nothing here changes the cluster.
 //!
-//! `chunks` lists a group's chunks and fetches their inodes, `observation` judges one chunk, and `end_sums` records the
-//! files whose last chunk exists. Nothing here changes the cluster.
+//! `check` runs the checks and reports their findings. For each group, `chunks` lists the chunks and fetches their
+//! inodes, `observation` judges one chunk, and `end_sums` records the files whose last chunk exists.
 
+mod check;
 mod chunks;
 mod end_sums;
 mod observation;
 mod retry;
 
-pub use chunks::{Chunks, Scan, Suspect};
-pub use end_sums::EndSums;
-pub use retry::retry;
+pub use check::{Options, run};

@@ -28,6 +28,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
+/// The prefix of a mount's source.
+pub const SOURCE_PREFIX: &str = "holdfast:";
 /// How long [`is_dead`] waits for a mount to respond.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,8 +1,8 @@
 //! `holdfast init`: creates the directory of a new cluster and prints the path of its cluster file.
 
-use super::{layout, pods};
-use crate::args::Init;
+use crate::{layout, pods};
 use anyhow::Result;
+use holdfast_args::Init;
 use std::process::ExitCode;
 
 /// Runs `holdfast init`.

@@ -1,9 +1,9 @@
 //! `holdfast join`: trades a token for this host's certificate and configuration. The private key never leaves the host.
 
-use super::layout;
-use crate::args::Join;
+use crate::layout;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use holdfast_args::Join;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
 use holdfast_rpc::{ConnectError, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 const INPUT_BYTES_MAX: u64 = 64 << 10;
 const REMEDY: &str = "make a new one with `holdfast admin token create`";
 /// In place of a metadata server's id, it marks a token of `holdfast host`.
-pub(super) const REGISTRAR_TOKEN: u64 = 0;
+pub const REGISTRAR_TOKEN: u64 = 0;
 
 /// Runs `holdfast join`.
 pub async fn run(join: Join) -> Result<ExitCode> {
@@ -46,7 +46,7 @@ pub async fn run(join: Join) -> Result<ExitCode> {
 }
 
 /// Reads a token from standard input.
-pub(super) fn read_token() -> Result<String> {
+pub fn read_token() -> Result<String> {
     let mut input = std::io::stdin().lock().take(INPUT_BYTES_MAX);
     let mut text = String::new();
     let read = if std::io::stdin().is_terminal() {

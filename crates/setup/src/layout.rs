@@ -13,11 +13,11 @@
 //! `cluster.toml` is written last and renamed into place. A directory without it is not a cluster, so an interrupted
 //! `init` can be repeated.
 
-use super::pods::{self, Pods};
-use super::{ports, random, signing};
-use crate::args::Sizes;
-use crate::hosts::{self, Addresses, Host};
+use crate::pods::{self, Pods};
+use crate::{ports, random, signing};
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::Sizes;
+use holdfast_args::hosts::{self, Addresses, Host};
 use holdfast_client::{ClusterFile, MetadataAddress, TlsFiles};
 use holdfast_config::{Checked as _, Size, Span};
 use holdfast_metadata_server::disk;
@@ -67,7 +67,8 @@ pub enum Places<'a> {
 }
 
 impl Plan<'_> {
-    pub(super) fn check(&self) -> Result<()> {
+    /// Refuses a plan that no cluster could follow, and names the flag to change.
+    pub fn check(&self) -> Result<()> {
         let Sizes { metadata, storage, replicas } = *self.sizes;
         ensure!(
             metadata % 2 == 1 && metadata <= 7,
@@ -206,17 +207,19 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
 }
 
 /// The certificate for mounts, relative to the cluster file.
-pub(super) fn client_files() -> TlsFiles {
+pub fn client_files() -> TlsFiles {
     TlsFiles { authority: "client/ca.pem".into(), certificate: "client/cert.pem".into(), key: "client/key.pem".into() }
 }
 
-pub(super) fn replace_cluster_file(path: &Path, toml: &str) -> Result<()> {
+/// Writes a cluster file atomically, below a comment that says what it is.
+pub fn replace_cluster_file(path: &Path, toml: &str) -> Result<()> {
     let comment = "# A Holdfast cluster: `holdfast mount --cluster` and `holdfast admin --cluster` take this file.";
     let text = format!("{comment}\n{toml}");
     holdfast_durable::replace(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
 }
 
-pub(super) fn metadata_config(
+/// The configuration of one of the metadata `servers`.
+pub fn metadata_config(
     cluster: ClusterId,
     server: &holdfast_metadata_server::config::Server,
     telemetry_port: u16,
@@ -249,7 +252,8 @@ pub(super) fn metadata_config(
     }
 }
 
-pub(super) fn storage_config(
+/// The configuration of a storage node that reports to `servers`.
+pub fn storage_config(
     cluster: ClusterId,
     number: u32,
     address: String,
@@ -289,7 +293,7 @@ fn issue(directory: &Path, authority: &Authority, identity: PeerIdentity) -> Res
 }
 
 /// Issues one of a new cluster's first certificates.
-pub(super) fn first_certificate(authority: &Authority, identity: PeerIdentity) -> Result<Issued> {
+pub fn first_certificate(authority: &Authority, identity: PeerIdentity) -> Result<Issued> {
     let validity = Validity { issued: 0, lifetime: LIFETIME_DEFAULT, wall: ca::wall_clock() };
     Ok(authority.issue_for(identity, Holder::from(identity).is_server().then_some(validity))?)
 }
@@ -312,7 +316,8 @@ pub fn directory_of(path: &Path) -> Result<PathBuf> {
     Ok(std::path::absolute(path)?.parent().context("the cluster file has no parent directory")?.to_path_buf())
 }
 
-pub(super) fn write_authority(directory: &Path, authority: &Authority) -> Result<()> {
+/// Writes the authority's key and certificate into `ca/`, which only its owner may read.
+pub fn write_authority(directory: &Path, authority: &Authority) -> Result<()> {
     let at = directory.join("ca");
     create_private(&at)?;
     signing::seed(&at, authority)?;
@@ -394,7 +399,7 @@ pub fn add_metadata(directory: &Path, file: &ClusterFile, new: &NewServer, issue
 }
 
 /// Parses the result of [`joining_metadata`]: the configuration to write, and the kind of the first start.
-pub(super) fn parse_joining(text: &str) -> Result<(holdfast_metadata_server::config::Config, disk::Start)> {
+pub fn parse_joining(text: &str) -> Result<(holdfast_metadata_server::config::Config, disk::Start)> {
     let mut config: holdfast_metadata_server::config::Config = toml::from_str(text)?;
     let start = config.first_start.as_ref().map_or(disk::Start::Join, |allowed| allowed.how);
     config.first_start.take_if(|allowed| allowed.until == 0);
@@ -412,7 +417,7 @@ fn write_metadata(at: &Path, joining: &str, issued: &Issued) -> Result<PathBuf> 
 }
 
 /// Moves telemetry to a port that is free on this host, because the template's may be in use.
-pub(super) fn choose_port(telemetry_address: &mut String) -> Result<()> {
+pub fn choose_port(telemetry_address: &mut String) -> Result<()> {
     if telemetry_address != "off" {
         *telemetry_address = telemetry(ports::free_tcp().context("no free port for telemetry")?.1);
     }
@@ -420,7 +425,7 @@ pub(super) fn choose_port(telemetry_address: &mut String) -> Result<()> {
 }
 
 /// Writes the directory of a host that has joined with a token, and returns the command that uses it.
-pub fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issued: &Issued) -> Result<String> {
+pub(crate) fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issued: &Issued) -> Result<String> {
     Ok(match holder {
         Holder::Metadata(_) => {
             format!("holdfast metadata --config {}", write_metadata(at, config, issued)?.display())
@@ -576,7 +581,7 @@ pub fn unused_id(directory: &Path, kind: &str, used: impl Iterator<Item = u64>) 
 }
 
 /// The ids of the servers of both kinds that have a config.toml here.
-pub(super) fn ids(directory: &Path) -> Result<std::collections::BTreeSet<u64>> {
+pub fn ids(directory: &Path) -> Result<std::collections::BTreeSet<u64>> {
     let metadata = numbered(directory, "metadata", "config.toml")?;
     Ok(metadata.into_keys().chain(numbered(directory, "storage", "config.toml")?.into_keys()).collect())
 }

@@ -1,6 +1,5 @@
 //! Creates and updates a cluster's directory: configuration, certificates and Kubernetes Secrets.
 
-pub mod host;
 pub mod init;
 pub mod join;
 pub mod layout;

@@ -9,10 +9,10 @@
 //! * Only the metadata servers mount the certificate authority's key.
 //! * `deploy/kubernetes` uses the same names, ports and paths; `tests/deploy` compares them.
 
-use crate::shell::quote;
 use anyhow::{Result, ensure};
 use holdfast_metadata_server::config as metadata;
 use holdfast_storage_server::config as storage;
+use holdfast_terminal::shell::quote;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -21,7 +21,7 @@ const METADATA_PORT: u16 = 4100;
 const STORAGE_PORT: u16 = 4200;
 const TELEMETRY_PORT: u16 = 9100;
 /// The data directory in a pod. It is a subdirectory of the disk, beside `lost+found`.
-pub const DATA: &str = "/var/lib/holdfast/data";
+pub(crate) const DATA: &str = "/var/lib/holdfast/data";
 /// How long after `init` a metadata server may start without data. Allows for a deployment pipeline with reviews.
 const FIRST_START: Duration = Duration::from_secs(24 * 3600);
 /// The distance between the ids of one pod's servers.
@@ -31,8 +31,9 @@ const ID_STEP: usize = 100;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pods {
     /// The prefix of the pods' names.
-    pub(super) release: String,
-    pub(super) namespace: String,
+    pub release: String,
+    /// The Kubernetes namespace of the pods.
+    pub namespace: String,
 }
 
 impl Pods {
@@ -117,7 +118,7 @@ fn data(id: u64, address: &str) -> PathBuf {
 }
 
 /// Adapts a metadata server to a pod: it listens on all addresses, and initializes its disk at its first start.
-pub fn adapt_metadata(config: &mut metadata::Config, how: metadata::Start) -> Result<()> {
+pub(crate) fn adapt_metadata(config: &mut metadata::Config, how: metadata::Start) -> Result<()> {
     let until = SystemTime::now().duration_since(UNIX_EPOCH)? + FIRST_START;
     config.listen_address = Some(format!("[::]:{METADATA_PORT}"));
     config.telemetry_address = format!("[::]:{TELEMETRY_PORT}");
@@ -127,7 +128,7 @@ pub fn adapt_metadata(config: &mut metadata::Config, how: metadata::Start) -> Re
 }
 
 /// Adapts a storage node's addresses and disk to a pod.
-pub fn adapt_storage(config: &mut storage::Config) {
+pub(crate) fn adapt_storage(config: &mut storage::Config) {
     config.listen_address = Some(format!("[::]:{STORAGE_PORT}"));
     config.telemetry_address = format!("[::]:{TELEMETRY_PORT}");
     config.disks = vec![storage::DiskConfig::new(1, data(config.id, &config.address), None)];

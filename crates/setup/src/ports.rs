@@ -3,7 +3,7 @@
 //! It avoids the ephemeral range (`ip_local_port_range`, ip(7)). A server restarts on the same port for years, and an
 //! outgoing connection of any program could occupy that port at the time.
 
-use super::random;
+use crate::random;
 use std::io::{Error, ErrorKind, Result};
 use std::net::{TcpListener, UdpSocket};
 

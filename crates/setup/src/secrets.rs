@@ -1,7 +1,7 @@
 //! `holdfast secrets`: packs the files of a cluster's directory into Kubernetes Secrets.
 
-use super::layout;
-use super::pods::Pods;
+use crate::layout;
+use crate::pods::Pods;
 use anyhow::{Context, Result, ensure};
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::SEED;
@@ -103,8 +103,8 @@ fn secret(pods: &Pods, kind: &str, data: serde_json::Map<String, Value>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::Sizes;
-    use crate::setup::pods::DATA;
+    use crate::pods::DATA;
+    use holdfast_args::Sizes;
     use holdfast_config::{Checked as _, Span};
     use holdfast_metadata_server::config as metadata;
     use holdfast_storage_server::config as storage;
@@ -119,7 +119,7 @@ mod tests {
         let plan = layout::Plan { sizes: &sizes, groups: 8, out_after: Span(Duration::from_secs(600)), places };
         layout::create(folder.path(), &plan).expect("create the cluster");
         let file = ClusterFile::load(&folder.path().join(layout::CLUSTER_FILE)).expect("a valid cluster file");
-        let authority = crate::setup::signing::local_authority(folder.path(), file.cluster).expect("opened");
+        let authority = crate::signing::local_authority(folder.path(), file.cluster).expect("opened");
         let issued = |role| authority.issue(holdfast_rpc::PeerIdentity { role, id: 4 }).expect("issued");
         let node = issued(holdfast_rpc::Role::Storage);
         let server = issued(holdfast_rpc::Role::Metadata);

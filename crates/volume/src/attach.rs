@@ -21,7 +21,7 @@ use crate::error::VolumeError;
 use crate::ledger::Ledger;
 use crate::lifecycle::Volumes;
 use crate::publications::{follow_attachment, hand_over};
-use holdfast_wire::namespace::VolumeFacts;
+use holdfast_wire::volume::VolumeFacts;
 use std::collections::BTreeSet;
 
 /// The existing attachment that affects a requested one.

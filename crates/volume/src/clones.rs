@@ -12,9 +12,9 @@ use crate::lifecycle::Volumes;
 use crate::snapshots::{Snapshots, TEMPORARY, snapshot_size, taker};
 use crate::spec::{Source, VolumeSpec, volume_name};
 use holdfast_types::{SetId, VolumeId};
-use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::snapshot::Snapshot;
+use holdfast_wire::volume::{Limits, VolumeFacts};
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 

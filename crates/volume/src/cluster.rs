@@ -8,10 +8,10 @@ use holdfast_wire::credential::{Publication, Scope, Standing};
 use holdfast_wire::health::Health;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
-use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::{Placement, Pools};
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts};
 use std::future::Future;
 use std::time::Duration;
 

@@ -16,7 +16,7 @@ use crate::attachment::Attachment;
 use crate::error::VolumeError;
 use crate::spec::{Source, VolumeSpec};
 use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
-use holdfast_wire::namespace::{LABELS_BYTES_MAX, Labels, VolumeFacts, labels_bytes};
+use holdfast_wire::volume::{LABELS_BYTES_MAX, Labels, VolumeFacts, labels_bytes};
 use std::collections::BTreeMap;
 
 /// Snapshots have this label too.

@@ -5,18 +5,18 @@ use crate::cluster::{Cluster, PAGE, Refusal};
 use crate::condition::Conditions;
 use crate::error::VolumeError;
 use crate::ledger::Ledger;
+use crate::locks::{VolumeLock, VolumeLocks};
 use crate::rates::RateChange;
 use crate::space;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
-use crate::turns::{VolumeLock, VolumeLocks};
 use holdfast_wire::admin::SessionStatus;
 use holdfast_wire::level::Feature;
 use holdfast_wire::moves::COPY_LABEL;
-use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
+use holdfast_wire::volume::{Limits, VolumeFacts};
 use std::collections::BTreeMap;
 
 /// One orchestrator's view of a cluster's volumes. Cheap to clone; clones serialize their operations on a volume.

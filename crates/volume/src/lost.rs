@@ -10,7 +10,7 @@ use crate::error::VolumeError;
 use crate::ledger::Ledger;
 use crate::lifecycle::Volumes;
 use holdfast_wire::admin::{SessionState, SessionStatus};
-use holdfast_wire::namespace::VolumeFacts;
+use holdfast_wire::volume::VolumeFacts;
 
 impl<C: Cluster> Volumes<C> {
     /// Fences the mounts of a node's inline volumes and deletes the volumes. Returns each name with its result. A

@@ -9,8 +9,8 @@ use crate::error::VolumeError;
 use crate::ledger::digest;
 use crate::lifecycle::Volumes;
 use crate::spec::NODES_PREFIX;
-use holdfast_wire::namespace::{LABELS_BYTES_MAX, Labels, Limits, VolumeFacts, labels_bytes};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::volume::{LABELS_BYTES_MAX, Labels, Limits, VolumeFacts, labels_bytes};
 
 /// The most registry volumes: enough for twice the nodes that Kubernetes supports.
 const VOLUMES_MAX: u32 = 50;

@@ -10,7 +10,7 @@ use crate::ledger::Ledger;
 use holdfast_types::InstanceGeneration;
 use holdfast_wire::credential::Publication;
 use holdfast_wire::deletion::INLINE_LABEL;
-use holdfast_wire::namespace::VolumeFacts;
+use holdfast_wire::volume::VolumeFacts;
 
 /// Makes a node's publication match its attachment in `facts`. An inline volume needs none, because its node owns it.
 pub(crate) async fn follow_attachment(

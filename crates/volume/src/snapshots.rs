@@ -13,8 +13,8 @@ use crate::spec::volume_name;
 use holdfast_types::VolumeId;
 use holdfast_wire::deletion::NAME_LABEL;
 use holdfast_wire::moves;
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::snapshot::{Snapshot, split_name};
+use holdfast_wire::volume::Labels;
 use std::collections::BTreeMap;
 
 /// The label of a temporary snapshot, which names the clone that it was taken for.

@@ -2,11 +2,11 @@
 
 use crate::error::VolumeError;
 use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
-use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
+use holdfast_wire::volume::Limits;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -79,8 +79,9 @@ impl Appends {
             then(write, placement);
         } else if write.has_append_flag {
             let this = self.clone();
-            self.split_calls
-                .one_at_a_time(write.inode, move |append_guard| this.place_shared(Write { append_guard: Some(append_guard), ..write }, then));
+            self.split_calls.one_at_a_time(write.inode, move |append_guard| {
+                this.place_shared(Write { append_guard: Some(append_guard), ..write }, then)
+            });
         } else {
             self.place_shared(write, then);
         }

@@ -6,7 +6,7 @@ use super::common::Common;
 use super::dispatch::Server;
 use super::locks::Locks;
 use super::mappings::Mappings;
-use super::moves::RemoteRenames;
+use super::remote_renames::RemoteRenames;
 use super::view::View;
 use super::write_back::WriteBack;
 use crate::cache::Name;

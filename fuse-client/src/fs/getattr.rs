@@ -3,7 +3,7 @@
 use super::access_time::AccessTimes;
 use super::calls::{Calls, unexpected};
 use super::common::Common;
-use super::moves::RemoteRenames;
+use super::remote_renames::RemoteRenames;
 use super::replaced::ReplacedNames;
 use super::replies::Replies;
 use super::view::MountView;
@@ -67,7 +67,8 @@ impl AttributeReads {
         self.fetch(reply, inode, None, true);
     }
 
-    /// `may_follow`: if another host has moved the directory, the kernel learns its new place first (see `remote_renames`).
+    /// `may_follow`: if another host has moved the directory, the kernel learns its new place first (see
+    /// `remote_renames`).
     fn fetch(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>, may_follow: bool) {
         if let Some(last) = self.cache.known().last_of(inode) {
             return self.replies.answer_attributes(reply, last);
@@ -77,9 +78,12 @@ impl AttributeReads {
         let fetch = Fetch { inode, handle, asked: Asked::by(reply.pid(), handle), look };
         let this = self.clone();
         self.calls.ask_all_within(reply, Call::GetAttributes { inode }, patience, move |reply, result| match result {
-            Ok(Answered::Attributes(attributes)) if may_follow && this.remote_renames.needs_walk(&attributes, reply.pid()) => {
+            Ok(Answered::Attributes(attributes))
+                if may_follow && this.remote_renames.needs_walk(&attributes, reply.pid()) =>
+            {
                 let again = this.clone();
-                this.remote_renames.follow_then(&attributes, reply.pid(), move || again.fetch(reply, inode, handle, false));
+                this.remote_renames
+                    .follow_then(&attributes, reply.pid(), move || again.fetch(reply, inode, handle, false));
             }
             Ok(Answered::Attributes(attributes)) => this.count_read(reply, fetch, attributes),
             Ok(_) => unexpected(reply),

@@ -2,9 +2,9 @@
 
 use super::calls::{Calls, Outcome, unexpected};
 use super::common::Common;
-use super::moves::RemoteRenames;
 use super::owners::OwnerChecks;
 use super::races::RenameRaces;
+use super::remote_renames::RemoteRenames;
 use super::replaced::ReplacedNames;
 use super::replies::{Naming, Replies};
 use super::retries::Retries;

@@ -1,6 +1,6 @@
 //! A write request, while the mount serves it.
 
-use super::split::{Origin, AppendGuard};
+use super::split::{AppendGuard, Origin};
 use crate::cache::Busy;
 use crate::device::Caller;
 use bytes::Bytes;

@@ -4,8 +4,8 @@
 //! lagging replica never admits more than it knows of. `AwaitRevocation` tells when shard 1 has caught up.
 
 use crate::cluster::Cluster;
-use crate::cluster::rights::denied;
-use crate::cluster::scheduling::scheduler;
+use crate::cluster::credentials::rights::denied;
+use crate::cluster::schedules::scheduling::scheduler;
 use crate::cluster::servers::is_gone;
 use crate::cluster::snapshots;
 use crate::replica::Replica;
@@ -19,13 +19,14 @@ use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
-use holdfast_wire::namespace::{Labels, Mutation, NamespaceError, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, NamespaceError};
 use holdfast_wire::open::Access;
 use holdfast_wire::permission::{Roles, denial, lacks_role};
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
+use holdfast_wire::volume::{Labels, VolumeRecord};
 
 /// Whether a server was removed, which revokes its certificate.
 pub(crate) fn is_removed(cluster: &Cluster, caller: Caller) -> bool {

@@ -24,13 +24,14 @@ use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::moves::MoveChange;
-use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
+use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::resume::{Resume, UseReport};
 use holdfast_wire::scheduler::{Target, Task};
 use holdfast_wire::shards::NewServer;
 use holdfast_wire::snapshot::Seal;
 use holdfast_wire::standby::StandbyChange;
+use holdfast_wire::volume::{Labels, Limits, VolumeRecord};
 use serde::{Deserialize, Serialize};
 
 /// An entry of the log.

@@ -9,8 +9,8 @@ use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::lead::ClusterLead;
-use crate::cluster::shard_choice;
-use crate::cluster::space::Space;
+use crate::cluster::nodes::space::Space;
+use crate::cluster::servers::shard_choice;
 use crate::command::VolumesCommand;
 use crate::disk_space::DiskSpace;
 use crate::error::Fail;
@@ -368,7 +368,7 @@ impl MetadataCore {
 
     /// The pool's space, as far as this server knows.
     #[cfg(test)]
-    pub(crate) fn pool(&self) -> crate::cluster::space::PoolGauge<'_> {
+    pub(crate) fn pool(&self) -> crate::cluster::nodes::space::PoolGauge<'_> {
         self.space.gauge(&self.cluster.machine, self.cluster_lead.heard())
     }
 

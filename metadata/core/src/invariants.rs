@@ -15,7 +15,7 @@
 //! * Every member is on one of its group's current or former homes, and a removed node holds no group.
 //! * No session id exceeds the highest one issued.
 
-use crate::cluster::views::is_valid;
+use crate::cluster::groups::views::is_valid;
 use crate::command::home;
 use crate::error::{Applied, Fail};
 use crate::logical::{Logical, being_purged};
@@ -79,7 +79,7 @@ fn check_cluster(view: &dyn View) -> Applied<Vec<String>> {
         nodes.iter().filter(|(_, row)| row.place == StoragePlace::Gone).map(|(_, row)| row.record.id).collect();
     let groups: Vec<(_, cluster_rows::GroupRow)> = all(view, cluster_rows::GROUP)?;
     let ids = groups.iter().map(|(key, _)| GroupId(number_at(key, 0) as u32));
-    if !crate::cluster::sets::are_whole(ids, settings.groups) {
+    if !crate::cluster::groups::sets::are_whole(ids, settings.groups) {
         wrong.push(format!(
             "groups are missing: {} exist, and the cluster was formed with {}",
             groups.len(),

@@ -8,8 +8,8 @@ use holdfast_wire::compat::OLD_TOOL;
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::moves::{Destination, MoveRequest};
-use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::snapshot::SnapshotRequest;
+use holdfast_wire::volume::check_new_volume_name;
 
 /// Checks a request before any shard sees it. These rules may tighten, unlike those of `apply`, which replays old logs.
 pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), String> {

@@ -2,7 +2,7 @@
 
 use crate::api::Effect;
 use crate::cluster::Cluster;
-use crate::cluster::standby_rules::rights_of;
+use crate::cluster::attempts::standby_rules::rights_of;
 use holdfast_types::VolumeId;
 use holdfast_wire::credential::{Caller, CredentialId};
 use holdfast_wire::health::{Health, volume_in};

@@ -2,20 +2,20 @@
 //!
 //! Invariant: a run removes only backups that this cluster has scheduled for its volume, and that newer ones displace.
 
-use super::snapshots::{name_of, take};
-use super::{metadata, verification};
-use crate::admin::{holds, own_mount};
-use crate::error::format_chain;
+use crate::snapshots::{name_of, take};
+use crate::{metadata, verification};
 use anyhow::{Context, Result, bail};
+use holdfast_admin::{holds, own_mount};
 use holdfast_backup::{
     Backup, Control, Error, Listing, NewBackup, Obstacle, Options, Prune, Repository, VolumeKey, unkept,
 };
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
+use holdfast_terminal::error::format_chain;
 use holdfast_types::escape;
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::run_error::RunError;
 use holdfast_wire::schedule::{Began, Rules};
 use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began};
+use holdfast_wire::volume::Labels;
 use std::path::Path;
 use std::time::Duration;
 

@@ -6,9 +6,8 @@
 //! ```
 //! Both ends are the same build, so these messages may change freely.
 
-use super::backups;
-use super::memory::{self, Budget};
-use crate::args::BACKUP_SUBCOMMAND;
+use crate::backups;
+use crate::memory::{self, Budget};
 use anyhow::{Context, Result, bail};
 use holdfast_backup::Control;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, TlsFiles};
@@ -30,7 +29,7 @@ const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// How long a cancelled child may clean up.
 const CLEANUP: Duration = Duration::from_secs(5);
 /// How long a request of the scheduler or of a child waits for a leader.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Serialize, Deserialize)]
 struct Order {
@@ -51,6 +50,8 @@ enum Report {
     Undecided(String),
 }
 
+/// The hidden subcommand that makes a scheduled backup.
+pub const BACKUP_SUBCOMMAND: &str = "scheduled-backup";
 /// The scheduler's hold on one backup.
 pub struct Supervision {
     pub budget: Budget,

@@ -1,7 +1,8 @@
 //! The scheduler: carries out the runs that shard 0's leader opens, from that server's process.
 //!
-//! It is an ordinary client with a credential of its own, and keeps no state. `metadata/core/src/cluster/runs.rs` decides
-//! when to run, and [`holdfast_wire::schedule::Rules`] what to keep.
+//! It is an ordinary client with a credential of its own, and keeps no state.
+//! `metadata/core/src/cluster/schedules/runs.rs` decides when to run, and [`holdfast_wire::schedule::Rules`] what to
+//! keep.
 //!
 //! Invariants:
 //! * It has its own threads, and each backup its own process, so that neither delays the server's heartbeats.
@@ -15,7 +16,7 @@ mod slots;
 mod snapshots;
 mod verification;
 
-pub use child::run as run_backup;
+pub use child::{BACKUP_SUBCOMMAND, run as run_backup};
 
 use anyhow::{Context, Result};
 use child::{Supervision, TIMEOUT};

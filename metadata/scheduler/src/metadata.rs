@@ -5,7 +5,7 @@ use holdfast_backup::{Control, Origin, Repository, branch_labels, temporary_dire
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::{FileName, Timestamp, VolumeId};
 use holdfast_wire::branches::{Branch, Branches, Cause, FIRST_BRANCH, Moment};
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::volume::Labels;
 
 /// The id and the name that stand for the metadata.
 pub const VOLUME: VolumeId = VolumeId(0);
@@ -24,7 +24,7 @@ pub async fn back_up(
     let temporary = tempfile::tempfile_in(&directory).with_context(|| {
         format!("cannot write a temporary file in {directory:?}; give the metadata servers a directory in TMPDIR")
     })?;
-    let bytes = crate::admin::write_metadata(file, cluster, &temporary).await?.bytes;
+    let bytes = holdfast_admin::backup::write_metadata(file, cluster, &temporary).await?.bytes;
     let origin =
         Origin { cluster: file.cluster, volume: NAME.into(), source: VOLUME, taken, bytes, ..Origin::default() };
     let mut labels = labels.clone();
@@ -36,13 +36,13 @@ pub async fn back_up(
 /// The metadata's branch, which its last restore has started. If the operator has restored the wrong backup,
 /// the schedule must not prune the right one.
 async fn last_restore(cluster: &Cluster) -> Result<Option<Branch>> {
-    if let Some(time) = crate::admin::ask_map(cluster).await?.breaks.restored {
+    if let Some(time) = holdfast_admin::common::ask_map(cluster).await?.breaks.restored {
         let id = (time.as_nanos() as u64).max(FIRST_BRANCH + 1);
         let began = Moment { serial: VOLUME, time };
         return Ok(Some(Branch { id, parent: FIRST_BRANCH, cause: Cause::MetadataRestore, began, intact_until: None }));
     }
     // Below feature level 4, only the volumes record a restore.
-    let volumes = crate::admin::labelled_volumes(cluster).await?;
+    let volumes = holdfast_admin::common::labelled_volumes(cluster).await?;
     let branches = volumes.iter().flat_map(|volume| Branches::of(&volume.labels).0);
     let last =
         branches.filter(|branch| branch.cause == Cause::MetadataRestore).max_by_key(|branch| branch.began.serial);

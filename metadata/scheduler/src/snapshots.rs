@@ -6,11 +6,11 @@
 use holdfast_client::{Cluster, RequestError, Schedules, Snapshots};
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::{Began, Rules};
 use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, Run, SCHEDULED_LABEL, Task, began};
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
 use holdfast_wire::standby::attempt_of;
+use holdfast_wire::volume::Labels;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -79,7 +79,8 @@ async fn sweep(cluster: &Cluster, timeout: Duration) -> Result<Duration, Request
         jobs.iter().any(|job| job.volume == snapshot.source && name_of(job.task, &job.run) == snapshot.name)
     };
     // Also last, because an attempt begins before it has a snapshot.
-    let standbys = if all.iter().any(|one| attempt_of(one).is_some()) { schedules.standbys().await? } else { Vec::new() };
+    let standbys =
+        if all.iter().any(|one| attempt_of(one).is_some()) { schedules.standbys().await? } else { Vec::new() };
     let is_past = |snapshot: &Snapshot| {
         let standby = standbys.iter().find(|status| status.volume == snapshot.source);
         attempt_of(snapshot).is_some_and(|attempt| standby.is_none_or(|status| !status.standby.needs(attempt)))

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_types::{DiskId, GroupId, Incarnation, InjectedBugs, Instant, MapVersion, NodeId, SessionId};
 use holdfast_wire::audit::AuditOrders;
-use holdfast_wire::ceiling::VolumeRates;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::credential::{Caller, MapAccess};
 use holdfast_wire::disk_use::DiskUse;
 use holdfast_wire::group::{GroupMessage, ScrubResult};
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::rate_cap::VolumeRates;
 use std::ops::AddAssign;
 use std::time::Duration;
 

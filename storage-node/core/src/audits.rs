@@ -8,8 +8,8 @@ use crate::local::{KeyRange, Ticket};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{GroupId, MapVersion, VolumeId};
 use holdfast_wire::audit::{Audit, AuditOrders, AuditReport, Count, OVERFULL};
-use holdfast_wire::ceiling::VOLUMES_IN_USE_MAX;
 use holdfast_wire::chunk::{ChunkOp, Refusal};
+use holdfast_wire::rate_cap::VOLUMES_IN_USE_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An audit, as far as this slice has come.

@@ -7,9 +7,9 @@ use crate::slice::Slices;
 use holdfast_types::MapVersion;
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
 use holdfast_wire::audit::{AuditReport, Count};
-use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
+use holdfast_wire::rate_cap::VolumesInUse;
 
 /// The map version that each slice has acknowledged. The node acknowledges the lowest: a fence is complete only when
 /// no slice can still accept or settle an operation of the session.

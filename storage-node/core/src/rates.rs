@@ -6,8 +6,8 @@
 use crate::shared_limits::SharedLimits;
 use holdfast_types::limits::{NODE_HEARTBEAT, SESSION_RENEWAL};
 use holdfast_types::{Instant, VolumeId};
-use holdfast_wire::ceiling::{self, VOLUMES_IN_USE_MAX, VolumeRates, VolumesInUse};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::rate_cap::{self, VOLUMES_IN_USE_MAX, VolumeRates, VolumesInUse};
 use holdfast_wire::rates::{Rates, Resource};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl ServedVolumes {
             _ => return Ok(()),
         };
         let admitted = shared.rate_caps(|rate_caps| rate_caps.admit(request.session, rates, costs, now));
-        admitted.map_err(|resource| Refusal::NotServing { reason: ceiling::refusal(resource) })
+        admitted.map_err(|resource| Refusal::NotServing { reason: rate_cap::refusal(resource) })
     }
 
     /// For a heartbeat.

@@ -134,8 +134,8 @@ pub(crate) struct ScrubTicket {
 }
 
 impl ScrubTicket {
-    /// Takes back the slice's ticket, if it had it, and returns the group that it may scrub now. A slice calls this on every
-    /// tick at which it runs no scrub, so a ticket or a claim that it no longer needs lasts one tick at most.
+    /// Takes back the slice's ticket, if it had it, and returns the group that it may scrub now. A slice calls this on
+    /// every tick at which it runs no scrub, so a ticket or a claim that it no longer needs lasts one tick at most.
     pub(crate) fn take(&mut self, slice: usize, due: Option<Due>) -> Option<GroupId> {
         self.holder = self.holder.filter(|holder| *holder != slice);
         self.waiting.remove(&slice);

@@ -12,11 +12,11 @@
 
 use crate::api::Limits;
 use crate::catch_up::Resyncs;
-use crate::pace::{Pace, CopyTicket};
+use crate::pace::{CopyTicket, Pace};
 use crate::scrub::{Budgets, Due, ScrubTicket};
 use crate::slice::{Slice, Slices};
 use holdfast_types::{DiskId, GroupId, Instant, NodeId};
-use holdfast_wire::ceiling::RateCaps;
+use holdfast_wire::rate_cap::RateCaps;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 use crate::chunk_store::IDENTITY_FILE;
 use crate::config::{Config, DiskConfig};
 use crate::control::Control;
-use crate::servers_file::ServersFile;
+use crate::kept::servers::ServersFile;
 use crate::status::Missing;
 use holdfast_rpc::{ConnectError, Identity};
 use holdfast_types::{DiskId, MapVersion, NodeId};

@@ -2,7 +2,7 @@
 
 use crate::compat;
 use crate::config::MetadataServer;
-use crate::servers_file::ServersFile;
+use crate::kept::servers::ServersFile;
 use bytes::Bytes;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, Transport};
 use holdfast_types::shards::next_server;

@@ -2,11 +2,11 @@
 
 use crate::clock::now;
 use crate::control::Control;
+use crate::kept::watermark::WatermarkFile;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
 use crate::shell::{fetch_map, take_map};
 use crate::status::{Missing, SharedStatus, Vitals};
-use crate::watermark_file::WatermarkFile;
 use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};

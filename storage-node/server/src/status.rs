@@ -2,7 +2,7 @@
 
 use crate::clock::now;
 use crate::failure::Failure;
-use crate::families_file::FamiliesFile;
+use crate::kept::families::FamiliesFile;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::{DiskId, GroupId, Incarnation, Instant};
 use parking_lot::Mutex;

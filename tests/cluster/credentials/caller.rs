@@ -13,7 +13,7 @@ use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, MetadataError, Request, Response};
-use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::volume::VolumeRecord;
 use serde::{Serialize, de::DeserializeOwned};
 use std::path::Path;
 use std::time::Duration;

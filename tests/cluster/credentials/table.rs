@@ -18,12 +18,13 @@ use holdfast_wire::level::Level;
 use holdfast_wire::loss::{LossRequest, Marks};
 use holdfast_wire::metadata::{Heartbeat, Request};
 use holdfast_wire::moves::{MoveChange, MoveRequest};
-use holdfast_wire::namespace::{Mutation, Query, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, Query};
 use holdfast_wire::permission::Roles;
 use holdfast_wire::resume::{Claim, Resume, UseReport};
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::{NewSnapshot, Seal, SnapshotRequest};
 use holdfast_wire::standby::StandbyChange;
+use holdfast_wire::volume::VolumeRecord;
 
 const MEMBER: MemberId = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
 

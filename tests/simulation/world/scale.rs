@@ -14,7 +14,7 @@ use holdfast_client_core::{Call, Failure};
 use holdfast_metadata_core::api::TICK;
 use holdfast_types::{Instant, ShardId};
 use holdfast_wire::metadata::{Answer, Envelope, Request, Response};
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::volume::Labels;
 use mounts::Mounts;
 use nodes::Nodes;
 use servers::{Asked, Asker, Servers};

@@ -5,7 +5,9 @@ use holdfast_wire::authority::Trust;
 /// How many rotations there have been. At most one is unfinished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rotations {
+    /// How many have begun.
     pub begun: u64,
+    /// How many of those have finished.
     pub finished: u64,
 }
 

@@ -2,13 +2,13 @@
 //!
 //! `ca/` is the only copy of the signing key that outlives the metadata servers. During a rotation it also has `next.key`.
 
-use crate::admin::common::LEADER_TIMEOUT;
-use crate::setup::layout;
+use crate::common::LEADER_TIMEOUT;
 use anyhow::{Context, Result, anyhow, ensure};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::ca::Authority;
 use holdfast_rpc::files::{self, Files, PRIVATE, PUBLIC};
 use holdfast_rpc::renewal::{self, Renewal};
+use holdfast_setup::layout;
 use holdfast_types::ClusterId;
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Phase, Trust};
 use std::path::Path;

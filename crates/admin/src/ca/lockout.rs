@@ -5,7 +5,7 @@
 
 use super::rotation::{self, Rotation, connect};
 use super::survey::Survey;
-use crate::admin::common::{LEADER_TIMEOUT, ask_status_v2};
+use crate::common::{LEADER_TIMEOUT, ask_status_v2};
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, list_credentials};
 use holdfast_rpc::PeerIdentity;

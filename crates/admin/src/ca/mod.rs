@@ -9,13 +9,13 @@ mod survey;
 pub use count::Rotations;
 pub use lockout::lock_out;
 
-use super::common::{LEADER_TIMEOUT, SERVER_TIMEOUT};
-use super::output::Output;
-use crate::args::{CaCommand, ServerKind};
-use crate::setup::{layout, signing};
+use crate::common::{LEADER_TIMEOUT, SERVER_TIMEOUT};
+use crate::output::Output;
 use anyhow::{Context, Result, bail};
+use holdfast_args::{CaCommand, ServerKind};
 use holdfast_client::{Cluster, ClusterFile, RequestError};
 use holdfast_rpc::{PeerIdentity, Role, ca};
+use holdfast_setup::{layout, signing};
 use holdfast_types::readable;
 use holdfast_wire::authority::{AuthorityRequest, Change, Phase, Secret};
 use rotation::Rotation;

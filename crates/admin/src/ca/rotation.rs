@@ -2,10 +2,10 @@
 
 use super::local;
 use super::survey::Survey;
-use crate::setup::layout;
 use anyhow::{Result, ensure};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::ca::Authority;
+use holdfast_setup::layout;
 use holdfast_wire::authority::{Change, Phase, Secret, Trust};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,10 +16,10 @@ const PATIENCE: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(250);
 
 /// What to do when [`is_restored_midway`].
-pub const RESTORED_MIDWAY: &str = "the cluster was restored during a rotation, and trusts both authorities; start again with `holdfast admin ca rotate`";
+pub(crate) const RESTORED_MIDWAY: &str = "the cluster was restored during a rotation, and trusts both authorities; start again with `holdfast admin ca rotate`";
 
 /// Whether the metadata servers started from a `ca.pem` with two authorities, and know of no rotation.
-pub fn is_restored_midway(trust: &Trust) -> bool {
+pub(crate) fn is_restored_midway(trust: &Trust) -> bool {
     trust.phase == Phase::Settled && trust.current.matches("BEGIN CERTIFICATE").count() > 1
 }
 
@@ -86,7 +86,7 @@ pub async fn finish(path: &Path, cluster: &Cluster, force: bool) -> Result<Surve
 }
 
 /// Like [`finish`], but it does not wait for the `waived` processes.
-pub async fn finish_without(
+pub(crate) async fn finish_without(
     path: &Path,
     cluster: &Cluster,
     force: bool,
@@ -121,7 +121,7 @@ pub async fn finish_without(
 }
 
 /// Connects as the administrator, with the files as they are now.
-pub fn connect(path: &Path) -> Result<Cluster> {
+pub(crate) fn connect(path: &Path) -> Result<Cluster> {
     let mut file = ClusterFile::load(path)?;
     layout::prefer_admin_certificate(&mut file);
     Ok(Cluster::connect(&file)?)

@@ -1,10 +1,10 @@
 //! What all metadata servers together know about the authority and about everybody's certificates.
 
-use crate::admin::common::{LEADER_TIMEOUT, SERVER_TIMEOUT, ask_status};
-use crate::setup::signing::NO_KEY;
+use crate::common::{LEADER_TIMEOUT, SERVER_TIMEOUT, ask_status};
 use anyhow::{Context, Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::obstacles;
+use holdfast_setup::signing::NO_KEY;
 use holdfast_types::{ServerId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, SessionState, SessionStatus};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Bulletin, Change, Holder, Phase, Sighting, Trust};
@@ -14,10 +14,10 @@ use tokio::task::JoinSet;
 /// One look at the cluster.
 pub struct Survey {
     /// The newest bulletin. `None` if the cluster has no signing key.
-    pub bulletin: Option<Bulletin>,
+    pub(crate) bulletin: Option<Bulletin>,
     /// The cluster's metadata servers and storage nodes.
     pub servers: Vec<Holder>,
-    pub sightings: Vec<Sighting>,
+    pub(crate) sightings: Vec<Sighting>,
     /// The authorities of each metadata server that has answered.
     answered: BTreeMap<ServerId, Option<Trust>>,
     /// The mounts that have a session, but do not renew it.
@@ -66,17 +66,17 @@ impl Survey {
     }
 
     /// The newest authorities.
-    pub fn trust(&self) -> Result<&Trust> {
+    pub(crate) fn trust(&self) -> Result<&Trust> {
         Ok(&self.bulletin.as_ref().context(NO_KEY)?.trust)
     }
 
     /// Whether all metadata servers that have answered have the newest authorities.
-    pub fn is_unanimous(&self) -> bool {
+    pub(crate) fn is_unanimous(&self) -> bool {
         self.answered.values().all(|trust| trust.as_ref() == self.trust().ok())
     }
 
     /// Whom the next phase of a rotation would cut off, and why.
-    pub fn obstacles(&self) -> Vec<(String, String)> {
+    pub(crate) fn obstacles(&self) -> Vec<(String, String)> {
         let Ok(trust) = self.trust() else { return Vec::new() };
         let mut found = BTreeMap::new();
         if trust.phase == Phase::Issuing {
@@ -94,7 +94,7 @@ impl Survey {
     }
 
     /// Has the first server that holds the newest authorities change them. Two commands at once choose the same server.
-    pub async fn change(&self, cluster: &Cluster, change: Change) -> Result<()> {
+    pub(crate) async fn change(&self, cluster: &Cluster, change: Change) -> Result<()> {
         let trust = self.trust()?;
         let server = self.answered.iter().find(|(_, own)| own.as_ref() == Some(trust)).context(NO_KEY)?.0;
         let request = AdminRequest::Authority(AuthorityRequest::Change { version: trust.version, change });

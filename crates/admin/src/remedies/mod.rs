@@ -7,15 +7,16 @@
 mod runner;
 mod steps;
 
-pub use steps::{Remedies, Step};
+pub use steps::Remedies;
+pub(crate) use steps::Step;
 
-use super::common::PROBE_TIMEOUT;
-use super::in_pods;
-use crate::setup::pods::{self, Pods};
-use crate::setup::{host, layout};
-use crate::shell::quote;
+use crate::common::PROBE_TIMEOUT;
+use crate::in_pods;
 use holdfast_client::{Cluster, ClusterFile, Member};
 use holdfast_metadata_server::health::{Code, disk_subject};
+use holdfast_setup::layout;
+use holdfast_setup::pods::{self, Pods};
+use holdfast_terminal::shell::quote;
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, ServerRecord};
 use holdfast_wire::authority::Holder;
@@ -72,7 +73,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, known: Known<'_>, fin
     let mut guess = None;
     for server in remedies.servers.iter_mut().filter(|server| concerned.contains(&server.holder)) {
         let holder = server.holder;
-        let guessed = || guess.get_or_insert_with(|| host::Habit::of(&directory)).launch(holder);
+        let guessed = || guess.get_or_insert_with(|| holdfast_host::Habit::of(&directory)).launch(holder);
         server.runner = Runner::of_pod(holder, &server.address)
             .or_else(|| reported.remove(&holder).or_else(guessed).map(|launch| Runner::on_host(holder, launch)));
     }
@@ -81,14 +82,14 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, known: Known<'_>, fin
 
 /// A server that a new one replaces.
 #[derive(Clone, Copy)]
-pub struct Replaced {
+pub(crate) struct Replaced {
     pub server: Holder,
     /// Whether the new one takes its address. Otherwise it may have to serve until the new one has its data.
     pub gives_address: bool,
 }
 
 /// How to start a new server whose directory is written: words, and then lines of shell.
-pub async fn start_of_new(
+pub(crate) async fn start_of_new(
     cluster: &Cluster,
     directory: &Path,
     new: Holder,
@@ -112,14 +113,14 @@ pub async fn start_of_new(
 }
 
 /// The command that replaces a server, at its address.
-pub fn replacement(file: &ClusterFile, server: Holder) -> String {
+pub(crate) fn replacement(file: &ClusterFile, server: Holder) -> String {
     tool(&layout::directory_around(file), file).replacement(server).command
 }
 
 fn tool(directory: &Path, file: &ClusterFile) -> Tool {
     match in_pods::release(directory, file) {
         Some(pods) => Tool::Helm(pods),
-        None => host::Managed::at(directory).map_or(Tool::Admin, Tool::Host),
+        None => holdfast_host::Managed::at(directory).map_or(Tool::Admin, Tool::Host),
     }
 }
 
@@ -156,7 +157,7 @@ async fn known_to(cluster: Cluster, id: ServerId, servers: Vec<Holder>) -> Vec<L
 }
 
 /// The id of a server that takes the address of `old`. `used` are the ids that the cluster has ever had.
-pub fn successor_id(directory: &Path, old: Holder, address: &str, used: &[u64]) -> u64 {
+pub(crate) fn successor_id(directory: &Path, old: Holder, address: &str, used: &[u64]) -> u64 {
     let (kind, old) = layout::kind_and_id(old);
     match Pods::of_address(address) {
         Some(_) => pods::ids_from(old).find(|id| !used.contains(id)).expect("ids do not run out"),

@@ -1,12 +1,12 @@
 //! Which commands belong to which finding. Pure.
 
 use super::runner::Runner;
-use crate::setup::host::Managed;
-use crate::setup::layout::kind_and_id;
-use crate::setup::pods::Pods;
-use crate::shell::quote;
+use holdfast_host::Managed;
 use holdfast_metadata_server::health::{AWAITS_HOST, WITHOUT_MAJORITY};
 use holdfast_metadata_server::health::{Code, shard_subject};
+use holdfast_setup::layout::kind_and_id;
+use holdfast_setup::pods::Pods;
+use holdfast_terminal::shell::quote;
 use holdfast_types::ShardId;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_wire::authority::Holder;
@@ -66,7 +66,7 @@ impl Tool {
 }
 
 fn host_command(words: &str, Managed { directory, .. }: &Managed) -> String {
-    crate::setup::host::host_command(directory, words)
+    holdfast_host::host_command(directory, words)
 }
 
 /// A metadata server or a storage node.
@@ -164,7 +164,7 @@ impl Remedies {
     }
 
     /// The commands that carry out a finding's advice, in its order.
-    pub fn steps(&self, finding: &Finding) -> Vec<Step> {
+    pub(crate) fn steps(&self, finding: &Finding) -> Vec<Step> {
         let server = self.servers.iter().find(|server| server.is_subject_of(finding));
         let mut steps = Vec::new();
         for task in tasks(finding) {
@@ -241,7 +241,7 @@ impl Remedies {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::DIRECTORY_DEFAULT;
+    use holdfast_args::DIRECTORY_DEFAULT;
     use holdfast_types::{NodeId, ServerId};
     use holdfast_wire::health::CLUSTER;
     use holdfast_wire::launch::Launch;

@@ -4,16 +4,15 @@ mod report;
 mod text;
 
 pub use report::{FindingReport, Report};
-pub use text::finding_lines;
+pub(crate) use text::finding_lines;
 
-use super::common::{PROBE_TIMEOUT, ask_status_v2};
-use super::lost;
-use super::output::Output;
-use super::remedies::{self, Known};
-use super::standby;
-use super::upgrade::Survey;
-use crate::args::CLUSTER_DEFAULT;
+use crate::common::{PROBE_TIMEOUT, ask_status_v2};
+use crate::output::Output;
+use crate::remedies::{self, Known};
+use crate::upgrade::Survey;
+use crate::{lost, standby};
 use anyhow::Result;
+use holdfast_args::CLUSTER_DEFAULT;
 use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::{self, Code, Observation, Probe};
 use holdfast_types::ShardId;
@@ -102,7 +101,7 @@ async fn with_leader(
         // Only an administrator may see the names of files. The leader's findings tell the others what to do.
         let _ = lost::explain(cluster, &mut health.findings).await;
     }
-    crate::setup::host::explain(&mut health.findings, file, &status.status);
+    holdfast_host::explain(&mut health.findings, file, &status.status);
     let standbys = match status.level.has(Feature::Standbys) {
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),

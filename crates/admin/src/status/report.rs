@@ -1,13 +1,13 @@
 //! The value of `status --json`, documented in docs/reference/monitoring.md. Fields may only be added. An unknown
 //! number is null.
 
-use crate::admin::clock::date;
-use crate::admin::pools::PoolReport;
-use crate::admin::remedies::{Remedies, Step};
-use crate::admin::sessions::seconds_since;
-use crate::admin::standby::StandbyReport;
-use crate::admin::storage::{RebuildReport, StorageReport};
-use crate::admin::upgrade::Survey;
+use crate::clock::date;
+use crate::pools::PoolReport;
+use crate::remedies::{Remedies, Step};
+use crate::sessions::seconds_since;
+use crate::standby::StandbyReport;
+use crate::storage::{RebuildReport, StorageReport};
+use crate::upgrade::Survey;
 use holdfast_metadata_server::health::{Code, Probe};
 use holdfast_wire::admin::{ServerPlace, SessionStatus};
 use holdfast_wire::health::{Finding, GroupState, Health, Severity, State};
@@ -20,51 +20,53 @@ use serde::Serialize;
 /// The cluster's status.
 #[derive(Serialize)]
 pub struct Report {
-    pub healthy: bool,
-    pub state: State,
+    pub(crate) healthy: bool,
+    pub(crate) state: State,
     /// Whether a scheduled backup or verification has failed or is overdue; `None` without a leader.
-    pub backups_failing: Option<bool>,
+    pub(crate) backups_failing: Option<bool>,
     /// Worst first.
-    pub findings: Vec<FindingReport>,
+    pub(crate) findings: Vec<FindingReport>,
     /// The findings that make the cluster unhealthy, as text.
-    pub reasons: Vec<String>,
+    pub(crate) reasons: Vec<String>,
     /// The other findings, as text.
-    pub notes: Vec<String>,
-    pub metadata: Vec<MetadataReport>,
+    pub(crate) notes: Vec<String>,
+    pub(crate) metadata: Vec<MetadataReport>,
     /// Empty without a leader, and while the cluster has one shard of volumes.
-    pub shards: Vec<ShardReport>,
-    pub storage: Vec<StorageReport>,
+    pub(crate) shards: Vec<ShardReport>,
+    pub(crate) storage: Vec<StorageReport>,
     /// The default pool, in bytes of file data.
-    pub pool: Option<PoolSpace>,
-    pub pools: Vec<PoolReport>,
-    pub groups: GroupsReport,
+    pub(crate) pool: Option<PoolSpace>,
+    pub(crate) pools: Vec<PoolReport>,
+    pub(crate) groups: GroupsReport,
     /// Data that is moving between storage nodes.
-    pub rebuild: RebuildReport,
+    pub(crate) rebuild: RebuildReport,
     /// The number of sessions.
-    pub sessions: Option<usize>,
+    pub(crate) sessions: Option<usize>,
+    /// The sessions that are open.
     pub session_list: Vec<SessionReport>,
     /// `None` without a leader, or if the certificate may not see them.
-    pub standbys: Option<Vec<StandbyReport>>,
+    pub(crate) standbys: Option<Vec<StandbyReport>>,
     /// Builds and the feature level; `None` without a leader.
     pub upgrade: Option<Survey>,
 }
 
+/// A finding, with the commands that remedy it.
 #[derive(Serialize)]
 pub struct FindingReport {
-    pub code: String,
-    pub subject: String,
-    pub severity: Severity,
-    pub summary: String,
-    pub effect: String,
+    pub(crate) code: String,
+    pub(crate) subject: String,
+    pub(crate) severity: Severity,
+    pub(crate) summary: String,
+    pub(crate) effect: String,
     /// `advice`, and then each step as a sentence.
-    pub action: String,
+    pub(crate) action: String,
     /// What to do, in words.
     #[serde(skip)]
-    pub advice: String,
-    pub steps: Vec<Step>,
+    pub(crate) advice: String,
+    pub(crate) steps: Vec<Step>,
     /// RFC 3339, in UTC.
-    pub since: Option<String>,
-    pub age_seconds: Option<u64>,
+    pub(crate) since: Option<String>,
+    pub(crate) age_seconds: Option<u64>,
 }
 
 #[derive(Serialize)]
@@ -120,18 +122,19 @@ pub struct GroupsReport {
     pub map: Option<String>,
 }
 
+/// One open session.
 #[derive(Serialize)]
 pub struct SessionReport {
-    pub id: u64,
-    pub volume: u64,
-    pub host: String,
-    pub pid: u32,
-    pub mount_point: String,
+    pub(crate) id: u64,
+    pub(crate) volume: u64,
+    pub(crate) host: String,
+    pub(crate) pid: u32,
+    pub(crate) mount_point: String,
 }
 
 impl Report {
     /// The status as the leader reports it.
-    pub(super) fn new(
+    pub fn new(
         probes: &[Probe],
         status: &ClusterStatusV2,
         health: Health,

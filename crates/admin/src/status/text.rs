@@ -1,9 +1,9 @@
 //! The text of `admin status`.
 
 use super::report::{FindingReport, Report, ShardReport};
-use crate::admin::hosts::HostColumn;
-use crate::admin::pools;
-use crate::shell::quote;
+use crate::hosts::HostColumn;
+use crate::pools;
+use holdfast_terminal::shell::quote;
 use holdfast_types::{escape, readable};
 use holdfast_wire::health::Severity;
 use std::collections::BTreeMap;

@@ -2,13 +2,14 @@
 
 mod survey;
 
-pub use survey::{Survey, mount_builds};
+pub use survey::Survey;
+pub(crate) use survey::mount_builds;
 
-use crate::admin::common::{LEADER_TIMEOUT, ask_status_v2, print_table, unexpected_response};
-use crate::admin::confirm::Prompt;
-use crate::admin::output::Output;
-use crate::args::UpgradeCommand;
+use crate::common::{LEADER_TIMEOUT, ask_status_v2, print_table, unexpected_response};
+use crate::confirm::Prompt;
+use crate::output::Output;
 use anyhow::{Context, Result, bail};
+use holdfast_args::UpgradeCommand;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::{MetadataError, Request, Response};

@@ -1,6 +1,6 @@
 //! Finds out which build each server and mount runs, and what that means for an upgrade.
 
-use crate::admin::common::PROBE_TIMEOUT;
+use crate::common::PROBE_TIMEOUT;
 use holdfast_client::{Cluster, Member};
 use holdfast_metadata_server::health::Code;
 use holdfast_types::{NodeId, ServerId, SessionId};
@@ -26,12 +26,12 @@ pub enum Probe {
 /// fields may only be added.
 #[derive(Serialize)]
 pub struct Survey {
-    pub feature_level: Level,
+    pub(crate) feature_level: Level,
     /// The highest level that this program or any server speaks.
-    pub newest_level: Level,
-    pub finalized: bool,
+    pub(crate) newest_level: Level,
+    pub(crate) finalized: bool,
     /// Why the level cannot be raised now.
-    pub obstacles: Vec<String>,
+    pub(crate) obstacles: Vec<String>,
     servers: Vec<Server>,
     mounts: Vec<Mount>,
 }
@@ -110,7 +110,7 @@ impl Survey {
     }
 
     /// Notices for `admin status`. None of them makes the cluster unhealthy.
-    pub fn notices(&self) -> Vec<Finding> {
+    pub(crate) fn notices(&self) -> Vec<Finding> {
         let see = "See which process runs which build: holdfast admin upgrade status";
         let mut notices = Vec::new();
         if self.server_builds().len() > 1 {
@@ -141,7 +141,7 @@ impl Survey {
     }
 
     /// What the administrator does next.
-    pub fn next_step(&self) -> String {
+    pub(crate) fn next_step(&self) -> String {
         match (self.finalized, self.obstacles.is_empty(), self.older_mounts()) {
             (true, _, 0) => "finalized".into(),
             (true, _, older) => {

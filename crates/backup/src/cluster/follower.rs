@@ -5,7 +5,8 @@
 //! ```
 //! So the point has exactly the backup's files, and the next attempt reads the inventory from the other snapshot.
 //!
-//! Invariant: an attempt that ends anywhere before `reach` leaves the previous point, and the next attempt starts from that.
+//! Invariant: an attempt that ends anywhere before `reach` leaves the previous point, and the next attempt starts from
+//! that.
 
 use super::session::{LEADER_TIMEOUT, Session, describe};
 use super::sink::VolumeSink;
@@ -20,11 +21,12 @@ use holdfast_client::{Client, ClientError, Cluster, ClusterFile, OpenMode, Reque
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::branches::Descent;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::{Attributes, Labels, NamespaceError, SetAttributes, SetTime};
+use holdfast_wire::namespace::{Attributes, NamespaceError, SetAttributes, SetTime};
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::snapshot::{Snapshot, split_name};
-use holdfast_wire::standby::{Point, RELEASED_LABEL, ATTEMPT_LABEL};
+use holdfast_wire::standby::{ATTEMPT_LABEL, Point, RELEASED_LABEL};
+use holdfast_wire::volume::Labels;
 use std::sync::Arc;
 
 /// Takes a snapshot of what a volume held when it became a standby, unless the follower has begun or it was empty.
@@ -198,7 +200,8 @@ async fn end<T>(session: Session, result: Result<T>) -> Result<T> {
     result
 }
 
-/// An attempt's name in the root. Its first number is the inventory's format. If the source has it, only this attempt fails.
+/// An attempt's name in the root. Its first number is the inventory's format. If the source has it, only this attempt
+/// fails.
 fn spare_name(attempt: u64) -> FileName {
     FileName::new(format!(".holdfast-standby-1-{attempt}").as_bytes()).expect("it is a valid name")
 }

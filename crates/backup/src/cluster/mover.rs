@@ -18,9 +18,9 @@ use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, Moves, RequestError, Snapshots};
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::moves::{Activity, Move, ORIGINAL_LABEL, RENEWAL, ATTEMPT_LABEL, is_temporary, original_of};
-use holdfast_wire::namespace::{Labels, VolumeRecord};
+use holdfast_wire::moves::{ATTEMPT_LABEL, Activity, Move, ORIGINAL_LABEL, RENEWAL, is_temporary, original_of};
 use holdfast_wire::snapshot::Snapshot;
+use holdfast_wire::volume::{Labels, VolumeRecord};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -50,8 +50,8 @@ pub enum MoveStep {
 /// Carries an attempt out, and returns the moved volume. It waits for as long as the volume is mounted.
 ///
 /// # Errors
-/// If a file cannot be copied, the cluster does not answer, or the attempt is over. The volume is then as it was, unless
-/// the answer to the last request was lost.
+/// If a file cannot be copied, the cluster does not answer, or the attempt is over. The volume is then as it was,
+/// unless the answer to the last request was lost.
 pub fn finish_move<'a>(
     file: &'a ClusterFile,
     cluster: &'a Cluster,

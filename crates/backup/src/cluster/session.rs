@@ -8,8 +8,9 @@ use holdfast_client::{
 use holdfast_types::{InstanceGeneration, MapVersion, SessionId, ShardId, VolumeId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Attributes, VolumeFacts, VolumeRecord};
+use holdfast_wire::namespace::Attributes;
 use holdfast_wire::outside_writer::OutsideWriter;
+use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 

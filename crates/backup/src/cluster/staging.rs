@@ -14,9 +14,9 @@ use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots, list_pools};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
-use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, check_new_volume_name};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::Placement;
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts, check_new_volume_name};
 use std::sync::Arc;
 use std::time::Duration;
 

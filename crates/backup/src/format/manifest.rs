@@ -4,8 +4,8 @@ use super::names::{BackupId, RunId};
 use super::tree::Root;
 use holdfast_types::{ClusterId, Timestamp, VolumeId};
 use holdfast_wire::branches::{Branch, BranchKey, Cause, Moment, Position};
-use holdfast_wire::namespace::{Labels, Limits};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::volume::{Labels, Limits};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

@@ -7,7 +7,7 @@ use crate::format::{Backup, BackupId, Folder, Origin};
 use crate::{Control, Keep, Listing, Live, descent};
 use holdfast_types::{ClusterId, InodeId, LogIndex, Timestamp, VolumeId};
 use holdfast_wire::branches::{BRANCHES_LABEL, Branches, Cause, DESCENT_LABEL, Descent, Moment};
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::volume::Labels;
 use std::sync::Arc;
 use std::time::Duration;
 

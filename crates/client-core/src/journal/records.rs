@@ -5,7 +5,8 @@ use crate::recovery_journal::{Key, Kind};
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, Generation, LogIndex, MapVersion, Sequence, SessionId};
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
-use holdfast_wire::namespace::{Attributes, NamespaceError, Outcome, VolumeRecord};
+use holdfast_wire::namespace::{Attributes, NamespaceError, Outcome};
+use holdfast_wire::volume::VolumeRecord;
 use serde::{Deserialize, Serialize};
 
 pub(crate) const SESSION: Key = Key(Kind::Session, 0, 0);

@@ -12,7 +12,8 @@ use crate::call::Reply;
 use crate::journal::SessionRecord;
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, InodeId, MapVersion, SessionId};
 use holdfast_wire::lease::Scope;
-use holdfast_wire::namespace::{Attributes, VolumeRecord};
+use holdfast_wire::namespace::Attributes;
+use holdfast_wire::volume::VolumeRecord;
 
 /// See the diagram above.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -212,7 +212,8 @@ pub(super) fn on_answer(cx: &mut Requester<'_>, data: &mut FileData, inode: Inod
         let start = chunk.index.0 * CHUNK_BYTES + u64::from(offset);
         copied::on_answered(file, ByteRange::new(start, start + u64::from(length)), cx.now());
         if !is_ok {
-            // An earlier attempt may still wait for its source. The primary refuses it after a later change of the range.
+            // An earlier attempt may still wait for its source. The primary refuses it after a later change of the
+            // range.
             file.queue.fail_copy();
             return request(cx, data, chunk, ChunkOp::Zero { chunk, offset, length });
         }

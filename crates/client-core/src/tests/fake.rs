@@ -17,12 +17,13 @@ use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     Attributes, DirectoryEntry, FileKind, LogEnd, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes,
-    SetTime, Staged, VolumeRecord, VolumeUsage,
+    SetTime, Staged, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::rates::{Allowance, Spent};
 use holdfast_wire::replay::Regained;
 use holdfast_wire::resume::{Claim, Resumed, UseReport};
+use holdfast_wire::volume::VolumeRecord;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const GROUPS: u32 = 8;

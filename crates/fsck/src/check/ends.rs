@@ -8,10 +8,11 @@
 //! Each side XORs a file's hash into one sum, so the sum is 0 when both sides list the same files. Concurrent writes
 //! make the sides differ; that only causes a few more files to be checked individually.
 
-use crate::admin::common::SERVER_TIMEOUT;
-use crate::admin::progress::Progress;
+use crate::chunks::Suspect;
+use crate::end_sums::EndSums;
+use holdfast_admin::common::SERVER_TIMEOUT;
+use holdfast_admin::progress::Progress;
 use holdfast_client::Cluster;
-use holdfast_fsck::{EndSums, Suspect};
 use holdfast_types::{InodeId, ServerId, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, WholeFile};
 

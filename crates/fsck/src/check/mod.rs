@@ -8,19 +8,20 @@
 //! ```
 //!
 //! Members are read one after another while they change, so a difference only makes a chunk a suspect. It becomes a
-//! finding if it stays exactly the same over [`RECHECKS`] rechecks, [`RECHECK_INTERVAL`] apart. That is longer than a
+//! finding if it stays exactly the same over `RECHECKS` rechecks, `RECHECK_INTERVAL` apart. That is longer than a
 //! member can lag without leaving its view. A chunk that keeps being overwritten is counted as unsettled.
 
 mod ends;
 mod other_replicas;
 mod report;
 
-use super::common::{LEADER_TIMEOUT, SERVER_TIMEOUT, ask_map};
-use super::lost;
-use super::progress::Progress;
+use crate::chunks::{Chunks, Suspect};
+use crate::end_sums::EndSums;
 use anyhow::Result;
+use holdfast_admin::common::{LEADER_TIMEOUT, SERVER_TIMEOUT, ask_map};
+use holdfast_admin::lost;
+use holdfast_admin::progress::Progress;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
-use holdfast_fsck::{Chunks, EndSums, Suspect};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
 use holdfast_wire::lost_tail::LostFile;
@@ -51,7 +52,7 @@ const SUSPECTS_MAX: usize = 1000;
 const PATHS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The command's flags.
-pub(super) struct Options {
+pub struct Options {
     /// Print the report as JSON.
     pub json: bool,
     /// Do not read the data.
@@ -60,7 +61,7 @@ pub(super) struct Options {
 
 /// Runs all checks and prints the report. Exits with 1 if there are findings, otherwise with 2 if a check was
 /// incomplete, and otherwise with 0.
-pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options) -> Result<ExitCode> {
+pub async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options) -> Result<ExitCode> {
     let mut report = Report::default();
     // Fail early if the cluster is unreachable or the caller is not authorized.
     let layout = async { anyhow::Ok((ask_map(cluster).await?, cluster.shards(LEADER_TIMEOUT).await?)) };

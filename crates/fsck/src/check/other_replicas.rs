@@ -7,10 +7,10 @@
 //! * Dead nodes and failed disks cannot be listed. `admin status` reports them.
 
 use super::report::Report;
-use crate::admin::common::{SERVER_TIMEOUT, ask_map};
-use crate::admin::lost;
+use crate::retry::retry;
+use holdfast_admin::common::{SERVER_TIMEOUT, ask_map};
+use holdfast_admin::lost;
 use holdfast_client::Cluster;
-use holdfast_fsck::retry;
 use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, NodeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, HeldGroup};
 use holdfast_wire::group::KeyRange;

@@ -3,8 +3,8 @@
 //! A storage node names the pool of each disk in a label. Every release stores a node's labels and puts them in the
 //! map, so the names need no new form of either.
 
+use crate::cluster::space::PoolSpace;
 use crate::extensions::{Extension, tag};
-use crate::space::PoolSpace;
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{DiskId, NodeId, PoolId};
 use serde::{Deserialize, Serialize};

@@ -28,9 +28,9 @@ pub mod tag {
     pub const PATH_TIMES: u16 = 21;
     /// [`crate::history::Watermark`]
     pub const WATERMARK: u16 = 22;
-    /// [`crate::ceiling::VolumesInUse`]
+    /// [`crate::rate_cap::VolumesInUse`]
     pub const VOLUMES_IN_USE: u16 = 23;
-    /// [`crate::ceiling::VolumeRates`]
+    /// [`crate::rate_cap::VolumeRates`]
     pub const VOLUME_RATES: u16 = 24;
     /// [`crate::pools::Pools`]
     pub const POOLS: u16 = 30;

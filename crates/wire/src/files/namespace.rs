@@ -9,10 +9,6 @@ use crate::guard::{Guard, Intent};
 use crate::level::Feature;
 use crate::lock::{HeldLock, Lock};
 use crate::open::Access;
-pub use crate::volume::{
-    LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_BYTES_MAX, Labels, Limits, VolumeFacts, VolumeRecord,
-    check_labels, check_new_volume_name, check_volume_name, labels_bytes,
-};
 use bytes::Bytes;
 use holdfast_types::{FileName, Generation, InodeId, LogIndex, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! What one server lets one session do on a volume with rate limits. Needs feature level 3.
 //!
-//! Mounts keep to the limits by themselves ([`crate::rates`]). The rate cap stops one that does not, because it is old or
-//! modified. It leaves room for all that a mount may have buffered, so that it delays no flush of a mount that does.
+//! Mounts keep to the limits by themselves ([`crate::rates`]). The rate cap stops one that does not, because it is old
+//! or modified. It leaves room for all that a mount may have buffered, so that it delays no flush of a mount that does.
 
 use crate::async_ops::ASYNC_OPS_MAX;
 use crate::extensions::{Extension, tag};

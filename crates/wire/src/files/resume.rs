@@ -3,10 +3,11 @@
 //! The mount states what it held in a [`Claim`]. The metadata service admits it only if no other session has made a
 //! conflicting [`Use`] of that since the old session ended.
 
-use crate::client::ClientRecord;
 use crate::lock::{Lock, LockKind, LockSpace};
-use crate::namespace::{Attributes, VolumeRecord};
+use crate::namespace::Attributes;
 use crate::open::Access;
+use crate::sessions::client::ClientRecord;
+use crate::volume::VolumeRecord;
 use holdfast_types::{InodeId, Sequence, SessionId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 

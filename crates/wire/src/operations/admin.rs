@@ -116,7 +116,7 @@ pub enum AdminRequest {
         /// The command, for the refusal and its event.
         command: String,
         /// The roles that may run it.
-        roles: crate::roles::Roles,
+        roles: crate::access::roles::Roles,
     },
     /// A storage node tells the metadata servers what to record as an event. Answer: `Noted`.
     ReportAudit(crate::credential::AuditReport),

@@ -3,10 +3,10 @@
 //! A finding carries its code and its texts as strings, so a program can show the findings of a newer server. A code is
 //! never renamed, because alert rules match it.
 
+use crate::cluster::space::PoolSpace;
 use crate::extensions::{Extension, tag};
-use crate::namespace::VolumeRecord;
 use crate::pools::PoolStatus;
-use crate::space::PoolSpace;
+use crate::volume::VolumeRecord;
 use holdfast_types::{DiskId, Timestamp};
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};

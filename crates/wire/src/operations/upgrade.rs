@@ -3,7 +3,7 @@
 use crate::build::Build;
 use crate::extensions::{Extension, Extensions, tag};
 use crate::level::Level;
-pub use crate::status::ClusterStatusV2;
+pub use crate::operations::status::ClusterStatusV2;
 use holdfast_types::SessionId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

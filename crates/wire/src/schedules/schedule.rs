@@ -13,13 +13,13 @@
 //! Invariant: intervals depend on no wall clock. An *offset* is the cluster's running time since the first run. Only
 //! times of day do.
 
-use crate::cron::{Cron, expand_shorthand};
-use crate::namespace::Labels;
+use crate::schedules::cron::{Cron, expand_shorthand};
+use crate::volume::Labels;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-pub use crate::cron::split_zone;
+pub use crate::schedules::cron::split_zone;
 
 /// The label with the [`Rules`] of a volume's snapshots.
 pub const SNAPSHOTS_LABEL: &str = "holdfast.io/snapshots";

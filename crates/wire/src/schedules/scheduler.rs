@@ -8,11 +8,11 @@
 //! A run stays open across elections, and its number identifies its result. So none is skipped and none is repeated.
 
 use crate::level::Feature;
-use crate::namespace::Labels;
 use crate::run_error::RunError;
 use crate::schedule::{Began, Rules, check_target_name};
 use crate::snapshot::Snapshot;
-use crate::standby::{Point, Standby, StandbyChange, ATTEMPT_LABEL, Attempt};
+use crate::standby::{ATTEMPT_LABEL, Attempt, Point, Standby, StandbyChange};
+use crate::volume::Labels;
 use holdfast_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

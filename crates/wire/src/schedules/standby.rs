@@ -10,17 +10,18 @@
 //! A *point* is a snapshot that equals a backup. The volume itself may be anywhere between two points, so only the
 //! follower mounts it: a read-only mount gets the last point, and a promotion rolls back to it.
 
-use crate::namespace::Limits;
 use crate::open::OpenPolicy;
 use crate::schedule::{Rules, check_target_name};
 use crate::snapshot::Snapshot;
+use crate::volume::Limits;
 use holdfast_types::limits::NAME_BYTES_MAX;
 use holdfast_types::{ClusterId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The label of the follower's snapshots. Its value is the [`Standby::attempt`].
 pub const ATTEMPT_LABEL: &str = "holdfast.io/standby-turn";
-/// The label by which the operator lets a standby leave its point for another branch. Its value is the [`Point::attempt`].
+/// The label by which the operator lets a standby leave its point for another branch. Its value is the
+/// [`Point::attempt`].
 pub const RELEASED_LABEL: &str = "holdfast.io/standby-released";
 /// The instance of the follower's sessions that write. Their generation is the [`Standby::attempt`].
 pub const FOLLOWER_INSTANCE: &str = ".follower";
@@ -159,7 +160,8 @@ pub enum StandbyChange {
     },
     /// Ends the current attempt with a new point. Sent by the scheduler. Answer: `Done`.
     Reach(Point),
-    /// Makes a standby an ordinary volume with the contents that it has. Refused once an attempt has begun. Answer: `Done`.
+    /// Makes a standby an ordinary volume with the contents that it has. Refused once an attempt has begun. Answer:
+    /// `Done`.
     Cancel {
         /// The [`Standby::number`].
         number: u64,

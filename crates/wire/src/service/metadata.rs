@@ -15,18 +15,17 @@ use crate::extensions::Extensions;
 use crate::lease::{Leased, ReadRecall};
 use crate::level::Level;
 use crate::map::MapUpdate;
-use crate::namespace::{
-    Attributes, Labels, Limits, Mutation, NamespaceError, Outcome, Query, VolumeFacts, VolumeRecord,
-};
+use crate::namespace::{Attributes, Mutation, NamespaceError, Outcome, Query};
 use crate::open::{Access, OpenPolicy};
 use crate::pools::Placement;
+use crate::volume::{Labels, Limits, VolumeFacts, VolumeRecord};
 use holdfast_types::{
     DiskId, Epoch, FileName, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion, MemberId, NodeId,
     Sequence, ServerId, SessionId, ShardId, Term, Timestamp, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 
-pub use crate::client::ClientRecord;
+pub use crate::sessions::client::ClientRecord;
 
 /// A request, with the fields needed to execute it exactly once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,8 @@
 //! Outside writers: the clients that fill a volume on the cluster's behalf.
 //!
-//! Each run of one is an *attempt*, which shard 0 numbers. The writer names its attempt in each session, as the generation of its
-//! instance, and in each snapshot, as a label. So shard 0 can refuse a writer that was replaced and still runs.
+//! Each run of one is an *attempt*, which shard 0 numbers. The writer names its attempt in each session, as the
+//! generation of its instance, and in each snapshot, as a label. So shard 0 can refuse a writer that was replaced and
+//! still runs.
 
 use crate::level::Feature;
 use crate::metadata::ClientRecord;

@@ -1,8 +1,8 @@
 //! One-way messages between metadata servers. They may be lost, duplicated or reordered, so a sender that needs an
 //! answer retries.
 
+pub use crate::cluster::space::PoolSpace;
 use crate::metadata::{Answer, Envelope};
-pub use crate::space::PoolSpace;
 use bytes::Bytes;
 use holdfast_types::{LogIndex, ShardId, Term};
 use serde::{Deserialize, Serialize};

@@ -3,13 +3,13 @@
 //! A role is necessary, not sufficient: the server then checks the volume, session or node that the request names.
 //! Chunk requests have no entry, because they belong to a session and to the credential that opened it.
 
+pub use crate::access::roles::{Roles, denial, is_denial};
 use crate::admin::AdminRequest;
 use crate::authority::AuthorityRequest;
 use crate::credential::Role;
 use crate::loss::LossRequest;
 use crate::metadata::Request;
 use crate::moves::MoveRequest;
-pub use crate::roles::{Roles, denial, is_denial};
 use crate::scheduler::ScheduleRequest;
 use crate::snapshot::SnapshotRequest;
 

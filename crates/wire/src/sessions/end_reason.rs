@@ -8,7 +8,7 @@
 //! * Any text decodes, and encodes to the same text again.
 //! * A released text never changes, because `apply` acts on the reasons in old logs.
 
-use crate::roles::is_denial;
+use crate::access::roles::is_denial;
 use holdfast_types::InstanceGeneration;
 use serde::{Deserialize, Serialize};
 use std::fmt;

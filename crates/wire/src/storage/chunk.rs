@@ -2,7 +2,7 @@
 //!
 //! The range is split at the chunk's 4 KiB boundaries, and each piece has a CRC-32 (`types::checksum::piece_sums`).
 
-use crate::key_range::KeyRange;
+use crate::storage::key_range::KeyRange;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, OpNumber, Sequence, SessionId,
     SnapshotNumber, Term, VolumeId,

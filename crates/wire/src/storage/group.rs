@@ -16,7 +16,7 @@
 //! operation, which places it in the primary's order. Messages may be lost when a connection breaks; the protocol
 //! assumes nothing else.
 
-pub use crate::key_range::KeyRange;
+pub use crate::storage::key_range::KeyRange;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, MemberId, OpNumber, Sequence, SessionId,
     SnapshotNumber, VolumeId,

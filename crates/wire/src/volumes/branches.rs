@@ -9,7 +9,7 @@
 //!
 //! Invariant: snapshot ids rise along a volume's own branches. They say nothing about the order of any other two.
 
-use crate::namespace::Labels;
+use crate::volume::Labels;
 use holdfast_types::prng::mix;
 use holdfast_types::{ClusterId, LogIndex, SetId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Deleted volumes, which keep their data until they are purged. Feature level 2.
 
 use crate::extensions::{Extension, tag};
-use crate::namespace::VolumeRecord;
+use crate::volume::VolumeRecord;
 use holdfast_types::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
 //! The ids that a volume and its snapshots had before their first [move](crate::moves). Backups and orchestrators know
 //! them by those. From feature level 3, only the metadata service sets these labels.
 
-use crate::namespace::{Labels, VolumeFacts};
 use crate::snapshot::Snapshot;
+use crate::volume::{Labels, VolumeFacts};
 use holdfast_types::VolumeId;
 
 /// The label with a volume's first id. Its snapshots have it too.

@@ -6,14 +6,15 @@
 //!    └─────Cancel──────┘
 //! ```
 //! A volume's id says where it is, so a move fills a second volume, the *copy*, and then gives it the first one's place.
-//! The *mover* is the client that fills it. Each of its runs is an *attempt*, and only the latest attempt may change the copy.
+//! The *mover* is the client that fills it. Each of its runs is an *attempt*, and only the latest attempt may change
+//! the copy.
 //!
 //! While the mover is ready and the volume has no mount, the volume is *closed*: new mounts wait. That only lets the
 //! mover finish. Safety rests on [`Move::unchanged_since`], which needs no clock.
 
-use crate::namespace::VolumeRecord;
 use crate::pools::Placement;
 use crate::snapshot::Snapshot;
+use crate::volume::VolumeRecord;
 use holdfast_types::{InstanceGeneration, SessionId, ShardId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

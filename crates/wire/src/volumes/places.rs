@@ -4,7 +4,7 @@
 //! and for the clones of those. They decide nothing about where data is stored.
 
 use crate::lineage::VOLUME_LABEL;
-use crate::namespace::Labels;
+use crate::volume::Labels;
 
 /// The label of a volume or a snapshot, with words such as `pool=hdd replicas=3`.
 const LABEL: &str = "holdfast.io/former-places";

@@ -7,9 +7,9 @@
 //!   ◀── Outcome::Allowed ───────────────────────────── says how long the mount must wait
 //! ```
 //! The limits are stored in the volume's labels, so `CreateVolume` and `Clone` set them atomically. The servers'
-//! own check is in [`crate::ceiling`].
+//! own check is in [`crate::rate_cap`].
 
-use crate::namespace::Labels;
+use crate::volume::Labels;
 use holdfast_types::bucket::Flow;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -10,8 +10,8 @@
 //! ```
 //! A snapshot has a [`VolumeId`] of its own, and is mounted like a read-only volume named `VOLUME@NAME`.
 
-use crate::namespace::{Labels, Limits, labels_bytes};
 use crate::open::OpenPolicy;
+use crate::volume::{Labels, Limits, labels_bytes};
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -121,7 +121,7 @@ impl NewSnapshot {
             bytes if bytes > LABELS_BYTES_MAX => {
                 Err(format!("the labels have {bytes} bytes; a snapshot's limit is {LABELS_BYTES_MAX}"))
             }
-            _ => crate::namespace::check_labels(&self.labels),
+            _ => crate::volume::check_labels(&self.labels),
         }
     }
 }

@@ -3,11 +3,13 @@
 use super::credentials::Credentials;
 use super::deleted::DeletedVolumes;
 use super::events::EventList;
-use super::families::Families;
+use super::groups::sets;
 use super::parameters::{NewSession, NewVolume};
 use super::schedules::Schedules;
-use super::shard_table::Shards;
-use super::{Cluster, hosts, losses, moves, sets, snapshots};
+use super::servers::shard_table::Shards;
+use super::snapshots::families::Families;
+use super::volumes::losses;
+use super::{Cluster, hosts, moves, snapshots};
 use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
@@ -26,12 +28,12 @@ impl Machine for Cluster {
         machine.deleted = DeletedVolumes::load(view)?;
         machine.families = Families::load(view)?;
         machine.schedules = Schedules::load(view)?;
-        machine.ceilings = super::ceiling_table::Ceilings::load(view)?;
-        machine.hosts = super::host_table::Hosts::load(view)?;
+        machine.ceilings = super::ceilings::ceiling_table::Ceilings::load(view)?;
+        machine.hosts = super::hosts::host_table::Hosts::load(view)?;
         machine.shards = Shards::load(view)?;
-        machine.moves = super::move_table::Moves::load(view)?;
-        machine.unmarked = super::loss_table::Unmarked::load(view)?;
-        machine.breaks = super::loss_table::load_breaks(view)?;
+        machine.moves = super::moves::move_table::Moves::load(view)?;
+        machine.unmarked = super::volumes::loss_table::Unmarked::load(view)?;
+        machine.breaks = super::volumes::loss_table::load_breaks(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;

@@ -3,26 +3,27 @@
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
 use super::Cluster;
-use super::auditor::{Auditor, Setting};
+use super::attempts::move_rules;
+use super::ceilings::auditor::{Auditor, Setting};
 use super::context::ClusterContext;
+use super::credentials::uptime::Uptime;
+use super::deleted::retention::Retention;
 use super::fences::Fences;
-use super::growth;
-use super::heard::{Extras, Heard};
-use super::host_contacts::{HostContacts, hosts_of_sessions};
-use super::membership::{Membership, abandonment, are_servers_on_record, awaits_founders, may_leave, may_replace};
-use super::move_guard::{self, Cancellations, MoveGuard, Verdict};
-use super::move_plan;
-use super::move_rules;
-use super::nodes::Nodes;
+use super::hosts::host_contacts::{HostContacts, hosts_of_sessions};
+use super::liveness::heard::{Extras, Heard};
+use super::map::subscribers::{Known, Part, Subscribers};
+use super::moves::move_guard::{self, Cancellations, MoveGuard, Verdict};
+use super::moves::move_plan;
+use super::nodes::status::with_sessions;
+use super::nodes::steps::blocked_groups;
+use super::nodes::{Nodes, growth};
 use super::parameters::NewVolume;
-use super::retention::Retention;
-use super::runs::Now;
-use super::scheduling;
-use super::shard_choice;
-use super::status::with_sessions;
-use super::steps::blocked_groups;
-use super::subscribers::{Known, Part, Subscribers};
-use super::uptime::Uptime;
+use super::schedules::runs::Now;
+use super::schedules::scheduling;
+use super::servers::membership::{
+    Membership, abandonment, are_servers_on_record, awaits_founders, may_leave, may_replace,
+};
+use super::servers::shard_choice;
 use crate::api::Caller;
 use crate::command::{
     AccessCommand, ClusterCommand, Command, HostCommand, LossCommand, MoveCommand, ShardCommand, SnapshotCommand,
@@ -35,7 +36,6 @@ use crate::replies::{Asker, Waiter};
 use holdfast_types::{Epoch, GroupId, NodeId, ServerId, ShardId, Term, VolumeId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
 use holdfast_wire::audit::AuditOrders;
-use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::credential::{CredentialId, Role, Scope};
 use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::events::ClusterEvent;
@@ -48,12 +48,13 @@ use holdfast_wire::loss::LossRequest;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::moves::{Move, MoveRequest};
-use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::pools::Placement;
+use holdfast_wire::rate_cap::VolumesInUse;
 use holdfast_wire::reach::PathReport;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
 use holdfast_wire::upgrade::ClusterStatusV2;
+use holdfast_wire::volume::check_new_volume_name;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Ticks between two scans for credentials that expire.

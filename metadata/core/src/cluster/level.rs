@@ -5,7 +5,7 @@
 //! * A server neither loads nor applies a level that it does not know.
 
 use super::Cluster;
-use super::deltas::Change;
+use super::map::deltas::Change;
 use crate::api::Caller;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;

@@ -6,83 +6,31 @@
 //! * The map's version is the index of the command that last changed it, and rises with every change.
 //! * A session id is issued once. An issued id that is not live has ended permanently.
 //! * Every view is valid (`views::is_valid`), and follows from its predecessor by steps that `views` allows.
+//!
+//! Each folder has one subject. `apply` routes committed commands to them, and `lead` the leader's requests and ticks.
 
-mod admission;
 mod apply;
-mod auditor;
-mod branches;
-mod ceiling_table;
+pub(crate) mod attempts;
 mod ceilings;
 pub(crate) mod context;
-mod credentials;
-mod deleted;
-mod deltas;
+pub(crate) mod credentials;
+pub(crate) mod deleted;
 pub(crate) mod events;
-mod families;
 mod fences;
-mod formation;
-mod frozen;
-mod gone;
-#[cfg(test)]
-mod group_model;
 pub(crate) mod groups;
-mod growth;
-mod heard;
-pub(crate) mod homes;
-mod host_contacts;
-mod host_table;
 pub(crate) mod hosts;
 pub(crate) mod lead;
 mod level;
 mod liveness;
-mod loss_table;
-mod losses;
 pub(crate) mod map;
-pub(crate) mod membership;
-mod move_guard;
-pub(crate) mod move_plan;
-mod move_rules;
-mod move_table;
-mod moves;
-mod nodes;
-mod owners;
+pub(crate) mod moves;
+pub(crate) mod nodes;
 mod parameters;
-mod path_times;
-mod paths;
 pub(crate) mod placement;
-mod pool_changes;
-pub(crate) mod pools;
-mod progress;
-mod rates;
-mod rebuild;
-mod retention;
-pub(crate) mod retired;
-pub(crate) mod rights;
-mod runs;
-mod schedules;
-pub(crate) mod scheduling;
+pub(crate) mod schedules;
 pub(crate) mod servers;
-pub(crate) mod sets;
-pub(crate) mod shard_choice;
-mod shard_table;
-mod shards;
-mod slow;
 pub(crate) mod snapshots;
-mod source;
-pub(crate) mod space;
-pub(crate) mod standby_rules;
-mod standbys;
-mod status;
-mod steps;
-mod subscribers;
-#[cfg(test)]
-mod takeover_model;
-mod turns;
-mod uptime;
-pub(crate) mod views;
-mod volume_table;
 mod volumes;
-mod watch;
 
 use crate::command::{NodeChange, ViewChange, ViewStep, home};
 use crate::error::{Applied, Fail, ensure};
@@ -94,12 +42,12 @@ use crate::tables::session::superseding;
 use crate::tables::snapshot::SnapshotRow;
 use crate::txn::Txn;
 use crate::visits::Visits;
+use ceilings::ceiling_table;
 use credentials::Credentials;
 use deleted::DeletedVolumes;
-use deltas::{Change, Deltas};
 use events::EventList;
-use families::Families;
 use groups::Groups;
+use groups::views;
 use holdfast_types::{
     GroupId, GroupRange, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, ShardId, VolumeId,
 };
@@ -108,14 +56,19 @@ use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::Snapshot;
+use holdfast_wire::volume::{Labels, VolumeRecord};
+use hosts::host_table;
+use map::deltas::{Change, Deltas};
+use moves::move_table;
 use parameters::{NewSession, NewVolume};
 use schedules::Schedules;
-use shard_table::Shards;
+use servers::shard_table::Shards;
+use snapshots::families::Families;
 use std::collections::BTreeMap;
-use volume_table::VolumeTable;
+use volumes::loss_table;
+use volumes::volume_table::VolumeTable;
 
 /// Shard 0's state machine.
 #[derive(Debug, Default)]

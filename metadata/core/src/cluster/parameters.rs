@@ -1,8 +1,8 @@
 //! What a new volume and a new session are made from. Several commands carry each.
 
 use holdfast_wire::metadata::ClientRecord;
-use holdfast_wire::namespace::{Labels, Limits};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::volume::{Labels, Limits};
 
 /// A volume to create.
 #[derive(Clone, Copy)]

@@ -120,7 +120,7 @@ fn doubled(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_wire::namespace::VolumeRecord;
+    use holdfast_wire::volume::VolumeRecord;
 
     fn code(bytes: (u64, Option<u64>), inodes: (u64, Option<u64>)) -> Option<String> {
         let record =

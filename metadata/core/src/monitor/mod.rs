@@ -22,7 +22,8 @@ pub(crate) use usage::{deleted_replicas, usage};
 
 use crate::api::{Audit, Caller, Effect, ticks};
 use crate::clock::Clock;
-use crate::cluster::{Cluster, membership};
+use crate::cluster::Cluster;
+use crate::cluster::servers::membership;
 use crate::disk_space::DiskSpace;
 use crate::health::{self, Certificates, Code, Observation, Overview, server_subject};
 use crate::replica::Replica;

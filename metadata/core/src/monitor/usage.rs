@@ -1,6 +1,7 @@
 //! Sums up the usage of volumes.
 
-use crate::cluster::{Cluster, retired};
+use crate::cluster::Cluster;
+use crate::cluster::deleted::retired;
 use crate::health::DeletedUse;
 use crate::shard_facts::ShardFacts;
 use holdfast_types::{PoolId, SetId};

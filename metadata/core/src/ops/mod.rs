@@ -49,8 +49,9 @@ use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
 use holdfast_types::{FileName, InjectedBugs, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::{Attributes, FileKind, Limits, NamespaceError};
+use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError};
 use holdfast_wire::open::Access;
+use holdfast_wire::volume::Limits;
 
 /// Beyond what it needs, a file may reserve `1 / ROOM_SHARE` of the volume's remaining quota. Chosen by eye.
 const ROOM_SHARE: u64 = 8;

@@ -30,7 +30,8 @@ use holdfast_types::{ChunkIndex, GroupId, InjectedBugs, InodeId, MemberId, Sessi
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::inventory::StoredVersion;
 use holdfast_wire::level::Level;
-use holdfast_wire::namespace::{FileKind, VolumeRecord};
+use holdfast_wire::namespace::FileKind;
+use holdfast_wire::volume::VolumeRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 

@@ -2,7 +2,7 @@
 
 use super::groups::{Known, Regrouped, holders};
 use super::leap::Leap;
-use crate::cluster::views::is_valid;
+use crate::cluster::groups::views::is_valid;
 use crate::tables::cluster::GroupRow;
 use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, OpCount, OpNumber, Timestamp};
 use holdfast_wire::admin::{HeldByNode, HeldGroup};

@@ -7,7 +7,7 @@ use holdfast_types::{
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::ClientRecord;
-use holdfast_wire::namespace::{Labels, VolumeRecord};
+use holdfast_wire::volume::{Labels, VolumeRecord};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

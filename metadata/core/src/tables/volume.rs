@@ -2,7 +2,7 @@
 
 use super::{Key, Row};
 use holdfast_types::{Generation, InodeId, VolumeId};
-use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::volume::VolumeRecord;
 use serde::{Deserialize, Serialize};
 
 /// Volumes that have a namespace here.

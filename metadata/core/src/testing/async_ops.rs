@@ -7,9 +7,10 @@ use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, BOUND_FIRST, NUMBERS_MARGIN, NUMBERS_MAX, created};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
-    Limits, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit,
+    Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit,
 };
 use holdfast_wire::open::Access;
+use holdfast_wire::volume::Limits;
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;

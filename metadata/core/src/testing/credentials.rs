@@ -12,12 +12,11 @@ use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{
-    AsyncOp, Labels, Limits, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord,
-};
+use holdfast_wire::namespace::{AsyncOp, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes};
 use holdfast_wire::open::Access;
 use holdfast_wire::refusals::{BURST, INTERVAL};
 use holdfast_wire::resume::{Claim, Resume};
+use holdfast_wire::volume::{Labels, Limits, VolumeRecord};
 use std::time::Duration;
 
 const SECOND: u64 = ticks(Duration::from_secs(1));

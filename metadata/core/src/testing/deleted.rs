@@ -9,7 +9,8 @@ use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::deletion::{DeletedVolume, INLINE_LABEL, NAME_LABEL, Reclaimable};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, Limits, Mutation, NewNode, Outcome, Query};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query};
+use holdfast_wire::volume::{Labels, Limits};
 use std::time::Duration;
 
 const SECOND: u64 = ticks(Duration::from_secs(1));

@@ -5,7 +5,7 @@ use super::{World, envelope};
 use crate::api::Caller;
 use holdfast_types::{InstanceGeneration, SessionId, ShardId};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{LABEL_VALUE_BYTES_MAX, Labels, Limits, VolumeFacts};
+use holdfast_wire::volume::{LABEL_VALUE_BYTES_MAX, Labels, Limits, VolumeFacts};
 use std::time::Duration;
 
 const CLUSTER: ShardId = ShardId::CLUSTER;

@@ -11,7 +11,7 @@ use holdfast_wire::events::{ClusterEvent, Phase};
 use holdfast_wire::health::{DiskReports, Finding, Health, State};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, Limits};
+use holdfast_wire::volume::{Labels, Limits};
 use std::time::Duration;
 
 const SECOND: u64 = ticks(Duration::from_secs(1));

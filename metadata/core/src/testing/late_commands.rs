@@ -11,7 +11,8 @@ use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::ClientRecord;
-use holdfast_wire::namespace::{Limits, NamespaceError, NewNode, VolumeRecord};
+use holdfast_wire::namespace::{NamespaceError, NewNode};
+use holdfast_wire::volume::{Limits, VolumeRecord};
 
 const GROUP: GroupId = GroupId(0);
 

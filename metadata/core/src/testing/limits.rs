@@ -6,7 +6,8 @@ use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::{Limits, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeUsage};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeUsage};
+use holdfast_wire::volume::Limits;
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;

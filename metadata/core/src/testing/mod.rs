@@ -77,8 +77,9 @@ use holdfast_wire::fences::OpenFences;
 use holdfast_wire::history::Trust;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Answer, ClientRecord, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Attributes, Mutation, NewNode, Outcome, Query, VolumeRecord};
+use holdfast_wire::namespace::{Attributes, Mutation, NewNode, Outcome, Query};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::volume::VolumeRecord;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 

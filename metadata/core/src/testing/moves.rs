@@ -15,14 +15,15 @@ use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::lineage::VOLUME_LABEL;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::moves::{
-    Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, SILENCE_MAX, ATTEMPT_LABEL,
+    ATTEMPT_LABEL, Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, SILENCE_MAX,
 };
-use holdfast_wire::namespace::{Labels, Limits, NewNode, VolumeFacts, VolumeRecord};
+use holdfast_wire::namespace::NewNode;
 use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest};
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts, VolumeRecord};
 
 const MAIN: VolumeId = VolumeId(1);
 

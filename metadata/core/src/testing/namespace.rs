@@ -8,9 +8,10 @@ use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
-    ACCESS_TIMES_MAX, AccessTime, Attributes, FileKind, Limits, Mutation, NamespaceError, NewNode, Outcome, Query,
-    RenameMode, SetAttributes, XattrMode,
+    ACCESS_TIMES_MAX, AccessTime, Attributes, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode,
+    SetAttributes, XattrMode,
 };
+use holdfast_wire::volume::Limits;
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -380,7 +381,7 @@ fn an_odd_volume_name_is_refused_before_it_reaches_the_log() {
     let create = |name: &str| Request::CreateVolume { name: name.into(), limits, open, labels: Default::default() };
     for odd in [".", "..", " a", "a ", "a\nb", "\x1b[31m", "a\u{85}b"] {
         assert!(matches!(ask(&mut world, create(odd)), Err(MetadataError::Invalid { .. })), "{odd:?}");
-        assert_eq!(holdfast_wire::namespace::check_volume_name(odd), Ok(()), "the rule of `apply`");
+        assert_eq!(holdfast_wire::volume::check_volume_name(odd), Ok(()), "the rule of `apply`");
     }
     for good in ["a b", ".a", "größe"] {
         assert!(matches!(ask(&mut world, create(good)), Ok(Response::Volume(_))), "{good}");

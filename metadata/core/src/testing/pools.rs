@@ -14,9 +14,9 @@ use holdfast_wire::health::{Finding, Severity};
 use holdfast_wire::level::Level;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
-use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::pools::{Placement, Pools, pool_label};
 use holdfast_wire::snapshot::SnapshotRequest;
+use holdfast_wire::volume::{Labels, VolumeRecord};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -7,8 +7,9 @@ use holdfast_types::{FileName, InodeId, SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::compat::result_for;
 use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, Outcome, Query};
+use holdfast_wire::namespace::{Outcome, Query};
 use holdfast_wire::rates::{Rates, Resource, Spent};
+use holdfast_wire::volume::Labels;
 use std::time::Duration;
 
 const VOLUMES: ShardId = ShardId::VOLUMES;

@@ -25,9 +25,10 @@ use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::map::{DiskRecord, NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::ClientRecord;
-use holdfast_wire::namespace::{FileKind, Labels, Limits, Mutation, NamespaceError, VolumeRecord};
+use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError};
 use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
 use holdfast_wire::resume::{Claim, Resume, Use, UseReport};
+use holdfast_wire::volume::{Labels, Limits, VolumeRecord};
 use std::fmt::Debug;
 
 const VOLUME: VolumeId = VolumeId(4);
@@ -683,7 +684,14 @@ fn cluster_rows_of_level_3(lines: &mut Lines) {
     lines.row("target-task", schedule::target_task(VOLUME), row);
     lines.raw("progress", &[&schedule::progress(VOLUME, Task::Follow)]);
     let following = Following { target: "main".into(), source: "db".into(), every_seconds: 11, lag_seconds_max: 12 };
-    let row =
-        Standby { following, number: 13, since: time(1), attempt: 14, is_applying: true, is_stopped: false, point: None };
+    let row = Standby {
+        following,
+        number: 13,
+        since: time(1),
+        attempt: 14,
+        is_applying: true,
+        is_stopped: false,
+        point: None,
+    };
     lines.row("standby", schedule::standby(VOLUME), row);
 }

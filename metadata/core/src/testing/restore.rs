@@ -15,7 +15,8 @@ use holdfast_wire::admin::{HeldByNode, ServerPlace};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes};
+use holdfast_wire::volume::VolumeRecord;
 use std::collections::{BTreeMap, VecDeque};
 
 const ROOT: InodeId = InodeId::ROOT;

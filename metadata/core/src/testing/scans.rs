@@ -3,7 +3,7 @@
 use super::World;
 use super::snapshots::{admin, finish, mount, new_snapshot, unmount};
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::namespace::{Labels, Limits};
+use holdfast_wire::volume::{Labels, Limits};
 
 /// The rows that a mount and its unmount add to a server's idle scans, and the rows of those idle scans.
 fn scans_beside(volumes: usize) -> (u64, u64) {

@@ -2,12 +2,12 @@
 
 use super::{World, envelope};
 use crate::api::{Caller, ticks};
-use crate::cluster::scheduling::scheduler;
+use crate::cluster::schedules::scheduling::scheduler;
 use holdfast_types::{SessionId, ShardId};
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::namespace::{Labels, Limits};
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{Job, Outcome, ScheduleAnswer, ScheduleRequest};
+use holdfast_wire::volume::{Labels, Limits};
 use std::time::Duration;
 
 const SECOND: u64 = ticks(Duration::from_secs(1));

@@ -8,8 +8,9 @@ use holdfast_types::{Generation, InjectedBug, InjectedBugs, InodeId, Sequence, S
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{ClientRecord, Envelope, Event, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, Limits, Mutation, NamespaceError, NewNode, Outcome, Query, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query};
 use holdfast_wire::open::Access;
+use holdfast_wire::volume::{Labels, Limits, VolumeRecord};
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;

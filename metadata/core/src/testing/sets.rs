@@ -14,9 +14,10 @@ use holdfast_wire::compat::result_for;
 use holdfast_wire::health::Health;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
-use holdfast_wire::namespace::{Labels, Mutation, NewNode, Outcome, Query, VolumeRecord, VolumeUsage};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, VolumeUsage};
 use holdfast_wire::pools::Placement;
 use holdfast_wire::snapshot::SnapshotRequest;
+use holdfast_wire::volume::{Labels, VolumeRecord};
 use std::collections::BTreeSet;
 
 pub(super) const REMOVED: StoragePlace = StoragePlace::Leaving { successor: None };

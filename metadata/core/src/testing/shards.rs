@@ -13,11 +13,12 @@ use holdfast_wire::compat::{OLD_TOOL, result_for};
 use holdfast_wire::health::{CLUSTER, Health};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query};
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::shards::{NewServer, ShardList};
 use holdfast_wire::snapshot::SnapshotRequest;
 use holdfast_wire::upgrade::ClusterStatusV2;
+use holdfast_wire::volume::VolumeRecord;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -14,8 +14,9 @@ use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp, VolumeI
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::family::Family;
 use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes};
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot, SnapshotRequest};
+use holdfast_wire::volume::VolumeRecord;
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;

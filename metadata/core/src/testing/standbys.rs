@@ -4,15 +4,16 @@ use super::levels::formed_with;
 use super::snapshots::{admin, ask, finish, mount, new_snapshot, unmount};
 use super::{World, envelope, name, restore};
 use crate::api::Caller;
-use crate::cluster::scheduling::scheduler;
+use crate::cluster::schedules::scheduling::scheduler;
 use holdfast_types::{InodeId, InstanceGeneration, SessionId, ShardId, VolumeId};
 use holdfast_wire::branches::{Branches, Cause, Descent};
 use holdfast_wire::build::Build;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, NewNode, Query, VolumeRecord};
+use holdfast_wire::namespace::{NewNode, Query};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, StandbyStatus, Target};
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
-use holdfast_wire::standby::{FOLLOWER_INSTANCE, Following, Point, StandbyChange, ATTEMPT_LABEL, Attempt};
+use holdfast_wire::standby::{ATTEMPT_LABEL, Attempt, FOLLOWER_INSTANCE, Following, Point, StandbyChange};
+use holdfast_wire::volume::{Labels, VolumeRecord};
 
 const MAIN: VolumeId = VolumeId(1);
 
@@ -113,7 +114,9 @@ fn only_the_current_attempt_writes_a_standby_and_readers_get_its_point() {
     let point = reach(&mut world, "first");
     let (attempt, scheduler) = (begin(&mut world).unwrap(), follower(&world));
     assert_eq!(attempt.base.as_ref(), Some(&point));
-    for (from, attempt) in [(Caller::Client, attempt.number), (Caller::Admin, attempt.number), (scheduler, point.attempt)] {
+    for (from, attempt) in
+        [(Caller::Client, attempt.number), (Caller::Admin, attempt.number), (scheduler, point.attempt)]
+    {
         refuses(open(&mut world, from, attempt, false), "is a standby");
     }
     assert_eq!(open(&mut world, Caller::Client, 0, true).unwrap().1.id, point.snapshot);

@@ -3,7 +3,7 @@
 use super::levels::formed_with;
 use super::{World, envelope};
 use crate::api::Caller;
-use crate::cluster::scheduling::scheduler;
+use crate::cluster::schedules::scheduling::scheduler;
 use holdfast_types::{SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::metadata::{MetadataError, Request, Response};

@@ -559,7 +559,10 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim, footprin
                 return Err(refusal(format_args!("another host has locked inode {}", inode.0)));
             }
             Ok(_) => {
-                return Err(refusal(format_args!("another host has inode {} open, which excludes this mount", inode.0)));
+                return Err(refusal(format_args!(
+                    "another host has inode {} open, which excludes this mount",
+                    inode.0
+                )));
             }
             Err(Fail::Refused(error)) => return Err(refusal(format_args!("inode {}: {error}", inode.0))),
             Err(other) => return Err(other),

@@ -7,7 +7,7 @@ use super::pending::{Pending, Purpose, ReadFor, Work};
 use super::reply_cache::live;
 use crate::api::{Config, Counters, Effect, ticks};
 use crate::cluster::Cluster;
-use crate::cluster::space::PoolGauge;
+use crate::cluster::nodes::space::PoolGauge;
 use crate::command::{Command, VolumesCommand};
 use crate::error::{Applied, Fail};
 use crate::forwards::{Forwards, ShardRequest};

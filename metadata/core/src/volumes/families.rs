@@ -21,7 +21,7 @@ use holdfast_store::{KeyRange, Pair};
 use holdfast_types::{InodeId, SessionId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::family::{Family, MEMBERS_MAX, Readers, branch};
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::volume::VolumeRecord;
 use std::ops::Bound;
 
 /// Follows a newer version of a family. Waits while a member that leaves or is rolled back has a session.

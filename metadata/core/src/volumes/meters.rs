@@ -7,10 +7,10 @@ use super::context::VolumesContext;
 use crate::api::ticks;
 use holdfast_types::bucket::{Bucket, Position};
 use holdfast_types::{Instant, SessionId, VolumeId};
-use holdfast_wire::ceiling::{self, RateCaps};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Event, MetadataError, Request};
 use holdfast_wire::namespace::Query;
+use holdfast_wire::rate_cap::{self, RateCaps};
 use holdfast_wire::rates::{Allowance, Rates, Resource, Share, Spent, amount_in};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -149,7 +149,7 @@ impl Meters {
         let known = self.told.contains(&session).then(|| limits_of(cx, session));
         let Some((_, rates)) = known.flatten() else { return Ok(()) };
         let admitted = self.rate_caps.admit(session, &rates, &[cost], cx.now);
-        admitted.map_err(|resource| MetadataError::Unavailable { reason: ceiling::refusal(resource) })
+        admitted.map_err(|resource| MetadataError::Unavailable { reason: rate_cap::refusal(resource) })
     }
 
     /// A session attaches, or attaches again with a new worker, which knows nothing of the limits.

@@ -71,8 +71,8 @@ use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, Volum
 use holdfast_wire::lease::{Grant, Rights, Scope};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::volume::Limits;
 use logged_leases::LoggedLeases;
 use std::collections::{BTreeMap, BTreeSet};
 

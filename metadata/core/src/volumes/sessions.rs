@@ -23,8 +23,9 @@ use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
-use holdfast_wire::namespace::{FileKind, VolumeRecord};
+use holdfast_wire::namespace::FileKind;
 use holdfast_wire::resume::Resume;
+use holdfast_wire::volume::VolumeRecord;
 
 /// The number of ended sessions recorded individually. The floor covers older ones.
 const ENDED_KEPT: usize = 1024;

@@ -90,7 +90,8 @@ impl RequestQueue {
     ) -> Result<Option<Waiting>, Refusal> {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
-        let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_admission: false };
+        let asker =
+            Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_admission: false };
         let history = self.sessions.entry(request.session).or_default();
         history.raise_floor(request.floor);
         let tenant = ctx.tenant(session, request.op.volume());

@@ -29,7 +29,7 @@ use crate::group::pipeline::Pipeline;
 use crate::group::verification::Verified;
 use crate::local::{BadBlock, Change, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
-use crate::pace::{Permit, CopyTicket};
+use crate::pace::{CopyTicket, Permit};
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount, SnapshotNumber};
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, ChunkDigest, Difference, GroupBody};

@@ -445,7 +445,7 @@ fn only_an_unknown_operator_at_a_node_without_a_map_is_told_to_try_again() {
 
 #[test]
 fn a_session_that_ignores_its_volumes_limit_meets_the_rate_cap() {
-    use holdfast_wire::ceiling::VolumeRates;
+    use holdfast_wire::rate_cap::VolumeRates;
     use holdfast_wire::rates::{Rates, Resource};
 
     let mut core = serving(Limits::default());

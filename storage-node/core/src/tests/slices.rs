@@ -9,7 +9,7 @@ use crate::combine::{self, Acknowledgements};
 use crate::lineage::Lineage;
 use crate::local::{GroupState, LocalError, Ticket};
 use crate::node::StorageCore;
-use crate::pace::{Permit, CopyTicket};
+use crate::pace::{CopyTicket, Permit};
 use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Route, Slice, Slices};
 use bytes::Bytes;

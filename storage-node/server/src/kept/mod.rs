@@ -3,6 +3,14 @@
 //! [`KeptFile`] reads and replaces one. Each submodule decides what its file holds, when it is written, and which
 //! disk's copy counts. A node starts without any of them, so a damaged file is treated as an absent one.
 
+pub(crate) mod damage;
+pub(crate) mod families;
+pub(crate) mod map;
+pub(crate) mod operators;
+pub(crate) mod scrub;
+pub(crate) mod servers;
+pub(crate) mod watermark;
+
 use holdfast_types::checksum::crc32;
 use holdfast_wire::codec;
 use serde::Serialize;

@@ -7,10 +7,12 @@ use crate::snapshots::hands::{Hands, unexpected};
 use crate::snapshots::plan::delete;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::moves::{Activity, Destination, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, ATTEMPT_LABEL, attempt_of};
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::moves::{
+    ATTEMPT_LABEL, Activity, Destination, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, attempt_of,
+};
 use holdfast_wire::pools::Placement;
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot, SnapshotRequest};
+use holdfast_wire::volume::Labels;
 use std::collections::BTreeMap;
 
 /// The switches that one attempt tries. The service may take a while to learn of an unmount.

@@ -7,7 +7,7 @@ use holdfast_types::VolumeId;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, Target};
 use holdfast_wire::snapshot::{NewSnapshot, SnapshotRequest};
-use holdfast_wire::standby::{Following, Point, StandbyChange, ATTEMPT_LABEL};
+use holdfast_wire::standby::{ATTEMPT_LABEL, Following, Point, StandbyChange};
 
 /// Makes a volume a standby, interrupts its follower, and promotes it. It must then have the files of its point.
 pub(crate) async fn use_standby(mut hands: Hands) -> Result<(), String> {

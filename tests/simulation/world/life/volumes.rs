@@ -12,12 +12,12 @@ use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::deletion::RETENTION_SECONDS_DEFAULT;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::moves::Destination;
-use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::{OpenPolicy, OpenRule};
 use holdfast_wire::pools::Placement;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{Outcome, ScheduleAnswer, ScheduleRequest, Target, Task};
 use holdfast_wire::snapshot::SnapshotRequest;
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts};
 
 /// Beyond this many members, the next command is a deletion.
 const MEMBERS_MAX: usize = 10;

@@ -14,7 +14,7 @@ use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, Sequenc
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
 use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::namespace::Limits;
+use holdfast_wire::volume::Limits;
 use std::ops::Range;
 use std::time::Duration;
 

@@ -21,7 +21,7 @@ use holdfast_types::prng::Prng;
 use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBug, ShardId};
 use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::Limits;
+use holdfast_wire::volume::Limits;
 use plan::{Absence, Plan, Twist};
 use std::rc::Rc;
 use std::time::Duration;

@@ -13,8 +13,9 @@ use holdfast_client_core::{Call, Config, Reply};
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InjectedBug, InodeId, ShardId};
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::namespace::{NewNode, VolumeFacts};
+use holdfast_wire::namespace::NewNode;
 use holdfast_wire::rates::{Rates, Resource};
+use holdfast_wire::volume::VolumeFacts;
 use std::time::Duration;
 
 const HOSTS: usize = 3;

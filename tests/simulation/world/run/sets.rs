@@ -6,8 +6,8 @@ use crate::{Sim, VOLUME};
 use holdfast_sim::WorldTime;
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::create_volume;
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::pools::Placement;
+use holdfast_wire::volume::Labels;
 
 /// As [`super::run`], with the clients' volume in the set of this many replicas, which must not be three.
 ///

@@ -2,7 +2,8 @@
 
 use holdfast_client_core::ClientError;
 use holdfast_types::{InodeId, SetId, VolumeId};
-use holdfast_wire::namespace::{NamespaceError, VolumeRecord};
+use holdfast_wire::namespace::NamespaceError;
+use holdfast_wire::volume::VolumeRecord;
 use std::collections::BTreeSet;
 
 #[derive(Default)]

@@ -1,4 +1,4 @@
-use super::*;
+use crate::frame::*;
 use holdfast_types::prng::Prng;
 
 fn sample() -> Header {

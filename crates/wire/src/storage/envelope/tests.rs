@@ -1,7 +1,7 @@
 //! What a sender packs, a node opens; and a node opens nothing else.
 
-use super::*;
 use crate::chunk::{ChunkOp, Refusal};
+use crate::envelope::*;
 use holdfast_types::prng::Prng;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, Sequence, SessionId, SnapshotNumber, Term,

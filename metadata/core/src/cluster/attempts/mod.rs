@@ -4,6 +4,11 @@
 //! * Only the current attempt mounts the volume that is being filled, or takes snapshots of it. No user rolls it back.
 //! * An attempt that is over opens no session and adds no snapshot anywhere.
 //! * The command that begins an attempt leaves no session of an earlier one.
+//!
+//! The submodules say what a move and a standby mean for the other users of their volumes.
+
+pub(super) mod move_rules;
+pub(crate) mod standby_rules;
 
 use super::Cluster;
 use crate::error::{Applied, Fail};

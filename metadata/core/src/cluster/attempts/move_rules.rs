@@ -1,8 +1,8 @@
-//! Closes a moving volume for the last step, and tracks its changes. `turns.rs` keeps all but the mover from the copy.
+//! Closes a moving volume for the last step, and tracks its changes. `mod.rs` keeps all but the mover from the copy.
 //!
 //! Invariant: whatever may change the volume's contents clears `unchanged_since`.
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::moves::MoveRow;
@@ -25,7 +25,7 @@ fn mounts(cluster: &Cluster, volume: VolumeId) -> usize {
 }
 
 /// A move as its callers see it.
-pub(super) fn status(cluster: &Cluster, volume: VolumeId, row: &MoveRow, now: Timestamp) -> Move {
+pub(crate) fn status(cluster: &Cluster, volume: VolumeId, row: &MoveRow, now: Timestamp) -> Move {
     Move {
         volume: cluster.volumes[&volume].record.clone(),
         copy: cluster.volumes[&row.copy].record.clone(),
@@ -38,7 +38,7 @@ pub(super) fn status(cluster: &Cluster, volume: VolumeId, row: &MoveRow, now: Ti
 }
 
 /// All moves.
-pub(super) fn statuses(cluster: &Cluster, now: Timestamp) -> Vec<Move> {
+pub(crate) fn statuses(cluster: &Cluster, now: Timestamp) -> Vec<Move> {
     cluster.moves.all().map(|(volume, row)| status(cluster, volume, &row, now)).collect()
 }
 
@@ -49,7 +49,7 @@ fn closure(cluster: &Cluster, volume: VolumeId, now: Timestamp) -> Option<String
 }
 
 /// Makes a user's new session on a closed volume, or on one of its snapshots, wait.
-pub(super) fn require_open(cluster: &Cluster, context: &Context<'_>, id: VolumeId) -> Applied<()> {
+pub(crate) fn require_open(cluster: &Cluster, context: &Context<'_>, id: VolumeId) -> Applied<()> {
     let volume = cluster.families.listed(id).map_or(id, |snapshot| snapshot.source);
     match closure(cluster, volume, context.stamp) {
         Some(reason) => Err(Fail::Refused(MetadataError::Unavailable { reason })),
@@ -58,7 +58,7 @@ pub(super) fn require_open(cluster: &Cluster, context: &Context<'_>, id: VolumeI
 }
 
 /// Refuses a snapshot that would keep the mover from finishing.
-pub(super) fn may_take(cluster: &Cluster, context: &Context<'_>, snapshot: &Snapshot) -> Applied<()> {
+pub(crate) fn may_take(cluster: &Cluster, context: &Context<'_>, snapshot: &Snapshot) -> Applied<()> {
     match closure(cluster, snapshot.source, context.stamp).filter(|_| attempt_of(snapshot).is_none()) {
         Some(reason) => Err(Fail::Refused(MetadataError::SnapshotFailed { reason })),
         None => Ok(()),
@@ -66,7 +66,7 @@ pub(super) fn may_take(cluster: &Cluster, context: &Context<'_>, snapshot: &Snap
 }
 
 /// Records a seal. `has_writers`: it has paused or skipped sessions.
-pub(super) fn note_seal(cluster: &mut Cluster, txn: &mut Txn<'_>, snapshot: &Snapshot, has_writers: bool) {
+pub(crate) fn note_seal(cluster: &mut Cluster, txn: &mut Txn<'_>, snapshot: &Snapshot, has_writers: bool) {
     // A mount that may resume has writes that are in no snapshot.
     if has_writers || snapshot.lacks_writes_of().is_some() {
         return note_change(cluster, txn, snapshot.source);
@@ -77,14 +77,14 @@ pub(super) fn note_seal(cluster: &mut Cluster, txn: &mut Txn<'_>, snapshot: &Sna
 }
 
 /// Records that a volume's contents may change.
-pub(super) fn note_change(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId) {
+pub(crate) fn note_change(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId) {
     if let Some(row) = cluster.moves.get(volume).filter(|row| row.unchanged_since.is_some()) {
         cluster.moves.put(txn, volume, MoveRow { unchanged_since: None, ..row });
     }
 }
 
 /// Records a new session that can write.
-pub(super) fn note_writer(cluster: &mut Cluster, txn: &mut Txn<'_>, id: VolumeId, session: SessionId) {
+pub(crate) fn note_writer(cluster: &mut Cluster, txn: &mut Txn<'_>, id: VolumeId, session: SessionId) {
     match cluster.moves.involving(id) {
         Some((volume, row)) if row.copy == id => {
             cluster.moves.put(txn, volume, MoveRow { last_writer: row.last_writer.max(session), ..row });
@@ -94,7 +94,7 @@ pub(super) fn note_writer(cluster: &mut Cluster, txn: &mut Txn<'_>, id: VolumeId
 }
 
 /// Fences a silent mover's sessions on a snapshot, if nothing else keeps that from being deleted.
-pub(super) fn release(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, snapshot: VolumeId) {
+pub(crate) fn release(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, snapshot: VolumeId) {
     let row = cluster.families.listed(snapshot).and_then(|found| cluster.moves.get(found.source));
     if row.is_some_and(|row| activity(&row, context.stamp) == Activity::Stopped)
         && cluster.live.of(snapshot).all(|(_, row)| row.client.instance == MOVER_INSTANCE)

@@ -1,4 +1,4 @@
-//! Decides when the storage nodes count a limited volume's blocks, and judges the sum (`ceilings.rs`).
+//! Decides when the storage nodes count a limited volume's blocks, and judges the sum (`mod.rs`).
 //!
 //! ```text
 //! its requests could have filled the room below its ceiling ──▶ each primary counts its groups ──▶ a command, if needed
@@ -8,13 +8,13 @@
 //! * A part of the count can show that a volume is overfull. Only a count of all groups sets a baseline.
 //! * Everything here starts empty on a new leader.
 
-use super::Cluster;
-use super::ceilings::Limited;
+use super::Limited;
+use crate::cluster::Cluster;
 use crate::command::ClusterCommand;
 use crate::tables::ceiling::{Basis, CeilingRow};
 use holdfast_types::{Instant, NodeId, Term, VolumeId};
 use holdfast_wire::audit::{Audit, AuditOrders, AuditReport, Count};
-use holdfast_wire::ceiling::VOLUMES_IN_USE_MAX;
+use holdfast_wire::rate_cap::VOLUMES_IN_USE_MAX;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,11 +25,11 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// What the leader knows while it handles a heartbeat.
 #[derive(Clone, Copy)]
-pub(super) struct Setting<'a> {
-    pub(super) cluster: &'a Cluster,
-    pub(super) term: Term,
-    pub(super) now: Instant,
-    pub(super) slack_bytes: u64,
+pub(crate) struct Setting<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) term: Term,
+    pub(crate) now: Instant,
+    pub(crate) slack_bytes: u64,
 }
 
 /// An audit in progress.
@@ -54,7 +54,7 @@ struct Account {
 
 /// The leader's audits.
 #[derive(Debug, Default)]
-pub(super) struct Auditor {
+pub(crate) struct Auditor {
     accounts: BTreeMap<VolumeId, Account>,
     rounds: BTreeMap<VolumeId, Round>,
     /// The results that are to be recorded.
@@ -64,7 +64,7 @@ pub(super) struct Auditor {
 
 impl Auditor {
     /// Takes a node's report, and returns its orders.
-    pub(super) fn hear(&mut self, setting: Setting<'_>, node: NodeId, report: &AuditReport) -> AuditOrders {
+    pub(crate) fn hear(&mut self, setting: Setting<'_>, node: NodeId, report: &AuditReport) -> AuditOrders {
         for (volume, bytes) in &report.requested_bytes {
             self.on_requested(setting, *volume, *bytes);
         }
@@ -79,12 +79,12 @@ impl Auditor {
     }
 
     /// The next command to propose. If it fails, a later audit repeats it.
-    pub(super) fn take_command(&mut self) -> Option<ClusterCommand> {
+    pub(crate) fn take_command(&mut self) -> Option<ClusterCommand> {
         self.verdicts.pop_first().map(|(volume, found)| ClusterCommand::RecordAudit { volume, found })
     }
 
     /// Forgets the volumes that are gone.
-    pub(super) fn forget_gone(&mut self, cluster: &Cluster) {
+    pub(crate) fn forget_gone(&mut self, cluster: &Cluster) {
         self.accounts.retain(|volume, _| cluster.volumes.contains_key(volume));
         self.rounds.retain(|volume, _| cluster.volumes.contains_key(volume));
     }

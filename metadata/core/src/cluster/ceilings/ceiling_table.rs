@@ -1,4 +1,4 @@
-//! The rows of the audited volumes, in memory. `ceilings.rs` says what they mean.
+//! The rows of the audited volumes, in memory. `mod.rs` says what they mean.
 
 use crate::error::Applied;
 use crate::tables::ceiling::{self as rows, CeilingRow};
@@ -17,7 +17,7 @@ pub(crate) struct Ceilings {
 }
 
 impl Ceilings {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+    pub(crate) fn load(view: &dyn View) -> Applied<Self> {
         let mut all = Self::default();
         for pair in view.range(KeyRange::prefix(vec![rows::CEILING])) {
             let (key, value) = pair?;
@@ -26,15 +26,15 @@ impl Ceilings {
         Ok(all)
     }
 
-    pub(super) fn get(&self, volume: VolumeId) -> Option<CeilingRow> {
+    pub(crate) fn get(&self, volume: VolumeId) -> Option<CeilingRow> {
         self.rows.get(&volume).copied()
     }
 
-    pub(super) fn overfull(&self) -> impl Iterator<Item = VolumeId> + '_ {
+    pub(crate) fn overfull(&self) -> impl Iterator<Item = VolumeId> + '_ {
         self.overfull.iter().copied()
     }
 
-    pub(super) fn put(&mut self, txn: &mut Txn<'_>, volume: VolumeId, row: CeilingRow) {
+    pub(crate) fn put(&mut self, txn: &mut Txn<'_>, volume: VolumeId, row: CeilingRow) {
         txn.put(rows::key(volume), &row);
         self.insert(volume, row);
     }
@@ -45,7 +45,7 @@ impl Ceilings {
         self.rows.insert(volume, row);
     }
 
-    pub(super) fn forget_volume(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
+    pub(crate) fn forget_volume(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
         self.overfull.remove(&volume);
         if self.rows.remove(&volume).is_some() {
             txn.remove(rows::key(volume));

@@ -4,6 +4,11 @@
 //! it stored when its limit was set. It is counted on the storage nodes, because a mount can inflate what shard 1 counts.
 //!
 //! Invariant: a baseline never changes while its basis holds, so a new leader gives a volume no more room.
+//!
+//! The submodules keep the rows, and order the audits.
+
+pub(super) mod auditor;
+pub(super) mod ceiling_table;
 
 use super::Cluster;
 use crate::tables::ceiling::{Basis, CeilingRow};

@@ -4,8 +4,13 @@
 //! * No two valid credentials have the same name.
 //! * A valid administrator without an expiry always remains.
 //! * Lifetimes count the time in which the metadata service runs. No wall clock is involved.
+//!
+//! The submodules apply its commands, and keep the clock by which credentials expire.
 
-use super::owners::Owners;
+mod owners;
+pub(crate) mod rights;
+pub(super) mod uptime;
+
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::credential::{self as rows, CreatorRow, CredentialRow, OwnerRow, UptimeRow};
@@ -20,6 +25,7 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::scheduler;
+use owners::Owners;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The revoked and expired credentials that keep their rows, so that a refusal can name them.

@@ -11,7 +11,7 @@ const ENDED_KEPT: usize = 4096;
 
 /// The owners in shard 0's state.
 #[derive(Debug, Default)]
-pub(super) struct Owners {
+pub(crate) struct Owners {
     rows: BTreeMap<SessionId, OwnerRow>,
     live: BTreeSet<(CredentialId, SessionId)>,
     ended: BTreeSet<SessionId>,
@@ -19,7 +19,7 @@ pub(super) struct Owners {
 
 impl Owners {
     /// Adds a stored row.
-    pub(super) fn load(&mut self, session: SessionId, owner: OwnerRow, is_live: bool) {
+    pub(crate) fn load(&mut self, session: SessionId, owner: OwnerRow, is_live: bool) {
         self.rows.insert(session, owner);
         if is_live {
             self.live.insert((owner.credential, session));
@@ -28,7 +28,7 @@ impl Owners {
         }
     }
 
-    pub(super) fn get(&self, session: SessionId) -> Option<OwnerRow> {
+    pub(crate) fn get(&self, session: SessionId) -> Option<OwnerRow> {
         self.rows.get(&session).copied()
     }
 
@@ -52,7 +52,7 @@ impl Owners {
     }
 
     /// Records that a session has ended.
-    pub(super) fn end(&mut self, session: SessionId) {
+    pub(crate) fn end(&mut self, session: SessionId) {
         if let Some(owner) = self.rows.get(&session) {
             self.live.remove(&(owner.credential, session));
             self.ended.insert(session);

@@ -3,9 +3,10 @@
 //! Invariant: a live session's credential is valid and may have its volume with its access. The command that takes such
 //! a right away fences the sessions.
 
-use super::deltas::Change;
-use super::parameters::{NewSession, NewVolume};
-use super::{Cluster, move_rules, standby_rules, turns};
+use crate::cluster::Cluster;
+use crate::cluster::attempts::{self, move_rules, standby_rules};
+use crate::cluster::map::deltas::Change;
+use crate::cluster::parameters::{NewSession, NewVolume};
 use crate::command::AccessCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -94,7 +95,7 @@ impl Cluster {
     }
 
     /// Applies a command about credentials.
-    pub(super) fn apply_access(
+    pub(crate) fn apply_access(
         &mut self,
         txn: &mut Txn<'_>,
         context: &mut Context<'_>,
@@ -208,7 +209,7 @@ impl Cluster {
         let volume = &standby_rules::resolve(self, volume, read_only)?;
         let id = self.mountable(volume).map(|record| record.id);
         if let Some(id) = id {
-            let is_outside_writer = turns::admit(self, by, id, client)?;
+            let is_outside_writer = attempts::admit(self, by, id, client)?;
             if !is_outside_writer {
                 move_rules::require_open(self, context, id)?;
             }
@@ -242,7 +243,7 @@ impl Cluster {
     }
 
     /// Fences the sessions of credentials that are no longer valid, and tells the storage nodes.
-    pub(super) fn fence_retired(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, retired: &[CredentialId]) {
+    pub(crate) fn fence_retired(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, retired: &[CredentialId]) {
         if retired.contains(&CredentialId::CLIENT) {
             // A session from before the upgrade that has not renewed since counts as that credential's.
             for session in self.live.keys().copied().collect::<Vec<_>>() {
@@ -275,7 +276,7 @@ impl Cluster {
     }
 
     /// The first page of the credentials that `is_wanted` selects.
-    pub(super) fn describe(
+    pub(crate) fn describe(
         &self,
         is_wanted: impl Fn(CredentialId, &CredentialRow) -> bool,
         uptime_ms: u64,
@@ -303,7 +304,7 @@ impl Cluster {
     }
 
     /// What a storage node must know about credentials and families when it applies an update of the map.
-    pub(super) fn access_for(&self, update: &MapUpdate) -> MapAccess {
+    pub(crate) fn access_for(&self, update: &MapUpdate) -> MapAccess {
         let sessions: Vec<SessionId> = match update {
             MapUpdate::Unchanged => return MapAccess::default(),
             MapUpdate::Full(map) => map.sessions.keys().copied().collect(),

@@ -6,7 +6,7 @@
 //!   if the new leader has restarted since the last record.
 //! * A new leader records often, so the uptime advances even if no leader lasts.
 
-use super::credentials::Credentials;
+use super::Credentials;
 use holdfast_types::Instant;
 
 /// The least and the most time between two records. In between, it is a quarter of the time that the leader has counted.
@@ -23,7 +23,7 @@ struct Reading {
 
 /// What this server knows of the uptime.
 #[derive(Debug, Default)]
-pub(super) struct Uptime {
+pub(crate) struct Uptime {
     /// The last record, and when this server first saw it.
     seen: Option<Reading>,
     /// The leader's first reading.
@@ -32,7 +32,7 @@ pub(super) struct Uptime {
 
 impl Uptime {
     /// Follows the records, on every server. `is_recorded` tells whether a leader has a reason to make them.
-    pub(super) fn watch(&mut self, credentials: &Credentials, is_recorded: bool, now: Instant) {
+    pub(crate) fn watch(&mut self, credentials: &Credentials, is_recorded: bool, now: Instant) {
         let recorded_ms = credentials.uptime_ms();
         if !is_recorded || self.seen.is_none_or(|seen| seen.uptime_ms != recorded_ms) {
             self.seen = Some(Reading { uptime_ms: recorded_ms, at: now });
@@ -40,12 +40,12 @@ impl Uptime {
     }
 
     /// Forgets the leader's count, when this server's role changes.
-    pub(super) fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.counting = None;
     }
 
     /// The current uptime in milliseconds.
-    pub(super) fn read(&mut self, credentials: &Credentials, now: Instant) -> u64 {
+    pub(crate) fn read(&mut self, credentials: &Credentials, now: Instant) -> u64 {
         self.counted(credentials, now).unwrap_or_else(|| {
             let uptime_ms = self.bridged(credentials, now);
             self.counting = Some(Reading { uptime_ms, at: now });
@@ -54,7 +54,7 @@ impl Uptime {
     }
 
     /// Like [`Self::read`], but does not start to count.
-    pub(super) fn peek(&self, credentials: &Credentials, now: Instant) -> u64 {
+    pub(crate) fn peek(&self, credentials: &Credentials, now: Instant) -> u64 {
         self.counted(credentials, now).unwrap_or_else(|| self.bridged(credentials, now))
     }
 
@@ -70,13 +70,13 @@ impl Uptime {
     }
 
     /// Whether it is time for another record.
-    pub(super) fn is_unrecorded(&self, credentials: &Credentials, now: Instant) -> bool {
+    pub(crate) fn is_unrecorded(&self, credentials: &Credentials, now: Instant) -> bool {
         let counted_ms = self.counting.map_or(0, |first| millis_between(first.at, now));
         self.peek(credentials, now) >= credentials.uptime_ms() + (counted_ms / 4).clamp(RECORD_MS.0, RECORD_MS.1)
     }
 
     /// The uptime, if a credential's lifetime needs a record now.
-    pub(super) fn due(&mut self, credentials: &Credentials, now: Instant) -> Option<u64> {
+    pub(crate) fn due(&mut self, credentials: &Credentials, now: Instant) -> Option<u64> {
         let expiry_ms = credentials.next_expiry_ms()?;
         let uptime_ms = self.read(credentials, now);
         (uptime_ms >= expiry_ms || self.is_unrecorded(credentials, now)).then_some(uptime_ms)

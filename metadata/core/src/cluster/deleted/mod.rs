@@ -8,6 +8,11 @@
 //! Invariants:
 //! * A volume is either here or among the cluster's volumes. So a deleted one has no name that a request could find.
 //! * The retention clock never runs backwards, and no wall clock affects it.
+//!
+//! The submodules decide when they are purged, and handle what a move leaves behind.
+
+pub(super) mod retention;
+pub(crate) mod retired;
 
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -19,7 +24,7 @@ use holdfast_store::{KeyRange, View};
 use holdfast_types::VolumeId;
 use holdfast_wire::deletion::RETENTION_SECONDS_MAX;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::Labels;
+use holdfast_wire::volume::Labels;
 use std::collections::BTreeMap;
 
 /// The deleted volumes in shard 0's state.

@@ -6,14 +6,14 @@
 //!   wait. So the leader purges only when a disk is about to be full, and no writer is too fast for it.
 //! * It purges the oldest volumes that should suffice, and sees their effect before it purges more.
 //! * Each pool is short of space by itself, and costs only its own deleted volumes.
-//! * A move costs none: the leader cancels it instead (`move_guard.rs`), and waits for the space of its copy.
+//! * A move costs none: the leader cancels it instead (`moves/move_guard.rs`), and waits for the space of its copy.
 
-use super::Cluster;
-use super::context::ClusterContext;
-use super::heard::Heard;
 use super::retired::{self, Backups, purgeable};
-use super::space::shortfall;
 use crate::api::{Effect, TICK, ticks};
+use crate::cluster::Cluster;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::liveness::heard::Heard;
+use crate::cluster::nodes::space::shortfall;
 use crate::command::{ClusterCommand, Purge};
 use crate::report::Report;
 use crate::tables::deleted::DeletedRow;
@@ -73,7 +73,7 @@ struct PoolRoom {
 
 /// The leader's in-memory state of the deleted volumes.
 #[derive(Debug, Default)]
-pub(super) struct Retention {
+pub(crate) struct Retention {
     /// The retention clock and the tick at which this server became leader.
     began: Option<(u64, u64)>,
     pools: BTreeMap<PoolId, PoolRoom>,
@@ -85,7 +85,7 @@ pub(super) struct Retention {
 
 impl Retention {
     /// Starts when this server becomes leader. Its predecessor may have purged volumes for writers that still wait.
-    pub(super) fn begin(&mut self, cx: &ClusterContext<'_>) {
+    pub(crate) fn begin(&mut self, cx: &ClusterContext<'_>) {
         let machine = &cx.replica.machine;
         let began = Some((machine.deleted.retention().clock_ms, cx.clock.ticks()));
         *self = Self { began, ..Self::default() };
@@ -98,21 +98,21 @@ impl Retention {
     }
 
     /// The reading of the retention clock.
-    pub(super) fn clock_ms(&self, cx: &ClusterContext<'_>) -> u64 {
+    pub(crate) fn clock_ms(&self, cx: &ClusterContext<'_>) -> u64 {
         let counted = |(clock_ms, tick)| clock_ms + (cx.clock.ticks() - tick) * TICK.as_millis() as u64;
         self.began.map_or(cx.replica.machine.deleted.retention().clock_ms, counted)
     }
 
     /// Whether a writer to a full disk of this node should wait for space. The answer holds for all its disks, so it is
     /// no if one of its pools is short of space that no purge can free: that pool's writers would wait for ever.
-    pub(super) fn is_reclaimable(&self, machine: &Cluster, node: NodeId) -> bool {
+    pub(crate) fn is_reclaimable(&self, machine: &Cluster, node: NodeId) -> bool {
         let rooms = || machine.pools_of(node).into_iter().filter_map(|pool| self.pools.get(&pool.id()?));
         machine.deleted.rows().len() > self.examined
             || (rooms().any(PoolRoom::can_free) && rooms().all(|room| room.can_free() || !room.is_short))
     }
 
     /// The deleted volumes with ids above `after`.
-    pub(super) fn page(&self, cx: &ClusterContext<'_>, after: VolumeId) -> DeletedPage {
+    pub(crate) fn page(&self, cx: &ClusterContext<'_>, after: VolumeId) -> DeletedPage {
         let machine = &cx.replica.machine;
         let clock_ms = self.clock_ms(cx);
         let describe = |(id, row): (&VolumeId, &DeletedRow)| {
@@ -133,7 +133,7 @@ impl Retention {
     }
 
     /// The next command, if one is due. Called at each tick at which none is in flight.
-    pub(super) fn tick(&mut self, cx: &ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Option<ClusterCommand> {
+    pub(crate) fn tick(&mut self, cx: &ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Option<ClusterCommand> {
         let command = cx.clock.ticks().is_multiple_of(LOOK_TICKS).then(|| self.decide(cx, heard))??;
         if let ClusterCommand::PurgeVolumes { volumes } = &command {
             self.unlogged = volumes.iter().map(|purge| purge.event.clone()).collect();
@@ -142,7 +142,7 @@ impl Retention {
     }
 
     /// Logs the purges that the last command has made.
-    pub(super) fn log_purges(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn log_purges(&mut self, cx: &mut ClusterContext<'_>) {
         let recorded = self.unlogged.drain(..).filter(|event| cx.replica.machine.events.has(event.id));
         cx.out.extend(recorded.map(|event| Effect::Report(Report::Event(Box::new(event)))));
     }
@@ -270,7 +270,7 @@ fn deleted_in(machine: &Cluster, pool: PoolId) -> impl Iterator<Item = &DeletedR
 }
 
 /// Whether a group of a set takes no writes, so that no purge in that set can end.
-pub(super) fn is_blocked(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, set: SetId) -> bool {
+pub(crate) fn is_blocked(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, set: SetId) -> bool {
     machine.groups.in_set(set).any(|(group, row)| {
         let primary = row.view.primary;
         row.view.in_sync.len() < machine.min_in_sync(group)

@@ -7,7 +7,7 @@
 //! * A hidden snapshot has no session, and is removed when its volume is purged.
 //! * The leader purges no retired volume while a schedule has yet to back up the metadata of its switch.
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::machine::Context;
 use crate::tables::cluster::VolumeEntryRow;
 use crate::tables::deleted::DeletedRow;
@@ -18,8 +18,8 @@ use holdfast_wire::deletion::RETENTION_SECONDS_DEFAULT;
 use holdfast_wire::level::Feature;
 use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL};
 use holdfast_wire::moves::original_of;
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::scheduler::Task;
+use holdfast_wire::volume::Labels;
 use std::collections::BTreeMap;
 
 /// The label of a retired volume: the recorded uptime at its switch. The command that opens a run records the uptime, so
@@ -28,7 +28,7 @@ const UPTIME_LABEL: &str = "holdfast.io/retired-at";
 
 /// Whether the newest scheduled metadata backups still need a retired volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Backups {
+pub(crate) enum Backups {
     /// A target's newest one is older than the switch.
     Awaited,
     /// Every target has one that knows the new place.
@@ -38,7 +38,7 @@ pub(super) enum Backups {
 }
 
 /// `None` if the volume is not retired.
-pub(super) fn backups(cluster: &Cluster, row: &DeletedRow) -> Option<Backups> {
+pub(crate) fn backups(cluster: &Cluster, row: &DeletedRow) -> Option<Backups> {
     // A user can set any label, but must not keep a volume from being purged for ever.
     let is_past = |at_ms: &u64| *at_ms <= cluster.credentials.uptime_ms();
     let switched_ms = row.entry.labels.get(UPTIME_LABEL)?.parse().ok().filter(is_past)?;
@@ -57,7 +57,7 @@ fn backup_tasks(cluster: &Cluster) -> impl Iterator<Item = VolumeId> + '_ {
 }
 
 /// Retires a volume, and makes the scheduled metadata backups due.
-pub(super) fn keep(
+pub(crate) fn keep(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &Context<'_>,
@@ -75,7 +75,7 @@ pub(super) fn keep(
 }
 
 /// Hides a volume's snapshots. Those of its copy must still name their originals.
-pub(super) fn hide_snapshots(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, copy: VolumeId) {
+pub(crate) fn hide_snapshots(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, copy: VolumeId) {
     let pair = |row: &SnapshotRow| Some((original_of(&row.snapshot)?, row.snapshot.id));
     let copies: BTreeMap<VolumeId, VolumeId> = cluster.snapshots_of(copy).filter_map(pair).collect();
     let paired = cluster.snapshots_of(volume).filter_map(|row| Some((row.clone(), *copies.get(&row.snapshot.id)?)));
@@ -90,12 +90,12 @@ pub(super) fn hide_snapshots(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: V
 }
 
 /// The hidden snapshots of a volume.
-pub(super) fn hidden_snapshots(cluster: &Cluster, volume: VolumeId) -> Vec<SnapshotRow> {
+pub(crate) fn hidden_snapshots(cluster: &Cluster, volume: VolumeId) -> Vec<SnapshotRow> {
     cluster.snapshots_of(volume).filter(|row| row.is_hidden()).cloned().collect()
 }
 
 /// Makes an undeleted volume an ordinary one, if it was retired. A snapshot whose name is taken stays hidden.
-pub(super) fn revive(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId) {
+pub(crate) fn revive(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId) {
     if !cluster.level().has(Feature::RetiredVolumes) {
         return;
     }

@@ -4,6 +4,9 @@
 //! that was removed meanwhile then has no peer left that would accept its operations. Any later view comes with a newer
 //! map, so the leader checks each of the volume's groups until it holds there, and never again.
 
+#[cfg(test)]
+mod takeover_model;
+
 use super::liveness::Liveness;
 use super::{Cluster, snapshots};
 use crate::api::ticks;

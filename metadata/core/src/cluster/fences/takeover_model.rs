@@ -10,7 +10,7 @@
 
 use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::cluster::fences::acknowledgements_needed;
-use crate::cluster::views::next_view;
+use crate::cluster::groups::views::next_view;
 use crate::command::ViewStep;
 use crate::tables::cluster::GroupRow;
 use holdfast_types::{DiskId, Epoch, Incarnation, MapVersion, MemberId, NodeId};

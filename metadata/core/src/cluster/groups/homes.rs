@@ -9,11 +9,12 @@
 //!   remove its replica.
 //! * A node that is `Gone` holds nothing, and its id is never reused.
 
-use super::deltas::Change;
-use super::placement::Place;
-use super::placement::moves::Placed;
 use super::pools::Pool;
-use super::{Cluster, sets};
+use super::sets;
+use crate::cluster::Cluster;
+use crate::cluster::map::deltas::Change;
+use crate::cluster::placement::Place;
+use crate::cluster::placement::moves::Placed;
 use crate::command::{Move, ViewStep, home};
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -27,17 +28,17 @@ use std::collections::BTreeSet;
 
 impl GroupRow {
     /// The row as input to placement.
-    pub(super) fn placed(&self) -> Placed<'_> {
+    pub(crate) fn placed(&self) -> Placed<'_> {
         Placed { homes: &self.homes, leaving: &self.leaving, view: &self.view }
     }
 
     /// Whether every home is in sync.
-    pub(super) fn is_at_home(&self) -> bool {
+    pub(crate) fn is_at_home(&self) -> bool {
         self.placed().is_at_home()
     }
 
     /// Drops the former homes once they are no longer needed. Returns whether it did.
-    pub(super) fn settle(&mut self) -> bool {
+    pub(crate) fn settle(&mut self) -> bool {
         let done = !self.leaving.is_empty()
             && self.is_at_home()
             && self.view.members().all(|member| self.homes.contains(&home(member)));
@@ -48,7 +49,7 @@ impl GroupRow {
     }
 
     /// Filters out steps that would add a disk that the group has left.
-    pub(super) fn sound(&self, steps: &[ViewStep]) -> Vec<ViewStep> {
+    pub(crate) fn sound(&self, steps: &[ViewStep]) -> Vec<ViewStep> {
         let kept = |step: &&ViewStep| match step {
             ViewStep::Add { member } | ViewStep::Replace { member } => {
                 self.homes.contains(&home(*member)) || self.leaving.contains(&home(*member))
@@ -73,12 +74,12 @@ impl Cluster {
     }
 
     /// Whether a group is kept on a node.
-    pub(super) fn is_used(&self, node: NodeId) -> bool {
+    pub(crate) fn is_used(&self, node: NodeId) -> bool {
         self.groups.of(node).next().is_some()
     }
 
     /// Applies the moves that are still valid.
-    pub(super) fn rehome(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, moves: &[Move]) -> Response {
+    pub(crate) fn rehome(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, moves: &[Move]) -> Response {
         let mut change = Change::default();
         for Move { group, from, to } in moves {
             let used = self.nodes.get(&to.0).is_some_and(|node| {
@@ -117,7 +118,7 @@ impl Cluster {
     }
 
     /// Sets a storage node's placement state.
-    pub(super) fn place_storage(&mut self, txn: &mut Txn<'_>, node: NodeId, place: StoragePlace) -> Applied<Response> {
+    pub(crate) fn place_storage(&mut self, txn: &mut Txn<'_>, node: NodeId, place: StoragePlace) -> Applied<Response> {
         let invalid = |reason: String| Err(Fail::Refused(MetadataError::Invalid { reason }));
         let Some(row) = self.nodes.get(&node) else { return invalid(format!("there is no storage node {}", node.0)) };
         if row.place == place || (row.place == StoragePlace::Gone && place != StoragePlace::In) {
@@ -186,7 +187,7 @@ impl Cluster {
     }
 
     /// Marks a leaving node `Gone` if no group remains on it.
-    pub(super) fn bury(&mut self, txn: &mut Txn<'_>, node: NodeId, change: &mut Change) {
+    pub(crate) fn bury(&mut self, txn: &mut Txn<'_>, node: NodeId, change: &mut Change) {
         let leaves = self.nodes.get(&node).is_some_and(|row| matches!(row.place, StoragePlace::Leaving { .. }));
         if leaves && !self.is_used(node) {
             self.put_place(txn, node, StoragePlace::Gone);
@@ -195,7 +196,7 @@ impl Cluster {
     }
 
     /// After a view change, drops the group's former homes if possible and records that in `change`.
-    pub(super) fn settled(row: &mut GroupRow, group: GroupId, change: &mut Change) {
+    pub(crate) fn settled(row: &mut GroupRow, group: GroupId, change: &mut Change) {
         if row.settle() {
             change.homes.push((group, row.kept()));
         }

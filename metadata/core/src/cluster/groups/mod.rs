@@ -1,6 +1,17 @@
 //! The rows of all groups, indexed by node and disk, so that a node event touches only that node's groups.
 //!
 //! The index is derived from the rows. Every server builds it at start and updates it with each row.
+//!
+//! The submodules have the rules by which a group's view, homes, set and pool change.
+
+mod homes;
+#[cfg(test)]
+mod model;
+mod pool_changes;
+pub(super) mod pools;
+pub(crate) mod sets;
+pub(super) mod source;
+pub(crate) mod views;
 
 use super::placement::Place;
 use crate::command::home;

@@ -8,10 +8,10 @@
 //! * Progress: all three disks are in sync again and the write is acknowledged. An operator may have to consent to a
 //!   restart, but only after disk 0 was exchanged, and never to a loss.
 
+use super::source::{Candidates, Presence, Verdict};
+use super::views::{lead_by_syncing, next_last_writable, next_view};
 use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::cluster::placement::Place;
-use crate::cluster::source::{Candidates, Presence, Verdict};
-use crate::cluster::views::{lead_by_syncing, next_last_writable, next_view};
 use crate::command::ViewStep;
 use crate::tables::cluster::{GroupRow, LastWritableRow};
 use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, OpCount, OpNumber};

@@ -4,9 +4,10 @@
 //! disk:  in the pool that it names ──names another──▶ changing ──its last group has left──▶ in the pool that it names
 //! ```
 
-use super::placement::Place;
 use super::pools::Pool;
-use super::{Cluster, sets};
+use super::sets;
+use crate::cluster::Cluster;
+use crate::cluster::placement::Place;
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{NodeId, PoolId};
 use holdfast_wire::level::Feature;
@@ -14,13 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A disk that names another pool than it is in.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Changing<'a> {
-    pub(super) place: Place,
-    pub(super) from: Pool<'a>,
-    pub(super) to: Pool<'a>,
+pub(crate) struct Changing<'a> {
+    pub(crate) place: Place,
+    pub(crate) from: Pool<'a>,
+    pub(crate) to: Pool<'a>,
     /// The other nodes that stay in its pool, and how many the pool's volumes need.
-    pub(super) others: usize,
-    pub(super) needed: usize,
+    pub(crate) others: usize,
+    pub(crate) needed: usize,
 }
 
 impl Changing<'_> {
@@ -32,13 +33,13 @@ impl Changing<'_> {
 
 impl Cluster {
     /// The nodes in use that have a disk in a pool, and name that pool for it.
-    pub(super) fn nodes_staying_in(&self, pool: Pool<'_>) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_staying_in(&self, pool: Pool<'_>) -> BTreeSet<NodeId> {
         let stays = |row: &&NodeRow| self.disks_in(row, pool).any(|place| self.pool_named_by(place) == Some(pool));
         sets::nodes_in_use(self, pool).filter(stays).map(|row| row.record.id).collect()
     }
 
     /// The disks that name another pool than they are in.
-    pub(super) fn changing_disks(&self) -> Vec<Changing<'_>> {
+    pub(crate) fn changing_disks(&self) -> Vec<Changing<'_>> {
         let mut known = BTreeMap::new();
         let changing = self.listed_disks().filter_map(|place| {
             let from = self.pool_of(place);
@@ -53,13 +54,13 @@ impl Cluster {
     }
 
     /// The disks that are drained so that they can change their pool.
-    pub(super) fn departing_disks(&self) -> BTreeSet<Place> {
+    pub(crate) fn departing_disks(&self) -> BTreeSet<Place> {
         self.changing_disks().iter().filter(|disk| disk.is_spared()).map(|disk| disk.place).collect()
     }
 
     /// A pool that takes a new name: all its disks give it that name, which no pool with groups has. A pool that a
     /// metadata restore has left without a name takes one from any of its disks.
-    pub(super) fn due_renaming(&self) -> Option<(PoolId, &str)> {
+    pub(crate) fn due_renaming(&self) -> Option<(PoolId, &str)> {
         let mut changing = self.changing_disks().into_iter().filter(|_| self.level().has(Feature::Pools));
         let mut refused = BTreeSet::new();
         changing.find_map(|Changing { from, to, .. }| {

@@ -7,8 +7,8 @@
 //! * Below feature level 3, every disk of a formed cluster is in the default pool, as earlier releases have it.
 //! * No two pools have one name.
 
-use super::Cluster;
-use super::placement::Place;
+use crate::cluster::Cluster;
+use crate::cluster::placement::Place;
 use crate::tables::cluster::{self as rows, NodeRow};
 use crate::txn::Txn;
 use holdfast_types::pool::{DEFAULT_POOL, POOLS_MAX};
@@ -77,19 +77,19 @@ impl Cluster {
     }
 
     /// A node's disks in a pool.
-    pub(super) fn disks_in<'a>(&'a self, row: &'a NodeRow, pool: Pool<'a>) -> impl Iterator<Item = Place> + 'a {
+    pub(crate) fn disks_in<'a>(&'a self, row: &'a NodeRow, pool: Pool<'a>) -> impl Iterator<Item = Place> + 'a {
         places(row).filter(move |place| self.pool_of(*place) == pool)
     }
 
     /// The pools of a node's disks. A node without disks counts towards the default pool.
-    pub(super) fn pools_of(&self, node: NodeId) -> BTreeSet<Pool<'_>> {
+    pub(crate) fn pools_of(&self, node: NodeId) -> BTreeSet<Pool<'_>> {
         let disks = self.nodes.get(&node).into_iter().flat_map(places).chain(self.groups.disks_of(node));
         let pools: BTreeSet<Pool<'_>> = disks.map(|place| self.pool_of(place)).collect();
         if pools.is_empty() { [Pool::DEFAULT].into() } else { pools }
     }
 
     /// The default pool and every pool that has groups or disks, each with its disks in ascending order.
-    pub(super) fn pools(&self) -> BTreeMap<Pool<'_>, Vec<Place>> {
+    pub(crate) fn pools(&self) -> BTreeMap<Pool<'_>, Vec<Place>> {
         let numbered = self.pools_with_groups().into_iter().chain([PoolId::DEFAULT]);
         let mut pools: BTreeMap<_, Vec<Place>> = numbered.map(|id| (Pool::Numbered(id), Vec::new())).collect();
         for place in self.listed_disks() {
@@ -100,12 +100,12 @@ impl Cluster {
     }
 
     /// The pools that have groups on disks.
-    pub(super) fn pools_with_groups(&self) -> BTreeSet<PoolId> {
+    pub(crate) fn pools_with_groups(&self) -> BTreeSet<PoolId> {
         self.groups.sets().filter(|set| !self.groups.is_dormant(*set)).map(|set| set.pool()).collect()
     }
 
     /// The number that a pool has, or gets with its first volume.
-    pub(super) fn number_for(&self, pool: Pool<'_>) -> Result<PoolId, MetadataError> {
+    pub(crate) fn number_for(&self, pool: Pool<'_>) -> Result<PoolId, MetadataError> {
         let taken = self.pools_with_groups();
         let free = || (1..=POOLS_MAX).map(PoolId).find(|id| !taken.contains(id));
         pool.id().or_else(free).ok_or_else(|| MetadataError::Invalid {

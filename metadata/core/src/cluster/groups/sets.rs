@@ -8,11 +8,12 @@
 //! * A vacant set outside the default pool leaves its disks if they are all drained. It is then *dormant*, and its next
 //!   volume places all its groups anew.
 
-use super::deltas::Change;
-use super::parameters::NewVolume;
-use super::placement::Place;
 use super::pools::Pool;
-use super::{Cluster, views};
+use super::views;
+use crate::cluster::Cluster;
+use crate::cluster::map::deltas::Change;
+use crate::cluster::parameters::NewVolume;
+use crate::cluster::placement::Place;
 use crate::command::{SetCommand, home};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
@@ -29,7 +30,7 @@ use std::ops::Range;
 const FIRST_GROUPS: u32 = 256;
 
 /// Applies a command. A new volume goes into `shard`.
-pub(super) fn apply(
+pub(crate) fn apply(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
@@ -87,21 +88,21 @@ pub(crate) fn are_whole(groups: impl Iterator<Item = GroupId>, formed: u32) -> b
 }
 
 /// The fewest groups that a volume in this set has.
-pub(super) fn least_groups(cluster: &Cluster, set: SetId) -> u32 {
+pub(crate) fn least_groups(cluster: &Cluster, set: SetId) -> u32 {
     let formed = cluster.settings.groups;
     if set == SetId::DEFAULT { formed } else { formed.min(FIRST_GROUPS) }
 }
 
 /// Splits the numbers of a range at each size that a volume may have. The same volumes use all groups of a part, so
 /// these hold equal amounts of data, and each part is placed by itself.
-pub(super) fn parts(cluster: &Cluster, range: GroupRange) -> impl Iterator<Item = Range<u32>> + use<> {
+pub(crate) fn parts(cluster: &Cluster, range: GroupRange) -> impl Iterator<Item = Range<u32>> + use<> {
     let first = 0..least_groups(cluster, range.set);
     let all = std::iter::successors(Some(first), |part| Some(part.end..2 * part.end));
     all.take_while(move |part| !part.is_empty() && part.end <= range.groups)
 }
 
 /// Each set that is not dormant, with all its groups.
-pub(super) fn all(cluster: &Cluster) -> impl Iterator<Item = GroupRange> {
+pub(crate) fn all(cluster: &Cluster) -> impl Iterator<Item = GroupRange> {
     cluster
         .groups
         .sets()
@@ -110,7 +111,7 @@ pub(super) fn all(cluster: &Cluster) -> impl Iterator<Item = GroupRange> {
 }
 
 /// The sets that hold no data of a volume, a deleted volume or a snapshot. The default set is never among them.
-pub(super) fn vacant(cluster: &Cluster) -> BTreeSet<SetId> {
+pub(crate) fn vacant(cluster: &Cluster) -> BTreeSet<SetId> {
     let mut vacant: BTreeSet<SetId> = cluster.groups.sets().filter(|set| *set != SetId::DEFAULT).collect();
     if !vacant.is_empty() {
         let deleted = cluster.deleted.rows().values().map(|row| &row.entry);
@@ -123,20 +124,20 @@ pub(super) fn vacant(cluster: &Cluster) -> BTreeSet<SetId> {
 }
 
 /// The most replicas of any set in a pool that is not vacant.
-pub(super) fn replicas_needed(cluster: &Cluster, pool: Pool<'_>) -> u32 {
+pub(crate) fn replicas_needed(cluster: &Cluster, pool: Pool<'_>) -> u32 {
     let vacant = vacant(cluster);
     let used = cluster.groups.sets().filter(|set| Some(set.pool()) == pool.id() && !vacant.contains(set));
     used.map(|set| cluster.replicas(set)).max().unwrap_or(0)
 }
 
 /// The nodes that may take new homes in a pool.
-pub(super) fn nodes_in_use<'a>(cluster: &'a Cluster, pool: Pool<'a>) -> impl Iterator<Item = &'a NodeRow> {
+pub(crate) fn nodes_in_use<'a>(cluster: &'a Cluster, pool: Pool<'a>) -> impl Iterator<Item = &'a NodeRow> {
     let is_in_use = move |row: &&NodeRow| row.place == StoragePlace::In && cluster.disks_in(row, pool).next().is_some();
     cluster.nodes.values().filter(is_in_use)
 }
 
 /// Whether a group of this set lacks a home, and a node could give it one.
-pub(super) fn can_refill(cluster: &Cluster, set: SetId) -> bool {
+pub(crate) fn can_refill(cluster: &Cluster, set: SetId) -> bool {
     let replicas = set.replicas().unwrap_or(0) as usize;
     let nodes = || nodes_in_use(cluster, Pool::Numbered(set.pool()));
     let has_free_node = |row: &GroupRow| nodes().any(|node| row.homes.iter().all(|place| place.0 != node.record.id));
@@ -148,7 +149,7 @@ fn is_short(row: &GroupRow, replicas: usize) -> bool {
 }
 
 /// Refuses more replicas than a pool has nodes in use.
-pub(super) fn require_nodes(
+pub(crate) fn require_nodes(
     cluster: &Cluster,
     pool: Pool<'_>,
     nodes: usize,
@@ -165,7 +166,7 @@ pub(super) fn require_nodes(
 }
 
 /// The words that name a pool in a message. A cluster with one pool needs none.
-pub(super) fn in_pool(cluster: &Cluster, pool: Pool<'_>) -> String {
+pub(crate) fn in_pool(cluster: &Cluster, pool: Pool<'_>) -> String {
     if cluster.pools().len() > 1 { format!(" in pool {}", cluster.pool_name(pool)) } else { String::new() }
 }
 

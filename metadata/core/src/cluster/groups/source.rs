@@ -10,7 +10,7 @@
 //! operation is from an epoch after the group's last writable view. While a group takes no writes, the members of its
 //! last writable view count as well.
 
-use super::placement::Place;
+use crate::cluster::placement::Place;
 use crate::command::{ViewStep, home};
 use crate::tables::cluster::{GroupRow, LastWritableRow};
 use holdfast_types::{GroupId, Incarnation, MemberId, OpNumber};
@@ -18,7 +18,7 @@ use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, Risk};
 
 /// What the leader knows of a disk now.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Presence<'a> {
+pub(crate) enum Presence<'a> {
     /// It is silent, failed or hung, and may come back.
     Absent,
     /// It serves in this incarnation. A node of release 0.1.0 sends no evidence.
@@ -27,7 +27,7 @@ pub(super) enum Presence<'a> {
 
 /// What can be done for a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     /// No copy is reachable, or a node has yet to report.
     Undecided,
     /// The step loses no data. Unless `is_final`, more in-sync members may return, and waiting spares them a resync.
@@ -59,18 +59,18 @@ enum Trust {
 }
 
 /// A group whose members in sync have all lost their incarnations.
-pub(super) struct Candidates<'a, F> {
-    pub(super) group: GroupId,
-    pub(super) row: &'a GroupRow,
-    pub(super) last_writable: Option<&'a LastWritableRow>,
-    pub(super) presence: F,
+pub(crate) struct Candidates<'a, F> {
+    pub(crate) group: GroupId,
+    pub(crate) row: &'a GroupRow,
+    pub(crate) last_writable: Option<&'a LastWritableRow>,
+    pub(crate) presence: F,
     /// Injected bug: every disk that descends from a member counts as complete.
-    pub(super) unchecked: bool,
+    pub(crate) unchecked: bool,
 }
 
 impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
     /// Applies the checks described in the module header.
-    pub(super) fn verdict(&self) -> Verdict {
+    pub(crate) fn verdict(&self) -> Verdict {
         self.decide().unwrap_or(Verdict::Undecided)
     }
 
@@ -164,7 +164,7 @@ fn blocked(risk: Risk, absent: Vec<Place>, back: &[Replica]) -> BlockedGroups {
 }
 
 /// Sums up blocked groups: one entry for each risk, with each disk named once.
-pub(super) fn summary(groups: impl Iterator<Item = BlockedGroups>) -> Vec<BlockedGroups> {
+pub(crate) fn summary(groups: impl Iterator<Item = BlockedGroups>) -> Vec<BlockedGroups> {
     let mut sums: Vec<BlockedGroups> = Vec::new();
     for one in groups {
         let Some(sum) = sums.iter_mut().find(|sum| sum.risk == one.risk) else {

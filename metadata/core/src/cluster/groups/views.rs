@@ -79,7 +79,7 @@ fn reform(view: &mut View, members: &[MemberId]) {
 }
 
 /// The record of a group's last writable view, after `steps` have led from `before` to `next`.
-pub(super) fn next_last_writable(
+pub(crate) fn next_last_writable(
     recorded: Option<&LastWritableRow>,
     before: &View,
     next: &View,

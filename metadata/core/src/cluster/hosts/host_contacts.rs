@@ -3,8 +3,8 @@
 //! The duty only saves work. Two registrars that both think they have it are safe, because the roster has a version and
 //! the leader checks each change of the servers.
 
-use super::Cluster;
 use crate::api::ticks;
+use crate::cluster::Cluster;
 use crate::hosts::ABSENT_AFTER;
 use holdfast_types::{ServerId, SessionId};
 use holdfast_wire::credential::CredentialId;
@@ -17,7 +17,7 @@ const DUTY_TICKS: u64 = ticks(Duration::from_secs(6));
 
 /// All times are ticks.
 #[derive(Debug, Default)]
-pub(super) struct HostContacts {
+pub(crate) struct HostContacts {
     /// When this server became leader.
     since: u64,
     heard: BTreeMap<u64, u64>,
@@ -28,11 +28,11 @@ pub(super) struct HostContacts {
 }
 
 impl HostContacts {
-    pub(super) fn since(tick: u64) -> Self {
+    pub(crate) fn since(tick: u64) -> Self {
         Self { since: tick, ..Self::default() }
     }
 
-    pub(super) fn hear(&mut self, machine: &Cluster, host: Option<u64>, tick: u64) {
+    pub(crate) fn hear(&mut self, machine: &Cluster, host: Option<u64>, tick: u64) {
         self.heard.extend(host.filter(|id| machine.hosts.all().contains_key(id)).map(|id| (id, tick)));
     }
 
@@ -40,7 +40,7 @@ impl HostContacts {
         tick.saturating_sub(*self.heard.get(&host).unwrap_or(&self.since))
     }
 
-    pub(super) fn read(&mut self, machine: &Cluster, registrar: u64, silent: BTreeSet<u64>, tick: u64) -> Reading {
+    pub(crate) fn read(&mut self, machine: &Cluster, registrar: u64, silent: BTreeSet<u64>, tick: u64) -> Reading {
         let has_duty = self.duty.is_none_or(|(holder, asked)| holder == registrar || tick > asked + DUTY_TICKS);
         if has_duty {
             self.duty = Some((registrar, tick));
@@ -59,7 +59,7 @@ impl HostContacts {
         }
     }
 
-    pub(super) fn list(&self, machine: &Cluster, tick: u64) -> HostList {
+    pub(crate) fn list(&self, machine: &Cluster, tick: u64) -> HostList {
         let is_silent = |seat| self.silent.contains(&seat) && !machine.servers.contains_key(&ServerId(seat));
         let status = |(id, host): (&u64, &Host)| HostStatus {
             id: *id,
@@ -78,7 +78,7 @@ impl HostContacts {
 }
 
 /// The host of each live session that was opened with a host's credential.
-pub(super) fn hosts_of_sessions(machine: &Cluster) -> BTreeMap<SessionId, u64> {
+pub(crate) fn hosts_of_sessions(machine: &Cluster) -> BTreeMap<SessionId, u64> {
     let mut holders = BTreeMap::new();
     for (id, host) in machine.hosts.all() {
         holders.extend([host.credential, host.admin].into_iter().flatten().map(|credential| (credential, *id)));

@@ -1,4 +1,4 @@
-//! The rows of the roster, in memory. `hosts.rs` changes them.
+//! The rows of the roster, in memory. `mod.rs` changes them.
 
 use crate::error::Applied;
 use crate::tables::hosts::{self as rows, RosterRow};
@@ -18,7 +18,7 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+    pub(crate) fn load(view: &dyn View) -> Applied<Self> {
         let mut loaded = Self::default();
         if let Some(bytes) = view.get(&rows::roster())? {
             loaded.head = decode(&rows::roster(), &bytes)?;
@@ -39,12 +39,12 @@ impl Hosts {
         &self.head.roster
     }
 
-    pub(super) fn all(&self) -> &BTreeMap<u64, Host> {
+    pub(crate) fn all(&self) -> &BTreeMap<u64, Host> {
         &self.all
     }
 
     /// Whether a disk's host gives it up.
-    pub(super) fn is_retired(&self, (node, disk): (NodeId, DiskId)) -> bool {
+    pub(crate) fn is_retired(&self, (node, disk): (NodeId, DiskId)) -> bool {
         self.all.get(&node.0).is_some_and(|host| host.retired_disks.contains(&disk))
     }
 

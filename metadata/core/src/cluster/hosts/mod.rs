@@ -3,9 +3,14 @@
 //! Invariants:
 //! * A change applies only to the version that it was decided on, so registrars on several voters never give one id twice.
 //! * The entry that takes a credential from a host also revokes it, and fences its sessions.
+//!
+//! The submodules keep its rows, and when each host last called.
+
+pub(super) mod host_contacts;
+pub(super) mod host_table;
 
 use super::Cluster;
-use super::deltas::Change;
+use super::map::deltas::Change;
 use crate::command::HostCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;

@@ -24,7 +24,7 @@ pub(super) const INCUMBENT_TICKS: u64 = 2 * ticks(NODE_HEARTBEAT) + 4;
 type Incarnations = Vec<(DiskId, Incarnation)>;
 
 /// The process that currently acts as a node, according to the last heartbeat or the node's record.
-pub(super) struct Incumbent<'a> {
+pub(crate) struct Incumbent<'a> {
     address: &'a str,
     incarnations: Incarnations,
     evidence: Option<&'a NodeEvidence>,
@@ -34,7 +34,7 @@ pub(super) struct Incumbent<'a> {
 
 impl<'a> Incumbent<'a> {
     /// From the node's last heartbeat, or else from its record.
-    pub(super) fn of(heard: Option<&'a Heard>, record: Option<&'a NodeRecord>, is_active: bool) -> Option<Self> {
+    pub(crate) fn of(heard: Option<&'a Heard>, record: Option<&'a NodeRecord>, is_active: bool) -> Option<Self> {
         let heard = heard.map(|heard| Self {
             address: &heard.address,
             incarnations: incarnations(&heard.disks),
@@ -69,7 +69,7 @@ struct Refusal {
 
 /// The leader's admission state.
 #[derive(Debug, Default)]
-pub(super) struct NodeAdmission {
+pub(crate) struct NodeAdmission {
     successions: BTreeMap<NodeId, Succession>,
     duplicates: BTreeMap<NodeId, Refusal>,
     /// Nodes that are ahead of the metadata, each with the process that proved it.
@@ -78,7 +78,7 @@ pub(super) struct NodeAdmission {
 
 impl NodeAdmission {
     /// Decides whether the sender of a heartbeat may act as its node.
-    pub(super) fn admit(
+    pub(crate) fn admit(
         &mut self,
         heartbeat: &Heartbeat,
         evidence: Option<&NodeEvidence>,
@@ -133,7 +133,7 @@ impl NodeAdmission {
     }
 
     /// Records that a heartbeat's sender is ahead of this confirmed leader, and returns the refusal.
-    pub(super) fn refuse_ahead(&mut self, heartbeat: &Heartbeat, tick: u64) -> MetadataError {
+    pub(crate) fn refuse_ahead(&mut self, heartbeat: &Heartbeat, tick: u64) -> MetadataError {
         let reason = format!(
             "storage node {} has seen a newer cluster map than the metadata servers hold: their directories are older copies. \
              Put the current directories back, or make a backup with `holdfast admin metadata backup` and load it with \
@@ -145,13 +145,13 @@ impl NodeAdmission {
     }
 
     /// The error for new sessions and map requests while a running node proves that the metadata was rolled back.
-    pub(super) fn rolled_back(&self, tick: u64) -> Option<MetadataError> {
+    pub(crate) fn rolled_back(&self, tick: u64) -> Option<MetadataError> {
         let (_, refusal) = self.ahead.values().find(|(_, refusal)| refusal.is_current(tick))?;
         Some(MetadataError::Unavailable { reason: refusal.reason.clone() })
     }
 
     /// The processes that are being refused, and why.
-    pub(super) fn refusals(&self, tick: u64) -> Vec<(NodeId, String)> {
+    pub(crate) fn refusals(&self, tick: u64) -> Vec<(NodeId, String)> {
         let all = self.duplicates.iter().chain(self.ahead.iter().map(|(node, (_, refusal))| (node, refusal)));
         all.filter(|(_, refusal)| refusal.is_current(tick))
             .map(|(node, refusal)| (*node, refusal.reason.clone()))

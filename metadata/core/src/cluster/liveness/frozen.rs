@@ -17,25 +17,25 @@ const CAUTION_TICKS: u64 = ticks(Duration::from_secs(600));
 
 /// The leader's record of nodes believed frozen.
 #[derive(Debug, Default)]
-pub(super) struct Frozen {
+pub(crate) struct Frozen {
     /// The tick of each such node's last heartbeat.
     nodes: BTreeMap<NodeId, u64>,
     cautious_until: u64,
 }
 
 impl Frozen {
-    pub(super) fn has(&self, node: NodeId) -> bool {
+    pub(crate) fn has(&self, node: NodeId) -> bool {
         self.nodes.contains_key(&node)
     }
 
     /// Handles a report on a node whose last heartbeat is `silent_for` ticks old. Returns whether that is news.
-    pub(super) fn report(&mut self, node: NodeId, now: u64, silent_for: u64) -> bool {
+    pub(crate) fn report(&mut self, node: NodeId, now: u64, silent_for: u64) -> bool {
         let is_believed = silent_for >= ticks(NODE_SUSPECT_AFTER) && now >= self.cautious_until;
         is_believed && self.nodes.insert(node, now - silent_for).is_none()
     }
 
     /// Handles a heartbeat. Returns whether its node was believed frozen.
-    pub(super) fn hear(&mut self, node: NodeId, now: u64, has_restarted: bool) -> bool {
+    pub(crate) fn hear(&mut self, node: NodeId, now: u64, has_restarted: bool) -> bool {
         let Some(heard) = self.nodes.remove(&node) else { return false };
         if now - heard <= ticks(NODE_TTL) && !has_restarted {
             self.cautious_until = now + CAUTION_TICKS;

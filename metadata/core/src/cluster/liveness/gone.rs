@@ -5,8 +5,8 @@
 //!   reporters, or one reporter and a missed heartbeat, so that one mistaken node cannot remove another.
 //! * Decisions that rely on elapsed time (a primary without peers, see `first_unsettled`) never use these reports.
 
-use super::Cluster;
 use crate::api::ticks;
+use crate::cluster::Cluster;
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use std::time::Duration;
 pub(super) const HEARTBEAT_TICKS: u64 = ticks(NODE_HEARTBEAT) + 2;
 
 /// A disk and its incarnation.
-pub(super) type DiskIncarnation = (DiskId, Incarnation);
+pub(crate) type DiskIncarnation = (DiskId, Incarnation);
 
 /// The reports about one node.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ const MISTAKEN_TICKS: u64 = ticks(Duration::from_secs(60));
 
 /// The leader's record of nodes reported dead.
 #[derive(Debug, Default)]
-pub(super) struct Gone {
+pub(crate) struct Gone {
     reports: BTreeMap<NodeId, Report>,
     /// Live nodes that refuse their peers (a firewall, a wrong address), with their incarnations and the tick of
     /// discovery. Reports about them are ignored, or they would leave and rejoin their views forever.
@@ -41,7 +41,7 @@ pub(super) struct Gone {
 
 impl Gone {
     /// Whether a node's process is believed to have ended.
-    pub(super) fn has(&self, node: NodeId) -> bool {
+    pub(crate) fn has(&self, node: NodeId) -> bool {
         self.reports.get(&node).is_some_and(|report| report.since.is_some())
     }
 
@@ -69,7 +69,7 @@ impl Gone {
 
     /// Handles a report that `node`, known to the reporter with these disk incarnations, refuses connections.
     /// `silent_for` is the age of the node's last heartbeat. Returns whether the node is now believed dead.
-    pub(super) fn report(
+    pub(crate) fn report(
         &mut self,
         machine: &Cluster,
         node: NodeId,

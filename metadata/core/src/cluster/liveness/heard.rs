@@ -1,7 +1,7 @@
 //! A storage node's last heartbeat as kept by the leader, and the disk health derived from it.
 
-use super::source::Presence;
 use crate::api::ticks;
+use crate::cluster::groups::source::Presence;
 use crate::command::NodeChange;
 use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId, VolumeId};
 use holdfast_wire::evidence::NodeEvidence;
@@ -13,7 +13,7 @@ use holdfast_wire::reach::PathTimes;
 use std::time::Duration;
 
 /// A disk counts as hung once an operation has been in flight for longer than this many milliseconds.
-pub(super) const DISK_HANGS_MS: u64 = 5_000;
+pub(crate) const DISK_HANGS_MS: u64 = 5_000;
 /// How long a notice that a node stops outweighs the heartbeats that deny it, which may have been sent earlier. A planned
 /// stop takes at most 4 s. A node that still runs after this was not meant, or has changed its mind.
 const NOTICE_TICKS: u64 = ticks(Duration::from_secs(10));
@@ -21,34 +21,34 @@ const NOTICE_TICKS: u64 = ticks(Duration::from_secs(10));
 /// A node's last heartbeat.
 #[derive(Clone, Debug)]
 pub(crate) struct Heard {
-    pub(super) tick: u64,
+    pub(crate) tick: u64,
     /// The arrival time by the clock. Used only by an injected bug.
-    pub(super) at: Instant,
+    pub(crate) at: Instant,
     /// The tick at which its disks' current incarnations were first reported.
-    pub(super) incarnations_since: u64,
+    pub(crate) incarnations_since: u64,
     acknowledged: MapVersion,
     /// The tick of the last notice that this process is about to stop.
     notice: Option<u64>,
-    pub(super) pid: u32,
-    pub(super) address: String,
+    pub(crate) pid: u32,
+    pub(crate) address: String,
     labels: Vec<(String, String)>,
-    pub(super) disks: Vec<DiskState>,
+    pub(crate) disks: Vec<DiskState>,
     /// The recent round-trip time of its heartbeats.
     pub(super) round_trip_us: Option<u32>,
-    pub(super) evidence: Option<NodeEvidence>,
-    pub(super) extras: Extras,
+    pub(crate) evidence: Option<NodeEvidence>,
+    pub(crate) extras: Extras,
 }
 
 /// The extensions of a heartbeat that the leader can do without.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Extras {
+pub(crate) struct Extras {
     open_fences: Option<OpenFences>,
-    pub(super) path_times: PathTimes,
+    pub(crate) path_times: PathTimes,
 }
 
 impl Extras {
     /// Skips those that it cannot decode.
-    pub(super) fn of(extensions: &Extensions) -> Self {
+    pub(crate) fn of(extensions: &Extensions) -> Self {
         Self {
             open_fences: extensions.get().ok().flatten(),
             path_times: extensions.get().ok().flatten().unwrap_or_default(),
@@ -58,7 +58,7 @@ impl Extras {
 
 /// The health of a member's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum DiskHealth {
+pub(crate) enum DiskHealth {
     /// It serves in the member's incarnation.
     Serves,
     /// This leader has had no heartbeat from its node yet, and the timeout has not passed.
@@ -73,7 +73,7 @@ pub(super) enum DiskHealth {
 
 impl Heard {
     /// A heartbeat that arrives at `tick`, after `before`.
-    pub(super) fn new(
+    pub(crate) fn new(
         heartbeat: Heartbeat,
         evidence: Option<NodeEvidence>,
         extras: Extras,
@@ -104,17 +104,17 @@ impl Heard {
     }
 
     /// Records that the node is about to stop.
-    pub(super) fn leave(&mut self, tick: u64) {
+    pub(crate) fn leave(&mut self, tick: u64) {
         self.notice = Some(tick);
     }
 
     /// Whether the node is about to stop, or has stopped as planned.
-    pub(super) fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         self.notice.is_some()
     }
 
     /// The newest map that the node has acknowledged as far as this volume is concerned, or else for all volumes.
-    pub(super) fn acknowledged_for(&self, volume: Option<VolumeId>) -> MapVersion {
+    pub(crate) fn acknowledged_for(&self, volume: Option<VolumeId>) -> MapVersion {
         match (&self.extras.open_fences, volume) {
             (Some(open), Some(volume)) if !open.volumes.contains(&volume) => open.map.max(self.acknowledged),
             _ => self.acknowledged,
@@ -128,7 +128,7 @@ impl Heard {
     }
 
     /// The change that updates a node's record, if it needs one. A small capacity change is not worth a new map.
-    pub(super) fn registration(&self, node: NodeId, record: Option<&NodeRecord>) -> Option<NodeChange> {
+    pub(crate) fn registration(&self, node: NodeId, record: Option<&NodeRecord>) -> Option<NodeChange> {
         let is_same = |record: &NodeRecord| {
             let is_same_disk = |(known, now): (&DiskRecord, &DiskState)| {
                 (known.id, known.incarnation) == (now.id, now.incarnation)
@@ -147,7 +147,7 @@ impl Heard {
     }
 
     /// The health of a member on this node. The injected bug `any_incarnation` accepts every incarnation.
-    pub(super) fn health(&self, member: MemberId, any_incarnation: bool) -> DiskHealth {
+    pub(crate) fn health(&self, member: MemberId, any_incarnation: bool) -> DiskHealth {
         let Some(disk) = self.disks.iter().find(|disk| disk.id == member.disk) else { return DiskHealth::Gone };
         match (disk.oldest_operation_ms > DISK_HANGS_MS, disk.incarnation == member.incarnation || any_incarnation) {
             _ if disk.failed => DiskHealth::Gone,
@@ -159,13 +159,13 @@ impl Heard {
     }
 
     /// The incarnation of a disk that has neither failed nor hangs.
-    pub(super) fn usable(&self, disk: DiskId) -> Option<Incarnation> {
+    pub(crate) fn usable(&self, disk: DiskId) -> Option<Incarnation> {
         let state = self.disks.iter().find(|state| state.id == disk)?;
         (!state.failed && state.oldest_operation_ms <= DISK_HANGS_MS).then_some(state.incarnation)
     }
 
     /// A usable disk with its evidence.
-    pub(super) fn presence(&self, disk: DiskId) -> Option<Presence<'_>> {
+    pub(crate) fn presence(&self, disk: DiskId) -> Option<Presence<'_>> {
         let evidence = self.evidence.as_ref().and_then(|evidence| evidence.disk(disk));
         Some(Presence::Present(self.usable(disk)?, evidence))
     }

@@ -1,15 +1,25 @@
 //! Storage node liveness: the heartbeats that the leader has accepted, and the health that follows from them.
 //!
 //! Silence is counted in this server's ticks, starting no earlier than its leadership.
+//!
+//! The submodules each detect one way in which a node fails, or keep what it has reported.
+
+mod admission;
+mod frozen;
+pub(super) mod gone;
+pub(super) mod heard;
+pub(super) mod path_times;
+mod paths;
+pub(super) mod slow;
 
 use super::Cluster;
-use super::admission::{INCUMBENT_TICKS, Incumbent, NodeAdmission};
 use super::context::ClusterContext;
-use super::frozen::Frozen;
-use super::gone::{DiskIncarnation, Gone, HEARTBEAT_TICKS};
-use super::heard::{DiskHealth, Extras, Heard};
 use crate::api::{Config, ticks};
 use crate::clock::Clock;
+use admission::{INCUMBENT_TICKS, Incumbent, NodeAdmission};
+use frozen::Frozen;
+use gone::{DiskIncarnation, Gone, HEARTBEAT_TICKS};
+use heard::{DiskHealth, Extras, Heard};
 use holdfast_types::limits::NODE_TTL;
 use holdfast_types::{InjectedBug, Instant, MemberId, NodeId};
 use holdfast_wire::evidence::NodeEvidence;

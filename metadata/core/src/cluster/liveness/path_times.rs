@@ -3,15 +3,15 @@
 //! * A path is as slow as the slower of its two ends finds it, because a fault may concern only one node's data port.
 //! * A node is as slow as most of its paths, and needs two. One slow path proves nothing about either end.
 
-use super::liveness::Liveness;
+use super::Liveness;
 use holdfast_types::NodeId;
 use std::collections::BTreeMap;
 
 /// The round-trip times in microseconds between each node and its peers, for the nodes that send heartbeats.
-pub(super) struct RoundTrips(BTreeMap<NodeId, BTreeMap<NodeId, u32>>);
+pub(crate) struct RoundTrips(BTreeMap<NodeId, BTreeMap<NodeId, u32>>);
 
 impl RoundTrips {
-    pub(super) fn of(live: Liveness<'_>) -> Self {
+    pub(crate) fn of(live: Liveness<'_>) -> Self {
         let is_heard = |node: &NodeId| live.heard().contains_key(node) && !live.is_silent(*node);
         let mut paths: BTreeMap<NodeId, BTreeMap<NodeId, u32>> = BTreeMap::new();
         for (from, heard) in live.heard().iter().filter(|(from, _)| is_heard(from)) {
@@ -33,7 +33,7 @@ impl RoundTrips {
     }
 
     /// The paths whose time `is_slow` beside the usual time of each of their ends.
-    pub(super) fn outliers(&self, is_slow: impl Fn(u32, u32) -> bool) -> Vec<(NodeId, NodeId, u32)> {
+    pub(crate) fn outliers(&self, is_slow: impl Fn(u32, u32) -> bool) -> Vec<(NodeId, NodeId, u32)> {
         let all = self.0.iter().flat_map(|(one, peers)| peers.iter().map(|(other, us)| (*one, *other, *us)));
         let stands_out = |node, takes_us| self.of_node(node).is_some_and(|usual_us| is_slow(takes_us, usual_us));
         all.filter(|(one, other, us)| one < other && stands_out(*one, *us) && stands_out(*other, *us)).collect()

@@ -33,7 +33,7 @@ const AVOIDED_ONE_IN: usize = 4;
 
 /// The leader's record of probes.
 #[derive(Debug, Default)]
-pub(super) struct Paths {
+pub(crate) struct Paths {
     /// Each storage node's last report, and its tick.
     reports: BTreeMap<NodeId, (u64, PathReport)>,
     /// The first and the last tick of each unbroken series of mounts' failures to reach a node.
@@ -72,7 +72,7 @@ impl Verdicts {
 
 impl Paths {
     /// Takes a report.
-    pub(super) fn hear(&mut self, now: u64, from: Caller, report: PathReport) {
+    pub(crate) fn hear(&mut self, now: u64, from: Caller, report: PathReport) {
         match from {
             Caller::Storage(node) => drop(self.reports.insert(node, (now, report))),
             Caller::Client | Caller::Admin | Caller::Issued(_)
@@ -90,7 +90,7 @@ impl Paths {
 
     /// Renews the verdicts, and returns whether any changed. `heard` has the nodes whose heartbeats are on time, each
     /// with the tick at which its process was first heard.
-    pub(super) fn judge(&mut self, now: u64, heard: &BTreeMap<NodeId, u64>) -> bool {
+    pub(crate) fn judge(&mut self, now: u64, heard: &BTreeMap<NodeId, u64>) -> bool {
         let since = |(node, started): (&NodeId, &u64)| (*node, *self.present.get(node).unwrap_or(&now).max(started));
         self.present = heard.iter().map(since).collect();
         self.reports.retain(|_, (at, _)| now < *at + FRESH);
@@ -137,7 +137,7 @@ impl Paths {
     }
 
     /// Whether a node's peers cannot exchange data with it.
-    pub(super) fn is_impaired(&self, node: NodeId) -> bool {
+    pub(crate) fn is_impaired(&self, node: NodeId) -> bool {
         self.impaired.found.contains_key(&node)
     }
 
@@ -147,7 +147,7 @@ impl Paths {
     }
 
     /// The impaired nodes, each with a message for the operator.
-    pub(super) fn faults(&self) -> impl Iterator<Item = (NodeId, String)> + '_ {
+    pub(crate) fn faults(&self) -> impl Iterator<Item = (NodeId, String)> + '_ {
         self.impaired.found.keys().map(|node| {
             let reason = format!(
                 "storage node {} sends heartbeats, but its peers cannot exchange data with it, so it leaves the groups \

@@ -15,14 +15,14 @@
 //!   only loses the primary role: below feature level 2, a group cannot restart from a replica that has left its view.
 //! * All state is in the leader's memory and counted in its ticks. A mistake costs a resync, never acknowledged data.
 
+use super::Liveness;
 use super::heard::DiskHealth;
-use super::liveness::Liveness;
 use super::path_times::RoundTrips;
 use super::paths::Paths;
-use super::placement::Place;
-use super::pools::Pool;
-use super::views::next_view;
 use crate::api::{Caller, Counters, ticks};
+use crate::cluster::groups::pools::Pool;
+use crate::cluster::groups::views::next_view;
+use crate::cluster::placement::Place;
 use crate::command::{ViewStep, home};
 use crate::tables::cluster::GroupRow;
 use holdfast_types::limits::NODE_TTL;
@@ -51,7 +51,7 @@ const FORGIVEN: u64 = ticks(Duration::from_secs(600));
 const OUT_ONE_IN: usize = 4;
 
 /// Whether a latency counts as slow beside the usual one.
-pub(super) fn is_far_slower(takes_us: u32, usual_us: u32) -> bool {
+pub(crate) fn is_far_slower(takes_us: u32, usual_us: u32) -> bool {
     takes_us > usual_us.saturating_mul(SLOW_TIMES).max(SLOW_US_MIN)
 }
 
@@ -112,7 +112,7 @@ struct Case {
 
 /// The leader's record of slow disks.
 #[derive(Debug, Default)]
-pub(super) struct Slow {
+pub(crate) struct Slow {
     cases: BTreeMap<Place, Case>,
     /// The disks removed for slowness, within the `OUT_ONE_IN` limit.
     out: BTreeSet<Place>,
@@ -271,7 +271,7 @@ impl Slow {
     }
 
     /// Re-evaluates which disks are slow. Called periodically. Returns whether a verdict changed.
-    pub(super) fn judge_slowness(&mut self, live: Liveness<'_>, counters: &mut Counters) -> bool {
+    pub(crate) fn judge_slowness(&mut self, live: Liveness<'_>, counters: &mut Counters) -> bool {
         let machine = live.machine;
         let mut pools: BTreeMap<Pool<'_>, BTreeMap<Place, Readings>> = BTreeMap::new();
         let round_trips = RoundTrips::of(live);
@@ -309,32 +309,32 @@ impl Slow {
     }
 
     /// Takes a report on the paths to storage nodes.
-    pub(super) fn hear_paths(&mut self, tick: u64, from: Caller, report: PathReport) {
+    pub(crate) fn hear_paths(&mut self, tick: u64, from: Caller, report: PathReport) {
         self.paths.hear(tick, from, report);
     }
 
     /// The nodes that data cannot reach, and why.
-    pub(super) fn path_faults(&self) -> impl Iterator<Item = (NodeId, String)> + '_ {
+    pub(crate) fn path_faults(&self) -> impl Iterator<Item = (NodeId, String)> + '_ {
         self.paths.faults()
     }
 
     /// Whether a node sends heartbeats, but its peers cannot exchange data with it.
-    pub(super) fn is_impaired(&self, node: NodeId) -> bool {
+    pub(crate) fn is_impaired(&self, node: NodeId) -> bool {
         self.paths.is_impaired(node)
     }
 
     /// Whether a disk is too slow to be a primary.
-    pub(super) fn is_slow(&self, place: Place) -> bool {
+    pub(crate) fn is_slow(&self, place: Place) -> bool {
         self.cases.get(&place).is_some_and(|case| case.lead.slow || case.out.slow) || self.paths.is_avoided(place.0)
     }
 
     /// Whether a disk is out of the views that can spare it.
-    pub(super) fn is_out_for_slowness(&self, place: Place) -> bool {
+    pub(crate) fn is_out_for_slowness(&self, place: Place) -> bool {
         self.out.contains(&place) || self.is_impaired(place.0)
     }
 
     /// A disk's slowness, for the cluster status.
-    pub(super) fn slowness(&self, place: Place) -> Option<Slowness> {
+    pub(crate) fn slowness(&self, place: Place) -> Option<Slowness> {
         let case = self.cases.get(&place).filter(|case| case.lead.slow || case.out.slow)?;
         let on_probation = case.lead.on_probation() || case.out.on_probation();
         Some(Slowness { out: self.is_out_for_slowness(place), on_probation, ..case.worst })
@@ -348,7 +348,7 @@ impl Slow {
     }
 
     /// Removes slow and hung members, as long as enough others serve for writes to continue.
-    pub(super) fn slow_to_leave(
+    pub(crate) fn slow_to_leave(
         &self,
         live: Liveness<'_>,
         group: GroupId,
@@ -374,7 +374,7 @@ impl Slow {
 
     /// Whether a group has enough members without a disk that is too slow to resync into it. A new leader also
     /// uses the latency in the disk's last heartbeat, because it has no other information yet.
-    pub(super) fn is_better_without(
+    pub(crate) fn is_better_without(
         &self,
         live: Liveness<'_>,
         group: GroupId,
@@ -388,7 +388,7 @@ impl Slow {
     }
 
     /// Whether a disk is likely to delay writes.
-    pub(super) fn is_late(&self, live: Liveness<'_>, place: Place) -> bool {
+    pub(crate) fn is_late(&self, live: Liveness<'_>, place: Place) -> bool {
         let case = self.cases.get(&place);
         let new = live.since().is_some_and(|since| live.ticks < since + LEAD_AFTER);
         let said = || {
@@ -402,7 +402,7 @@ impl Slow {
     }
 
     /// Hands the primary role to a fast member if a slow or hung disk would have it after `steps`.
-    pub(super) fn lead_elsewhere(&self, live: Liveness<'_>, row: &GroupRow, steps: &[ViewStep]) -> Option<ViewStep> {
+    pub(crate) fn lead_elsewhere(&self, live: Liveness<'_>, row: &GroupRow, steps: &[ViewStep]) -> Option<ViewStep> {
         let next = next_view(&row.view, steps, &row.homes);
         let next = next.as_ref().unwrap_or(&row.view);
         if !self.is_slow(home(next.primary)) && live.health(next.primary) != DiskHealth::Hangs {

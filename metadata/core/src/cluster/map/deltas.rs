@@ -1,6 +1,6 @@
 //! The latest changes of the cluster map, for peers that are only a little behind.
 
-use super::placement::Place;
+use crate::cluster::placement::Place;
 use holdfast_types::{GroupId, MapVersion, NodeId, SessionId};
 use holdfast_wire::map::{MapDelta, NodeRecord, SessionGrant, View};
 use holdfast_wire::service_terms::ServiceTerms;
@@ -41,7 +41,7 @@ struct List {
 }
 
 impl Deltas {
-    pub(super) fn push(&mut self, from: MapVersion, to: MapVersion, change: Change, session_newest: SessionId) {
+    pub(crate) fn push(&mut self, from: MapVersion, to: MapVersion, change: Change, session_newest: SessionId) {
         let Change { nodes, nodes_removed, views, homes, opened, ended, service_terms } = change;
         let routes = MapDelta { from, to, nodes, nodes_removed, views, homes, ..MapDelta::default() };
         self.routes.floor.get_or_insert(from);
@@ -58,7 +58,7 @@ impl Deltas {
     }
 
     /// Makes every peer fetch the whole map, because a field has changed that no delta carries.
-    pub(super) fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         *self = Self::default();
     }
 

@@ -1,4 +1,9 @@
 //! Publishes the cluster map, either whole or as the changes since a version.
+//!
+//! The submodules keep the latest changes, and the requests that wait for the next.
+
+pub(super) mod deltas;
+pub(super) mod subscribers;
 
 use super::Cluster;
 use holdfast_types::{GroupId, MapVersion, SessionId, SetId, ShardId, VolumeId};

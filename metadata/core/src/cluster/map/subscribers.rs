@@ -3,8 +3,9 @@
 //! * A mount needs only the routes. It gets no sessions, and no change of sessions ends its wait.
 //! * A whole map is built once, and shared by all who get it until it is outdated.
 
-use super::context::ClusterContext;
-use super::{Cluster, deltas};
+use super::deltas;
+use crate::cluster::Cluster;
+use crate::cluster::context::ClusterContext;
 use crate::long_polls::LongPolls;
 use crate::replies::Waiter;
 use holdfast_types::MapVersion;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 
 /// What a subscriber needs of the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Part {
+pub(crate) enum Part {
     /// Nodes, views and homes: for a mount.
     Routes,
     /// The sessions too: for a tool, or a storage node of release 0.1.0.
@@ -44,14 +45,14 @@ impl Part {
 
 /// What a subscriber has, and what it asked for.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Known {
-    pub(super) version: MapVersion,
-    pub(super) part: Part,
+pub(crate) struct Known {
+    pub(crate) version: MapVersion,
+    pub(crate) part: Part,
 }
 
 /// The waiting requests, each with the version that its sender has.
 #[derive(Debug, Default)]
-pub(super) struct Subscribers {
+pub(crate) struct Subscribers {
     waiting: LongPolls<Part, MapVersion>,
     /// The change of each part that was last sent.
     told: BTreeMap<Part, MapVersion>,
@@ -61,7 +62,7 @@ pub(super) struct Subscribers {
 
 impl Subscribers {
     /// Answers a request for the map. With `wait`, holds it while the sender's part is current.
-    pub(super) fn ask(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, have: Known, wait: bool) {
+    pub(crate) fn ask(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, have: Known, wait: bool) {
         let machine = &cx.replica.machine;
         let is_current = (have.part.changed(machine)..=machine.version()).contains(&have.version);
         if is_current && wait && !waiter.is_due(cx.clock.now()) {
@@ -72,7 +73,7 @@ impl Subscribers {
     }
 
     /// Sends each part that has changed to its subscribers.
-    pub(super) fn publish(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn publish(&mut self, cx: &mut ClusterContext<'_>) {
         for part in [Part::Access, Part::Sessions, Part::Routes] {
             let changed = part.changed(&cx.replica.machine);
             if self.told.insert(part, changed) == Some(changed) {
@@ -89,7 +90,7 @@ impl Subscribers {
 
     /// Answers the requests that have reached their deadline. A mount learns the current version, so that a server
     /// which has restarted since the routes last changed need not send it the whole map.
-    pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         while let Some((part, waiter, version)) = self.waiting.pop_due(cx.clock.now()) {
             let response = self.response(cx, Known { version, part });
             cx.answer(waiter.asker, None, Ok(response));
@@ -97,7 +98,7 @@ impl Subscribers {
     }
 
     /// All waiting requests.
-    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
         self.waiting.waiters()
     }
 

@@ -3,10 +3,17 @@
 //! Invariants:
 //! * A move's volume and its copy are both in use, and neither is a standby or part of another move.
 //! * One command gives the copy everything that shard 0 knows of the volume. Until then, the volume has lost nothing.
+//!
+//! The submodules keep the rows, choose the copy's place, and watch its space.
 
-use super::pools::Pool;
-use super::turns::{self, invalid};
-use super::{Cluster, move_rules, retired, snapshots};
+pub(super) mod move_guard;
+pub(crate) mod move_plan;
+pub(super) mod move_table;
+
+use super::attempts::{self, invalid, move_rules};
+use super::deleted::retired;
+use super::groups::pools::Pool;
+use super::{Cluster, snapshots};
 use crate::command::{ClusterCommand, MoveCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
@@ -21,12 +28,12 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL, first_volume_id};
 use holdfast_wire::metadata::Response;
 use holdfast_wire::moves::{
-    Activity, MOVES_MAX, MoveChange, ORIGINAL_LABEL, ATTEMPT_LABEL, is_temporary, original_of, retired_name,
+    ATTEMPT_LABEL, Activity, MOVES_MAX, MoveChange, ORIGINAL_LABEL, is_temporary, original_of, retired_name,
 };
-use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::outside_writer::OutsideWriter::Mover;
 use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::snapshot::Snapshot;
+use holdfast_wire::volume::{Labels, VolumeRecord};
 use std::collections::BTreeMap;
 
 /// Applies a command.
@@ -46,7 +53,11 @@ pub(super) fn apply(
             }
         }
         MoveCommand::Change { volume, change: MoveChange::Renew { attempt, activity }, .. } => {
-            let row = cluster.moves.get(*volume).filter(|row| row.attempt == *attempt).ok_or_else(|| turns::ended(Mover))?;
+            let row = cluster
+                .moves
+                .get(*volume)
+                .filter(|row| row.attempt == *attempt)
+                .ok_or_else(|| attempts::ended(Mover))?;
             if row.activity != Activity::Stopped {
                 cluster.moves.put(txn, *volume, MoveRow { activity: *activity, renewed: context.stamp, ..row });
             }
@@ -60,9 +71,10 @@ pub(super) fn apply(
             change: MoveChange::Switch { attempt, copy, holds, last_writer, labels_version },
             clock_ms,
         } => {
-            let Some(row) = cluster.moves.get(*volume).filter(|_| turns::is_current(cluster, *volume, Mover, *attempt))
+            let Some(row) =
+                cluster.moves.get(*volume).filter(|_| attempts::is_current(cluster, *volume, Mover, *attempt))
             else {
-                return switched(cluster, *copy).map(Response::Volume).ok_or_else(|| turns::ended(Mover));
+                return switched(cluster, *copy).map(Response::Volume).ok_or_else(|| attempts::ended(Mover));
             };
             let status = move_rules::status(cluster, *volume, &row, context.stamp);
             let is_current = status.is_current(*holds)
@@ -104,7 +116,7 @@ fn begin(
     nonce: u128,
     create: Option<&ClusterCommand>,
 ) -> Applied<Response> {
-    turns::require_unclaimed(cluster, volume, &[Mover])?;
+    attempts::require_unclaimed(cluster, volume, &[Mover])?;
     let copy = match (cluster.moves.get(volume), create) {
         (Some(row), _) => row.copy,
         (None, None) => return Ok(Response::Moves(Vec::new())),
@@ -152,7 +164,7 @@ fn require_movable(cluster: &Cluster, volume: VolumeId) -> Applied<()> {
 
 /// Fences the mover's sessions, and deletes its snapshots of the volume.
 fn end_attempt(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
-    turns::fence(cluster, txn, context, volume, Mover);
+    attempts::fence(cluster, txn, context, volume, Mover);
     remove_snapshots(cluster, txn, context, volume, is_temporary);
 }
 

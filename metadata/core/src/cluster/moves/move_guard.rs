@@ -8,13 +8,14 @@
 //!
 //! These are decisions about which commands to propose, so they hold at every feature level and for every mover.
 
-use super::context::ClusterContext;
-use super::liveness::Liveness;
-use super::pools::Pool;
-use super::retention::is_blocked;
-use super::space::shortfall_of;
-use super::{Cluster, move_rules};
 use crate::api::{Effect, ticks};
+use crate::cluster::Cluster;
+use crate::cluster::attempts::move_rules;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::deleted::retention::is_blocked;
+use crate::cluster::groups::pools::Pool;
+use crate::cluster::liveness::Liveness;
+use crate::cluster::nodes::space::shortfall_of;
 use crate::command::{ClusterCommand, MoveCommand};
 use crate::report::Report;
 use crate::shard_facts::ShardFacts;
@@ -31,10 +32,10 @@ use std::time::Duration;
 const LOOK_TICKS: u64 = ticks(Duration::from_millis(250));
 
 /// Commands that cancel moves, each with the id of the copy. [`MoveGuard::settle`] must get their outcomes.
-pub(super) type Cancellations = Vec<(VolumeId, ClusterCommand)>;
+pub(crate) type Cancellations = Vec<(VolumeId, ClusterCommand)>;
 
 /// What becomes of a mover's request.
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Propose(MoveChange),
     /// The switch must not happen now. The mover gets the move's state, as for any other such switch.
     Decline(Box<Move>),
@@ -42,7 +43,7 @@ pub(super) enum Verdict {
 
 /// The leader's in-memory state of the moves. Each has at most one entry in each map, by the id of its copy.
 #[derive(Debug, Default)]
-pub(super) struct MoveGuard {
+pub(crate) struct MoveGuard {
     /// The switches that wait for heartbeats, each with the tick of its first request.
     switches: BTreeMap<VolumeId, (MoveChange, u64)>,
     /// The events of the cancellations in flight.
@@ -51,7 +52,7 @@ pub(super) struct MoveGuard {
 
 impl MoveGuard {
     /// Checks a mover's request against the state of its target.
-    pub(super) fn screen(
+    pub(crate) fn screen(
         &mut self,
         cx: &ClusterContext<'_>,
         live: Liveness<'_>,
@@ -85,7 +86,7 @@ impl MoveGuard {
     }
 
     /// The commands that cancel the moves whose targets are short of space, if a look is due.
-    pub(super) fn cancel_crowded(&mut self, cx: &ClusterContext<'_>, live: Liveness<'_>) -> Cancellations {
+    pub(crate) fn cancel_crowded(&mut self, cx: &ClusterContext<'_>, live: Liveness<'_>) -> Cancellations {
         if !live.ticks.is_multiple_of(LOOK_TICKS) {
             return Vec::new();
         }
@@ -94,7 +95,7 @@ impl MoveGuard {
     }
 
     /// The commands that cancel the moves whose copies may have data in these groups.
-    pub(super) fn cancel_damaged(&mut self, cx: &ClusterContext<'_>, lost: &[GroupId]) -> Cancellations {
+    pub(crate) fn cancel_damaged(&mut self, cx: &ClusterContext<'_>, lost: &[GroupId]) -> Cancellations {
         self.cancel(cx, |copy| {
             let is_hit = lost.iter().any(|group| group.set() == SetId::of(copy));
             is_hit.then(|| "data of its target was given up".into())
@@ -117,7 +118,7 @@ impl MoveGuard {
     }
 
     /// Takes the outcome of a cancellation. If it has taken effect, logs it and returns the command that records it.
-    pub(super) fn settle(&mut self, cx: &mut ClusterContext<'_>, copy: VolumeId) -> Option<ClusterCommand> {
+    pub(crate) fn settle(&mut self, cx: &mut ClusterContext<'_>, copy: VolumeId) -> Option<ClusterCommand> {
         let event = self.unrecorded.remove(&copy).filter(|_| is_purged(&cx.replica.machine, copy))?;
         cx.out.push(Effect::Report(Report::Event(Box::new(event.clone()))));
         Some(ClusterCommand::Record { events: vec![event] })
@@ -125,7 +126,7 @@ impl MoveGuard {
 }
 
 /// Why a copy takes no writes, if it takes none.
-pub(super) fn outage(live: Liveness<'_>, shards: ShardFacts<'_>, copy: VolumeId) -> Option<String> {
+pub(crate) fn outage(live: Liveness<'_>, shards: ShardFacts<'_>, copy: VolumeId) -> Option<String> {
     let set = SetId::of(copy);
     if live.machine.is_sharded() && !shards.is_early() && shards.leader(copy.shard()).is_none() {
         return Some(format!("metadata shard {} has no leader", copy.shard().0));

@@ -1,19 +1,22 @@
 //! The leader's decision about where the copy of a moving volume goes.
 
-use super::liveness::Liveness;
-use super::parameters::NewVolume;
-use super::pools::Pool;
-use super::{Cluster, growth, move_guard, shard_choice};
+use super::move_guard;
+use crate::cluster::Cluster;
+use crate::cluster::groups::pools::Pool;
+use crate::cluster::liveness::Liveness;
+use crate::cluster::nodes::growth;
+use crate::cluster::parameters::NewVolume;
+use crate::cluster::servers::shard_choice;
 use crate::command::ClusterCommand;
 use crate::shard_facts::ShardFacts;
 use holdfast_types::{SetId, ShardId, VolumeId};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::moves::{COPY_LABEL, Destination, copy_name};
-use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::pools::Placement;
+use holdfast_wire::volume::{Labels, VolumeRecord};
 
 /// The command that creates a volume's copy. `None` if the volume has one, is at its destination, or does not exist.
-pub(super) fn create_copy(
+pub(in crate::cluster) fn create_copy(
     live: Liveness<'_>,
     shards: ShardFacts<'_>,
     volume: VolumeId,

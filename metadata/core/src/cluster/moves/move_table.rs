@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Moves(BTreeMap<VolumeId, MoveRow>);
 
 impl Moves {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+    pub(crate) fn load(view: &dyn View) -> Applied<Self> {
         let mut all = Self::default();
         for pair in view.range(KeyRange::prefix(vec![rows::MOVE])) {
             let (key, value) = pair?;
@@ -26,21 +26,21 @@ impl Moves {
         self.0.get(&volume).copied()
     }
 
-    pub(super) fn all(&self) -> impl ExactSizeIterator<Item = (VolumeId, MoveRow)> + '_ {
+    pub(crate) fn all(&self) -> impl ExactSizeIterator<Item = (VolumeId, MoveRow)> + '_ {
         self.0.iter().map(|(volume, row)| (*volume, *row))
     }
 
     /// The move of which `id` is the volume or the copy, with its volume.
-    pub(super) fn involving(&self, id: VolumeId) -> Option<(VolumeId, MoveRow)> {
+    pub(crate) fn involving(&self, id: VolumeId) -> Option<(VolumeId, MoveRow)> {
         self.all().find(|(volume, row)| *volume == id || row.copy == id)
     }
 
-    pub(super) fn put(&mut self, txn: &mut Txn<'_>, volume: VolumeId, row: MoveRow) {
+    pub(crate) fn put(&mut self, txn: &mut Txn<'_>, volume: VolumeId, row: MoveRow) {
         txn.put(rows::key(volume), &row);
         self.0.insert(volume, row);
     }
 
-    pub(super) fn remove(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
+    pub(crate) fn remove(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
         if self.0.remove(&volume).is_some() {
             txn.remove(rows::key(volume));
         }

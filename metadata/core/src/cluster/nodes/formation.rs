@@ -1,10 +1,11 @@
 //! Forms the cluster: chooses the default pool, and the first views of its groups.
 
-use super::heard::DiskHealth;
-use super::liveness::Liveness;
-use super::placement::{Disk, Place, PlacementState, first::first_homes};
-use super::pools::Pool;
 use crate::builds::Builds;
+use crate::cluster::groups::pools::Pool;
+use crate::cluster::liveness::Liveness;
+use crate::cluster::liveness::heard::DiskHealth;
+use crate::cluster::placement::first::first_homes;
+use crate::cluster::placement::{Disk, Place, PlacementState};
 use crate::command::{ClusterCommand, home};
 use holdfast_types::{Epoch, MemberId};
 use holdfast_wire::admin::StoragePlace;
@@ -58,7 +59,7 @@ pub(super) fn serving_disks(live: Liveness<'_>, is_wanted: impl Fn(Place) -> boo
         .nodes
         .values()
         .filter(|row| row.place == StoragePlace::In && row.record.alive && !live.is_silent(row.record.id))
-        .map(|row| super::members(&row.record).filter(serves).collect())
+        .map(|row| crate::cluster::members(&row.record).filter(serves).collect())
         .filter(|disks: &Vec<MemberId>| !disks.is_empty())
         .collect()
 }

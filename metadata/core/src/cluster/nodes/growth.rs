@@ -1,12 +1,13 @@
 //! The leader's decisions about sets of groups: the groups of a new volume, and the upkeep of vacant sets.
 
 use super::formation::{first_views, serving_disks};
-use super::liveness::Liveness;
-use super::parameters::NewVolume;
-use super::placement::Place;
-use super::pools::Pool;
 use super::steps::blocked_groups;
-use super::{Cluster, sets};
+use crate::cluster::Cluster;
+use crate::cluster::groups::pools::Pool;
+use crate::cluster::groups::sets;
+use crate::cluster::liveness::Liveness;
+use crate::cluster::parameters::NewVolume;
+use crate::cluster::placement::Place;
 use crate::command::{ClusterCommand, SetCommand};
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{GroupRange, MemberId, PoolId, SetId};
@@ -25,7 +26,7 @@ const GROUPS_PER_DISK: usize = 32;
 const ADDED_GROUPS_MAX: usize = 4096;
 
 /// The command that creates a volume in as many groups as suit its pool.
-pub(super) fn create_volume(
+pub(crate) fn create_volume(
     live: Liveness<'_>,
     new: NewVolume<'_>,
     placement: &Placement,

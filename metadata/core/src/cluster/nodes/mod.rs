@@ -1,27 +1,39 @@
 //! Supervises the storage nodes: turns their heartbeats and reports into commands that update nodes and views.
+//!
+//! The submodules make the leader's decisions about groups, and report the nodes' state and space.
+
+mod formation;
+pub(super) mod growth;
+mod progress;
+mod rebuild;
+pub(crate) mod space;
+pub(super) mod status;
+pub(super) mod steps;
+mod watch;
 
 use super::context::ClusterContext;
-use super::formation::form_cluster;
-use super::gone::DiskIncarnation;
-use super::heard::{DiskHealth, Extras, Heard};
+use super::groups::source;
+use super::liveness::gone::DiskIncarnation;
+use super::liveness::heard::{DiskHealth, Extras, Heard};
+use super::liveness::slow::Slow;
 use super::liveness::{Beat, Heartbeats, Liveness};
-use super::rebuild::Rebuild;
-use super::slow::Slow;
-use super::status::{observe, with_sessions};
-use super::steps::{ViewPlanner, blocked_groups};
-use super::watch::{LOOK_TICKS, Watch};
-use super::{Cluster, growth, members, source};
+use super::{Cluster, members};
 use crate::api::{Caller, ticks};
 use crate::command::{ClusterCommand, NodeChange, SetCommand, ViewChange, ViewStep, home};
 use crate::health::Observation;
 use crate::tables::cluster::NodeRow;
+use formation::form_cluster;
 use holdfast_types::{GroupId, MemberId, NodeId};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, StoragePlace};
 use holdfast_wire::evidence::{DiskFaults, NodeEvidence};
 use holdfast_wire::metadata::{Heartbeat, MetadataError};
 use holdfast_wire::reach::PathReport;
+use rebuild::Rebuild;
+use status::{observe, with_sessions};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use steps::{ViewPlanner, blocked_groups};
+use watch::{LOOK_TICKS, Watch};
 
 /// How often, and for how many groups at once, the preferred primary is restored. Each change briefly stalls the
 /// group's writers, so a node's return is spread over about a minute.

@@ -4,8 +4,8 @@
 //!   not yet started, and the bytes that the disk lacks for one being filled. A briefly absent disk lacks little.
 //! * Data overwritten in place is not counted, because it does not change the bytes stored.
 
-use super::placement::moves::Plan;
 use crate::api::ticks;
+use crate::cluster::placement::moves::Plan;
 use holdfast_wire::admin::RebuildStatus;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,17 +17,17 @@ const COPY_BYTES_LEAST: u64 = 16 << 20;
 
 /// The bytes and replicas that a disk stores.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stock {
-    pub(super) bytes: u64,
+pub(crate) struct Stock {
+    pub(crate) bytes: u64,
     /// Complete replicas.
-    pub(super) whole: u32,
+    pub(crate) whole: u32,
     /// Replicas being filled, each with an unknown part of its data.
-    pub(super) filling: u32,
+    pub(crate) filling: u32,
 }
 
 /// The progress of a rebuild.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     status: RebuildStatus,
     /// Samples of the remaining work. Cleared when no replica is left to copy, or when their number rises.
     left: VecDeque<Left>,
@@ -43,12 +43,12 @@ struct Left {
 
 impl Progress {
     /// As of the last [`Progress::learn`].
-    pub(super) fn status(&self) -> &RebuildStatus {
+    pub(crate) fn status(&self) -> &RebuildStatus {
         &self.status
     }
 
     /// Updates the estimate at tick `now`, from the plan and from what the reachable disks store.
-    pub(super) fn learn(&mut self, now: u64, plan: &Plan, stocks: &[Stock]) {
+    pub(crate) fn learn(&mut self, now: u64, plan: &Plan, stocks: &[Stock]) {
         let bytes_left = bytes_left(plan.waiting(), stocks);
         self.status = RebuildStatus {
             lost: plan.lost,

@@ -7,15 +7,15 @@
 //! * Each pool is judged and planned by itself.
 //! * A replica is rebuilt on another disk once its disk has been absent for `out_after`, or is removed.
 
-use super::heard::DiskHealth;
-use super::liveness::Liveness;
-use super::placement::moves::{Pace, Placed, Plan, plan};
-use super::placement::{Disk, LEVELS, Place, PlacementState, Topology, named_domain};
-use super::pools::Pool;
 use super::progress::{Progress, Stock};
-use super::sets;
-use super::slow::Slow;
 use crate::api::ticks;
+use crate::cluster::groups::pools::Pool;
+use crate::cluster::groups::sets;
+use crate::cluster::liveness::Liveness;
+use crate::cluster::liveness::heard::DiskHealth;
+use crate::cluster::liveness::slow::Slow;
+use crate::cluster::placement::moves::{Pace, Placed, Plan, plan};
+use crate::cluster::placement::{Disk, LEVELS, Place, PlacementState, Topology, named_domain};
 use crate::command::Move;
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, PoolId};
@@ -34,7 +34,7 @@ const FREE_PART: u64 = 8;
 
 /// The leader's rebuild state.
 #[derive(Debug, Default)]
-pub(super) struct Rebuild {
+pub(crate) struct Rebuild {
     /// For how many ticks each disk has been away.
     away: BTreeMap<Place, u64>,
     /// The tick of the last plan.
@@ -196,12 +196,12 @@ impl Rebuild {
     }
 
     /// The rebuild's progress, up to a second old.
-    pub(super) fn status(&self) -> &RebuildStatus {
+    pub(crate) fn status(&self) -> &RebuildStatus {
         self.progress.status()
     }
 
     /// The lost and draining disks whose groups have nowhere to go, up to a second old.
-    pub(super) fn stranded(&self) -> &BTreeSet<Place> {
+    pub(crate) fn stranded(&self) -> &BTreeSet<Place> {
         &self.plan.stranded
     }
 

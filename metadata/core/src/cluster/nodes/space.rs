@@ -9,11 +9,12 @@
 //! * A dead node has no free space and receives no writes.
 //! * Mounts see the space of deleted volumes as free, because the leader purges those for a writer that needs it.
 
-use super::heard::Heard;
-use super::placement::Place;
-use super::pools::Pool;
-use super::{Cluster, sets};
 use crate::api::{Effect, ticks};
+use crate::cluster::Cluster;
+use crate::cluster::groups::pools::Pool;
+use crate::cluster::groups::sets;
+use crate::cluster::liveness::heard::Heard;
+use crate::cluster::placement::Place;
 use holdfast_types::{GroupRange, NodeId, PoolId, ServerId, VolumeId};
 use holdfast_wire::metadata::DiskState;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
@@ -151,7 +152,7 @@ impl PoolGauge<'_> {
 }
 
 /// The space of the volumes in a range, or `None` unless the cluster is formed and every live node is among those heard.
-pub(super) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, range: GroupRange) -> Option<PoolSpace> {
+pub(crate) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, range: GroupRange) -> Option<PoolSpace> {
     if machine.groups.is_empty() {
         return None;
     }
@@ -225,12 +226,12 @@ fn replicas(machine: &Cluster, range: GroupRange) -> u64 {
 }
 
 /// The bytes of file data to remove from a pool so that none of its disks is about to refuse writes. 0 if none is.
-pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, pool: PoolId) -> u64 {
+pub(crate) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, pool: PoolId) -> u64 {
     shortfall_of(machine, heard, pool, |capacity| (capacity / 100 * SHORT_PERCENT).min(SHORT_BYTES))
 }
 
 /// The bytes of file data to remove from a pool so that each disk has the `margin` for its capacity free above its reserve.
-pub(super) fn shortfall_of(
+pub(crate) fn shortfall_of(
     machine: &Cluster,
     heard: &BTreeMap<NodeId, Heard>,
     pool: PoolId,

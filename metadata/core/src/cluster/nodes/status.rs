@@ -1,12 +1,14 @@
 //! The cluster status, as shard 0's leader reports it.
 
-use super::heard::{DISK_HANGS_MS, DiskHealth};
-use super::liveness::Liveness;
-use super::path_times::RoundTrips;
+use super::formation;
 use super::rebuild::{Rebuild, is_too_full};
-use super::slow::{Slow, is_far_slower};
 use super::space::{of_pool, space};
-use super::{Cluster, formation, sets};
+use crate::cluster::Cluster;
+use crate::cluster::groups::sets;
+use crate::cluster::liveness::Liveness;
+use crate::cluster::liveness::heard::{DISK_HANGS_MS, DiskHealth};
+use crate::cluster::liveness::path_times::RoundTrips;
+use crate::cluster::liveness::slow::{Slow, is_far_slower};
 use crate::health::{Absence, DiskFacts, Observation, PoolChange};
 use crate::shard_facts::ShardFacts;
 use crate::tables::cluster::{GroupRow, NodeRow};
@@ -21,7 +23,7 @@ use holdfast_wire::pools::{POOL_LABEL, PoolStatus, Pools};
 const DEGRADED_SHOWN: usize = 32;
 
 /// The state of the cluster, without sessions and builds.
-pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Observation {
+pub(crate) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Observation {
     let machine = live.machine;
     let vacant = sets::vacant(machine);
     let state = |(group, row): (GroupId, &GroupRow)| {
@@ -122,7 +124,7 @@ fn absence(live: Liveness<'_>, node: NodeId) -> Absence {
 }
 
 /// Adds the live sessions to a status.
-pub(super) fn with_sessions(status: ClusterStatus, machine: &Cluster, shards: ShardFacts<'_>) -> ClusterStatus {
+pub(crate) fn with_sessions(status: ClusterStatus, machine: &Cluster, shards: ShardFacts<'_>) -> ClusterStatus {
     let listed = machine.live.iter().map(|(id, row)| SessionStatus {
         id: *id,
         volume: row.grant.volume,

@@ -11,12 +11,12 @@
 //!   enough members to resume them.
 //! * A disk with a new incarnation is a different member.
 
-use super::heard::DiskHealth;
-use super::liveness::Liveness;
-use super::placement::Place;
-use super::slow::Slow;
-use super::source::{Candidates, Presence, Verdict};
 use crate::api::ticks;
+use crate::cluster::groups::source::{Candidates, Presence, Verdict};
+use crate::cluster::liveness::Liveness;
+use crate::cluster::liveness::heard::DiskHealth;
+use crate::cluster::liveness::slow::Slow;
+use crate::cluster::placement::Place;
 use crate::command::{ViewChange, ViewStep, home};
 use crate::tables::cluster::GroupRow;
 use holdfast_types::limits::{NODE_TTL, REFORM_TIMEOUT};
@@ -31,7 +31,7 @@ const EVICTED_TICKS: u64 = ticks(Duration::from_secs(5));
 
 /// The leader's memory of evictions and restarts.
 #[derive(Debug, Default)]
-pub(super) struct ViewPlanner {
+pub(crate) struct ViewPlanner {
     /// The members that have recently asked to evict each primary.
     reports: BTreeMap<(GroupId, MemberId), BTreeSet<MemberId>>,
     /// Members evicted on a report, with the tick of eviction. They may not rejoin immediately.
@@ -42,7 +42,7 @@ pub(super) struct ViewPlanner {
 
 impl ViewPlanner {
     /// Forgets old reports and evictions. Returns the groups that an evicted member may now rejoin.
-    pub(super) fn tick(&mut self, now: u64) -> Vec<GroupId> {
+    pub(crate) fn tick(&mut self, now: u64) -> Vec<GroupId> {
         if now.is_multiple_of(EVICTED_TICKS) {
             self.reports.clear();
         }
@@ -64,7 +64,7 @@ impl ViewPlanner {
     }
 
     /// Handles `reporter`'s request to evict `member`, and returns the member to remove, if any.
-    pub(super) fn evict(
+    pub(crate) fn evict(
         &mut self,
         live: Liveness<'_>,
         slow: &Slow,
@@ -80,7 +80,7 @@ impl ViewPlanner {
 
     /// The steps that a group's view needs. `watch` must track every input of this function, or the leader notices
     /// changes late. Sets `unsure` if the group waits for a heartbeat.
-    pub(super) fn steps(
+    pub(crate) fn steps(
         &mut self,
         live: Liveness<'_>,
         slow: &Slow,
@@ -277,7 +277,7 @@ fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> Verdict {
 }
 
 /// Those of `groups` that wait for an operator, each with the view change that restarts it.
-pub(super) fn blocked_groups<'a>(
+pub(crate) fn blocked_groups<'a>(
     live: Liveness<'a>,
     groups: impl Iterator<Item = (GroupId, &'a GroupRow)>,
 ) -> impl Iterator<Item = (ViewChange, BlockedGroups)> {

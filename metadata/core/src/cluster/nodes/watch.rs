@@ -12,20 +12,20 @@
 //! The full scan should find nothing new (`Counters::views_overlooked` stays 0). It exists so that a bug in the other
 //! triggers causes only a delay, not a group that is neglected forever.
 
-use super::groups::{self, Groups};
-use super::heard::DISK_HANGS_MS;
-use super::liveness::Liveness;
-use super::slow::Slow;
 use super::steps::ViewPlanner;
-use super::views::next_view;
 use crate::api::Counters;
+use crate::cluster::groups::views::next_view;
+use crate::cluster::groups::{self, Groups};
+use crate::cluster::liveness::Liveness;
+use crate::cluster::liveness::heard::DISK_HANGS_MS;
+use crate::cluster::liveness::slow::Slow;
 use crate::command::ViewChange;
 use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, NodeId};
 use holdfast_wire::metadata::DiskState;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Ticks between periodic checks of all nodes.
-pub(super) const LOOK_TICKS: u64 = 10;
+pub(crate) const LOOK_TICKS: u64 = 10;
 /// Groups per step of the full scan. One step covers a typical pool, and the largest takes under two minutes.
 const SCAN_GROUPS: usize = 256;
 
@@ -53,7 +53,7 @@ struct DiskSummary {
 
 /// The leader's record of what it has examined.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(crate) struct Watch {
     /// Each node's state when its groups were last examined.
     stood: BTreeMap<NodeId, NodeHealth>,
     /// The map version up to which changed rows were examined, or `None` at first.
@@ -70,7 +70,7 @@ pub(super) struct Watch {
 
 impl Watch {
     /// A heartbeat has come that a view may depend on.
-    pub(super) fn heard(&mut self, node: NodeId) {
+    pub(crate) fn heard(&mut self, node: NodeId) {
         self.news.insert(node);
     }
 
@@ -103,7 +103,7 @@ impl Watch {
     }
 
     /// The view changes called for by `nodes`, changed rows and ended waits. `all` means that `nodes` lists every node.
-    pub(super) fn view_changes(
+    pub(crate) fn view_changes(
         &mut self,
         live: Liveness<'_>,
         slow: &Slow,

@@ -1,6 +1,12 @@
 //! Shard 0's state of schedules: the progress of each volume's tasks, the backup targets, and the standbys.
 //!
 //! Invariant: a progress is replaced only by the one that the leader derived from it.
+//!
+//! The submodules decide when a task runs, and apply the changes of standbys.
+
+pub(super) mod runs;
+pub(crate) mod scheduling;
+mod standbys;
 
 use crate::error::{Applied, Fail};
 use crate::tables::number_at;

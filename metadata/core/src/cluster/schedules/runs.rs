@@ -31,9 +31,9 @@ const ERROR_CHARS_MAX: usize = 600;
 
 /// The time by both clocks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Now {
-    pub(super) uptime_ms: u64,
-    pub(super) wall: Timestamp,
+pub(crate) struct Now {
+    pub(crate) uptime_ms: u64,
+    pub(crate) wall: Timestamp,
 }
 
 /// The milliseconds by the wall clock since `then`, or 0 if it has gone back.
@@ -67,7 +67,7 @@ pub(super) fn next_ms(row: &ProgressRow, rules: &Rules, now: Now) -> Option<u64>
 }
 
 /// The progress that follows, if something is due. `wanted` has the task's rules, and all its settings as text.
-pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, now: Now) -> Option<ProgressRow> {
+pub(crate) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, now: Now) -> Option<ProgressRow> {
     let is_changed = row.setting.as_deref() != wanted.map(|(_, setting)| setting);
     let missed_ms = wanted.and_then(|(rules, _)| missed_ms(row, rules, now.wall));
     let is_due = wanted.is_some() && row.open.is_none() && (now.uptime_ms >= row.begin_ms || missed_ms.is_some());
@@ -95,7 +95,7 @@ pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, now: Now) 
 }
 
 /// The progress after a run has ended. `None` if that run is not open.
-pub(super) fn finish(
+pub(crate) fn finish(
     row: &ProgressRow,
     rules: &Rules,
     number: u64,

@@ -3,11 +3,13 @@
 //! Invariant: the scheduler's credential belongs to one term. Replacing it fences the previous scheduler's sessions and
 //! refuses its requests, so two schedulers never work at once.
 
-use super::context::ClusterContext;
 use super::runs::Now;
-use super::uptime::Uptime;
-use super::{Cluster, runs, snapshots, standby_rules, standbys};
+use super::{runs, standbys};
 use crate::api::ticks;
+use crate::cluster::attempts::standby_rules;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::credentials::uptime::Uptime;
+use crate::cluster::{Cluster, snapshots};
 use crate::command::ScheduleCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -138,24 +140,24 @@ pub(crate) fn scheduler(replica: &Replica<Cluster>) -> Option<CredentialId> {
 }
 
 /// The same, if it may have anything to do. A schedule that was cleared can still have a backup to clean up after.
-pub(super) fn busy_scheduler(replica: &Replica<Cluster>) -> Option<CredentialId> {
+pub(crate) fn busy_scheduler(replica: &Replica<Cluster>) -> Option<CredentialId> {
     scheduler(replica).filter(|_| !replica.machine.schedules.progress().is_empty())
 }
 
 /// Whether any task has begun to run. The leader then records the uptime.
-pub(super) fn has_tasks(machine: &Cluster) -> bool {
+pub(crate) fn has_tasks(machine: &Cluster) -> bool {
     machine.schedules.progress().values().any(|row| row.setting.is_some())
 }
 
 /// Whether [`look`] is due at this tick.
-pub(super) fn is_due(cx: &ClusterContext<'_>) -> bool {
+pub(crate) fn is_due(cx: &ClusterContext<'_>) -> bool {
     let machine = &cx.replica.machine;
     let period = LOOK_TICKS * (1 + machine.volumes.len() / VOLUMES_PER_LOOK) as u64;
     cx.clock.ticks().is_multiple_of(period) && machine.level().has(Feature::Schedules)
 }
 
 /// The leader's next command, if there is one.
-pub(super) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<ScheduleCommand> {
+pub(crate) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<ScheduleCommand> {
     let machine = &cx.replica.machine;
     let uptime_ms = uptime.read(&machine.credentials, cx.clock.now());
     let now = Now { uptime_ms, wall: cx.clock.stamp() };
@@ -177,7 +179,7 @@ pub(super) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<Sched
 }
 
 /// The command for a request that changes something. `None` for one that reads.
-pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u64) -> Option<ScheduleCommand> {
+pub(crate) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u64) -> Option<ScheduleCommand> {
     match request {
         ScheduleRequest::SetTarget { name, target } => {
             Some(ScheduleCommand::SetTarget { name: name.clone(), target: target.clone() })
@@ -211,7 +213,7 @@ pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
 }
 
 /// The answer to a request that reads.
-pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> Response {
+pub(crate) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> Response {
     Response::Schedules(match request {
         ScheduleRequest::List { after } => {
             let later =
@@ -249,12 +251,12 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
 }
 
 /// The state of all tasks but those of standbys.
-pub(super) fn all_statuses(machine: &Cluster, now: Now) -> Vec<TaskStatus> {
+pub(crate) fn all_statuses(machine: &Cluster, now: Now) -> Vec<TaskStatus> {
     statuses(machine, scheduled_tasks(machine), now)
 }
 
 /// The state of the standbys after an id.
-pub(super) fn standby_statuses(machine: &Cluster, after: VolumeId, now: Now) -> impl Iterator<Item = StandbyStatus> {
+pub(crate) fn standby_statuses(machine: &Cluster, after: VolumeId, now: Now) -> impl Iterator<Item = StandbyStatus> {
     let status = move |(id, standby): (&VolumeId, &Standby)| {
         let taken = standby_rules::point_of(machine, standby).map(|(point, _)| point.taken);
         Some(StandbyStatus {
@@ -316,7 +318,7 @@ fn jobs(machine: &Cluster, task: Task) -> Vec<Job> {
 
 impl Cluster {
     /// Applies a command about schedules.
-    pub(super) fn apply_schedule(
+    pub(crate) fn apply_schedule(
         &mut self,
         txn: &mut Txn<'_>,
         context: &mut Context<'_>,

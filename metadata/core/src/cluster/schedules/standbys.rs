@@ -1,28 +1,30 @@
 //! Applies the changes of standbys.
 //!
-//! Invariant: a volume stops being a standby only before its first attempt, or in the command that rolls it back to its point.
+//! Invariant: a volume stops being a standby only before its first attempt, or in the command that rolls it back to its
+//! point.
 
-use super::standby_rules::{point_of, require_point};
-use super::turns::{self, invalid};
-use super::{Cluster, branches, snapshots};
+use crate::cluster::Cluster;
+use crate::cluster::attempts::standby_rules::{point_of, require_point};
+use crate::cluster::attempts::{self, invalid};
+use crate::cluster::snapshots::{self, branches};
 use crate::error::Applied;
 use crate::machine::Context;
 use crate::txn::Txn;
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::Response;
-use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::outside_writer::OutsideWriter::Follower;
 use holdfast_wire::scheduler::ScheduleAnswer;
 use holdfast_wire::snapshot::Snapshot;
-use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Attempt, attempt_of};
+use holdfast_wire::standby::{Attempt, Following, Point, Standby, StandbyChange, attempt_of};
+use holdfast_wire::volume::Limits;
 
 /// An interrupted attempt is undone by a rollback only while the volume's history has fewer branches than this. Later
 /// the follower compares the volume with the backup instead, which leaves the other branches to promotions and users.
 const UNDO_DEPTH_MAX: usize = 256;
 
 /// Applies a change.
-pub(super) fn apply(
+pub(crate) fn apply(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
@@ -41,7 +43,7 @@ pub(super) fn apply(
             if let Some(standby) = meant(number) {
                 require_point(cluster, &standby, &name)?;
                 cluster.schedules.put_standby(txn, volume, Standby { is_stopped: true, ..standby });
-                turns::fence(cluster, txn, context, volume, Follower);
+                attempts::fence(cluster, txn, context, volume, Follower);
             }
         }
         StandbyChange::Promote { number } => {
@@ -62,7 +64,7 @@ pub(super) fn apply(
             Some(_) => cluster.schedules.remove_standby(txn, volume),
             None => {}
         },
-        StandbyChange::Fence => turns::fence(cluster, txn, context, volume, Follower),
+        StandbyChange::Fence => attempts::fence(cluster, txn, context, volume, Follower),
         StandbyChange::Begin { number } => {
             let standby = meant(number).filter(|standby| !standby.is_stopped).ok_or_else(halted)?;
             let attempt = begin(cluster, txn, context, volume, &name, standby)?;
@@ -72,7 +74,7 @@ pub(super) fn apply(
             if standby.as_ref().is_some_and(|standby| standby.point.as_ref() == Some(point)) {
                 return Ok(Response::Done);
             }
-            let is_current = turns::is_current(cluster, volume, Follower, point.attempt);
+            let is_current = attempts::is_current(cluster, volume, Follower, point.attempt);
             let standby = standby.clone().filter(|_| is_current).ok_or_else(halted)?;
             let is_own = |found: &Snapshot| found.source == volume && attempt_of(found) == Some(point.attempt);
             if !cluster.families.listed(point.snapshot).is_some_and(is_own) {
@@ -164,7 +166,7 @@ fn begin(
         branches::before_replacement(cluster, txn, context, volume);
     }
     // A killed follower may have been reading the inventory.
-    turns::fence(cluster, txn, context, volume, Follower);
+    attempts::fence(cluster, txn, context, volume, Follower);
     let number = context.index.0;
     cluster.schedules.put_standby(txn, volume, Standby { attempt: number, is_applying: true, ..standby });
     Ok(Attempt { number, base: base.filter(|point| cluster.families.listed(point.inventory.0).is_some()) })

@@ -1,8 +1,8 @@
 //! The part of shard 0's leader in changing the metadata servers: it checks that a change keeps a majority, and records
-//! founders, log incarnations and completed changes. See `servers.rs` for the states.
+//! founders, log incarnations and completed changes. See `mod.rs` for the states.
 
-use super::Cluster;
 use crate::api::Config;
+use crate::cluster::Cluster;
 use crate::command::{ClusterCommand, ShardCommand};
 use crate::replica::Replica;
 use crate::replica::members::Wanted;
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What the leader has learned about servers and may still have to record.
 #[derive(Debug, Default)]
-pub(super) struct Membership {
+pub(crate) struct Membership {
     /// Log incarnations learned from peer messages.
     incarnations: BTreeMap<ServerId, u64>,
     /// Membership changes that the leader of the server's own shard has reported as complete there.
@@ -23,19 +23,19 @@ pub(super) struct Membership {
 
 impl Membership {
     /// Remembers the incarnation in a server's message, if the server's row has none yet.
-    pub(super) fn learn(&mut self, machine: &Cluster, server: ServerId, incarnation: u64) {
+    pub(crate) fn learn(&mut self, machine: &Cluster, server: ServerId, incarnation: u64) {
         if incarnation != 0 && machine.servers.get(&server).is_some_and(|row| row.incarnation == 0) {
             self.incarnations.insert(server, incarnation);
         }
     }
 
     /// Remembers that the membership of a server's own shard matches its state.
-    pub(super) fn arrive(&mut self, server: ServerId, place: ServerPlace) {
+    pub(crate) fn arrive(&mut self, server: ServerId, place: ServerPlace) {
         self.arrived.insert(server, place);
     }
 
     /// The next command that records something about the servers.
-    pub(super) fn next_command(&mut self, config: &Config, cluster: &Replica<Cluster>) -> Option<ClusterCommand> {
+    pub(crate) fn next_command(&mut self, config: &Config, cluster: &Replica<Cluster>) -> Option<ClusterCommand> {
         let machine = &cluster.machine;
         if config.incarnation != 0 && machine.incarnation_of(config.id) == 0 {
             self.incarnations.insert(config.id, config.incarnation);
@@ -69,7 +69,7 @@ impl Membership {
     }
 
     /// The membership that shard 0 must have by now, as one goal for each server.
-    pub(super) fn wanted(&self, machine: &Cluster) -> Vec<(ServerId, Wanted)> {
+    pub(crate) fn wanted(&self, machine: &Cluster) -> Vec<(ServerId, Wanted)> {
         machine.servers.iter().filter_map(|(id, row)| Some((*id, self.goal(machine, *id, row.place)?))).collect()
     }
 
@@ -108,7 +108,7 @@ fn voters_beside(cluster: &Replica<Cluster>, server: ServerId) -> Vec<ServerId> 
 
 /// The command that abandons a server's shard. The server must be its last, or one of so many lost ones that the shard
 /// cannot change its members.
-pub(super) fn abandonment(cluster: &Replica<Cluster>, server: ServerId) -> Result<ClusterCommand, MetadataError> {
+pub(crate) fn abandonment(cluster: &Replica<Cluster>, server: ServerId) -> Result<ClusterCommand, MetadataError> {
     let machine = &cluster.machine;
     machine.level().require(Feature::AbandonedShards)?;
     let shard = machine.shard_of(server);
@@ -133,7 +133,7 @@ pub(super) fn abandonment(cluster: &Replica<Cluster>, server: ServerId) -> Resul
 }
 
 /// Checks that removing a server leaves a reachable majority.
-pub(super) fn may_leave(cluster: &Replica<Cluster>, server: ServerId) -> Result<(), MetadataError> {
+pub(crate) fn may_leave(cluster: &Replica<Cluster>, server: ServerId) -> Result<(), MetadataError> {
     let voters: Vec<ServerId> = voters_beside(cluster, server).into_iter().filter(|id| *id != server).collect();
     let heard = voters.iter().filter(|id| cluster.hears(id.0)).count();
     if !voters.is_empty() && heard * 2 <= voters.len() {
@@ -148,7 +148,7 @@ pub(super) fn may_leave(cluster: &Replica<Cluster>, server: ServerId) -> Result<
 }
 
 /// Checks for a reachable majority after a replacement. The voter count is unchanged, and the newcomer counts.
-pub(super) fn may_replace(cluster: &Replica<Cluster>, old: ServerId) -> Result<(), MetadataError> {
+pub(crate) fn may_replace(cluster: &Replica<Cluster>, old: ServerId) -> Result<(), MetadataError> {
     let voters = voters_beside(cluster, old);
     let heard = voters.iter().filter(|id| **id != old && cluster.hears(id.0)).count() + 1;
     let voters = voters.len();
@@ -163,11 +163,11 @@ pub(super) fn may_replace(cluster: &Replica<Cluster>, old: ServerId) -> Result<(
 }
 
 /// Whether every reachable voter's incarnation is recorded. That is briefly false after a cluster forms.
-pub(super) fn are_servers_on_record(config: &Config, cluster: &Replica<Cluster>) -> bool {
+pub(crate) fn are_servers_on_record(config: &Config, cluster: &Replica<Cluster>) -> bool {
     config.incarnation == 0 || cluster.voters_heard().into_iter().all(|id| cluster.machine.incarnation_of(id) != 0)
 }
 
 /// Whether the founders have yet to be recorded. No server may be added before, because they go only into an empty table.
-pub(super) fn awaits_founders(config: &Config, machine: &Cluster) -> bool {
+pub(crate) fn awaits_founders(config: &Config, machine: &Cluster) -> bool {
     machine.servers.is_empty() && !config.servers.is_empty()
 }

@@ -12,9 +12,16 @@
 //! * A shard without volumes can be *abandoned*: all its servers leave at once, and only shard 0 carries that out.
 //! * A server is identified by its log's incarnation. A server that lost its log has lost its votes and
 //!   acknowledgements, and is refused.
+//!
+//! The submodules check changes of the membership, and assign servers and volumes to shards.
+
+pub(crate) mod membership;
+pub(crate) mod shard_choice;
+pub(super) mod shard_table;
+mod shards;
 
 use super::Cluster;
-use super::deltas::Change;
+use super::map::deltas::Change;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::replica::members::Wanted;

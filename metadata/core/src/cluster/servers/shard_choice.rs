@@ -1,6 +1,6 @@
 //! The part of shard 0's leader in using several shards: it sums up their load, and chooses the shard of a new family.
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::command::{ClusterCommand, ShardCommand};
 use crate::shard_facts::ShardFacts;
 use holdfast_types::ShardId;
@@ -46,7 +46,7 @@ fn voters_needed(machine: &Cluster) -> usize {
 
 /// The shard with the least load among those that take volumes, or else among those that lack only a leader. `queued`
 /// are the shards of the volumes that are proposed and not applied yet.
-pub(super) fn least_loaded(machine: &Cluster, facts: ShardFacts<'_>, queued: &[ShardId]) -> ShardId {
+pub(crate) fn least_loaded(machine: &Cluster, facts: ShardFacts<'_>, queued: &[ShardId]) -> ShardId {
     let load = |shard: &ShardSummary| {
         let volumes = shard.volumes + queued.iter().filter(|id| **id == shard.id).count() as u64;
         shard.inodes + volumes * VOLUME_INODES
@@ -57,7 +57,7 @@ pub(super) fn least_loaded(machine: &Cluster, facts: ShardFacts<'_>, queued: &[S
 }
 
 /// The command that makes `create` take effect in a shard. For shard 1 that is the released command itself.
-pub(super) fn place(create: ClusterCommand, shard: ShardId) -> ClusterCommand {
+pub(crate) fn place(create: ClusterCommand, shard: ShardId) -> ClusterCommand {
     if shard == ShardId::VOLUMES {
         return create;
     }

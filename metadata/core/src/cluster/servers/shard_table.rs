@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 
 /// The rows of the shards after the first.
 #[derive(Debug, Default)]
-pub(super) struct Shards {
+pub(crate) struct Shards {
     rows: BTreeMap<ShardId, ShardRow>,
     holders: BTreeMap<ServerId, ShardId>,
 }
 
 impl Shards {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+    pub(crate) fn load(view: &dyn View) -> Applied<Self> {
         let mut shards = Self::default();
         for pair in view.range(KeyRange::prefix(vec![rows::SHARD])) {
             let (key, value) = pair?;

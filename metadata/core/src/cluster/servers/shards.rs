@@ -7,9 +7,9 @@
 //!
 //! Shard 1 has no rows here, so that a cluster with one shard has the tables of the earlier releases.
 
-use super::Cluster;
-use super::deltas::Change;
-use super::servers::is_gone;
+use super::is_gone;
+use crate::cluster::Cluster;
+use crate::cluster::map::deltas::Change;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::cluster::{self as cluster_rows, ServerRow};
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     /// The shards of the servers that have not left and do not hold shard 1.
-    pub(super) fn further_servers(&self) -> BTreeMap<ServerId, ShardId> {
+    pub(crate) fn further_servers(&self) -> BTreeMap<ServerId, ShardId> {
         let present = self.addresses().into_keys().map(|id| (id, self.shard_of(id)));
         present.filter(|(_, shard)| *shard != ShardId::VOLUMES).collect()
     }
@@ -96,7 +96,7 @@ impl Cluster {
     }
 
     /// Records that a shard's leader has this term. The shard exists from then on.
-    pub(super) fn raise_service_term(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, shard: ShardId, term: Term) {
+    pub(crate) fn raise_service_term(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, shard: ShardId, term: Term) {
         if self.service_term(shard).is_some_and(|known| known >= term) {
             return;
         }
@@ -111,7 +111,7 @@ impl Cluster {
     }
 
     /// Starts adding a server to a shard. The first one founds it.
-    pub(super) fn add_to_shard(
+    pub(crate) fn add_to_shard(
         &mut self,
         txn: &mut Txn<'_>,
         context: &Context<'_>,

@@ -2,33 +2,33 @@
 //!
 //! Invariant: from feature level 4, no request changes these labels. So a new branch need not raise their version.
 
-use super::Cluster;
-use super::deltas::Change;
+use crate::cluster::Cluster;
+use crate::cluster::map::deltas::Change;
 use crate::machine::Context;
 use crate::tables::loss;
 use crate::txn::Txn;
 use holdfast_types::{SetId, VolumeId};
 use holdfast_wire::branches::{BRANCHES_LABEL, Branches, Breaks, Cause, DESCENT_LABEL, Descent, Moment};
 use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::Labels;
 use holdfast_wire::standby::Point;
+use holdfast_wire::volume::Labels;
 use std::collections::BTreeSet;
 
 /// Splits labels into those that a user may set, and those of the history.
-pub(super) fn split(cluster: &Cluster, labels: &Labels) -> (Labels, Labels) {
+pub(crate) fn split(cluster: &Cluster, labels: &Labels) -> (Labels, Labels) {
     let is_guarded = cluster.level().has(Feature::Branches);
     labels.clone().into_iter().partition(|(name, _)| !is_guarded || (name != BRANCHES_LABEL && name != DESCENT_LABEL))
 }
 
 /// A follower begins to overwrite a volume's own files.
-pub(super) fn before_replacement(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, volume: VolumeId) {
+pub(crate) fn before_replacement(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, volume: VolumeId) {
     let began = now(cluster, context);
     relabel(cluster, txn, volume, |labels| Branches::start(labels, context.index, Cause::Replacement, began, None));
     record(cluster, txn, context, |breaks| _ = breaks.replaced.insert(volume, context.index));
 }
 
 /// A standby goes on from its point as an ordinary volume.
-pub(super) fn after_promotion(
+pub(crate) fn after_promotion(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &Context<'_>,
@@ -51,7 +51,7 @@ pub(super) fn after_promotion(
 }
 
 /// The operator has given up chunks in these sets of groups. A deleted volume counts, because it may be undeleted.
-pub(super) fn after_data_loss(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, sets: &BTreeSet<SetId>) {
+pub(crate) fn after_data_loss(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, sets: &BTreeSet<SetId>) {
     let began = now(cluster, context);
     let entries = cluster.volumes.values().chain(cluster.deleted.rows().values().map(|row| &row.entry));
     let affected = entries.filter(|entry| !entry.deleting && sets.contains(&SetId::of(entry.record.family())));

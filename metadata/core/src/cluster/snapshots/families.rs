@@ -29,7 +29,7 @@ pub(crate) struct Families {
 }
 
 impl Families {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+    pub(crate) fn load(view: &dyn View) -> Applied<Self> {
         let mut all = Self::default();
         for pair in view.range(KeyRange::prefix(vec![snapshot::TREE])) {
             let (key, value) = pair?;
@@ -53,12 +53,12 @@ impl Families {
     }
 
     /// The families that scans have visited so far.
-    pub(super) fn visited(&self) -> u64 {
+    pub(crate) fn visited(&self) -> u64 {
         self.visits.count()
     }
 
     /// The families that have changed after a map version.
-    pub(super) fn changed_since(&self, version: MapVersion) -> impl Iterator<Item = &Family> {
+    pub(crate) fn changed_since(&self, version: MapVersion) -> impl Iterator<Item = &Family> {
         self.by_version.range((version.next(), VolumeId(0))..).map(|(_, id)| &self.trees[id].family)
     }
 
@@ -97,7 +97,7 @@ impl Families {
     }
 
     /// The first listed snapshots after an id that have these names.
-    pub(super) fn page(&self, volume: Option<&str>, name: Option<&str>, after: VolumeId) -> Vec<Snapshot> {
+    pub(crate) fn page(&self, volume: Option<&str>, name: Option<&str>, after: VolumeId) -> Vec<Snapshot> {
         let of_volume = |volume| self.named.get(volume).into_iter().flat_map(BTreeMap::values).copied();
         let ids: Box<dyn Iterator<Item = VolumeId>> = match volume {
             Some(volume) => Box::new(of_volume(volume).filter(|id| *id > after).collect::<BTreeSet<_>>().into_iter()),
@@ -125,12 +125,12 @@ impl Families {
         self.trees.insert(row.family.id, row);
     }
 
-    pub(super) fn put_snapshot(&mut self, txn: &mut Txn<'_>, row: SnapshotRow) {
+    pub(crate) fn put_snapshot(&mut self, txn: &mut Txn<'_>, row: SnapshotRow) {
         txn.put(snapshot::key(row.snapshot.id), &row);
         self.index(row);
     }
 
-    pub(super) fn take_snapshot(&mut self, txn: &mut Txn<'_>, id: VolumeId) -> Option<SnapshotRow> {
+    pub(crate) fn take_snapshot(&mut self, txn: &mut Txn<'_>, id: VolumeId) -> Option<SnapshotRow> {
         let row = self.snapshots.remove(&id)?;
         txn.remove(snapshot::key(id));
         if !self.pending.remove(&id)

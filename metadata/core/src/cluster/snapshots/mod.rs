@@ -5,10 +5,17 @@
 //!             └──shard 1 has followed the family without it──▶ gone
 //! ```
 //! Invariant: a family's members are its pending, listed and hidden snapshots, and its volumes that are not being purged.
+//!
+//! The submodules keep the families, and start the branches of volumes' histories.
 
-use super::deltas::Change;
+pub(super) mod branches;
+pub(super) mod families;
+
+use super::Cluster;
+use super::attempts::{self, move_rules, standby_rules};
+use super::deleted::retired;
+use super::map::deltas::Change;
 use super::parameters::NewVolume;
-use super::{Cluster, move_rules, retired, standby_rules, turns};
 use crate::command::SnapshotCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -19,10 +26,10 @@ use holdfast_types::{MapVersion, SessionId, SnapshotNumber, VolumeId};
 use holdfast_wire::family::{Family, FamilyFull};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::snapshot::{SNAPSHOTS_MAX, Seal, Snapshot};
+use holdfast_wire::volume::VolumeRecord;
 
 /// Applies a command.
 pub(super) fn apply(
@@ -102,7 +109,7 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
     if cluster.level().has(Feature::RetiredVolumes) {
         FormerPlaces::of(labels).write(&mut snapshot.labels);
     }
-    turns::may_take(cluster, &snapshot)?;
+    attempts::may_take(cluster, &snapshot)?;
     move_rules::may_take(cluster, context, &snapshot)?;
     require_free(cluster, &snapshot)?;
     if cluster.families.snapshots().len() >= SNAPSHOTS_MAX {
@@ -127,7 +134,7 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
 fn settle(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId, used: Option<(u64, u64)>) {
     let Some(row) = cluster.families.snapshots().get(&id).filter(|row| row.pending.is_some()).cloned() else { return };
     let is_wanted =
-        require_free(cluster, &row.snapshot).is_ok() && turns::outdated_taker(cluster, &row.snapshot).is_none();
+        require_free(cluster, &row.snapshot).is_ok() && attempts::outdated_taker(cluster, &row.snapshot).is_none();
     match used.filter(|_| is_wanted) {
         Some((bytes, inodes)) => {
             let snapshot = Snapshot { bytes, inodes, ..row.snapshot };
@@ -174,7 +181,7 @@ fn roll_back(
     if cluster.families.has_nonce(family.id, nonce) {
         return Ok(());
     }
-    turns::require_unclaimed(cluster, snapshot.source, &OutsideWriter::ALL)?;
+    attempts::require_unclaimed(cluster, snapshot.source, &OutsideWriter::ALL)?;
     start_again(cluster, txn, context, id, Some((nonce, labels_version)))
 }
 

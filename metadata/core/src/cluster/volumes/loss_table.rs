@@ -10,7 +10,7 @@ use holdfast_wire::branches::Breaks;
 use std::collections::BTreeMap;
 
 /// Reads the cluster's breaks. A cluster that has had none has no row.
-pub(super) fn load_breaks(view: &dyn View) -> Applied<Breaks> {
+pub(crate) fn load_breaks(view: &dyn View) -> Applied<Breaks> {
     let key = rows::breaks();
     view.get(&key)?.map_or_else(|| Ok(Breaks::default()), |value| decode(&key, &value))
 }
@@ -20,7 +20,7 @@ pub(super) fn load_breaks(view: &dyn View) -> Applied<Breaks> {
 pub(crate) struct Unmarked(BTreeMap<(ShardId, GroupId), UnmarkedRow>);
 
 impl Unmarked {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+    pub(crate) fn load(view: &dyn View) -> Applied<Self> {
         let mut all = Self::default();
         for pair in view.range(KeyRange::prefix(vec![rows::UNMARKED])) {
             let (key, value) = pair?;
@@ -42,12 +42,12 @@ impl Unmarked {
         self.0.range((shard, GroupId(0))..=(shard, GroupId(u32::MAX))).map(|((_, group), row)| (*group, row.epoch))
     }
 
-    pub(super) fn put(&mut self, txn: &mut Txn<'_>, shard: ShardId, group: GroupId, epoch: Epoch) {
+    pub(crate) fn put(&mut self, txn: &mut Txn<'_>, shard: ShardId, group: GroupId, epoch: Epoch) {
         txn.put(rows::key(shard, group), &UnmarkedRow { epoch });
         self.0.insert((shard, group), UnmarkedRow { epoch });
     }
 
-    pub(super) fn remove(&mut self, txn: &mut Txn<'_>, shard: ShardId, group: GroupId) {
+    pub(crate) fn remove(&mut self, txn: &mut Txn<'_>, shard: ShardId, group: GroupId) {
         txn.remove(rows::key(shard, group));
         self.0.remove(&(shard, group));
     }

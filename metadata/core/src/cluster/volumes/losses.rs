@@ -4,8 +4,9 @@
 //! * The map that restarts such a group also lists it as unmarked, so no mount reads a missing block as a hole.
 //! * No standby goes on believing that its volume in such a group holds what was written to it.
 
-use super::deltas::Change;
-use super::{Cluster, branches, turns};
+use crate::cluster::map::deltas::Change;
+use crate::cluster::snapshots::branches;
+use crate::cluster::{Cluster, attempts};
 use crate::command::{LossCommand, ViewChange};
 use crate::error::Applied;
 use crate::machine::Context;
@@ -17,7 +18,7 @@ use holdfast_wire::standby::{Point, Standby};
 use std::collections::BTreeSet;
 
 /// Applies a command.
-pub(super) fn apply(
+pub(crate) fn apply(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
@@ -67,7 +68,7 @@ fn give_up(
         if cluster.volume_or_deleted(volume).is_none_or(|record| !sets.contains(&SetId::of(record.family()))) {
             continue;
         }
-        turns::fence(cluster, txn, context, volume, OutsideWriter::Follower);
+        attempts::fence(cluster, txn, context, volume, OutsideWriter::Follower);
         let point = standby.point.map(Point::after_data_loss);
         cluster.schedules.put_standby(txn, volume, Standby { is_applying: false, point, ..standby });
     }

@@ -1,7 +1,16 @@
 //! Shard 0's volume records: names, limits, and the labels set by management tools.
+//!
+//! The submodules index the records, look up rate limits, and record the data that an operator gives up.
 
+pub(super) mod loss_table;
+pub(super) mod losses;
+mod rates;
+pub(super) mod volume_table;
+
+use super::deleted::retired;
 use super::parameters::NewVolume;
-use super::{Cluster, branches, moves, retired, turns};
+use super::snapshots::branches;
+use super::{Cluster, attempts, moves};
 use crate::command::Purge;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -12,11 +21,9 @@ use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
 use holdfast_wire::level::Feature;
 use holdfast_wire::lineage;
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::namespace::{
-    Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name, labels_bytes,
-};
 use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy};
 use holdfast_wire::outside_writer::OutsideWriter;
+use holdfast_wire::volume::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name, labels_bytes};
 
 /// Version of the placement function `GroupId::of`.
 const PLACEMENT_VERSION: u32 = 1;
@@ -186,8 +193,8 @@ impl Cluster {
             return Ok(Response::VolumeFacts(vec![row.facts()]));
         }
         let entry = row.clone();
-        turns::require_unclaimed(self, id, &[OutsideWriter::Mover])?;
-        turns::fence(self, txn, context, id, OutsideWriter::Follower);
+        attempts::require_unclaimed(self, id, &[OutsideWriter::Mover])?;
+        attempts::fence(self, txn, context, id, OutsideWriter::Follower);
         let sessions = self.live.of(id).count() as u32;
         if sessions > 0 {
             return Err(Fail::Refused(MetadataError::Busy { name: name.into(), sessions }));

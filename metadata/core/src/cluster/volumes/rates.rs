@@ -1,9 +1,9 @@
 //! Looks up the rate limits of volumes.
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use holdfast_types::VolumeId;
-use holdfast_wire::ceiling::{VOLUMES_IN_USE_MAX, VolumeRates, VolumesInUse};
 use holdfast_wire::level::Feature;
+use holdfast_wire::rate_cap::{VOLUMES_IN_USE_MAX, VolumeRates, VolumesInUse};
 use holdfast_wire::rates::Rates;
 
 impl Cluster {
@@ -14,7 +14,7 @@ impl Cluster {
     }
 
     /// The limits of the volumes that a storage node serves. `None` if they have none.
-    pub(super) fn rates_of(&self, VolumesInUse(volumes): &VolumesInUse) -> Option<VolumeRates> {
+    pub(crate) fn rates_of(&self, VolumesInUse(volumes): &VolumesInUse) -> Option<VolumeRates> {
         let all = volumes.iter().take(VOLUMES_IN_USE_MAX).map(|volume| (*volume, self.rates(*volume)));
         Some(VolumeRates(all.filter(|(_, rates)| rates.limits_any()).collect())).filter(|found| !found.0.is_empty())
     }

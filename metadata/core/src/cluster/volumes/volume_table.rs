@@ -22,7 +22,7 @@ pub(crate) struct VolumeTable {
 
 impl VolumeTable {
     /// Adds a volume, or replaces its row.
-    pub(super) fn put(&mut self, row: VolumeEntryRow) {
+    pub(crate) fn put(&mut self, row: VolumeEntryRow) {
         let id = row.record.id;
         self.remove(&id);
         if row.deleting {
@@ -37,7 +37,7 @@ impl VolumeTable {
         self.rows.insert(id, row);
     }
 
-    pub(super) fn remove(&mut self, id: &VolumeId) {
+    pub(crate) fn remove(&mut self, id: &VolumeId) {
         let Some(row) = self.rows.remove(id) else { return };
         if self.names.get(&row.record.name) == Some(id) {
             self.names.remove(&row.record.name);

@@ -1,0 +1,29 @@
+//! The arguments of the commands that set up and administer a cluster. The doc comments here are the `--help` texts.
+//!
+//! They are below `cli`, because other crates carry the commands out, and the console parses its forms with them.
+
+mod admin;
+mod backup;
+mod certificates;
+mod cluster;
+mod console;
+mod credential;
+mod host;
+pub mod hosts;
+mod kubernetes;
+mod snapshot;
+mod standby;
+mod volume;
+
+pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
+pub use backup::{BackupCommand, ExtractArguments, KeepArguments, RepositoryArguments};
+pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
+pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
+pub use console::{ConsoleAddress, ConsoleChanges, Loopback};
+pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
+pub use host::{CLUSTER_DEFAULT, DIRECTORY_DEFAULT, REPLICAS_DEFAULT, TOKEN_LIFETIME};
+pub use host::{HostArguments, HostCommand, HostJoin, HostRemoval, HostToken, HostUpdate, NewCluster, Resources};
+pub use kubernetes::{FailoverController, HelmHook, HelmRotations, HelmServers};
+pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
+pub use standby::{NewStandby, StandbyCommand};
+pub use volume::{Limit, LimitArguments, MoveArguments, NewVolume, VolumeCommand};

@@ -1,0 +1,6 @@
+//! Who a caller is: certificates, credentials and roles.
+
+pub mod authority;
+pub mod credential;
+pub mod refusals;
+pub(crate) mod roles;
