@@ -103,7 +103,9 @@ async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile
     // A copy of a host that only mounts calls from elsewhere while the original is present.
     let is_original = |(id, host): &(u64, Host)| {
         let has_address = profile.as_ref().is_some_and(|own| own.address == host.profile.address);
-        host.has_servers() || has_address || host.profile.address.is_empty() || !registry.view.present.contains(id)
+        // A command sends no profile. Its call must not keep a former address present.
+        let has_moved = profile.is_some() && !registry.view.present.contains(id);
+        host.has_servers() || has_address || host.profile.address.is_empty() || has_moved
     };
     let heard = registry.caller(secret).ok().filter(is_original).map(|(id, _)| id);
     registry.hear(heard).await?;

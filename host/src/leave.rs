@@ -17,6 +17,7 @@ use holdfast_client::Cluster;
 use holdfast_metadata_server::hosts::members;
 use holdfast_setup::layout;
 use holdfast_types::ShardId;
+use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::hosts::Stage;
 use holdfast_wire::metadata::{self, Response};
 use std::time::{Duration, Instant};
@@ -66,8 +67,13 @@ pub async fn this_host(home: &Home, force: bool, confirm: Confirm<'_>) -> Result
         }
     }
     let is_copy = record.is_copy;
+    let only_mounts = record.storage.is_none();
+    // Such a machine may share a disk with the original.
+    record.is_copy |= force && !contact::has_address(home, &record);
     clear(home, record)?;
-    if is_copy {
+    if is_copy && only_mounts {
+        println!("this machine is now in no cluster");
+    } else if is_copy {
         println!("this machine was a copy of another host, and is now in no cluster; the original stays");
     } else {
         println!("this host has left the cluster");
@@ -82,7 +88,12 @@ async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<
     let standing = contact::standing(home, record, &registrar, None).await;
     if contact::is_copy(home, record, &registrar, standing.as_ref().ok()).await {
         refuse_needed_copy(home, record).await?;
-        confirm("This machine is a copy of another host. This deletes the copied data and keys.")?;
+        if record.storage.is_some() {
+            confirm("This machine is a copy of another host. This deletes the copied data and keys.")?;
+        } else {
+            warn_of_kept_entry();
+            confirm("This deletes this machine's key, so that it can no longer mount.")?;
+        }
         return Ok(true);
     }
     // The departure revokes this key, which would cost a mount its buffered writes.
@@ -124,19 +135,46 @@ async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<
 }
 
 /// A machine that still has its host's former address is the original, whose place a copy has taken while it was off. Its
-/// data may be the newer one, so it stays until the cluster has all replicas.
+/// data may be the newer one, so it stays until the cluster has all replicas. An older copy may also have taken the
+/// address, so any other machine keeps its data while a group is blocked.
 pub async fn refuse_needed_copy(home: &Home, record: &Record) -> Result<()> {
-    if record.storage.is_none() || !contact::has_address(home, record) {
+    if record.storage.is_none() {
         return Ok(());
     }
-    let status = holdfast_volume::Cluster::status(&Cluster::connect(&home.cluster_file()?)?).await?;
+    let force = host_command(home.directory(), "leave --force");
+    let or_else = format!("If you are sure that the data here is not needed, `{force}` deletes it");
+    let cluster = Cluster::connect(&home.cluster_file()?)?;
+    let status = match holdfast_volume::Cluster::status(&cluster).await {
+        Ok(status) => status,
+        Err(error) => {
+            bail!("another machine runs as this host, but the cluster's state is unknown: {error}. {or_else}")
+        }
+    };
+    let lacking = if contact::has_address(home, record) { status.groups_degraded } else { status.groups_waiting };
     ensure!(
-        status.groups_degraded == 0,
-        "another machine runs as this host, but {} groups lack a replica, and may need the data here; repeat this command \
-         once `holdfast admin status` shows none",
-        status.groups_degraded
+        lacking == 0,
+        "another machine runs as this host, but {lacking} groups lack a replica, and may need the data here; repeat this \
+         command once `holdfast admin status` shows none. {or_else}"
     );
     Ok(())
+}
+
+/// Refuses a host whose metadata server a leader lists, because the quorum may need its log.
+pub async fn refuse_voter(home: &Home, record: &Record) -> Result<()> {
+    let Some(offer) = record.offer.as_ref().filter(|_| contact::has_address(home, record)) else { return Ok(()) };
+    let Some(status) = leaders_status(home).await else { return Ok(()) };
+    let mut listed = status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
+    let own = listed.find(|server| record.seats.contains(&server.id.0) && server.address == offer.metadata_address);
+    let Some(id) = own.map(|server| server.id.0) else { return Ok(()) };
+    bail!("metadata server {id} still votes; on a voter, first run: holdfast admin metadata remove {id}")
+}
+
+/// A host that only mounts cannot prove that it runs, so its copy looks like the host itself at a new address.
+pub fn warn_of_kept_entry() {
+    eprintln!(
+        "holdfast: warning: the cluster lists this host at another address, and keeps that entry and its credential. If \
+         this machine has moved and is no copy, remove the entry with `holdfast host remove` on a voter"
+    );
 }
 
 /// Stops this host's services, and deletes its files.
@@ -159,9 +197,15 @@ fn is_unused(home: &Home, record: &Record) -> Result<bool> {
 
 /// Whether a leader says that the pool has formed. The roster misses that if it was restored, or the registrar is down.
 async fn reports_pool(home: &Home) -> bool {
-    let Some(cluster) = home.cluster_file().ok().and_then(|file| Cluster::connect(&file).ok()) else { return false };
+    leaders_status(home).await.is_some_and(|status| status.groups_total > 0)
+}
+
+/// `None` unless a leader answers soon.
+async fn leaders_status(home: &Home) -> Option<ClusterStatus> {
+    let cluster = Cluster::connect(&home.cluster_file().ok()?).ok()?;
     let answer = cluster.request(ShardId::CLUSTER, metadata::Request::Status, LEADER_TIMEOUT).await;
-    matches!(answer, Ok(Response::Status(status)) if status.groups_total > 0)
+    let Ok(Response::Status(status)) = answer else { return None };
+    Some(*status)
 }
 
 async fn servers_of_first(

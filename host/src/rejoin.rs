@@ -37,6 +37,9 @@ pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJo
         standing = bearer.poll(&record).await;
     }
     if contact::is_copy(home, &record, bearer, standing.as_ref().ok()).await {
+        if record.storage.is_none() {
+            return clear_client(home, record, bearer).await.map(|()| None);
+        }
         return clear_copy(home, record).await;
     }
     let is_left = standing.as_ref().is_ok_and(|listed| listed.stage == Stage::Left);
@@ -79,6 +82,24 @@ async fn clear_copy(home: &Home, record: Record) -> Result<Option<Record>> {
     leave::clear(home, Record { is_copy: true, ..record }).map(|()| None)
 }
 
+/// Clears a host that only mounts, and that the cluster lists elsewhere. It may only have moved, so it keeps its key
+/// while a mount needs that, or if the token would not bring it another.
+async fn clear_client(home: &Home, record: Record, bearer: &Caller) -> Result<()> {
+    ensure!(
+        !credential::is_in_use(home),
+        "the cluster lists this host at another address. If it has moved, do nothing: its host service reports the new \
+         one. If it is a copy, unmount its volumes and repeat this command"
+    );
+    // The registrar checks the token first, and changes nothing for an unknown secret.
+    let mut stranger = Record { secret: crate::home::new_secret()?, ..Record::default() };
+    match come_back(home, &mut stranger, bearer, Needs::default()).await {
+        Err(error) if !caller::is_unknown(&error) => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    leave::warn_of_kept_entry();
+    leave::clear(home, Record { is_copy: true, ..record })
+}
+
 /// Leaves only what a reinstalled host has.
 async fn forget(home: &Home, mut record: Record, bearer: &Caller) -> Result<()> {
     // The registrar checks the token first, so a bad one costs the host nothing.
@@ -87,6 +108,7 @@ async fn forget(home: &Home, mut record: Record, bearer: &Caller) -> Result<()> 
         Err(error) => return Err(error),
         Ok(()) => bail!("the cluster has just listed this host; repeat this command"),
     }
+    leave::refuse_voter(home, &record).await?;
     leave::stop(&Services::of(home), &record, true)?;
     let is_running =
         servers::configured_disks(home, &record).unwrap_or_default().iter().any(|disk| servers::is_open(disk));

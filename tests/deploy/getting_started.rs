@@ -159,7 +159,10 @@ fn getting_started_works_as_written_through_reboots() -> Result<()> {
     (1..=4).try_for_each(|section| reader.follow(section))?;
     note(&format!("from the package to a mount on three hosts: {} s", started.elapsed().as_secs()));
     assert_eq!(reader.host(1).healthy()?, (vec![1, 2, 3], vec![1, 2, 3]));
-    reader.host(2).run("test ! -e /etc/holdfast/admin; test ! -e /etc/holdfast/ca")?;
+    for voter in 1..=3 {
+        let administer = "systemctl is-enabled holdfast-host; test -s /etc/holdfast/ca/ca.key; holdfast host list";
+        until("a voter that administers", LIMIT, || reader.host(voter).run(administer))?;
+    }
     reader.host(2).run("test \"$(stat -c %U /proc/$(systemctl show -P MainPID holdfast-storage@2))\" = holdfast")?;
 
     reboot_each(&mut reader)?;
@@ -173,6 +176,7 @@ fn getting_started_works_as_written_through_reboots() -> Result<()> {
     assert_eq!(reader.host(1).healthy()?, (vec![1, 3, 4], vec![1, 3, 4]));
     let left = "find /etc/holdfast /var/lib/holdfast /srv/holdfast -mindepth 1; find /etc/systemd -name 'holdfast*'";
     assert_eq!(reader.host(2).run(left)?, "", "host 2 keeps nothing");
+    reader.host(5).run("test ! -e /etc/holdfast/admin; test ! -e /etc/holdfast/ca")?;
     replace_host_3(&mut reader)?;
     follow_remedies(&reader)?;
     reader.machines.iter_mut().try_for_each(Machine::power_off)
