@@ -103,8 +103,8 @@ pub struct Limits {
     /// The unit of the windows on shared disks, and of the pieces of large writes. A multiple of the block size.
     pub piece_bytes: usize,
     /// The most chunks of a deleted volume that one request removes. A disk's other writes wait meanwhile, and the leader
-    /// asks 64 groups at a time. `None`: all of them, without a listing.
-    pub deleted_chunks: Option<u32>,
+    /// asks 64 groups at a time.
+    pub deleted_chunks: u32,
     /// Out-of-order stream items buffered per group.
     pub held_items: usize,
     /// The most groups that may resync at the same time. Groups with too few in-sync members to take writes are counted
@@ -145,7 +145,7 @@ impl Default for Limits {
             waiting_requests: 1024,
             node_bytes: 512 << 20,
             piece_bytes: 16 << 10,
-            deleted_chunks: Some(16),
+            deleted_chunks: 16,
             held_items: 512,
             resyncs: 8,
             copies: 8,

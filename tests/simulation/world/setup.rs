@@ -152,8 +152,8 @@ impl Setup {
             copies: prng.between(1, 8) as usize,
             scrub_every: Duration::from_secs(prng.between(4, 20)),
             scrub_rate: 1 << 30,
-            // The seeds that catch injected bugs were recorded without the listing.
-            deleted_chunks: None,
+            // Few enough that the small volumes here take several steps.
+            deleted_chunks: 4,
             ..storage::Limits::default()
         };
         let (slots, hostile) = (prng.between(2, 5), prng.between(30, 50));

@@ -171,7 +171,7 @@ impl Versions {
     ) -> Result<Option<Step>, Refusal> {
         let range = KeyRange::volume(volume);
         let rest = Step { leading: Vec::new(), last: Some(Change::DeleteVolume { volume }), reshapes: true };
-        let Some(limit) = ctx.config.limits.deleted_chunks else { return Ok(Some(rest)) };
+        let limit = ctx.config.limits.deleted_chunks;
         match &planning.stage {
             Stage::Due if pipeline.reshaped_keys().any(|keys| keys.overlaps(&range)) => Ok(None),
             Stage::Due if planning.cursor.is_some() => Err(Refusal::unfinished()),

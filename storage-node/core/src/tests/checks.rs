@@ -77,6 +77,7 @@ pub(super) fn finish(core: &mut StorageCore, effects: Vec<Effect>) -> Vec<Effect
             LocalCommand::Apply(_) => LocalOutcome::Applied,
             LocalCommand::ChangesAbove { .. } => LocalOutcome::Changes { changed: vec![] },
             LocalCommand::Read { .. } => LocalOutcome::Data { bytes: Bytes::new(), sums: vec![] },
+            LocalCommand::Versions { range, .. } => LocalOutcome::Versions { versions: vec![], through: range.last },
             other => panic!("{other:?} was not expected"),
         };
         rest.extend(step(core, Input::LocalDone { ticket, result: Ok(outcome) }));
@@ -233,11 +234,12 @@ fn requests_are_checked_before_they_touch_anything() {
 
 #[test]
 fn the_services_own_session_may_delete_volumes() {
-    let mut core = serving(Limits { deleted_chunks: None, ..Limits::default() });
+    let mut core = serving(Limits::default());
     let mut asked = request(ChunkOp::DeleteVolume { volume: VOLUME });
     asked.session = SessionId::SERVICE;
     let effects = ask(&mut core, 1, asked, Bytes::new());
-    let effects = finish(&mut core, effects);
+    let after_listing = finish(&mut core, effects);
+    let effects = finish(&mut core, after_listing);
     assert!(effects.iter().any(|e| matches!(e, Effect::Answer { answer: ChunkAnswer::Done { .. }, .. })));
 }
 
