@@ -27,6 +27,12 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
         Request::CreateCredential(NewCredential { scope: Scope::Client, .. }) => {
             Err("the role client is built in, and cannot be issued".into())
         }
+        // A provisioner could otherwise take the name of a host's credential, and so keep that host from joining.
+        Request::CreateCredential(NewCredential { name, scope: Scope::Node { .. }, .. })
+            if name.starts_with("host/") =>
+        {
+            Err("names that begin with host/ are reserved for hosts; choose another name".into())
+        }
         Request::CreateCredential(NewCredential { name, scope: Scope::Node { node }, .. }) => {
             check_name(name).and(check_node(node))
         }

@@ -6,6 +6,7 @@ use crate::cluster::attempts::standby_rules::rights_of;
 use holdfast_types::VolumeId;
 use holdfast_wire::credential::{Caller, CredentialId};
 use holdfast_wire::health::{Health, volume_in};
+use holdfast_wire::hosts::HostList;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use std::collections::BTreeMap;
@@ -56,6 +57,10 @@ fn screen(response: &mut Response, cluster: &Cluster, sees: impl Fn(VolumeId) ->
         Response::Status(status) => status.sessions.retain(|session| sees(session.volume)),
         Response::StatusV2(status) => {
             status.status.sessions.retain(|session| sees(session.volume));
+            if let Ok(Some(mut hosts)) = status.extensions.get::<HostList>() {
+                hosts.sessions.retain(|id, _| cluster.credentials.owner(*id).is_some_and(|owner| sees(owner.volume)));
+                status.extensions.set(&hosts);
+            }
             if let Ok(Some(mut health)) = status.extensions.get::<Health>() {
                 let is_seen = |name| cluster.volume_named(name).is_some_and(|record| sees(record.id));
                 let shown = health.findings.iter().filter(|finding| volume_in(&finding.subject).is_none_or(is_seen));

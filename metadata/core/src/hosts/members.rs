@@ -87,7 +87,7 @@ pub fn admit(roster: &mut Roster, new: Host, found: &[u64], view: &View) -> Resu
     }
     for (id, node) in view.nodes_at(&new.storage_address) {
         match roster.hosts.get(&id).map(|host| host.stage) {
-            Some(Stage::Member) if !node.is_alive => remove(roster, id, Stage::Lost, view),
+            Some(Stage::Member) if !node.is_alive => displace(roster, id, view)?,
             Some(_) if !node.is_alive => {}
             Some(_) | None => return Err(in_use(&new.storage_address, id, node.is_alive)),
         }
@@ -115,6 +115,15 @@ pub fn admit(roster: &mut Roster, new: Host, found: &[u64], view: &View) -> Resu
     Ok(id)
 }
 
+/// Takes a host's vote and credentials, because another machine has joined in its place.
+fn displace(roster: &mut Roster, id: u64, view: &View) -> Result<(), String> {
+    if seats::has_last_vote(roster, id, view) {
+        return Err(format!("host {id} has the only metadata server of its shard; let more hosts join first"));
+    }
+    remove(roster, id, Stage::Lost, view);
+    Ok(())
+}
+
 fn forget_secret(roster: &mut Roster, secret: &str) {
     roster.hosts.values_mut().filter(|host| host.secret == secret).for_each(|host| host.secret.clear());
 }
@@ -131,7 +140,7 @@ fn in_use(address: &str, node: u64, is_alive: bool) -> String {
 
 fn reinstall(roster: &mut Roster, id: u64, new: Host, view: &View) -> Result<(), String> {
     if roster.hosts[&id].secret != new.secret {
-        remove(roster, id, Stage::Lost, view);
+        displace(roster, id, view)?;
     }
     relocate(roster, id, &new.metadata_address, &new.storage_address, view)?;
     forget_secret(roster, &new.secret);

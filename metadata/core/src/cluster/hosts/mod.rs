@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! * A change applies only to the version that it was decided on, so registrars on several voters never give one id twice.
-//! * The entry that takes a credential from a host also revokes it, and fences its sessions.
+//! * The entry that takes a credential from a host also revokes it, and fences its sessions. The cluster's last permanent
+//!   administrator is never revoked, because no credential could replace it.
 //!
 //! The submodules keep its rows, and when each host last called.
 
@@ -53,8 +54,10 @@ fn amend(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, am
     if !revoked.is_empty() {
         cluster.fence_retired(txn, context, &revoked);
     }
-    for host in amendment.changed.hosts.values() {
-        if let Some(seat) = host.seat {
+    for (id, host) in &amendment.changed.hosts {
+        // After a metadata restore, a row may still have the backup's address. That must not replace the server's.
+        let has_moved = cluster.hosts.all().get(id).is_some_and(|old| old.metadata_address != host.metadata_address);
+        if let Some(seat) = host.seat.filter(|_| has_moved) {
             cluster.move_only_server(txn, context, ServerId(seat), &host.metadata_address);
         }
     }
