@@ -78,8 +78,9 @@ impl Api {
             "placement" => feeds.placement.read(async move { Ok(Placement::of(&ask_map(&cluster).await?)) }).await,
             "volumes" => feeds.volumes.read(async move { volume::list(&cluster).await }).await,
             "protection" => {
-                let caller = self.rights.caller();
-                feeds.protection.read(async move { protection::gather(&file, &cluster, caller).await }).await
+                let rights = Arc::clone(&self.rights);
+                let protection = async move { protection::gather(&file, &cluster, rights.role(&cluster).await?).await };
+                feeds.protection.read(protection).await
             }
             "snapshots" => feeds.snapshots.read(async move { protection::snapshots(&cluster).await }).await,
             "targets" => {

@@ -17,7 +17,7 @@ use holdfast_client::{Cluster, Schedules, Snapshots};
 use holdfast_types::sets::GroupRange;
 use holdfast_types::{NodeId, Timestamp, VolumeId};
 use holdfast_wire::admin::ClusterStatus;
-use holdfast_wire::credential::Caller;
+use holdfast_wire::credential::Role;
 use holdfast_wire::health::{Finding, Health, Severity};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::scheduler::{StandbyStatus, Task, TaskStatus};
@@ -56,11 +56,11 @@ struct Protected {
 }
 
 /// Asks the leader about all volumes.
-pub async fn gather(file: &ClusterFile, cluster: &Cluster, caller: Option<Caller>) -> Result<Protection> {
+pub async fn gather(file: &ClusterFile, cluster: &Cluster, role: Role) -> Result<Protection> {
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
     let unscheduled = async {
-        // The leader would refuse `client-1`, and record that as an event.
-        if caller == Some(Caller::Client) { Ok(None) } else { last_backup::all(cluster).await.map(Some) }
+        // The leader would refuse a client, and record that as an event.
+        if role == Role::Client { Ok(None) } else { last_backup::all(cluster).await.map(Some) }
     };
     let (volumes, status, snapshots, tasks, standbys, unscheduled) = tokio::try_join!(
         volume::list(cluster),

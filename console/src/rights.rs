@@ -5,8 +5,9 @@ use anyhow::{Result, bail};
 use holdfast_admin::authorize;
 use holdfast_admin::common::LEADER_TIMEOUT;
 use holdfast_args::ConsoleChanges;
-use holdfast_client::{Cluster, list_credentials};
+use holdfast_client::{Cluster, RequestError, list_credentials};
 use holdfast_wire::credential::{Caller, Role};
+use holdfast_wire::metadata::MetadataError;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 
@@ -15,7 +16,7 @@ pub struct Rights {
     caller: Option<Caller>,
     changes: ConsoleChanges,
     /// Kept once it is known, because a credential's role never changes.
-    report: OnceCell<Report>,
+    role: OnceCell<Role>,
 }
 
 /// The answer to a page.
@@ -30,12 +31,12 @@ pub struct Report {
 impl Rights {
     /// Sends nothing to the cluster yet.
     pub fn new(caller: Option<Caller>, changes: ConsoleChanges) -> Self {
-        Self { caller, changes, report: OnceCell::new() }
+        Self { caller, changes, role: OnceCell::new() }
     }
 
-    /// The caller that the console's certificate names.
-    pub fn caller(&self) -> Option<Caller> {
-        self.caller
+    /// The role of the console's credential. The first call may ask the cluster.
+    pub async fn role(&self, cluster: &Cluster) -> Result<Role> {
+        self.role.get_or_try_init(|| self.ask_role(cluster)).await.copied()
     }
 
     /// Asks the cluster for the role, if that is needed and not yet known.
@@ -43,16 +44,20 @@ impl Rights {
         if !self.changes.are_allowed {
             return Ok(Report::default());
         }
-        self.report.get_or_try_init(|| async { self.role(cluster).await.map(Report::of) }).await.cloned()
+        self.role(cluster).await.map(Report::of)
     }
 
     /// Trying each action instead would record a refusal as an event.
-    async fn role(&self, cluster: &Cluster) -> Result<Role> {
+    async fn ask_role(&self, cluster: &Cluster) -> Result<Role> {
         match self.caller {
             Some(Caller::Admin) => Ok(Role::Administrator),
             Some(Caller::Client) => Ok(Role::Client),
             Some(Caller::Issued(id)) => {
-                let listed = list_credentials(cluster, LEADER_TIMEOUT).await?;
+                let listed = match list_credentials(cluster, LEADER_TIMEOUT).await {
+                    // A host's credential may run the console, but not list credentials.
+                    Err(RequestError::Refused(MetadataError::Denied { .. })) => return Ok(Role::Client),
+                    listed => listed?,
+                };
                 // Of those who may list credentials, only a provisioner does not see its own.
                 Ok(listed.iter().find(|own| own.id == id).map_or(Role::Provisioner, |own| own.scope.role()))
             }
