@@ -23,7 +23,7 @@ fn three_lanes() -> PeerOptions {
 }
 
 fn closing_after(unused: Duration) -> PeerOptions {
-    PeerOptions { close_unused_after: Some(unused), ..three_lanes() }
+    PeerOptions { close_unused_after: Some(unused), beat: Some(unused), ..three_lanes() }
 }
 
 /// How many connections the server has accepted.
