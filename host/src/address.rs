@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, anyhow, bail};
 use holdfast_args::hosts::Host;
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
@@ -25,7 +26,10 @@ pub fn is_own(address: &str) -> bool {
     address.to_socket_addrs().ok().is_none_or(|mut found| {
         found.any(|mut at| {
             at.set_port(0);
-            UdpSocket::bind(at).err().is_none_or(|error| error.kind() != std::io::ErrorKind::AddrNotAvailable)
+            // With `ip_nonlocal_bind`, as on load balancers, any address can be bound. A foreign one then has no route.
+            let routed = UdpSocket::bind(at).and_then(|socket| socket.connect(socket.local_addr()?));
+            let is_foreign = |kind| matches!(kind, ErrorKind::AddrNotAvailable | ErrorKind::NetworkUnreachable);
+            !routed.is_err_and(|error| is_foreign(error.kind()))
         })
     })
 }

@@ -186,7 +186,9 @@ pub fn wipe(home: &Home, record: &Record) -> Result<()> {
 /// Whether a directory's data must outlast a record. An attempt to join has found it there. And a copy of a host may
 /// share a disk with the original, whose node then has it open.
 fn is_kept(record: &Record, path: &Path) -> bool {
-    has_store(path) && (record.progress == home::Progress::Joining || (record.is_copy && is_open(path)))
+    // The lock file also marks a store whose identity is damaged.
+    let has_data = has_store(path) || path.join(STORE_LOCK).exists();
+    has_data && (record.progress == home::Progress::Joining || (record.is_copy && is_open(path)))
 }
 
 /// Deletes everything that was written for a record, but not the record.
