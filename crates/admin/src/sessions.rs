@@ -247,11 +247,12 @@ pub async fn fence(
     let mut results = Vec::new();
     while let Some(done) = fences.join_next().await {
         let (session, status, fenced) = done?;
+        let id = session.0;
         let description = status.as_ref().map_or_else(
-            || format!("session {session}, which had already ended"),
+            || format!("session {id}, which had already ended"),
             |status| {
                 let SessionReport { volume, host, mount_point, .. } = SessionReport::new(status, &names);
-                holdfast_types::escape::line(&format!("session {session} of volume {volume} on {host} ({mount_point})"))
+                holdfast_types::escape::line(&format!("session {id} of volume {volume} on {host} ({mount_point})"))
                     .into_owned()
             },
         );
@@ -268,7 +269,7 @@ pub async fn fence(
             ),
             Err(error) => {
                 let error =
-                    error.context(format!("the fence of session {session} is not confirmed; run this command again"));
+                    error.context(format!("the fence of session {id} is not confirmed; run this command again"));
                 eprintln!("holdfast: {}", format_chain(&error));
                 code = ExitCode::from(2);
             }
