@@ -157,7 +157,9 @@ class Operator:
         )
         wanted = sorted((host.address, len(host.disks)) for host in self._hosts)
         places = [server["place"] for server in status["metadata"]]
-        if not status["healthy"] or any(finding["severity"] != "notice" for finding in status["findings"]):
+        # The disks are directories, so their free space is that of the machine that runs the test.
+        findings = [finding for finding in status["findings"] if finding["code"] != "pool_nearly_full"]
+        if not status["healthy"] or any(finding["severity"] != "notice" for finding in findings):
             return "the cluster stays unhealthy"
         if places != ["voter"] * 3:
             return f"status says healthy, but the metadata servers are {places}"
