@@ -50,6 +50,13 @@ pub fn restore(lab: &mut Lab, backup: &str) -> Value {
     serde_json::from_str(&said).expect("JSON")
 }
 
+/// Like [`restore`], right after views have changed. A running node saves its map up to a second late, and the restore
+/// would refuse to guess those views, so the node first stops cleanly.
+pub fn restore_with_current_map(lab: &mut Lab, backup: &str) -> Value {
+    lab.server("storage-1").expect("ours").terminate(LIMIT).expect("stopped");
+    restore(lab, backup)
+}
+
 /// The `chunks` that `fsck` counts.
 fn chunks(lab: &Lab) -> u64 {
     fsck(lab)["chunks"].as_u64().expect("a number")
