@@ -20,7 +20,7 @@ pub struct Config {
     /// The pid under which the mount is reported.
     pub pid: u32,
     /// Whether a user other than root takes the top directory over while root owns it, as it does in a new volume.
-    /// Nobody could write to it otherwise, because the kernel keeps root out of another user's mount.
+    /// No user could write to it otherwise, because the kernel keeps root out of another user's mount.
     pub adopts_top_directory: bool,
 }
 

@@ -117,7 +117,7 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
     Ok(standing)
 }
 
-/// Never returns. It asks nobody, so a voter can administer even if no registrar answers.
+/// Never returns. It asks no server, so a voter can administer even if no registrar answers.
 async fn follow_keys(home: &Home) {
     let mut is_failing = false;
     loop {

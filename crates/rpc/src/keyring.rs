@@ -81,7 +81,7 @@ impl Keyring {
         }
     }
 
-    /// Returns once no trusted authority has signed a chain that a handshake has accepted. Whoever knows a retired
+    /// Returns once no trusted authority has signed a chain that a handshake has accepted. A peer with a retired
     /// authority's key could otherwise keep a connection under any name.
     pub async fn until_distrusted(&self, chain: &[CertificateDer<'static>]) {
         let is_distrusted = || {
