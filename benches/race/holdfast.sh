@@ -1,16 +1,13 @@
 #!/usr/bin/env bash
-# Holdfast as it is deployed: three server hosts and eight client hosts, each a network namespace on a bridge. Every
-# message crosses QUIC or TLS.
-#   start | delay MS | mount [host-N] | neighbour | snapshots       race.sh runs it, and sets LAB, HOLDFAST and MOUNT_HOST
+# Holdfast: a metadata server and a storage node on each server host. Every message crosses QUIC or TLS.
+#   start | mount [DIR] | neighbour | snapshots       race.sh runs it, and sets LAB, HOLDFAST and MOUNT_HOST
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
+# shellcheck source=benches/race/hosts.sh
+. "$(dirname "$0")/hosts.sh"
 : "${LAB:?}" "${HOLDFAST:?}" "${MOUNT_HOST:?}"
 export HOLDFAST_CLUSTER=$LAB/cluster/cluster.toml
-
-on() {
-    nsenter "--net=/run/netns/host-$1" "${@:2}"
-}
 
 # As `on`, with a boot id of its own unless the mount is on that host. A mount recognizes its host's nodes by that id.
 apart() {
@@ -25,14 +22,7 @@ apart() {
 
 case $1 in
 start)
-    ip link add br0 up type bridge
-    for n in {1..11}; do
-        ip netns add "host-$n"
-        ip link add "port$n" up master br0 type veth peer name eth0 netns "host-$n"
-        on "$n" ip address add "10.77.0.$n/24" dev eth0
-        on "$n" ip link set eth0 up
-        on "$n" ip link set lo up
-    done
+    make_hosts
     on 1 "$HOLDFAST" init "$LAB/cluster" --address 10.77.0.1 --address 10.77.0.2 --address 10.77.0.3
     for n in 1 2 3; do
         on $n "$HOLDFAST" metadata --config "$LAB/cluster/metadata-$n/config.toml" &
@@ -40,15 +30,7 @@ start)
     done
     wait_for on 4 "$HOLDFAST" admin status
     ;;
-delay) for n in {1..11}; do on "$n" "$(dirname "$0")/delay.py" eth0 "$2"; done ;;
-mount)
-    if [ $# = 1 ]; then
-        on "$MOUNT_HOST" "$HOLDFAST" mount main "$LAB/mnt" --background
-    else
-        # The directory's name numbers the client hosts, which follow the three server hosts.
-        on $((${2##*-} + 3)) "$HOLDFAST" mount main "$2" --background
-    fi
-    ;;
+mount) on_client "${2:-$LAB/mnt}" "$HOLDFAST" mount main "${2:-$LAB/mnt}" --background ;;
 snapshots)
     mkdir "$LAB/mnt/history"
     for n in $(seq 100); do

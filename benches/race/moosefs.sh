@@ -4,24 +4,25 @@
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
+# shellcheck source=benches/race/hosts.sh
+. "$(dirname "$0")/hosts.sh"
 : "${LAB:?}"
-# MooseFS refuses chunk servers in 127.0.0.0/8, so the namespace's loopback device gets other addresses.
-master=10.99.0.1
+master=10.77.0.1
 
 mount_volume() {
-    mfsmount "$1" -H $master
+    on_client "$1" mfsmount "$1" -H $master
 }
 
 has_three_copies() {
     dd if=/dev/zero of="$LAB/mnt/probe" bs=4k count=1 conv=fsync status=none &&
-        [ "$(mfsfileinfo "$LAB/mnt/probe" | grep -c 'copy [0-9]')" = 3 ] && return
+        [ "$(on_client "$LAB/mnt" mfsfileinfo "$LAB/mnt/probe" | grep -c 'copy [0-9]')" = 3 ] && return
     rm -f "$LAB/mnt/probe"
     return 1
 }
 
 case $1 in
 start)
-    ip address add $master/24 dev lo
+    make_hosts
     mkdir "$LAB/master"
     cp /var/lib/mfs/metadata.mfs.empty "$LAB/master/metadata.mfs"
     echo "* / rw,alldirs,admin,maproot=0:0" >"$LAB/exports.cfg"
@@ -31,7 +32,7 @@ WORKING_GROUP = root
 DATA_PATH = $LAB/master
 EXPORTS_FILENAME = $LAB/exports.cfg
 END
-    mfsmaster -c "$LAB/master.cfg" start
+    on 1 mfsmaster -c "$LAB/master.cfg" start
     for n in 1 2 3; do
         mkdir "$LAB/server-$n" "$LAB/disk-$n"
         echo "$LAB/disk-$n" >"$LAB/disk-$n.cfg"
@@ -43,14 +44,14 @@ DATA_PATH = $LAB/server-$n
 HDD_CONF_FILENAME = $LAB/disk-$n.cfg
 HDD_FSYNC_BEFORE_CLOSE = 1
 MASTER_HOST = $master
-BIND_HOST = 10.99.0.1$n
-CSSERV_LISTEN_HOST = 10.99.0.1$n
+BIND_HOST = 10.77.0.$n
+CSSERV_LISTEN_HOST = 10.77.0.$n
 END
-        mfschunkserver -c "$LAB/server-$n.cfg" start
+        on $n mfschunkserver -c "$LAB/server-$n.cfg" start
     done
     mount_volume "$LAB/mnt"
-    mfssetgoal 3 "$LAB/mnt"
-    mfssettrashtime 0 "$LAB/mnt"
+    on_client "$LAB/mnt" mfssetgoal 3 "$LAB/mnt"
+    on_client "$LAB/mnt" mfssettrashtime 0 "$LAB/mnt"
     wait_for has_three_copies
     umount "$LAB/mnt"
     ;;

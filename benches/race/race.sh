@@ -6,26 +6,32 @@
 #   --delay-ms MS       delay each packet between hosts, so that a round trip takes twice that long
 #   --idle-seconds S    leave each system idle for S seconds and measure the next S, before and after its benchmark
 #
-# Systems: disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph, seaweedfs.
+# Systems: disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph, seaweedfs, juicefs.
 # `storage-host` has its mount on a server host. `tenfold` is one-mount at ten times the sizes, with one repeat.
 # `snapshots` is one-mount on a volume that has 100 snapshots, each with changes of its own. In two-hosts, a second host
 # lists the root and writes in its own directory. The contended rows use that host's mount. A peer gets its second mount
 # just before those rows, and one-mount has none. Six more hosts mount for `eight_create` alone.
 #
-# Each system runs in its own mount, network and PID namespaces. It reaches no other host, and ends with its benchmark.
+# Each system runs in its own mount, network and PID namespaces, on the hosts of hosts.sh, and ends with its benchmark.
 # Its script takes `start` or `mount`, works in the directory $LAB, and mounts on $LAB/mnt unless given a directory.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 PATH=$PATH:/usr/sbin:/sbin
+# The hosts of a race reach only each other.
+unset http_proxy https_proxy all_proxy HTTP_PROXY HTTPS_PROXY ALL_PROXY
+# shellcheck source=benches/race/hosts.sh
+. "$here/hosts.sh"
 
 declare -A packages=(
     [gluster]="glusterfs-server glusterfs-client"
     [moosefs]="moosefs-master moosefs-chunkserver moosefs-client"
     [ceph]="ceph-mon ceph-mgr ceph-mds ceph-osd ceph-fuse"
-    # Debian does not have its program, `weed`.
+    # Debian does not have these two.
     [seaweedfs]="curl"
+    [juicefs]="curl"
 )
-programs='holdfast|gluster|mfs|ceph|weed'
+declare -A other_programs=([seaweedfs]="weed" [juicefs]="juicefs redis-server weed")
+programs='holdfast|gluster|mfs|ceph|weed|juicefs|redis'
 
 # idle MOMENT: with --idle-seconds, prints the CPU use and memory of the system's processes once they have settled.
 idle() {
@@ -67,9 +73,7 @@ measure() {
     mount -t tmpfs tmpfs /var/log
     ip link set lo up
     "$script" start
-    if [ -n "$DELAY_MS" ]; then
-        if [ -v "packages[$system]" ]; then "$here/delay.py" lo "$DELAY_MS"; else "$script" delay "$DELAY_MS"; fi
-    fi
+    [ -z "$DELAY_MS" ] || delay_hosts "$DELAY_MS"
     "$script" mount
     mountpoint "$LAB/mnt"
     idle "idle before the run" >>"$output.footprint"
@@ -140,15 +144,17 @@ for system in "${systems[@]}"; do
     one-mount-before | two-hosts-before | snapshots-before | storage-host-before | tenfold-before)
         [ -n "$BEFORE" ] || refuse "$system needs --before BINARY"
         ;;
-    gluster | moosefs | ceph | seaweedfs)
-        [ "$system" != seaweedfs ] || command -v weed >/dev/null ||
-            refuse "seaweedfs needs the program weed in PATH. conda-forge's package seaweedfs has it"
+    gluster | moosefs | ceph | seaweedfs | juicefs)
+        for program in ${other_programs[$system]:-}; do
+            command -v "$program" >/dev/null ||
+                refuse "$system needs the program $program in PATH. conda-forge has the packages seaweedfs and redis-server"
+        done
         for package in ${packages[$system]}; do
             [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
         done
         ;;
     *)
-        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph, seaweedfs" >&2
+        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph, seaweedfs, juicefs" >&2
         exit 2
         ;;
     esac

@@ -10,10 +10,18 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-PEERS = {"gluster": "GlusterFS", "moosefs": "MooseFS", "ceph": "CephFS", "seaweedfs": "SeaweedFS"}
+PEERS = {"gluster": "GlusterFS", "moosefs": "MooseFS", "ceph": "CephFS", "seaweedfs": "SeaweedFS", "juicefs": "JuiceFS"}
+# As the race sets them up, these peers acknowledge an fsync without syncing their disks.
+UNSYNCED = ("seaweedfs", "juicefs")
 TITLES = {**PEERS, "disk": "local disk"}
 # Each system with the one that it differs from in a single respect. So does every system from its `-before`.
-VARIANTS = (("storage-host", "one-mount"), ("snapshots", "one-mount"), ("one-mount", "disk"), ("two-hosts", "disk"))
+VARIANTS = (
+    ("storage-host", "one-mount"),
+    ("snapshots", "one-mount"),
+    ("two-hosts", "one-mount"),
+    ("one-mount", "disk"),
+    ("two-hosts", "disk"),
+)
 MISSING = "–"
 FAIRNESS = ("_least_share", "_worst_p99")
 
@@ -92,8 +100,9 @@ def load(path: Path) -> System:
     results = figures("results")
     footprint: dict[str, float] = {}
     # The row of eight hosts has the memory of eight mounts.
-    if resident := {row: mib for row, mib in document["resident_mib"].items() if row != "eight_create"}:
-        footprint["highest at the end of a row: all processes, MiB RSS"] = max(resident.values())
+    for key, measure in (("resident_mib", "RSS"), ("proportional_mib", "PSS")):
+        if sizes := [mib for row, mib in document.get(key, {}).items() if row != "eight_create"]:
+            footprint[f"highest at the end of a row: all processes, MiB {measure}"] = max(sizes)
     if (lines := path.with_suffix(".footprint")).exists():
         for line in lines.read_text().splitlines():
             for moment, values in json.loads(line).items():
@@ -114,19 +123,25 @@ def speed(systems: dict[str, System]) -> None:
     labels = workloads(system.speed for system in systems.values())
     table("Speed", labels, [values(system.title, system.speed) for system in systems.values()])
 
+    against("Speed against the best peer", labels[0], systems, set(PEERS))
+    if any(name in systems for name in UNSYNCED):
+        against("Speed against the best peer that syncs", labels[0], systems, set(PEERS) - set(UNSYNCED))
+
+    columns = [ratios(title, one.speed, other.speed) for title, one, other in pairs(systems, VARIANTS)]
+    table("Speed against other builds and setups", labels[:1], columns)
+
+
+def against(title: str, rows: Column, systems: dict[str, System], peers: set[str]) -> None:
     best: dict[str, Figure] = {}
     winners: dict[str, str] = {}
-    for peer in (system for name, system in systems.items() if name in PEERS):
+    for peer in (system for name, system in systems.items() if name in peers):
         for row, figure in correct(peer.speed).items():
             if row not in best or figure.times_better_than(best[row]) > 1:
                 best[row], winners[row] = figure, peer.title
     # The times of tenfold are for ten times the work.
     ours = [system for name, system in systems.items() if name not in TITLES and not name.startswith("tenfold")]
     columns = [ratios(system.title, system.speed, best) for system in ours]
-    table("Speed against the best peer", [labels[0], ("best peer", winners)], columns)
-
-    columns = [ratios(title, one.speed, other.speed) for title, one, other in pairs(systems, VARIANTS)]
-    table("Speed against other builds and setups", labels[:1], columns)
+    table(title, [rows, ("best peer", winners)], columns)
 
 
 def cpu(systems: dict[str, System]) -> None:

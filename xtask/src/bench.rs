@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::needs;
 
-/// The systems that `--peers` measures unless `--systems` is given.
+/// The systems that `--peers` measures unless `--systems` is given. JuiceFS joins them if its program is installed.
 const SYSTEMS: &str = "one-mount,two-hosts,gluster,moosefs,ceph,seaweedfs,disk";
 
 /// Runs `benches/race/race.sh`. `--label` names the folder of the results. The script gets all options but that and
@@ -18,7 +18,9 @@ const SYSTEMS: &str = "one-mount,two-hosts,gluster,moosefs,ceph,seaweedfs,disk";
 /// # Errors
 /// When the script cannot start.
 pub fn race(target: &Path, arguments: &[String]) -> Result<bool> {
-    let mut systems = SYSTEMS;
+    let has_juicefs = Command::new("juicefs").arg("--version").output().is_ok();
+    let installed = if has_juicefs { format!("{SYSTEMS},juicefs") } else { SYSTEMS.to_owned() };
+    let mut systems = installed.as_str();
     let mut label = "race";
     let mut options = Vec::new();
     let mut words = arguments.iter();
@@ -32,7 +34,7 @@ pub fn race(target: &Path, arguments: &[String]) -> Result<bool> {
     }
     needs::packages()?;
     let mut race = Command::new("benches/race/race.sh");
-    if systems.split(',').any(|system| system == "seaweedfs") {
+    if systems.split(',').any(|system| matches!(system, "seaweedfs" | "juicefs")) {
         let weed = needs::seaweedfs(target)?;
         let others = std::env::var_os("PATH").unwrap_or_default();
         let folders = std::env::split_paths(&others).chain(weed.parent().map(Path::to_path_buf));
