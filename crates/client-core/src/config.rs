@@ -37,7 +37,7 @@ pub struct Config {
     /// The most uncommitted asynchronous directory operations; further calls wait for the service. 0: all are
     /// synchronous (`dirsync`).
     pub async_ops_max: usize,
-    /// How far a stream is read ahead, at the most.
+    /// How far a stream is read ahead, unless the latency of storage calls for more.
     pub read_ahead_bytes: u64,
     /// Bytes of one data request at the most; a stream is cut at multiples of it. A power of two, at most a chunk.
     pub request_bytes: u64,

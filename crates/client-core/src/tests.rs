@@ -30,6 +30,7 @@ mod released;
 mod replay;
 mod retries;
 mod room;
+mod round_trips;
 mod seek;
 mod sharing;
 mod small_files;

@@ -46,7 +46,7 @@ struct Account {
     prepaid: u64,
 }
 
-/// The most that is prepaid: twice the longest read-ahead, or the requests for it and for many small files.
+/// The most that is prepaid: twice the usual read-ahead, or the requests for it and for many small files.
 fn prepaid_max(resource: Resource) -> u64 {
     if resource.is_bytes() { 16 << 20 } else { 1024 }
 }

@@ -10,6 +10,10 @@ pub enum InjectedBug {
     ServedAfterLease,
     /// The client uses a leader's grants after it has learned of a newer leader.
     DeposedLeaderTrusted,
+    /// The client names its lease in a query after the lease has expired, so a deposed leader answers it.
+    ExpiredLeaseNamed,
+    /// The client relies on a confirmation of the views that is older than another host's write to the file.
+    OldConfirmationTrusted,
     /// The client keeps cached file data when its lease is recalled.
     BytesOutliveRecall,
     /// A mount that resumes under a new session keeps the pages of the old one.
@@ -60,6 +64,8 @@ pub enum InjectedBug {
     HistoryNotCompared,
     /// Reads are answered from what this server has applied, without asking a quorum.
     ReadIndexSkipped,
+    /// The leader calls a volume quiet although another session has written to it.
+    OtherWriterOverlooked,
     /// A mutation's first reply is not cached, so a retry is executed again.
     ReplyNotCached,
     /// Cached replies are dropped before the session acknowledges them.

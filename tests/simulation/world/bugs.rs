@@ -2,7 +2,8 @@
 //!
 //! The other bugs need races that are too rare in a whole cluster. The unit tests of their cores catch them.
 
-use crate::run::evicted::{run_evicted_by_other, run_evicted_by_own_write};
+use crate::run::deposed::run_lookup_at_deposed_leader;
+use crate::run::evicted::{run_evicted_before_lease, run_evicted_by_other, run_evicted_by_own_write};
 use crate::run::forks::run_fork_in_resync;
 use crate::run::handover::run_handover;
 use crate::run::shards::run_long_stay;
@@ -24,6 +25,8 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::ForkNotCompared => Some(run_fork_in_resync),
         InjectedBug::MemberReadUnconfirmed => Some(run_evicted_by_other),
         InjectedBug::AcknowledgedEpochIgnored => Some(run_evicted_by_own_write),
+        InjectedBug::OldConfirmationTrusted | InjectedBug::OtherWriterOverlooked => Some(run_evicted_before_lease),
+        InjectedBug::ExpiredLeaseNamed | InjectedBug::ReadIndexSkipped => Some(run_lookup_at_deposed_leader),
         InjectedBug::PeersNotAwaited => Some(run_write_through_evicted_primary),
         InjectedBug::OldEpochAccepted => Some(run_write_in_old_epoch),
         InjectedBug::OtherShardsSessionsEnded => Some(run_long_stay),
@@ -37,6 +40,9 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::VoteNotPersisted, 2),
     (InjectedBug::ReplyBeforeCommit, 1),
     (InjectedBug::ReadIndexSkipped, 10),
+    (InjectedBug::ExpiredLeaseNamed, 1),
+    (InjectedBug::OldConfirmationTrusted, 1),
+    (InjectedBug::OtherWriterOverlooked, 1),
     (InjectedBug::ReplyNotCached, 1),
     (InjectedBug::RepliesPurgedEarly, 1),
     (InjectedBug::AcknowledgeBeforeDurable, 32),

@@ -224,7 +224,7 @@ impl Sim {
             moments.push((record.invoked, Moment::Invoked(*order, call())));
             moments.push((*order, Moment::Returned));
         }
-        for query in &self.record.queries {
+        for query in self.record.queries.iter().filter(|query| !query.is_leased) {
             let Some((order, index, _)) = &query.returned else { continue };
             let text = format!("{} {:?}", query.session, query.query);
             moments.push((query.invoked, Moment::Invoked(*order, Called { text, place: Place::Read(*index) })));

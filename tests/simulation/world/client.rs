@@ -16,7 +16,7 @@ use holdfast_types::prng::mix;
 use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
-use holdfast_wire::metadata::{Answer, ClientRecord, MetadataError, Request, Response};
+use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome, Query};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -298,7 +298,7 @@ impl Sim {
             Effect::Journal(changes) => changes.into_iter().for_each(|change| mount.memory.apply(change)),
             Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                 let to = self.servers[slot_of(server)].actor;
-                let what = match self.metadata_asked(&envelope.request, envelope.session, envelope.sequence) {
+                let what = match self.metadata_asked(&envelope) {
                     Ok(what) => what,
                     Err(reason) => return self.fail(reason),
                 };
@@ -367,7 +367,8 @@ impl Sim {
     }
 
     /// Records a request before it is sent.
-    fn metadata_asked(&mut self, request: &Request, session: SessionId, sequence: Sequence) -> Result<What, String> {
+    fn metadata_asked(&mut self, envelope: &Envelope) -> Result<What, String> {
+        let Envelope { session, sequence, term, ref request, .. } = *envelope;
         let now = self.world.now();
         Ok(match request {
             Request::Mutate(mutation) => {
@@ -385,7 +386,14 @@ impl Sim {
             Request::Query(query) => {
                 let invoked = self.record.order();
                 let query = query.clone();
-                self.record.queries.push(super::record::QueryRecord { session, query, invoked, returned: None });
+                let is_leased = term.0 > 0;
+                self.record.queries.push(super::record::QueryRecord {
+                    session,
+                    query,
+                    is_leased,
+                    invoked,
+                    returned: None,
+                });
                 What::Query(self.record.queries.len() - 1)
             }
             Request::Renew { unused, .. } => {

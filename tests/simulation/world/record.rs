@@ -62,6 +62,8 @@ pub(super) struct MutationRecord {
 pub(super) struct QueryRecord {
     pub(super) session: SessionId,
     pub(super) query: Query,
+    /// It names a lease, so its answer may lack newer entries that do not concern it. The check of calls covers it.
+    pub(super) is_leased: bool,
     pub(super) invoked: u64,
     pub(super) returned: Option<(u64, u64, Result<Outcome, NamespaceError>)>,
 }
@@ -151,6 +153,19 @@ impl Record {
             let order = self.order();
             self.queries[query].returned = Some((order, answer.applied.0, result));
         }
+        if let Ok(Response::LeasedOutcome(whole)) = &answer.result {
+            let QueryRecord { session, invoked, .. } = self.queries[query];
+            for ahead in &whole.ahead {
+                let returned = Some((self.order(), answer.applied.0, Ok(ahead.outcome.clone())));
+                self.queries.push(QueryRecord {
+                    session,
+                    query: ahead.query.clone(),
+                    is_leased: true,
+                    invoked,
+                    returned,
+                });
+            }
+        }
     }
 }
 
@@ -158,6 +173,7 @@ impl Record {
 fn outcome(answer: &Answer) -> Option<Result<Outcome, NamespaceError>> {
     match &answer.result {
         Ok(Response::Outcome(outcome)) => Some(Ok(outcome.clone())),
+        Ok(Response::LeasedOutcome(whole)) => Some(Ok(whole.outcome.clone())),
         Err(MetadataError::Namespace(error)) => Some(Err(*error)),
         Ok(_) | Err(_) => None,
     }

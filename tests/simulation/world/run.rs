@@ -6,6 +6,7 @@ pub(super) mod busy_hosts;
 pub(super) mod copies;
 pub(super) mod crossing;
 pub(super) mod dead_host;
+pub(super) mod deposed;
 pub(super) mod evicted;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod exchange;

@@ -1,24 +1,23 @@
 //! The views in which a file can be read from one in-sync member alone.
 //!
 //! An evicted member may not know it, and lacks the changes of newer epochs: other sessions' writes, and the service's
-//! trims. So the first read of a file has the other members confirm the view. While a lease then keeps other writers
-//! out, every in-sync member has everything that was acknowledged, and a read is one round trip. `rpc/routing.rs` guards
-//! the mount's own writes in newer epochs. A confirmation ends with:
-//! * the lease or cache epoch, because other hosts may write between two;
-//! * any newer attributes, because a trim may have happened after the confirmation.
+//! trims. The metadata log records the end of both. A leased file is *settled* at an index if all of those had ended by
+//! then. If a view was still current after the log had reached that index, each of its in-sync members has the file's
+//! bytes, and a read is one round trip. `rpc/routing.rs` guards the mount's own writes in newer epochs.
 //!
-//! A confirmation says something about the group, whichever file's read has brought it. So among the files that are
-//! fetched before they are opened, it covers all whose lease and attributes the mount had when it sent that read.
+//! So a confirmation carries the highest index that the mount had seen when it asked, and covers every file that is
+//! settled there. A read with a confirmation round confirms one group's view. A request for the map confirms them all.
 
-use holdfast_types::{Epoch, Generation, GroupId};
+use holdfast_types::{Epoch, Generation, GroupId, Instant, LogIndex};
 use holdfast_wire::namespace::Attributes;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-/// With more groups than this, a file starts over. By eye: a file of 16 GiB.
-const GROUPS_MAX: usize = 4096;
+/// The least time between two requests for the map that only confirm it. It bounds the load on shard 0's leader.
+const MAP_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What a confirmation rests on. A later basis compares greater.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// What the reads of a file rest on. When it changes, another host may have written, or a trim may have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Basis {
     /// Of the file's attributes.
     pub version: u64,
@@ -27,42 +26,65 @@ pub(crate) struct Basis {
     pub lease: Option<u64>,
 }
 
+/// The basis of a file's last read, and the highest index that the mount had seen at the first read on that basis.
 #[derive(Debug, Default)]
-pub(crate) struct Confirmed {
-    basis: Basis,
-    views: BTreeMap<GroupId, Epoch>,
-}
+pub(crate) struct SettledAt(Option<(Basis, LogIndex)>);
 
-impl Confirmed {
-    pub fn covers(&self, basis: Basis, group: GroupId, epoch: Epoch) -> bool {
-        self.basis == basis && self.views.get(&group) == Some(&epoch)
-    }
-
-    pub fn add(&mut self, basis: Basis, group: GroupId, epoch: Epoch) {
-        if basis < self.basis {
-            return;
-        }
-        if self.basis != basis || (self.views.len() >= GROUPS_MAX && !self.views.contains_key(&group)) {
-            *self = Self { basis, views: BTreeMap::new() };
-        }
-        self.views.insert(group, epoch);
+impl SettledAt {
+    /// An index at which the file is settled. `seen` is the highest that the mount has seen.
+    pub fn on_read(&mut self, basis: Basis, seen: LogIndex) -> LogIndex {
+        self.0.take_if(|(known, _)| *known != basis);
+        self.0.get_or_insert((basis, seen)).1
     }
 }
 
-/// The confirmations that fetches of unopened files have brought: for each group, the epoch, and the name cache's newest
-/// version when the fetch was sent.
+/// The newest confirmations of a mount.
 #[derive(Debug, Default)]
-pub(crate) struct ConfirmedGroups(BTreeMap<GroupId, (Epoch, u64)>);
+pub(crate) struct Confirmations {
+    groups: BTreeMap<GroupId, (Epoch, LogIndex)>,
+    /// Also covers every later map, whose views became current later still.
+    map: Option<LogIndex>,
+    map_due_at: Instant,
+    /// By the leader's word, what is settled at `quiet_until` was so at `quiet_since`.
+    quiet_since: LogIndex,
+    quiet_until: LogIndex,
+}
 
-impl ConfirmedGroups {
-    /// Whether a confirmation covers a file that has this version in the name cache.
-    pub fn covers(&self, version: u64, group: GroupId, epoch: Epoch) -> bool {
-        self.0.get(&group).is_some_and(|(confirmed, newest)| *confirmed == epoch && version <= *newest)
+impl Confirmations {
+    /// Whether a view of the mount's map is confirmed for a file that is settled at an index.
+    pub fn covers(&self, settled_at: LogIndex, group: GroupId, epoch: Epoch) -> bool {
+        let needed = if settled_at <= self.quiet_until { settled_at.min(self.quiet_since) } else { settled_at };
+        self.map.is_some_and(|seen| needed <= seen)
+            || self.groups.get(&group).is_some_and(|(confirmed, seen)| *confirmed == epoch && needed <= *seen)
     }
 
-    pub fn add(&mut self, newest_version: u64, group: GroupId, epoch: Epoch) {
-        let known = self.0.entry(group).or_default();
-        *known = (epoch, newest_version).max(*known);
+    pub fn on_round(&mut self, seen: LogIndex, group: GroupId, epoch: Epoch) {
+        let known = self.groups.entry(group).or_default();
+        *known = (epoch, seen).max(*known);
+    }
+
+    pub fn on_map(&mut self, seen: LogIndex) {
+        self.map = self.map.max(Some(seen));
+    }
+
+    pub fn on_quiet(&mut self, since: LogIndex, until: LogIndex) {
+        if until >= self.quiet_until {
+            self.quiet_since = since;
+            self.quiet_until = until;
+        }
+    }
+
+    pub fn has_map(&self) -> bool {
+        self.map.is_some()
+    }
+
+    /// Returns whether the mount may ask for the map now, and counts that as done.
+    pub fn take_map_turn(&mut self, now: Instant) -> bool {
+        let is_due = self.map_due_at <= now;
+        if is_due {
+            self.map_due_at = now + MAP_INTERVAL;
+        }
+        is_due
     }
 }
 

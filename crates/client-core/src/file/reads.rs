@@ -6,36 +6,25 @@
 //! * Fetched bytes are never cached over those of a later write.
 
 use super::assembly::{Assembly, Content, complement, slices};
-use super::confirmed::{Basis, Seen};
+use super::confirmed::Seen;
 use super::locality::Locality;
+use super::pace::Pace;
 use super::pages::Pages;
 use super::state::File;
+use super::stream::Stream;
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use bytes::Bytes;
 use holdfast_types::size::KIB;
-use holdfast_types::{Generation, InodeId};
+use holdfast_types::{Generation, InodeId, Instant, LogIndex};
 use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::namespace::Attributes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Files up to this size are fetched whole.
 pub(crate) const WHOLE_BYTES: u64 = 256 * KIB;
-/// The first read-ahead window. It doubles with each sequential read.
-const WINDOW_BYTES_MIN: u64 = 256 * KIB;
-/// The kernel's parallel reads of one stream arrive this far out of order.
-const DISORDER_BYTES: u64 = 1024 * KIB;
 /// The most fetches that are remembered as damaged. A forgotten one costs a read some retries.
 const DAMAGED_MAX: usize = 64;
-
-/// The read-ahead state of a handle.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Stream {
-    /// Where a sequential read would begin.
-    next: u64,
-    window: u64,
-    fetched_to: u64,
-}
 
 /// The leases under which a file is read.
 #[derive(Clone, Copy)]
@@ -109,8 +98,6 @@ impl Read {
 pub(crate) struct Prefetch {
     /// The file's version when the fetch began.
     pub version: u64,
-    /// Its answer confirms the primary's view for the files up to this version.
-    pub confirms: Option<u64>,
 }
 
 /// A request to storage.
@@ -118,8 +105,10 @@ pub(crate) struct Fetch {
     pub inode: InodeId,
     pub view: View,
     pub generation: Generation,
-    /// Its answer confirms the primary's view on this basis.
-    pub confirms: Option<Basis>,
+    /// Its answer confirms the view for the files that are settled at this index.
+    pub confirms: Option<LogIndex>,
+    /// The time of the last attempt.
+    pub sent_at: Instant,
     pub prefetch: Option<Prefetch>,
     range: Assembly,
     /// The end of the bytes that storage returned.
@@ -138,6 +127,7 @@ impl Fetch {
             view,
             generation: file.generation,
             confirms: None,
+            sent_at: Instant(0),
             prefetch: None,
             range: Assembly { start, end, parts: BTreeMap::new() },
             stored_end: 0,
@@ -167,17 +157,16 @@ pub(crate) struct UnsentFetch {
 
 #[derive(Default)]
 pub(crate) struct Reads {
+    pub(super) pace: Pace,
     reads: BTreeMap<u64, Read>,
     fetches: BTreeMap<u64, Fetch>,
     by_inode: BTreeMap<InodeId, BTreeSet<u64>>,
     unsent: Vec<UnsentFetch>,
     last_number: u64,
-    /// The bytes of read-ahead in flight, and their limit.
+    /// The bytes of read-ahead in flight.
     ahead_bytes: u64,
-    ahead_bytes_max: u64,
     /// The bytes in flight of files that were not open, in whole blocks.
     prefetch_bytes: u64,
-    window_max: u64,
     locality: Locality,
     /// The ranges of the last fetches that met a damaged block. Only the bytes that a read wants are fetched there.
     damaged: VecDeque<(InodeId, u64, u64)>,
@@ -187,8 +176,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub fn new(config: &Config) -> Self {
         Self {
-            ahead_bytes_max: config.read_cache_bytes / 4,
-            window_max: config.read_ahead_bytes.max(WINDOW_BYTES_MIN),
+            pace: Pace::new(config),
             locality: Locality::new(config.read_cache_bytes),
             request_bytes: config.request_bytes,
             ..Self::default()
@@ -379,7 +367,7 @@ impl Reads {
     /// Adds a fetch of all of a file that is not in use, which the caller sends. Reads join it like any other.
     pub fn prefetch(&mut self, file: &Attributes, view: View, version: u64) -> u64 {
         self.prefetch_bytes += whole_blocks(file.size);
-        let prefetch = Some(Prefetch { version, confirms: None });
+        let prefetch = Some(Prefetch { version });
         self.add(Fetch { prefetch, ..Fetch::new(file, view, 0, file.size) })
     }
 
@@ -391,7 +379,7 @@ impl Reads {
     }
 
     /// Ends a fetch. Returns it with the reads that are now complete or, without `bytes`, have failed.
-    pub fn on_fetched(&mut self, number: u64, bytes: Option<Bytes>) -> Option<(Fetch, Vec<u64>)> {
+    pub fn on_fetched(&mut self, number: u64, bytes: Option<Bytes>, now: Instant) -> Option<(Fetch, Vec<u64>)> {
         let mut fetch = self.fetches.remove(&number)?;
         if self.by_inode.get_mut(&fetch.inode).is_some_and(|fetches| fetches.remove(&number) && fetches.is_empty()) {
             self.by_inode.remove(&fetch.inode);
@@ -404,6 +392,9 @@ impl Reads {
         }
         let waiting = std::mem::take(&mut fetch.waiting).into_iter();
         let Some(bytes) = bytes else { return Some((fetch, waiting.map(|(read, ..)| read).collect())) };
+        if fetch.is_read_ahead && bytes.len() as u64 == self.request_bytes {
+            self.pace.on_fetched(fetch.sent_at, now);
+        }
         fetch.stored_end = fetch.range.start + bytes.len() as u64;
         fetch.range.parts.extend((!bytes.is_empty()).then_some((fetch.range.start, bytes)));
         fetch.range.put_zeros(fetch.stored_end, fetch.range.end);
@@ -418,34 +409,19 @@ impl Reads {
         Some((fetch, complete))
     }
 
-    /// Fetches what a stream that has just read this range will want next.
-    pub fn read_ahead(
-        &mut self,
-        file: &mut File,
-        view: View,
-        stream: &mut Stream,
-        pages: &Pages,
-        offset: u64,
-        end: u64,
-    ) {
+    /// Fetches what a stream that has just read up to `end` will want next.
+    pub(super) fn read_ahead(&mut self, file: &mut File, view: View, stream: &mut Stream, pages: &Pages, end: u64) {
         let stored = view.stored_end(file);
         let request = self.request_bytes;
-        if offset.abs_diff(stream.next) > DISORDER_BYTES || (stream.next == 0 && offset > 0) {
-            *stream = Stream { next: end, window: 0, fetched_to: end };
-            return;
-        }
-        if end > stream.next {
-            stream.next = end;
-            stream.window = (stream.window * 2).clamp(WINDOW_BYTES_MIN, self.window_max);
-        }
+        let window = stream.window();
         let mut at = stream.fetched_to.max(end);
-        let upto = (stream.next + stream.window).min(stored);
+        let upto = (stream.next() + window).min(stored);
         // Waiting for a good part of a request keeps requests large.
-        if upto < at + (request / 2).min(stream.window) && upto < stored {
+        if upto < at + (request / 2).min(window) && upto < stored {
             return;
         }
-        while at < upto && self.ahead_bytes < self.ahead_bytes_max {
-            let until = (at - at % request + request).min(if stream.window < request { upto } else { stored });
+        while at < upto && self.ahead_bytes < self.pace.in_flight_bytes_max(window) {
+            let until = (at - at % request + request).min(if window < request { upto } else { stored });
             let joined = self.joinable(file, view, at).map(|(_, until)| until);
             let is_missing = joined.is_none() && !pages.covers(file.inode(), at, until);
             if is_missing && !self.may_be_damaged(file.inode(), at, until) {

@@ -3,7 +3,7 @@
 use super::append_ends::AppendEnds;
 use super::blocks::{BlockView, Blocks};
 use super::closed::ClosedContent;
-use super::confirmed::Confirmed;
+use super::confirmed::SettledAt;
 use super::freshness::Freshness;
 use super::losses::FileLosses;
 use super::open::{OpenState, Poll, Record};
@@ -36,7 +36,7 @@ pub(crate) struct File {
     pub queue: OpQueue,
     pub fresh: Freshness,
     pub losses: FileLosses,
-    pub confirmed: Confirmed,
+    pub settled_at: SettledAt,
     pub poll: Poll,
     /// The service's last word, and the index at which it held.
     base: Attributes,
@@ -65,7 +65,7 @@ impl File {
             queue: OpQueue::default(),
             fresh: Freshness::default(),
             losses: FileLosses::default(),
-            confirmed: Confirmed::default(),
+            settled_at: SettledAt::default(),
             poll: Poll::new(now),
             base,
             base_at,
@@ -84,6 +84,10 @@ impl File {
 
     pub fn base(&self) -> &Attributes {
         &self.base
+    }
+
+    pub fn base_at(&self) -> LogIndex {
+        self.base_at
     }
 
     pub fn version(&self) -> u64 {

@@ -6,13 +6,14 @@
 
 use super::assembly::Content;
 use super::closed::ClosedContent;
-use super::confirmed::ConfirmedGroups;
+use super::confirmed::Confirmations;
 use super::losses::MountLosses;
 use super::pages::Pages;
 use super::queue::{Sync, Then};
-use super::reads::{Fetch, Read, ReadCall, Reads, Stream, UnsentFetch, View, WHOLE_BYTES};
+use super::reads::{Fetch, Read, ReadCall, Reads, UnsentFetch, View, WHOLE_BYTES};
 use super::snapshot::Snapshots;
 use super::state::File;
+use super::stream::Stream;
 use super::writeback::Flush;
 use crate::call::{CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::config::Config;
@@ -42,7 +43,7 @@ struct Handle {
 
 pub(crate) struct Files {
     pub snapshots: Snapshots,
-    pub confirmed_groups: ConfirmedGroups,
+    pub confirmations: Confirmations,
     files: BTreeMap<InodeId, File>,
     handles: BTreeMap<HandleId, Handle>,
     pages: Pages,
@@ -64,7 +65,7 @@ impl Files {
     pub fn new(config: &Config) -> Self {
         Self {
             snapshots: Snapshots::default(),
-            confirmed_groups: ConfirmedGroups::default(),
+            confirmations: Confirmations::default(),
             files: BTreeMap::new(),
             handles: BTreeMap::new(),
             pages: Pages::new(config.read_cache_bytes),
@@ -286,7 +287,10 @@ impl Files {
         let file = self.files.get_mut(&open.inode).expect("a handle keeps its file");
         let done = self.reads.begin(id, request, end, file, view, &mut self.pages);
         if view.is_cached {
-            self.reads.read_ahead(file, view, &mut open.stream, &self.pages, request.offset, end);
+            let limits = self.reads.pace.on_read(request.handle, &open.stream);
+            if open.stream.on_read(request.offset, end, done.is_none(), limits) {
+                self.reads.read_ahead(file, view, &mut open.stream, &self.pages, end);
+            }
         }
         done
     }
@@ -338,8 +342,8 @@ impl Files {
     }
 
     /// Ends a fetch. Returns it with the reads that are now complete or, without `bytes`, have failed.
-    pub fn end_fetch(&mut self, number: u64, bytes: Option<Bytes>) -> Option<(Fetch, Vec<u64>)> {
-        self.reads.on_fetched(number, bytes)
+    pub fn end_fetch(&mut self, number: u64, bytes: Option<Bytes>, now: Instant) -> Option<(Fetch, Vec<u64>)> {
+        self.reads.on_fetched(number, bytes, now)
     }
 
     /// Caches the bytes of an ended fetch that no write has outdated.

@@ -22,6 +22,8 @@ pub(crate) enum Wait {
     Unleased,
     /// The cache did not know a name in this directory.
     Unlisted,
+    /// The same, in a small directory. Only its pause is used.
+    FirstMiss,
     /// The removal of this inode lacked a lease. Under the root, those of all inodes count.
     Removal,
 }

@@ -32,6 +32,8 @@ struct Node {
     was_opened: bool,
     /// Names the read lease that covers its data.
     data_lease: Option<u64>,
+    /// The index of the newest answer that has granted that lease.
+    data_leased_at: LogIndex,
     /// The provisional index of its newest uncommitted operation; 0 if there is none.
     uncommitted: LogIndex,
     /// The directory in which a lookup or a listing last found it. Only a hint.
@@ -229,7 +231,10 @@ impl NameCache {
     /// The read lease covers the file's data as of `at`. Returns whether that is new.
     pub fn grant_data_lease(&mut self, inode: InodeId, at: LogIndex) -> bool {
         let next = self.data_leases + 1;
-        self.learn(inode, at, |node| _ = node.data_lease.get_or_insert(next));
+        self.learn(inode, at, |node| {
+            node.data_lease.get_or_insert(next);
+            node.data_leased_at = node.data_leased_at.max(at);
+        });
         let is_new = self.data_lease(inode) == Some(next);
         self.data_leases += u64::from(is_new);
         is_new
@@ -241,8 +246,11 @@ impl NameCache {
         self.nodes.get(&inode).map(|node| node.version)
     }
 
-    pub fn newest_version(&self) -> u64 {
-        self.versions
+    /// An index by which a leased file's trims, and other sessions' writes to it, had ended.
+    pub fn settled_at(&self, inode: InodeId) -> Option<LogIndex> {
+        let node = self.nodes.get(&inode)?;
+        let (known, at) = node.attributes.get()?;
+        known.trim_from.is_none().then_some(at.max(node.data_leased_at))
     }
 
     /// The directory through which a program has probably reached a file.

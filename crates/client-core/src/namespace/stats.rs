@@ -44,10 +44,16 @@ impl Stats {
         self.plain.contains(directory)
     }
 
+    /// The mount asks for the attributes of a directory's entries. Returns whether it had listed only their names.
+    pub fn take_plain(&mut self, directory: InodeId) -> bool {
+        let was_plain = self.is_plain(directory);
+        self.plain.remove(directory);
+        was_plain
+    }
+
     /// Lookups have made the mount ask for the attributes of a directory's entries.
     pub fn on_lookups(&mut self, directory: InodeId, now: Instant) {
-        if self.is_plain(directory) {
-            self.plain.remove(directory);
+        if self.take_plain(directory) {
             self.on_sign(now);
         }
     }

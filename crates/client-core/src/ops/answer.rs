@@ -4,9 +4,9 @@ use super::context::{Context, FileData, PendingWrites};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
-    acquire, append, async_ops, atime, blocks, cache, chunks, close, copy, dispatch, given_up, growth, guards, lease,
-    lock, lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, turns,
-    write, zero,
+    acquire, append, async_ops, atime, blocks, cache, chunks, close, confirm, copy, dispatch, given_up, growth, guards,
+    lease, leased_outcome, lock, lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr,
+    size, stage, turns, write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -20,23 +20,19 @@ use crate::rpc::{Done, MetadataRequest, StorageRequest, Tag};
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
-use holdfast_wire::lease::{Leased, Rights, Scope};
+use holdfast_wire::lease::{Leased, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 
 pub(crate) fn metadata(mount: &mut Mount, ticket: Ticket, result: Result<Answer, Failure>) -> Result<(), End> {
-    let Mount { cx, .. } = mount;
+    let Mount { cx, data, .. } = mount;
     let is_urgent = |tag: &Tagged| tag.purpose.is_urgent(&cx.leases);
     let Some((done, answer)) = cx.metadata.on_answer(&mut cx.sink, ticket, result, is_urgent)? else { return Ok(()) };
     let MetadataRequest { request, tag, sequence, sent_at, .. } = done;
     cx.changes.end(&tag.changed);
-    let leased = cx.leases.cacheable(&request, tag.cache_epoch, sent_at, &answer, cx.now());
-    let may_change = || {
-        !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)
-            && cx.metadata.requests().any(|pending| pending.tag.is_unannounced)
-    };
-    let leased = leased.filter(|_| !may_change());
+    let answer = leased_outcome::unpack(cx, data, &tag, sent_at, answer);
+    let leased = cache::cacheable(cx, &request, &tag, sent_at, &answer);
     match tag.purpose {
         Purpose::Session(purpose) => of_session(mount, purpose, request, sequence, sent_at, answer, leased),
         _ => of_namespace(mount, request, tag, answer, leased),
@@ -55,12 +51,16 @@ fn of_session(
     let Mount { cx, data, writes, sharing, growth, throttle, .. } = mount;
     match purpose {
         SessionPurpose::Open => session::on_opened(cx, &mut sharing.locks, answer.result)?,
-        SessionPurpose::Attach => session::on_attached(cx, &mut writes.space, sent_at, answer)?,
+        SessionPurpose::Attach => {
+            session::on_attached(cx, &mut writes.space, sent_at, answer)?;
+            confirm::ahead_of_reads(&mut cx.requester(), &data.files);
+        }
         SessionPurpose::Renew { .. } => session::on_renewed(cx, data, writes, sharing, throttle, sent_at, answer)?,
         SessionPurpose::PollRecalls => session::on_polled(cx, data, sharing, answer),
         SessionPurpose::Detach => return Err(End::other("unmounted")),
-        SessionPurpose::Map { is_subscription } => {
+        SessionPurpose::Map { is_subscription, seen } => {
             let update = if let Ok(Response::Map(update)) = answer.result { Some(update) } else { None };
+            let is_answered = update.is_some();
             let known_loss = given_up::last_loss(cx);
             if cx.metadata.cluster.on_map(update, is_subscription) {
                 if given_up::last_loss(cx) != known_loss {
@@ -72,6 +72,9 @@ fn of_session(
                     data.files.count_blocks();
                 }
                 cx.sink.calls.wake(&WaitFor::Map);
+            }
+            if is_answered {
+                confirm::on_map(&mut cx.requester(), &mut data.files, seen);
             }
             if cx.resume.is_some() && cx.metadata.cluster.lacks(Feature::Resume) {
                 // A new worker began to resume before it had the map. Servers of release 0.1.0 would never answer.

@@ -9,7 +9,7 @@ use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
 use holdfast_wire::lease::{Leased, Rights, Scope};
-use holdfast_wire::metadata::Request;
+use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
 use holdfast_wire::open::XATTR_PREFIX;
 
@@ -105,6 +105,20 @@ pub(super) fn on_gone(names: &mut NameCache, data: &mut FileData, inode: InodeId
         file.on_gone();
         data.buffer.recount(file);
     }
+}
+
+/// What may be cached of the answer to a request that was last sent at `sent_at`.
+pub(super) fn cacheable(
+    cx: &Context,
+    request: &Request,
+    tag: &Tagged,
+    sent_at: Instant,
+    answer: &Answer,
+) -> Option<Leased> {
+    let leased = cx.leases.cacheable(request, tag.cache_epoch, sent_at, answer, cx.now())?;
+    let may_change = !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)
+        && cx.metadata.requests().any(|pending| pending.tag.is_unannounced);
+    (!may_change).then_some(leased)
 }
 
 /// Takes what an answer says, whether or not a call still waits for it. `leased`: what may be cached.

@@ -53,12 +53,17 @@ pub(super) fn start(
     if let Some(directory) = prefetch::listing_for(cx, walk, &query) {
         return cx.sink.calls.park(WaitFor::Listing(directory), id, call);
     }
-    if let Some(trial) = trial {
-        query = trial;
+    if let Query::Lookup { parent, .. } = query {
+        prefetch::list_beside_lookup(cx, walk, parent);
+    } else if let Some((trial, inode)) = trial.zip(query.inode()) {
+        // The short page goes first, so that the program can show meanwhile whether it uses attributes.
+        cx.query(trial, Purpose::Reply(id));
+        return prefetch::list_beside_trial(cx, walk, inode);
     } else if let Query::ReadDirectory { inode, after, limit, plus } = &mut query {
         if cx.leases.are_caches_current(cx.now()) {
             // A large page pays only if the cache serves the next calls from it.
-            let is_kept = cx.names.extends_listing(*inode, *after, *limit as usize);
+            let adds_attributes = *plus && walk.stats.take_plain(*inode);
+            let is_kept = adds_attributes || cx.names.extends_listing(*inode, *after, *limit as usize);
             let fits = cx.names.listing_entries_max() as u64 >= prefetch::LISTED_MAX;
             let least = if is_kept && fits { prefetch::LISTED_MAX as u32 } else { LIST_ENTRIES };
             *limit = least.max(*limit);

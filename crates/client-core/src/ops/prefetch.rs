@@ -9,10 +9,9 @@ use crate::namespace::{NameCache, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::leased_query::SMALL_DIRECTORY_ENTRIES;
 use holdfast_wire::namespace::{Attributes, FileKind, Query};
 
-/// The smallest directory that is listed to save lookups, in entries.
-const LISTED_MIN: u64 = 32;
 /// A larger directory is listed in pages of this many entries. By eye: other requests wait while the leader lists.
 pub(super) const LISTED_MAX: u64 = 4096;
 /// A listing of this many entries costs about as much as one lookup. By eye.
@@ -92,11 +91,13 @@ fn saves_lookups(
     inode: InodeId,
 ) -> bool {
     let Some(size) = names.peek(inode).map(|known| known.size) else { return false };
-    if size <= ENTRIES_PER_LOOKUP && walk.is_active(now) && !names.is_complete(inode) {
+    if size <= ENTRIES_PER_LOOKUP && walk.is_active(now) && !is_described(names, inode) {
         return !demand.is_paused(inode, Wait::Unlisted, now);
     }
     // Creates need to know the free names of a leased directory, however small it is.
-    let is_worth = size >= LISTED_MIN || (leases.needs_read_leases() && leases.has(inode, Rights::CHANGE));
+    let is_worth = size >= SMALL_DIRECTORY_ENTRIES
+        || has_only_names(names, inode)
+        || (leases.needs_read_leases() && leases.has(inode, Rights::CHANGE));
     let streak = u64::from(demand.streak(inode, Wait::Unlisted, now));
     if walk.stats.is_plain(inode) && names.is_complete(inode) {
         return streak >= 2 + size / PLAIN_ENTRIES_PER_LOOKUP;
@@ -104,12 +105,53 @@ fn saves_lookups(
     is_worth && size <= listed_entries_max(names) && streak >= 3 + size / ENTRIES_PER_LOOKUP
 }
 
+/// Whether the cache has all of a directory's names and, if it is small, the attributes of most of its entries.
+fn is_described(names: &NameCache, inode: InodeId) -> bool {
+    names.is_complete(inode) && !has_only_names(names, inode)
+}
+
+/// Whether a small directory is listed, but the attributes of most of its entries are missing.
+fn has_only_names(names: &NameCache, inode: InodeId) -> bool {
+    let Some(size) = names.peek(inode).map(|known| known.size) else { return false };
+    let missing = || names.children(inode, None).filter(|(child, _)| names.peek(*child).is_none()).count() as u64;
+    size <= SMALL_DIRECTORY_ENTRIES && names.is_complete(inode) && missing() > size / 2
+}
+
+/// Lists a small directory in the round trip of a lookup that has missed. A search path then finds its other names
+/// absent in the cache. Beside other hosts the listing has only names, and so takes no lease that the lookup does not.
+pub(super) fn list_beside_lookup(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId) {
+    let now = cx.now();
+    if may_list_beside(cx, inode, SMALL_DIRECTORY_ENTRIES) && !cx.demand.is_paused(inode, Wait::FirstMiss, now) {
+        // Each change by another host would otherwise cause a listing.
+        cx.demand.pause(inode, Wait::FirstMiss, now);
+        let plus = !cx.leases.needs_read_leases();
+        list_page(cx, walk, inode, 0, plus);
+    }
+}
+
+/// Fetches a directory's names in the round trip of its trial page, if one page holds them.
+pub(super) fn list_beside_trial(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId) {
+    if may_list_beside(cx, inode, LISTED_MAX) {
+        walk.stats.on_plain_listing(inode);
+        list_page(cx, walk, inode, 0, false);
+    }
+}
+
+/// Whether the cache lacks the names of a directory of at most this size, and would get them without a wait.
+fn may_list_beside(cx: &Requester<'_>, inode: InodeId, entries_max: u64) -> bool {
+    let entries_max = entries_max.min(cx.names.listing_entries_max() as u64);
+    cx.names.peek(inode).is_some_and(|known| known.kind == FileKind::Directory && known.size <= entries_max)
+        && !cx.names.is_complete(inode)
+        && !cx.log.changes(inode)
+        && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now())
+}
+
 /// Sends the listings that a walk has paid for.
 pub(super) fn advance(cx: &mut Requester<'_>, walk: &mut Walk) {
     while cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now()) {
         let is_small = |known: &Attributes| known.size <= AHEAD_ENTRIES_MAX;
         let is_wanted = |inode| {
-            cx.names.peek(inode).is_some_and(is_small) && !cx.names.is_complete(inode) && !cx.log.changes(inode)
+            cx.names.peek(inode).is_some_and(is_small) && !is_described(cx.names, inode) && !cx.log.changes(inode)
         };
         let Some(inode) = walk.next_ahead(cx.sink.now(), is_wanted) else { return };
         list(cx, walk, inode, 0);
@@ -117,10 +159,14 @@ pub(super) fn advance(cx: &mut Requester<'_>, walk: &mut Walk) {
 }
 
 fn list(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64) {
+    list_page(cx, walk, inode, after, true);
+}
+
+fn list_page(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64, plus: bool) {
     let size = cx.names.peek(inode).map_or(0, |known| known.size);
-    let limit = if size <= LISTED_MAX { 2 * size + LISTED_MIN } else { LISTED_MAX } as u32;
+    let limit = if size <= LISTED_MAX { 2 * size + SMALL_DIRECTORY_ENTRIES } else { LISTED_MAX } as u32;
     walk.on_sent(inode);
-    cx.query(Query::ReadDirectory { inode, after, limit, plus: true }, Purpose::Listing(inode, after));
+    cx.query(Query::ReadDirectory { inode, after, limit, plus }, Purpose::Listing(inode, after));
 }
 
 /// Asks for the next page if the cache has kept the one that follows `after`, and wakes the calls that waited.

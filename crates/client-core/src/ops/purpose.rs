@@ -117,6 +117,8 @@ pub(crate) enum SessionPurpose {
     Detach,
     Map {
         is_subscription: bool,
+        /// The highest log index that the mount had seen before it asked.
+        seen: LogIndex,
     },
     ReportUses,
     Acquire,
@@ -194,7 +196,7 @@ impl Purpose {
         match self {
             Self::Session(SessionPurpose::Renew { hold }) => Some(*hold),
             Self::Session(SessionPurpose::RecoveryRenew | SessionPurpose::Paused) => Some(LEASE_RENEWAL),
-            Self::Session(SessionPurpose::Attach | SessionPurpose::Map { is_subscription: true })
+            Self::Session(SessionPurpose::Attach | SessionPurpose::Map { is_subscription: true, .. })
             | Self::File(_, FilePurpose::Reserve | FilePurpose::ReserveEnd | FilePurpose::AwaitTrim)
             | Self::File(_, FilePurpose::PrepareCopy)
             | Self::AwaitOpen(..)
@@ -206,6 +208,14 @@ impl Purpose {
 
     pub fn file(&self) -> Option<InodeId> {
         if let Self::File(inode, _) | Self::HandOver(inode, _) = self { Some(*inode) } else { None }
+    }
+
+    /// Whether its query only stands in for the cache, and so needs nothing newer than a lease would give.
+    pub fn is_cache_miss(&self) -> bool {
+        matches!(
+            self,
+            Self::Reply(_) | Self::Prefetch | Self::Listing(..) | Self::RenameSource(..) | Self::RemovalTarget(..)
+        )
     }
 
     pub fn is_create(&self) -> bool {
@@ -241,7 +251,7 @@ fn is_recalled(leases: &Leases, file: Option<InodeId>) -> bool {
 pub(crate) struct Tagged {
     pub purpose: Purpose,
     pub cache_epoch: u64,
-    /// The term of the read leases that a renewal confirms; otherwise 0.
+    /// The term of the read leases that a renewal confirms, or of the lease that a query names; otherwise 0.
     pub term: Term,
     pub changed: Changed,
     /// The volume is shared, and the mount serves nothing of `changed` until the answer. That spares it a recall.

@@ -138,7 +138,7 @@ pub(super) fn on_fetched(
     if matches!(result, Err(ClientError::Damaged)) {
         data.files.on_fetch_damaged(&mut cx.sink.calls, number);
     }
-    let Some((fetch, reads)) = data.files.end_fetch(number, result.as_ref().ok().cloned()) else { return };
+    let Some((fetch, reads)) = data.files.end_fetch(number, result.as_ref().ok().cloned(), cx.now()) else { return };
     let inode = fetch.inode;
     let lease = fetch.view.lease;
     if let Err(error) = result {
@@ -152,11 +152,8 @@ pub(super) fn on_fetched(
         }
         return;
     }
-    if let Some((file, basis)) = data.files.get_mut(inode).zip(fetch.confirms) {
-        file.confirmed.add(basis, group, epoch);
-    }
-    if let Some(newest_version) = fetch.prefetch.and_then(|prefetch| prefetch.confirms) {
-        data.files.confirmed_groups.add(newest_version, group, epoch);
+    if let Some(seen) = fetch.confirms {
+        data.files.confirmations.on_round(seen, group, epoch);
     }
     for read in reads {
         on_filled(cx, data, read);

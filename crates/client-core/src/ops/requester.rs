@@ -22,6 +22,7 @@ use crate::sink::Sink;
 use holdfast_types::{InjectedBug, InodeId, Instant, Term, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, Outcome, Query, SetAttributes};
 use holdfast_wire::resume::Use;
@@ -201,19 +202,32 @@ impl Requester<'_> {
         // A poll for recalls renews too, but confirms nothing.
         let confirms =
             matches!(purpose, Purpose::Session(SessionPurpose::Renew { .. } | SessionPurpose::RecoveryRenew));
-        let term = if confirms { self.leases.term() } else { Term(0) };
+        let is_leased = matches!(request, Request::Query(_)) && purpose.is_cache_miss() && self.may_name_lease();
+        let term = if confirms || is_leased { self.leases.term() } else { Term(0) };
         let cache_epoch = self.leases.cache_epoch();
         Tagged { purpose, cache_epoch, term, changed, bypasses_cache, is_unannounced: false, has_waited: false }
     }
 
+    /// Whether a query that begins now may be answered without ReadIndex. A deposed leader then misses only changes
+    /// that end after this moment, so the answer is linearizable however late it arrives.
+    fn may_name_lease(&self) -> bool {
+        let is_valid = self.leases.may(Scope::Volume, Rights::CACHE_NAMES, self.now())
+            || self.config.bugs.has(InjectedBug::ExpiredLeaseNamed);
+        // A new leader does not hold back this mount's own change, and may show it to another host first.
+        let is_settled = self.changes.is_empty() || self.leases.has(Scope::Volume, Rights::EXCLUDE_SESSIONS);
+        is_valid && is_settled && !self.is_recovering && self.metadata.cluster.has(Feature::LeasedQueries)
+    }
+
     pub fn subscribe_map(&mut self) {
-        self.session_request(self.metadata.cluster.subscribe(), SessionPurpose::Map { is_subscription: true });
+        let seen = self.metadata.seen_index();
+        self.session_request(self.metadata.cluster.subscribe(), SessionPurpose::Map { is_subscription: true, seen });
     }
 
     /// Asks for the current map, unless that request is in flight.
     pub fn fetch_map(&mut self) {
         if let Some(request) = self.metadata.0.cluster.fetch() {
-            self.session_request(request, SessionPurpose::Map { is_subscription: false });
+            let seen = self.metadata.seen_index();
+            self.session_request(request, SessionPurpose::Map { is_subscription: false, seen });
         }
     }
 

@@ -15,7 +15,9 @@ use crate::journal::{Counter, LEAVING};
 use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Calls, Service, Sink, Timer};
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
-use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId, ShardId, Term};
+use holdfast_types::{
+    InjectedBug, InjectedBugs, InodeId, Instant, LogIndex, Sequence, ServerId, SessionId, ShardId, Term,
+};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NamespaceError, Outcome, Query};
@@ -83,6 +85,9 @@ pub(crate) struct MetadataRpc<T> {
     mutations_max: usize,
     retries: Retries,
     is_unreachable: bool,
+    /// The highest term and log index in the answers of the volume's shard.
+    seen_term: Term,
+    seen_index: LogIndex,
     bugs: InjectedBugs,
 }
 
@@ -101,6 +106,8 @@ impl<T: Tag> MetadataRpc<T> {
             mutations_max: config.mutations_in_flight,
             retries: Retries::default(),
             is_unreachable: false,
+            seen_term: Term(0),
+            seen_index: LogIndex(0),
             bugs: config.bugs,
         }
     }
@@ -112,6 +119,11 @@ impl<T: Tag> MetadataRpc<T> {
 
     pub fn is_unreachable(&self) -> bool {
         self.is_unreachable
+    }
+
+    /// An index that the log of the volume's shard has reached. No lease or attribute that the mount has is newer.
+    pub fn seen_index(&self) -> LogIndex {
+        self.seen_index
     }
 
     /// The requests without a final answer.
@@ -243,7 +255,11 @@ impl<T: Tag> MetadataRpc<T> {
         pending.sent = Some((ticket, server));
         pending.sent_at = sink.now();
         self.by_ticket.insert(ticket, number);
-        let (term, bypassed) = pending.tag.leases();
+        let (mut term, bypassed) = pending.tag.leases();
+        if matches!(pending.request, Request::Query(_)) && term < self.seen_term {
+            // The leader of that term lacks the changes that a later one has made for this mount.
+            term = Term(0);
+        }
         let envelope = Envelope {
             shard,
             session: if shard == ShardId::CLUSTER { SessionId::NONE } else { self.session },
@@ -296,6 +312,11 @@ impl<T: Tag> MetadataRpc<T> {
             Ok(answer) => {
                 if std::mem::take(&mut self.is_unreachable) {
                     sink.notify(Notice::Reachable { reachable: true, detail: format!("metadata server {}", server.0) });
+                }
+                // Any other refusal may come from a server of another shard.
+                if shard != ShardId::CLUSTER && matches!(answer.result, Ok(_) | Err(MetadataError::Namespace(_))) {
+                    self.seen_term = self.seen_term.max(answer.term);
+                    self.seen_index = self.seen_index.max(answer.applied);
                 }
                 let done = self.finish(sink, number, answer)?;
                 let in_flight = |number| self.requests.get(&number).map(|pending| pending.sent.is_some());

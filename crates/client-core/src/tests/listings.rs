@@ -2,6 +2,7 @@
 
 use super::async_ops::{ROOT, create, made};
 use super::prefetch::{add_files, remount};
+use super::round_trips::round_trips;
 use super::world::{World, config};
 use crate::{Call, Config, Reply};
 use holdfast_types::InodeId;
@@ -67,6 +68,12 @@ fn a_plain_listing_fetches_names_only_and_only_once() {
 }
 
 #[test]
+fn a_thousand_names_take_one_round_trip() {
+    let (mut world, [directory]) = cold([1000]);
+    assert_eq!(round_trips(&mut world, |world| assert_eq!(list(world, directory, false).len(), 1000)), 1);
+}
+
+#[test]
 fn a_small_directory_is_listed_with_attributes_in_one_query() {
     let (mut world, [directory]) = cold([64]);
     list_and_then_stat(&mut world, directory);
@@ -76,7 +83,7 @@ fn a_small_directory_is_listed_with_attributes_in_one_query() {
 #[test]
 fn a_program_that_stats_while_it_lists_fetches_each_entry_once() {
     let (mut world, [first, second]) = cold([FILES; 2]);
-    for (directory, queries) in [(first, 2), (second, 1)] {
+    for (directory, queries) in [(first, 3), (second, 1)] {
         assert_eq!(list(&mut world, directory, true).len(), FILES);
         assert_eq!(take_cost(&mut world), (queries, FILES));
     }

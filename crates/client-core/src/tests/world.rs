@@ -46,6 +46,8 @@ pub struct World {
     call_next: u64,
     /// Percent of messages lost, each way.
     pub loss: u64,
+    /// Added to the time that each message takes.
+    pub delay: Duration,
     /// Nothing arrives at all.
     pub cut: bool,
     /// Answers to reads, of data and of metadata, stay on their way until `release_reads`.
@@ -64,6 +66,10 @@ pub struct World {
     pub forgotten: u64,
     pub sent_metadata: u64,
     pub sent_chunks: u64,
+    /// The bytes that reads have asked storage for.
+    pub fetched_bytes: u64,
+    /// Whether the last lookup has named a lease.
+    pub named_lease: bool,
     pub trace: Vec<String>,
     answered: BTreeSet<Ticket>,
     /// Largest number of bytes that storage had to take at once.
@@ -125,6 +131,7 @@ impl World {
             timer: None,
             call_next: 1,
             loss: 0,
+            delay: Duration::ZERO,
             cut: false,
             hold_reads: false,
             hold_chunks: false,
@@ -137,6 +144,8 @@ impl World {
             forgotten: 0,
             sent_metadata: 0,
             sent_chunks: 0,
+            fetched_bytes: 0,
+            named_lease: false,
             trace: Vec::new(),
             answered: BTreeSet::new(),
             in_flight_max: 0,
@@ -162,11 +171,17 @@ impl World {
                 Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                     let ticket = of_life(ticket);
                     self.sent_metadata += 1;
+                    if let Request::Query(Query::Lookup { .. }) = envelope.request {
+                        self.named_lease = envelope.term.0 > 0;
+                    }
                     self.post(Event::Metadata(ticket, server, Box::new(envelope), deadline));
                 }
                 Effect::SendChunk { ticket, call, deadline } => {
                     let ticket = of_life(ticket);
                     self.sent_chunks += 1;
+                    if let ChunkOp::Read { length, .. } = call.request().op {
+                        self.fetched_bytes += u64::from(length);
+                    }
                     self.note_write(ticket, &call);
                     self.post(Event::Chunk(ticket, call, deadline));
                 }
@@ -252,7 +267,7 @@ impl World {
 
     fn post(&mut self, event: Event) {
         let delay = Duration::from_micros(self.prng.between(100, if self.loss > 0 { 20_000 } else { 400 }));
-        self.post_at(self.now + delay, event);
+        self.post_at(self.now + self.delay + delay, event);
     }
 
     fn post_at(&mut self, at: Instant, event: Event) {

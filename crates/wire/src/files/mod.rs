@@ -4,6 +4,7 @@ pub mod acl;
 pub mod allocation;
 pub mod async_ops;
 pub mod blocks;
+pub mod leased_query;
 pub mod lost_tail;
 pub mod namespace;
 pub mod rate_cap;

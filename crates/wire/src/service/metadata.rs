@@ -39,6 +39,7 @@ pub struct Envelope {
     /// The floor: the session has all answers below it, so the reply cache may drop them and such requests are stale.
     pub answered_below: Sequence,
     /// The term that granted the session's leases, or 0. A mutation that names a term is applied only in that term.
+    /// The leader of that term may answer a query that names it without ReadIndex ([`crate::leased_query`]).
     pub term: Term,
     /// Inodes that the session does not serve from its cache until this mutation is answered, so they need no recall.
     pub bypassed: Vec<InodeId>,
@@ -682,6 +683,8 @@ pub enum Response {
     // ---- protocol level 4 ----
     /// An answer about hosts.
     Hosts(crate::hosts::HostAnswer),
+    /// Replaces `Outcome` for a query that the leader has answered without ReadIndex.
+    LeasedOutcome(Box<crate::leased_query::LeasedOutcome>),
 }
 
 /// Why a request failed.

@@ -22,8 +22,8 @@ pub struct ChunkRequest {
     /// The minimum map version that the server must have.
     pub map_min: MapVersion,
     /// In a session's read, a nonzero term lets the server skip confirming its epoch with the other members. The
-    /// client sets it if an earlier read of the file confirmed this epoch and its lease has excluded other writers ever
-    /// since (docs/design/overview.md, "Reads"). The value is the lease's term, for diagnosis only.
+    /// client sets it if its lease excludes other writers, and it has confirmed this epoch since the last of them
+    /// finished (docs/design/overview.md, "Reads"). The value is the lease's term, for diagnosis only.
     ///
     /// In a request of the metadata service, it is the term in which the sender leads its shard. A term below that
     /// shard's in the map's `service_terms` is refused.

@@ -59,7 +59,7 @@ fn lookup(world: &mut World, session: SessionId, text: &str) -> Option<Vec<Inode
 }
 
 /// Starts a mutation on the leader and returns its request number.
-fn begin(world: &mut World, session: SessionId, mutation: Mutation, bypassed: Vec<InodeId>) -> u64 {
+pub(super) fn begin(world: &mut World, session: SessionId, mutation: Mutation, bypassed: Vec<InodeId>) -> u64 {
     let request = Envelope { bypassed, ..world.mutation(session, mutation) };
     let leader = world.leader(VOLUMES).unwrap();
     world.ask_until(leader, Caller::Client, request, Duration::from_secs(60))
@@ -74,12 +74,12 @@ fn mkdir(text: &str) -> Mutation {
     create(ROOT, text, NewNode::Directory, false)
 }
 
-fn chmod(inode: InodeId, mode: u16) -> Mutation {
+pub(super) fn chmod(inode: InodeId, mode: u16) -> Mutation {
     Mutation::SetAttributes { inode, set: SetAttributes { mode: Some(mode), ..SetAttributes::default() } }
 }
 
 /// Two sessions that have renewed with the leader, so they can be granted leases.
-fn two_holders(world: &mut World) -> (SessionId, SessionId) {
+pub(super) fn two_holders(world: &mut World) -> (SessionId, SessionId) {
     let (first, second) = two_sessions(world);
     assert!(renew(world, first, 0).is_empty() && renew(world, second, 0).is_empty());
     (first, second)

@@ -22,6 +22,7 @@ mod hosts;
 mod inspections;
 mod late_commands;
 mod lease_memory;
+mod leased_queries;
 mod leases;
 mod levels;
 mod limits;

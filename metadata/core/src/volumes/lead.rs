@@ -9,6 +9,7 @@ use super::generations::{self, Superseded};
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
+use super::leased_queries;
 use super::leases::{
     Change, LeaseManager, MutationId, MutationRequest, Place, RenewalRequest, Visibility, WaitingQuery,
 };
@@ -21,6 +22,7 @@ use super::numbers::UnusedNumbers;
 use super::opens::OpenWaits;
 use super::pending::{Leaving, Purpose, ReadFor, Work};
 use super::purge::Cleaner;
+use super::quiet::Quiet;
 use super::recount::Recounter;
 use super::reply_cache::live;
 use super::snapshotting::Snapshotting;
@@ -35,7 +37,7 @@ use crate::replies::{self, Waiter};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
-use holdfast_types::{InodeId, SessionId, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::Feature;
@@ -62,6 +64,7 @@ pub(crate) struct VolumesLead {
     following: Following,
     snapshotting: Snapshotting,
     recounter: Recounter,
+    quiet: Quiet,
 }
 
 impl VolumesLead {
@@ -109,7 +112,12 @@ impl VolumesLead {
                 let allowed = self.leasing.meters().charge(cx, session, &spent).map(namespace::Outcome::Allowed);
                 cx.answer(waiter.asker, None, allowed.map(Response::Outcome));
             }
-            Request::Query(query) => cx.read(ReadFor::Query(waiter, session, query)),
+            Request::Query(query) => {
+                match leased_queries::answer(cx, &mut self.leasing, &self.quiet, session, term, &query) {
+                    Some(answer) => cx.send(waiter.asker, answer),
+                    None => cx.read(ReadFor::Query(waiter, session, query)),
+                }
+            }
             Request::Renew { seen, wait, recalled, unused } => {
                 let release = compat::leases::release_in_renewal(recalled);
                 let renewal = RenewalRequest { waiter, session, release, unused };
@@ -234,6 +242,7 @@ impl VolumesLead {
         match event {
             Event::Proposed(token, outcome) => {
                 if let Some(purpose) = cx.pending.end_command(token) {
+                    self.follow_quiet(cx, &purpose);
                     self.proposed(cx, purpose, outcome);
                 }
             }
@@ -244,6 +253,7 @@ impl VolumesLead {
             }
             Event::Leading => {
                 cx.liveness.begin(cx.ticks);
+                self.quiet.disturb_all(cx.volumes.applied_index());
                 let wall = cx.stamp();
                 self.leasing.with_leases(cx, |leases, view, _| leases.begin_term(view, wall));
                 self.leasing.advance_mutations(cx, &self.lock_waits);
@@ -291,6 +301,20 @@ impl VolumesLead {
             self.waiting.session_changed(cx, *session, *volume);
         }
         self.limits.look_at(changed.values().copied());
+    }
+
+    /// Notes whose writes or trims a command may have ended.
+    fn follow_quiet(&mut self, cx: &VolumesContext<'_>, purpose: &Purpose) {
+        let at = cx.volumes.applied_index();
+        match purpose {
+            Purpose::Mutation { .. } if cx.config.bugs.has(InjectedBug::OtherWriterOverlooked) => {}
+            Purpose::Mutation { session, .. } => match cx.volumes.machine.sessions().get(session) {
+                Some(row) => self.quiet.on_mutation(row.volume, *session, at),
+                None => self.quiet.disturb_all(at),
+            },
+            Purpose::Own(Work::Cleaned) if self.cleaner.reports_only_purges() => {}
+            _ => self.quiet.disturb_all(at),
+        }
     }
 
     /// Handles the outcome of a command that this server has proposed.

@@ -86,6 +86,7 @@ pub(super) struct Cleaner {
     /// There may be something to do.
     look: bool,
     unscanned: Unscanned,
+    reports_only_purges: bool,
     held: Vec<Held>,
     /// Those whose wait has just ended.
     woken: Vec<MutationRequest>,
@@ -124,6 +125,11 @@ impl Cleaner {
     pub(super) fn tick(&mut self) {
         self.look = true;
         self.ticked = true;
+    }
+
+    /// Whether the last report of finished jobs ends only purges, whose chunks no mount reads.
+    pub(super) fn reports_only_purges(&self) -> bool {
+        self.reports_only_purges
     }
 
     /// Handles the completion of one of the leader's own commands.
@@ -433,6 +439,7 @@ impl Cleaner {
         }
         let done = std::mem::take(&mut self.done);
         self.reported = done.keys().copied().collect();
+        self.reports_only_purges = done.keys().all(|target| matches!(target, Target::Purge(..)));
         let mut purged = Vec::new();
         let mut trimmed = Vec::new();
         let mut measured = Vec::new();

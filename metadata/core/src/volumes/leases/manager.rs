@@ -424,6 +424,11 @@ impl LeaseManager {
         self.table.has_conflict(view, session, place, rights).then_some(place)
     }
 
+    /// Whether a change of an inode is in progress, other than one for which the session bypasses its cache.
+    pub(crate) fn is_changing_for(&self, session: SessionId, place: Place) -> bool {
+        self.changes.is_changing_for(session, place)
+    }
+
     /// Checks a query's result for inodes to which another session may have buffered changes, and removes their
     /// attributes from a listing. `is_holder_silent` tells whether an inode's holder has stopped renewing.
     pub(crate) fn screen(
@@ -466,10 +471,21 @@ impl LeaseManager {
 
     /// Queues a query, and recalls the lease that it waits for.
     pub(crate) fn queue_query(&mut self, view: &View<'_>, waiting: WaitingQuery, out: &mut Decisions<'_>) {
-        // Without the right to change the inode, its holder defers nothing that the query cannot do without.
-        let required_by = self.table.holder(view, waiting.place, Rights::CHANGE).map(|_| waiting.session);
-        self.recall_inode(view, waiting.place, required_by, out);
+        self.recall_for_query(view, waiting.session, waiting.place, out);
         self.queue.push_query(waiting);
+    }
+
+    /// Recalls the lease that is in the way of a session's query.
+    pub(crate) fn recall_for_query(
+        &mut self,
+        view: &View<'_>,
+        session: SessionId,
+        place: Place,
+        out: &mut Decisions<'_>,
+    ) {
+        // Without the right to change the inode, its holder defers nothing that the query cannot do without.
+        let required_by = self.table.holder(view, place, Rights::CHANGE).map(|_| session);
+        self.recall_inode(view, place, required_by, out);
     }
 
     /// Takes all waiting queries. The caller passes those that are still open to [`Self::tick_query`], in order.
