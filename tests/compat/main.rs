@@ -6,6 +6,7 @@
 
 mod authority;
 mod footprints;
+mod leased_queries;
 mod level_2;
 mod level_3;
 mod losses;

@@ -12,4 +12,4 @@ mod storage;
 pub(crate) use cluster::Cluster;
 pub(crate) use metadata::{MetadataRequest, MetadataRpc, Tag};
 pub(crate) use retry::backoff;
-pub(crate) use storage::{Done, Due, Fetched, StorageRequest, StorageRpc};
+pub(crate) use storage::{Done, Fetched, StorageRequest, StorageRpc};

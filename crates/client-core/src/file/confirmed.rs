@@ -107,3 +107,21 @@ impl Seen {
         (self.generation, self.cuts) == (now.generation, now.cuts) && self.end.is_none_or(|end| end == now.size)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_confirmation_reaches_as_far_as_the_volume_has_been_quiet_since() {
+        let covered = |known: &Confirmations| [10, 20, 30].map(|at| known.covers(LogIndex(at), GroupId(0), Epoch(1)));
+        let mut known = Confirmations::default();
+        assert_eq!(covered(&known), [false; 3]);
+        known.on_map(LogIndex(10));
+        assert_eq!(covered(&known), [true, false, false]);
+        known.on_quiet(LogIndex(10), LogIndex(20));
+        assert_eq!(covered(&known), [true, true, false]);
+        known.on_quiet(LogIndex(21), LogIndex(30));
+        assert!(!covered(&known)[2], "another host has committed since the confirmation");
+    }
+}

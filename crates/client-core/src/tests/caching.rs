@@ -246,6 +246,8 @@ fn the_same_seed_gives_the_same_trace() {
 fn one_read_of_a_file_confirms_the_view_for_those_that_follow() {
     // It has hardly anything of it in memory.
     let mut world = World::with(60, Config { read_cache_bytes: 16 << 10, ..config() }, Service::new());
+    // At this level, no request for the map confirms a view.
+    world.service.map.feature_level = 3;
     world.mount();
     world.run_for(Duration::from_millis(100));
     let (inode, handle) = world.create("a");

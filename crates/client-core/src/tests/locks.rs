@@ -309,6 +309,8 @@ fn locked_locally() -> (World, InodeId) {
         world.ask(Call::SetLock { inode, lock: Lock { kind: None, ..lock }, wait: false }).expect("unlocked");
         world.run_for(Duration::from_millis(100));
     }
+    // The lease may have arrived between a lock and its unlock, which is then not recorded yet.
+    inspect(&mut world);
     world.service.locks.clear();
     assert_eq!(world.at_once(call(inode, false)), Ok(Reply::Locked { granted: true }));
     (world, inode)
@@ -342,10 +344,10 @@ fn an_inspection_moves_local_waits_to_the_service() {
     let (mut world, inode) = locked_locally();
     let Call::SetLock { lock, .. } = call(inode, false) else { unreachable!() };
     let waiting = world.start(Call::SetLock { inode, lock: Lock { owner: 8, ..lock }, wait: true });
-    world.service.inspection.0 = 1;
+    world.service.inspection.0 += 1;
     world.run_until("the lock is recorded", |world| granted(world) == [true]);
     world.service.locked_elsewhere = true;
-    world.run_until("it confirms", |world| world.service.inspection.1 == 1);
+    world.run_until("it confirms", |world| world.service.inspection.1 == world.service.inspection.0);
     world.run_for(Duration::from_millis(1));
     assert!(world.service.lock_waits > 0 && !world.completed.contains_key(&waiting));
 }

@@ -95,8 +95,7 @@ fn a_directory_that_is_read_in_order_is_fetched_once_and_ahead() {
         assert!(waited <= 6, "{waited} of 500 reads waited");
         assert_eq!(world.sent_chunks, 500);
         let rounds = world.service.unconfirmed_reads.iter().filter(|is_unconfirmed| !**is_unconfirmed).count();
-        // Those are the misses, and the fetches that leave before the first answer from their group.
-        assert!((4..50).contains(&rounds), "{rounds} reads asked for a confirmation");
+        assert_eq!(rounds, 0, "the mount has confirmed its map");
     }
 }
 
@@ -209,19 +208,23 @@ fn a_confirmation_does_not_cover_a_file_that_was_leased_after_it() {
     let (mut world, files) = listed(200, true, config());
     waits(&mut world, files[..8].iter().copied());
     world.run_for(Duration::from_secs(2));
+    world.service.holds_map = true;
     for (first, is_leased_anew) in [(100, false), (150, true)] {
         if is_leased_anew {
             world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Everything });
             world.run_until("the answer", |world| world.service.recalled == 5);
             world.run_for(Duration::from_secs(2));
+            // Another host may have written.
+            world.service.index += 1;
             world.stat(ROOT);
             list(&mut world, ROOT);
         }
         world.service.unconfirmed_reads.clear();
         waits(&mut world, files[first..first + 3].iter().copied());
         world.run_for(Duration::from_millis(1));
-        let skipped = world.service.unconfirmed_reads.iter().filter(|is_unconfirmed| **is_unconfirmed).count();
-        assert_eq!(skipped, if is_leased_anew { 0 } else { 3 });
+        let rounds = world.service.unconfirmed_reads.iter().filter(|is_unconfirmed| !**is_unconfirmed).count();
+        // Each of the four groups needs one, whether a read or a prefetch reaches it first.
+        assert!(if is_leased_anew { rounds >= 4 } else { rounds == 0 }, "{rounds} rounds");
     }
 }
 
