@@ -544,13 +544,17 @@ async fn heed<V: Volume>(
 
 /// Empties the kernel's caches, and confirms that.
 async fn stop_caching<V: Volume>(fs: &Shared<V>, invalidator: Arc<Invalidator>, event: u64) {
-    let (inodes, names) = fs.stop_caching();
-    tracing::info!(
-        inodes = inodes.len(),
-        names = names.len(),
-        "volume lease recalled for another mount: caching stops"
-    );
-    if let Err(error) = apart(move || invalidator.run(inodes, names)).await {
+    let caching = fs.clone();
+    let invalidate = move || {
+        let (inodes, names) = caching.stop_caching();
+        tracing::info!(
+            inodes = inodes.len(),
+            names = names.len(),
+            "volume lease recalled for another mount: caching stops"
+        );
+        invalidator.run(inodes, names);
+    };
+    if let Err(error) = apart(invalidate).await {
         // Do not confirm. The cluster then treats this mount as unresponsive, which is safe.
         tracing::error!(%error, "invalidation failed");
         return;

@@ -28,6 +28,7 @@ mod host_death;
 mod host_operator;
 mod idle;
 mod io_uring;
+mod kept_pages;
 mod kernel_cache;
 mod kernel_state;
 mod large_directory;

@@ -11,6 +11,7 @@ mod level_3;
 mod losses;
 mod moves;
 mod releases;
+mod revalidation;
 mod samples;
 mod schedules;
 mod sets;

@@ -8,7 +8,9 @@ use crate::journal::LostFile;
 use crate::lease::{Phase, TurnStage};
 use crate::ops::kernel::{self, PageLease, Privileges};
 use crate::ops::mount::Mount;
-use crate::ops::{answer, atime, chunks, dispatch, end, lease, pause, recover, session, settle, sync, turns, waiter};
+use crate::ops::{
+    answer, atime, chunks, dispatch, end, lease, pause, recover, revalidate, session, settle, sync, turns, waiter,
+};
 use crate::recovery_journal::JournalRecords;
 use crate::sink::{Service, Timer};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -128,6 +130,7 @@ impl ClientCore {
             Timer::RecoveryRenew => recover::renew(cx, &writes.staging),
             Timer::ReportPause => writes.pause.repeat_report(),
             Timer::AwaitGrowth => growth.on_timer(),
+            Timer::Revalidate => revalidate::drop_overdue(cx),
             Timer::Space => writes.space.request_query(),
             Timer::Leases => lease::release_idle(cx, data, sharing),
             Timer::Turn(inode) => turns::release_if_due(cx, data, inode),
@@ -212,6 +215,9 @@ impl ClientCore {
     /// Why the kernel may keep the pages of a file that it fills now.
     pub fn page_lease(&self, now: Instant, inode: InodeId) -> PageLease {
         let Mount { cx, data, sharing, .. } = &self.mount;
+        if revalidate::is_suspended(cx, &data.files, now, inode) {
+            return PageLease::Suspended;
+        }
         kernel::page_lease(&cx.leases, &cx.names, &cx.changes, &data.files, &sharing.mappings, now, inode)
     }
 

@@ -173,7 +173,7 @@ pub enum Reason {
 pub enum Notice {
     /// The volume lease is recalled, and [`crate::ClientCore::cache_ttl`] is zero from now on. Invalidate the kernel's
     /// names, attributes and pages, write back its mapped pages, and then pass `Invalidated`. Each event is announced
-    /// once, and calls go on meanwhile.
+    /// once, and calls go on meanwhile. Pages under [`crate::PageLease::Suspended`] stay.
     VolumeRecalled {
         /// To be repeated in `Invalidated`.
         event: u64,
@@ -272,6 +272,20 @@ pub enum Expired {
     Inodes(Vec<InodeId>),
     /// Names, present or absent, and the listings of their directories. `None`: all names, if the inode is a directory.
     Entries(Vec<(InodeId, Option<FileName>)>),
-    /// Everything.
+    /// The pages of these files, as far as their new state says.
+    Pages(Vec<InodeId>, PageState),
+    /// Everything, except the pages under [`crate::PageLease::Suspended`].
     All,
+}
+
+/// What becomes of a file's pages when all leases end at once. The rounds order a suspension and an earlier verdict,
+/// which different threads may carry out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageState {
+    /// They stay, but from this round on no call may rely on them. One of the other states follows.
+    Suspended(u64),
+    /// The file is unchanged and has a lease again. That ends the suspensions up to this round.
+    Current(u64),
+    /// The file may have changed, whatever its attributes say.
+    Stale,
 }

@@ -7,6 +7,7 @@ mod read;
 mod renewal;
 mod session;
 mod state;
+mod suspended;
 mod table;
 mod turns;
 mod uses;
@@ -15,6 +16,7 @@ pub(crate) use demand::{LeaseDemand, Wait};
 pub(crate) use past_names::ENTRIES_MAX as TURN_ENTRIES_MAX;
 pub(crate) use session::{Phase, Session};
 pub(crate) use state::{Lease, Released, State, WhenRecalled};
+pub(crate) use suspended::SuspendedPages;
 pub(crate) use table::Leases;
 #[cfg(test)]
 pub(crate) use table::WRITE_LEASES_MAX;

@@ -44,6 +44,7 @@ mod repeat;
 mod replay;
 mod requester;
 mod resume;
+pub(crate) mod revalidate;
 mod seek;
 pub(crate) mod session;
 mod setattr;

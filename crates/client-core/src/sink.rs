@@ -50,6 +50,8 @@ pub(crate) enum Timer {
     ReportPause,
     /// A server has refused to announce file sizes.
     AwaitGrowth,
+    /// The query about suspended pages is to be repeated, or its answer is overdue.
+    Revalidate,
     /// A batch has lingered long enough.
     Batch,
     /// A wait under the rate limits is over.
@@ -76,6 +78,7 @@ pub(crate) struct Sink {
     tickets: u64,
     /// The shell carries out [`Effect::Expire`].
     expires: bool,
+    has_lost_writes: bool,
 }
 
 impl Sink {
@@ -91,6 +94,7 @@ impl Sink {
             timer_set: None,
             tickets: 0,
             expires: config.expires_kernel_cache && !config.bugs.has(InjectedBug::KernelCacheOutlivesRecall),
+            has_lost_writes: false,
         }
     }
 
@@ -135,7 +139,13 @@ impl Sink {
     }
 
     pub fn notify(&mut self, notice: Notice) {
+        self.has_lost_writes |= matches!(notice, Notice::WriteLost { .. });
         self.emit(Effect::Notify(notice));
+    }
+
+    /// Whether the mount has reported lost writes since the last call.
+    pub fn take_has_lost_writes(&mut self) -> bool {
+        std::mem::take(&mut self.has_lost_writes)
     }
 
     pub fn timer_at(&mut self, at: Instant, timer: Timer) {

@@ -14,6 +14,8 @@ pub enum InjectedBug {
     BytesOutliveRecall,
     /// A mount that resumes under a new session keeps the pages of the old one.
     PagesOutliveSession,
+    /// The client keeps the kernel's pages of a file that another host has written while it had no lease.
+    ChangedPagesKept,
     /// The client does not invalidate the kernel's cache on a recall.
     KernelCacheOutlivesRecall,
     /// The client sends a mutation before its sequence number is in the recovery journal.

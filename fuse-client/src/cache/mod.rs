@@ -43,8 +43,9 @@ use acls::{AclTimeouts, Invalidate};
 use delivery::{Delivery, POLL};
 use directories::Directories;
 use ends::Ends;
+use foldhash::HashSet;
 use growth::{Cause, Growth, Raiser};
-use holdfast_client::{Expired, GrownFile, PageLease};
+use holdfast_client::{Expired, GrownFile, PageLease, PageState};
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
@@ -302,15 +303,23 @@ impl Cache {
 
     // ---- the end of leases ----
 
-    /// Stops caching under the volume lease. Returns the inodes and names that the caller must invalidate.
-    pub fn stop(&self) -> (Vec<InodeId>, Vec<Name>) {
+    /// Stops caching under the volume lease. Returns the inodes and names that the caller must invalidate. A file
+    /// with suspended pages is not among them, and loses its attributes here.
+    pub fn stop(&self, volume: &dyn Volume) -> (Vec<InodeId>, Vec<Name>) {
         let mut stopped = self.stopped.write();
         *stopped = true;
         self.doubt_places();
-        let mut inodes = [self.known.expire_all(), self.pages.take_all(), self.directories.take_all()].concat();
+        let is_suspended = |inode: &InodeId| volume.page_lease(*inode) == PageLease::Suspended;
+        let kept: HashSet<InodeId> = self.pages.all().into_iter().filter(is_suspended).collect();
+        let mut inodes = [self.known.expire_all(), self.pages.take_all(&kept), self.directories.take_all()].concat();
+        let names = self.names.take_cached();
+        drop(stopped);
+        for inode in inodes.extract_if(.., |inode| kept.contains(inode)) {
+            self.invalidate_attributes(inode);
+        }
         inodes.sort_unstable();
         inodes.dedup();
-        (inodes, self.names.take_cached())
+        (inodes, names)
     }
 
     /// Allows caching under the volume lease again.
@@ -323,15 +332,10 @@ impl Cache {
         if self.kernel().is_none() {
             return;
         }
-        if !matches!(expired, Expired::Inodes(_)) {
+        if matches!(expired, Expired::Entries(_) | Expired::All) {
             self.doubt_places();
         }
-        let lost = |inode: &InodeId| self.pages.knows(*inode) && volume.page_lease(*inode) != PageLease::Exclusive;
-        let paged = match expired {
-            Expired::Inodes(inodes) => inodes.iter().copied().filter(lost).collect(),
-            Expired::Entries(_) => Vec::new(),
-            Expired::All => self.pages.all(),
-        };
+        let paged = self.expire_pages(volume, expired);
         for inode in &paged {
             if !self.writes_back() && self.pages.recalled(*inode, Instant::now()) {
                 self.drop_pages(volume, *inode);
@@ -341,7 +345,8 @@ impl Cache {
         // Wait for replies that are being sent.
         drop(self.stopped.write());
         match expired {
-            Expired::Inodes(inodes) => {
+            Expired::Pages(_, PageState::Suspended(_) | PageState::Current(_)) => {}
+            Expired::Inodes(inodes) | Expired::Pages(inodes, PageState::Stale) => {
                 for inode in inodes {
                     self.expire_attributes(*inode);
                 }
@@ -358,6 +363,27 @@ impl Cache {
                 self.drop_listings(self.directories.take_all(), Instant::now() + GRACE);
             }
         }
+    }
+
+    /// Begins and ends the suspensions of pages. Returns the files whose pages must go.
+    fn expire_pages(&self, volume: &dyn Volume, expired: &Expired) -> Vec<InodeId> {
+        let lost = |inode: &InodeId| self.pages.knows(*inode) && volume.page_lease(*inode) != PageLease::Exclusive;
+        let is_unsuspended = |inode: &InodeId| volume.page_lease(*inode) != PageLease::Suspended;
+        let (files, state) = match expired {
+            Expired::Inodes(inodes) => return inodes.iter().copied().filter(lost).collect(),
+            Expired::Entries(_) => return Vec::new(),
+            // The kernel owns these pages, and they never become stale.
+            Expired::All if self.writes_back() => return self.pages.all(),
+            Expired::All => (self.pages.all().into_iter().filter(is_unsuspended).collect(), PageState::Stale),
+            Expired::Pages(files, state) => (files.clone(), *state),
+        };
+        for inode in &files {
+            if matches!(expired, Expired::Pages(_, PageState::Stale)) {
+                self.readers.doubt(*inode);
+            }
+            self.pages.set_state(*inode, state, Instant::now());
+        }
+        if state == PageState::Stale { files } else { Vec::new() }
     }
 
     fn expire_entries(self: &Arc<Self>, entries: &[(InodeId, Option<FileName>)]) {
@@ -590,16 +616,16 @@ impl Cache {
         })
     }
 
-    /// Whether a lease covers the file's pages. If not, marks them stale.
+    /// Whether a lease covers the file's pages. If not, marks them stale, unless they are suspended.
     fn is_leased(&self, volume: &dyn Volume, inode: InodeId) -> bool {
-        let leased = self.writes_back() || volume.page_lease(inode) != PageLease::None;
-        if !leased {
+        let lease = if self.writes_back() { PageLease::Exclusive } else { volume.page_lease(inode) };
+        if lease == PageLease::None {
             // A drop would make the kernel ignore the short read. Announcements still drop the pages.
             let grace = if self.ends.is_cut(inode) { CUT_GRACE } else { Duration::ZERO };
             self.pages.unleased(inode, Instant::now() + grace);
             self.gone_stale.notify_one();
         }
-        leased
+        matches!(lease, PageLease::Shared | PageLease::Exclusive)
     }
 
     /// Calls `tell` to send attributes, so that no `read(2)` sees older pages or an older size afterwards.
@@ -890,7 +916,7 @@ impl Pass<'_> {
                 // Under the volume lease, this pass has found that caching has stopped.
                 PageLease::Exclusive => self.volume.cache_ttl().is_zero(),
                 PageLease::Shared => keep,
-                PageLease::None => false,
+                PageLease::None | PageLease::Suspended => false,
             };
             // After a remote truncation, `readers` must tell `lseek` from `read`.
             let may_cache =

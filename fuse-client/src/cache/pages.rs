@@ -4,6 +4,9 @@
 //! none ──filled under a lease──▶ leased ──recalled──▶ stale ──due, no request in flight──▶ being dropped ──▶ none
 //!   └────filled without one────────────────────────────▲
 //! ```
+//! When all leases end at once, the client may *suspend* pages instead. They are in doubt like stale ones, but stay until
+//! it has asked whether the file has changed.
+//!
 //! Invariants:
 //! * A file is recorded before its lease is checked and before its pages are filled, so no recall misses it.
 //! * No drop begins while pages are being filled. It would wait uninterruptibly in the kernel for the cluster.
@@ -11,7 +14,8 @@
 //!   them and drops pages itself.
 //! * The last two rules do not bind the drops on which a reply depends (`readers`, [`Pages::hides_change`]).
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
+use holdfast_client::PageState;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
@@ -65,6 +69,10 @@ struct File {
     /// In-flight requests that fill pages or fetch attributes.
     requests: u32,
     told: Option<Told>,
+    /// The round in which the client has suspended the pages.
+    suspended: Option<u64>,
+    /// The pages are stale after a suspension. A fenced writer may have changed them and not even the ctime.
+    may_hide_change: bool,
 }
 
 #[derive(Default)]
@@ -76,7 +84,8 @@ struct Table {
 
 impl Table {
     fn in_doubt(&self, inode: InodeId) -> bool {
-        self.stale.contains_key(&inode) || self.files.get(&inode).is_some_and(|file| file.dropping > 0)
+        self.stale.contains_key(&inode)
+            || self.files.get(&inode).is_some_and(|file| file.dropping > 0 || file.suspended.is_some())
     }
 
     fn make_stale(&mut self, inode: InodeId, due: Instant) {
@@ -89,6 +98,7 @@ impl Table {
         self.stale.remove(&inode);
         let file = self.files.entry(inode).or_default();
         file.filled = false;
+        file.may_hide_change = false;
         file.dropping += 1;
     }
 
@@ -181,13 +191,13 @@ impl Pages {
     /// Whether stale pages would survive these attributes, because a writer has put the size and mtime back.
     pub fn hides_change(&self, attributes: &Attributes) -> bool {
         let table = self.0.lock();
+        let Some(file) = table.files.get(&attributes.inode) else { return false };
         let hides = |told: Told| {
-            told.ctime != attributes.ctime
+            (told.ctime != attributes.ctime || file.may_hide_change)
                 && told.looks_unchanged(attributes)
                 && told.permissions == permissions(attributes)
         };
-        table.files.get(&attributes.inode).and_then(|file| file.told).is_some_and(hides)
-            && table.in_doubt(attributes.inode)
+        file.told.is_some_and(hides) && table.in_doubt(attributes.inode)
     }
 
     /// Records a drop that cannot wait until the file is idle.
@@ -217,6 +227,20 @@ impl Pages {
         table.begin_drop_if_idle(inode, now)
     }
 
+    /// Follows the client's suspension of a file's pages, or its verdict.
+    pub fn set_state(&self, inode: InodeId, state: PageState, now: Instant) {
+        let mut table = self.0.lock();
+        let Some(file) = table.files.get_mut(&inode) else { return };
+        match state {
+            PageState::Suspended(round) => file.suspended = file.suspended.max(Some(round)),
+            PageState::Current(round) => file.suspended = file.suspended.filter(|latest| *latest > round),
+            PageState::Stale => {
+                file.may_hide_change |= file.suspended.take().is_some() && file.filled;
+                table.make_stale(inode, now);
+            }
+        }
+    }
+
     /// Whether any file has stale pages that no thread is dropping yet.
     pub fn has_stale(&self) -> bool {
         !self.0.lock().stale.is_empty()
@@ -236,10 +260,11 @@ impl Pages {
         self.0.lock().files.entry(inode).and_modify(|file| file.dropping = file.dropping.saturating_sub(1));
     }
 
-    /// Takes the files that may have pages. The caller drops those before another host may write.
-    pub fn take_all(&self) -> Vec<InodeId> {
+    /// Takes the files that may have pages, except the `kept`. The caller drops those before another host may write.
+    pub fn take_all(&self, kept: &HashSet<InodeId>) -> Vec<InodeId> {
         let mut table = self.0.lock();
-        table.files.iter_mut().filter_map(|(inode, file)| std::mem::take(&mut file.filled).then_some(*inode)).collect()
+        let files = table.files.iter_mut().filter(|(inode, _)| !kept.contains(inode));
+        files.filter_map(|(inode, file)| std::mem::take(&mut file.filled).then_some(*inode)).collect()
     }
 
     /// Removes an inode that the kernel has forgotten.
@@ -267,6 +292,21 @@ mod tests {
         assert_eq!(pages.due(now), [A], "filled behind that thread");
         pages.dropped(A);
         assert!(!pages.recalled(A, now));
+    }
+
+    #[test]
+    fn a_verdict_ends_neither_a_later_suspension_nor_a_recall() {
+        let (pages, now) = (Pages::default(), Instant::now());
+        pages.opened(A);
+        pages.set_state(A, PageState::Suspended(2), now);
+        pages.set_state(A, PageState::Current(1), now);
+        assert!(!pages.opened(A) && pages.due(now + UNLEASED).is_empty());
+        pages.set_state(A, PageState::Current(2), now);
+        assert!(pages.opened(A));
+        pages.set_state(A, PageState::Suspended(3), now);
+        assert!(pages.recalled(A, now));
+        pages.set_state(A, PageState::Current(3), now);
+        assert!(!pages.opened(A));
     }
 
     #[test]

@@ -98,7 +98,7 @@ impl<V: Volume> FileSystem<V> {
 
     /// Stops caching under the volume lease. Returns the inodes and names that the caller must invalidate.
     pub fn stop_caching(&self) -> (Vec<InodeId>, Vec<Name>) {
-        self.common.cache.stop()
+        self.common.cache.stop(self.volume())
     }
 
     /// Allows caching under the volume lease again.

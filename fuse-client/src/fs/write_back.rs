@@ -114,7 +114,7 @@ impl WriteBack {
     pub fn stop_writers(&self) {
         if self.is_enabled() {
             self.cut_off.store(true, Ordering::SeqCst);
-            self.cache.stop();
+            self.cache.stop(&*self.volume);
             self.cache.expire(&*self.volume, &Expired::All);
             self.launder();
         }

@@ -5,6 +5,7 @@
 use crate::run::evicted::{run_evicted_by_other, run_evicted_by_own_write};
 use crate::run::forks::run_fork_in_resync;
 use crate::run::handover::run_handover;
+use crate::run::kept_pages::run_kept_pages;
 use crate::run::shards::run_long_stay;
 use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
 use crate::run::zombie::{run_write_in_old_epoch, run_write_through_evicted_primary};
@@ -21,6 +22,7 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::ChangedBeforeLeading => Some(run_new_leader),
         InjectedBug::DirectoryReleasedBeforeCommit => Some(run_recall_in_burst),
         InjectedBug::UnlockedBeforeFlush => Some(run_handover),
+        InjectedBug::ChangedPagesKept => Some(run_kept_pages),
         InjectedBug::ForkNotCompared => Some(run_fork_in_resync),
         InjectedBug::MemberReadUnconfirmed => Some(run_evicted_by_other),
         InjectedBug::AcknowledgedEpochIgnored => Some(run_evicted_by_own_write),
@@ -61,6 +63,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::GrantedWhileChanging, 5),
     (InjectedBug::ServedAfterLease, 4),
     (InjectedBug::KernelCacheOutlivesRecall, 1),
+    (InjectedBug::ChangedPagesKept, 1),
     (InjectedBug::DeposedLeaderTrusted, 1),
     (InjectedBug::BytesOutliveRecall, 79),
     (InjectedBug::AsyncChangesNotAwaited, 6),

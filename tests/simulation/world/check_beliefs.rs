@@ -2,6 +2,7 @@
 //!
 //! * While a client considers its volume lease valid, no other client serves from its cache.
 //! * While a client holds a delegation, no other client caches that file.
+//! * No client keeps pages beyond their lease if another has written to the file since.
 //! * A client that a recall cannot reach may serve the old state only until any client learns of the new one. The
 //!   simulator makes such a client read its cache, and checks the reply like any other.
 //!
@@ -9,7 +10,7 @@
 
 use super::script::{APART, State};
 use super::{AUDITOR, Sim};
-use holdfast_client_core::{Call, CallId, ClientCore};
+use holdfast_client_core::{Call, CallId, ClientCore, Expired};
 use holdfast_types::{InodeId, Instant};
 
 impl Sim {
@@ -36,6 +37,25 @@ impl Sim {
             }
         }
         Ok(())
+    }
+
+    /// Applies an invalidation to a client's pages, and checks those that it declares current.
+    pub(super) fn check_pages(&mut self, at: usize, expired: &Expired) {
+        let now = self.world.local_now(self.clients[at].actor);
+        let Some(mount) = &mut self.clients[at].mount else { return };
+        if let Some(file) = mount.pages.expire(now, &mount.core, expired)
+            && self.believer(at).is_some()
+        {
+            self.fail(format!("client {at} keeps its pages of {file}, which another client has written"));
+        }
+    }
+
+    /// Storage has acknowledged a client's write, which was sent as this message.
+    pub(super) fn outdate_pages(&mut self, by: usize, inode: InodeId, message: u64) {
+        let others = self.clients.iter_mut().enumerate().filter(|(at, _)| *at != by);
+        for mount in others.filter_map(|(_, client)| client.mount.as_mut()) {
+            mount.pages.written_elsewhere(inode, message);
+        }
     }
 
     /// Whether a client is partitioned from the leader of shard 1.

@@ -2,13 +2,14 @@
 
 use super::kernel::Kernel;
 use super::net::Body;
+use super::pages::Pages;
 use super::script::{Script, State};
 use super::slots::slot_of;
 use super::{Local, Phase, Sim, VOLUME};
 use holdfast_client_core::recovery_journal::{Change, JournalRecords, Kind};
 use holdfast_client_core::{
-    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Failure, GrownFile, HandleId, Input, LostFile,
-    Notice, OpenMode, Reopened, Reply, Ticket,
+    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Expired, Failure, GrownFile, HandleId, Input,
+    LostFile, Notice, OpenMode, Reopened, Reply, Ticket,
 };
 use holdfast_sim::{Actor, Latency, WorldTime};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -54,6 +55,7 @@ pub(super) struct Mount {
     restarts: u64,
     steps: u64,
     kernel: Kernel,
+    pub(super) pages: Pages,
     raised: BTreeMap<InodeId, u64>,
     /// How many notices have raised sizes.
     pub(super) raises: u64,
@@ -169,6 +171,7 @@ impl Sim {
             restarts: 0,
             steps: 0,
             kernel: Kernel::default(),
+            pages: Pages::default(),
             raised: BTreeMap::new(),
             raises: 0,
         });
@@ -323,7 +326,10 @@ impl Sim {
                 self.send(actor, to, Body::Chunk { call: name, request, payload, patience });
                 self.after_local(actor, patience, Local::CallTimeout { call: name });
             }
-            Effect::Expire(expired) => mount.kernel.expire(&expired),
+            Effect::Expire(expired) => {
+                mount.kernel.expire(&expired);
+                self.check_pages(at, &expired);
+            }
             Effect::Forget { ticket } => {
                 if let Some(call) = mount.tickets.remove(&ticket)
                     && let Some(asked) = mount.asked.remove(&call)
@@ -339,6 +345,10 @@ impl Sim {
                     mount.kernel.used(&mount.open, call);
                     mount.kernel.changed(&mount.core, call);
                     mount.kernel.told(now, &mount.core, &result);
+                    if let Ok(Reply::Opened { attributes, keep_cache, .. }) = &result {
+                        let lease = mount.core.page_lease(now, attributes.inode);
+                        mount.pages.opened(lease, attributes.inode, *keep_cache, self.calls_next);
+                    }
                     let (early, unmade) = mount.core.async_ops();
                     let synced = result.is_ok() && matches!(call, Call::Fsync { .. }) && mount.core.longer_files() > 0;
                     if unmade > 0 {
@@ -382,6 +392,8 @@ impl Sim {
             }
             // Their answers are advisory, and not linearizable reads.
             Request::Query(Query::AwaitGrowth { .. } | Query::Spent(_)) => What::Other,
+            // The model of the page cache checks its answer.
+            Request::Query(Query::Revalidate { .. }) => What::Other,
             Request::Query(query) => {
                 let invoked = self.record.order();
                 let query = query.clone();
@@ -412,6 +424,7 @@ impl Sim {
                 if self.clients[at].mount.as_ref().is_some_and(Mount::is_exclusive) {
                     return self.fail(format!("client {at} is exclusive, but its volume lease was recalled"));
                 }
+                self.check_pages(at, &Expired::All);
                 self.stats.recalls += 1;
                 let delay = Latency::between(Duration::from_millis(1), Duration::from_millis(50));
                 self.world.after(actor, delay.sample(&mut self.prng), Local::Invalidated { event });
@@ -499,6 +512,7 @@ impl Sim {
                 if let (ChunkOp::Write { chunk, offset, .. }, ChunkAnswer::Done { .. }) = (&request.op, &answer) {
                     let start = chunk.index.0 * CHUNK_BYTES + u64::from(*offset);
                     self.logs.store(chunk.inode, start, start + *bytes as u64);
+                    self.outdate_pages(at, chunk.inode, call);
                 }
                 let reply = ChunkReply::check(request, answer, payload);
                 self.client_input(at, Input::ChunkAnswer { ticket: asked.ticket, result: Ok(reply) });

@@ -51,7 +51,7 @@ impl Kernel {
     pub(super) fn expire(&mut self, expired: &Expired) {
         match expired {
             Expired::Inodes(inodes) => self.0.retain(|inode, _| !inodes.contains(inode)),
-            Expired::Entries(_) => {}
+            Expired::Entries(_) | Expired::Pages(..) => {}
             Expired::All => self.0.clear(),
         }
     }

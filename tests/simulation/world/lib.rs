@@ -37,6 +37,7 @@ mod metadata;
 mod names;
 mod net;
 mod node;
+mod pages;
 mod probes;
 mod programs;
 mod rebuild;

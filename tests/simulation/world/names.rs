@@ -1501,6 +1501,7 @@ impl Names {
             Query::StatVolume
             | Query::AwaitGrowth { .. }
             | Query::Spent(_)
+            | Query::Revalidate { .. }
             | Query::LocksRecorded { .. }
             | Query::Flushed { .. }
             | Query::Paused { .. } => Ok(Outcome::Done),

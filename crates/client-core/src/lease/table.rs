@@ -257,7 +257,8 @@ impl Leases {
 
     /// How long the service may hold the next renewal, and whether it should: not if the lease is short already.
     pub fn renewal_hold(&self, now: Instant) -> (Duration, bool) {
-        let (left, hold) = match self.needs_read_leases() {
+        // Read leases must be possible as soon as the volume lease is released.
+        let (left, hold) = match self.needs_read_leases() || self.is_ending(Scope::Volume) {
             true => (self.read.left(now), LEASE_RENEWAL),
             false => (self.session_until.since(now), SESSION_RENEWAL),
         };

@@ -32,6 +32,10 @@ struct Node {
     was_opened: bool,
     /// Names the read lease that covers its data.
     data_lease: Option<u64>,
+    /// The index of that lease's grant.
+    data_leased_at: LogIndex,
+    /// The kernel may have pages of it.
+    has_pages: bool,
     /// The provisional index of its newest uncommitted operation; 0 if there is none.
     uncommitted: LogIndex,
     /// The directory in which a lookup or a listing last found it. Only a hint.
@@ -113,6 +117,15 @@ impl NameCache {
     /// The attributes, and the index at which they hold.
     pub fn attributes_at(&mut self, inode: InodeId) -> Option<(Attributes, LogIndex)> {
         self.used(inode)?.attributes.get().map(|(known, at)| (known.clone(), at))
+    }
+
+    pub fn inodes(&self) -> impl Iterator<Item = InodeId> {
+        self.nodes.keys().copied()
+    }
+
+    /// Whether an answer about an inode that holds at `at` is new enough to be cached.
+    pub fn admits(&self, inode: InodeId, at: LogIndex) -> bool {
+        at >= self.floor_of(inode)
     }
 
     /// The attributes, without counting as a use.
@@ -221,6 +234,26 @@ impl NameCache {
         self.used(inode).is_some_and(|node| std::mem::replace(&mut node.was_opened, true))
     }
 
+    /// Whether a file was opened under the current lease.
+    pub fn was_opened(&self, inode: InodeId) -> bool {
+        self.nodes.get(&inode).is_some_and(|node| node.was_opened)
+    }
+
+    /// The kernel's pages of a file from before the volume lease are valid at `at`.
+    pub fn keep_pages(&mut self, inode: InodeId, at: LogIndex) {
+        self.learn(inode, at, |node| node.was_opened = true);
+    }
+
+    pub fn set_has_pages(&mut self, inode: InodeId, has_pages: bool) {
+        self.nodes.entry(inode).and_modify(|node| node.has_pages = has_pages);
+    }
+
+    /// The index from which a read lease covers a file's data, if the kernel may have pages of it.
+    pub fn pages_leased_at(&self, inode: InodeId) -> Option<LogIndex> {
+        let node = self.nodes.get(&inode)?;
+        (node.has_pages && node.data_lease.is_some()).then_some(node.data_leased_at)
+    }
+
     /// A number that names the read lease on a file's data, and differs between grants.
     pub fn data_lease(&self, inode: InodeId) -> Option<u64> {
         self.nodes.get(&inode)?.data_lease
@@ -229,7 +262,12 @@ impl NameCache {
     /// The read lease covers the file's data as of `at`. Returns whether that is new.
     pub fn grant_data_lease(&mut self, inode: InodeId, at: LogIndex) -> bool {
         let next = self.data_leases + 1;
-        self.learn(inode, at, |node| _ = node.data_lease.get_or_insert(next));
+        self.learn(inode, at, |node| {
+            if node.data_lease.is_none() {
+                node.data_lease = Some(next);
+                node.data_leased_at = at;
+            }
+        });
         let is_new = self.data_lease(inode) == Some(next);
         self.data_leases += u64::from(is_new);
         is_new

@@ -5,8 +5,8 @@ use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
     acquire, append, async_ops, atime, blocks, cache, chunks, close, copy, dispatch, given_up, growth, guards, lease,
-    lock, lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, turns,
-    write, zero,
+    lock, lookup, open, pause, prefetch, read, recover, remove, resume, revalidate, seek, session, setattr, size,
+    stage, turns, write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -103,6 +103,10 @@ fn of_session(
         }
         SessionPurpose::RecoveryRenew => recover::on_renewed(cx, &writes.staging, answer),
         SessionPurpose::ListLeases => cx.recovery.on_leases(lease::listed_in(&answer).collect()),
+        SessionPurpose::Revalidate => {
+            let unchanged = lease::listed_in(&answer).collect();
+            revalidate::on_answer(cx, &mut data.files, &request, &unchanged, answer.applied, leased.as_ref());
+        }
         SessionPurpose::LocksRecorded | SessionPurpose::Flushed => {}
         SessionPurpose::AwaitGrowth => growth::on_answer(&mut cx.sink, &cx.leases, &data.files, growth, answer.result),
         SessionPurpose::Spent => super::throttle::on_answer(&mut cx.sink, throttle, &answer.result),

@@ -3,6 +3,7 @@
 use super::context::{Context, FileData};
 use super::purpose::Tagged;
 use super::requester::Requester;
+use crate::effect::Expired;
 use crate::error::ClientError;
 use crate::file::{Fetch, File, Files, View};
 use crate::lease::Leases;
@@ -189,6 +190,11 @@ fn learn_data_leases(cx: &mut Requester<'_>, files: &mut Files, leased: &Leased,
             cx.leases.needs_read_leases() && cx.names.grant_data_lease(inode, at) && cx.leases.is_contended(inode);
         if is_new && !cx.config.bugs.has(InjectedBug::BytesOutliveRecall) {
             files.uncache(inode);
+        }
+        let has_writers = files.get(inode).is_some_and(|file| file.open.has_writers());
+        if is_new && !has_writers && cx.names.pages_leased_at(inode).is_some() {
+            // They were filled beside a writer. If that was fenced, no recall has followed its last write.
+            cx.sink.expire(Expired::Inodes(vec![inode]));
         }
         if let Some(file) = files.get_mut(inode) {
             file.poll.reset();

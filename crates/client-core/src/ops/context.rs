@@ -18,7 +18,7 @@ use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
 use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
-use crate::lease::{LeaseDemand, Leases, Session, Turns};
+use crate::lease::{LeaseDemand, Leases, Session, SuspendedPages, Turns};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
 use crate::order::{Barriers, EarlyUnlocks};
@@ -37,6 +37,7 @@ pub(crate) struct Context {
     pub leases: Leases,
     pub demand: LeaseDemand,
     pub turns: Turns,
+    pub suspended: SuspendedPages,
     pub recovery: Recovery,
     pub resume: Option<Box<Attempt>>,
     pub notes: Notes,
@@ -55,6 +56,7 @@ impl Context {
             leases: Leases::new(config.bugs),
             demand: LeaseDemand::default(),
             turns: Turns::default(),
+            suspended: SuspendedPages::default(),
             recovery: Recovery::default(),
             resume: None,
             notes: Notes::default(),

@@ -4,7 +4,7 @@ use super::mount::Mount;
 use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
-    atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat, setattr,
+    atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat, revalidate, setattr,
     small_files, sync, throttle, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
@@ -111,6 +111,7 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         _ => {}
     }
     if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call)
+        && let Some(call) = revalidate::admit(cx, &mut data.files, id, call)
         && let Some(call) = throttle::admit(mount, id, call)
         && let Some(call) = order::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)

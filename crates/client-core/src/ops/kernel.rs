@@ -19,6 +19,8 @@ use std::time::Duration;
 pub enum PageLease {
     /// It may not: another host can write without a recall.
     None,
+    /// It has no lease, but keeps the pages until [`crate::Expired::Pages`] says whether the file has changed.
+    Suspended,
     /// No other host's write returns before an [`crate::Effect::Expire`] here, or before the lease has expired.
     Shared,
     /// No other host uses the file. Only this mount's own changes expire it.
@@ -68,7 +70,9 @@ pub(crate) fn buffered_length(leases: &Leases, files: &Files, mappings: &Mapping
 
 pub(crate) fn serves(leases: &Leases, names: &NameCache, changes: &Changes, now: Instant, inode: InodeId) -> bool {
     let is_settled = leases.has(inode, Rights::EXCLUDE_SESSIONS) || !cache::is_unsettled(leases, changes, inode);
-    leases.may(inode, Rights::CACHE_NAMES, now) && is_settled && names.peek(inode).is_some()
+    // A revalidation leases a file without bringing its attributes.
+    let is_cached = names.peek(inode).is_some() || names.pages_leased_at(inode).is_some();
+    leases.may(inode, Rights::CACHE_NAMES, now) && is_settled && is_cached
 }
 
 pub(crate) fn page_lease(

@@ -10,7 +10,7 @@
 
 use super::context::{Context, FileData, Sharing};
 use super::purpose::{Purpose, SessionPurpose};
-use super::{acquire, atime, cache, chunks, mappings};
+use super::{acquire, atime, cache, chunks, mappings, revalidate};
 use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
@@ -34,6 +34,7 @@ pub(super) fn accept(cx: &mut Context, files: &mut Files, space: &mut Space, gra
             if !cx.leases.grant(grant, cx.sink.now()) {
                 return false;
             }
+            revalidate::suspend_read_leased(cx, files);
             cx.names.clear_to(LogIndex(0));
             files.uncache_all();
             for file in files.touch_all() {

@@ -276,6 +276,7 @@ fn add_handle(
     if mode.write {
         cx.names.end_data_lease(inode);
     }
+    cx.names.set_has_pages(inode, true);
     cache::file(&cx.leases, cx.sink.now(), files, attributes, at).show(attributes);
     files.add_handle(Reopened { handle, inode, mode }, cx.sink.now());
     handle

@@ -131,6 +131,8 @@ pub(crate) enum SessionPurpose {
     RecoveryRenew,
     ListLeases,
     LocksRecorded,
+    /// The query about suspended pages.
+    Revalidate,
     /// The wait for sizes that other hosts commit.
     AwaitGrowth,
     Flushed,
@@ -152,9 +154,13 @@ impl SessionPurpose {
             Self::Map { .. } => Reason::Map,
             Self::Attach => Reason::Attach,
             Self::AwaitGrowth | Self::Paused => Reason::AwaitEvent,
-            Self::Acquire | Self::Regain | Self::Rejoin(_) | Self::ListLeases | Self::LocksRecorded | Self::Flushed => {
-                Reason::Namespace
-            }
+            Self::Acquire
+            | Self::Regain
+            | Self::Rejoin(_)
+            | Self::ListLeases
+            | Self::Revalidate
+            | Self::LocksRecorded
+            | Self::Flushed => Reason::Namespace,
             Self::Release(_) | Self::Replay(_) if matches!(request, Request::Mutate(_)) => Reason::Namespace,
             // The release of the volume lease is no mutation.
             Self::Release(_) | Self::Replay(_) => Reason::Session,

@@ -1,7 +1,7 @@
 //! Carries out the leader's recalls. A read lease ends at once, and any other lease begins to drain.
 
 use super::context::{Context, FileData, Sharing};
-use super::{guards, lease, mappings, open};
+use super::{guards, lease, mappings, open, revalidate};
 use crate::effect::Expired;
 use crate::file::{File, Files, Guards};
 use crate::lease::WhenRecalled;
@@ -13,7 +13,10 @@ use holdfast_wire::namespace::FileKind;
 pub(super) fn carry_out(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, recall: &Recall, at: LogIndex) {
     match recall.scope {
         _ if recall.is_of_read_lease() => drop_read_lease(cx, &mut data.files, &mut sharing.guards, recall, at),
-        Scope::Volume => _ = lease::drain(cx, data, recall.scope, recall.seq),
+        Scope::Volume => {
+            revalidate::on_volume_recalled(cx, &data.files, at);
+            lease::drain(cx, data, recall.scope, recall.seq);
+        }
         // Each renewal repeats the recall of an inode's lease, so it can wait.
         Scope::Inode(inode)
             if cx.is_recovering()
@@ -73,6 +76,7 @@ fn drop_read_leases(cx: &mut Context, files: &mut Files, guards: &mut Guards) {
     for inode in open.into_iter().chain(guarded) {
         record_open(cx, files, guards, inode);
     }
+    revalidate::suspend_read_leased(cx, files);
     cx.names.clear_to(LogIndex(0));
     files.uncache_all();
     cx.leases.drop_read_leases(cx.sink.now());

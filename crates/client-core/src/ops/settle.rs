@@ -7,7 +7,7 @@ use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{
     async_ops, close, copy, growth, guards, lease, lock, mappings, open, order, pause, prefetch, recover, remove,
-    resume, session, size, stage, throttle, write,
+    resume, revalidate, session, size, stage, throttle, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
@@ -88,6 +88,7 @@ fn finish(mount: &mut Mount) {
     pause::settle(&mut cx.requester(), &data.files, &mut data.buffer.snapshot_flush, &mut writes.pause);
     // Only now is it known which files stay in use.
     growth::watch(&mut cx.requester(), &data.files, growth);
+    revalidate::ask(cx);
     // One record for each change of the whole step. The shell writes them before any other effect.
     data.files.journal(&mut cx.sink.journal, &cx.leases);
     sharing.locks.journal(&mut cx.sink.journal);

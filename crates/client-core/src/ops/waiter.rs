@@ -49,6 +49,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         Purpose::HandOver(..) => parked(mount, &WaitFor::LockDecider),
         Purpose::Session(SessionPurpose::Acquire) => parked(mount, &WaitFor::Leases),
         Purpose::Session(SessionPurpose::Spent) => parked(mount, &WaitFor::Allowance),
+        Purpose::Session(SessionPurpose::Revalidate) => parked(mount, &WaitFor::Revalidation),
         Purpose::Space => newest(mount, mount.data.buffer.waiting()),
         Purpose::AccessTimes => unmount(mount),
         Purpose::Session(_)

@@ -38,6 +38,8 @@ pub(crate) enum WaitFor {
     Guard(InodeId),
     /// The right to grant a file's locks is moving between the mount and the service.
     LockDecider,
+    /// The leader has yet to say whether the kernel's pages of a file are current.
+    Revalidation,
     /// The mount pauses for a snapshot.
     Unpause,
     /// The volume is at one of its rate limits.

@@ -688,6 +688,7 @@ impl Service {
                 .ok_or(NamespaceError::NoAttribute),
             Query::AwaitGrowth { .. } => unreachable!("only a mount with a kernel asks"),
             Query::Spent(_) => unreachable!("answered above"),
+            Query::Revalidate { .. } => unreachable!("these mounts have no kernel cache"),
             Query::ListLeases => Ok(Outcome::Leases(self.regained_leases.clone())),
             Query::StatVolume => {
                 let bytes_max = self.bytes_max;

@@ -194,6 +194,8 @@ pub enum Feature {
     Branches,
     /// The metadata service keeps the hosts of `holdfast host`, and each has its own credential.
     Hosts,
+    /// A mount keeps the pages of unchanged files when its leases end.
+    Revalidation,
     /// A mount resumes beside hosts that have not replaced it, and its open files are kept for it.
     Footprints,
 }
@@ -273,6 +275,7 @@ impl Feature {
             Self::AbandonedShards => (Level::V4, "abandoning a metadata shard"),
             Self::Branches => (Level::V4, "a branch of a volume's history"),
             Self::Hosts => (Level::V4, "the list of hosts"),
+            Self::Revalidation => (Level::V4, "revalidating cached files"),
             Self::Footprints => (Level::V4, "resuming beside other writers"),
         }
     }

@@ -360,6 +360,13 @@ pub enum Query {
     },
     /// Charges the volume's rate limits. Needs feature level 3. Answer: `Allowed`.
     Spent(crate::rates::Spent),
+    // ---- feature level 4 ----
+    /// Finds the files that no session can have written since their leases ended, and leases their data again.
+    /// Answer: `Leases`, with those files.
+    Revalidate {
+        /// At most [`crate::lease::BATCH_MAX`], each with an index at which this session had a lease on its data.
+        files: Vec<(InodeId, LogIndex)>,
+    },
 }
 
 impl Query {
@@ -380,6 +387,7 @@ impl Query {
             Self::StatVolume
             | Self::AwaitGrowth { .. }
             | Self::Spent(_)
+            | Self::Revalidate { .. }
             | Self::ListLeases
             | Self::LocksRecorded { .. }
             | Self::Flushed { .. }
@@ -980,7 +988,7 @@ pub enum Outcome {
     /// never will be under this sequence number. The client may retry with a new one.
     Aborted,
     // ---- protocol level 2 ----
-    /// Of `Acquire`, `Release` and `ListLeases`.
+    /// Of `Acquire`, `Release`, `ListLeases` and `Revalidate`.
     Leases(Vec<InodeId>),
     /// A pause is over.
     Unpaused {

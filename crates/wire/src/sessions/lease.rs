@@ -170,7 +170,8 @@ pub struct Leased {
     /// open it for reading locally. On a recall, the client must record that open with the leader before it releases
     /// the lease.
     ///
-    /// For a listing, the directory stands for all the leased files in it. After a `Release`, all leased files count.
+    /// For a listing, the directory stands for all the leased files in it. After a `Release` or a `Revalidate`, all
+    /// leased files count.
     pub data: Option<InodeId>,
 }
 

@@ -91,6 +91,8 @@ pub(crate) fn answer(
         // The leader answers these from its memory.
         Query::AwaitGrowth { .. } => Ok(Outcome::Grown(Growth::default())),
         Query::Spent(_) => Ok(Outcome::Allowed(holdfast_wire::rates::Allowance::new())),
+        // It concerns sessions, so `volumes` answers it.
+        Query::Revalidate { .. } => Err(NamespaceError::Invalid.into()),
         Query::ListLeases => {
             let rows = txn.prefix(lease::all_of(session), usize::MAX)?;
             // A new worker would take a turn for a whole write lease. Its journal has the turns that it needs.

@@ -43,6 +43,7 @@ mod rebuild;
 mod released;
 mod restore;
 mod resumes;
+mod revalidation;
 mod rollback;
 mod room;
 mod scans;

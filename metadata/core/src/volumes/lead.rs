@@ -513,6 +513,10 @@ impl VolumesLead {
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let row = live(&txn, session)?;
+        if let Query::Revalidate { files } = query {
+            let unchanged = super::possible_writes::unchanged(&txn, row.volume, files)?;
+            return Ok(Response::Outcome(namespace::Outcome::Leases(unchanged)));
+        }
         let (pool, pool_share) = if *query == Query::StatVolume {
             let pool = cx.pool.of(txn.place_of(row.volume)?.0);
             (pool.space(), pool.share(cx.volumes.machine.sessions().len()))

@@ -30,6 +30,7 @@ mod meters;
 mod numbers;
 mod opens;
 pub(crate) mod pending;
+mod possible_writes;
 mod purge;
 pub(crate) mod queues;
 mod recount;

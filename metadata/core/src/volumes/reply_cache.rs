@@ -5,7 +5,7 @@
 //! * A session that acknowledges nothing gets backpressure, so that its cache stays bounded.
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
-use super::{absences, replays};
+use super::{absences, possible_writes, replays};
 use crate::compat::leases::any_release;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
@@ -133,6 +133,7 @@ fn apply(
         Ok(outcome) => {
             if !op.rights.has(Rights::BUFFER_DATA) {
                 op.delegate(mutation, &outcome, context.index)?;
+                possible_writes::mutated(txn, context.index, volume, mutation, &outcome)?;
             }
             absences::mutated(txn, context, session, volume, mutation, &outcome)?;
             Ok(Ok(outcome))

@@ -2,7 +2,7 @@
 
 use super::reply_cache::live;
 use super::rows::others;
-use super::{absences, generations, lengths};
+use super::{absences, generations, lengths, possible_writes};
 use crate::command::LeaseStep;
 use crate::compat;
 use crate::error::{Applied, Fail, ensure};
@@ -108,6 +108,7 @@ pub(super) fn resume(
     if !is_retry {
         let mut op = Op::new(txn, volume, session, context);
         absences::restore(&mut op, context.index, claim, footprint)?;
+        possible_writes::granted(txn, context.index, volume)?;
     }
     absences::answer(txn, volume, claim, attached)
 }

@@ -25,6 +25,8 @@ pub(super) enum Trace<'a> {
     Removed(InodeId, &'a FileName),
     /// It has made a removed name again.
     Remade(InodeId, &'a FileName),
+    /// It has got the right to write a file. `possible_writes` records this one, also without an absence.
+    Writable(InodeId),
 }
 
 impl Trace<'_> {
@@ -37,6 +39,7 @@ impl Trace<'_> {
             Self::Altered(inode) => (1, inode),
             Self::Removed(parent, name) => (2, hash(parent, name)),
             Self::Remade(parent, name) => (3, hash(parent, name)),
+            Self::Writable(inode) => (4, inode),
         };
         (absence::traces(volume, kind, subject), subject)
     }
@@ -49,10 +52,11 @@ impl Trace<'_> {
         Ok((is_recorded || row.evicted_write <= since).then_some(is_recorded))
     }
 
-    fn record(self, txn: &mut Txn<'_>, volume: VolumeId, at: LogIndex, watch: &WatchRow) -> Applied<()> {
+    /// Records that it has happened at `at`, unless it is already recorded after `newest`.
+    pub(super) fn record(self, txn: &mut Txn<'_>, volume: VolumeId, at: LogIndex, newest: LogIndex) -> Applied<()> {
         let (key, subject) = self.place(volume);
         let mut row: UsesRow = txn.get(&key)?.unwrap_or_default();
-        if row.add(subject, Use::Write, at, watch.newest) {
+        if row.add(subject, Use::Write, at, newest) {
             txn.put(key, &row);
         }
         Ok(())
@@ -90,17 +94,17 @@ pub(super) fn mutated(
     }
     let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(()) };
     for inode in altered(txn, volume, mutation)?.range(..watch.inode_next) {
-        Trace::Altered(*inode).record(txn, volume, at, &watch)?;
+        Trace::Altered(*inode).record(txn, volume, at, watch.newest)?;
     }
     let is_known = |(parent, _): &(InodeId, &FileName)| *parent < watch.inode_next;
     for part in parts(mutation) {
         if let Some((parent, name)) = part.added_entry().filter(is_known)
             && Trace::Removed(parent, name).is_after(txn, volume, watch.from)? != Some(false)
         {
-            Trace::Remade(parent, name).record(txn, volume, at, &watch)?;
+            Trace::Remade(parent, name).record(txn, volume, at, watch.newest)?;
         }
         if let Some((parent, name)) = part.removed_entry().filter(is_known) {
-            Trace::Removed(parent, name).record(txn, volume, at, &watch)?;
+            Trace::Removed(parent, name).record(txn, volume, at, watch.newest)?;
         }
     }
     Ok(())

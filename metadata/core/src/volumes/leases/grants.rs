@@ -1,6 +1,7 @@
 //! Decides which read leases come with an answer.
 
 use super::changes::{Change, Changes};
+use super::conflicts::ANY_WRITER;
 use super::cooldowns::Cooldowns;
 use super::decision::Decisions;
 use super::table::LeaseTable;
@@ -60,6 +61,9 @@ impl Grants<'_, '_> {
             Err(MetadataError::Namespace(NamespaceError::NotFound | NamespaceError::NoAttribute)) => None,
             _ => return None,
         };
+        if let (Query::Revalidate { .. }, Some(Outcome::Leases(unchanged))) = (query, outcome) {
+            return self.for_unchanged(session, unchanged);
+        }
         let queried = match query {
             Query::AwaitTrim { .. }
             | Query::AwaitOpen { .. }
@@ -89,6 +93,25 @@ impl Grants<'_, '_> {
             leased.but.extend(written);
             leased.data = Some(queried);
         }
+        Some(leased)
+    }
+
+    /// The leases on the data of revalidated files. `None` if the session can get no lease yet, and should ask again.
+    fn for_unchanged(&mut self, session: SessionId, files: &[InodeId]) -> Option<Leased> {
+        let volume = self.view.shared_volume_of(session)?;
+        let (cacheable, others): (Vec<InodeId>, Vec<InodeId>) = files.iter().partition(|inode| {
+            let place = Place { volume, inode: **inode };
+            self.is_stable(session, place)
+                && self.may_cache_data(session, place)
+                && !self.table.has_conflict(self.view, session, place, ANY_WRITER)
+        });
+        let mut leased =
+            if cacheable.is_empty() { Leased::default() } else { self.for_inodes(session, cacheable.clone(), None)? };
+        for inode in cacheable.into_iter().filter(|inode| !leased.but.contains(inode)) {
+            self.grant(session, Place { volume, inode }, Rights::CACHE_DATA);
+            self.out.counters.leased_bytes += 1;
+        }
+        leased.but.extend(others);
         Some(leased)
     }
 
