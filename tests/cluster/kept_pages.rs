@@ -120,7 +120,7 @@ fn only_changed_files_are_fetched_again_after_the_leases_end() -> Result<()> {
 
     reader.cluster.mounted(second).unmount()?;
     until("the reader has the volume lease", LIMIT, || {
-        ensure!(reader.cluster.mounted(mount).process().log().contains("GRANTTEXT"), "not yet");
+        ensure!(reader.cluster.mounted(mount).process().log().contains("volume lease granted"), "not yet");
         Ok(())
     })?;
     expect_kept(&mut reader, "the second mount has left");
