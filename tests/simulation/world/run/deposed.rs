@@ -21,6 +21,8 @@ const READER: usize = 1;
 /// leader. The mount looks it up as soon as both go on.
 pub(crate) fn run_lookup_at_deposed_leader(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
     run_told_with(seed, bug, OVER_BY, |sim| {
+        // A new worker would not know the old leader.
+        sim.setup.kills_workers = false;
         [WRITER, READER].into_iter().try_for_each(|host| mount(sim, host))?;
         sim.advance(Duration::from_secs(1))?;
         call(sim, READER, Call::GetAttributes { inode: InodeId::ROOT })?;

@@ -66,6 +66,8 @@ fn read_after_eviction(sim: &mut Sim, writer: usize) -> Result<(), String> {
 fn mount_beside_member(sim: &mut Sim, writer: usize) -> Result<Actor, String> {
     let view = sim.leaders_map().and_then(|map| map.view(GROUP).cloned()).ok_or("the pool is not formed")?;
     let member = view.in_sync.iter().find(|member| **member != view.primary).ok_or("the primary is alone")?.node;
+    // A new worker would wait for the map that the scenario withholds.
+    sim.setup.kills_workers = false;
     sim.clients[READER].host = member.0;
     // Every read goes to storage, and no commit of the file's times ends the view's confirmation.
     sim.clients[READER].tune = |config| Config { read_cache_bytes: SLOT_BYTES, writeback_delay: OVER_BY, ..config };
