@@ -3,6 +3,7 @@
 
 Starts two clusters on loopback. The neighbour works on the database's cluster, and as a control on the other one, which
 shares only this machine. The cases take turns, in changing order. Prints the medians of the rounds.
+The flood also runs alone, which shows how much of its speed it keeps beside the database.
 """
 
 import argparse
@@ -99,6 +100,8 @@ def measure(
 ) -> tuple[list[float], str]:
     """The times of the appends beside one kind of work, and the speed of that work."""
     neighbour: Future[str]
+    if work == "lone flood":
+        return [], flood(mount, LEAD + arguments.seconds)
     if work == "rm -rf":
         fill(mount, arguments.files)
         time.sleep(REST)
@@ -116,7 +119,7 @@ def main() -> None:
     parser.add_argument("program", help="an optimized holdfast binary")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=6, help="how long the appends beside a flood last")
-    parser.add_argument("--files", type=int, default=20_000, help="how many files `rm -rf` removes")
+    parser.add_argument("--files", type=int, default=20_000, help="how many files `rm -rf` removes; 0 leaves it out")
     parser.add_argument("--data-under", help="the directory for the clusters' data")
     arguments = parser.parse_args()
     os.environ["HOLDFAST_LOG"] = "error"
@@ -126,8 +129,8 @@ def main() -> None:
         database, same = cluster(arguments.program, folder / "first", ["database", "neighbour"], stack)
         (separate,) = cluster(arguments.program, folder / "second", ["neighbour"], stack)
         pool = stack.enter_context(ProcessPoolExecutor(1))
-        cases = [("none", "none", same)]
-        for work in ("flood", "rm -rf"):
+        cases = [("none", "none", same), ("flood, without the database", "lone flood", same)]
+        for work in ["flood", "rm -rf"] if arguments.files else ["flood"]:
             cases += [(f"{work}, same cluster", work, same), (f"{work}, separate cluster", work, separate)]
         for number in range(arguments.rounds):
             for name, work, mount in cases[:: -1 if number % 2 else 1]:
@@ -137,8 +140,12 @@ def main() -> None:
     print("| --- | ---: | ---: | ---: | --- |")
     for name, rounds in results.items():
         count = statistics.median(len(times) for times, _ in rounds)
+        speeds = ", ".join(speed for _, speed in rounds if speed)
+        if not count:
+            print(f"| {name} | 0 | | | {speeds} |")
+            continue
         median, p99 = (statistics.median(times[len(times) * rank // 100] for times, _ in rounds) for rank in (50, 99))
-        print(f"| {name} | {count:.0f} | {median:.1f} | {p99:.1f} | {', '.join(speed for _, speed in rounds if speed)} |")
+        print(f"| {name} | {count:.0f} | {median:.1f} | {p99:.1f} | {speeds} |")
 
 
 if __name__ == "__main__":

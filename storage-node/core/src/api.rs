@@ -3,6 +3,7 @@
 use crate::lineage::Lineage;
 use crate::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
 use crate::low_mark::Leeway;
+use crate::write_queue::Priority;
 use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_types::{DiskId, GroupId, Incarnation, InjectedBugs, Instant, MapVersion, NodeId, SessionId};
@@ -102,6 +103,9 @@ pub struct Limits {
     pub node_bytes: usize,
     /// The unit of the windows on shared disks, and of the pieces of large writes. A multiple of the block size.
     pub piece_bytes: usize,
+    /// The least size of a piece, a multiple of that unit. The default is more than a chunk store writes through its
+    /// journal, so that the disk writes a piece only once.
+    pub piece_bytes_min: usize,
     /// The most chunks of a deleted volume that one request removes. A disk's other writes wait meanwhile, and the leader
     /// asks 64 groups at a time.
     pub deleted_chunks: u32,
@@ -145,6 +149,7 @@ impl Default for Limits {
             waiting_requests: 1024,
             node_bytes: 512 << 20,
             piece_bytes: 16 << 10,
+            piece_bytes_min: 288 << 10,
             deleted_chunks: 16,
             held_items: 512,
             resyncs: 8,
@@ -244,6 +249,13 @@ pub enum Input {
         /// What it takes from now on.
         leeway: Leeway,
     },
+    /// A disk's writer has measured how much it stores in one [quantum](crate::write_queue).
+    Quantum {
+        /// Which disk.
+        disk: DiskId,
+        /// The size of a quantum.
+        bytes: usize,
+    },
     /// Whether the metadata leader can free space by purging deleted volumes. Writes to a nearly full disk then wait.
     Reclaimable(bool),
     /// The rate limits in the answer to a heartbeat. A volume that it leaves out has none.
@@ -294,6 +306,8 @@ pub enum Effect {
         ticket: Ticket,
         /// What to do.
         command: LocalCommand,
+        /// When to store it, if it is an `Apply`.
+        priority: Priority,
         /// The request that waits for it, if one does. A lookup for a change that is waiting for its turn names none.
         request: Option<u64>,
     },

@@ -38,6 +38,7 @@ mod slice;
 mod span;
 #[cfg(test)]
 mod tests;
+pub mod write_queue;
 
 pub use access::NotPermitted;
 pub use api::{Awaited, Config, Counters, Effect, Input, Limits, Scrubbed};

@@ -282,6 +282,9 @@ impl StorageCore {
             Input::CopyDue { .. } => {}
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
             Input::Space { disk, leeway } => self.space_changed(now, disk, leeway, effects),
+            Input::Quantum { disk, bytes } => {
+                self.node_state.shared.backlog(disk, |backlog| backlog.set_quantum(bytes))
+            }
             Input::DiskUse { node, disk, report } => {
                 let (replicas, mut ctx) = self.split(now, effects);
                 neighbours::on_relayed(replicas, &mut ctx, (node, disk), &report);

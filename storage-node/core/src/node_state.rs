@@ -11,6 +11,7 @@ use crate::rates::ServedVolumes;
 use crate::scrub::Scrubs;
 use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
+use crate::write_queue::Priority;
 use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, SetId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
@@ -164,10 +165,16 @@ impl Ctx<'_> {
         command: LocalCommand,
         request: Option<u64>,
     ) -> Ticket {
+        let ticket = self.ticket(group, disk);
+        self.effects.push(Effect::Local { disk, ticket, command, priority: Priority::Prompt, request });
+        ticket
+    }
+
+    /// Issues the ticket for a group's next command to a disk.
+    pub(crate) fn ticket(&mut self, group: GroupId, disk: DiskId) -> Ticket {
         self.node_state.next_ticket += 1;
         let ticket = Ticket(self.node_state.slice.id(self.node_state.next_ticket));
         self.node_state.owners.insert(ticket, (group, disk));
-        self.effects.push(Effect::Local { disk, ticket, command, request });
         ticket
     }
 

@@ -12,6 +12,7 @@
 
 use crate::api::Limits;
 use crate::catch_up::Resyncs;
+use crate::fair::Backlog;
 use crate::pace::{CopyTicket, Pace};
 use crate::scrub::{Budgets, Due, ScrubTicket};
 use crate::slice::{Slice, Slices};
@@ -33,7 +34,7 @@ struct State {
     scrub_ticket: ScrubTicket,
     scrub_budgets: Budgets,
     rate_caps: RateCaps,
-    disk_queues: BTreeMap<DiskId, usize>,
+    backlogs: BTreeMap<DiskId, Backlog>,
 }
 
 impl State {
@@ -187,9 +188,9 @@ impl SharedLimits {
         self.state(|state| call(&mut state.rate_caps))
     }
 
-    /// Calls the weight that all slices have counted in a disk's queue.
-    pub(crate) fn disk_queue<T>(&mut self, disk: DiskId, call: impl FnOnce(&mut usize) -> T) -> T {
-        self.state(|state| call(state.disk_queues.entry(disk).or_default()))
+    /// Calls what all slices have counted in a disk's queue.
+    pub(crate) fn backlog<T>(&mut self, disk: DiskId, call: impl FnOnce(&mut Backlog) -> T) -> T {
+        self.state(|state| call(state.backlogs.entry(disk).or_default()))
     }
 
     /// Calls the node's pace.

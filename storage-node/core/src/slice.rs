@@ -79,6 +79,7 @@ impl Slices {
             | Input::LeaderHeard { .. }
             | Input::ScrubNow
             | Input::Space { .. }
+            | Input::Quantum { .. }
             | Input::Reclaimable(_)
             | Input::Rates(_)
             | Input::Audits(_)

@@ -1,7 +1,7 @@
 //! The workers of each disk. No disk shares any with another, and none runs under the core's lock.
 //!
-//! * One writer thread applies changes in order. Those that arrive during a sync form the next batch. It reports to the
-//!   core itself, so the reply needs no further hand-over.
+//! * One writer thread applies each group's changes in order. Those that arrive during a sync form the next batch, unless
+//!   the [`WriteQueue`] holds them back. It reports to the core itself, so the reply needs no further hand-over.
 //! * Reads never wait for a sync, and see every change that was reported done. They run on the event loop
 //!   ([`read_task`]) if they can, and otherwise on reader threads ([`pool`]).
 //! * A checkpoint's slow part runs on its own thread, and so does the punching of holes. The writer thread begins and
@@ -20,6 +20,7 @@ use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
 use crate::status::Vitals;
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
+use holdfast_storage_core::write_queue::{Priority, WriteQueue};
 use holdfast_storage_core::{Input, Leeway, LowMark};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
@@ -38,9 +39,6 @@ use tokio::sync::mpsc::UnboundedSender;
 
 pub(crate) type Store = ChunkStore<Medium>;
 
-/// Most changes and bytes in one batch. A batch of this size takes a few milliseconds.
-const BATCH_OPS_MAX: usize = 1024;
-const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The age of an operation at which its disk counts as too slow for reads on the event loop.
 pub(crate) const SLOW: Duration = Duration::from_millis(100);
 /// How often an idle disk looks at its space and whether a checkpoint is due.
@@ -58,10 +56,17 @@ type Punch = PunchJob<<Medium as holdfast_journal::Disk>::File>;
     reason = "nearly every job is an `Apply`, and a box would cost each an allocation"
 )]
 enum Job {
-    Apply(Ticket, LocalOp, TraceContext),
+    Apply(Given, Priority),
     CheckpointRan(CheckpointJob<Medium>, Result<(), LocalError>),
     Punched(Punch, io::Result<()>),
     Stop,
+}
+
+/// A change that the core has given to the disk.
+struct Given {
+    ticket: Ticket,
+    op: LocalOp,
+    trace: TraceContext,
 }
 
 /// One disk, running.
@@ -89,10 +94,10 @@ impl Disk {
     }
 
     /// Queues a command, whose outcome is reported later.
-    pub fn start(&self, ticket: Ticket, command: LocalCommand, trace: TraceContext) {
+    pub fn start(&self, ticket: Ticket, command: LocalCommand, priority: Priority, trace: TraceContext) {
         // Sending fails only after the workers have ended, when the outcome is no longer needed.
         let job = match command {
-            LocalCommand::Apply(op) => return self.changes.send(Job::Apply(ticket, op, trace)),
+            LocalCommand::Apply(op) => return self.changes.send(Job::Apply(Given { ticket, op, trace }, priority)),
             command => ReadJob { ticket, command, given: std::time::Instant::now() },
         };
         match &self.read_task {
@@ -160,6 +165,7 @@ pub(crate) fn start(
             report,
             metrics,
             jobs: changes.clone(),
+            queue: WriteQueue::default(),
             checkpoint: None,
             last_checkpoint: now(),
             checkpoint_took: Duration::ZERO,
@@ -219,15 +225,13 @@ struct WriteBatch {
 }
 
 impl WriteBatch {
-    fn push(&mut self, ticket: Ticket, op: LocalOp, trace: TraceContext) {
-        self.bytes += op.change.bytes();
-        self.space += op.change.space();
-        self.tickets.push((ticket, trace));
-        self.ops.push(op);
-    }
-
-    fn is_full(&self) -> bool {
-        self.ops.len() >= BATCH_OPS_MAX || self.space >= BATCH_BYTES_MAX
+    fn extend(&mut self, changes: Vec<Given>) {
+        for Given { ticket, op, trace } in changes {
+            self.bytes += op.change.bytes();
+            self.space += op.change.space();
+            self.tickets.push((ticket, trace));
+            self.ops.push(op);
+        }
     }
 }
 
@@ -239,6 +243,7 @@ struct WriterThread {
     report: Report,
     metrics: Arc<Metrics>,
     jobs: Arc<Mailbox<Job>>,
+    queue: WriteQueue<Given>,
     checkpoint: Option<JoinHandle<()>>,
     last_checkpoint: Instant,
     checkpoint_took: Duration,
@@ -254,23 +259,24 @@ impl WriterThread {
     fn run(mut self) {
         let mut chores_at = now();
         let mut unmeasured = 0;
+        let mut stop = false;
         loop {
-            let mut stop = false;
-            let mut batch = WriteBatch::default();
-            let mut next = self.jobs.wait(CHORES);
+            let mut next = if self.queue.is_empty() { self.jobs.wait(CHORES) } else { self.jobs.take() };
             while let Some(job) = next {
                 match job {
-                    Job::Apply(ticket, op, trace) => batch.push(ticket, op, trace),
+                    Job::Apply(given, priority) => self.enqueue(given, priority),
                     Job::CheckpointRan(job, result) => self.checkpoint_ran(&job, result),
                     Job::Punched(job, result) => self.punched(job, &result),
                     Job::Stop => stop = true,
                 }
-                next = if batch.is_full() || stop { None } else { self.jobs.take() };
+                next = self.jobs.take();
             }
+            let mut batch = WriteBatch::default();
+            batch.extend(self.queue.next_batch());
             if !batch.ops.is_empty() {
-                self.apply(&batch);
+                self.apply(&mut batch);
             }
-            if stop {
+            if stop && self.queue.is_empty() {
                 return self.stop();
             }
             let due = now() >= chores_at;
@@ -293,12 +299,30 @@ impl WriterThread {
         }
     }
 
+    fn enqueue(&mut self, given: Given, priority: Priority) {
+        self.queue.push(given.op.group, priority, given.op.change.space(), given);
+    }
+
+    /// Takes the prompt changes that have arrived during a quantum. Other jobs wait until its batch is finished.
+    fn latecomers(&mut self) -> Vec<Given> {
+        while let Some(Job::Apply(given, priority)) = self.jobs.take_if(|job| matches!(job, Job::Apply(..))) {
+            self.enqueue(given, priority);
+        }
+        self.queue.latecomers()
+    }
+
     /// Makes a batch durable, and reports each operation's result to the core once: before the store has placed the batch
     /// if it can, and otherwise afterwards.
-    fn apply(&mut self, batch: &WriteBatch) {
-        let WriteBatch { ref ops, ref tickets, bytes, .. } = *batch;
+    fn apply(&mut self, batch: &mut WriteBatch) {
         self.vitals.busy_since.store(now().0, Ordering::Relaxed);
         let begun = std::time::Instant::now();
+        let open = self.store.begin_batch(&batch.ops);
+        let mut joined_after = None;
+        if self.queue.is_quantum() && self.store.write_large() {
+            joined_after = Some(begun.elapsed());
+            batch.extend(self.latecomers());
+        }
+        let WriteBatch { ref ops, ref tickets, bytes, .. } = *batch;
         let id = self.id;
         let vitals = self.vitals.clone();
         let metrics = self.metrics.clone();
@@ -323,10 +347,11 @@ impl WriterThread {
             );
         };
         let mut is_reported = false;
-        let results = self.store.apply_reporting(ops, &mut || {
+        let results = self.store.finish_batch(open, ops, &mut || {
             is_reported = true;
             report_results(vec![Ok(()); ops.len()]);
         });
+        let quantum = self.queue.on_stored(begun.elapsed(), joined_after);
         if results.contains(&Err(LocalError::NoSpace)) {
             self.look_at_space();
         }
@@ -336,6 +361,9 @@ impl WriterThread {
         }
         if !is_reported {
             report_results(results);
+        }
+        if let Some(bytes) = quantum {
+            report(vec![Input::Quantum { disk: id, bytes }]);
         }
     }
 

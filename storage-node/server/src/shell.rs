@@ -91,10 +91,10 @@ impl Shell {
     /// Starts one effect.
     pub fn start(&mut self, effect: Effect) {
         match effect {
-            Effect::Local { disk, ticket, command, request } => {
+            Effect::Local { disk, ticket, command, priority, request } => {
                 let trace = self.timings.given(ticket, &command, request);
                 match self.disks.get(&disk) {
-                    Some(disk) => disk.start(ticket, command, trace),
+                    Some(disk) => disk.start(ticket, command, priority, trace),
                     None => self.tell(Input::LocalDone { ticket, result: Err(LocalError::Failed) }),
                 }
             }

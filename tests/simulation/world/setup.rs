@@ -154,6 +154,8 @@ impl Setup {
             scrub_rate: 1 << 30,
             // Few enough that the small volumes here take several steps.
             deleted_chunks: 4,
+            // Small enough that the requests here are cut.
+            piece_bytes_min: 16 << 10,
             ..storage::Limits::default()
         };
         let (slots, hostile) = (prng.between(2, 5), prng.between(30, 50));

@@ -1,6 +1,7 @@
 //! Shares each disk among the volumes that write to it, by deciding when a primary may number a change.
 //!
-//! A disk takes changes in the order of their arrival, so a volume waits for whatever the others have in flight.
+//! A change waits for whatever other volumes have in flight on its connection and in its group. At the disk, it overtakes
+//! only the large writes of other groups (`backlog.rs`).
 //!
 //! * A tenant that is alone on all disks of a group is neither delayed nor counted.
 //! * On any other disk, it has a *window* for its changes that are numbered and not committed (`window.rs`).
@@ -9,10 +10,14 @@
 //! * Each slice decides alone, and learns from the others who uses a disk (`claims.rs`).
 //! * All of this only delays changes, and does not affect safety.
 
+mod backlog;
 mod claims;
 pub(crate) mod pieces;
 mod window;
 
+pub(crate) use self::backlog::Backlog;
+
+use self::backlog::Entered;
 use self::claims::Claims;
 use self::window::{Sample, Window};
 use crate::local::{LocalOp, Ticket};
@@ -26,9 +31,6 @@ use std::time::Duration;
 const WEIGHT_MIN: usize = 8 << 10;
 /// A write below this many units is small.
 const SMALL_UNITS: usize = 4;
-/// A disk's queue is long above this many units. By default that is 224 KiB, which most disks write twice in the time of
-/// one sync.
-const CROWDED_UNITS: usize = 14;
 /// A group whose oldest counted change is this old has stopped committing. Many times a rotating disk's sync.
 const STALLED_AFTER: Duration = Duration::from_millis(200);
 /// The most unfinished writes that a disk remembers. Abandoned ones would otherwise pile up.
@@ -55,7 +57,7 @@ pub(crate) struct Pass {
     tenant: Tenant,
     /// The group's disks that other tenants use too.
     shared: Vec<Place>,
-    /// The room in the windows of those that take small writes, if any does.
+    /// The largest piece for the windows of those that take small writes, if any does.
     room_bytes: Option<usize>,
 }
 
@@ -109,7 +111,7 @@ pub(crate) struct Fairness {
     /// This node's disks whose use is to be announced.
     news: BTreeSet<Place>,
     /// The changes that count in the queues of this node's disks, with their weights.
-    queued: BTreeMap<Ticket, (DiskId, usize)>,
+    queued: BTreeMap<Ticket, (DiskId, Tenant, usize)>,
 }
 
 // Who uses which disk.
@@ -135,21 +137,24 @@ impl Fairness {
         claims.has_small_writes(now) && claims.has_other(tenant, now)
     }
 
-    /// Counts a change in the queue of a disk of this node. Returns whether that queue is long.
-    pub(crate) fn on_queued(&mut self, shared: &mut SharedLimits, disk: DiskId, ticket: Ticket, bytes: usize) -> bool {
+    /// Counts a change in the queue of a disk of this node.
+    pub(crate) fn on_queued(
+        &mut self,
+        shared: &mut SharedLimits,
+        disk: DiskId,
+        ticket: Ticket,
+        tenant: Tenant,
+        bytes: usize,
+    ) -> Entered {
         let weight = Self::weight(bytes);
-        self.queued.insert(ticket, (disk, weight));
-        let total = shared.disk_queue(disk, |total| {
-            *total += weight;
-            *total
-        });
-        total > CROWDED_UNITS * self.unit
+        self.queued.insert(ticket, (disk, tenant, weight));
+        shared.backlog(disk, |backlog| backlog.enter(tenant, weight, self.unit))
     }
 
     /// Handles the end of any disk command.
     pub(crate) fn on_done(&mut self, shared: &mut SharedLimits, ticket: Ticket) {
-        if let Some((disk, weight)) = self.queued.remove(&ticket) {
-            shared.disk_queue(disk, |total| *total -= weight);
+        if let Some((disk, tenant, weight)) = self.queued.remove(&ticket) {
+            shared.backlog(disk, |backlog| backlog.leave(tenant, weight, self.unit));
         }
     }
 
@@ -203,7 +208,8 @@ impl Fairness {
         }
         let disks = shared.iter().filter_map(|place| self.disks.get(place));
         let hurried = disks.filter(|disk| disk.claims.has_small_writes(now));
-        let room_bytes = hurried.map(|disk| disk.room_bytes(tenant, self.unit, now)).min();
+        let room_bytes =
+            hurried.map(|disk| disk.room_bytes(tenant, self.unit, now).min(disk.window.piece_bytes())).min();
         Some(Pass { tenant, shared, room_bytes })
     }
 
@@ -224,8 +230,9 @@ impl Fairness {
         for place in &pass.shared {
             *self.disks.entry(*place).or_default().in_flight.entry(pass.tenant).or_default() += weight;
         }
-        let was_limited =
-            self.lines.contains_key(&pass.tenant) || pass.room_bytes.is_some_and(|room| room < 2 * weight);
+        let mut disks = pass.shared.iter().filter_map(|place| self.disks.get(place));
+        let was_limited = self.lines.contains_key(&pass.tenant)
+            || disks.any(|disk| disk.room_bytes(pass.tenant, self.unit, now) < 2 * weight);
         let sample = Sample { numbered: now, weight, was_limited };
         self.charges.entry(group).or_default().push_back(Charge { count, pass, sample });
     }

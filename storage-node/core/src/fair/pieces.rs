@@ -8,13 +8,11 @@
 //! * Cuts are at multiples of the unit, and a small write is never cut.
 //! * A contended write is never cut, because its retry must not repeat a part of it.
 
-use super::{CROWDED_UNITS, SMALL_UNITS};
+use super::SMALL_UNITS;
+use crate::api::Limits;
 use crate::local::Change;
 use holdfast_types::OpCount;
 use holdfast_types::limits::BLOCK_BYTES;
-
-/// The most units in a piece, so that one alone does not make a disk's queue long.
-const UNITS_MAX: usize = CROWDED_UNITS / 2;
 
 /// How far a queued write has come.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,13 +41,16 @@ impl Pieces {
         self.last > committed
     }
 
-    /// Takes about `room_bytes` of what is left of a change, or all of it.
-    pub(crate) fn cut(self, change: Change, room_bytes: Option<usize>, unit: usize) -> Cut {
+    /// Divides what is left of a change into even parts of about `room_bytes`, and takes the first.
+    pub(crate) fn cut(self, change: Change, room_bytes: Option<usize>, limits: &Limits) -> Cut {
         let Change::Write { offset, ref bytes, .. } = change else { return Cut::Rest(change) };
         let start = offset as usize + self.numbered_bytes;
         let end = offset as usize + bytes.len();
-        let cut = room_bytes.map(|room| (start / unit + (room / unit).clamp(1, UNITS_MAX)) * unit);
-        match cut.filter(|cut| *cut < end && bytes.len() >= SMALL_UNITS * unit) {
+        let unit = limits.piece_bytes;
+        let left = end - start;
+        let parts = room_bytes.map_or(1, |room| left.div_ceil(room.max(unit)).min(left / limits.piece_bytes_min));
+        let cut = (parts > 1).then(|| (start + left / parts) / unit * unit);
+        match cut.filter(|_| bytes.len() >= SMALL_UNITS * unit) {
             Some(cut) => Cut::Piece(part(change, start, cut)),
             None if self.numbered_bytes == 0 => Cut::Rest(change),
             None => Cut::Rest(part(change, start, end)),

@@ -4,12 +4,19 @@
 //! TCP's does with explicit congestion notices: it grows until the disk reports a long queue. A slice therefore need
 //! not know how many others write to the disk, or how far away it is.
 //!
-//! The time of commits is no guide. A change takes between one and two batches, however long those are.
+//! The time of commits is no guide to the window, because a change takes between one and two batches, however long those
+//! are. It does set the size of pieces: a slow disk or a slow link gets small ones.
 
+use super::SMALL_UNITS;
 use holdfast_types::Instant;
+use std::time::Duration;
 
 /// The window among large writes: two of a mount's requests, so that a disk has one while the other is answered.
 const BULK_BYTES: usize = 2 << 20;
+/// The least window beside small writes, in units. A database needs it while a flood keeps the disk's queue long.
+const UNITS_MIN: usize = 3;
+/// A piece may be as large as what commits in this time. Most of that is waiting for other pieces.
+const PIECE_TIME: Duration = Duration::from_millis(8);
 
 /// A change that was numbered under a window.
 #[derive(Clone, Copy, Debug)]
@@ -28,27 +35,39 @@ pub(super) struct Window {
     /// The disk has reported a long queue since the last commit.
     is_crowded: bool,
     shrunk: Instant,
+    /// A moving average of what commits in `PIECE_TIME`.
+    piece_bytes: usize,
 }
 
 impl Window {
-    /// The part of each of this many tenants, which is at least `unit`.
+    /// The part of each of this many tenants.
     pub(super) fn bytes(&self, has_small_writes: bool, unit: usize, tenants: usize) -> usize {
-        if has_small_writes { unit + self.extra_bytes / tenants } else { BULK_BYTES }
+        if has_small_writes { UNITS_MIN * unit + self.extra_bytes / tenants } else { BULK_BYTES }
+    }
+
+    pub(super) fn piece_bytes(&self) -> usize {
+        self.piece_bytes
     }
 
     pub(super) fn on_crowded(&mut self) {
         self.is_crowded = true;
     }
 
-    /// Takes a commit. In each round trip, the window loses a quarter or gains a quarter of `unit`.
+    /// Takes a commit. In each round trip, the window loses a quarter or gains a quarter of a change or unit.
     pub(super) fn adapt(&mut self, sample: Sample, unit: usize, now: Instant) {
+        if sample.weight >= SMALL_UNITS * unit {
+            let took = now.since(sample.numbered).max(PIECE_TIME / 8);
+            let fitting = (sample.weight as u128 * PIECE_TIME.as_nanos() / took.as_nanos()) as usize;
+            self.piece_bytes = (7 * self.piece_bytes + fitting) / 8;
+        }
         let is_crowded = std::mem::take(&mut self.is_crowded);
-        let bytes = unit + self.extra_bytes;
+        let bytes = UNITS_MIN * unit + self.extra_bytes;
         if is_crowded && sample.numbered >= self.shrunk {
             self.shrunk = now;
             self.extra_bytes = self.extra_bytes.saturating_sub(bytes / 4);
         } else if !is_crowded && sample.was_limited {
-            self.extra_bytes = (self.extra_bytes + unit / 4 * sample.weight.min(bytes) / bytes).min(BULK_BYTES);
+            let gain = sample.weight.max(unit) / 4;
+            self.extra_bytes = (self.extra_bytes + gain * sample.weight.min(bytes) / bytes).min(BULK_BYTES);
         }
     }
 }

@@ -2,9 +2,11 @@
 //!
 //! An *era* is a period in one role with one set of streams. It ends with a new epoch or, on a member, a new stream.
 
+use crate::api::Effect;
 use crate::fair::place_of;
 use crate::local::{LocalCommand, LocalOp, Ticket};
 use crate::node_state::Ctx;
+use crate::write_queue::Priority;
 use bytes::Bytes;
 use holdfast_types::prng::mix;
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MemberId, OpCount, OpNumber, Sequence, SessionId};
@@ -138,12 +140,16 @@ impl Base {
         self.applying += 1;
         let keys = op.change.keys().filter(|_| op.origin.session != SessionId::NONE);
         let tenant = keys.map(|keys| ctx.tenant(op.origin.session, keys.first.volume));
-        let disk = place_of(self.me);
-        let is_counted = tenant.is_some_and(|tenant| ctx.node_state.fairness.note_change(disk, tenant, &op, ctx.now));
-        let bytes = op.change.bytes();
-        let ticket = ctx.local(self.group, self.me.disk, LocalCommand::Apply(op), request);
+        let disk = self.me.disk;
+        let ticket = ctx.ticket(self.group, disk);
+        let fairness = &mut ctx.node_state.fairness;
+        let counted = tenant.filter(|tenant| fairness.note_change(place_of(self.me), *tenant, &op, ctx.now));
+        let shared = &mut ctx.node_state.shared;
+        let entered = counted.map(|tenant| fairness.on_queued(shared, disk, ticket, tenant, op.change.bytes()));
+        let priority = entered.map_or(Priority::Prompt, |entered| entered.priority);
+        ctx.effects.push(Effect::Local { disk, ticket, command: LocalCommand::Apply(op), priority, request });
         self.tickets.insert(ticket, tag);
-        if is_counted && ctx.node_state.fairness.on_queued(&mut ctx.node_state.shared, self.me.disk, ticket, bytes) {
+        if entered.is_some_and(|entered| entered.is_crowded) {
             self.report_crowding(ctx);
         }
     }

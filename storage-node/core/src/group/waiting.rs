@@ -91,7 +91,7 @@ impl Waiting {
     /// The next operation of its planned change.
     pub(super) fn cut(&self, ctx: &Ctx<'_>, planned: Change, room_bytes: Option<usize>) -> Cut {
         let room_bytes = room_bytes.filter(|_| !self.asker.origin.contended);
-        self.pieces.cut(planned, room_bytes, ctx.config.limits.piece_bytes)
+        self.pieces.cut(planned, room_bytes, &ctx.config.limits)
     }
 
     /// Records that a piece of its write has got a count. The rest then has space as the whole would have had, and does not

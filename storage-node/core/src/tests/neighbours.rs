@@ -11,6 +11,7 @@ use std::time::Duration;
 
 const NVME: Device = Device { name: "NVMe", bytes_per_second: 2_000_000_000, sync: Duration::from_micros(200) };
 const SSD: Device = Device { name: "SATA SSD", bytes_per_second: 500_000_000, sync: Duration::from_millis(1) };
+const CLOUD: Device = Device { name: "cloud volume", bytes_per_second: 125_000_000, sync: Duration::from_millis(1) };
 const HDD: Device = Device { name: "rotating", bytes_per_second: 150_000_000, sync: Duration::from_millis(8) };
 
 fn three_nodes(device: Device) -> Shape {
@@ -45,17 +46,30 @@ fn keep_appends_fast(shape: &Shape, what: &str, neighbours: Vec<Load>) -> Vec<Lo
         megabytes_per_second(shape, &loads),
     );
     println!("{figures}");
-    assert!(database.p99() <= 3 * quiet && database.refused() == 0, "{figures}");
+    // Only large writes are stored in quanta, which may cost the appends 5 ms.
+    let has_quanta = loads.iter().any(|load| load.done_bytes() > 0);
+    let bound = if has_quanta { (3 * quiet).max(quiet + Duration::from_millis(5)) } else { 3 * quiet };
+    assert!(database.p99() <= bound && database.refused() == 0, "{figures}");
     assert!(done > 0.0, "the neighbour starves: {figures}");
     loads
 }
 
 #[test]
-fn a_flood_leaves_synced_appends_within_three_times_their_quiet_p99() {
-    for shape in [NVME, SSD, HDD].map(three_nodes) {
+fn a_flood_gets_half_of_the_disk_beside_synced_appends_unless_it_rotates() {
+    // A rotating disk needs two syncs for each quantum, whose data may take only as long as one.
+    for (device, least) in [(NVME, 0.5), (SSD, 0.5), (CLOUD, 0.5), (HDD, 0.25)] {
+        let shape = three_nodes(device);
         let flood = keep_appends_fast(&shape, "a flood", vec![Load::flood(2)]);
         let share = megabytes_per_second(&shape, &flood) * 1e6 / shape.device.bytes_per_second as f64;
-        assert!(share > 0.05 && flood[0].refused() == 0, "the flood gets {share} of the bandwidth, or is refused");
+        assert!(share >= least && flood[0].refused() == 0, "the flood gets {share} of the bandwidth, or is refused");
+    }
+}
+
+#[test]
+fn the_bound_holds_beside_writes_that_pass_through_the_journal() {
+    for bytes in [16 << 10, 256 << 10] {
+        let flood = Load::writes(2, bytes, 64, Duration::ZERO);
+        keep_appends_fast(&three_nodes(SSD), &format!("writes of {bytes} bytes"), vec![flood]);
     }
 }
 

@@ -77,7 +77,7 @@ impl Rig {
             lineage,
             seed: 0,
             bugs: InjectedBugs::default(),
-            limits: Limits::default(),
+            limits: Limits { piece_bytes_min: 16 << 10, ..Limits::default() },
             scrubbed: Vec::new(),
         };
         let mut map = ClusterMap { replicas: 3, min_in_sync: 2, session_newest: SESSION, ..ClusterMap::default() };
@@ -133,7 +133,7 @@ impl Rig {
         }
         for effect in effects {
             match effect {
-                Effect::Local { disk, ticket, command, request } => {
+                Effect::Local { disk, ticket, command, request, .. } => {
                     self.served.extend(request);
                     if let LocalCommand::Apply(op) = &command {
                         self.given.push((disk, op.clone()));

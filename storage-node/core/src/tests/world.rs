@@ -109,6 +109,7 @@ impl World {
             held_items: 8,
             window_ops: 16,
             piece_bytes: BLOCK,
+            piece_bytes_min: BLOCK,
             // With small chunks, only small limits take effect: one copy at a time, or a few per second.
             copy_bytes: if seed.is_multiple_of(2) { 1 } else { Limits::default().copy_bytes },
             rebuild_rate: if seed.is_multiple_of(3) { 4 << 20 } else { Limits::default().rebuild_rate },

@@ -105,8 +105,8 @@ struct DurableReport<'a> {
 }
 
 /// How far the operations of one batch have come.
-struct Progress<'a> {
-    ops: &'a [LocalOp],
+#[must_use]
+pub(crate) struct Progress {
     /// One for each operation that was staged or refused so far.
     results: Vec<Result<(), LocalError>>,
     /// How many of the results are final. A later `Ok` only means that its operation is staged.
@@ -275,27 +275,56 @@ impl<D: Disk> ChunkStore<D> {
     /// # Panics
     /// As [`ChunkStore::apply`].
     pub fn apply_reporting(&mut self, ops: &[LocalOp], report: &mut dyn FnMut()) -> Vec<Result<(), LocalError>> {
-        let mut progress = Progress { ops, results: Vec::with_capacity(ops.len()), flushed: 0 };
-        for op in ops {
-            let result = self.stage(op, &mut progress);
-            progress.results.push(result);
-            if self.writer.staged.bytes >= self.options.batch_bytes_max {
-                self.flush(&mut progress, None);
-            }
-        }
+        let progress = self.begin_batch(ops);
+        self.finish_batch(progress, ops, report)
+    }
+
+    /// Begins a batch that more operations may join. Until it is finished, only [`Self::write_large`] may be called.
+    pub(crate) fn begin_batch(&mut self, ops: &[LocalOp]) -> Progress {
+        let mut progress = Progress { results: Vec::with_capacity(ops.len()), flushed: 0 };
+        self.stage_rest(ops, &mut progress);
+        progress
+    }
+
+    /// Writes and syncs the data of the batch's large writes. Returns whether it has done so. A failure is final, so
+    /// [`Self::finish_batch`] reports it.
+    pub(crate) fn write_large(&mut self) -> bool {
+        !self.writer.staged.fresh.is_empty() && self.shared.check().is_ok() && self.write_fresh().is_ok()
+    }
+
+    /// Ends a batch as [`Self::apply_reporting`] does. `ops` are those that it began with, followed by any that join it.
+    pub(crate) fn finish_batch(
+        &mut self,
+        mut progress: Progress,
+        ops: &[LocalOp],
+        report: &mut dyn FnMut(),
+    ) -> Vec<Result<(), LocalError>> {
+        self.stage_rest(ops, &mut progress);
         let group_bits = ops.iter().fold(0, |bits, op| bits | group_bit(op.group));
         let report = progress.results.iter().all(Result::is_ok).then_some(DurableReport { group_bits, send: report });
-        self.flush(&mut progress, report);
+        self.flush(ops, &mut progress, report);
         progress.results
     }
 
+    /// Stages the operations that have no result yet.
+    fn stage_rest(&mut self, ops: &[LocalOp], progress: &mut Progress) {
+        while progress.results.len() < ops.len() {
+            let result = self.stage_next(ops, progress);
+            progress.results.push(result);
+            if self.writer.staged.bytes >= self.options.batch_bytes_max {
+                self.flush(ops, progress, None);
+            }
+        }
+    }
+
     /// Prepares an operation's record and rows in memory. Without space for it, first tries to make some.
-    fn stage(&mut self, op: &LocalOp, progress: &mut Progress<'_>) -> Result<(), LocalError> {
+    fn stage_next(&mut self, ops: &[LocalOp], progress: &mut Progress) -> Result<(), LocalError> {
+        let op = &ops[progress.results.len()];
         self.shared.check()?;
         let mut staged = self.writer.stage(op);
         if matches!(staged, Err(StageError::NoSpace)) && self.has_freed() {
             // A checkpoint would make freed space reusable.
-            self.flush(progress, None);
+            self.flush(ops, progress, None);
             self.checkpoint()?;
             staged = self.writer.stage(op);
         }
@@ -319,9 +348,9 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     /// Makes the staged operations durable. On failure, replaces their provisional `Ok` results with the error.
-    fn flush(&mut self, progress: &mut Progress<'_>, report: Option<DurableReport<'_>>) {
+    fn flush(&mut self, ops: &[LocalOp], progress: &mut Progress, report: Option<DurableReport<'_>>) {
         let committed = self.commit(report);
-        let unflushed = progress.ops.iter().zip(&mut progress.results).skip(progress.flushed);
+        let unflushed = ops.iter().zip(&mut progress.results).skip(progress.flushed);
         for (op, result) in unflushed.filter(|(_, result)| result.is_ok()) {
             match committed {
                 Ok(()) => self.track_damage(op),
@@ -355,16 +384,11 @@ impl<D: Disk> ChunkStore<D> {
             return Ok(());
         }
         let needs_checkpoint = self.journal_room() < self.writer.staged.bytes as u64 + 2 * self.options.segment_bytes;
-        // The journal has its space already.
-        if !self.writer.staged.fresh.is_empty() {
-            self.writer.extents.make_room_for_index();
-        }
+        self.write_fresh()?;
         if needs_checkpoint {
             self.checkpoint()?;
         }
         let staged = std::mem::take(&mut self.writer.staged);
-        let fresh = self.writer.extents.write_fresh(&staged.fresh);
-        fresh.map_err(|error| self.fail_with("write of fresh extents", &error))?;
         if self.options.bugs.has(InjectedBug::OverwriteBeforeDurable) {
             self.put_in_place(&staged)?;
         }
@@ -399,6 +423,20 @@ impl<D: Disk> ChunkStore<D> {
             self.write_index()?;
         }
         Ok(())
+    }
+
+    /// Writes and syncs the staged data for fresh extents, unless that is done. No durable record refers to them yet.
+    fn write_fresh(&mut self) -> Result<(), LocalError> {
+        let Writer { staged, extents, .. } = &mut self.writer;
+        let unwritten = &staged.fresh[staged.fresh_synced..];
+        if unwritten.is_empty() {
+            return Ok(());
+        }
+        // Only these take new space: the journal has its own already.
+        extents.make_room_for_index();
+        let written = extents.write_fresh(unwritten);
+        staged.fresh_synced = staged.fresh.len();
+        written.map_err(|error| self.fail_with("write of fresh extents", &error))
     }
 
     /// Writes the deferred rows to the index, without a sync.

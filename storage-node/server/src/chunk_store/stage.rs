@@ -592,7 +592,7 @@ impl<D: Disk> Writer<D> {
     }
 
     fn accept(&mut self, draft: Draft) {
-        let Staged { rows, records, bytes, fresh, freed } = &mut self.staged;
+        let Staged { rows, records, bytes, fresh, freed, .. } = &mut self.staged;
         for key in draft.removed {
             rows.remove(key);
         }

@@ -54,6 +54,8 @@ pub(crate) struct Staged {
     pub bytes: usize,
     /// What goes to fresh extents, to be written and synced before the records.
     pub fresh: Vec<Placed>,
+    /// How many of those are written and synced already.
+    pub fresh_synced: usize,
     /// Space that the records set free: it is still referred to until they are durable.
     pub freed: Vec<Run>,
 }

@@ -33,6 +33,12 @@ impl<Job: Send + 'static> Mailbox<Job> {
         self.jobs.lock().pop_front()
     }
 
+    /// Takes the next job, if it passes a test.
+    pub fn take_if(&self, is_wanted: impl FnOnce(&Job) -> bool) -> Option<Job> {
+        let mut jobs = self.jobs.lock();
+        if jobs.front().is_some_and(is_wanted) { jobs.pop_front() } else { None }
+    }
+
     /// Takes the next job, and waits up to `patience` for one.
     pub fn wait(&self, patience: Duration) -> Option<Job> {
         let mut jobs = self.jobs.lock();

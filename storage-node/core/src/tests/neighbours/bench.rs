@@ -1,7 +1,7 @@
 //! Real cores on disks and links of fixed speed, in simulated time. The disks keep no data.
 //!
-//! A disk works as `storage-node/server`'s writer does: changes that arrive during a batch form the next one. A write of
-//! up to 256 KiB is written twice, in its record and in place. Larger ones cost the batch a second sync.
+//! A disk works as `storage-node/server`'s writer does, with the same queue, and does one thing at a time. A write of up
+//! to 256 KiB is written twice, in its record and in place. Larger ones cost the batch a second sync.
 
 use super::load::Load;
 use crate::api::{Config, Effect, Input, Limits};
@@ -9,17 +9,16 @@ use crate::local::{LocalCommand, LocalOutcome, Ticket};
 use crate::node::StorageCore;
 use crate::slice::{Route, Slices};
 use crate::tests::authority::{Authority, DISK};
+use crate::write_queue::WriteQueue;
 use holdfast_types::prng::Prng;
 use holdfast_types::{Incarnation, InjectedBugs, Instant, NodeId};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const INLINE_BYTES_MAX: usize = 256 << 10;
-const BATCH_OPS_MAX: usize = 1024;
-const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The time of the writer for each change, apart from its bytes.
 const PER_CHANGE: Duration = Duration::from_micros(20);
 /// The one-way delay of every link.
@@ -49,15 +48,22 @@ pub(super) struct Shape {
 enum Event {
     Input(usize, Box<Input>),
     Tick(usize),
-    BatchDone(usize, Vec<Ticket>),
+    DataWritten(usize, Batch),
+    BatchDone(usize, Batch),
     Answer(u64, ChunkAnswer),
     LoadDue(usize),
+}
+
+struct Batch {
+    changes: Vec<(Ticket, usize)>,
+    begun: Instant,
+    joined_after: Option<Duration>,
 }
 
 struct Node {
     cores: Vec<StorageCore>,
     /// The changes that wait for the disk, with their bytes.
-    queue: VecDeque<(Ticket, usize)>,
+    queue: WriteQueue<(Ticket, usize)>,
     is_writing: bool,
 }
 
@@ -110,7 +116,11 @@ impl Bench {
                 limits: shape.limits.clone(),
                 scrubbed: Vec::new(),
             };
-            Node { cores: StorageCore::sliced(&config, &[], slices, now), queue: VecDeque::new(), is_writing: false }
+            Node {
+                cores: StorageCore::sliced(&config, &[], slices, now),
+                queue: WriteQueue::default(),
+                is_writing: false,
+            }
         };
         let mut bench = Self {
             device: shape.device,
@@ -147,8 +157,12 @@ impl Bench {
                     self.step(node, Input::Tick);
                     self.at(self.now + TICK, Event::Tick(node));
                 }
-                Event::BatchDone(node, tickets) => {
-                    for ticket in tickets {
+                Event::DataWritten(node, batch) => self.write_journal(node, batch),
+                Event::BatchDone(node, Batch { changes, begun, joined_after }) => {
+                    if let Some(bytes) = self.nodes[node].queue.on_stored(self.now.since(begun), joined_after) {
+                        self.step(node, Input::Quantum { disk: DISK, bytes });
+                    }
+                    for (ticket, _) in changes {
                         self.step(node, Input::LocalDone { ticket, result: Ok(LocalOutcome::Applied) });
                     }
                     self.nodes[node].is_writing = false;
@@ -191,8 +205,8 @@ impl Bench {
 
     fn start(&mut self, node: usize, effect: Effect) {
         match effect {
-            Effect::Local { ticket, command: LocalCommand::Apply(op), .. } => {
-                self.nodes[node].queue.push_back((ticket, op.change.bytes()));
+            Effect::Local { ticket, command: LocalCommand::Apply(op), priority, .. } => {
+                self.nodes[node].queue.push(op.group, priority, op.change.space(), (ticket, op.change.bytes()));
             }
             Effect::Local { ticket, command: LocalCommand::ChangesAbove { .. }, .. } => {
                 let result = Ok(LocalOutcome::Changes { changed: Vec::new() });
@@ -220,20 +234,34 @@ impl Bench {
             return;
         }
         *is_writing = true;
-        let mut batch: Vec<(Ticket, usize)> = Vec::new();
-        let mut carried = 0;
-        while batch.len() < BATCH_OPS_MAX
-            && carried < BATCH_BYTES_MAX
-            && let Some(change) = queue.pop_front()
-        {
-            carried += change.1;
-            batch.push(change);
+        let batch = Batch { changes: queue.next_batch(), begun: self.now, joined_after: None };
+        let took = self.data_time(&batch.changes);
+        self.at(self.now + took, Event::DataWritten(node, batch));
+    }
+
+    fn write_journal(&mut self, node: usize, mut batch: Batch) {
+        let mut took = self.sync_time();
+        let queue = &mut self.nodes[node].queue;
+        if queue.is_quantum() && batch.changes.iter().any(|(_, bytes)| *bytes > INLINE_BYTES_MAX) {
+            let latecomers = queue.latecomers();
+            took += self.data_time(&latecomers);
+            batch.changes.extend(latecomers);
+            batch.joined_after = Some(self.now.since(batch.begun));
         }
-        let inline: usize = batch.iter().map(|(_, bytes)| *bytes).filter(|bytes| *bytes <= INLINE_BYTES_MAX).sum();
-        let syncs = if inline < carried { 2 } else { 1 };
-        let took = self.device.sync * syncs * self.prng.between(90, 110) as u32 / 100
-            + PER_CHANGE * batch.len() as u32
-            + transfer(carried + inline, self.device.bytes_per_second);
-        self.at(self.now + took, Event::BatchDone(node, batch.into_iter().map(|(ticket, _)| ticket).collect()));
+        let inline: usize =
+            batch.changes.iter().map(|(_, bytes)| *bytes).filter(|bytes| *bytes <= INLINE_BYTES_MAX).sum();
+        took += transfer(2 * inline, self.device.bytes_per_second);
+        self.at(self.now + took, Event::BatchDone(node, batch));
+    }
+
+    /// The time to stage changes, and to write and sync the large ones.
+    fn data_time(&mut self, changes: &[(Ticket, usize)]) -> Duration {
+        let large: usize = changes.iter().map(|(_, bytes)| *bytes).filter(|bytes| *bytes > INLINE_BYTES_MAX).sum();
+        let sync = if large > 0 { self.sync_time() } else { Duration::ZERO };
+        PER_CHANGE * changes.len() as u32 + transfer(large, self.device.bytes_per_second) + sync
+    }
+
+    fn sync_time(&mut self) -> Duration {
+        self.device.sync * self.prng.between(90, 110) as u32 / 100
     }
 }

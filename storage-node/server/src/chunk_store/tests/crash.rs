@@ -70,7 +70,10 @@ fn run(store: &mut Store, workload: &mut Workload, states: &mut Vec<Model>, ackn
             ops.push(workload.next(&mut next));
             states.push(next);
         }
-        let results = store.apply_reporting(&ops, &mut || *acknowledged = workload.count);
+        // Some of the operations join after the large writes of the others are on the disk.
+        let progress = store.begin_batch(&ops[..workload.count as usize % (ops.len() + 1)]);
+        store.write_large();
+        let results = store.finish_batch(progress, &ops, &mut || *acknowledged = workload.count);
         if results.iter().any(Result::is_err) {
             return;
         }
