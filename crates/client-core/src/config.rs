@@ -28,7 +28,7 @@ pub struct Config {
     pub read_cache_bytes: u64,
     /// The most inodes, names and attributes in the cache.
     pub metadata_cache_entries: usize,
-    /// The most bytes of flushes in flight.
+    /// The most bytes of flushes in flight at first. The limit grows on a path whose latency needs more.
     pub flush_bytes_in_flight: u64,
     /// The most flushes in flight. The default is many times the usual number of groups, so that envelopes fill.
     pub flush_requests_in_flight: usize,

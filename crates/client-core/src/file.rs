@@ -13,6 +13,7 @@ pub(crate) mod counting;
 mod dropped;
 mod extents;
 mod filling;
+mod flush_window;
 mod freshness;
 pub(crate) mod given_up;
 mod growth;

@@ -107,6 +107,11 @@ impl Value {
         Self { message: codec::encode(message), data }
     }
 
+    /// A record of data whose message is `()`. Every write makes one, so they share that message.
+    pub fn of_data(bytes: Bytes) -> Self {
+        Self { message: Bytes::from_static(&[codec::VERSION]), data: vec![bytes] }
+    }
+
     /// Decodes its message.
     ///
     /// # Errors
@@ -177,5 +182,16 @@ impl JournalRecords {
     /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(BTreeMap::is_empty)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_data_has_the_encoding_of_an_empty_message() {
+        let data = Bytes::from_static(b"data");
+        assert_eq!(Value::of_data(data.clone()), Value::of(&(), vec![data]));
     }
 }

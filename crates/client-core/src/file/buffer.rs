@@ -1,5 +1,6 @@
 //! The limits of the mount's write buffer, and the files and calls that wait for them.
 
+use super::flush_window::FlushWindow;
 use super::state::File;
 use super::table::Files;
 use crate::call::{Call, CallId, Reply};
@@ -7,8 +8,8 @@ use crate::config::Config;
 use crate::error::ClientError;
 use crate::pause::SnapshotFlush;
 use crate::sink::Sink;
-use holdfast_types::InodeId;
 use holdfast_types::size::MIB;
+use holdfast_types::{InodeId, Instant};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -35,7 +36,8 @@ pub(crate) struct Buffer {
     retained: u64,
     /// The flushes in flight, and their limits.
     in_flight: Load,
-    in_flight_max: Load,
+    window: FlushWindow,
+    requests_max: usize,
     /// Files that wait for those limits, and the one that flushed last.
     throttled: BTreeSet<InodeId>,
     cursor: Option<InodeId>,
@@ -50,8 +52,13 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     pub fn new(config: &Config) -> Self {
-        let in_flight_max = Load { bytes: config.flush_bytes_in_flight, requests: config.flush_requests_in_flight };
-        Self { bytes_max: config.write_buffer_bytes, in_flight_max, ..Self::default() }
+        let window = FlushWindow::new(config.flush_bytes_in_flight, config.write_buffer_bytes, config.request_bytes);
+        Self {
+            bytes_max: config.write_buffer_bytes,
+            window,
+            requests_max: config.flush_requests_in_flight,
+            ..Self::default()
+        }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -145,7 +152,7 @@ impl Buffer {
     // ---- flushes in flight ----
 
     fn may_flush(&self) -> bool {
-        self.in_flight.bytes < self.in_flight_max.bytes && self.in_flight.requests < self.in_flight_max.requests
+        self.in_flight.bytes < self.window.bytes() && self.in_flight.requests < self.requests_max
     }
 
     /// Returns false if the file must wait for its turn.
@@ -162,6 +169,11 @@ impl Buffer {
     pub fn end_flush(&mut self, bytes: u64) {
         self.in_flight.bytes -= bytes;
         self.in_flight.requests -= 1;
+    }
+
+    /// Adapts the limit to the time that a stored flush has taken.
+    pub fn measure_flush(&mut self, bytes: u64, sent: Instant, now: Instant) {
+        self.window.measure(bytes, sent, now, !self.throttled.is_empty());
     }
 
     /// The next throttled file that may flush, round robin.

@@ -78,7 +78,7 @@ impl Snapshots {
         }
         for (at, bytes) in file.data.take_journal_changes() {
             match bytes {
-                Some(bytes) => journal.put_with_data(Key(Kind::Bytes, inode.0, at), &(), &[bytes]),
+                Some(bytes) => journal.put_data(Key(Kind::Bytes, inode.0, at), bytes),
                 None => journal.remove(Key(Kind::Bytes, inode.0, at)),
             }
         }

@@ -461,7 +461,7 @@ impl File {
         let is_last = marks_end
             && end > size
             && self.data.dirty().start_above(size).is_none_or(|dirty| dirty >= end)
-            && self.data.in_flight().all(|other| other.start >= start || other.end <= size);
+            && self.data.in_flight_above(size).is_none_or(|other| other >= start);
         Flush { cache_epoch, is_last, ..flush }
     }
 

@@ -13,7 +13,7 @@ use super::extents::{Extents, SEGMENT_OVERHEAD};
 use bytes::Bytes;
 use holdfast_types::{Generation, Instant, Sequence};
 use holdfast_wire::namespace::Attributes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A range that was sent to storage.
 pub(crate) struct Flush {
@@ -23,6 +23,8 @@ pub(crate) struct Flush {
     /// The oldest write in it, and when that was made.
     pub number: u64,
     pub since: Instant,
+    /// When it was sent.
+    pub sent: Instant,
     pub cache_epoch: u64,
     pub generation: Generation,
     /// Of the request, if it was contended.
@@ -52,6 +54,8 @@ impl Flush {
 pub(crate) struct WriteBack {
     dirty: Extents,
     in_flight: BTreeMap<u64, Flush>,
+    /// The number and the start of each. Random writes have thousands in flight, so no step may scan them.
+    in_flight_order: BTreeSet<(u64, u64)>,
     in_flight_cost: u64,
     /// The cost that the mount's buffer has counted.
     counted: u64,
@@ -74,6 +78,7 @@ impl WriteBack {
         Self {
             dirty: Extents::new(request_bytes),
             in_flight: BTreeMap::new(),
+            in_flight_order: BTreeSet::new(),
             in_flight_cost: 0,
             counted: 0,
             last_number: 0,
@@ -119,7 +124,8 @@ impl WriteBack {
     /// Every write below this number is durable.
     pub fn durable_below(&self) -> u64 {
         let dirty = self.dirty.oldest().map(|(number, ..)| number);
-        self.in_flight().map(|flush| flush.number).chain(dirty).min().unwrap_or(self.last_number + 1)
+        let in_flight = self.in_flight_order.first().map(|(number, _)| *number);
+        in_flight.into_iter().chain(dirty).min().unwrap_or(self.last_number + 1)
     }
 
     pub fn synced_below(&self) -> u64 {
@@ -140,13 +146,19 @@ impl WriteBack {
 
     /// The bytes that are not durable.
     pub(super) fn volatile_bytes(&self) -> u64 {
-        self.dirty.bytes() + self.in_flight().map(|flush| flush.end - flush.start).sum::<u64>()
+        self.dirty.bytes() + self.in_flight_cost - self.in_flight.len() as u64 * SEGMENT_OVERHEAD
     }
 
     /// The first offset above `size` whose bytes are not durable.
     pub(super) fn first_gap(&self, size: u64) -> u64 {
-        let in_flight = self.in_flight().find(|flush| flush.end > size).map(|flush| flush.start);
+        let in_flight = self.in_flight_above(size);
         in_flight.into_iter().chain(self.dirty.start_above(size)).min().unwrap_or(u64::MAX)
+    }
+
+    /// The start of the first flush in flight that reaches beyond `at`.
+    pub(super) fn in_flight_above(&self, at: u64) -> Option<u64> {
+        let across = self.in_flight.range(..at).next_back().filter(|(_, flush)| flush.end > at);
+        across.or_else(|| self.in_flight.range(at..).next()).map(|(start, _)| *start)
     }
 
     pub(super) fn overlaps_in_flight(&self, start: u64, end: u64) -> bool {
@@ -216,6 +228,7 @@ impl WriteBack {
             pieces: taken.pieces,
             number: taken.number,
             since: taken.since,
+            sent: taken.since,
             cache_epoch: 0,
             generation,
             sequence: None,
@@ -225,11 +238,15 @@ impl WriteBack {
 
     pub fn begin_flush(&mut self, flush: Flush) {
         self.in_flight_cost += flush.end - flush.start + SEGMENT_OVERHEAD;
+        self.in_flight_order.insert((flush.number, flush.start));
         assert!(self.in_flight.insert(flush.start, flush).is_none(), "two flushes in flight at one offset");
     }
 
     pub fn end_flush(&mut self, start: u64) -> Option<Flush> {
-        self.in_flight.remove(&start).inspect(|flush| self.in_flight_cost -= flush.end - start + SEGMENT_OVERHEAD)
+        let flush = self.in_flight.remove(&start)?;
+        self.in_flight_order.remove(&(flush.number, start));
+        self.in_flight_cost -= flush.end - start + SEGMENT_OVERHEAD;
+        Some(flush)
     }
 
     /// A range is safe or lost. The journal keeps only what newer writes have put there.
@@ -290,7 +307,8 @@ impl WriteBack {
     /// Whether a range has writes that are not known to count.
     pub(super) fn is_pending(&self, start: u64, end: u64) -> bool {
         self.dirty.start_above(start).is_some_and(|from| from < end)
-            || self.in_flight().chain(self.undecided()).any(|flush| flush.overlaps(start, end))
+            || self.overlaps_in_flight(start, end)
+            || self.undecided().any(|flush| flush.overlaps(start, end))
     }
 
     pub(super) fn push_unconfirmed(&mut self, flush: Flush) {

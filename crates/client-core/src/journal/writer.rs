@@ -48,6 +48,10 @@ impl Journal {
         }
     }
 
+    pub fn put_data(&mut self, key: Key, bytes: Bytes) {
+        self.changes.extend(self.is_on.then(|| Change::Put(key, Value::of_data(bytes))));
+    }
+
     pub fn put_value(&mut self, key: Key, value: &Value) {
         self.changes.extend(self.is_on.then(|| Change::Put(key, value.clone())));
     }

@@ -259,6 +259,7 @@ fn flush(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, start: u64
     let purpose = StoragePurpose::Flush { inode, start, is_last: flush.is_last };
     flush.sequence = chunks::request(cx, data, inode, chunk.index, op, flush.pieces.clone(), purpose);
     let file = data.files.get_mut(inode).expect("just seen");
+    flush.sent = cx.sink.now();
     file.data.begin_flush(flush);
     data.buffer.recount(file);
 }
@@ -278,6 +279,9 @@ pub(super) fn on_flushed(
     let number = flush.number;
     let is_cacheable = may_cache && flush.cache_epoch == cx.leases.cache_epoch();
     data.buffer.end_flush(end - start);
+    if result.is_ok() {
+        data.buffer.measure_flush(end - start, flush.sent, cx.sink.now());
+    }
     flush.is_last |= cx.config.bugs.has(InjectedBug::SizeNotCommitted);
     match result {
         Ok(()) => data.files.on_flushed(inode, flush, is_cacheable),
