@@ -14,12 +14,14 @@
 
 #![allow(unsafe_code)]
 
+mod landing;
 mod region;
 
+pub use landing::{LANDING_BYTES, Landing};
 pub use region::{Region, Window};
 
 use bytes::Bytes;
-use memmap2::MmapRaw;
+use memmap2::{Advice, MmapRaw};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +34,8 @@ const BLOCK_BYTES_MIN: usize = 4096;
 const ORDER_MAX: usize = 8;
 /// Data shorter than this go to the heap: a block would be mostly empty.
 const DATA_BYTES_MIN: usize = BLOCK_BYTES_MIN / 2;
+/// Pages are faulted in by runs of this many, with one system call in place of a trap for each.
+const RUN_PAGES: usize = (1 << ORDER_MAX) / u16::BITS as usize;
 
 /// The mapped file and its allocator.
 #[derive(Debug)]
@@ -42,10 +46,18 @@ pub struct Arena {
     free: Mutex<Free>,
 }
 
-/// The free blocks by order, the order of each allocated block, and the age of each MiB. Blocks are identified by their
-/// first page.
+/// The allocator's state. Blocks are identified by their first page.
 #[derive(Debug)]
-struct Free([BTreeSet<usize>; ORDER_MAX + 1], BTreeMap<usize, usize>, Vec<Age>);
+struct Free {
+    /// The free blocks by order.
+    blocks: [BTreeSet<usize>; ORDER_MAX + 1],
+    /// For each page, 1 + the order of the allocated block that begins there, or 0. It grows with the use of the arena.
+    allocated: Vec<u8>,
+    /// The age of each MiB.
+    ages: Vec<Age>,
+    /// For each MiB, a bit for each run that has been faulted in.
+    warm: Vec<u16>,
+}
 
 /// When a block within one MiB was last freed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +85,8 @@ struct Block {
     page: usize,
     order: usize,
     length: usize,
+    /// Its pages may not be faulted in.
+    is_cold: bool,
 }
 
 impl Arena {
@@ -94,8 +108,13 @@ impl Arena {
     pub fn adopt(file: File) -> std::io::Result<Arc<Self>> {
         let map = region::map(&file)?;
         let blocks = map.len() / (BLOCK_BYTES_MIN << ORDER_MAX);
-        let mut free = Free(Default::default(), BTreeMap::new(), vec![Age::Fresh; blocks]);
-        free.0[ORDER_MAX].extend((0..blocks).map(|block| block << ORDER_MAX));
+        let mut free = Free {
+            blocks: Default::default(),
+            allocated: Vec::new(),
+            ages: vec![Age::Fresh; blocks],
+            warm: vec![0; blocks],
+        };
+        free.blocks[ORDER_MAX].extend((0..blocks).map(|block| block << ORDER_MAX));
         Ok(Arc::new(Self { map, file, free: Mutex::new(free) }))
     }
 
@@ -110,10 +129,9 @@ impl Arena {
         if bytes.is_empty() || start + bytes.len() > self.map.len() {
             return None;
         }
-        let free = self.free.lock();
-        let (page, order) = free.1.range(..=start / BLOCK_BYTES_MIN).next_back()?;
+        let (page, order) = self.free.lock().block_around(start / BLOCK_BYTES_MIN)?;
         let offset = start - page * BLOCK_BYTES_MIN;
-        Some(Place { page: *page as u32, order: *order as u8, offset: offset as u32, length: bytes.len() as u32 })
+        Some(Place { page: page as u32, order: order as u8, offset: offset as u32, length: bytes.len() as u32 })
     }
 
     /// Recovers the previous worker's data at these places, and marks the blocks as allocated. Returns `None` if a
@@ -126,7 +144,7 @@ impl Arena {
             let length = BLOCK_BYTES_MIN.checked_shl(u32::from(place.order)).filter(|_| order <= ORDER_MAX)?;
             if let std::collections::btree_map::Entry::Vacant(vacant) = blocks.entry(place.page) {
                 self.free.lock().take_there(page, order)?;
-                let block = Block { arena: self.clone(), page, order, length };
+                let block = Block { arena: self.clone(), page, order, length, is_cold: false };
                 vacant.insert((place.order, Bytes::from_owner(block)));
             }
             let (of, whole) = &blocks[&place.page];
@@ -139,25 +157,31 @@ impl Arena {
 
     /// Copies `data` into a reference-counted block, or to the heap.
     pub fn keep(self: &Arc<Self>, data: &[u8]) -> Bytes {
-        let Some(order) = order_of(data.len()) else { return Bytes::copy_from_slice(data) };
-        let Some(page) = self.free.lock().take(order) else { return Bytes::copy_from_slice(data) };
-        let block = Block { arena: self.clone(), page, order, length: data.len() };
-        // SAFETY: the block lies within the mapping, because `take` returns only initial or freed blocks. It is at
-        // least `data.len()` long (`order_of`). No reference to it exists: it was free, and `block` is not shared yet.
-        unsafe { std::ptr::copy_nonoverlapping(data.as_ptr(), block.start(), data.len()) };
+        let Some(mut block) = self.allocate(data.len()) else { return Bytes::copy_from_slice(data) };
+        block.space().copy_from_slice(data);
         Bytes::from_owner(block)
+    }
+
+    fn allocate(self: &Arc<Self>, length: usize) -> Option<Block> {
+        let order = order_of(length)?;
+        let mut free = self.free.lock();
+        let page = free.take(order)?;
+        let runs = runs_of(page, length);
+        let is_cold = free.warm[page >> ORDER_MAX] & runs != runs;
+        Some(Block { arena: self.clone(), page, order, length, is_cold })
     }
 
     /// Returns the pages that have been free since the last call to the kernel. Writers wait for at most one MiB.
     pub fn trim(&self) {
         for at in 0..self.map.len() / (BLOCK_BYTES_MIN << ORDER_MAX) {
             let mut free = self.free.lock();
-            let age = free.2[at];
-            free.2[at] = if age == Age::Fresh { Age::Unused } else { Age::Returned };
+            let age = free.ages[at];
+            free.ages[at] = if age == Age::Fresh { Age::Unused } else { Age::Returned };
             if age != Age::Unused {
                 continue;
             }
-            for (order, pages) in free.0.iter().enumerate() {
+            free.warm[at] = 0;
+            for (order, pages) in free.blocks.iter().enumerate() {
                 for page in pages.range(at << ORDER_MAX..(at + 1) << ORDER_MAX) {
                     // A failure only leaves the pages in memory.
                     let _ = region::punch(&self.file, page * BLOCK_BYTES_MIN, BLOCK_BYTES_MIN << order);
@@ -171,11 +195,29 @@ impl Block {
     fn start(&self) -> *mut u8 {
         self.arena.map.as_mut_ptr().wrapping_add(self.page * BLOCK_BYTES_MIN)
     }
+
+    /// Its memory, faulted in.
+    fn space(&mut self) -> &mut [u8] {
+        // SAFETY: the block lies within the mapping, because `take` returns only initial or freed blocks. It is at
+        // least `length` long (`order_of`). No other reference to it exists, because all are borrowed from `self`.
+        let space = unsafe { std::slice::from_raw_parts_mut(self.start(), self.length) };
+        if std::mem::take(&mut self.is_cold) {
+            let start = self.page / RUN_PAGES * RUN_PAGES * BLOCK_BYTES_MIN;
+            let length = self.length.next_multiple_of(RUN_PAGES * BLOCK_BYTES_MIN);
+            let is_populated = self.arena.map.advise_range(Advice::PopulateWrite, start, length).is_ok();
+            if !is_populated {
+                // Linux has that call since 5.14.
+                space.iter_mut().step_by(BLOCK_BYTES_MIN).for_each(|byte| *byte = 0);
+            }
+            self.arena.free.lock().warm[self.page >> ORDER_MAX] |= runs_of(self.page, self.length);
+        }
+        space
+    }
 }
 
 impl AsRef<[u8]> for Block {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: the first `length` bytes were written by `keep`, possibly in a worker that has exited, or are the
+        // SAFETY: the first `length` bytes were written through `space`, possibly in a worker that has exited, or are the
         // file's initial zeros. They are not written while `self` exists, and the mapping lives as long as
         // `self.arena`. No other process maps the file.
         unsafe { std::slice::from_raw_parts(self.start(), self.length) }
@@ -195,14 +237,34 @@ fn order_of(length: usize) -> Option<usize> {
     (length >= DATA_BYTES_MIN && order <= ORDER_MAX).then_some(order)
 }
 
+/// The bits of the runs that the first `length` bytes of a block touch.
+fn runs_of(page: usize, length: usize) -> u16 {
+    let count = length.div_ceil(RUN_PAGES * BLOCK_BYTES_MIN);
+    let first = page % (1 << ORDER_MAX) / RUN_PAGES;
+    (u16::MAX >> (u16::BITS as usize - count)) << first
+}
+
 impl Free {
+    /// The first page and the order of the allocated block that contains a page.
+    fn block_around(&self, page: usize) -> Option<(usize, usize)> {
+        let mut candidates = (0..=ORDER_MAX).map(|order| (page & !((1 << order) - 1), order));
+        candidates.find(|(first, order)| self.allocated.get(*first) == Some(&(*order as u8 + 1)))
+    }
+
+    fn mark_allocated(&mut self, page: usize, order: usize) {
+        if self.allocated.len() <= page {
+            self.allocated.resize(page + 1, 0);
+        }
+        self.allocated[page] = order as u8 + 1;
+    }
+
     /// Allocates a block of this order, splitting a larger one if needed.
     fn take(&mut self, order: usize) -> Option<usize> {
-        let (found, page) = (order..=ORDER_MAX).find_map(|at| self.0[at].pop_first().map(|page| (at, page)))?;
+        let (found, page) = (order..=ORDER_MAX).find_map(|at| self.blocks[at].pop_first().map(|page| (at, page)))?;
         for half in order..found {
-            self.0[half].insert(page + (1 << half));
+            self.blocks[half].insert(page + (1 << half));
         }
-        self.1.insert(page, order);
+        self.mark_allocated(page, order);
         Some(page)
     }
 
@@ -210,26 +272,26 @@ impl Free {
     fn take_there(&mut self, page: usize, order: usize) -> Option<()> {
         let (found, mut first) = (order..=ORDER_MAX).find_map(|at| {
             let first = page & !((1 << at) - 1);
-            self.0[at].remove(&first).then_some((at, first))
+            self.blocks[at].remove(&first).then_some((at, first))
         })?;
         for half in (order..found).rev() {
             let upper = first + (1 << half);
-            self.0[half].insert(if page >= upper { first } else { upper });
+            self.blocks[half].insert(if page >= upper { first } else { upper });
             first = if page >= upper { upper } else { first };
         }
-        self.1.insert(page, order);
+        self.mark_allocated(page, order);
         Some(())
     }
 
     /// Frees a block, and merges it with its buddy for as long as the buddy is free.
     fn give_back(&mut self, mut page: usize, mut order: usize) {
-        self.1.remove(&page);
-        self.2[page >> ORDER_MAX] = Age::Fresh;
-        while order < ORDER_MAX && self.0[order].remove(&(page ^ (1 << order))) {
+        self.allocated[page] = 0;
+        self.ages[page >> ORDER_MAX] = Age::Fresh;
+        while order < ORDER_MAX && self.blocks[order].remove(&(page ^ (1 << order))) {
             page &= !(1 << order);
             order += 1;
         }
-        assert!(self.0[order].insert(page), "block {page} of order {order} was freed twice");
+        assert!(self.blocks[order].insert(page), "block {page} of order {order} was freed twice");
     }
 }
 
@@ -262,8 +324,8 @@ mod tests {
         assert!(kept.len() > 100);
         drop(kept);
         let free = arena.free.lock();
-        assert_eq!(free.0[ORDER_MAX].len(), 3, "every half was joined again: {free:?}");
-        assert!(free.0[..ORDER_MAX].iter().all(BTreeSet::is_empty));
+        assert_eq!(free.blocks[ORDER_MAX].len(), 3, "every half was joined again: {free:?}");
+        assert!(free.blocks[..ORDER_MAX].iter().all(BTreeSet::is_empty));
     }
 
     #[test]
@@ -301,10 +363,10 @@ mod tests {
         for ((seed, _), found) in kept.iter().zip(&found) {
             assert_eq!(found[..], pattern(*seed, 30_000)[7..]);
         }
-        let in_use = next.free.lock().1.len();
+        let in_use = next.free.lock().allocated.iter().filter(|order| **order > 0).count();
         assert_eq!(in_use, kept.len());
         drop(found);
-        assert_eq!(next.free.lock().0[ORDER_MAX].len(), 2, "all room comes back");
+        assert_eq!(next.free.lock().blocks[ORDER_MAX].len(), 2, "all room comes back");
         assert!(next.find_again(&[places[0], Place { order: 0, ..places[0] }]).is_none(), "no record says so");
     }
 
@@ -344,6 +406,6 @@ mod tests {
                 });
             }
         });
-        assert_eq!(arena.free.lock().0[ORDER_MAX].len(), 2);
+        assert_eq!(arena.free.lock().blocks[ORDER_MAX].len(), 2);
     }
 }

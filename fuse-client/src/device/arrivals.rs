@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// The kernel's request ids rise by this. An odd id is an interrupt.
 const STEP: u64 = 2;
 /// How many earlier requests an append checks. Several times the limit of background requests.
-const WINDOW: u64 = 256;
+const WINDOW: u64 = 1024;
 /// How long an append waits for an earlier request. One whose caller was killed in the kernel's queue never arrives. An
 /// estimate that covers two periods of a throttled control group.
 const PATIENCE: Duration = Duration::from_millis(250);

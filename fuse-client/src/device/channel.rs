@@ -5,7 +5,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use std::io::IoSlice;
+use std::io::{IoSlice, IoSliceMut};
 
 /// A descriptor that is, or can be, connected to a mount.
 #[derive(Debug)]
@@ -40,9 +40,9 @@ pub fn is_cut_off(descriptor: BorrowedFd<'_>) -> bool {
 }
 
 impl Transport for Channel {
-    fn receive(&self, buffer: &mut [u8]) -> Result<Option<usize>, Errno> {
+    fn receive(&self, buffer: &mut [IoSliceMut<'_>]) -> Result<Option<usize>, Errno> {
         loop {
-            match rustix::io::read(&self.0, &mut *buffer) {
+            match rustix::io::readv(&self.0, buffer) {
                 Ok(length) => return Ok(Some(length)),
                 // ENOENT: the request was interrupted before it was read.
                 Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => {}

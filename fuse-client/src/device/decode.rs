@@ -128,6 +128,19 @@ pub fn request<'a>(
     Ok(Request { unique: header.unique, inode: header.inode, caller: header.caller, operation })
 }
 
+/// Decodes a write whose data was read apart from its `head`.
+///
+/// # Errors
+/// [`Malformed`] if the head is too short, or names another length.
+pub fn write(head: &[u8], data: Bytes) -> Result<Request<'static>, Malformed> {
+    let length = head.len() + data.len();
+    let header = header(head).ok_or(Malformed { unique: 0, opcode: 0, length })?;
+    let mut body = Cursor(&head[abi::IN_HEADER_BYTES..]);
+    let operation = write_operation(&mut body, |_, size| (size == data.len()).then_some(data));
+    let operation = operation.ok_or(Malformed { unique: header.unique, opcode: header.opcode, length })?;
+    Ok(Request { unique: header.unique, inode: header.inode, caller: header.caller, operation })
+}
+
 fn operation<'a>(opcode: u32, body: &mut Cursor<'a>, payload: &mut dyn FnMut(&[u8]) -> Bytes) -> Option<Operation<'a>> {
     Some(match opcode {
         op::LOOKUP => Operation::Lookup { name: body.name()? },

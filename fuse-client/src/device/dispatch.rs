@@ -1,6 +1,7 @@
 //! Passes one request to the [`Service`].
 
 use super::Service;
+use super::buffer::Received;
 use super::decode;
 use super::protocol::{Operation, Request};
 use super::reply::{Reply, Sink};
@@ -22,16 +23,20 @@ pub(super) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Serves a whole request. Returns the copy of its data if it is a write.
-    pub fn serve(&self, bytes: &[u8], sink: Arc<dyn Sink>) -> Option<Bytes> {
+    /// Serves a whole request. Returns its data if it is a write.
+    pub fn serve(&self, Received { bytes, data }: Received<'_>, sink: Arc<dyn Sink>) -> Option<Bytes> {
         let Some(header) = decode::header(bytes) else {
             tracing::error!(length = bytes.len(), "request without a header");
             return None;
         };
-        let mut written = None;
+        let mut written = data.clone();
         let mut payload = |data: &[u8]| written.insert((self.keep)(data)).clone();
         let reply = Reply::new(header.unique, header.caller.pid, sink);
-        let serve = || match decode::request(bytes, self.long_xattrs, &mut payload) {
+        let decode = || match data {
+            Some(data) => decode::write(bytes, data),
+            None => decode::request(bytes, self.long_xattrs, &mut payload),
+        };
+        let serve = || match decode() {
             Err(malformed) => {
                 tracing::error!(%malformed, "malformed request");
                 reply.error(Errno::IO);

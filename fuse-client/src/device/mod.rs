@@ -3,6 +3,7 @@
 //! * `abi`: constants. `protocol`: requests and replies as values. `decode`, `encode`: their wire form.
 //! * `transport`: the trait that carries messages. `channel`: its implementation on `/dev/fuse`.
 //! * `session`: negotiation and the serving threads. `reply`: the obligation to reply. `notify`: notifications.
+//! * `crew`: how many threads serve. `buffer`: what they read into.
 //! * `dispatch`: the step from a request's bytes to the [`Service`].
 //! * `arrivals`: the order of appends. `kernel`: system calls that need `unsafe`. `idmap`: the id mappings of mounts.
 //!
@@ -32,11 +33,13 @@
 //!
 //! Invariants:
 //! * A reply uses the transport that its request arrived on, because the kernel looks for the request only there.
-//! * A serving thread waits only for the next request, and before an append for the other thread. A panic is caught, and fails that request with `EIO`.
+//! * A serving thread waits only for the next request, and before an append for the other threads. A panic is caught, and fails that request with `EIO`.
 
 pub mod abi;
 mod arrivals;
+mod buffer;
 mod channel;
+mod crew;
 pub mod decode;
 mod dispatch;
 pub mod encode;
@@ -51,14 +54,16 @@ mod tests;
 mod transport;
 
 pub use abi::REQUEST_BYTES_MAX;
+pub use buffer::{BUFFER_BYTES, Received, RequestBuffer, WRITE_HEAD_BYTES};
 pub use channel::{Channel, is_cut_off};
+pub use crew::{READERS, THREADS_MAX, threads_for_host};
 pub use dispatch::Keep;
 pub use encode::{Answer, DirectoryBuffer};
 pub use notify::{KernelCache, Notifier};
 pub use protocol::{Caller, Entry, Listed, NewAttributes, OpenHints, Operation, Request};
 pub use reply::{Reply, Sink};
 pub use session::{
-    BUFFER_BYTES, Caching, Negotiated, RequestLog, Servers, Session, SessionError, THREADS, Unanswered, is_answered,
+    CHANNELS, Caching, Negotiated, RequestLog, Servers, Session, SessionError, Unanswered, background_max, is_answered,
 };
 pub use transport::Transport;
 

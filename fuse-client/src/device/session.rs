@@ -2,6 +2,8 @@
 
 use super::abi::{self, REQUEST_BYTES_MAX, init};
 use super::arrivals::Arrivals;
+use super::buffer::{BUFFER_BYTES, Received, RequestBuffer, WRITE_HEAD_BYTES};
+use super::crew::{Crew, Member, threads_for_host};
 use super::dispatch::{Dispatcher, Keep};
 use super::encode::{Answer, InitAnswer};
 use super::reply::Sink;
@@ -9,16 +11,16 @@ use super::transport::Transport;
 use super::{Channel, Service, decode, encode};
 use bytes::Bytes;
 use rustix::io::Errno;
-use std::ops::DerefMut;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
-/// Limit on the kernel's background requests: enough for one stream's read-ahead and some asynchronous direct I/O.
-const BACKGROUND_MAX: u16 = 64;
-/// Serving threads. With two, the inline replies of two busy applications do not wait for each other.
-pub const THREADS: usize = 2;
-/// Size of a request buffer. The kernel requires space for the headers as well as the largest write.
-pub const BUFFER_BYTES: usize = REQUEST_BYTES_MAX as usize + 4096;
+/// The descriptors of a mount. Its threads share them, so a new thread needs nothing of the supervisor.
+pub const CHANNELS: usize = 2;
+
+/// Limit on the kernel's background requests, which are read-ahead and asynchronous direct I/O. It is negotiated once, and
+/// the callers fill it only as far as the latency requires. 256 reads of 128 KiB are 25 Gbit/s at 10 ms.
+pub fn background_max(threads: usize) -> u16 {
+    32 * threads as u16
+}
 
 /// The features that we request:
 /// * Parallel reads and directory operations, large requests, and attributes in listings.
@@ -99,11 +101,13 @@ impl Negotiated {
 
 /// Tracks in-flight requests, so that the next worker can serve those that this one leaves unanswered.
 pub trait RequestLog: Send + Sync + 'static {
-    /// A serving thread's request buffer, of [`BUFFER_BYTES`]. A request left in it at exit may not have been served.
-    fn room(&self, thread: usize) -> Box<dyn DerefMut<Target = [u8]> + Send>;
+    /// How many serving threads can have a request buffer.
+    fn threads_max(&self) -> usize;
+    /// A serving thread's request buffer. A request left in it at exit may not have been served.
+    fn room(&self, thread: usize) -> Box<dyn RequestBuffer>;
     /// A request was dispatched, and may already have been answered. For a write, `request` excludes the payload, which
     /// is in `data`.
-    fn served(&self, thread: usize, request: &[u8], data: Option<Bytes>);
+    fn served(&self, channel: usize, request: &[u8], data: Option<Bytes>);
     /// A request was answered.
     fn answered(&self, unique: u64);
 }
@@ -111,8 +115,8 @@ pub trait RequestLog: Send + Sync + 'static {
 /// A request that the previous worker left unanswered.
 #[derive(Clone, Debug)]
 pub struct Unanswered {
-    /// The serving thread that read it. The reply must use that thread's descriptor.
-    pub thread: usize,
+    /// The descriptor that it was read from, which the reply must use.
+    pub channel: usize,
     /// The raw request.
     pub bytes: Vec<u8>,
 }
@@ -137,11 +141,12 @@ impl<T: Transport> Sink for LoggedSink<T> {
     }
 }
 
-/// The state of one serving thread.
+/// What the serving threads of one channel share.
 struct Serving<T> {
     channel: Arc<T>,
     sink: Arc<dyn Sink>,
-    thread: usize,
+    /// The position of `channel` in the session.
+    index: usize,
     dispatcher: Dispatcher,
     /// `None` if the kernel sends the pieces of a write one at a time.
     arrivals: Option<Arc<Arrivals>>,
@@ -155,7 +160,7 @@ impl<T: Transport> Servers<T> {
     /// Serves the requests of the previous worker, on this thread.
     pub fn replay(&self, left: Vec<Unanswered>) {
         for request in left {
-            self.0[request.thread % THREADS].serve_one(&request.bytes);
+            self.0[request.channel % CHANNELS].serve_one(Received { bytes: &request.bytes, data: None });
         }
     }
 }
@@ -185,8 +190,8 @@ pub enum SessionError {
 /// A mount that is being served.
 #[derive(Debug)]
 pub struct Session<T = Channel> {
-    threads: Vec<JoinHandle<()>>,
-    /// One per serving thread, once serving has started.
+    crew: Option<Arc<Crew>>,
+    /// [`CHANNELS`] of them, once serving has started.
     channels: Vec<Arc<T>>,
     negotiated: Negotiated,
 }
@@ -197,8 +202,8 @@ impl<T: Transport> Session<T> {
     /// # Errors
     /// [`SessionError`] if the negotiation fails.
     pub fn negotiate(channel: T, caching: Caching) -> Result<Self, SessionError> {
-        let mut buffer = vec![0; BUFFER_BYTES];
-        let length = channel.receive(&mut buffer)?.ok_or(SessionError::NoInit)?;
+        let mut buffer = vec![0u8; BUFFER_BYTES];
+        let length = channel.receive(&mut buffer.prepare())?.ok_or(SessionError::NoInit)?;
         let bytes = &buffer[..length];
         let header =
             decode::header(bytes).filter(|header| header.opcode == abi::op::INIT).ok_or(SessionError::NoInit)?;
@@ -213,7 +218,7 @@ impl<T: Transport> Session<T> {
             flags: negotiated.flags,
             readahead: asked.readahead.max(REQUEST_BYTES_MAX),
             write: REQUEST_BYTES_MAX,
-            background: BACKGROUND_MAX,
+            background: background_max(threads_for_host()),
         };
         channel.send_message(header.unique, 0, &encode::init(&answer), &[])?;
         tracing::debug!(
@@ -221,13 +226,13 @@ impl<T: Transport> Session<T> {
             flags = format_args!("{:#x}", negotiated.flags),
             "negotiated with the kernel"
         );
-        Ok(Self { threads: Vec::new(), channels: vec![Arc::new(channel)], negotiated })
+        Ok(Self { crew: None, channels: vec![Arc::new(channel)], negotiated })
     }
 
     /// Resumes the session that a previous worker negotiated. `channels` must not be empty.
     pub fn resume(channels: Vec<T>, negotiated: Negotiated) -> Self {
         assert!(!channels.is_empty(), "a mount has a channel");
-        Self { threads: Vec::new(), channels: channels.into_iter().map(Arc::new).collect(), negotiated }
+        Self { crew: None, channels: channels.into_iter().map(Arc::new).collect(), negotiated }
     }
 
     /// Whether the kernel still waits for the reply to a request that a serving thread has read from its descriptor.
@@ -240,20 +245,20 @@ impl<T: Transport> Session<T> {
             channel.send_message(left.unique() | INTERRUPTION, -Errno::AGAIN.raw_os_error(), &[], &[])
         };
         // EINVAL: the request is pending and was not interrupted.
-        matches!(self.channels.get(left.thread).map(ask), Some(Ok(()) | Err(Errno::INVAL)))
+        matches!(self.channels.get(left.channel).map(ask), Some(Ok(()) | Err(Errno::INVAL)))
     }
 
     /// Fails a request of the previous worker.
     pub(crate) fn fail(&self, left: &Unanswered, errno: Errno) {
-        Sink::send(&*self.channels[left.thread], left.unique(), Err(errno));
+        Sink::send(&*self.channels[left.channel], left.unique(), Err(errno));
     }
 
-    /// Returns one channel per thread, in thread order, and creates those that are missing.
+    /// Returns the channels in order, and creates those that are missing.
     ///
     /// # Errors
     /// If the descriptor cannot be cloned.
     pub fn channels(&mut self) -> Result<&[Arc<T>], SessionError> {
-        while self.channels.len() < THREADS {
+        while self.channels.len() < CHANNELS {
             self.channels.push(Arc::new(self.channels[0].duplicate()?));
         }
         Ok(&self.channels)
@@ -282,7 +287,7 @@ impl<T: Transport> Session<T> {
         let dispatcher = Dispatcher { service, keep, long_xattrs: self.negotiated.has(init::SETXATTR_EXT) };
         let arrivals = self.negotiated.has(init::ASYNC_DIO).then(Arc::<Arrivals>::default);
         let mut servers = Vec::new();
-        for (thread, channel) in self.channels()?.iter().enumerate() {
+        for (index, channel) in self.channels()?.iter().enumerate() {
             let sink: Arc<dyn Sink> = match &request_log {
                 Some(request_log) => {
                     Arc::new(LoggedSink { channel: channel.clone(), request_log: request_log.clone() })
@@ -292,7 +297,7 @@ impl<T: Transport> Session<T> {
             servers.push(Serving {
                 channel: channel.clone(),
                 sink,
-                thread,
+                index,
                 dispatcher: dispatcher.clone(),
                 arrivals: arrivals.clone(),
                 request_log: request_log.clone(),
@@ -301,32 +306,21 @@ impl<T: Transport> Session<T> {
         Ok(Servers(servers))
     }
 
-    /// Starts the threads that serve requests until the unmount. Each calls `ended` once when it exits.
+    /// Starts the threads that serve requests until the unmount. Each that finds the mount gone calls `ended`.
     ///
     /// # Errors
     /// [`SessionError`] if a thread cannot be started.
-    pub fn serve(
-        &mut self,
-        servers: Servers<T>,
-        ended: impl Fn() + Clone + Send + 'static,
-    ) -> Result<(), SessionError> {
-        for serving in servers.0 {
-            let ended = ended.clone();
-            let thread = std::thread::Builder::new().name(format!("fuse-{}", serving.thread)).spawn(move || {
-                serving.serve();
-                ended();
-            });
-            self.threads.push(thread.map_err(SessionError::Thread)?);
-        }
+    pub fn serve(&mut self, servers: Servers<T>, ended: impl Fn() + Send + Sync + 'static) -> Result<(), SessionError> {
+        let threads_max = servers.0[0].request_log.as_ref().map_or_else(threads_for_host, |log| log.threads_max());
+        let work = move |member: &Member| servers.0[member.number() % CHANNELS].serve(member, &ended);
+        self.crew = Some(Crew::start(threads_max, work).map_err(SessionError::Thread)?);
         Ok(())
     }
 
     /// Waits until the serving threads have ended, which they do when the mount is gone.
     pub fn join(self) {
-        for thread in self.threads {
-            if thread.join().is_err() {
-                tracing::error!("a serving thread panicked");
-            }
+        if let Some(crew) = self.crew {
+            crew.join();
         }
     }
 }
@@ -339,39 +333,47 @@ pub fn is_answered(bytes: &[u8]) -> bool {
 
 impl<T: Transport> Serving<T> {
     /// The loop of a serving thread.
-    fn serve(&self) {
+    fn serve(&self, member: &Member, ended: &dyn Fn()) {
         let mut buffer = match &self.request_log {
-            Some(request_log) => request_log.room(self.thread),
-            None => Box::new(vec![0; BUFFER_BYTES]),
+            Some(request_log) => request_log.room(member.number()),
+            None => Box::new(vec![0u8; BUFFER_BYTES]),
         };
         loop {
-            // Erase the last header, so that the next worker does not mistake that request for an unserved one.
-            buffer[..abi::IN_HEADER_BYTES].fill(0);
-            match self.channel.receive(&mut buffer[..]) {
-                Ok(Some(length)) => self.serve_in_order(&buffer[..length]),
-                Ok(None) => return,
+            let mut parts = buffer.prepare();
+            if !member.begin_read() {
+                return;
+            }
+            match self.channel.receive(&mut parts) {
+                Ok(Some(length)) => {
+                    member.begin_serving();
+                    self.serve_in_order(buffer.received(length));
+                }
+                Ok(None) => break,
                 Err(errno) => {
                     tracing::error!(%errno, "cannot read requests from the kernel");
-                    return;
+                    break;
                 }
             }
         }
+        member.stop();
+        ended();
     }
 
-    fn serve_in_order(&self, bytes: &[u8]) {
-        match self.arrivals.as_ref().zip(decode::header(bytes)) {
+    fn serve_in_order(&self, request: Received<'_>) {
+        match self.arrivals.as_ref().zip(decode::header(request.bytes)) {
             Some((arrivals, head)) => {
-                arrivals.in_order(head.unique, decode::is_append(bytes), || self.serve_one(bytes))
+                arrivals.in_order(head.unique, decode::is_append(request.bytes), || self.serve_one(request))
             }
-            None => self.serve_one(bytes),
+            None => self.serve_one(request),
         }
     }
 
-    fn serve_one(&self, bytes: &[u8]) {
-        let written = self.dispatcher.serve(bytes, self.sink.clone());
+    fn serve_one(&self, request: Received<'_>) {
+        let bytes = request.bytes;
+        let written = self.dispatcher.serve(request, self.sink.clone());
         if let Some(request_log) = self.request_log.as_ref().filter(|_| is_answered(bytes)) {
-            let rest = written.as_ref().map_or(0, Bytes::len);
-            request_log.served(self.thread, &bytes[..bytes.len() - rest], written);
+            let head = if written.is_some() { &bytes[..WRITE_HEAD_BYTES] } else { bytes };
+            request_log.served(self.index, head, written);
         }
     }
 }

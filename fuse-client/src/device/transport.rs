@@ -4,7 +4,7 @@ use super::encode::{self, Answer, Encoded};
 use super::reply::Sink;
 use rustix::io::Errno;
 use std::fmt::Debug;
-use std::io::IoSlice;
+use std::io::{IoSlice, IoSliceMut};
 
 /// A two-way connection to the kernel. A reply must use the transport that its request arrived on.
 pub trait Transport: Debug + Send + Sync + Sized + 'static {
@@ -12,7 +12,7 @@ pub trait Transport: Debug + Send + Sync + Sized + 'static {
     ///
     /// # Errors
     /// Any failure other than an interruption or the end of the mount.
-    fn receive(&self, buffer: &mut [u8]) -> Result<Option<usize>, Errno>;
+    fn receive(&self, buffer: &mut [IoSliceMut<'_>]) -> Result<Option<usize>, Errno>;
 
     /// Sends one message, given in pieces with the header first. Never blocks.
     ///

@@ -1,7 +1,7 @@
 //! The recovery journal: the state in shared memory from which another worker resumes the mount.
 //!
 //! ```text
-//! 0        format · active half · size of the buffers               one page
+//! 0        format · active half · size of the buffers · a word for each buffer's landing
 //! 4096     request buffers, one for each serving thread
 //!          half A: entry entry entry 0…      half B: 0…
 //!
@@ -10,6 +10,7 @@
 //! An entry's first word is written last, so an entry is atomic wherever the worker is killed. The memory outlives the
 //! worker, so nothing is synced. Compaction copies the live records to the other half, then switches the active half.
 
+use crate::device::{BUFFER_BYTES, READERS, THREADS_MAX};
 use crate::memfd::{Arena, Place, Region};
 use bytes::Bytes;
 use holdfast_client::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
@@ -20,21 +21,31 @@ use std::sync::Arc;
 
 /// The first word: a magic number and the format version. A worker refuses an unknown version. Raise it when the records
 /// of the client core or the FUSE layer change. (The cluster messages within them never do.)
-const FORMAT: u64 = 0x686f_6c64_0000_0004;
+const FORMAT: u64 = 0x686f_6c64_0000_0005;
+/// The format of release 0.3.0, which has two request buffers that hold whole requests. A worker takes its mounts over
+/// and keeps to that, so that the supervisor can go back.
+const FORMAT_WITHOUT_LANDINGS: u64 = 0x686f_6c64_0000_0004;
 /// The format of releases 0.1.0 and 0.2.0. A worker takes their mounts over and leaves that word. They must not take
 /// over a later mount, because they would change the generations of its inodes.
 const FORMAT_WITHOUT_GENERATIONS: u64 = 0x686f_6c64_0000_0003;
 /// Replaces the first word after a change did not fit, which leaves the journal incomplete.
 const ABANDONED: u64 = 0x686f_6c64_ffff_ffff;
-const PAGE: usize = 4096;
+pub(super) const PAGE: usize = 4096;
 /// Offset of the word that names the active half.
 const HALF: usize = 8;
 /// Offset of the word that holds the size of the buffers.
 const BUFFERS: usize = 16;
+/// Offset of the first buffer's word for its landing, and the distance to the next: each has its own cache line.
+const LANDINGS: usize = 64;
+/// A compaction puts this many records into one entry. A record above the size ends it, so that entries stay small.
+const COPIED_RECORDS: usize = 64;
+const COPIED_BYTES_MAX: usize = 16 << 10;
 /// The least growth that triggers a compaction. Estimated at a fraction of a millisecond of work.
 const GROWTH_MIN: usize = 4 << 20;
 /// The least growth for which an idle log is compacted. Chosen by eye.
 const IDLE_GROWTH_MIN: usize = 256 << 10;
+/// A busy log is faulted in by steps of this size. By eye.
+const POPULATED_BYTES: usize = 64 << 10;
 /// The largest buffer for entries that is kept for the next one. By eye.
 const ENTRY_KEPT_MAX: usize = 64 << 10;
 
@@ -82,6 +93,23 @@ enum Piece<B = Bytes> {
     Here(B),
 }
 
+/// The request buffers of a journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layout {
+    /// Their number.
+    pub rooms: usize,
+    /// Whether requests may be read into the arena.
+    pub has_landings: bool,
+}
+
+impl Layout {
+    /// The layout that a region's first words describe. [`Log::adopt`] refuses the region if it is not valid.
+    pub fn of(region: &Region) -> Self {
+        let rooms = (region.load(BUFFERS) as usize / BUFFER_BYTES).clamp(READERS, THREADS_MAX);
+        Self { rooms, has_landings: region.load(0) == FORMAT }
+    }
+}
+
 /// The recovery journal's log.
 #[derive(Debug)]
 pub struct Log {
@@ -108,9 +136,14 @@ impl Log {
         (PAGE + buffers).next_multiple_of(PAGE) + 2 * (recorded * 2 + (64 << 20)).next_multiple_of(PAGE)
     }
 
-    /// The offset of the request buffers.
-    pub fn buffers() -> usize {
-        PAGE
+    /// The offset of a thread's request buffer.
+    pub fn room(thread: usize) -> usize {
+        PAGE + thread * BUFFER_BYTES
+    }
+
+    /// The offset of the word that names a thread's landing.
+    pub fn landing(thread: usize) -> usize {
+        LANDINGS * (thread + 1)
     }
 
     fn over(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Self {
@@ -133,7 +166,8 @@ impl Log {
     /// [`LogError`].
     pub fn adopt(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Result<(Self, JournalRecords), LogError> {
         match region.load(0) {
-            FORMAT | FORMAT_WITHOUT_GENERATIONS if region.load(BUFFERS) == buffers as u64 => {}
+            FORMAT | FORMAT_WITHOUT_LANDINGS | FORMAT_WITHOUT_GENERATIONS if region.load(BUFFERS) == buffers as u64 => {
+            }
             ABANDONED => return Err(LogError::Abandoned),
             found => return Err(LogError::Format { found }),
         }
@@ -242,6 +276,11 @@ impl Log {
             return Err(std::io::ErrorKind::StorageFull.into());
         }
         let at = self.place();
+        if end / POPULATED_BYTES > self.at / POPULATED_BYTES && end >= self.compacted + IDLE_GROWTH_MIN {
+            // A busy log would otherwise fault at every page, under the client's lock. A trim returns these pages.
+            let ahead = end.next_multiple_of(POPULATED_BYTES).min(self.length);
+            self.region.populate(at, ahead - self.at);
+        }
         self.region.write(at + 8, entry);
         // Terminate the log: a killed worker may have left part of a longer entry here.
         self.region.store(self.start + self.half * self.length + end, 0);
@@ -271,19 +310,33 @@ impl Log {
         self.half = 1 - old_half;
         self.at = 0;
         self.region.clear(self.place(), self.length)?;
-        for (key, value) in memory.iter() {
-            let written = [self.written_put(*key, value)];
-            if let Err(error) = self.put(&codec::encode(&written[..])) {
-                self.half = old_half;
-                self.at = old_at;
-                return Err(error);
-            }
+        if let Err(error) = self.put_all(memory) {
+            self.half = old_half;
+            self.at = old_at;
+            return Err(error);
         }
         self.region.store(HALF, self.half as u64);
         self.limit = self.at * 2 + GROWTH_MIN;
         self.compacted = self.at;
         let unused = self.start + old_half * self.length;
         self.region.clear(unused, self.length)
+    }
+
+    fn put_all(&mut self, memory: &JournalRecords) -> std::io::Result<()> {
+        let mut records = memory.iter().peekable();
+        let mut entry = Vec::new();
+        while records.peek().is_some() {
+            let mut written = Vec::with_capacity(COPIED_RECORDS);
+            for (key, value) in records.by_ref().take(COPIED_RECORDS) {
+                written.push(self.written_put(*key, value));
+                if value.message.len() + value.data.iter().map(Bytes::len).sum::<usize>() > COPIED_BYTES_MAX {
+                    break;
+                }
+            }
+            codec::encode_into(&written, &mut entry);
+            self.put(&entry)?;
+        }
+        Ok(())
     }
 }
 
@@ -396,15 +449,18 @@ mod tests {
     /// The supervisor goes back to the released worker if the new one fails.
     #[test]
     fn the_journal_of_a_released_worker_is_adopted_and_keeps_its_format() {
-        const RELEASED: u64 = 0x686f_6c64_0000_0003;
         let arena = Arena::new(1 << 20).expect("memory");
         let region = Arc::new(Region::new("record", Log::bytes(0, 1 << 20)).expect("memory"));
         Log::new(region.clone(), arena.clone(), 0);
-        assert_ne!(region.load(0), RELEASED, "a released worker must refuse a new mount");
-        region.store(0, RELEASED);
-        let (mut log, memory) = Log::adopt(region.clone(), arena, 0).expect("adopted");
-        log.copy(&memory).expect("room");
-        assert_eq!(region.load(0), RELEASED);
+        let new = region.load(0);
+        for released in [0x686f_6c64_0000_0003, 0x686f_6c64_0000_0004] {
+            assert_ne!(new, released, "a released worker must refuse a new mount");
+            region.store(0, released);
+            let (mut log, memory) = Log::adopt(region.clone(), arena.clone(), 0).expect("adopted");
+            log.copy(&memory).expect("room");
+            assert_eq!(region.load(0), released);
+            assert!(!Layout::of(&region).has_landings);
+        }
     }
 
     #[test]

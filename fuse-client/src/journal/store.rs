@@ -4,9 +4,12 @@
 //! afterwards, it is journalled until its reply. So an inline reply costs nothing, and no request ever exists only in
 //! the worker's private memory.
 
-use super::log::{Log, LogError};
-use crate::device::{BUFFER_BYTES, RequestLog, THREADS, Unanswered, decode, is_answered};
-use crate::memfd::{Arena, Region, Window};
+use super::log::{Layout, Log, LogError};
+use super::rooms::Rooms;
+use crate::device::{
+    BUFFER_BYTES, CHANNELS, READERS, RequestBuffer, RequestLog, Unanswered, background_max, decode, threads_for_host,
+};
+use crate::memfd::{Arena, LANDING_BYTES, Region};
 use bytes::Bytes;
 use foldhash::HashSet;
 use holdfast_client::RecoveryJournal;
@@ -14,14 +17,12 @@ use holdfast_client::recovery_journal::{Change, JournalRecords, Key, Kind, Value
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::fs::File;
-use std::ops::DerefMut;
 use std::sync::Arc;
 
 /// A mount's recovery state.
 #[derive(Debug)]
 pub struct Store {
-    region: Arc<Region>,
-    arena: Arc<Arena>,
+    rooms: Rooms,
     state: Mutex<State>,
 }
 
@@ -43,10 +44,13 @@ impl Store {
     /// # Errors
     /// If the memfds cannot be created or mapped.
     pub fn new(write_buffer_bytes: u64) -> std::io::Result<Arc<Self>> {
-        let arena = Arena::new(write_buffer_bytes)?;
+        let threads = threads_for_host();
+        let arena = Arena::new(write_buffer_bytes.saturating_add((threads * LANDING_BYTES) as u64))?;
         let recorded = usize::try_from(write_buffer_bytes).map_err(|_| std::io::ErrorKind::OutOfMemory)?;
-        let region = Arc::new(Region::new("holdfast-record", Log::bytes(THREADS * BUFFER_BYTES, recorded))?);
-        let log = Log::new(region.clone(), arena.clone(), THREADS * BUFFER_BYTES);
+        // Background writes that wait for the buffer are recorded too. The log's own margin covers those of a small host.
+        let waiting = usize::from(background_max(threads) - background_max(READERS)) * LANDING_BYTES;
+        let region = Arc::new(Region::new("holdfast-record", Log::bytes(threads * BUFFER_BYTES, recorded + waiting))?);
+        let log = Log::new(region.clone(), arena.clone(), threads * BUFFER_BYTES);
         Ok(Self::over(region, arena, log, JournalRecords::default()))
     }
 
@@ -57,23 +61,24 @@ impl Store {
     pub fn adopt(record: File, buffer: File) -> Result<Arc<Self>, LogError> {
         let region = Arc::new(Region::adopt(record)?);
         let arena = Arena::adopt(buffer)?;
-        let (log, memory) = Log::adopt(region.clone(), arena.clone(), THREADS * BUFFER_BYTES)?;
+        let (log, memory) = Log::adopt(region.clone(), arena.clone(), Layout::of(&region).rooms * BUFFER_BYTES)?;
         Ok(Self::over(region, arena, log, memory))
     }
 
     fn over(region: Arc<Region>, arena: Arc<Arena>, log: Log, memory: JournalRecords) -> Arc<Self> {
         let state = State { log, memory, answered: HashSet::default(), again: HashSet::default(), broken: false };
-        Arc::new(Self { region, arena, state: Mutex::new(state) })
+        let layout = Layout::of(&region);
+        Arc::new(Self { rooms: Rooms { region, arena, layout }, state: Mutex::new(state) })
     }
 
     /// The files for the supervisor to hold: the journal and the write buffer.
     pub fn files(&self) -> [&File; 2] {
-        [self.region.file(), self.arena.file()]
+        [self.rooms.region.file(), self.rooms.arena.file()]
     }
 
     /// The write buffer's memory.
     pub fn arena(&self) -> &Arc<Arena> {
-        &self.arena
+        &self.rooms.arena
     }
 
     /// A copy of all live records.
@@ -113,29 +118,22 @@ impl Store {
         }
     }
 
-    /// The requests that the previous worker may have left unanswered, in the kernel's order.
+    /// The requests that the previous worker may have left unanswered, in the kernel's order. Call this before any
+    /// request is served.
     pub fn left(&self) -> Vec<Unanswered> {
         let mut left: Vec<Unanswered> = Vec::new();
-        for thread in 0..THREADS {
-            let buffer = self.window(thread);
-            let length = u32::from_ne_bytes([buffer[0], buffer[1], buffer[2], buffer[3]]) as usize;
-            if length <= buffer.len() && is_answered(&buffer[..length]) {
-                left.push(Unanswered { thread, bytes: buffer[..length].to_vec() });
-            }
+        for thread in 0..self.threads_max() {
+            left.extend(self.rooms.left(thread).map(|bytes| Unanswered { channel: thread % CHANNELS, bytes }));
         }
         let mut state = self.state.lock();
         for (_, value) in state.memory.of(Kind::Request).filter(|(key, _)| key.2 == 0) {
-            let Ok((thread, request)) = value.read::<(usize, Bytes)>() else { continue };
-            left.push(Unanswered { thread, bytes: [request.to_vec(), value.data.concat()].concat() });
+            let Ok((channel, request)) = value.read::<(usize, Bytes)>() else { continue };
+            left.push(Unanswered { channel, bytes: [request.to_vec(), value.data.concat()].concat() });
         }
         left.sort_by_key(Unanswered::unique);
         left.dedup_by_key(|left| left.unique());
         state.again = left.iter().map(Unanswered::unique).collect();
         left
-    }
-
-    fn window(&self, thread: usize) -> Window {
-        self.region.window(Log::buffers() + thread * BUFFER_BYTES, BUFFER_BYTES)
     }
 }
 
@@ -174,16 +172,20 @@ impl RecoveryJournal for Store {
 }
 
 impl RequestLog for Store {
-    fn room(&self, thread: usize) -> Box<dyn DerefMut<Target = [u8]> + Send> {
-        Box::new(self.window(thread))
+    fn threads_max(&self) -> usize {
+        self.rooms.layout.rooms
     }
 
-    fn served(&self, thread: usize, request: &[u8], data: Option<Bytes>) {
+    fn room(&self, thread: usize) -> Box<dyn RequestBuffer> {
+        Box::new(self.rooms.enter(thread))
+    }
+
+    fn served(&self, channel: usize, request: &[u8], data: Option<Bytes>) {
         let unique = decode::header(request).map_or(0, |header| header.unique);
         let mut state = self.state.lock();
         state.again.remove(&unique);
         if !state.answered.remove(&unique) {
-            let value = Value::of(&(thread, Bytes::copy_from_slice(request)), data.into_iter().collect());
+            let value = Value::of(&(channel, Bytes::copy_from_slice(request)), data.into_iter().collect());
             state.change(vec![Change::Put(Key(Kind::Request, unique, 0), value)]);
         }
     }

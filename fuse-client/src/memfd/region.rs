@@ -120,13 +120,16 @@ impl Region {
         punch(&self.file, at, length)
     }
 
+    /// Faults a range in, if the kernel can: since Linux 5.14.
+    pub fn populate(&self, at: usize, length: usize) {
+        self.check(at, length);
+        let _ = self.map.advise_range(Advice::PopulateWrite, at, length);
+    }
+
     /// Returns a range for the caller's exclusive use as a buffer.
     pub fn window(self: &Arc<Self>, at: usize, length: usize) -> Window {
         self.check(at, length);
-        // Prefault the pages. If the kernel's copy of a request faults while this process is being killed, the request
-        // fails.
-        let _ = self.map.advise_range(Advice::PopulateWrite, at, length);
-        Window { region: self.clone(), at, length }
+        Window { region: self.clone(), at, length, is_populated: false }
     }
 }
 
@@ -136,6 +139,23 @@ pub struct Window {
     region: Arc<Region>,
     at: usize,
     length: usize,
+    is_populated: bool,
+}
+
+impl Window {
+    /// Faults its pages in, unless that is done.
+    pub fn populate(&mut self) {
+        if !std::mem::replace(&mut self.is_populated, true) {
+            self.region.populate(self.at, self.length);
+        }
+    }
+
+    /// Frees the memory from an offset on.
+    pub fn release_from(&mut self, offset: usize) {
+        self.is_populated = false;
+        // A failure only leaves the pages in memory.
+        let _ = self.region.clear(self.at + offset, self.length - offset);
+    }
 }
 
 impl Deref for Window {
@@ -143,7 +163,7 @@ impl Deref for Window {
 
     fn deref(&self) -> &[u8] {
         // SAFETY: the range lies within the mapping, which lives as long as `self.region`. Each range has one window
-        // and no other use: `journal::store` gives one to each serving thread.
+        // and no other use: `journal::rooms` gives one to each serving thread.
         unsafe { std::slice::from_raw_parts(self.region.map.as_ptr().add(self.at), self.length) }
     }
 }

@@ -27,9 +27,9 @@ const RINGS: &str = "rings";
 /// A request that was in flight during this many worker crashes may be their cause, and is failed.
 const FAULTS_MAX: u32 = 3;
 
-/// The name of a serving thread's descriptor.
-fn device_name(thread: usize) -> String {
-    format!("device-{thread}")
+/// The name of a channel's descriptor.
+fn device_name(channel: usize) -> String {
+    format!("device-{channel}")
 }
 
 /// The mount's record in the recovery journal.
@@ -200,7 +200,7 @@ impl Earlier {
         store.are_over(known.filter(|unique| !waiting.contains(unique)));
         handles::forget_unheard(&store, &waiting);
         let handles = Handles::default().restore(&store.memory());
-        // This release may have more threads.
+        // This release may have more channels.
         hand_over(keeper, &store, &mut session, &mount).map_err(std::io::Error::other)?;
         Ok(Some(Self { store, mount, session, left, handles, telemetry }))
     }

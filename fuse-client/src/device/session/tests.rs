@@ -5,7 +5,7 @@ use crate::device::encode::Answer;
 use crate::device::{Operation, Reply, Request};
 use rustix::fd::OwnedFd;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair, sockopt};
-use std::io::IoSlice;
+use std::io::{IoSlice, IoSliceMut};
 use std::time::Duration;
 
 /// The session's end: a socket that preserves message boundaries.
@@ -13,8 +13,8 @@ use std::time::Duration;
 struct Socket(OwnedFd);
 
 impl Transport for Socket {
-    fn receive(&self, buffer: &mut [u8]) -> Result<Option<usize>, Errno> {
-        rustix::io::read(&self.0, buffer).map(|length| (length > 0).then_some(length))
+    fn receive(&self, buffer: &mut [IoSliceMut<'_>]) -> Result<Option<usize>, Errno> {
+        rustix::io::readv(&self.0, buffer).map(|length| (length > 0).then_some(length))
     }
 
     fn send(&self, pieces: &[IoSlice<'_>]) -> Result<(), Errno> {
@@ -120,7 +120,7 @@ fn a_panicking_request_gets_eio_and_affects_no_other() {
     let servers = session.servers(Arc::new(Odd), keep(), None).expect("channels");
     session.serve(servers, move || ended.send(()).expect("received")).expect("threads");
     // Repeat often enough to notice if each panic cost a thread.
-    for round in 0..2 * THREADS as u64 {
+    for round in 0..2 * threads_for_host() as u64 {
         let unique = 100 + 10 * round;
         for (name, after) in [("now", 0), ("later", 2)] {
             kernel.lookup(unique + after, name);
@@ -142,7 +142,7 @@ fn a_panicking_request_gets_eio_and_affects_no_other() {
     assert!(ends.try_recv().is_err(), "a serving thread ended");
     drop(kernel);
     session.join();
-    assert_eq!(ends.iter().count(), THREADS, "each thread says that it ended");
+    assert!(ends.try_iter().count() >= crate::device::READERS, "each thread says that it ended");
 }
 
 #[test]
