@@ -90,7 +90,7 @@ impl Disk {
     /// The whole units that are free in a tenant's window.
     fn room_bytes(&self, tenant: Tenant, unit: usize, now: Instant) -> usize {
         let tenants = self.in_flight.len() + usize::from(!self.in_flight.contains_key(&tenant));
-        let window = self.window.bytes(self.claims.has_small_writes(now), unit, tenants);
+        let window = self.window.bytes(tenant, self.claims.has_small_writes(now), unit, tenants);
         window.saturating_sub(self.in_flight.get(&tenant).copied().unwrap_or(0)) / unit * unit
     }
 }

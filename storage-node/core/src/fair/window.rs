@@ -9,6 +9,7 @@
 
 use super::SMALL_UNITS;
 use holdfast_types::Instant;
+use holdfast_wire::disk_use::Tenant;
 use std::time::Duration;
 
 /// The window among large writes: two of a mount's requests, so that a disk has one while the other is answered.
@@ -41,8 +42,10 @@ pub(super) struct Window {
 
 impl Window {
     /// The part of each of this many tenants.
-    pub(super) fn bytes(&self, has_small_writes: bool, unit: usize, tenants: usize) -> usize {
-        if has_small_writes { UNITS_MIN * unit + self.extra_bytes / tenants } else { BULK_BYTES }
+    pub(super) fn bytes(&self, tenant: Tenant, has_small_writes: bool, unit: usize, tenants: usize) -> usize {
+        // No program waits for a purge.
+        let units_min = if tenant.volume.is_some() { UNITS_MIN } else { 1 };
+        if has_small_writes { units_min * unit + self.extra_bytes / tenants } else { BULK_BYTES }
     }
 
     pub(super) fn piece_bytes(&self) -> usize {
