@@ -7,6 +7,7 @@
 mod access;
 pub mod api;
 mod audits;
+mod backlog;
 pub mod blocks;
 mod catch_up;
 mod change;

@@ -11,8 +11,8 @@
 //! * Slices that start copies at the same instant may each exceed the window by one chunk.
 
 use crate::api::Limits;
+use crate::backlog::Backlog;
 use crate::catch_up::Resyncs;
-use crate::fair::Backlog;
 use crate::pace::{CopyTicket, Pace};
 use crate::scrub::{Budgets, Due, ScrubTicket};
 use crate::slice::{Slice, Slices};

@@ -1,7 +1,7 @@
 //! Shares each disk among the volumes that write to it, by deciding when a primary may number a change.
 //!
 //! A change waits for whatever other volumes have in flight on its connection and in its group. At the disk, it overtakes
-//! only the large writes of other groups (`backlog.rs`).
+//! only the large writes of other groups ([`crate::backlog`]).
 //!
 //! * A tenant that is alone on all disks of a group is neither delayed nor counted.
 //! * On any other disk, it has a *window* for its changes that are numbered and not committed (`window.rs`).
@@ -10,16 +10,13 @@
 //! * Each slice decides alone, and learns from the others who uses a disk (`claims.rs`).
 //! * All of this only delays changes, and does not affect safety.
 
-mod backlog;
 mod claims;
 pub(crate) mod pieces;
 mod window;
 
-pub(crate) use self::backlog::Backlog;
-
-use self::backlog::Entered;
 use self::claims::Claims;
 use self::window::{Sample, Window};
+use crate::backlog::{Entered, SMALL_UNITS};
 use crate::local::{LocalOp, Ticket};
 use crate::shared_limits::SharedLimits;
 use holdfast_types::{DiskId, GroupId, Instant, MemberId, NodeId, OpCount, Sequence, SessionId};
@@ -29,8 +26,6 @@ use std::time::Duration;
 
 /// A change weighs at least as much as this many bytes. By eye: what a disk writes while it stages one.
 const WEIGHT_MIN: usize = 8 << 10;
-/// A write below this many units is small.
-const SMALL_UNITS: usize = 4;
 /// A group whose oldest counted change is this old has stopped committing. Many times a rotating disk's sync.
 const STALLED_AFTER: Duration = Duration::from_millis(200);
 /// The most unfinished writes that a disk remembers. Abandoned ones would otherwise pile up.

@@ -8,8 +8,8 @@
 //! * Cuts are at multiples of the unit, and a small write is never cut.
 //! * A contended write is never cut, because its retry must not repeat a part of it.
 
-use super::SMALL_UNITS;
 use crate::api::Limits;
+use crate::backlog::SMALL_UNITS;
 use crate::local::Change;
 use holdfast_types::OpCount;
 use holdfast_types::limits::BLOCK_BYTES;

@@ -7,7 +7,7 @@
 //! The time of commits is no guide to the window, because a change takes between one and two batches, however long those
 //! are. It does set the size of pieces: a slow disk or a slow link gets small ones.
 
-use super::SMALL_UNITS;
+use crate::backlog::SMALL_UNITS;
 use holdfast_types::Instant;
 use holdfast_wire::disk_use::Tenant;
 use std::time::Duration;

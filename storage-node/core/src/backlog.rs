@@ -3,11 +3,12 @@
 //! Small changes all enter the disk's next batch, so their queue is long if it would lengthen that batch. Large ones wait
 //! for [quanta](crate::write_queue), so theirs is long only if it holds more than keeps the disk busy.
 
-use super::SMALL_UNITS;
 use crate::write_queue::{FIRST_QUANTUM_BYTES, Priority};
 use holdfast_wire::disk_use::Tenant;
 use std::collections::BTreeMap;
 
+/// A write below this many units is small. The unit is [`crate::Limits::piece_bytes`].
+pub(crate) const SMALL_UNITS: usize = 4;
 /// The queue of small changes is long above this many units. By default that is 224 KiB, which most disks write twice in
 /// the time of one sync. A tenant's large changes are prompt up to the same size, as a database's larger commits are.
 const PROMPT_UNITS: usize = 14;
@@ -42,7 +43,7 @@ impl Backlog {
         self.quantum_bytes = bytes;
     }
 
-    pub(super) fn enter(&mut self, tenant: Tenant, weight: usize, unit: usize) -> Entered {
+    pub(crate) fn enter(&mut self, tenant: Tenant, weight: usize, unit: usize) -> Entered {
         if weight < SMALL_UNITS * unit {
             self.small += weight;
             return Entered { priority: Priority::Prompt, is_crowded: self.small > PROMPT_UNITS * unit };
@@ -53,7 +54,7 @@ impl Backlog {
         Entered { priority, is_crowded: self.large.values().sum::<usize>() > CROWDED_QUANTA * self.quantum_bytes }
     }
 
-    pub(super) fn leave(&mut self, tenant: Tenant, weight: usize, unit: usize) {
+    pub(crate) fn leave(&mut self, tenant: Tenant, weight: usize, unit: usize) {
         if weight < SMALL_UNITS * unit {
             self.small -= weight;
         } else {
