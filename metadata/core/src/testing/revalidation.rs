@@ -32,7 +32,8 @@ fn each_right_to_write_counts_as_a_change_after_a_fence_and_under_a_new_leader()
     ] {
         world.mutate(writer, mutation).unwrap();
     }
-    world.call(VOLUMES, SessionId::NONE, Request::EndSession { session: writer }).unwrap();
+    let fence = envelope(VOLUMES, SessionId::NONE, Request::EndSession { session: writer });
+    world.call_as(Caller::Admin, fence).result.unwrap();
     let after = applied(&mut world, reader);
     world.crash(world.leader(VOLUMES).unwrap(), 1);
 
