@@ -3,7 +3,7 @@
 use super::abi::{self, REQUEST_BYTES_MAX, init};
 use super::arrivals::Arrivals;
 use super::buffer::{BUFFER_BYTES, Received, RequestBuffer, WRITE_HEAD_BYTES};
-use super::crew::{Crew, Member, threads_for_host};
+use super::crew::{Crew, Member, READERS, threads_for_host};
 use super::dispatch::{Dispatcher, Keep};
 use super::encode::{Answer, InitAnswer};
 use super::reply::Sink;
@@ -161,6 +161,10 @@ impl<T: Transport> Servers<T> {
     pub fn replay(&self, left: Vec<Unanswered>) {
         for request in left {
             self.0[request.channel % CHANNELS].serve_one(Received { bytes: &request.bytes, data: None });
+        }
+        // Those are answered or recorded now. A spare thread may never start, so its buffer is freed here.
+        if let Some(request_log) = &self.0[0].request_log {
+            (READERS..request_log.threads_max()).for_each(|thread| drop(request_log.room(thread)));
         }
     }
 }

@@ -8,7 +8,7 @@
 //!          prompt changes join here ──┘
 //! ```
 //! * A group's changes keep their order. A prompt change therefore takes its group's earlier ones along.
-//! * A prompt change waits for at most one quantum.
+//! * Apart from those, which the windows bound, it waits for at most one quantum.
 //! * At most one batch lies between two quanta, so bulk changes do not starve.
 
 use holdfast_types::GroupId;

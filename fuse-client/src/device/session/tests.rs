@@ -142,7 +142,7 @@ fn a_panicking_request_gets_eio_and_affects_no_other() {
     assert!(ends.try_recv().is_err(), "a serving thread ended");
     drop(kernel);
     session.join();
-    assert!(ends.try_iter().count() >= crate::device::READERS, "each thread says that it ended");
+    assert!(ends.try_iter().count() >= READERS, "each thread says that it ended");
 }
 
 #[test]
