@@ -1,6 +1,6 @@
 //! Tests of the queries that name a lease: which skip ReadIndex, and what their answers add.
 
-use super::leases::{begin, chmod, two_holders};
+use super::leases::{begin, chmod, renew, two_holders};
 use super::{World, envelope, name};
 use crate::api::Caller;
 use holdfast_types::{InodeId, SessionId, ShardId, Term};
@@ -60,6 +60,8 @@ fn a_lookup_lists_the_small_directories_on_the_only_way_down() {
         for number in 0..=SMALL_DIRECTORY_ENTRIES {
             world.create(session, large, &format!("f{number}"), NewNode::File);
         }
+        // The creates have recalled the session's own leases, and waited until those expired.
+        renew(&mut world, session, u64::MAX);
         let ahead: Vec<Query> = find(&mut world, session, "top").ahead.into_iter().map(|ahead| ahead.query).collect();
         let list = Query::ReadDirectory { inode: top, after: 0, limit: 32, plus: !is_shared };
         assert_eq!(ahead, [list, Query::Lookup { parent: top, name: name("large") }]);

@@ -34,7 +34,7 @@ impl World {
 }
 
 /// Renews with the leader that the session knows, acknowledges recalls up to a number, and returns further recalls.
-fn renew(world: &mut World, session: SessionId, recalled: u64) -> Vec<(u64, Recalled)> {
+pub(super) fn renew(world: &mut World, session: SessionId, recalled: u64) -> Vec<(u64, Recalled)> {
     give_back(world, session, recalled, Vec::new())
 }
 
