@@ -6,11 +6,13 @@
 
 mod authority;
 mod footprints;
+mod leased_queries;
 mod level_2;
 mod level_3;
 mod losses;
 mod moves;
 mod releases;
+mod revalidation;
 mod samples;
 mod schedules;
 mod sets;

@@ -6,6 +6,7 @@ pub(super) mod busy_hosts;
 pub(super) mod copies;
 pub(super) mod crossing;
 pub(super) mod dead_host;
+pub(super) mod deposed;
 pub(super) mod evicted;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod exchange;
@@ -13,6 +14,7 @@ pub(super) mod forks;
 pub(super) mod handover;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod host_death;
+pub(super) mod kept_pages;
 pub(super) mod life;
 pub(super) mod lost_block;
 #[allow(dead_code, reason = "the simulator's program runs seeds; tests/simulation/orders.rs runs these")]

@@ -3,13 +3,14 @@
 use super::context::{Context, FileData};
 use super::purpose::Tagged;
 use super::requester::Requester;
+use crate::effect::Expired;
 use crate::error::ClientError;
 use crate::file::{Fetch, File, Files, View};
 use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
 use holdfast_wire::lease::{Leased, Rights, Scope};
-use holdfast_wire::metadata::Request;
+use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
 use holdfast_wire::open::XATTR_PREFIX;
 
@@ -107,6 +108,20 @@ pub(super) fn on_gone(names: &mut NameCache, data: &mut FileData, inode: InodeId
     }
 }
 
+/// What may be cached of the answer to a request that was last sent at `sent_at`.
+pub(super) fn cacheable(
+    cx: &Context,
+    request: &Request,
+    tag: &Tagged,
+    sent_at: Instant,
+    answer: &Answer,
+) -> Option<Leased> {
+    let leased = cx.leases.cacheable(request, tag.cache_epoch, sent_at, answer, cx.now())?;
+    let may_change = !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)
+        && cx.metadata.requests().any(|pending| pending.tag.is_unannounced);
+    (!may_change).then_some(leased)
+}
+
 /// Takes what an answer says, whether or not a call still waits for it. `leased`: what may be cached.
 pub(super) fn learn(
     cx: &mut Context,
@@ -189,6 +204,11 @@ fn learn_data_leases(cx: &mut Requester<'_>, files: &mut Files, leased: &Leased,
             cx.leases.needs_read_leases() && cx.names.grant_data_lease(inode, at) && cx.leases.is_contended(inode);
         if is_new && !cx.config.bugs.has(InjectedBug::BytesOutliveRecall) {
             files.uncache(inode);
+        }
+        let has_writers = files.get(inode).is_some_and(|file| file.open.has_writers());
+        if is_new && !has_writers && cx.names.pages_leased_at(inode).is_some() {
+            // They were filled beside a writer. If that was fenced, no recall has followed its last write.
+            cx.sink.expire(Expired::Inodes(vec![inode]));
         }
         if let Some(file) = files.get_mut(inode) {
             file.poll.reset();

@@ -182,6 +182,8 @@ pub enum Feature {
     // ---- level 4 ----
     /// A host that only reads a file may lock all of it shared, although another uses it as shared memory.
     ReaderLocks,
+    /// A mount with a valid lease gets answers without ReadIndex, and confirms all views with one request for the map.
+    LeasedQueries,
     /// A move keeps the old volume and its snapshots for a metadata restore, and records the volume's former place.
     RetiredVolumes,
     /// A mover or a follower does nothing outside its turn, even where its move or standby has ended.
@@ -194,6 +196,8 @@ pub enum Feature {
     Branches,
     /// The metadata service keeps the hosts of `holdfast host`, and each has its own credential.
     Hosts,
+    /// A mount keeps the pages of unchanged files when its leases end.
+    Revalidation,
     /// A mount resumes beside hosts that have not replaced it, and its open files are kept for it.
     Footprints,
 }
@@ -266,6 +270,7 @@ impl Feature {
             Self::Audits => (Level::V3, "an audit of a volume's space"),
             Self::Moves => (Level::V3, "moving a volume"),
             Self::ReaderLocks => (Level::V4, "a reader's lock beside shared memory"),
+            Self::LeasedQueries => (Level::V4, "a query under a lease"),
             Self::RetiredVolumes => (Level::V4, "keeping a moved volume's old snapshots"),
             Self::StrictAttempts => (Level::V4, "refusing a former mover or follower"),
             Self::Launches => (Level::V3, "a report of launches"),
@@ -273,6 +278,7 @@ impl Feature {
             Self::AbandonedShards => (Level::V4, "abandoning a metadata shard"),
             Self::Branches => (Level::V4, "a branch of a volume's history"),
             Self::Hosts => (Level::V4, "the list of hosts"),
+            Self::Revalidation => (Level::V4, "revalidating cached files"),
             Self::Footprints => (Level::V4, "resuming beside other writers"),
         }
     }
