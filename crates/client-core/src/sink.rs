@@ -4,7 +4,7 @@ mod calls;
 
 pub(crate) use calls::{Calls, OpenWait, WaitFor};
 
-use crate::call::{CallId, Reply};
+use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
 use crate::effect::{Effect, Expired, Notice, Ticket};
 use crate::error::ClientError;
@@ -143,7 +143,7 @@ impl Sink {
         self.emit(Effect::Notify(notice));
     }
 
-    /// Whether the mount has reported lost writes since the last call.
+    /// Whether the mount has refused a write or reported lost ones since the last call.
     pub fn take_has_lost_writes(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_writes)
     }
@@ -165,6 +165,7 @@ impl Sink {
 
     /// Answers a call, unless it is answered already.
     pub fn complete(&mut self, id: CallId, result: Result<Reply, ClientError>) {
+        self.has_lost_writes |= result.is_err() && matches!(self.calls.get(id), Some(Call::Write { .. }));
         if self.calls.end(id) {
             self.emit(Effect::Complete { id, result });
         }

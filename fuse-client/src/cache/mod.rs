@@ -306,11 +306,11 @@ impl Cache {
     /// Stops caching under the volume lease. Returns the inodes and names that the caller must invalidate. A file
     /// with suspended pages is not among them, and loses its attributes here.
     pub fn stop(&self, volume: &dyn Volume) -> (Vec<InodeId>, Vec<Name>) {
+        let is_suspended = |inode: &InodeId| volume.page_lease(*inode) == PageLease::Suspended;
+        let kept: HashSet<InodeId> = self.pages.all().into_iter().filter(is_suspended).collect();
         let mut stopped = self.stopped.write();
         *stopped = true;
         self.doubt_places();
-        let is_suspended = |inode: &InodeId| volume.page_lease(*inode) == PageLease::Suspended;
-        let kept: HashSet<InodeId> = self.pages.all().into_iter().filter(is_suspended).collect();
         let mut inodes = [self.known.expire_all(), self.pages.take_all(&kept), self.directories.take_all()].concat();
         let names = self.names.take_cached();
         drop(stopped);

@@ -98,7 +98,6 @@ impl Table {
         self.stale.remove(&inode);
         let file = self.files.entry(inode).or_default();
         file.filled = false;
-        file.may_hide_change = false;
         file.dropping += 1;
     }
 
@@ -235,7 +234,7 @@ impl Pages {
             PageState::Suspended(round) => file.suspended = file.suspended.max(Some(round)),
             PageState::Current(round) => file.suspended = file.suspended.filter(|latest| *latest > round),
             PageState::Stale => {
-                file.may_hide_change |= file.suspended.take().is_some() && file.filled;
+                file.may_hide_change |= file.suspended.take().is_some() && (file.filled || file.dropping > 0);
                 table.make_stale(inode, now);
             }
         }
@@ -257,7 +256,11 @@ impl Pages {
 
     /// Records a finished drop.
     pub fn dropped(&self, inode: InodeId) {
-        self.0.lock().files.entry(inode).and_modify(|file| file.dropping = file.dropping.saturating_sub(1));
+        let mut table = self.0.lock();
+        let is_stale = table.stale.contains_key(&inode);
+        let Some(file) = table.files.get_mut(&inode) else { return };
+        file.dropping = file.dropping.saturating_sub(1);
+        file.may_hide_change &= is_stale || file.dropping > 0;
     }
 
     /// Takes the files that may have pages, except the `kept`. The caller drops those before another host may write.
