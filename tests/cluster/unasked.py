@@ -9,6 +9,7 @@ import ctypes
 import errno
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 sys.path.insert(0, os.path.join(os.path.dirname(__file__), "../oracle"))
@@ -71,6 +72,27 @@ def a_copy_has_the_bytes_of_its_source(source, copy, here, there):
                 yield f"{here.name} after {what}: {offset} bytes"
 
 
+def an_idle_reader_sees_the_writes_of_a_turn(first: Path, second: Path) -> Iterator[str]:
+    """So many writes in a row get a turn beside the reader, which has the file's pages cached."""
+    for how in "read", "sendfile", "fsync":
+        name = f"idle-{how}"
+        (second / name).write_bytes(b"o" * 100)
+        with open(first / name, "rb", 0) as reader, open(first / f"{name}.copy", "w+b", 0) as copy:
+            reader.read()
+            with open(second / name, "r+b", 0) as writer:
+                # Without a sync, a copy follows only overwrites at once.
+                length = 100 if how == "sendfile" else 200
+                for _ in range(length):
+                    writer.write(b"n")
+                if how == "fsync":
+                    os.fsync(writer)
+                if how != "read":
+                    os.sendfile(copy.fileno(), reader.fileno(), 0, 1000)
+                found = os.pread((reader if how == "read" else copy).fileno(), 1000, 0)
+                if found != b"n" * length:
+                    yield f"{name}: {found!r}"
+
+
 def the_handle_of_a_new_file_opens_on_another_host(first, second):
     def opened(handle):
         try:
@@ -112,6 +134,7 @@ def main(first, second):
     input("alone\n")
     direct = {name: new_source(first / f"direct-{name}", os.O_RDWR) for name in COPIES}
     failed = list(the_handle_of_a_new_file_opens_on_another_host(first, second))
+    failed += an_idle_reader_sees_the_writes_of_a_turn(first, second)
     if ring.is_available():
         failed += a_file_that_io_uring_has_created_keeps_its_position(first, second)
     for kind, sources in ("cached", cached), ("direct", direct):

@@ -208,11 +208,16 @@ fn copies_are_whole_or_undone_despite_crashes_truncations_and_recalls() {
 fn a_dead_hosts_closed_files_are_old_or_new() {
     let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=80 };
     let mut staged = 0;
+    let mut patches = 0;
+    let mut sized_closes = 0;
     for seed in seeds {
         let outcome = run_host_death(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
         staged += outcome.totals.stats.staged;
+        patches += outcome.totals.stats.patches;
+        sized_closes += outcome.totals.stats.sized_closes;
     }
     assert!(staged >= 12, "only {staged} files were staged");
+    assert!(patches > 0 && sized_closes > 0, "{patches} patches, {sized_closes} closes with a size");
 }
 
 /// A fenced host resumes only if the other host merely read what it held, also if its worker restarts meanwhile.

@@ -41,6 +41,9 @@ pub struct Config {
     pub read_ahead_bytes: u64,
     /// Bytes of one data request at the most; a stream is cut at multiples of it. A power of two, at most a chunk.
     pub request_bytes: u64,
+    /// The writes in a row that must wait for the cluster before the mount asks for a turn beside a file's readers. The
+    /// grant and the release cost about as much as two of them.
+    pub writes_before_turn: u32,
     /// How long a written byte may wait before it is sent.
     pub writeback_delay: Duration,
     /// Closing a handle that may write waits as `fsync` does.
@@ -90,6 +93,7 @@ impl Config {
             async_ops_max: ASYNC_OPS_MAX,
             read_ahead_bytes: 8 * MIB,
             request_bytes: 1024 * KIB,
+            writes_before_turn: 12,
             writeback_delay: WRITEBACK_DELAY,
             flush_on_close: false,
             block_when_over: false,

@@ -290,7 +290,9 @@ impl ClientCore {
         let leases = &self.mount.cx.leases;
         let is_live = !leases.session_left(now).is_zero();
         let inodes = leases.inodes().map(|(inode, _)| inode);
-        inodes.filter(move |inode| is_live && leases.own(*inode, Rights::BUFFER_DATA).is_some())
+        // A close in flight may have ended a delegation.
+        let is_closing = |inode| self.mount.data.files.get(inode).is_some_and(|file| file.open.is_closing());
+        inodes.filter(move |inode| is_live && leases.own(*inode, Rights::BUFFER_DATA).is_some() && !is_closing(*inode))
     }
 
     #[cfg(test)]

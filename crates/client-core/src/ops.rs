@@ -12,6 +12,7 @@ mod append;
 mod async_ops;
 pub(crate) mod atime;
 mod batch;
+mod beside_readers;
 mod blocks;
 mod cache;
 pub(crate) mod chunks;

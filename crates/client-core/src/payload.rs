@@ -72,6 +72,11 @@ impl ChunkCall {
         let Self { mut request, payload, .. } = self;
         if let ChunkOp::Write { offset, sums, .. } = &mut request.op {
             *sums = sums_of_pieces(*offset, &payload);
+        } else if let ChunkOp::Patch { runs, .. } = &mut request.op {
+            let mut rest = Bytes::from(payload.concat());
+            for run in runs {
+                run.sums = piece_sums(run.offset, &rest.split_to(run.length as usize));
+            }
         }
         (request, payload)
     }

@@ -3,6 +3,7 @@
 mod access;
 mod async_ops;
 mod batches;
+mod beside_readers;
 mod block_map;
 mod caching;
 mod closes;

@@ -6,7 +6,7 @@ use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
 use holdfast_types::{GroupId, InodeId, ServerId, ShardId};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::metadata::{Envelope, Request};
-use holdfast_wire::namespace::{Mutation, Query};
+use holdfast_wire::namespace::{Mutation, Query, SizeCommit};
 use std::time::{Duration, Instant};
 
 /// What a request is for.
@@ -145,6 +145,7 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::Reserve { inode, .. }
         | Mutation::TakeTurn { inode, .. }
         | Mutation::CommitSize { inode, .. }
+        | Mutation::CommitAndClose(SizeCommit { inode, .. })
         | Mutation::Open { inode, .. }
         | Mutation::Guard { inode, .. }
         | Mutation::Close { inode, .. }

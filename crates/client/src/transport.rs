@@ -389,7 +389,7 @@ impl Transport for Sockets {
             };
             drop(entered);
             let caller = ChunkCaller { node, paths: Arc::clone(&self.paths), runtime: runtime.clone(), then };
-            let may_share = matches!(call.request().op, ChunkOp::Write { .. })
+            let may_share = matches!(call.request().op, ChunkOp::Write { .. } | ChunkOp::Patch { .. })
                 || (call.is_prefetch && self.has_read_envelopes.load(Ordering::Relaxed));
             // An envelope has the shortest timeout of its requests, and a read's depends on the node's role.
             let key = (node, call.route.is_some_and(|route| route.replica == Replica::Member));

@@ -47,13 +47,15 @@ impl Audits {
     /// # Errors
     /// A refusal that makes the mount retry, if the request may take space and the volume is overfull.
     pub(crate) fn admit(&mut self, volume: VolumeId, op: &ChunkOp, payload_bytes: usize) -> Result<(), Refusal> {
-        let (offset, length) = match *op {
-            ChunkOp::Write { offset, .. } => (offset, payload_bytes as u64),
-            ChunkOp::Allocate { offset, length, .. } => (offset, length.into()),
+        let in_blocks =
+            |offset: u32, length: u64| (u64::from(offset) % BLOCK_BYTES + length).next_multiple_of(BLOCK_BYTES);
+        let bytes = match *op {
+            ChunkOp::Write { offset, .. } => in_blocks(offset, payload_bytes as u64),
+            ChunkOp::Patch { ref runs, .. } => runs.iter().map(|run| in_blocks(run.offset, run.length.into())).sum(),
+            ChunkOp::Allocate { offset, length, .. } => in_blocks(offset, length.into()),
             // A copy comes here again as a write.
             _ => return Ok(()),
         };
-        let bytes = (u64::from(offset) % BLOCK_BYTES + length).next_multiple_of(BLOCK_BYTES);
         self.requested_bytes.entry(volume).or_default().0 += bytes;
         if self.overfull.contains(&volume) { Err(Refusal::NotServing { reason: OVERFULL.into() }) } else { Ok(()) }
     }

@@ -7,6 +7,7 @@ use holdfast_types::checksum::piece_sums;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_wire::chunk::{ChunkOp, Refusal};
 use holdfast_wire::group::{CopyRun, GroupChange, SharedBlocks};
+use holdfast_wire::patch;
 
 /// Whether a range lies within a chunk.
 pub(crate) fn within_chunk(offset: u32, length: u64) -> bool {
@@ -27,6 +28,9 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
                 return Err(Refusal::Damaged);
             }
             return Ok(Change::Write { chunk, offset, sums: sums.clone(), bytes: payload.clone() });
+        }
+        ChunkOp::Patch { chunk, ref runs } => {
+            return Ok(Change::Patch { chunk, runs: patch_runs(runs, payload.clone())? });
         }
         ChunkOp::Zero { chunk, offset, length } => {
             if length == 0 || !within_chunk(offset, u64::from(length)) {
@@ -63,11 +67,27 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
     if payload.is_empty() { Ok(change) } else { Err(Refusal::Malformed) }
 }
 
+/// Validates the ranges of a patch, and gives each its bytes.
+fn patch_runs(runs: &[CopyRun], payload: Bytes) -> Result<Vec<Run>, Refusal> {
+    if !patch::is_valid(runs, payload.len()) {
+        return Err(Refusal::Malformed);
+    }
+    let verify = |(run, bytes): (&CopyRun, Bytes)| {
+        let sums = piece_sums(run.offset, &bytes);
+        if sums == run.sums { Ok(Run { offset: run.offset, sums, bytes }) } else { Err(Refusal::Damaged) }
+    };
+    patch::parts(runs, payload).map(verify).collect()
+}
+
 /// Converts a change to its wire form and payload.
 pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
     let wire = match *change {
         Change::Write { chunk, offset, ref sums, ref bytes } => {
             return (GroupChange::Write { chunk, offset, sums: sums.clone() }, bytes.clone());
+        }
+        Change::Patch { chunk, ref runs } => {
+            let (runs, payload) = runs_to_wire(runs, &[]);
+            return (GroupChange::Patch { chunk, runs }, payload);
         }
         Change::Zero { chunk, offset, length } => GroupChange::Zero { chunk, offset, length },
         Change::Cut { chunk, length } => GroupChange::Cut { chunk, length },
@@ -154,6 +174,7 @@ pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
             }
             Change::Write { chunk, offset, sums, bytes: payload }
         }
+        GroupChange::Patch { chunk, runs } => Change::Patch { chunk, runs: patch_runs(&runs, payload).ok()? },
         GroupChange::Zero { chunk, offset, length } => {
             if !within_chunk(offset, u64::from(length)) {
                 return None;

@@ -87,6 +87,13 @@ pub enum Change {
         /// The bytes.
         bytes: Bytes,
     },
+    /// Several writes that take effect together.
+    Patch {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// At least one range. They are sorted and disjoint, and may share a block.
+        runs: Vec<Run>,
+    },
     /// A range reads as zeros; the chunk does not grow.
     Zero {
         /// Which chunk.
@@ -207,7 +214,7 @@ pub enum Change {
     },
 }
 
-/// Bytes of a copy.
+/// Bytes of a copy or a patch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Run {
     /// First byte within the chunk.
@@ -216,6 +223,13 @@ pub struct Run {
     pub sums: Vec<u32>,
     /// The bytes.
     pub bytes: Bytes,
+}
+
+impl Run {
+    /// The offset after its last byte.
+    pub fn end(&self) -> u32 {
+        self.offset + self.bytes.len() as u32
+    }
 }
 
 impl Change {
@@ -228,6 +242,7 @@ impl Change {
             Self::Write { chunk, .. }
             | Self::Allocate { chunk, .. }
             | Self::Reserve { chunk, .. }
+            | Self::Patch { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
             | Self::CutLost { chunk, .. }
@@ -248,6 +263,7 @@ impl Change {
     pub fn in_layer(&self, born: SnapshotNumber) -> Self {
         let mut change = self.clone();
         if let Self::Write { chunk, .. }
+        | Self::Patch { chunk, .. }
         | Self::Zero { chunk, .. }
         | Self::Cut { chunk, .. }
         | Self::MarkLost { chunk, .. }
@@ -272,7 +288,9 @@ impl Change {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Write { bytes, .. } => bytes.len(),
-            Self::Copy { runs, .. } | Self::Replace { runs, .. } => runs.iter().map(|run| run.bytes.len()).sum(),
+            Self::Patch { runs, .. } | Self::Copy { runs, .. } | Self::Replace { runs, .. } => {
+                runs.iter().map(|run| run.bytes.len()).sum()
+            }
             Self::RepairBlocks { blocks, .. } => blocks.iter().map(|(_, bytes)| bytes.len()).sum(),
             Self::Zero { .. }
             | Self::Cut { .. }
@@ -301,8 +319,13 @@ impl Change {
     }
 
     /// The chunk and the blocks for which a client's change needs space, unless they have some.
-    pub fn needs(&self) -> Option<(ChunkKey, Range<u32>)> {
+    /// Only a patch has more than the `part` 0.
+    pub fn needs(&self, part: usize) -> Option<(ChunkKey, Range<u32>)> {
         match *self {
+            Self::Patch { chunk, ref runs } => {
+                runs.get(part).map(|run| (chunk, touched(run.offset, run.bytes.len() as u32)))
+            }
+            _ if part > 0 => None,
             Self::Write { chunk, offset, ref bytes, .. } => Some((chunk, touched(offset, bytes.len() as u32))),
             Self::Allocate { chunk, offset, length } => Some((chunk, touched(offset, length))),
             _ => None,

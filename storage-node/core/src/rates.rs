@@ -52,7 +52,9 @@ impl ServedVolumes {
         let Some((rates, _)) = served.rates.as_ref().filter(|(_, from)| now >= *from) else { return Ok(()) };
         let request_itself = (Resource::Requests, 1);
         let costs: &[(Resource, u64)] = match request.op {
-            ChunkOp::Write { .. } => &[request_itself, (Resource::WriteBytes, payload_bytes as u64)],
+            ChunkOp::Write { .. } | ChunkOp::Patch { .. } => {
+                &[request_itself, (Resource::WriteBytes, payload_bytes as u64)]
+            }
             // A copy comes here again as a write.
             ChunkOp::Read { length, .. } | ChunkOp::Copy { length, .. } => {
                 &[request_itself, (Resource::ReadBytes, length.into())]

@@ -9,6 +9,7 @@ use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::level::Feature;
+use holdfast_wire::patch;
 
 /// Checks the map version, session, volume, bounds and rate caps.
 ///
@@ -40,6 +41,11 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     if !request.session.is_service() && ctx.map.unmarked.contains(&(request.op.volume().shard(), request.group)) {
         return Err(Refusal::NotServing { reason: "the data that the group has lost is being marked".into() });
     }
+    if matches!(request.op, ChunkOp::Patch { .. }) && !ctx.has(Feature::Patches) {
+        // The client may have learned of the level first. A final refusal would lose its acknowledged writes.
+        ctx.want_map(have.next());
+        return Err(Refusal::OldMap { have });
+    }
     let groups = ctx.map.formed();
     let here = |chunk: ChunkKey| {
         chunk.born.0 == 0
@@ -48,6 +54,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     };
     let sound = match &request.op {
         ChunkOp::Write { chunk, .. } => here(*chunk),
+        ChunkOp::Patch { chunk, runs } => here(*chunk) && patch::is_valid(runs, payload.len()),
         ChunkOp::Zero { chunk, .. } | ChunkOp::Cut { chunk, .. } | ChunkOp::Allocate { chunk, .. } => here(*chunk),
         ChunkOp::Read { chunk, offset, length } => {
             here(*chunk) && within_chunk(*offset, u64::from(*length)) && payload.is_empty()

@@ -31,6 +31,9 @@ impl Span {
     pub(crate) fn of(change: &Change) -> Self {
         match *change {
             Change::Write { chunk, offset, ref bytes, .. } => Self::bytes(chunk, offset, bytes.len() as u32),
+            Change::Patch { chunk, ref runs } => {
+                Self::bytes(chunk, runs[0].offset, runs[runs.len() - 1].end() - runs[0].offset)
+            }
             Change::Zero { chunk, offset, length } | Change::Allocate { chunk, offset, length } => {
                 Self::bytes(chunk, offset, length)
             }

@@ -109,7 +109,8 @@ impl<'a> Caller<'a> {
             repeated: false,
             op: op.clone(),
         };
-        let payload = Bytes::from_static(if matches!(op, ChunkOp::Write { .. }) { data } else { b"" });
+        let payload =
+            Bytes::from_static(if matches!(op, ChunkOp::Write { .. } | ChunkOp::Patch { .. }) { data } else { b"" });
         let answered = holdfast_tests::until("the node has the map", LIMIT, || {
             let answered: (ChunkAnswer, Bytes) = self.call(&self.storage, Kind::Chunk, &request, payload.clone())?;
             anyhow::ensure!(!matches!(answered.0, ChunkAnswer::Refused(Refusal::OldMap { .. })), "its map is old");

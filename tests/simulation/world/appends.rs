@@ -87,6 +87,7 @@ impl Logs {
     pub(super) fn check_told(&self, mutation: &Mutation) -> Result<(), String> {
         match mutation {
             Mutation::CommitSize { inode, size, .. } => self.check_size(*inode, *size),
+            Mutation::CommitAndClose(size) => self.check_size(size.inode, size.size),
             Mutation::CommitSizes { sizes } => sizes.iter().try_for_each(|size| self.check_size(size.inode, size.size)),
             _ => Ok(()),
         }

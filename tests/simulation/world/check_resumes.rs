@@ -172,7 +172,13 @@ impl Written {
     fn add(&mut self, mutation: &Mutation, outcome: &Outcome, at: u64) {
         for inode in writes(mutation, outcome) {
             self.any.insert(inode, at);
-            if !matches!(mutation, Mutation::Open { .. } | Mutation::CommitSize { .. } | Mutation::CommitSizes { .. }) {
+            if !matches!(
+                mutation,
+                Mutation::Open { .. }
+                    | Mutation::CommitSize { .. }
+                    | Mutation::CommitSizes { .. }
+                    | Mutation::CommitAndClose(_)
+            ) {
                 self.altered.insert(inode, at);
             }
         }
@@ -195,6 +201,7 @@ fn writes(mutation: &Mutation, outcome: &Outcome) -> Vec<InodeId> {
         Mutation::Open { access: Access::Write, .. }
         | Mutation::CommitSize { .. }
         | Mutation::CommitSizes { .. }
+        | Mutation::CommitAndClose(_)
         | Mutation::SetAttributes { .. }
         | Mutation::Resize { .. }
         | Mutation::Link { .. }

@@ -143,6 +143,7 @@ impl Sim {
             async_ops_max: *self.prng.pick(&[0, 4, 100]),
             read_ahead_bytes: 64 * KIB,
             request_bytes: 64 * KIB,
+            writes_before_turn: 2,
             keeps_journal: self.prng.chance(3, 4),
             expires_kernel_cache: true,
             read_only: self.clients[at].script.is_read_only(),
@@ -315,6 +316,7 @@ impl Sim {
             Effect::SendChunk { ticket, call, deadline } => {
                 let to = self.nodes[call.node.0 as usize - 1].actor;
                 let (request, pieces) = call.seal();
+                self.stats.patches += u64::from(matches!(request.op, ChunkOp::Patch { .. }));
                 let payload = holdfast_client_core::Data { pieces }.into_bytes();
                 let request = Box::new(request);
                 let name = self.enter(at, Asked { ticket, to, what: What::Chunk(request.clone(), payload.len()) });
@@ -374,6 +376,7 @@ impl Sim {
                 self.logs.check_told(mutation)?;
                 self.stats.size_batches +=
                     u64::from(matches!(mutation, Mutation::CommitSizes { sizes } if sizes.len() > 1));
+                self.stats.sized_closes += u64::from(matches!(mutation, Mutation::CommitAndClose(_)));
                 if let Mutation::Stage { inodes } = mutation {
                     self.stats.staged += inodes.len() as u64;
                 }

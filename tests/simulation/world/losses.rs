@@ -60,6 +60,10 @@ impl Extent {
             ChunkOp::Read { chunk, offset, length } | ChunkOp::Zero { chunk, offset, length } => {
                 (chunk, offset, length)
             }
+            ChunkOp::Patch { chunk, ref runs } => {
+                let last = &runs[runs.len() - 1];
+                (chunk, runs[0].offset, last.offset + last.length - runs[0].offset)
+            }
             ChunkOp::Write { chunk, offset, .. } => (chunk, offset, payload_bytes as u32),
             _ => return None,
         };

@@ -52,7 +52,7 @@ pub(super) struct Inode {
     /// The session that holds the write lease.
     leased: Option<SessionId>,
     /// That lease is a turn at the end of the file.
-    only_appends: bool,
+    is_turn: bool,
     /// The open policy of this inode and of inodes created in it. `None`: no restriction.
     open: Option<OpenRule>,
     bounds: BTreeMap<SessionId, u64>,
@@ -113,7 +113,7 @@ impl Inode {
             keepers: BTreeSet::new(),
             delegated: None,
             leased: None,
-            only_appends: false,
+            is_turn: false,
             open: None,
             bounds: BTreeMap::new(),
             late: BTreeMap::new(),
@@ -183,7 +183,7 @@ impl Inode {
         let locking = self.locks.iter().map(|(_, (holder, _), ..)| holder);
         let mut users = self.openers.keys().chain(reserving).chain(locking).chain(&self.leased);
         if self.leased == Some(session) {
-            return self.only_appends;
+            return self.is_turn;
         }
         self.stale_bound > 0 || users.any(|user| *user != session)
     }
@@ -541,6 +541,12 @@ impl Names {
         }
         for id in &ids {
             if left > 0 && self.inodes.get(id).is_some_and(|inode| inode.openers.contains_key(&session)) {
+                let file = self.inodes.get_mut(id).expect("just found");
+                let may_have_content = file.size == 0 && file.links > 0 && file.bounds.contains_key(&session);
+                if self.level_4 && may_have_content && file.delegated.is_some_and(|(holder, _)| holder == session) {
+                    // Its length is recovered as under a write lease.
+                    file.leased = Some(session);
+                }
                 self.close(*id, session);
                 left -= 1;
             }
@@ -657,7 +663,7 @@ impl Names {
                 if inode.exclusive().is_some_and(|holder| holder != session) {
                     self.conflict.get_or_insert(format!("{session} regained {id} at {index}, which another holds"));
                 }
-                (inode.leased, inode.only_appends) = (Some(session), false);
+                (inode.leased, inode.is_turn) = (Some(session), false);
             }
             self.regained.insert(session, inodes);
         }
@@ -681,7 +687,7 @@ impl Names {
         let mut ends = Vec::new();
         for log in &footprint.logs {
             let file = self.inode(log.inode)?;
-            file.only_appends = true;
+            file.is_turn = true;
             if log.has_writers {
                 file.opened(session, Access::Write);
             }
@@ -716,6 +722,7 @@ impl Names {
             | Mutation::Reserve { inode, .. }
             | Mutation::TakeTurn { inode, .. }
             | Mutation::SetLock { inode, .. } => vec![Some(*inode)],
+            Mutation::CommitAndClose(size) => vec![Some(size.inode)],
             Mutation::CommitSizes { sizes } => sizes.iter().map(|size| Some(size.inode)).collect(),
             _ => Vec::new(),
         };
@@ -736,7 +743,7 @@ impl Names {
         if let Mutation::Acquire { inodes } = mutation {
             for id in inodes {
                 if let Some(inode) = self.inodes.get_mut(id).filter(|inode| !inode.is_used_elsewhere(session)) {
-                    (inode.leased, inode.only_appends) = (Some(session), false);
+                    (inode.leased, inode.is_turn) = (Some(session), false);
                     listed.push(*id);
                 }
             }
@@ -762,10 +769,12 @@ impl Names {
         id: InodeId,
         end: Option<Reservation>,
     ) -> Result<Outcome> {
+        let is_whole_file = end.is_none() && self.level_4 && self.file(id).is_ok();
         let without_turn = match end {
             Some(Reservation { generation, bound, least }) => {
                 self.change(session, holds_volume, &Mutation::Reserve { inode: id, generation, bound, least })?
             }
+            None if is_whole_file => Outcome::Done,
             None => self.directory(id).map(|_| Outcome::Done)?,
         };
         let inode = self.inodes.get_mut(&id).expect("just found");
@@ -773,7 +782,15 @@ impl Names {
         if holds_volume || inode.links == 0 || inode.exclusive().is_some() || is_reached {
             return Ok(without_turn);
         }
-        (inode.leased, inode.only_appends) = (Some(session), end.is_some());
+        if is_whole_file {
+            let writers = inode.openers.iter().filter(|(_, access)| **access == Access::Write);
+            if inode.openers.len() < 2 || !writers.map(|(writer, _)| *writer).eq([session]) {
+                return Ok(without_turn);
+            }
+            inode.cuts += 1;
+            self.touched.insert(id);
+        }
+        (inode.leased, inode.is_turn) = (Some(session), end.is_some() || is_whole_file);
         Ok(Outcome::Turn { attributes: self.attributes(session, id).expect("just found") })
     }
 
@@ -927,6 +944,11 @@ impl Names {
             }
             Mutation::CommitSize { inode, generation, size, release, clear_set_ids, sparse, .. } => {
                 self.publish(session, *inode, generation.0, (*size, *release, *clear_set_ids, *sparse))
+            }
+            Mutation::CommitAndClose(size) => {
+                let outcome = self.change(session, holds_volume, &(*size).into())?;
+                self.close_for_good(size.inode, session);
+                Ok(outcome)
             }
             Mutation::CommitSizes { sizes } => {
                 let results = sizes.iter().map(|size| {
@@ -1453,8 +1475,7 @@ impl Names {
             // The checker looks for blocking sessions. A retry reply is always allowed.
             Query::AwaitOpen { inode, .. } | Query::AwaitAccess { inode, .. } => find(inode).map(|_| Outcome::Done),
             Query::ListLeases => {
-                let leased =
-                    self.inodes.iter().filter(|(_, inode)| inode.leased == Some(session) && !inode.only_appends);
+                let leased = self.inodes.iter().filter(|(_, inode)| inode.leased == Some(session) && !inode.is_turn);
                 Ok(Outcome::Leases(leased.map(|(id, _)| *id).collect()))
             }
             Query::AwaitLock { inode, .. } => find(inode).map(|_| Outcome::Done),

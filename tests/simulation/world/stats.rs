@@ -40,6 +40,10 @@ pub struct Stats {
     pub size_batches: u64,
     /// Files whose content was staged before their create or truncation.
     pub staged: u64,
+    /// Attempts to write several ranges in one request.
+    pub patches: u64,
+    /// Closes that carried a size commit.
+    pub sized_closes: u64,
     /// Turns that were granted in directories.
     pub directory_turns: u64,
     /// Turns that were granted at the ends of files.
@@ -222,6 +226,8 @@ impl Totals {
             (&mut mine.early_lost, theirs.early_lost),
             (&mut mine.size_batches, theirs.size_batches),
             (&mut mine.staged, theirs.staged),
+            (&mut mine.patches, theirs.patches),
+            (&mut mine.sized_closes, theirs.sized_closes),
             (&mut mine.directory_turns, theirs.directory_turns),
             (&mut mine.append_turns, theirs.append_turns),
             (&mut mine.mounts, theirs.mounts),

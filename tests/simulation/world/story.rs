@@ -120,6 +120,7 @@ fn concerns(mutation: &Mutation, inode: InodeId) -> bool {
         | Mutation::CommitSize { inode: of, .. }
         | Mutation::Open { inode: of, .. }
         | Mutation::Close { inode: of, .. } => *of == inode,
+        Mutation::CommitAndClose(size) => size.inode == inode,
         Mutation::CommitSizes { sizes } => sizes.iter().any(|size| size.inode == inode),
         Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } => *open == Some(inode),
         _ => false,

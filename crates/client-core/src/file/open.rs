@@ -4,6 +4,7 @@
 //! open. Under a read lease, the mount reports it before it answers a recall, or after a while: most files are closed
 //! by then.
 
+use crate::call::CallId;
 use holdfast_types::Instant;
 use holdfast_wire::open::Access;
 use std::time::Duration;
@@ -43,6 +44,8 @@ pub(crate) struct OpenState {
     was_closed_empty: bool,
     /// A `close` has not waited for the write that filled such a file.
     was_filled: bool,
+    /// The `close` that waits, or has waited, for a delegated file's first content but not for its size commit.
+    first_close: Option<CallId>,
     /// The cluster has a change that is newer than the last `close`, and the number of the last write before that.
     has_unclosed_change: bool,
     closed_to: u64,
@@ -61,6 +64,7 @@ impl OpenState {
             is_exposed: false,
             was_closed_empty: false,
             was_filled: false,
+            first_close: None,
             has_unclosed_change: false,
             closed_to: 0,
             in_flight: None,
@@ -135,6 +139,14 @@ impl OpenState {
         self.was_filled = true;
     }
 
+    pub fn on_first_close(&mut self, id: CallId) {
+        self.first_close = Some(id);
+    }
+
+    pub fn first_close(&self) -> Option<CallId> {
+        self.first_close
+    }
+
     pub(super) fn was_filled(&self) -> bool {
         self.was_filled
     }
@@ -198,7 +210,7 @@ impl OpenState {
         self.opened_at = now;
     }
 
-    pub(super) fn begin_close(&mut self, keep_reading: bool) {
+    pub fn begin_close(&mut self, keep_reading: bool) {
         self.in_flight = Some(Message::Close);
         self.is_recorded_writer = false;
         if !keep_reading {

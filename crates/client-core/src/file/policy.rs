@@ -194,6 +194,10 @@ impl Policy {
         if !self.buffers() || file.is_recalled() || self.is_reclaiming {
             return file.needs_commit(false) || must_release;
         }
+        // Another host may be about to read a new file, so its size leaves with its close.
+        if is_closed && file.open.first_close().is_some() && file.has_grown() {
+            return true;
+        }
         let is_idle = is_closed && is_due(file.open.closed_at());
         (must_release && (self.ends_delegation(file) || is_idle))
             || (file.needs_commit(false) && is_due(file.size.written_at()))
@@ -226,6 +230,10 @@ impl Policy {
         let durable = file.data.durable_below();
         let synced = file.syncs().iter().filter(|sync| sync.target < durable).map(|sync| sync.end);
         let within = synced.fold(self.committable(file), u64::max);
+        if file.open.first_close().is_some() && within < file.stored_end() {
+            // Under a delegation, the service recovers no length once the file has a size.
+            file.size.forget_mark();
+        }
         // Without a lease, another host may have truncated the file since `base`.
         let least = if self.buffers() { file.base().size } else { 0 };
         file.begin_commit(release, within, if runs_ahead { file.length() } else { least })
@@ -265,6 +273,14 @@ impl Policy {
     }
 
     // ---- flushes ----
+
+    /// Whether a flush tells storage where the file ends, so that the service can recover the size. Under a delegation,
+    /// the service does that only for an empty file.
+    pub fn marks_end(&self, file: &File, range: ByteRange) -> bool {
+        let is_first_content = file.stored_end() == 0 && range == ByteRange::new(0, file.length());
+        let is_closing = || file.syncs().iter().any(|sync| file.open.first_close() == Some(sync.id));
+        self.rights.has(Rights::DEFER_SIZE) || (self.is_delegation && is_first_content && is_closing())
+    }
 
     /// The next range to flush, and what others wait for. `is_urgent`: the write-back delay does not apply.
     pub fn next_flush(&self, file: &File, request_bytes: u64, is_urgent: bool) -> (Option<(u64, u64)>, Awaited) {

@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Snapshots {
     marked: BTreeSet<InodeId>,
     written: BTreeMap<InodeId, (FileState, Option<Timestamp>)>,
-    /// The files whose lease is recorded as a turn.
-    turns: BTreeSet<InodeId>,
+    /// The files whose lease is recorded as a turn, each with the key of that record.
+    turns: BTreeMap<InodeId, Key>,
     /// Contended writes that are stored and not yet confirmed.
     stored: BTreeMap<InodeId, BTreeSet<Sequence>>,
 }
@@ -50,12 +50,15 @@ impl Snapshots {
             }
             self.stored.extend((!kept.is_empty()).then_some((inode, kept)));
         }
-        if file.is_some() && leases.only_appends(inode) {
-            if self.turns.insert(inode) {
-                journal.put(Key(Kind::Turn, inode.0, 0), &());
+        let turn = (file.is_some() && leases.is_turn(inode)).then(|| turn_key(inode, leases.is_beside_readers(inode)));
+        if turn != self.turns.get(&inode).copied() {
+            if let Some(key) = self.turns.remove(&inode) {
+                journal.remove(key);
             }
-        } else if self.turns.remove(&inode) {
-            journal.remove(Key(Kind::Turn, inode.0, 0));
+            if let Some(key) = turn {
+                self.turns.insert(inode, key);
+                journal.put(key, &());
+            }
         }
         let Some(file) = file else {
             if self.written.remove(&inode).is_some() {
@@ -85,10 +88,30 @@ impl Snapshots {
     }
 }
 
+/// A worker of release 0.3.0 takes a turn beside readers for a delegation, and releases it.
+fn turn_key(inode: InodeId, is_beside_readers: bool) -> Key {
+    Key(Kind::Turn, inode.0, is_beside_readers.into())
+}
+
+/// The rights of the lease that a file's record names.
+pub(crate) fn lease_rights(journaled: &JournalRecords, inode: InodeId) -> Rights {
+    if journaled.get(turn_key(inode, false)).is_some() {
+        Rights::APPEND
+    } else if journaled.get(turn_key(inode, true)).is_some() {
+        Rights::BESIDE_READERS
+    } else {
+        Rights::DELEGATION
+    }
+}
+
 fn state_of(file: &File, leases: &Leases) -> FileState {
     let inode = file.inode();
     let base = file.base();
     let attributes = file.size.attributes();
+    // A new worker completes the close in flight, which ends a delegation.
+    let lease = leases
+        .own(inode, Rights::BUFFER_DATA)
+        .filter(|lease| lease.rights != Rights::DELEGATION || !file.open.is_closing());
     FileState {
         generation: base.generation,
         size: base.size,
@@ -101,7 +124,7 @@ fn state_of(file: &File, leases: &Leases) -> FileState {
         clear_set_ids: attributes.clear_set_ids,
         sparse: attributes.sparse,
         is_unrecorded: file.is_unrecorded() && !leases.covers(inode, Rights::OPEN),
-        lease_seq: leases.own(inode, Rights::BUFFER_DATA).map(|lease| LogIndex(lease.seq)),
+        lease_seq: lease.map(|lease| LogIndex(lease.seq)),
         error: file.losses.pending().map(Loss::of),
     }
 }
@@ -135,6 +158,8 @@ pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Ins
         file.insert(at, bytes.clone(), number, since);
     }
     file.losses.acknowledge(number);
+    // The journal does not say whether a `close` relies on that.
+    file.data.keep_together();
     if is_through {
         file.fresh.require(number);
     }

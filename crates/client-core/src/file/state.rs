@@ -11,6 +11,7 @@ use super::pages::Pages;
 use super::queue::{Change, Op, OpQueue, Sync, Then};
 use super::retained::Retained;
 use super::size::{Commit, SizeState, WriteAttributes};
+use super::streak::WriteStreak;
 use super::writeback::{Flush, WriteBack};
 use crate::call::{CallId, HandleId};
 use crate::error::ClientError;
@@ -38,6 +39,7 @@ pub(crate) struct File {
     pub losses: FileLosses,
     pub confirmed: Confirmed,
     pub poll: Poll,
+    pub streak: WriteStreak,
     /// The service's last word, and the index at which it held.
     base: Attributes,
     base_at: LogIndex,
@@ -67,6 +69,7 @@ impl File {
             losses: FileLosses::default(),
             confirmed: Confirmed::default(),
             poll: Poll::new(now),
+            streak: WriteStreak::default(),
             base,
             base_at,
             version,
@@ -548,7 +551,8 @@ impl File {
     pub(super) fn awaits_commit(&self, sync: &Sync, defers_size: bool) -> bool {
         let WriteAttributes { mtime, clear_set_ids, sparse } = self.size.attributes();
         // A sync of the mount precedes an unmount, or other hosts' access.
-        let may_defer = defers_size && !matches!(sync.then, Then::SyncAll);
+        let may_defer =
+            (defers_size || self.open.first_close() == Some(sync.id)) && !matches!(sync.then, Then::SyncAll);
         let is_recoverable =
             !clear_set_ids && !sparse && (sync.data_only || mtime.is_some()) && self.is_size_recoverable();
         !(may_defer && is_recoverable)

@@ -12,6 +12,7 @@ use super::assembly::complement;
 use super::extents::{Extents, SEGMENT_OVERHEAD};
 use bytes::Bytes;
 use holdfast_types::{Generation, Instant, Sequence};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::Attributes;
 use std::collections::BTreeMap;
 
@@ -60,6 +61,10 @@ pub(crate) struct WriteBack {
     synced_below: u64,
     /// The writes up to this number do not wait for the write-back delay.
     hurried_to: u64,
+    /// The writes up to this number must reach storage in one request.
+    together_to: u64,
+    /// From the first to the last byte of the patch in flight. Storage would refuse it after a later write in a gap.
+    patch: Option<ByteRange>,
     unconfirmed: Vec<Flush>,
     /// The request in flight confirms this many of them, as far as they end within this size.
     confirming: usize,
@@ -79,6 +84,8 @@ impl WriteBack {
             last_number: 0,
             synced_below: 0,
             hurried_to: 0,
+            together_to: 0,
+            patch: None,
             unconfirmed: Vec::new(),
             confirming: 0,
             confirming_within: u64::MAX,
@@ -138,6 +145,15 @@ impl WriteBack {
         self.hurried_to = self.last_number;
     }
 
+    pub(super) fn keep_together(&mut self) {
+        self.together_to = self.last_number;
+    }
+
+    /// Whether a `close` may rely on the dirty bytes going in one request.
+    pub fn is_kept_together(&self) -> bool {
+        self.dirty.oldest().is_some_and(|(number, ..)| number <= self.together_to)
+    }
+
     /// The bytes that are not durable.
     pub(super) fn volatile_bytes(&self) -> u64 {
         self.dirty.bytes() + self.in_flight().map(|flush| flush.end - flush.start).sum::<u64>()
@@ -151,6 +167,7 @@ impl WriteBack {
 
     pub(super) fn overlaps_in_flight(&self, start: u64, end: u64) -> bool {
         self.in_flight.range(..end).next_back().is_some_and(|(_, flush)| flush.end > start)
+            || self.patch.is_some_and(|patch| patch.start < end && start < patch.end)
     }
 
     /// The memory cost when this was last called, and now.
@@ -228,7 +245,16 @@ impl WriteBack {
         assert!(self.in_flight.insert(flush.start, flush).is_none(), "two flushes in flight at one offset");
     }
 
+    /// Begins the flushes that one patch carries.
+    pub fn begin_patch(&mut self, flushes: Vec<Flush>, sequence: Option<Sequence>) {
+        self.patch = flushes.first().zip(flushes.last()).map(|(first, last)| ByteRange::new(first.start, last.end));
+        for flush in flushes {
+            self.begin_flush(Flush { sequence, ..flush });
+        }
+    }
+
     pub fn end_flush(&mut self, start: u64) -> Option<Flush> {
+        self.patch.take_if(|patch| patch.start == start);
         self.in_flight.remove(&start).inspect(|flush| self.in_flight_cost -= flush.end - start + SEGMENT_OVERHEAD)
     }
 

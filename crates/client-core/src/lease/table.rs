@@ -199,6 +199,16 @@ impl Leases {
         self.get(inode).is_some_and(|lease| lease.rights == Rights::APPEND)
     }
 
+    /// Whether a file's own lease is a turn at all of it, in use or ending.
+    pub fn is_beside_readers(&self, inode: InodeId) -> bool {
+        self.get(inode).is_some_and(|lease| lease.rights == Rights::BESIDE_READERS)
+    }
+
+    /// Whether a file's own lease is a turn of either kind, so that other hosts may have the file open.
+    pub fn is_turn(&self, inode: InodeId) -> bool {
+        self.only_appends(inode) || self.is_beside_readers(inode)
+    }
+
     /// Whether an inode has a lease of its own that is neither recalled nor given up.
     pub fn is_held(&self, inode: InodeId) -> bool {
         self.is(inode, State::Held)
@@ -521,7 +531,7 @@ impl Leases {
     pub fn sweep(&mut self, now: Instant) -> Vec<InodeId> {
         self.is_sweep_set = false;
         self.age();
-        let leases = self.inodes().filter(|(_, lease)| lease.rights == Rights::WRITE);
+        let leases = self.inodes().filter(|(_, lease)| matches!(lease.rights, Rights::WRITE | Rights::BESIDE_READERS));
         leases.filter(|(_, lease)| now.since(lease.used) >= IDLE).map(|(inode, _)| inode).collect()
     }
 

@@ -176,6 +176,7 @@ impl AsyncLog {
             Request::Mutate(
                 Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, .. } | Mutation::Count { inode, .. },
             ) => self.changes(*inode) || is_limited,
+            Request::Mutate(Mutation::CommitAndClose(size)) => self.changes(size.inode),
             Request::Mutate(Mutation::CommitSizes { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),
             Request::Mutate(
                 Mutation::CommitSize { inode, .. }

@@ -52,6 +52,7 @@ impl Changed {
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
             | Mutation::SetAcl { inode, .. } => inodes.push(*inode),
+            Mutation::CommitAndClose(size) => inodes.push(size.inode),
             Mutation::CommitSizes { sizes } => inodes.extend(sizes.iter().map(|size| size.inode)),
             Mutation::SetAccessTimes { .. }
             | Mutation::Reserve { .. }

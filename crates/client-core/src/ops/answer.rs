@@ -4,9 +4,9 @@ use super::context::{Context, FileData, PendingWrites};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
-    acquire, append, async_ops, atime, blocks, cache, chunks, close, copy, dispatch, given_up, growth, guards, lease,
-    lock, lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, turns,
-    write, zero,
+    acquire, append, async_ops, atime, beside_readers, blocks, cache, chunks, close, copy, dispatch, given_up, growth,
+    guards, lease, lock, lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size,
+    stage, turns, write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -156,6 +156,9 @@ fn of_namespace(
         }
     }
     cache::learn(cx, data, &request, &tag, at, &result, leased.as_ref());
+    if let (Request::Query(Query::Lookup { .. }), Some(grant)) = (&request, delegation) {
+        beside_readers::on_stalled_lookup(&mut data.files, grant.scope);
+    }
     if let Ok(outcome) = &result {
         super::footprint::on_answer(&mut cx.requester(), tag.caller(), &request, at, outcome);
     }
@@ -197,6 +200,9 @@ fn continue_with(
         (Purpose::Listing(inode, after), _) => prefetch::on_listed(&mut cx.requester(), walk, inode, after),
         (Purpose::Turn(directory), result) => {
             turns::on_directory_answered(cx, data, &mut writes.space, directory, at, result)
+        }
+        (Purpose::TurnBesideReaders(inode), result) => {
+            beside_readers::on_answer(cx, data, &mut writes.space, inode, at, &result)
         }
         (Purpose::TurnListing(page), result) => turns::on_listed(&mut cx.requester(), page, at, result),
         (Purpose::File(inode, purpose), result) => {
@@ -330,6 +336,11 @@ fn of_file(
             setattr::on_set(&mut cx.requester(), data, space, id, inode, is_part, result)
         }
         FilePurpose::Commit(commit) => size::on_committed(&mut cx.requester(), data, losses, inode, &commit, result),
+        FilePurpose::CommitAndClose(commit) => {
+            let is_closed = result.is_ok();
+            size::on_committed(&mut cx.requester(), data, losses, inode, &commit, result);
+            close::on_closed_with_size(cx, data, space, inode, is_closed);
+        }
         FilePurpose::Reserve => size::on_reserved(&mut cx.requester(), data, space, losses, inode, result.map(drop)),
         FilePurpose::ReserveEnd => append::on_reserved(&mut cx.requester(), data, space, inode, result.map(drop)),
         FilePurpose::Overdraw => size::on_overdrawn(&mut data.files, space, inode),
@@ -356,14 +367,15 @@ pub(crate) fn storage(
     chunks::send_due(&mut cx.requester(), data);
     let Some(Done { request: done, result }) = done else { return Ok(()) };
     // A write that an earlier recovery has replayed is still in the journal only if it succeeded.
-    let was_stored =
-        matches!((done.tag, &done.op), (StoragePurpose::Replay, ChunkOp::Write { .. } | ChunkOp::Copy { .. }))
-            && !done.is_contended
-            && matches!(result, Err(ClientError::StaleWrite));
+    let was_stored = matches!(
+        (done.tag, &done.op),
+        (StoragePurpose::Replay, ChunkOp::Write { .. } | ChunkOp::Patch { .. } | ChunkOp::Copy { .. })
+    ) && !done.is_contended
+        && matches!(result, Err(ClientError::StaleWrite));
     journal_change(&mut cx.sink, &mut data.files, &done, result.is_ok() || was_stored);
     match done.tag {
         StoragePurpose::Flush { inode, start, .. } => {
-            write::on_flushed(&mut cx.requester(), data, losses, inode, start, result.map(drop))
+            write::on_answer(&mut cx.requester(), data, losses, inode, start, &done.op, result.map(drop))
         }
         StoragePurpose::Stage(inode, generation) => {
             // After a refusal, the file flushes its bytes once the operation commits, and reports it if that fails.

@@ -1,7 +1,8 @@
 //! `close(2)`, and the end of a file's use.
 //!
 //! Invariant, from feature level 3: once `close` has returned, a crash leaves the file as it was at some `close`. It
-//! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one write brings them all.
+//! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one request to storage
+//! brings them all.
 
 use super::context::{Context, FileData, PendingWrites};
 use super::purpose::{FilePurpose, Purpose};
@@ -10,13 +11,14 @@ use super::{lease, lookup, stage, sync};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{Files, MountLosses, Record, Space, Then};
+use crate::file::{Commit, File, Files, MountLosses, Record, Space, Then, patch};
 use crate::lease::{Leases, Session};
 use crate::rpc::Cluster;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::{Mutation, SizeCommit};
 
 pub(super) fn flush(
     cx: &mut Requester<'_>,
@@ -27,7 +29,8 @@ pub(super) fn flush(
 ) {
     let Some((file, mode)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
-    if mode.write && cx.config.flush_on_close {
+    // Beside readers, the size commit also gives their kernels the size.
+    if mode.write && (cx.config.flush_on_close || cx.leases.is_beside_readers(inode)) {
         cx.sink.calls.restart(id, Call::Fsync { inode, handle: Some(handle), data_only: false });
     } else if mode.write {
         close_writer(cx, files, writes, id, inode, handle);
@@ -53,11 +56,15 @@ fn close_writer(
     if is_torn_by_crash(cx.config, &cx.metadata.cluster, files, inode)
         && !stage::on_close(cx.config, cx.sink, files, &writes.space, &mut writes.staging, inode)
         && !fills_at_once(cx.config, files, inode)
+        && !(cx.metadata.cluster.has(Feature::Patches) && files.get_mut(inode).is_some_and(patch::on_close))
     {
         if let Some(error) = sync::take_loss(cx.sink, files, &mut writes.losses, inode, Some(handle), true) {
             return cx.sink.report_loss(id, error);
         }
         let file = files.touch(inode).expect("a handle keeps its file");
+        if may_defer_first_size(cx, file) {
+            file.open.on_first_close(id);
+        }
         return file.await_sync(id, file.data.last_number(), true, Some(handle), Then::Reply(Reply::Done));
     }
     writes.space.add_closer(id, handle, files.get(inode).expect("a handle keeps its file"));
@@ -73,6 +80,15 @@ fn is_torn_by_crash(config: &Config, cluster: &Cluster, files: &Files, inode: In
     // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
     let is_promised = !cluster.lacks(Feature::StagedContent);
     is_promised && files.get(inode).is_some_and(|file| file.is_torn_by_crash(config.request_bytes))
+}
+
+/// Whether `close` may return once a delegated file's first content is stored. The replay of a shared log could not
+/// tell whether the service has recovered that length.
+fn may_defer_first_size(cx: &Requester<'_>, file: &File) -> bool {
+    file.stored_end() == 0
+        && cx.leases.rights(file.inode()) == Rights::DELEGATION
+        && cx.metadata.cluster.has(Feature::SizedCloses)
+        && !cx.notes.company.is_shared(file.inode())
 }
 
 /// Whether one write fills a file that was closed empty. If so, it is noted.
@@ -123,15 +139,7 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
         }
         return;
     }
-    let is_awaited = !file.syncs().is_empty() || !cx.sink.calls.parked(&WaitFor::File(inode)).is_empty();
-    // A read or a search keeps its file even if its handle is closed.
-    if is_awaited
-        || cx.log.changes(inode)
-        // Only the file's record tells a new worker of the turn.
-        || cx.leases.only_appends(inode)
-        || data.seeks.any_of(inode)
-        || !data.files.reads().numbers_of(|of| of == inode).is_empty()
-    {
+    if is_in_use(&cx.requester(), data, file) {
         return;
     }
     if record == Record::No && !file.size.is_reserved() {
@@ -146,6 +154,58 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     }
 }
 
+/// Whether something other than a handle keeps a file.
+fn is_in_use(cx: &Requester<'_>, data: &FileData, file: &File) -> bool {
+    let inode = file.inode();
+    let is_awaited = !file.syncs().is_empty() || !cx.sink.calls.parked(&WaitFor::File(inode)).is_empty();
+    // A read or a search keeps its file even if its handle is closed.
+    is_awaited
+        || cx.log.changes(inode)
+        // Only the file's record tells a new worker of the turn.
+        || cx.leases.is_turn(inode)
+        || data.seeks.any_of(inode)
+        || !data.files.reads().numbers_of(|of| of == inode).is_empty()
+}
+
+/// Whether a size commit that has begun is all that keeps a new, delegated file from being closed.
+pub(super) fn may_carry(cx: &Requester<'_>, data: &FileData, size: &SizeCommit) -> bool {
+    let inode = size.inode;
+    let Some(file) = data.files.get(inode).filter(|file| file.open.first_close().is_some()) else { return false };
+    let is_complete = size.release && size.size == file.length() && file.queue.next_change().is_none();
+    let is_unused = !file.open.is_open() && !data.files.is_opening(inode) && !is_in_use(cx, data, file);
+    let is_delegated = cx.leases.rights(inode) == Rights::DELEGATION && !file.is_recalled();
+    let is_recorded = file.open.record() == Record::Yes && !file.open.is_closing() && file.base().links > 0;
+    is_complete && is_unused && is_delegated && is_recorded && may_send(&cx.session, &cx.leases)
+}
+
+/// Sends a size commit together with the close. The delegation stays in the table until the answer, because `stat` and
+/// a replay must still count the writes. Opens wait for the close, so nothing else uses it.
+pub(super) fn send_with_size(cx: &mut Requester<'_>, files: &mut Files, size: SizeCommit, commit: Commit) {
+    let inode = size.inode;
+    let Some(file) = files.get_mut(inode) else { return };
+    file.open.begin_close(false);
+    submit(cx, files, inode, Mutation::CommitAndClose(size), FilePurpose::CommitAndClose(commit));
+}
+
+pub(super) fn on_closed_with_size(
+    cx: &mut Context,
+    data: &mut FileData,
+    space: &mut Space,
+    inode: InodeId,
+    is_closed: bool,
+) {
+    let Some(file) = data.files.get_mut(inode) else { return };
+    if !is_closed {
+        // An ordinary close follows.
+        file.open.note(Record::Yes, true);
+    } else if !cx.leases.closed(inode) && cx.leases.covers(inode, Rights::OPEN) {
+        // Another host may have had the file between the close and the grant of the lease that the mount has now.
+        file.on_granted(true, None);
+    }
+    lease::drop_data(&mut cx.sink, &mut data.files, vec![inode]);
+    on_closed(cx, data, space, inode);
+}
+
 fn send(cx: &mut Context, files: &mut Files, inode: InodeId, keep_reading: bool) {
     let Some(file) = files.get_mut(inode) else { return };
     let releases = file.size.is_reserved();
@@ -153,10 +213,14 @@ fn send(cx: &mut Context, files: &mut Files, inode: InodeId, keep_reading: bool)
     if cx.leases.closed(inode) {
         lease::drop_data(&mut cx.sink, files, vec![inode]);
     }
+    submit(&mut cx.requester(), files, inode, mutation, FilePurpose::Close { releases });
+}
+
+fn submit(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, mutation: Mutation, purpose: FilePurpose) {
     if cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
         files.on_close_during_create(inode);
     }
-    cx.requester().mutate(mutation, Purpose::File(inode, FilePurpose::Close { releases }));
+    cx.mutate(mutation, Purpose::File(inode, purpose));
 }
 
 pub(super) fn on_closed(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId) {

@@ -141,7 +141,8 @@ pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut 
         // A lock that is held for long is recorded, so that administrators see it.
         let is_in_use =
             |file: &File| (file.open.has_writers() && !sharing.locks.has_unrecorded(inode)) || !file.is_committed();
-        if !data.files.get(inode).is_some_and(is_in_use)
+        // Readers should not depend on a host that has stopped writing.
+        if (cx.leases.is_beside_readers(inode) || !data.files.get(inode).is_some_and(is_in_use))
             && !mappings::delay_recall(&mut cx.requester(), &data.files, &mut sharing.mappings, inode)
         {
             give_up(cx, data, inode);

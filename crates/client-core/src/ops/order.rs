@@ -97,7 +97,7 @@ pub(super) fn follow_file(cx: &mut Context, staging: &Staging, file: &mut File) 
 fn needs_sync(cx: &Context, staging: &Staging, file: &File) -> bool {
     let inode = file.inode();
     // During a turn, other hosts have the file open.
-    let is_private = file.is_gone() || (file.base().links == 0 && !cx.leases.only_appends(inode));
+    let is_private = file.is_gone() || (file.base().links == 0 && !cx.leases.is_turn(inode));
     !is_private
         && !staging.covers(inode, file.data.last_number())
         && !file.outlives_session(cx.leases.has(inode, Rights::DEFER_SIZE))

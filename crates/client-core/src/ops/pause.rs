@@ -100,6 +100,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         | Purpose::Prefetch
         | Purpose::Listing(..)
         | Purpose::Turn(_)
+        | Purpose::TurnBesideReaders(_)
         | Purpose::TurnListing(_)
         | Purpose::OpenCreated(..)
         | Purpose::Open(..)

@@ -61,6 +61,8 @@ pub(crate) enum Purpose {
     /// A request for a turn in this directory.
     Turn(InodeId),
     TurnListing(ListedPage),
+    /// A request for a turn at all of this file.
+    TurnBesideReaders(InodeId),
     /// A create that also opens the file.
     Create(CallId, Box<Call>),
     /// The open is recorded once more, after that create.
@@ -170,6 +172,7 @@ pub(crate) enum FilePurpose {
         is_part: bool,
     },
     Commit(Commit),
+    CommitAndClose(Commit),
     Reserve,
     /// A reservation for appends, whose answer says where the file ends.
     ReserveEnd,

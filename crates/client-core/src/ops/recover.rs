@@ -230,8 +230,7 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
         let mtime = left.journaled.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
         snapshot::restore(cache::file(&cx.leases, cx.sink.now(), &mut data.files, &base, LogIndex(0)), &state, mtime);
         if let Some(seq) = state.lease_seq {
-            let is_turn = left.journaled.get(Key(Kind::Turn, *inode, 0)).is_some();
-            let rights = if is_turn { Rights::APPEND } else { Rights::DELEGATION };
+            let rights = snapshot::lease_rights(&left.journaled, base.inode);
             cx.leases.grant(Grant { scope: Scope::Inode(base.inode), rights, seq: seq.0 }, now);
         }
     }

@@ -152,9 +152,8 @@ pub(super) fn on_target(
         _ => mutation,
     };
     // The writes of a file need not be stored for its own removal. During a turn, other hosts have it open.
-    let is_deleted = |inode: InodeId| {
-        data.files.get(inode).is_some_and(|file| file.base().links == 1) && !cx.leases.only_appends(inode)
-    };
+    let is_deleted =
+        |inode: InodeId| data.files.get(inode).is_some_and(|file| file.base().links == 1) && !cx.leases.is_turn(inode);
     let deleted = target.filter(|inode| matches!(mutation, Mutation::Unlink { .. }) && is_deleted(*inode));
     if deleted.is_some_and(|inode| cx.barriers.has_only_file(inode)) {
         cx.mutate(mutation, Purpose::Remove(id, guarded));
@@ -220,7 +219,8 @@ fn on_unlinked(
         Some(file) if is_orphan => {
             // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
             file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
-            if !file.open.is_open() && cx.leases.own(inode, Rights::DELEGATION).is_some() && !is_wanted {
+            let is_private = cx.leases.own(inode, Rights::DELEGATION).is_some() && !cx.leases.is_turn(inode);
+            if !file.open.is_open() && is_private && !is_wanted {
                 // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
                 let is_prompt = !file.data.is_flushing();
                 cache::on_gone(cx.names, data, inode);

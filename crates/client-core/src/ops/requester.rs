@@ -23,7 +23,7 @@ use holdfast_types::{InjectedBug, InodeId, Instant, Term, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::{Mutation, Outcome, Query, SetAttributes};
+use holdfast_wire::namespace::{Mutation, Outcome, Query, SetAttributes, SizeCommit};
 use holdfast_wire::resume::Use;
 use std::ops::Deref;
 
@@ -188,7 +188,8 @@ impl Requester<'_> {
                 self.sink.expire(Expired::Inodes(changed.all().collect()));
                 if let Mutation::SetAttributes { inode, set: SetAttributes { size: Some(_), .. } }
                 | Mutation::Resize { inode, .. }
-                | Mutation::CommitSize { inode, .. } = mutation
+                | Mutation::CommitSize { inode, .. }
+                | Mutation::CommitAndClose(SizeCommit { inode, .. }) = mutation
                 {
                     self.names.end_data_lease(*inode);
                 } else if let Mutation::CommitSizes { sizes } = mutation {

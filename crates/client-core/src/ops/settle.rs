@@ -6,8 +6,8 @@ use super::mount::Mount;
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{
-    async_ops, close, copy, growth, guards, lease, lock, mappings, open, order, pause, prefetch, recover, remove,
-    resume, session, size, stage, throttle, write,
+    async_ops, beside_readers, close, copy, growth, guards, lease, lock, mappings, open, order, pause, prefetch,
+    recover, remove, resume, session, size, stage, throttle, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
@@ -117,6 +117,7 @@ fn follow_file(mount: &mut Mount, inode: InodeId) {
     if mappings::advance(&cx.requester(), &data.files, sharing, inode) {
         lease::give_up(cx, data, inode);
     }
+    beside_readers::end_if_over(cx, data, &mut sharing.mappings, inode);
     advance_file(mount, inode);
     let Mount { cx, data, sharing, .. } = mount;
     // A close that was just sent ends the guard, which then needs no request of its own.

@@ -4,7 +4,7 @@ use super::batch::SizeBatch;
 use super::context::{FileData, PendingWrites};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
-use super::{acquire, append, blocks, cache, chunks, close, copy, setattr, sync, write, zero};
+use super::{acquire, append, beside_readers, blocks, cache, chunks, close, copy, setattr, sync, write, zero};
 use crate::error::ClientError;
 use crate::file::{Buffer, Change, Commit, File, Files, MountLosses, Need, Op, Policy, Space, Step, Then};
 use crate::journal::CachedReply;
@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 pub(super) fn policy(cx: &Requester<'_>, buffer: &Buffer, space: &Space, pause: &Pause, inode: InodeId) -> Policy {
     Policy {
         now: cx.now(),
-        writeback_delay: cx.config.writeback_delay,
+        writeback_delay: beside_readers::writeback_delay(cx, inode),
         rights: cx.leases.rights(inode),
         is_delegation: cx.leases.unrecalled_rights(inode) == Rights::DELEGATION,
         may_close: close::may_send(&cx.session, &cx.leases),
@@ -74,7 +74,11 @@ pub(super) fn advance(
             if is_missed {
                 acquire::missed(cx, inode);
             }
-            cx.mutate(size.into(), Purpose::File(inode, FilePurpose::Commit(commit)));
+            if close::may_carry(cx, data, &size) {
+                close::send_with_size(cx, &mut data.files, size, commit);
+            } else {
+                cx.mutate(size.into(), Purpose::File(inode, FilePurpose::Commit(commit)));
+            }
         }
         Some(Step::Reserve { bound, least }) => {
             writes.space.charge(Need { inode, start: None, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);

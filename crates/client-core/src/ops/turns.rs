@@ -86,6 +86,12 @@ fn awaited_file(cx: &mut Context, data: &mut FileData, call: &Call) -> Option<In
     {
         cx.turns.on_call(inode, cx.sink.now());
     }
+    if let Call::Allocate { handle, .. } = call
+        && let Some((file, _)) = data.files.by_handle(*handle).filter(|(file, _)| file.streak.is_asking())
+    {
+        // The grant of a turn beside readers would look like a truncation that has overtaken the call.
+        return Some(file.inode());
+    }
     if cx.config.bugs.has(InjectedBug::OverwriteKeepsTurn) && matches!(call, Call::Write { .. }) {
         return None;
     }

@@ -6,11 +6,11 @@
 use super::context::FileData;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
-use super::{chunks, open, sync};
+use super::{beside_readers, chunks, open, sync};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{File, Files, MountLosses, Need, Policy, Space, Then, WriteAttributes};
+use crate::file::{File, Files, MountLosses, Need, Policy, Space, Then, WriteAttributes, patch};
 use crate::journal::CachedReply;
 use crate::lease::Leases;
 use crate::pause::Pause;
@@ -18,6 +18,7 @@ use crate::sink::{Sink, WaitFor};
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
+use holdfast_wire::group::CopyRun;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Query};
@@ -123,7 +124,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     let need = Need::of(&call, &data.files);
     let stamp = cx.stamp();
     let now = cx.now();
-    let Call::Write { handle, offset, data: bytes, clear_set_ids, .. } = call else { return };
+    let Call::Write { handle, offset, data: bytes, clear_set_ids, from_cache } = call else { return };
     let Some((file, mode)) = data.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     let offset = if mode.append { file.length() } else { offset };
@@ -191,6 +192,9 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         Acknowledge::Committed => file.await_writes(id, false, Then::Reply(reply)),
     }
 
+    if is_through && !from_cache && matches!(mode.durable, Durability::Buffered) {
+        beside_readers::on_write_through(cx, file);
+    }
     let asks_for_lease = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_due(now);
     data.files.on_written(&cx.leases, inode, offset, bytes, is_through.then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {
@@ -236,6 +240,13 @@ pub(super) fn flush_due(
         if awaited.claim || space.has_closers(inode) {
             file.blocks.request_claim();
         }
+        let may_patch = file.data.is_kept_together() && cx.metadata.cluster.has(Feature::Patches);
+        if let Some((start, end)) = range.filter(|_| may_patch)
+            && end - start < file.data.dirty().bytes()
+            && let Some(ranges) = patch::ranges(file)
+        {
+            return flush_patch(cx, data, inode, &ranges);
+        }
         if awaited.trim {
             await_trim(cx, &mut data.files, inode);
         }
@@ -250,7 +261,8 @@ pub(super) fn flush_due(
 
 fn flush(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, start: u64, end: u64, policy: &Policy) {
     let file = data.files.get_mut(inode).expect("just seen");
-    let mut flush = file.take_flush(start, end, cx.leases.cache_epoch(), policy.rights.has(Rights::DEFER_SIZE));
+    let marks_end = policy.marks_end(file, ByteRange::new(start, end));
+    let mut flush = file.take_flush(start, end, cx.leases.cache_epoch(), marks_end);
     if cx.config.bugs.has(InjectedBug::BytesForgottenEarly) {
         file.data.unjournal(start, end);
     }
@@ -263,7 +275,56 @@ fn flush(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, start: u64
     data.buffer.recount(file);
 }
 
-pub(super) fn on_flushed(
+/// Sends all dirty ranges in one request, once each of them may go.
+fn flush_patch(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, ranges: &[ByteRange]) {
+    let file = data.files.get_mut(inode).expect("just seen");
+    if ranges.iter().any(|range| file.block_view().holds_back(*range)) {
+        return file.blocks.request_claim();
+    }
+    if !file.fresh.covers_all() {
+        return;
+    }
+    let mut flushes = Vec::new();
+    for range in ranges {
+        // Only the first range waits for the limit on flushes.
+        if !data.buffer.begin_flush(inode, range.bytes(), flushes.is_empty()) {
+            return;
+        }
+        flushes.push(file.take_flush(range.start, range.end, cx.leases.cache_epoch(), false));
+    }
+    let start = ranges[0].start;
+    let chunk = cx.session.chunk(file.base(), ChunkIndex(start / CHUNK_BYTES));
+    let run = |range: &ByteRange| CopyRun {
+        offset: (range.start % CHUNK_BYTES) as u32,
+        length: range.bytes() as u32,
+        sums: Vec::new(),
+    };
+    let op = ChunkOp::Patch { chunk, runs: ranges.iter().map(run).collect() };
+    let payload = flushes.iter().flat_map(|flush| flush.pieces.iter().cloned()).collect();
+    let purpose = StoragePurpose::Flush { inode, start, is_last: false };
+    let sequence = chunks::request(cx, data, inode, chunk.index, op, payload, purpose);
+    let file = data.files.get_mut(inode).expect("just seen");
+    file.data.begin_patch(flushes, sequence);
+    data.buffer.recount(file);
+}
+
+/// Ends the flushes of an answered request. The first of them begins at `start`.
+pub(super) fn on_answer(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    losses: &mut MountLosses,
+    inode: InodeId,
+    start: u64,
+    op: &ChunkOp,
+    result: Result<(), ClientError>,
+) {
+    let ChunkOp::Patch { chunk, runs } = op else { return on_flushed(cx, data, losses, inode, start, result) };
+    for run in runs {
+        on_flushed(cx, data, losses, inode, chunk.index.0 * CHUNK_BYTES + u64::from(run.offset), result.clone());
+    }
+}
+
+fn on_flushed(
     cx: &mut Requester<'_>,
     data: &mut FileData,
     losses: &mut MountLosses,

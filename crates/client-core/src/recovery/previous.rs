@@ -15,6 +15,7 @@ use holdfast_wire::codec::CodecError;
 use holdfast_wire::lock::{HeldLock, Lock};
 use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
+use holdfast_wire::patch;
 use std::collections::BTreeMap;
 
 /// A request to the metadata service that may still be in flight.
@@ -45,7 +46,8 @@ pub(crate) struct Inheritance {
     pub answered: Vec<Sequence>,
     /// The write leases, once the service has listed them.
     pub leases: Option<Vec<InodeId>>,
-    pub contended: BTreeMap<Sequence, StoredWrite>,
+    /// The ranges of the stored contended writes, by sequence and offset.
+    pub contended: BTreeMap<(Sequence, u64), StoredWrite>,
     /// The other answered changes, each with the end of what it has stored.
     pub stored: Vec<(Sequence, ChunkKey, u64)>,
     /// Files in the answers. The service may have an open or a reservation on record for them.
@@ -251,8 +253,17 @@ impl Recovery {
     }
 
     fn add_contended(&mut self, sequence: Sequence, op: &ChunkOp, payload: &[Bytes]) {
-        let write = |(chunk, start)| (sequence, StoredWrite { sequence, chunk, start, data: payload.concat().into() });
-        self.inheritance.contended.extend(start_of(op).map(write));
+        let payload = Bytes::from(payload.concat());
+        let mut add = |chunk, start, data| {
+            self.inheritance.contended.insert((sequence, start), StoredWrite { sequence, chunk, start, data });
+        };
+        if let ChunkOp::Patch { chunk, runs } = op {
+            for (run, data) in patch::parts(runs, payload) {
+                add(*chunk, chunk.index.0 * CHUNK_BYTES + u64::from(run.offset), data);
+            }
+        } else if let Some((chunk, start)) = start_of(op) {
+            add(chunk, start, payload);
+        }
     }
 
     pub fn needs_renewal(&self, is_staging: bool) -> bool {

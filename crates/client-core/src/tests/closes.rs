@@ -1,6 +1,7 @@
 //! What a crash of the host leaves of closed files: the old or the new content, and a new file whole or absent.
 
 use super::async_ops::{ROOT, WRITE, early, make, rename};
+use super::delegations::delegated;
 use super::world::{World, name, write_at};
 use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
 use holdfast_types::size::{KIB, MIB};
@@ -282,14 +283,15 @@ fn a_truncated_file_that_cannot_commit_with_its_content_has_that_after_close() {
 }
 
 #[test]
-fn a_file_that_is_changed_in_place_is_old_or_new_and_close_waits_only_for_several_writes() {
+fn a_file_that_is_changed_in_place_is_old_or_new_and_close_waits_only_for_several_requests() {
     let block = MIB as usize;
     // The writes as offset and length, and whether `close` waits.
-    let cases: [(&[(usize, usize)], bool); 6] = [
+    let cases: [(&[(usize, usize)], bool); 7] = [
         (&[(10, 100)], false),
         (&[(LARGE, 100), (LARGE + 100, 100)], false),
-        (&[(10, 100), (5000, 100)], true),
-        (&[(block - 50, 100)], true),
+        (&[(10, 100), (200, 1), (LARGE - 100, 100)], false),
+        (&[(10, 100), (LARGE, 100)], true),
+        (&[(block - 50, 100)], false),
         (&[(LARGE - 50, 100)], true),
         (&[(0, block + 100)], true),
     ];
@@ -319,6 +321,11 @@ fn a_closed_file_is_old_or_new_whenever_the_worker_is_killed() {
         write(world, handle, 0, b"new");
         close(world, handle);
         assert_always(world, "f", &[Some(&data), Some(b"new")]);
+        let handle = open(world, inode);
+        write(world, handle, 0, b"N");
+        write(world, handle, 2, b"W");
+        close(world, handle);
+        assert_always(world, "f", &[Some(b"new"), Some(b"NeW")]);
     };
     let mut whole = early(8, true);
     let begun = whole.effects;
@@ -414,4 +421,86 @@ fn below_level_3_nothing_is_staged_and_close_does_not_wait() {
     world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
     assert!(!put(&mut world, "f", &[7; SMALL]).1);
     assert_always(&mut world, "f", &[None, Some(&[]), Some(&[7; SMALL])]);
+}
+
+#[test]
+fn close_waits_for_changes_in_two_chunks_and_below_level_4() {
+    for (level, second) in [(4, 4 * MIB as usize), (3, 100)] {
+        let mut service = super::fake::Service::new();
+        service.map.feature_level = level;
+        let mut world = World::with(1, super::world::config(), service);
+        world.mount();
+        let (inode, _) = put(&mut world, "f", &vec![1; second + 1]);
+        world.run_for(Duration::from_secs(3));
+        let handle = open(&mut world, inode);
+        write(&mut world, handle, 0, &[2]);
+        write(&mut world, handle, second, &[2]);
+        assert!(close(&mut world, handle));
+        let content = world.service.content(inode);
+        assert_eq!((content[0], content[second]), (2, 2));
+    }
+}
+
+#[test]
+fn two_changes_to_each_of_many_files_cost_one_write_each_and_share_their_commits() {
+    let mut world = early(1, false);
+    let inodes: Vec<InodeId> = (0..50).map(|number| put(&mut world, &number.to_string(), b"old").0).collect();
+    world.run_for(Duration::from_secs(3));
+    let (mutations, chunks) = (world.service.mutations, world.sent_chunks);
+    for inode in &inodes {
+        let handle = open(&mut world, *inode);
+        write(&mut world, handle, 0, b"O");
+        write(&mut world, handle, 2, b"D");
+        assert!(!close(&mut world, handle));
+    }
+    assert_always(&mut world, "49", &[Some(b"old"), Some(b"OlD")]);
+    assert_eq!(world.sent_chunks - chunks, 50);
+    assert!(world.service.mutations - mutations <= 3);
+}
+
+#[test]
+fn a_patch_stays_whole_when_the_volume_is_recalled_and_the_worker_is_killed() {
+    for moment in 0..40 {
+        let mut world = early(8, true);
+        let (inode, _) = put(&mut world, "f", b"old");
+        world.run_for(Duration::from_secs(3));
+        let handle = open(&mut world, inode);
+        write(&mut world, handle, 0, b"O");
+        write(&mut world, handle, 2, b"D");
+        assert!(!close(&mut world, handle));
+        world.killed_at = Some(world.effects + moment);
+        world.service.events.push((1, Event::RecallVolume));
+        assert_always(&mut world, "f", &[Some(b"old"), Some(b"OlD")]);
+    }
+}
+
+#[test]
+fn a_new_delegated_file_is_closed_with_one_write_and_one_commit_behind_it() {
+    let (mut world, inode, handle) = delegated(1);
+    let mutations = world.service.mutations;
+    write(&mut world, handle, 0, b"new");
+    world.ask(Call::Flush { handle }).expect("closed");
+    assert_eq!(world.service.mutations, mutations);
+    assert_eq!(world.service.ends.values().collect::<Vec<_>>(), [&3], "the leader can recover the length");
+    world.ask(Call::Release { handle }).expect("released");
+    assert_eq!(world.stat(inode).size, 3);
+    world.run_for(Duration::from_millis(5));
+    assert!(world.service.delegated.is_empty() && world.service.inodes[&inode].attributes.size == 3);
+    world.run_for(Duration::from_secs(3));
+    assert_eq!(world.service.mutations - mutations, 1);
+}
+
+#[test]
+fn a_new_worker_does_not_use_the_delegation_that_a_close_in_flight_ends() {
+    for moment in 0..30 {
+        let (mut world, inode, handle) = delegated(1);
+        write(&mut world, handle, 0, b"new");
+        world.killed_at = Some(world.effects + moment);
+        close(&mut world, handle);
+        world.run_until("the close", |world| world.service.delegated.is_empty());
+        world.service.delegates = false;
+        let handle = open(&mut world, inode);
+        write(&mut world, handle, 0, b"N");
+        assert_eq!(world.service.content(inode), b"New", "killed at {moment}");
+    }
 }

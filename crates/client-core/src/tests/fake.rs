@@ -17,7 +17,7 @@ use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     Attributes, DirectoryEntry, FileKind, LogEnd, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes,
-    SetTime, Staged, VolumeUsage,
+    SetTime, SizeCommit, Staged, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::rates::{Allowance, Spent};
@@ -476,7 +476,7 @@ impl Service {
                 self.delegated.retain(|known, _| inodes.iter().all(|(inode, _)| inode != known));
                 None
             }
-            Mutation::Close { inode, .. } => {
+            Mutation::Close { inode, .. } | Mutation::CommitAndClose(SizeCommit { inode, .. }) => {
                 self.delegated.remove(inode);
                 None
             }
@@ -880,6 +880,11 @@ impl Service {
                 }
                 attributes(self.attributes(*inode)?)
             }
+            Mutation::CommitAndClose(size) => {
+                let outcome = self.mutate(&(*size).into())?;
+                self.mutate(&Mutation::Close { inode: size.inode, keep_reading: false })?;
+                Ok(outcome)
+            }
             Mutation::CommitSizes { sizes } => {
                 assert!(self.map.feature_level >= 2, "release 0.1.0 cannot decode it");
                 let results =
@@ -1074,7 +1079,9 @@ impl Service {
         }
         let done = ChunkAnswer::Done { number: OpNumber::default() };
         match &request.op {
-            ChunkOp::Write { .. } if self.data_seen.contains(&request.sequence) => (done, Bytes::new()),
+            ChunkOp::Write { .. } | ChunkOp::Patch { .. } if self.data_seen.contains(&request.sequence) => {
+                (done, Bytes::new())
+            }
             ChunkOp::Write { chunk, offset, sums } => {
                 assert_eq!(*sums, holdfast_types::checksum::piece_sums(*offset, payload), "sums fit the bytes");
                 self.full |= self.pool < payload.len() as u64;
@@ -1093,6 +1100,17 @@ impl Service {
                     *known = (*known).max(end as u64);
                 }
                 (done, Bytes::new())
+            }
+            ChunkOp::Patch { .. } if self.full => (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new()),
+            ChunkOp::Patch { chunk, runs } => {
+                assert!(self.map.feature_level >= 4 && holdfast_wire::patch::is_valid(runs, payload.len()));
+                let mut answer = (done, Bytes::new());
+                for (run, bytes) in holdfast_wire::patch::parts(runs, Bytes::copy_from_slice(payload)) {
+                    let op = ChunkOp::Write { chunk: *chunk, offset: run.offset, sums: run.sums.clone() };
+                    answer = self.chunk(node, &ChunkRequest { op, contended: false, ..request.clone() }, &bytes);
+                }
+                self.data_seen.extend(request.contended.then_some(request.sequence));
+                answer
             }
             &ChunkOp::Copy { chunk, offset, source, source_offset, length } => {
                 self.copies += 1;

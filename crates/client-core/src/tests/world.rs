@@ -236,6 +236,10 @@ impl World {
                 let (_, pieces) = call.clone().seal();
                 (*chunk, *offset, pieces.iter().map(Bytes::len).sum::<usize>() as u64)
             }
+            ChunkOp::Patch { chunk, runs } => {
+                let last = &runs[runs.len() - 1];
+                (*chunk, runs[0].offset, u64::from(last.offset + last.length - runs[0].offset))
+            }
             ChunkOp::Zero { chunk, offset, length } => (*chunk, *offset, u64::from(*length)),
             _ => return,
         };

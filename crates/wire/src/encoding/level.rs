@@ -196,6 +196,12 @@ pub enum Feature {
     Hosts,
     /// A mount resumes beside hosts that have not replaced it, and its open files are kept for it.
     Footprints,
+    /// One request overwrites several ranges of a chunk.
+    Patches,
+    /// A writer gets a turn at a whole file that other hosts have open and do not read.
+    TurnsBesideReaders,
+    /// The leader recovers the first length of a delegated file, and a close carries the size commit.
+    SizedCloses,
 }
 
 impl Feature {
@@ -274,6 +280,9 @@ impl Feature {
             Self::Branches => (Level::V4, "a branch of a volume's history"),
             Self::Hosts => (Level::V4, "the list of hosts"),
             Self::Footprints => (Level::V4, "resuming beside other writers"),
+            Self::Patches => (Level::V4, "a write of several ranges"),
+            Self::TurnsBesideReaders => (Level::V4, "a turn beside readers"),
+            Self::SizedCloses => (Level::V4, "a close with a size commit"),
         }
     }
 }

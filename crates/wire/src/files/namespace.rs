@@ -679,13 +679,16 @@ pub enum Mutation {
     TakeTurn {
         /// Which directory or file.
         inode: InodeId,
-        /// For a file: the reservation for the first appends.
+        /// For a file: the reservation for the first appends. From feature level 4, `None` requests the whole file
+        /// beside sessions that only read it, and is answered as for a directory.
         end: Option<crate::lease::Reservation>,
     },
     // ---- feature level 4 ----
     /// `Regain`, where other sessions may have added to the footprint's shared inodes. The lease of a log is a turn, for
     /// which it waits as `Reserve` does. Answer: `RegainedShared`.
     RegainShared(Box<crate::replay::Regain>, Box<crate::footprint::Footprint>),
+    /// `CommitSize`, and if that succeeds, the session's last `Close` of the file. Answer: `Attributes`.
+    CommitAndClose(SizeCommit),
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -742,7 +745,11 @@ impl Mutation {
 
     /// The features that the cluster must have for this mutation, the oldest first.
     pub fn features(&self) -> impl Iterator<Item = Feature> {
-        let level_4_feature = matches!(self, Self::RegainShared(..)).then_some(Feature::Footprints);
+        let level_4_feature = match self {
+            Self::RegainShared(..) => Some(Feature::Footprints),
+            Self::CommitAndClose(_) => Some(Feature::SizedCloses),
+            _ => None,
+        };
         self.level_2_feature().into_iter().chain(self.level_3_feature()).chain(level_4_feature)
     }
 

@@ -67,6 +67,8 @@ impl Rights {
     pub const DELEGATION: Self = Self(Self::READ.0 | Self::BUFFER_DATA.0);
     /// A turn at the end of a file that other sessions may have open. The holder buffers appends, and nothing else.
     pub const APPEND: Self = Self(Self::CACHE_NAMES.0 | Self::BUFFER_DATA.0);
+    /// A turn at a whole file that other sessions have open for reading. The last bit tells it from a delegation.
+    pub const BESIDE_READERS: Self = Self(Self::DELEGATION.0 | 1 << 11);
     /// A write lease.
     pub const WRITE: Self = Self((1 << 7) - 1);
     /// The write lease of a whole volume.

@@ -194,6 +194,13 @@ pub enum ChunkOp {
         /// The change.
         marks: crate::loss::Marks,
     },
+    /// Writes several ranges in one atomic step. See [`crate::patch`]. Answer: `Done`.
+    Patch {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// The ranges, in the order of their bytes in the payload.
+        runs: Vec<crate::group::CopyRun>,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -214,6 +221,7 @@ impl ChunkOp {
     pub fn chunk(&self) -> Option<ChunkKey> {
         match self {
             Self::Write { chunk, .. }
+            | Self::Patch { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
             | Self::Allocate { chunk, .. }
@@ -236,6 +244,7 @@ impl ChunkOp {
     pub fn is_change(&self) -> bool {
         match self {
             Self::Write { .. }
+            | Self::Patch { .. }
             | Self::Zero { .. }
             | Self::Cut { .. }
             | Self::Delete { .. }
@@ -258,6 +267,7 @@ impl ChunkOp {
     pub fn volume(&self) -> VolumeId {
         match self {
             Self::Write { chunk, .. }
+            | Self::Patch { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
             | Self::Allocate { chunk, .. }

@@ -33,6 +33,8 @@ pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 pub const ENVELOPE_BYTES_MAX: usize = 1 << 20;
 /// The largest message of an envelope. A request with all its checksums takes less than 400 bytes.
 const MESSAGE_BYTES_MAX: usize = REQUESTS_MAX * 512;
+/// The most ranges of a patch in an envelope. Each adds up to 18 bytes to its request.
+const ENCLOSED_RUNS_MAX: usize = 6;
 
 const _: () = assert!(REQUEST_BYTES_MAX <= ENVELOPE_BYTES_MAX && ENVELOPE_BYTES_MAX as u64 <= PAYLOAD_BYTES_MAX);
 
@@ -101,7 +103,8 @@ impl Enclosed {
 
     /// Whether an envelope may hold it: it is small, and a change or a read.
     pub fn fits(&self) -> bool {
-        (self.request.op.is_change() || self.is_read()) && self.moved_bytes() <= REQUEST_BYTES_MAX
+        let is_long = matches!(&self.request.op, ChunkOp::Patch { runs, .. } if runs.len() > ENCLOSED_RUNS_MAX);
+        (self.request.op.is_change() || self.is_read()) && !is_long && self.moved_bytes() <= REQUEST_BYTES_MAX
     }
 
     /// The most bytes in its payload and that of its answer.

@@ -440,4 +440,11 @@ pub enum GroupChange {
         /// The change.
         marks: crate::loss::Marks,
     },
+    /// Writes several ranges in one atomic step. See [`crate::patch`].
+    Patch {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// The ranges, in the order of their bytes in the payload.
+        runs: Vec<CopyRun>,
+    },
 }

@@ -12,4 +12,5 @@ pub mod inventory;
 pub(crate) mod key_range;
 pub mod loss;
 pub mod map;
+pub mod patch;
 pub mod service_terms;

@@ -10,7 +10,7 @@ pub(crate) fn holder(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied
     Ok(txn.get::<LeaseRow>(&lease::key(volume, inode))?.map(|row| row.session))
 }
 
-/// Whether a session's lease on a file is a turn at its end.
+/// Whether a session's lease on a file is a turn, at its end or beside readers.
 pub(crate) fn is_turn(txn: &Txn<'_>, session: SessionId, volume: VolumeId, inode: InodeId) -> Applied<bool> {
     Ok(txn.get_raw(&lease::by_session(session, volume, inode))?.is_some_and(|value| value == lease::APPENDS_ONLY))
 }

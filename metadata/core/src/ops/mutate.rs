@@ -47,6 +47,11 @@ impl Op<'_, '_> {
                 Ok(Outcome::Attributes { attributes: self.commit_size(&done)? })
             }
             Mutation::CommitSizes { sizes } => self.commit_sizes(sizes),
+            Mutation::CommitAndClose(size) => {
+                let attributes = self.commit_size(size)?;
+                self.closed(size.inode)?;
+                Ok(Outcome::Attributes { attributes })
+            }
             Mutation::SetAccessTimes { times } => self.set_access_times(times),
             Mutation::Open { inode, access } => self.open(*inode, *access),
             Mutation::Close { inode, keep_reading: false } => self.closed(*inode),

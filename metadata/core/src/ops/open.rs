@@ -104,7 +104,7 @@ impl Op<'_, '_> {
     }
 
     /// The index at which a file was delegated to the session, if it is.
-    pub(super) fn delegation(&self, inode: InodeId) -> Applied<Option<LogIndex>> {
+    pub(crate) fn delegation(&self, inode: InodeId) -> Applied<Option<LogIndex>> {
         let own = self.txn.get_raw(&mark::opener(self.volume, inode, self.session))?;
         Ok(own.and_then(|value| mark::delegated_since(&value)))
     }

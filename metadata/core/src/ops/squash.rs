@@ -56,6 +56,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::Reserve { .. }
         | Mutation::CommitSize { .. }
         | Mutation::CommitSizes { .. }
+        | Mutation::CommitAndClose(_)
         | Mutation::Count { .. }
         | Mutation::SetAccessTimes { .. }
         | Mutation::SetLock { .. } => true,

@@ -4,12 +4,16 @@
 //! * The leader has waited for the release of any other session's lease, and has recalled the read leases.
 //! * Other sessions may keep a file open, also for writing. The holder therefore gets only [`Rights::APPEND`], and its
 //!   size reservation is the only one.
+//! * A turn at a whole file has the same rows. Other sessions have that file open only for reading.
 
 use super::{InodeRow, Op, lease_rows};
 use crate::error::Applied;
+use crate::tables::mark;
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::lease::{Reservation, Rights};
-use holdfast_wire::namespace::Outcome;
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::{FileKind, Outcome};
+use holdfast_wire::open::Access;
 
 impl Op<'_, '_> {
     /// Applies a `TakeTurn` of the log entry `at`.
@@ -17,6 +21,9 @@ impl Op<'_, '_> {
         let (rights, without_turn) = match end {
             Some(Reservation { generation, bound, least }) => {
                 (Rights::APPEND, self.reserve(inode, generation, bound, least)?)
+            }
+            None if self.txn.level()?.has(Feature::TurnsBesideReaders) && self.inode(inode)?.kind == FileKind::File => {
+                return self.take_turn_beside_readers(inode, at);
             }
             None => {
                 self.directory(inode)?;
@@ -28,6 +35,24 @@ impl Op<'_, '_> {
             return Ok(without_turn);
         }
         self.grant_lease(inode.into(), rights, at)?;
+        Ok(Outcome::Turn { attributes: self.attributes(inode, &row) })
+    }
+
+    fn take_turn_beside_readers(&mut self, inode: InodeId, at: LogIndex) -> Applied<Outcome> {
+        let mut row = self.inode(inode)?;
+        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), usize::MAX)?;
+        let writers =
+            openers.iter().map(|(key, value)| mark::held(key, value)).filter(|(_, access)| *access == Access::Write);
+        let is_only_writer = writers.map(|(session, _)| session).eq([self.session]);
+        // Without readers, a delegation serves the writer better.
+        if !is_only_writer || openers.len() == 1 || !self.may_have_turn(inode, &row)? {
+            return Ok(Outcome::Done);
+        }
+        // A read without a lease fetches its bytes first, and its query recalls the turn afterwards. A changed count of
+        // truncations makes it fetch them again, on mounts of every release.
+        row.cuts += 1;
+        self.put_inode(inode, &row);
+        self.grant_lease(inode.into(), Rights::APPEND, at)?;
         Ok(Outcome::Turn { attributes: self.attributes(inode, &row) })
     }
 

@@ -5,7 +5,7 @@ use super::{World, envelope, name};
 use crate::api::{Caller, ticks};
 use crate::report::{Cause, Report, Takeover};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{InodeId, LogIndex, SessionId, ShardId};
+use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
@@ -230,4 +230,19 @@ fn administrators_see_holders_and_waiters() {
         assert!(held.left_ms > 5_000 && held.left_ms < 8_000, "{held:?}");
     }
     assert_eq!(found[0].wanted, [(second, Holding::Kept { bytes: false }), (second, Holding::Open(Access::Read))]);
+}
+
+#[test]
+fn a_lookup_fences_the_silent_holder_of_a_file_whose_first_content_may_be_stored() {
+    let (mut world, first, second, f, _) = delegated();
+    world.mutate(first, Mutation::Reserve { inode: f, generation: Generation(1), bound: 100, least: 100 }).unwrap();
+    let looked = look(&mut world, second);
+    while world.answer(looked).is_none() {
+        world.run(ticks(Duration::from_secs(1)));
+        wanted(&mut world, second);
+    }
+    assert_eq!(world.take(looked).unwrap().delegated, None, "it does not get the committed size");
+    let leader = world.leader(ShardId::CLUSTER).unwrap();
+    assert!(!world.core(leader).map().sessions.contains_key(&first));
+    world.check();
 }

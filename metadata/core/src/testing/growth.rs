@@ -6,7 +6,7 @@ use crate::api::{Caller, ticks};
 use crate::volumes::growth::{BACKGROUND_DELAY, HOLD_MAX};
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId, Timestamp};
 use holdfast_wire::growth::Growth;
-use holdfast_wire::metadata::{MetadataError, Request};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, SetAttributes};
 use holdfast_wire::open::Access;
 use std::time::Duration;
@@ -223,4 +223,35 @@ fn a_deposed_leader_does_not_end_a_session_that_its_successor_has_admitted() {
     world.until("it answers", |world| world.answer(request).is_some());
     let refusal = world.take(request).map(outcome);
     assert!(matches!(refusal, Some(Err(MetadataError::NotLeader { .. }))), "{refusal:?}");
+}
+
+#[test]
+fn a_turn_beside_a_reader_begins_once_its_pages_are_dropped_and_makes_its_reads_start_again() {
+    let mut shared = Shared::new(Access::Read);
+    let turn = shared.begin(shared.writer, Mutation::TakeTurn { inode: shared.file, end: None });
+    assert!(shared.world.answer(turn).is_none() && shared.world.answer(shared.request).is_some());
+    shared.confirm(LogIndex(u64::MAX));
+    let granted = shared.world.take(turn).expect("answered").result;
+    assert!(matches!(granted, Ok(Response::Outcome(Outcome::Turn { attributes })) if attributes.cuts == 1));
+
+    let leader = shared.world.leader(VOLUMES).unwrap();
+    let query = envelope(VOLUMES, shared.watcher, Request::Query(Query::GetAttributes { inode: shared.file }));
+    let read = shared.world.ask_until(leader, Caller::Client, query, PATIENCE);
+    let commit = shared.append(100);
+    assert!(shared.world.answer(read).is_none(), "it waits for the release");
+    assert!(shared.world.answer(commit).is_some(), "a waiting read may keep its mount from confirming");
+    shared.world.check();
+}
+
+#[test]
+fn no_turn_at_a_whole_file_is_granted_beside_a_writer_or_an_active_reader() {
+    for access in [Access::Write, Access::Read] {
+        let mut shared = Shared::new(access);
+        let inode = shared.file;
+        if access == Access::Read {
+            shared.world.query(shared.watcher, Query::GetAttributes { inode }).unwrap();
+        }
+        let answer = shared.world.mutate(shared.writer, Mutation::TakeTurn { inode, end: None });
+        assert_eq!(answer, Ok(Outcome::Leases(Vec::new())));
+    }
 }

@@ -23,11 +23,12 @@ use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, SetAttributes};
 
 /// Whether a mutation can change the size of a file that other sessions have open. A batch of size commits cannot,
-/// because it needs write leases.
+/// because it needs write leases. A turn at a whole file counts, because its readers must drop their pages too.
 fn may_resize(mutation: &Mutation) -> bool {
     matches!(
         mutation,
         Mutation::CommitSize { .. }
+            | Mutation::TakeTurn { end: None, .. }
             | Mutation::Resize { .. }
             | Mutation::SetAttributes { set: SetAttributes { size: Some(_), .. }, .. }
     )

@@ -16,7 +16,7 @@
 //! All of this is in the leader's memory. Neither `read` nor `write` depends on it.
 
 use super::context::VolumesContext;
-use super::leases::{LeaseTable, Place};
+use super::leases::{LeaseManager, LeaseTable, Place};
 use super::leasing::view;
 use super::pending::ReadFor;
 use crate::api::ticks;
@@ -207,6 +207,16 @@ impl Announcements {
             until: cx.ticks + ticks(HOLD_MAX),
         };
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
+    }
+
+    /// Sends the answers without which a writer cannot end the turn that a reader waits for. That read may have locked a
+    /// page, so its mount cannot confirm first.
+    pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager) {
+        let is_awaited = |held: &mut Held| leases.is_awaited_by_reader(&view(cx), held.change.0, held.change.1);
+        let awaited: Vec<Held> = self.held.extract_if(.., is_awaited).collect();
+        for held in awaited {
+            held.send(cx);
+        }
     }
 
     /// Records that a session has taken write leases back.

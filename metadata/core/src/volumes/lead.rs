@@ -96,6 +96,9 @@ impl VolumesLead {
         if let Err(error) = self.leasing.meters().check_rate_cap(cx, session, &request) {
             return cx.refuse(waiter.asker, error);
         }
+        if let Request::Query(query) = &request {
+            self.leasing.with_leases(cx, |leases, view, _| leases.note_query(view, session, query));
+        }
         match request {
             Request::Mutate(mutation) => {
                 if let Err(error) = mutation.features().try_for_each(|feature| cx.require(feature)) {
@@ -377,10 +380,13 @@ impl VolumesLead {
         let answer = compat::leases::with_grants(answer, leased, delegation);
         match &output.result {
             // A repeated one too: the leader that applied it may have announced nothing.
-            Ok(Response::Outcome(namespace::Outcome::Attributes { attributes: file })) if may_resize => {
+            Ok(Response::Outcome(
+                namespace::Outcome::Attributes { attributes: file } | namespace::Outcome::Turn { attributes: file },
+            )) if may_resize && file.kind == namespace::FileKind::File => {
                 let is_end_awaited = self.is_end_awaited(cx, session, file.inode);
                 let resized = Resized { by: session, at: output.at, file, is_end_awaited };
                 self.announcements.answer_resized(cx, self.leasing.table(), &resized, waiters, answer);
+                self.announcements.yield_to_readers(cx, self.leasing.manager());
             }
             _ => cx.answer_all(&waiters, &answer),
         }
@@ -550,6 +556,7 @@ impl VolumesLead {
         self.leasing.tick_waiting_mutations(cx, &self.lock_waits);
         self.lock_waits.tick_lock_waits(cx);
         self.open_waits.tick_open_waits(cx);
+        self.announcements.yield_to_readers(cx, self.leasing.manager());
         self.announcements.tick(cx);
         self.leasing.tick_waiting_queries(cx);
         self.answer_inspections(cx);

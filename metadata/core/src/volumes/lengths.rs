@@ -11,14 +11,15 @@
 
 use crate::command::Measured;
 use crate::error::Applied;
-use crate::ops::{Op, block_map, settle_bounds};
+use crate::ops::{Op, block_map, find_inode, settle_bounds};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
 use crate::txn::Txn;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkIndex, GroupId, GroupRange, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{ChunkIndex, GroupId, GroupRange, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use std::collections::BTreeSet;
 
 /// The request for a file's end, and the groups to send it to: those of the reserved chunks above the size.
@@ -40,6 +41,19 @@ pub(super) fn question(
 pub(super) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, groups: u32) -> BTreeSet<GroupId> {
     let end = end.min(first.saturating_add(u64::from(GroupRange::of(volume, groups).groups)));
     (first..end).map(|index| GroupId::of(volume, inode, ChunkIndex(index), groups)).collect()
+}
+
+/// Turns an ended session's delegation of an empty file into a write lease, so that its length is recovered too. The
+/// mount may have answered `close` once the file's first content was stored.
+pub(super) fn keep_first_content(op: &mut Op<'_, '_>, inode: InodeId, at: LogIndex) -> Applied<()> {
+    if op.delegation(inode)?.is_none() || !op.txn.level()?.has(Feature::SizedCloses) {
+        return Ok(());
+    }
+    let row = find_inode(op.txn, op.volume, inode)?;
+    if row.size == 0 && row.links > 0 && row.bound_of(op.session) > 0 && !op.holds_lease(inode)? {
+        op.grant_lease(inode.into(), Rights::WRITE, at)?;
+    }
+    Ok(())
 }
 
 /// Passes an ended session's reservation to the service if it held a write lease and the length may have grown.

@@ -95,6 +95,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
         Some(
             Mutation::CommitSize { .. }
             | Mutation::CommitSizes { .. }
+            | Mutation::CommitAndClose(_)
             | Mutation::Reserve { .. }
             | Mutation::TakeTurn { .. }
             | Mutation::Count { .. }

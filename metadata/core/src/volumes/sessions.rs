@@ -254,7 +254,9 @@ pub(super) fn end_step(
     }
     for (key, _) in txn.prefix(mark::opened_by(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
-        Op::new(txn, volume, session, context).close(inode, false)?;
+        let mut op = Op::new(txn, volume, session, context);
+        lengths::keep_first_content(&mut op, inode, context.index)?;
+        op.close(inode, false)?;
         left -= 1;
     }
     for (key, _) in txn.prefix(mark::bounds_of(session), left)? {

@@ -124,6 +124,7 @@ fn altered(txn: &Txn<'_>, volume: VolumeId, mutation: &Mutation) -> Applied<BTre
                 added_to.insert(*inode);
             }
             Mutation::Count { inode, count } if count.freed.is_empty() => _ = added_to.insert(*inode),
+            Mutation::CommitAndClose(size) => _ = added_to.insert(size.inode),
             Mutation::CommitSizes { sizes } => added_to.extend(sizes.iter().map(|size| size.inode)),
             // One batch may both add to an inode and alter it.
             Mutation::SetAttributes { inode, .. } | Mutation::Rewrite { inode, .. } => _ = altered.insert(*inode),

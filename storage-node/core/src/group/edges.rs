@@ -152,10 +152,11 @@ impl Edges {
     }
 }
 
-/// The chunk, and the first and the end of the bytes that a client's change replaces.
+/// The chunk, and the first and the end of the bytes that a client's change replaces. A patch leaves gaps in between.
 fn changed_bytes(change: &Change) -> Option<(ChunkKey, u32, u32)> {
     match *change {
         Change::Write { chunk, offset, ref bytes, .. } => Some((chunk, offset, offset + bytes.len() as u32)),
+        Change::Patch { chunk, ref runs } => Some((chunk, runs.first()?.offset, runs.last()?.end())),
         Change::Zero { chunk, offset, length } => Some((chunk, offset, offset + length)),
         Change::Cut { chunk, length } => Some((chunk, length, u32::MAX)),
         _ => None,
@@ -165,8 +166,12 @@ fn changed_bytes(change: &Change) -> Option<(ChunkKey, u32, u32)> {
 /// The blocks that a change keeps a part of, in a chunk of some length. Beyond the length there is nothing to keep.
 fn split_blocks(change: &Change, length: u32) -> impl Iterator<Item = u32> + use<> {
     let is_write = matches!(change, Change::Write { .. });
-    let bytes = changed_bytes(change).filter(|(_, from, _)| is_write || *from < length);
-    bytes.into_iter().flat_map(move |(_, from, to)| {
+    let ranges: Vec<(u32, u32)> = match (change, changed_bytes(change)) {
+        (Change::Patch { runs, .. }, _) => runs.iter().map(|run| (run.offset, run.end())).collect(),
+        (_, Some((_, from, to))) if is_write || from < length => vec![(from, to)],
+        _ => Vec::new(),
+    };
+    ranges.into_iter().flat_map(move |(from, to)| {
         let start = (!from.is_multiple_of(BLOCK)).then_some(from / BLOCK);
         let end = (!to.is_multiple_of(BLOCK) && to < length).then_some(to / BLOCK);
         start.into_iter().chain(end)

@@ -381,7 +381,7 @@ impl RequestQueue {
         // An `fallocate` spreads over its volume's groups, so it stops soon even if only some of them refuse it.
         let takes_headroom =
             matches!(change, Change::Allocate { .. }) && ctx.node_state.leeway(base.me.disk) == Leeway::Grace;
-        if takes_headroom || (change.needs().is_some() && pipeline.is_low(base, ctx)) {
+        if takes_headroom || (change.needs(0).is_some() && pipeline.is_low(base, ctx)) {
             pipeline.poll_low_members(base, ctx);
             if !space.admits(base, ctx, *asker, change)? {
                 return Ok(None);

@@ -110,6 +110,7 @@ impl Reads {
             | ChunkOp::Allocate { .. }
             | ChunkOp::Copy { .. }
             | ChunkOp::Write { .. }
+            | ChunkOp::Patch { .. }
             | ChunkOp::Zero { .. }
             | ChunkOp::Cut { .. }
             | ChunkOp::Delete { .. }

@@ -16,8 +16,10 @@ use holdfast_wire::chunk::Refusal;
 pub(crate) enum SpaceCheck {
     #[default]
     Unknown,
-    /// The disk is looking, among the chunks that have this volume in their keys.
-    Asked(VolumeId),
+    /// The disk is looking for a part of the change, among the chunks that have this volume in their keys.
+    Asked(VolumeId, usize),
+    /// The parts before this one have space.
+    EnoughBefore(usize),
     Enough,
     Lacking,
 }
@@ -34,16 +36,17 @@ impl SpaceCheck {
         asker: Asker,
         change: &Change,
     ) -> Result<bool, Refusal> {
-        let Some((chunk, blocks)) = change.needs() else { return Ok(true) };
+        let part = if let Self::EnoughBefore(part) = *self { part } else { 0 };
+        let Some((chunk, blocks)) = change.needs(part) else { return Ok(true) };
         match *self {
-            Self::Unknown => {
-                *self = Self::Asked(chunk.volume);
+            Self::Unknown | Self::EnoughBefore(_) => {
+                *self = Self::Asked(chunk.volume, part);
                 let command = LocalCommand::Cover { group: base.group, chunk, blocks };
                 let tag = Tag::Cover(asker.origin.session, asker.origin.sequence);
                 asker.look_up(base, ctx, chunk.volume, command, tag);
                 Ok(false)
             }
-            Self::Asked(_) => Ok(false),
+            Self::Asked(..) => Ok(false),
             Self::Enough => Ok(true),
             Self::Lacking if ctx.node_state.reclaimable => {
                 Err(Refusal::NotServing { reason: "a disk is full until deleted volumes are purged".into() })
@@ -54,7 +57,7 @@ impl SpaceCheck {
 
     /// Takes the disk's answer, if it was asked.
     pub(crate) fn on_answer(&mut self, ctx: &Ctx<'_>, requester: Requester, result: &Result<LocalOutcome, LocalError>) {
-        let (Self::Asked(family), Ok(LocalOutcome::Cover { cover, versions })) = (*self, result) else { return };
+        let (Self::Asked(family, part), Ok(LocalOutcome::Cover { cover, versions })) = (*self, result) else { return };
         let fits = match ctx.node_state.families.get(family) {
             None => *cover != Cover::Lacking,
             Some(readers) => {
@@ -62,6 +65,6 @@ impl SpaceCheck {
                 head.is_some_and(|head| plan::fits(&readers, head, versions, *cover))
             }
         };
-        *self = if fits { Self::Enough } else { Self::Lacking };
+        *self = if fits { Self::EnoughBefore(part + 1) } else { Self::Lacking };
     }
 }

@@ -115,7 +115,7 @@ impl Versions {
         planning: &mut Planning,
     ) -> Option<Step> {
         let Goal { request, intent, change, keys } = goal;
-        if let (Intent::Change(head), Change::Write { chunk, .. }) = (intent, change)
+        if let (Intent::Change(head), Change::Write { chunk, .. } | Change::Patch { chunk, .. }) = (intent, change)
             && let Some(born) = self.writable.get(&chunk.at(head))
         {
             return Some(Step { leading: Vec::new(), last: Some(change.in_layer(*born)), reshapes: false });
@@ -148,7 +148,8 @@ impl Versions {
                 self.writable.remove(&key);
             }
         }
-        if let (Intent::Change(head), Some(Change::Write { chunk, .. })) = (intent, &last) {
+        if let (Intent::Change(head), Some(Change::Write { chunk, .. } | Change::Patch { chunk, .. })) = (intent, &last)
+        {
             if self.writable.len() >= WRITABLE_MAX {
                 self.writable.pop_first();
             }

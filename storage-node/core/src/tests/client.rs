@@ -446,6 +446,7 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
         | ChunkOp::Survey { .. }
         | ChunkOp::Collect { .. }
         | ChunkOp::MarkLost { .. }
+        | ChunkOp::Patch { .. }
         | ChunkOp::List { .. } => {
             unreachable!("not requested")
         }

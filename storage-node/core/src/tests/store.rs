@@ -115,8 +115,8 @@ pub(crate) fn apply(chunks: &mut BTreeMap<ChunkKey, Vec<u8>>, change: &Change) {
         }
         // The model already holds a damaged block's correct content: see `FakeStore::damaged`.
         Change::RepairBlocks { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => {}
-        Change::Fork { .. } | Change::Replace { .. } | Change::MarkLost { .. } => {
-            unreachable!("the simulator covers versions and marks")
+        Change::Fork { .. } | Change::Replace { .. } | Change::MarkLost { .. } | Change::Patch { .. } => {
+            unreachable!("the simulator covers versions, marks and patches")
         }
     }
 }
@@ -145,8 +145,8 @@ fn note(all: &mut BTreeMap<ChunkKey, Contenders>, op: &LocalOp) {
         }
         Change::Copy { chunk, contenders, .. } => drop(all.insert(*chunk, contenders.clone())),
         Change::RepairBlocks { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => {}
-        Change::Fork { .. } | Change::Replace { .. } | Change::MarkLost { .. } => {
-            unreachable!("the simulator covers versions and marks")
+        Change::Fork { .. } | Change::Replace { .. } | Change::MarkLost { .. } | Change::Patch { .. } => {
+            unreachable!("the simulator covers versions, marks and patches")
         }
     }
     all.retain(|_, contenders| !contenders.is_empty());

@@ -154,6 +154,7 @@ fn replaces(change: &Change, at: u32) -> bool {
     let touches = |offset: u32, bytes: usize| (offset / block..(offset + bytes as u32).div_ceil(block)).contains(&at);
     match change {
         Change::Write { offset, bytes, .. } => touches(*offset, bytes.len()),
+        Change::Patch { runs, .. } => runs.iter().any(|run| touches(run.offset, run.bytes.len())),
         Change::Zero { offset, length, .. } => {
             (offset / block..offset.saturating_add(*length).div_ceil(block)).contains(&at)
         }

@@ -96,12 +96,16 @@ impl<D: Disk> Writer<D> {
     /// Takes space from the disk's reserve for an operation that must work on a full disk, because it frees about as
     /// much: an overwrite, or a change to the ends of a hole.
     pub fn borrow_for(&mut self, op: &LocalOp) -> Result<(), StageError> {
-        let blocks = match (&op.change, op.change.needs()) {
+        let blocks = match (&op.change, op.change.needs(0)) {
             (Change::Zero { .. } | Change::Cut { .. } | Change::CutLost { .. }, _) => 2,
-            (_, Some((chunk, blocks))) => {
+            (_, Some((chunk, _))) => {
                 let row = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
-                let is_own = layout::uncovered(&row.extents, blocks.clone()).is_empty();
-                if is_own && self.shared_within(&row, blocks.clone()).is_empty() { blocks.len() as u32 } else { 0 }
+                let parts = || (0..).map_while(|part| op.change.needs(part)).map(|(_, blocks)| blocks);
+                let is_own = |blocks: Range<u32>| {
+                    layout::uncovered(&row.extents, blocks.clone()).is_empty()
+                        && self.shared_within(&row, blocks).is_empty()
+                };
+                if parts().all(is_own) { parts().map(|blocks| blocks.len() as u32).sum() } else { 0 }
             }
             (_, None) => 0,
         };
@@ -126,6 +130,7 @@ impl<D: Disk> Writer<D> {
         let group = op.group;
         match &op.change {
             Change::Write { chunk, offset, sums, bytes } => self.draft_write(op, *chunk, *offset, sums, bytes, draft),
+            Change::Patch { chunk, runs } => self.draft_patch(op, *chunk, runs, draft),
             Change::Zero { chunk, offset, length } => {
                 let end = u64::from(*offset) + u64::from(*length);
                 self.draft_clear(op, *chunk, *offset, end.min(CHUNK_BYTES) as u32, draft)
@@ -241,6 +246,30 @@ impl<D: Disk> Writer<D> {
         row.number = op.number;
         row.contenders.note(op.origin, end);
         draft.rows = sums;
+        draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
+        Ok(())
+    }
+
+    fn draft_patch(
+        &mut self,
+        op: &LocalOp,
+        chunk: ChunkKey,
+        runs: &[CopyRun],
+        draft: &mut Draft,
+    ) -> Result<(), StageError> {
+        let end = runs.last().map_or(0, CopyRun::end);
+        let mut row = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
+        let mut sums = self.sums(op.group, chunk);
+        let pieces = sums.patched_blocks(&row, runs)?;
+        draft.rows = sums.into_rows();
+        draft.preallocates = false;
+        for adjacent in pieces.chunk_by(|left, right| left.at + 1 == right.at) {
+            let blocks = adjacent[0].at..adjacent[0].at + adjacent.len() as u32;
+            self.place(&mut row, blocks, pieces.len() * BLOCK, adjacent, draft)?;
+        }
+        row.length = row.length.max(end);
+        row.number = op.number;
+        row.contenders.note(op.origin, end);
         draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
         Ok(())
     }

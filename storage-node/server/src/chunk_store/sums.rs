@@ -10,11 +10,13 @@ use super::staged::{StageError, Staged};
 use bytes::Bytes;
 use holdfast_journal::DiskFile;
 use holdfast_storage_core::blocks::GIVEN_UP_SUM;
-use holdfast_storage_core::local::{BadBlock, BlockSet};
+use holdfast_storage_core::blocks::touched;
+use holdfast_storage_core::local::{BadBlock, BlockSet, Run};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::{ChunkKey, GroupId};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::ops::Range;
 
 /// The checksum of a lost block whose right one is unknown. Any constant would do.
@@ -151,6 +153,31 @@ impl<'a, F: DiskFile> Sums<'a, F> {
             self.set(piece.at, crc32(&piece.bytes))?;
         }
         Ok(pieces)
+    }
+
+    /// The blocks that the ranges of a patch leave, each once. Sets their sums.
+    pub fn patched_blocks(&mut self, row: &ChunkRow, runs: &[Run]) -> Result<Vec<Piece>, StageError> {
+        let block = BLOCK as u32;
+        let mut blocks = BTreeMap::new();
+        for run in runs {
+            for at in touched(run.offset, run.bytes.len() as u32) {
+                let start = at * block;
+                let from = run.offset.max(start);
+                let to = run.end().min(start + block);
+                let is_covered = from == start && to >= row.length.min(start + block);
+                let whole = match blocks.entry(at) {
+                    Entry::Occupied(entry) => entry.into_mut(),
+                    Entry::Vacant(entry) if is_covered => entry.insert(vec![0; BLOCK]),
+                    Entry::Vacant(entry) => entry.insert(self.old_block(row, at)?),
+                };
+                whole[(from - start) as usize..(to - start) as usize]
+                    .copy_from_slice(&run.bytes[(from - run.offset) as usize..(to - run.offset) as usize]);
+            }
+        }
+        for (at, whole) in &blocks {
+            self.set(*at, crc32(whole))?;
+        }
+        Ok(blocks.into_iter().map(|(at, whole)| Piece { at, bytes: whole.into() }).collect())
     }
 
     /// A block's present bytes, verified; zeros if it was never written.

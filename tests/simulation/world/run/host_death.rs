@@ -148,6 +148,35 @@ impl Scenario<'_> {
         self.close(at, handle, content)
     }
 
+    /// Overwrites the first and the last slot of a file.
+    fn patch(&mut self, at: usize) -> Result<(), String> {
+        let mut content = self.files[at].versions.last().cloned().unwrap_or_default();
+        let handle = self.open(WRITER, self.files[at].inode, WRITES)?;
+        for slot in [0, (content.len() as u64 / SLOT_BYTES).saturating_sub(1)] {
+            self.write(handle, slot..slot + 1, &mut content)?;
+        }
+        self.close(at, handle, content)
+    }
+
+    /// Overwrites a file that the reader has open, often enough for a turn. The next read must see the last write.
+    fn write_beside_reader(&mut self, at: usize) -> Result<(), String> {
+        let inode = self.files[at].inode;
+        let mut content = self.files[at].versions.last().cloned().unwrap_or_default();
+        let name = self.files[at].names[self.files[at].names.len() - 1].clone();
+        self.ask(READER, Call::Lookup { parent: self.directory, name })?;
+        let reader = self.open(READER, inode, OpenMode::default())?;
+        let handle = self.open(WRITER, inode, WRITES)?;
+        for _ in 0..5 {
+            self.write(handle, 0..1, &mut content)?;
+        }
+        let reply = self.ask(READER, Call::Read { handle: reader, offset: 0, length: content.len() as u32 })?;
+        if !matches!(reply, Reply::Data(data) if data.pieces.concat() == content) {
+            return Err(format!("a reader of {inode} has missed a write"));
+        }
+        self.release(READER, reader)?;
+        self.close(at, handle, content)
+    }
+
     /// Gives a file a new name, by a rename or a link.
     fn name(&mut self, at: usize) -> Result<(), String> {
         let (parent, name, file) = (self.directory, self.new_name(), &self.files[at]);
@@ -176,6 +205,8 @@ impl Scenario<'_> {
                 let (parent, name) = (self.directory, self.files[at].names[0].clone());
                 _ = self.try_ask(READER, Call::Lookup { parent, name })?;
             }
+            10..13 => self.patch(at)?,
+            13 if has_reader => self.write_beside_reader(at)?,
             _ => self.create()?,
         }
         self.pause()

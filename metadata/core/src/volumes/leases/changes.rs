@@ -20,6 +20,8 @@ pub(crate) struct Change {
     pub(super) names: Vec<(InodeId, FileName)>,
     /// Inodes of which the session may get the write lease or the delegation, so that no other may cache them.
     pub(crate) written: Vec<InodeId>,
+    /// The file that it closes, which ends the session's delegation.
+    pub(super) closed: Option<InodeId>,
     /// The term in which the change began.
     term: u64,
 }
@@ -65,6 +67,8 @@ pub(super) struct Changes {
     changing: BTreeMap<Place, Vec<SessionId>>,
     /// The inodes whose write lease or delegation a proposed mutation may grant, with the session of each mutation.
     granting: BTreeMap<Place, Vec<SessionId>>,
+    /// The files that a proposed change closes, with the session of each.
+    closing: BTreeMap<Place, Vec<SessionId>>,
     /// The entries that are being changed. One mutation at a time changes an entry, since the inode that it names
     /// determines what else the mutation changes.
     names: BTreeSet<(VolumeId, InodeId, FileName)>,
@@ -79,7 +83,7 @@ impl Changes {
     /// The number of entries in all tables.
     #[cfg(test)]
     pub(super) fn records(&self) -> usize {
-        self.changing.len() + self.granting.len() + self.names.len()
+        self.changing.len() + self.granting.len() + self.closing.len() + self.names.len()
     }
 
     /// An empty change for the caller to fill in.
@@ -91,6 +95,7 @@ impl Changes {
             bypassed,
             names: Vec::new(),
             written: Vec::new(),
+            closed: None,
             term: self.term,
         }
     }
@@ -110,6 +115,9 @@ impl Changes {
 
     /// Records that a change is proposed.
     pub(super) fn propose(&mut self, change: &Change) {
+        if let Some(inode) = change.closed {
+            self.closing.entry(Place { volume: change.volume, inode }).or_default().push(change.by);
+        }
         for inode in &change.written {
             self.granting.entry(Place { volume: change.volume, inode: *inode }).or_default().push(change.by);
         }
@@ -122,6 +130,9 @@ impl Changes {
         }
         for inode in &change.written {
             remove_one(&mut self.granting, Place { volume: change.volume, inode: *inode }, change.by);
+        }
+        if let Some(inode) = change.closed {
+            remove_one(&mut self.closing, Place { volume: change.volume, inode }, change.by);
         }
         self.cancel(change);
     }
@@ -139,6 +150,11 @@ impl Changes {
     /// Whether a change in progress keeps a session from getting a lease on an inode.
     pub(super) fn is_changing_for(&self, session: SessionId, place: Place) -> bool {
         self.changing.get(&place).is_some_and(|exempt| exempt.iter().any(|exempt| *exempt != session))
+    }
+
+    /// Whether a proposed change closes a file.
+    pub(super) fn is_closing(&self, place: Place) -> bool {
+        self.closing.contains_key(&place)
     }
 
     /// Whether a proposed mutation may grant a write lease or a delegation.

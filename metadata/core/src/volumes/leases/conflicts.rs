@@ -139,6 +139,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::SetXattr { inode, .. }
         | Mutation::RemoveXattr { inode, .. }
         | Mutation::SetAcl { inode, .. } => vec![(Target::Inode(*inode), Use::Change)],
+        Mutation::CommitAndClose(size) => vec![(Target::Inode(size.inode), Use::Change)],
         Mutation::CommitSizes { sizes } => sizes.iter().map(|size| (Target::Inode(size.inode), Use::Change)).collect(),
         Mutation::Open { inode, access: Access::Write } => vec![(Target::Inode(*inode), Use::OpenForWriting)],
         Mutation::Open { inode, .. } | Mutation::Guard { inode, guard: Some(_), .. } => {

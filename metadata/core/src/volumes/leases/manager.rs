@@ -8,7 +8,7 @@
 //! * The leader aborts a mutation that would wait past its deadline, and the client resubmits it. The client may have
 //!   to finish it before it can release a lease itself.
 //! * A delegation defers nothing that `fsync` has promised. So if its holder is silent or stuck, a query gets the
-//!   committed state after a while. Under a write lease the committed state may be stale, and a query waits.
+//!   committed state after a while. Under a write lease, or for an empty file, that may be stale, and a query waits.
 //! * A listing omits the attributes of leased inodes, so it disturbs no writer.
 
 use super::changes::{Change, Changes};
@@ -22,7 +22,7 @@ use super::turns::{self, Turns};
 use super::view::{Place, View};
 use crate::api::ticks;
 use crate::command::VolumesCommand;
-use crate::ops::obstacles;
+use crate::ops::{find_inode, obstacles};
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::session::Phase;
@@ -30,6 +30,7 @@ use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, Volum
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Grant, Leased, Recall, Release, Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,7 +103,7 @@ impl LeaseManager {
             if let Err(error) = require_lengths(view, &waiting.request) {
                 return out.push(Decision::Refuse(waiting.request.key(), error));
             }
-            self.screen_turn(view, &mut waiting.request);
+            self.screen_turn(view, &mut waiting.request, is_withheld);
             self.drop_contended(view, &mut waiting.request, is_withheld);
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
             waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
@@ -173,12 +174,18 @@ impl LeaseManager {
 
     /// Declines a request for a turn that too many others wait for. At the end of a file, it also takes a rival: hosts
     /// that append one after the other each need the size in their kernel before their call begins.
-    fn screen_turn(&self, view: &View<'_>, request: &mut MutationRequest) {
+    fn screen_turn(&self, view: &View<'_>, request: &mut MutationRequest, is_withheld: Withheld<'_>) {
         let Some(inode) = request.turn_at() else { return };
         let session = request.session;
         let Some(volume) = view.shared_volume_of(session) else { return turns::decline(request) };
         let place = Place { volume, inode };
         let is_append = request.reserves().is_some();
+        if !is_append && turns::is_file(view, place) {
+            if self.is_used_by_others(view, session, place) || is_withheld(session, place) {
+                turns::decline(request);
+            }
+            return;
+        }
         if is_append && !request.has_rival {
             request.has_rival =
                 self.table.has_conflict(view, session, place, ANY_WRITER) || turns::is_end_taken(view, session, place);
@@ -187,6 +194,32 @@ impl LeaseManager {
         if (is_append && !request.has_rival) || self.queue.mutations().filter(is_ahead).count() >= turns::WAITING_MAX {
             turns::decline(request);
         }
+    }
+
+    /// Whether other sessions write a file or have read it lately, so that a turn at all of it would soon be recalled.
+    fn is_used_by_others(&self, view: &View<'_>, session: SessionId, place: Place) -> bool {
+        self.turns.is_read(place)
+            || view.machine().has_other_writer(session, place.volume, place.inode)
+            || self.table.has_conflict(view, session, place, ANY_WRITER)
+            || self.changes.is_changing_for(session, place)
+    }
+
+    /// Notes a session's query. Each read of a file that another session keeps changing asks for its attributes.
+    pub(crate) fn note_query(&mut self, view: &View<'_>, session: SessionId, query: &Query) {
+        if let Query::GetAttributes { inode } = *query
+            && let Some(volume) = view.volume_of(session)
+            && view.machine().has_other_writer(session, volume, inode)
+        {
+            self.turns.on_read(Place { volume, inode }, view.now);
+        }
+    }
+
+    /// Whether a query waits for the lease of a file that only this session writes.
+    pub(crate) fn is_awaited_by_reader(&self, view: &View<'_>, session: SessionId, inode: InodeId) -> bool {
+        view.volume_of(session).is_some_and(|volume| {
+            self.queue.queries().any(|waiting| waiting.place == Place { volume, inode })
+                && !view.machine().has_other_writer(session, volume, inode)
+        })
     }
 
     /// Whether a request for a turn would pass a mutation that only waits for the recall of read leases on the same
@@ -289,6 +322,9 @@ impl LeaseManager {
         let mutation = request.mutation()?;
         let volume = view.shared_volume_of(request.session)?;
         let mut change = self.changes.new_change(request.session, volume, request.bypassed.clone());
+        if let Mutation::CommitAndClose(size) = mutation {
+            change.closed = Some(size.inode);
+        }
         // These two may change nothing, but their answers grant leases.
         let mut matters = matches!(mutation, Mutation::Open { .. } | Mutation::Acquire { .. });
         for (target, used) in uses(mutation) {
@@ -459,16 +495,23 @@ impl LeaseManager {
     /// directory meanwhile. Its answer may not be cached, so a `stat` or an open still waits.
     fn stalled_lease(&self, view: &View<'_>, place: Place, is_holder_silent: bool) -> Option<LogIndex> {
         let lease = self.table.holder(view, place, ANY_WRITER)?;
-        let is_stalled =
-            if is_holder_silent { !lease.rights.has(Rights::CHANGE) } else { self.table.is_overdue(view, place) };
+        let is_stalled = if is_holder_silent {
+            !may_hide_durable_changes(view, place, lease)
+        } else {
+            self.table.is_overdue(view, place)
+        };
         is_stalled.then_some(LogIndex(lease.seq))
     }
 
     /// Queues a query, and recalls the lease that it waits for.
     pub(crate) fn queue_query(&mut self, view: &View<'_>, waiting: WaitingQuery, out: &mut Decisions<'_>) {
-        // Without the right to change the inode, its holder defers nothing that the query cannot do without.
-        let required_by = self.table.holder(view, waiting.place, Rights::CHANGE).map(|_| waiting.session);
-        self.recall_inode(view, waiting.place, required_by, out);
+        let lease = self.table.holder(view, waiting.place, ANY_WRITER);
+        let required_by =
+            lease.filter(|lease| may_hide_durable_changes(view, waiting.place, *lease)).map(|_| waiting.session);
+        // A close ends a delegation by itself. A recall would only cost the commit of a release.
+        if lease.is_some_and(|lease| lease.rights != Rights::DELEGATION) || !self.changes.is_closing(waiting.place) {
+            self.recall_inode(view, waiting.place, required_by, out);
+        }
         self.queue.push_query(waiting);
     }
 
@@ -583,6 +626,16 @@ impl LeaseManager {
         let queries = queries.map(|waiting| (waiting.session, Holding::Kept { bytes: false }));
         queries.chain(self.queue.mutations().filter_map(move |waiting| waiting.waits_on(place)))
     }
+}
+
+/// Whether a query cannot do with an inode's committed state, and must have a silent holder fenced. Under a delegation,
+/// that is so only for an empty file: its `close` may have returned before the size commit.
+fn may_hide_durable_changes(view: &View<'_>, place: Place, lease: Lease) -> bool {
+    let may_have_content = || {
+        view.read(|txn| find_inode(txn, place.volume, place.inode))
+            .is_ok_and(|row| row.size == 0 && row.bound_of(lease.session) > 0)
+    };
+    lease.rights.has(Rights::CHANGE) || (view.machine().level().has(Feature::SizedCloses) && may_have_content())
 }
 
 fn resolve(view: &View<'_>, volume: VolumeId, target: Target<'_>) -> Option<InodeId> {

@@ -12,7 +12,7 @@ use crate::command::VolumesCommand;
 use crate::ops::{find_inode, in_the_way};
 use holdfast_types::{Instant, SessionId};
 use holdfast_wire::lease::Reservation;
-use holdfast_wire::namespace::Mutation;
+use holdfast_wire::namespace::{FileKind, Mutation};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -22,11 +22,15 @@ const HOLD: Duration = Duration::from_millis(30);
 /// The most requests that wait for a turn on one inode. The last of them then gets its turn within one attempt. More
 /// hosts are better served by synchronous changes, which share commits.
 pub(super) const WAITING_MAX: usize = 12;
+/// A file's readers count as idle after this long: twice the interval at which `tail -f` polls.
+const READERS_IDLE: Duration = Duration::from_secs(2);
 
-/// The turns that have begun lately.
+/// The turns that have begun lately, and the files that get none because of their readers.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     held_until: BTreeMap<Place, Instant>,
+    /// The files that one session has lately read while another had them open for writing.
+    read_until: BTreeMap<Place, Instant>,
 }
 
 impl Turns {
@@ -39,13 +43,22 @@ impl Turns {
         self.held_until.get(&place).is_some_and(|until| now < *until)
     }
 
+    pub(super) fn on_read(&mut self, place: Place, now: Instant) {
+        self.read_until.insert(place, now + READERS_IDLE);
+    }
+
+    pub(super) fn is_read(&self, place: Place) -> bool {
+        self.read_until.contains_key(&place)
+    }
+
     pub(super) fn expire(&mut self, now: Instant) {
         self.held_until.retain(|_, until| now < *until);
+        self.read_until.retain(|_, until| now < *until);
     }
 
     #[cfg(test)]
     pub(super) fn records(&self) -> usize {
-        self.held_until.len()
+        self.held_until.len() + self.read_until.len()
     }
 }
 
@@ -53,6 +66,10 @@ impl Turns {
 pub(super) fn is_end_taken(view: &View<'_>, session: SessionId, place: Place) -> bool {
     let row = view.read(|txn| find_inode(txn, place.volume, place.inode));
     row.is_ok_and(|row| in_the_way(&row, session).next().is_some())
+}
+
+pub(super) fn is_file(view: &View<'_>, place: Place) -> bool {
+    view.read(|txn| find_inode(txn, place.volume, place.inode)).is_ok_and(|row| row.kind == FileKind::File)
 }
 
 /// Replaces a request for a turn by what the session gets without one.

@@ -88,6 +88,12 @@ impl Model {
                 it.write(*offset, bytes);
                 it.contenders.note(op.origin, offset + bytes.len() as u32);
             }
+            Change::Patch { runs, .. } => {
+                for run in runs {
+                    it.write(run.offset, &run.bytes);
+                }
+                it.contenders.note(op.origin, runs[runs.len() - 1].end());
+            }
             Change::Zero { offset, length, .. } => {
                 it.clear(*offset..offset + length);
                 it.contenders.note(op.origin, 0);
@@ -188,7 +194,8 @@ impl Workload {
             25 | 26 if chunk.born > from => replace(prng, chunk, from, &model.get(group, chunk.at(from))),
             27 | 28 => Change::Allocate { chunk, offset, length: prng.between(1, 90_000) as u32 },
             29 => Change::Reserve { chunk, blocks: (0..prng.below(50) as u32).filter(|block| block % 8 < 5).collect() },
-            0..=8 => {
+            7 | 8 => patch(prng, chunk, offset),
+            0..=6 => {
                 let mut bytes = vec![0; prng.between(1, 9_000) as usize];
                 prng.fill(&mut bytes);
                 write(chunk, offset, bytes)
@@ -334,4 +341,17 @@ fn random_operations_match_the_model() {
         punch(&mut store);
         assert_eq!(super::space::extent_bytes(&disk), 16 << 10, "seed {seed}: only a quarter of a step stays");
     }
+}
+
+/// A few ranges from `offset` on, some of which share a block.
+fn patch(prng: &mut Prng, chunk: ChunkKey, mut offset: u32) -> Change {
+    let mut runs = Vec::new();
+    for _ in 0..prng.between(1, 5) {
+        let mut bytes = vec![0; *prng.pick(&[1, 12, 4096, 20_000])];
+        prng.fill(&mut bytes);
+        let run = Run { offset, sums: holdfast_types::checksum::piece_sums(offset, &bytes), bytes: bytes.into() };
+        offset = run.end() + *prng.pick(&[0, 1, 100, 9_000]);
+        runs.push(run);
+    }
+    Change::Patch { chunk, runs }
 }
