@@ -18,6 +18,7 @@ mod shards;
 mod snapshots;
 mod standby;
 mod variants;
+mod writes;
 
 use holdfast_wire::codec;
 use serde::{Serialize, de::DeserializeOwned};

@@ -55,6 +55,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         | Purpose::Prefetch
         | Purpose::RecordOpen(_)
         | Purpose::Reopen(_)
+        | Purpose::TurnBesideReaders(_)
         | Purpose::InodeNumbers => None,
     }
 }
