@@ -101,7 +101,7 @@ pub struct Service {
     nonce: u128,
     pub chunks: BTreeMap<ChunkKey, Vec<u8>>,
     /// Where the file ended by what was said with the bytes.
-    ends: BTreeMap<ChunkKey, u64>,
+    pub ends: BTreeMap<ChunkKey, u64>,
     pub map: ClusterMap,
     data_seen: BTreeSet<Sequence>,
     /// A mutation that cannot be made now, while all others can.
