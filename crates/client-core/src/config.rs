@@ -28,7 +28,7 @@ pub struct Config {
     pub read_cache_bytes: u64,
     /// The most inodes, names and attributes in the cache.
     pub metadata_cache_entries: usize,
-    /// The most bytes of flushes in flight.
+    /// The most bytes of flushes in flight at first. The limit grows on a path whose latency needs more.
     pub flush_bytes_in_flight: u64,
     /// The most flushes in flight. The default is many times the usual number of groups, so that envelopes fill.
     pub flush_requests_in_flight: usize,
@@ -37,7 +37,7 @@ pub struct Config {
     /// The most uncommitted asynchronous directory operations; further calls wait for the service. 0: all are
     /// synchronous (`dirsync`).
     pub async_ops_max: usize,
-    /// How far a stream is read ahead, at the most.
+    /// How far a stream is read ahead, unless the latency of storage calls for more.
     pub read_ahead_bytes: u64,
     /// Bytes of one data request at the most; a stream is cut at multiples of it. A power of two, at most a chunk.
     pub request_bytes: u64,

@@ -3,7 +3,7 @@
 use super::append_ends::AppendEnds;
 use super::blocks::{BlockView, Blocks};
 use super::closed::ClosedContent;
-use super::confirmed::Confirmed;
+use super::confirmed::SettledAt;
 use super::freshness::Freshness;
 use super::losses::FileLosses;
 use super::open::{OpenState, Poll, Record};
@@ -37,7 +37,7 @@ pub(crate) struct File {
     pub queue: OpQueue,
     pub fresh: Freshness,
     pub losses: FileLosses,
-    pub confirmed: Confirmed,
+    pub settled_at: SettledAt,
     pub poll: Poll,
     pub streak: WriteStreak,
     /// The service's last word, and the index at which it held.
@@ -67,7 +67,7 @@ impl File {
             queue: OpQueue::default(),
             fresh: Freshness::default(),
             losses: FileLosses::default(),
-            confirmed: Confirmed::default(),
+            settled_at: SettledAt::default(),
             poll: Poll::new(now),
             streak: WriteStreak::default(),
             base,
@@ -87,6 +87,10 @@ impl File {
 
     pub fn base(&self) -> &Attributes {
         &self.base
+    }
+
+    pub fn base_at(&self) -> LogIndex {
+        self.base_at
     }
 
     pub fn version(&self) -> u64 {
@@ -464,7 +468,7 @@ impl File {
         let is_last = marks_end
             && end > size
             && self.data.dirty().start_above(size).is_none_or(|dirty| dirty >= end)
-            && self.data.in_flight().all(|other| other.start >= start || other.end <= size);
+            && self.data.in_flight_above(size).is_none_or(|other| other >= start);
         Flush { cache_epoch, is_last, ..flush }
     }
 

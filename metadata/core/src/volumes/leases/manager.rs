@@ -460,6 +460,11 @@ impl LeaseManager {
         self.table.has_conflict(view, session, place, rights).then_some(place)
     }
 
+    /// Whether a change of an inode is in progress, other than one for which the session bypasses its cache.
+    pub(crate) fn is_changing_for(&self, session: SessionId, place: Place) -> bool {
+        self.changes.is_changing_for(session, place)
+    }
+
     /// Checks a query's result for inodes to which another session may have buffered changes, and removes their
     /// attributes from a listing. `is_holder_silent` tells whether an inode's holder has stopped renewing.
     pub(crate) fn screen(
@@ -505,14 +510,24 @@ impl LeaseManager {
 
     /// Queues a query, and recalls the lease that it waits for.
     pub(crate) fn queue_query(&mut self, view: &View<'_>, waiting: WaitingQuery, out: &mut Decisions<'_>) {
-        let lease = self.table.holder(view, waiting.place, ANY_WRITER);
-        let required_by =
-            lease.filter(|lease| may_hide_durable_changes(view, waiting.place, *lease)).map(|_| waiting.session);
-        // A close ends a delegation by itself. A recall would only cost the commit of a release.
-        if lease.is_some_and(|lease| lease.rights != Rights::DELEGATION) || !self.changes.is_closing(waiting.place) {
-            self.recall_inode(view, waiting.place, required_by, out);
-        }
+        self.recall_for_query(view, waiting.session, waiting.place, out);
         self.queue.push_query(waiting);
+    }
+
+    /// Recalls the lease that is in the way of a session's query.
+    pub(crate) fn recall_for_query(
+        &mut self,
+        view: &View<'_>,
+        session: SessionId,
+        place: Place,
+        out: &mut Decisions<'_>,
+    ) {
+        let lease = self.table.holder(view, place, ANY_WRITER);
+        let required_by = lease.filter(|lease| may_hide_durable_changes(view, place, *lease)).map(|_| session);
+        // A close ends a delegation by itself. A recall would only cost the commit of a release.
+        if lease.is_some_and(|lease| lease.rights != Rights::DELEGATION) || !self.changes.is_closing(place) {
+            self.recall_inode(view, place, required_by, out);
+        }
     }
 
     /// Takes all waiting queries. The caller passes those that are still open to [`Self::tick_query`], in order.
