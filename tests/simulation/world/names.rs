@@ -612,7 +612,7 @@ impl Names {
             Mutation::AsyncOps { changes, .. } if holds_volume || self.level_2 => {
                 Ok(self.early((session, holds_volume), changes, between))
             }
-            Mutation::Regain(regain) => self.regain(index, session, regain).map(Outcome::Regained),
+            Mutation::Regain(regain) => self.regain(index, session, regain, &[]).map(Outcome::Regained),
             Mutation::RegainShared(regain, footprint) => self.regain_shared(index, session, regain, footprint),
             _ => self.change(session, holds_volume, mutation),
         };
@@ -652,7 +652,7 @@ impl Names {
     }
 
     /// Gives a resumed session the write leases for its replay.
-    fn regain(&mut self, index: u64, session: SessionId, regain: &Regain) -> Result<Regained> {
+    fn regain(&mut self, index: u64, session: SessionId, regain: &Regain, logs: &[InodeId]) -> Result<Regained> {
         let held_volume = self.ended_alone.contains(&regain.origin);
         if self.admitted.contains(&index) {
             let named = regain.entries.iter().flat_map(|(parent, name)| [Some(*parent), self.entry(*parent, name)]);
@@ -662,6 +662,12 @@ impl Names {
                 let Some(inode) = self.inodes.get_mut(id) else { continue };
                 if inode.exclusive().is_some_and(|holder| holder != session) {
                     self.conflict.get_or_insert(format!("{session} regained {id} at {index}, which another holds"));
+                }
+                let is_replayed =
+                    !self.regained.contains_key(&session) && regain.written.contains(id) && !logs.contains(id);
+                if self.level_4 && is_replayed && inode.openers.keys().any(|opener| *opener != session) {
+                    inode.cuts += 1;
+                    self.touched.insert(*id);
                 }
                 (inode.leased, inode.is_turn) = (Some(session), false);
             }
@@ -683,7 +689,8 @@ impl Names {
         regain: &Regain,
         footprint: &Footprint,
     ) -> Result<Outcome> {
-        let regained = self.regain(index, session, regain)?;
+        let logs: Vec<InodeId> = footprint.logs.iter().map(|log| log.inode).collect();
+        let regained = self.regain(index, session, regain, &logs)?;
         let mut ends = Vec::new();
         for log in &footprint.logs {
             let file = self.inode(log.inode)?;

@@ -163,9 +163,6 @@ fn of_namespace(
         }
     }
     cache::learn(cx, data, &request, &tag, at, &result, leased.as_ref());
-    if let (Request::Query(Query::Lookup { .. }), Some(grant)) = (&request, delegation) {
-        beside_readers::on_stalled_lookup(&mut data.files, grant.scope);
-    }
     if let Ok(outcome) = &result {
         super::footprint::on_answer(&mut cx.requester(), tag.caller(), &request, at, outcome);
     }

@@ -11,7 +11,7 @@ use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{acquire, lease, mappings};
 use crate::error::ClientError;
-use crate::file::{File, Files, Mappings, Space};
+use crate::file::{File, Mappings, Space};
 use crate::sink::WaitFor;
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::lease::{Grant, Rights, Scope};
@@ -74,15 +74,5 @@ pub(super) fn end_if_over(cx: &mut Context, data: &mut FileData, mappings: &mut 
         && !mappings::delay_recall(&mut cx.requester(), &data.files, mappings, inode)
     {
         lease::give_up(cx, data, inode);
-    }
-}
-
-/// On a reader's host, a lookup has returned the committed attributes because the writer is stuck. They already show
-/// the grant of its turn, so a read that relied on them would not fetch its bytes again after the recall.
-pub(super) fn on_stalled_lookup(files: &mut Files, scope: Scope) {
-    if let Scope::Inode(inode) = scope
-        && let Some(file) = files.touch(inode).filter(|file| file.open.is_open() && !file.is_gone())
-    {
-        file.fresh.distrust();
     }
 }

@@ -5,7 +5,7 @@ use super::purpose::Tagged;
 use super::requester::Requester;
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{Fetch, File, Files, View};
+use crate::file::{Fetch, File, Files, Op, View};
 use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
@@ -154,7 +154,9 @@ pub(super) fn learn(
         (Err(_), _) => return,
     };
     for attributes in outcome.attributes() {
-        data.files.update(attributes, at);
+        if matches!(request, Request::Mutate(_)) || !awaits_announcement(cx, &data.files, attributes.inode) {
+            data.files.update(attributes, at);
+        }
         data.atimes.follow(attributes);
         // A later local write must not be stamped earlier.
         cx.session.clock.not_before(attributes.ctime, cx.sink.now());
@@ -214,4 +216,11 @@ fn learn_data_leases(cx: &mut Requester<'_>, files: &mut Files, leased: &Leased,
             file.poll.reset();
         }
     }
+}
+
+/// Whether the answer to a size commit may be waiting for the readers' kernels. A query must not bring that size first,
+/// because `fdatasync` and an unlock would then not wait for them.
+fn awaits_announcement(cx: &Context, files: &Files, inode: InodeId) -> bool {
+    cx.leases.is_beside_readers(inode)
+        && files.get(inode).is_some_and(|file| matches!(file.queue.current(), Some(Op::Commit { .. })))
 }

@@ -226,8 +226,14 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
         data.files.touch(inode);
     }
     for (Key(_, inode, _), value) in left.journaled.of(Kind::File) {
-        let Ok(FileRecord { base, state }) = value.read() else { continue };
-        let mtime = left.journaled.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
+        let Ok(FileRecord { base, mut state }) = value.read() else { continue };
+        let mut mtime = left.journaled.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
+        if left.closed.get(&base.inode).is_some_and(|committed| mtime == Some(*committed)) {
+            // The close has ended the delegation. A second commit could undo another host's change.
+            mtime = None;
+            state.clear_set_ids = false;
+            state.uncommitted_end = 0;
+        }
         snapshot::restore(cache::file(&cx.leases, cx.sink.now(), &mut data.files, &base, LogIndex(0)), &state, mtime);
         if let Some(seq) = state.lease_seq {
             let rights = snapshot::lease_rights(&left.journaled, base.inode);

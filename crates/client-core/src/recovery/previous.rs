@@ -52,6 +52,8 @@ pub(crate) struct Inheritance {
     pub stored: Vec<(Sequence, ChunkKey, u64)>,
     /// Files in the answers. The service may have an open or a reservation on record for them.
     pub named: BTreeMap<InodeId, (Attributes, LogIndex)>,
+    /// The files that were closed with their size at the last moment, each with the time that was committed.
+    pub closed: BTreeMap<InodeId, Timestamp>,
     /// Turns that were granted at the last moment.
     pub turns: Vec<InodeId>,
     /// Locks that may have been granted at the last moment.
@@ -223,6 +225,9 @@ impl Recovery {
             && attributes.kind == FileKind::File
         {
             self.inheritance.named.insert(attributes.inode, (attributes.clone(), answer.applied));
+        }
+        if let (Request::Mutate(Mutation::CommitAndClose(size)), Ok(_)) = (request, &result) {
+            self.inheritance.closed.insert(size.inode, size.mtime);
         }
         if let Ok(Outcome::Turn { attributes }) = &result {
             self.inheritance.turns.push(attributes.inode);

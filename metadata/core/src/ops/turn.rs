@@ -39,7 +39,7 @@ impl Op<'_, '_> {
     }
 
     fn take_turn_beside_readers(&mut self, inode: InodeId, at: LogIndex) -> Applied<Outcome> {
-        let mut row = self.inode(inode)?;
+        let row = self.inode(inode)?;
         let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), usize::MAX)?;
         let writers =
             openers.iter().map(|(key, value)| mark::held(key, value)).filter(|(_, access)| *access == Access::Write);
@@ -48,12 +48,22 @@ impl Op<'_, '_> {
         if !is_only_writer || openers.len() == 1 || !self.may_have_turn(inode, &row)? {
             return Ok(Outcome::Done);
         }
-        // A read without a lease fetches its bytes first, and its query recalls the turn afterwards. A changed count of
-        // truncations makes it fetch them again, on mounts of every release.
-        row.cuts += 1;
-        self.put_inode(inode, &row);
+        self.restart_others_reads(inode)?;
+        let row = self.inode(inode)?;
         self.grant_lease(inode.into(), Rights::APPEND, at)?;
         Ok(Outcome::Turn { attributes: self.attributes(inode, &row) })
+    }
+
+    /// Prepares the grant of a lease on a file that other sessions may have open. A read without a lease fetches its bytes
+    /// first, and its query recalls the lease afterwards. A changed count of truncations makes it fetch them again.
+    pub(crate) fn restart_others_reads(&mut self, inode: InodeId) -> Applied<()> {
+        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 2)?;
+        if openers.iter().any(|(key, _)| mark::opener_in(key) != self.session) {
+            let mut row = self.inode(inode)?;
+            row.cuts += 1;
+            self.put_inode(inode, &row);
+        }
+        Ok(())
     }
 
     /// Whether the inode has a name and no lease, and no other session's writes can still land beyond its end.

@@ -209,12 +209,14 @@ impl Announcements {
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
     }
 
-    /// Sends the answers without which a writer cannot end the turn that a reader waits for. That read may have locked a
-    /// page, so its mount cannot confirm first.
+    /// Stops awaiting the readers that wait for the end of the writer's turn. Such a read may have locked a page, so its
+    /// mount cannot confirm first.
     pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager) {
-        let is_awaited = |held: &mut Held| leases.is_awaited_by_reader(&view(cx), held.change.0, held.change.1);
-        let awaited: Vec<Held> = self.held.extract_if(.., is_awaited).collect();
-        for held in awaited {
+        for held in &mut self.held {
+            let (writer, inode) = held.change;
+            held.awaited.retain(|reader, _| !leases.awaits_only_writer(&view(cx), *reader, writer, inode));
+        }
+        for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
             held.send(cx);
         }
     }

@@ -106,6 +106,9 @@ fn grant(
         if reopens {
             op.add_opener(inode, Access::Write)?;
         }
+        if log.is_none() && written.contains(&inode) && op.txn.level()?.has(Feature::TurnsBesideReaders) {
+            op.restart_others_reads(inode)?;
+        }
         op.grant_lease(Scope::Inode(inode), if log.is_some() { Rights::APPEND } else { Rights::WRITE }, at)?;
         leased.push(inode);
     }

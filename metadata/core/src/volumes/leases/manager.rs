@@ -214,11 +214,17 @@ impl LeaseManager {
         }
     }
 
-    /// Whether a query waits for the lease of a file that only this session writes.
-    pub(crate) fn is_awaited_by_reader(&self, view: &View<'_>, session: SessionId, inode: InodeId) -> bool {
-        view.volume_of(session).is_some_and(|volume| {
-            self.queue.queries().any(|waiting| waiting.place == Place { volume, inode })
-                && !view.machine().has_other_writer(session, volume, inode)
+    /// Whether a query of `reader` waits for the lease of a file that only `writer` writes.
+    pub(crate) fn awaits_only_writer(
+        &self,
+        view: &View<'_>,
+        reader: SessionId,
+        writer: SessionId,
+        inode: InodeId,
+    ) -> bool {
+        view.volume_of(writer).is_some_and(|volume| {
+            self.queue.queries().any(|waiting| waiting.session == reader && waiting.place == Place { volume, inode })
+                && !view.machine().has_other_writer(writer, volume, inode)
         })
     }
 
@@ -492,6 +498,13 @@ impl LeaseManager {
         };
         let place = Place { volume, inode };
         let stalled = self.stalled_lease(view, place, is_holder_silent(place));
+        if let Outcome::Entry { attributes } = outcome
+            && let Some(lease) = stalled.and_then(|_| self.table.holder(view, place, Rights::CHANGE))
+            && !view.machine().has_other_writer(lease.session, volume, inode)
+        {
+            // A grant beside readers has raised this count. A reader that learned it now would not read again after the release.
+            attributes.cuts = attributes.cuts.saturating_sub(1);
+        }
         stalled.map_or(Visibility::Blocked(place), Visibility::Committed)
     }
 
