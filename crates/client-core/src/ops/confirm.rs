@@ -24,6 +24,7 @@ pub(super) fn on_fetch(
         is_confirmed = files.confirmations.covers(if trusts_any { LogIndex(0) } else { settled_at }, group, epoch);
         if !is_confirmed
             && cx.metadata.cluster.has(Feature::LeasedQueries)
+            && !cx.metadata.cluster.is_fetching()
             && files.confirmations.take_map_turn(cx.now())
         {
             // The next reads go to other groups.

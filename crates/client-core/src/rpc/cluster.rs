@@ -97,6 +97,10 @@ impl Cluster {
         Request::GetMap { have: self.version, wait: true }
     }
 
+    pub fn is_fetching(&self) -> bool {
+        self.is_fetching
+    }
+
     /// The request for the current map, unless one is in flight.
     pub fn fetch(&mut self) -> Option<Request> {
         (!std::mem::replace(&mut self.is_fetching, true)).then_some(Request::GetMap { have: self.version, wait: false })

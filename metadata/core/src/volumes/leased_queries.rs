@@ -149,10 +149,11 @@ impl Reader<'_, '_> {
         Some(AnsweredAhead { query, outcome: result.ok()?, leased })
     }
 
-    /// What a lookup has found, if that is a small directory which the session may cache.
+    /// What a lookup has found, if that is a small directory. The session must be able to cache the lookup too, or
+    /// each walk of the path would get the listing again.
     fn small_directory_in(&self, outcome: &Outcome, leased: Option<&Leased>) -> Option<InodeId> {
         let Outcome::Entry { attributes: found } = outcome else { return None };
-        let is_cached = self.is_alone || leased.is_some_and(|leased| !leased.but.contains(&found.inode));
+        let is_cached = self.is_alone || leased.is_some_and(|leased| leased.but.is_empty());
         (is_cached && found.kind == FileKind::Directory && found.size <= SMALL_DIRECTORY_ENTRIES).then_some(found.inode)
     }
 }
