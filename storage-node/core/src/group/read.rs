@@ -3,8 +3,8 @@
 //! Every later reader must see what a reply shows, so the reply waits for two conditions:
 //! * Each other counted member has confirmed, after the read arrived, that it is still in this epoch, so no other
 //!   primary can have acknowledged a newer write. One round serves many reads. A primary without peers needs recent
-//!   contact with the metadata leader instead. A session with exclusive access may skip the round if a round has
-//!   confirmed this epoch since it gained that access, because any newer write would be its own.
+//!   contact with the metadata leader instead. A session with exclusive access may skip the round if a round or the
+//!   map has confirmed this epoch since the last other writer finished, because any newer write would be its own.
 //! * Every operation that overlaps the range and was numbered before the disk read finished is committed.
 //!
 //! The disk read starts at once, in parallel with both.
