@@ -76,6 +76,7 @@ mod storage_disks;
 mod successors;
 mod survival;
 mod telemetry;
+mod tools;
 mod top;
 mod traces;
 mod turns;

@@ -298,7 +298,7 @@ impl Space {
 
     // ---- closing ----
 
-    fn is_pool_ample(&self) -> bool {
+    pub fn is_pool_ample(&self) -> bool {
         !self.is_outdated && !self.is_pool_low && self.pool.charged <= self.pool.granted
     }
 

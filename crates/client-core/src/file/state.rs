@@ -310,10 +310,10 @@ impl File {
         Some(generation != attributes.generation)
     }
 
-    /// Takes what an asynchronous `setattr` changes.
+    /// Takes what an asynchronous link or change of attributes sets.
     pub fn on_async_set(&mut self, set: &Attributes) {
-        let Attributes { mode, uid, gid, atime, mtime, ctime, .. } = *set;
-        self.base = Attributes { mode, uid, gid, atime, mtime, ctime, ..self.base.clone() };
+        let Attributes { mode, uid, gid, atime, mtime, ctime, links, xattrs, .. } = *set;
+        self.base = Attributes { mode, uid, gid, atime, mtime, ctime, links, xattrs, ..self.base.clone() };
     }
 
     pub fn on_xattr_set(&mut self) {

@@ -22,8 +22,10 @@ pub(crate) enum Wait {
     Unleased,
     /// The cache did not know a name in this directory.
     Unlisted,
-    /// The removal of this inode lacked a lease. Under the root, those of all inodes count.
-    Removal,
+    /// A change of this inode lacked a lease, as one of a series of changes to many inodes.
+    Series,
+    /// Such a change was in this directory. It is paused while other hosts use the inodes there.
+    SeriesIn,
 }
 
 #[derive(Debug, Default)]

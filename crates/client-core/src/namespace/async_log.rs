@@ -10,12 +10,12 @@
 
 use super::attributes::{Commit, provisional};
 use super::cache::NameCache;
-use super::changes::{Counts, names_of};
+use super::changes::Counts;
 use crate::call::{Call, CallId};
 use crate::compat::any_release;
 use crate::journal::Journal;
 use crate::recovery_journal::{Key, Kind};
-use holdfast_types::{InodeId, Instant, LogIndex};
+use holdfast_types::{FileName, InodeId, Instant, LogIndex};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MAX};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
@@ -124,6 +124,11 @@ impl AsyncLog {
     /// Whether the newest operation is the creation of this inode.
     pub fn is_creating(&self, inode: InodeId) -> bool {
         self.queue.back().is_some_and(|entry| entry.change.inode == inode)
+    }
+
+    /// The name under which an uncommitted operation creates an inode.
+    pub fn created_as(&self, inode: InodeId) -> Option<(InodeId, &FileName)> {
+        self.batch.iter().chain(&self.queue).rfind(|entry| entry.change.inode == inode)?.change.mutation.added_entry()
     }
 
     /// Whether a call has become the newest operation, which is not committed yet.
@@ -316,7 +321,7 @@ impl AsyncLog {
         // The cache may have rejected newer answers meanwhile.
         let commit = Commit { last, at: at.max(self.seen_at) };
         for Entry { change, inodes, .. } in &batch {
-            for (parent, name) in names_of(&change.mutation) {
+            for (parent, name) in change.mutation.changed_entries() {
                 names.on_entry_commit(parent, name, commit);
             }
             for inode in inodes.iter().copied() {

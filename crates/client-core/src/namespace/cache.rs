@@ -28,6 +28,8 @@ struct Node {
     xattrs: BTreeMap<Bytes, (LogIndex, Option<Bytes>)>,
     /// A name that is not in `xattrs` does not exist.
     has_all_xattrs: bool,
+    /// The index of the last change of the mode, which outdates older answers about the access ACL.
+    mode_set_at: LogIndex,
     /// It was opened under the current lease, so the kernel's pages of it are valid.
     was_opened: bool,
     /// Names the read lease that covers its data.
@@ -128,6 +130,17 @@ impl NameCache {
     pub fn children(&self, inode: InodeId, from: Option<&FileName>) -> impl Iterator<Item = (InodeId, FileKind)> {
         let children = self.nodes.get(&inode).into_iter().flat_map(move |node| node.directory.children(from));
         children.map(|(_, inode, kind)| (inode, kind))
+    }
+
+    /// The name of an inode, if it is among the first `limit` known entries of a directory.
+    pub(super) fn name_in(&self, directory: InodeId, inode: InodeId, limit: usize) -> Option<&FileName> {
+        let mut entries = self.nodes.get(&directory)?.directory.children(None).take(limit);
+        entries.find(|(_, child, _)| *child == inode).map(|(name, ..)| name)
+    }
+
+    /// The cached inodes in the order of their numbers, starting with `from`.
+    pub(super) fn inodes_from(&self, from: InodeId) -> impl Iterator<Item = InodeId> {
+        self.nodes.range(from..).map(|(inode, _)| *inode)
     }
 
     /// A page of a listing and whether it is the last, if all of it is known. `plus`: with attributes.
@@ -353,11 +366,11 @@ impl NameCache {
         }
     }
 
-    /// Adds an inode that was just created. `is_plain`: it has inherited no ACL.
-    pub(super) fn put_new(&mut self, attributes: &Attributes, target: Option<&Bytes>, is_plain: bool, at: LogIndex) {
+    /// Adds an inode that was just created. `knows_acls`: it has inherited none, or the caller adds them.
+    pub(super) fn put_new(&mut self, attributes: &Attributes, target: Option<&Bytes>, knows_acls: bool, at: LogIndex) {
         self.put_attributes(attributes, at);
         self.learn(attributes.inode, at, |node| {
-            node.has_all_xattrs = is_plain;
+            node.has_all_xattrs = knows_acls;
             node.target = target.cloned();
             if attributes.kind == FileKind::Directory {
                 node.directory.set_complete();
@@ -371,7 +384,8 @@ impl NameCache {
     }
 
     pub(super) fn put_xattr(&mut self, inode: InodeId, name: &Bytes, value: Option<Bytes>, at: LogIndex) {
-        if at < self.floor_of(inode) {
+        let predates_mode = name == ACCESS && self.nodes.get(&inode).is_some_and(|node| at < node.mode_set_at);
+        if at < self.floor_of(inode) || predates_mode {
             // It is too old to cache, but may still be newer than what is cached.
             return self.change_if_cached(inode, |node| {
                 if node.xattrs.get(name).is_none_or(|(known_at, _)| *known_at < at) {
@@ -381,6 +395,8 @@ impl NameCache {
             });
         }
         self.learn(inode, at, |node| {
+            // The operation is about to set the flag that has said so.
+            node.has_all_xattrs |= at >= PROVISIONAL && node.knows_xattrs();
             let cached = node.xattrs.entry(name.clone()).or_default();
             if cached.0 <= at {
                 *cached = (at, value);
@@ -390,7 +406,9 @@ impl NameCache {
 
     /// Updates the access ACL after a change of mode, as the service does.
     pub(super) fn follow_mode(&mut self, inode: InodeId, mode: u16, at: LogIndex) {
-        if let Some((known_at, Some(value))) = self.nodes.get_mut(&inode).and_then(|node| node.xattrs.get_mut(ACCESS))
+        let Some(node) = self.nodes.get_mut(&inode) else { return };
+        node.mode_set_at = node.mode_set_at.max(at);
+        if let Some((known_at, Some(value))) = node.xattrs.get_mut(ACCESS)
             && *known_at < at
             && let Some(acl) = Acl::parse(value)
         {
@@ -404,7 +422,11 @@ impl NameCache {
         self.floors.entry(inode).and_modify(|floor| commit.apply(floor));
         let Some(node) = self.nodes.get_mut(&inode) else { return };
         commit.apply(&mut node.floor);
+        commit.apply(&mut node.mode_set_at);
         node.attributes.on_commit(commit);
+        for (at, _) in node.xattrs.values_mut() {
+            commit.apply(at);
+        }
         if node.uncommitted <= commit.last {
             node.uncommitted = LogIndex(0);
         }

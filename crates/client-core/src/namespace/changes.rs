@@ -30,7 +30,7 @@ impl Changed {
             | Mutation::RemoveFoundDirectory { .. }
             | Mutation::Unlink { .. }
             | Mutation::Rename { .. } => {
-                for (parent, name) in names_of(mutation) {
+                for (parent, name) in mutation.changed_entries() {
                     directories.push(parent);
                     inodes.extend(cache.entry(parent, name).inode());
                 }
@@ -77,20 +77,6 @@ impl Changed {
 
     pub fn all(&self) -> impl Iterator<Item = InodeId> + '_ {
         self.directories.iter().chain(&self.inodes).copied()
-    }
-}
-
-/// The names that a create, removal or rename changes.
-pub(super) fn names_of(mutation: &Mutation) -> Vec<(InodeId, &FileName)> {
-    match mutation {
-        Mutation::Create { parent, name, .. }
-        | Mutation::Unlink { parent, name, .. }
-        | Mutation::RemoveDirectory { parent, name }
-        | Mutation::RemoveFoundDirectory { parent, name, .. } => vec![(*parent, name)],
-        Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
-            vec![(*from_parent, from_name), (*to_parent, to_name)]
-        }
-        _ => Vec::new(),
     }
 }
 

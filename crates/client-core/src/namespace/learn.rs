@@ -1,6 +1,6 @@
 //! Updates the name cache from the outcome of a request that held at a log index.
 
-use super::attributes::ParentChange;
+use super::attributes::{PROVISIONAL, ParentChange};
 use super::cache::NameCache;
 use super::directory::{Found, Target};
 use bytes::Bytes;
@@ -60,13 +60,14 @@ pub(crate) fn refusal(names: &mut NameCache, query: &Query, error: NamespaceErro
 pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Outcome, at: LogIndex) {
     match (mutation, outcome) {
         (Mutation::Create { parent, name, node, .. }, Outcome::Created { attributes, new, inherited, .. }) => {
-            names.put_entry(*parent, name, target(attributes), at);
             if *new {
-                let link = if let NewNode::Symlink(link) = node { Some(link) } else { None };
-                names.put_new(attributes, link, !inherited, at);
-                names.change_parent(*parent, entry_change(1, attributes), at);
+                created(names, *parent, node, attributes, *inherited, at);
             } else {
                 names.put_attributes(attributes, at);
+            }
+            names.put_entry(*parent, name, target(attributes), at);
+            if *new {
+                names.change_parent(*parent, entry_change(1, attributes), at);
             }
         }
         (Mutation::CreateUnnamed { .. }, Outcome::Created { attributes, inherited, .. }) => {
@@ -113,12 +114,19 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
                 names.accessed(time, at);
             }
         }
-        (Mutation::SetXattr { inode, name, .. } | Mutation::RemoveXattr { inode, name }, Outcome::Done) => {
+        (
+            Mutation::SetXattr { inode, name, .. } | Mutation::RemoveXattr { inode, name },
+            Outcome::Done | Outcome::Attributes { .. },
+        ) => {
             if !name.starts_with(XATTR_PREFIX) {
                 let value = if let Mutation::SetXattr { value, .. } = mutation { Some(value.clone()) } else { None };
                 names.put_xattr(*inode, name, value, at);
             }
-            names.forget_attributes(*inode, at);
+            // Only a prediction has the new ctime.
+            match outcome.attributes().next() {
+                Some(attributes) => names.put_attributes(attributes, at),
+                None => names.forget_attributes(*inode, at),
+            }
         }
         (
             _,
@@ -129,6 +137,30 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             }
         }
         _ => {}
+    }
+}
+
+/// Adds a new inode. Its inherited ACLs are known if it was predicted, because no other change can have come between.
+fn created(
+    names: &mut NameCache,
+    parent: InodeId,
+    node: &NewNode,
+    attributes: &Attributes,
+    has_inherited: bool,
+    at: LogIndex,
+) {
+    let default_name = Bytes::from_static(acl::DEFAULT);
+    let default = if has_inherited && at >= PROVISIONAL { names.xattr(parent, &default_name).flatten() } else { None };
+    let default = default.and_then(|value| Acl::parse(&value));
+    let link = if let NewNode::Symlink(link) = node { Some(link) } else { None };
+    names.put_new(attributes, link, !has_inherited || default.is_some(), at);
+    let Some(default) = default else { return };
+    if attributes.kind == FileKind::Directory {
+        names.put_xattr(attributes.inode, &default_name, Some(default.bytes()), at);
+    }
+    if !default.is_minimal() {
+        let access = default.with_mode(attributes.mode).bytes();
+        names.put_xattr(attributes.inode, &Bytes::from_static(acl::ACCESS), Some(access), at);
     }
 }
 

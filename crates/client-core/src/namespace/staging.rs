@@ -8,7 +8,8 @@
 //!
 //! Invariants:
 //! * A file has at most one such operation: a truncation waits until the file's earlier ones are committed.
-//! * An operation whose content is `Closed`, `Announcing` or `Writing` is not sent, and neither is any later one.
+//! * An operation whose content is not `Stored` yet is not sent, and neither is any later one.
+//! * Content that a rename *requires* is never given up, because an empty file would then replace a whole one.
 //! * The journal has the content from the `close` until the operation is sent.
 
 use crate::file::ClosedContent;
@@ -17,8 +18,8 @@ use crate::recovery_journal::{JournalRecords, Key, Kind};
 use bytes::Bytes;
 use holdfast_types::{Generation, InodeId, Instant};
 use holdfast_wire::codec::CodecError;
-use holdfast_wire::namespace::Staged;
-use std::collections::BTreeMap;
+use holdfast_wire::namespace::{AsyncOp, Mutation, RenameMode, Staged};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The longest that an operation waits for its file to be closed. By eye: a program that writes a small file needs far
@@ -36,6 +37,8 @@ enum Progress {
     Writing {
         generation: Generation,
     },
+    /// The content is required, and goes into another round when this one's time is over.
+    Refused,
     Stored {
         generation: Generation,
     },
@@ -52,6 +55,8 @@ struct Pending {
     has_set_mtime: bool,
     /// The operation has left with its stored content.
     is_sent: bool,
+    /// A later rename replaces another file with this one.
+    is_required: bool,
 }
 
 /// What an operation needs before it is sent.
@@ -71,7 +76,7 @@ pub(crate) struct Staging {
     files: BTreeMap<InodeId, Pending>,
     /// The size of all content.
     bytes: u64,
-    /// The number of files that are `Closed`, of those that are `Announcing` or `Writing`, and of the `Stored` ones.
+    /// The number of files that are `Closed`, of those in the round, and of the `Stored` ones.
     closed: usize,
     in_round: usize,
     stored: usize,
@@ -85,6 +90,7 @@ impl Staging {
     /// Takes over the content that the previous worker had not committed. It is written again.
     pub fn restore(journaled: &JournalRecords, now: Instant) -> Result<Self, CodecError> {
         let mut staging = Self::default();
+        let renamed = renamed_files(journaled)?;
         for (Key(_, inode, _), value) in journaled.of(Kind::Staged) {
             let content = ClosedContent { pieces: value.data.clone(), number: 0, mtime: value.read()? };
             staging.bytes += content.size();
@@ -95,6 +101,7 @@ impl Staging {
                 content: Some((content, Progress::Closed)),
                 has_set_mtime: true,
                 is_sent: false,
+                is_required: renamed.contains(&InodeId(*inode)),
             };
             staging.files.insert(InodeId(*inode), file);
         }
@@ -105,7 +112,8 @@ impl Staging {
     pub fn on_emptied(&mut self, inode: InodeId, number: u64, now: Instant, writeback_delay: Duration) {
         // The writes cannot leave before the operation, and must within the delay.
         let close_by = now + CLOSE_TIMEOUT_MAX.min(writeback_delay / 2);
-        let file = Pending { number, close_by, content: None, has_set_mtime: false, is_sent: false };
+        let file =
+            Pending { number, close_by, content: None, has_set_mtime: false, is_sent: false, is_required: false };
         let earlier = self.files.insert(inode, file);
         assert!(earlier.is_none(), "{inode} is emptied by two uncommitted operations");
     }
@@ -114,6 +122,15 @@ impl Staging {
         if let Some(file) = self.files.get_mut(&inode) {
             file.has_set_mtime = true;
         }
+    }
+
+    /// A rename is about to replace another file with this one.
+    pub fn require(&mut self, inode: InodeId) {
+        self.files.entry(inode).and_modify(|file| file.is_required = true);
+    }
+
+    pub fn is_required(&self, inode: InodeId) -> bool {
+        self.files.get(&inode).is_some_and(|file| file.is_required)
     }
 
     pub fn has_content(&self) -> bool {
@@ -174,7 +191,7 @@ impl Staging {
             None | Some(Progress::Closed) if now < file.close_by && may_write() => Wait::Close(file.close_by),
             None | Some(Progress::Stored { .. }) => Wait::Nothing,
             Some(Progress::Closed) => Wait::Round,
-            Some(Progress::Announcing | Progress::Writing { .. }) => Wait::Storage,
+            Some(Progress::Announcing | Progress::Writing { .. } | Progress::Refused) => Wait::Storage,
         }
     }
 
@@ -196,13 +213,29 @@ impl Staging {
     }
 
     /// Forgets the content whose writes are overdue. The files still have the bytes, and flush them after the commit.
-    pub fn expire(&mut self, now: Instant, journal: &mut Journal) {
-        if self.writes_due.take_if(|due| *due <= now).is_none() {
-            return;
+    /// Returns when to call it again, if the round goes on for required content.
+    pub fn expire(&mut self, now: Instant, journal: &mut Journal) -> Option<Instant> {
+        self.writes_due.take_if(|due| *due <= now)?;
+        for inode in self.inodes().collect::<Vec<_>>() {
+            match self.progress(inode) {
+                Some(Progress::Writing { .. }) if !self.is_required(inode) => self.forget(inode, journal),
+                Some(Progress::Refused) => _ = self.advance(inode, Progress::Closed),
+                _ => {}
+            }
         }
-        let is_writing = |file: &Pending| matches!(file.content, Some((_, Progress::Writing { .. })));
-        let overdue = self.files.iter().filter(|(_, file)| is_writing(file)).map(|(inode, _)| *inode);
-        for inode in overdue.collect::<Vec<_>>() {
+        self.writes_due = self.is_in_round().then(|| now + STORAGE_TIMEOUT);
+        self.writes_due
+    }
+
+    fn progress(&self, inode: InodeId) -> Option<Progress> {
+        self.files.get(&inode)?.content.as_ref().map(|(_, progress)| *progress)
+    }
+
+    /// The leader or storage has refused a file of the round.
+    pub fn on_refused(&mut self, inode: InodeId, journal: &mut Journal) {
+        if self.is_required(inode) {
+            self.advance(inode, Progress::Refused);
+        } else {
             self.forget(inode, journal);
         }
     }
@@ -214,14 +247,13 @@ impl Staging {
 
     /// Storage has answered the write to a generation. The mount may have stopped waiting for it.
     pub fn on_written(&mut self, inode: InodeId, written: Generation, is_stored: bool, journal: &mut Journal) {
-        let progress = self.files.get(&inode).and_then(|file| file.content.as_ref()).map(|(_, progress)| *progress);
-        if !matches!(progress, Some(Progress::Writing { generation }) if generation == written) {
+        if self.progress(inode) != Some(Progress::Writing { generation: written }) {
             return;
         }
         if is_stored {
             self.advance(inode, Progress::Stored { generation: written });
         } else {
-            self.forget(inode, journal);
+            self.on_refused(inode, journal);
         }
     }
 
@@ -244,7 +276,7 @@ impl Staging {
     fn counter(&mut self, progress: Progress) -> &mut usize {
         match progress {
             Progress::Closed => &mut self.closed,
-            Progress::Announcing | Progress::Writing { .. } => &mut self.in_round,
+            Progress::Announcing | Progress::Writing { .. } | Progress::Refused => &mut self.in_round,
             Progress::Stored { .. } => &mut self.stored,
         }
     }
@@ -277,7 +309,7 @@ impl Staging {
     }
 
     /// A file's operation will commit no content.
-    pub fn forget(&mut self, inode: InodeId, journal: &mut Journal) {
+    fn forget(&mut self, inode: InodeId, journal: &mut Journal) {
         if self.remove(inode).is_some() {
             journal.remove(Key(Kind::Staged, inode.0, 0));
             self.given_up.push(inode);
@@ -295,4 +327,21 @@ impl Staging {
         *self.counter(progress) -= 1;
         Some(content)
     }
+}
+
+/// The new files that a journaled rename may put in the place of others.
+fn renamed_files(journaled: &JournalRecords) -> Result<BTreeSet<InodeId>, CodecError> {
+    let mut created = BTreeMap::new();
+    let mut renamed = BTreeSet::new();
+    for (_, value) in journaled.of(Kind::AsyncOp) {
+        let AsyncOp { inode, mutation, .. } = value.read()?;
+        match mutation {
+            Mutation::Create { parent, name, .. } => created.entry((parent, name)).or_insert_with(Vec::new).push(inode),
+            Mutation::Rename { from_parent, from_name, mode: RenameMode::Replace, .. } => {
+                renamed.extend(created.remove(&(from_parent, from_name)).unwrap_or_default());
+            }
+            _ => {}
+        }
+    }
+    Ok(renamed)
 }

@@ -4,6 +4,7 @@
 //! listings, so prefetching stops soon after the walk does. All limits were chosen by eye.
 
 use super::recent::Recent;
+use super::series::Series;
 use super::stats::Stats;
 use holdfast_types::{InodeId, Instant};
 use std::collections::{BTreeSet, VecDeque};
@@ -25,6 +26,7 @@ const AHEAD_MAX: usize = 256;
 #[derive(Default)]
 pub(crate) struct Walk {
     pub stats: Stats,
+    pub series: Series,
     visited: Recent,
     visited_at: Instant,
     /// The directories that the program has listed, or that were listed ahead of it.
@@ -66,7 +68,8 @@ impl Walk {
             let runs = std::mem::take(&mut self.runs);
             let in_flight = std::mem::take(&mut self.in_flight);
             let stats = std::mem::take(&mut self.stats);
-            *self = Self { stats, runs, in_flight, ..Self::default() };
+            let series = std::mem::take(&mut self.series);
+            *self = Self { stats, series, runs, in_flight, ..Self::default() };
         }
         if !self.visited.add(directory) {
             return false;
@@ -106,10 +109,9 @@ impl Walk {
         Some(next)
     }
 
-    /// The listed directories of a walk that has listed this one.
-    pub fn listed_with(&self, directory: InodeId, now: Instant) -> impl Iterator<Item = InodeId> + '_ {
-        let is_part = self.is_active(now) && self.listed.contains(directory);
-        self.listed.iter().take_while(move |_| is_part)
+    /// Whether a walk is under way, and has listed this directory.
+    pub fn has_listed(&self, directory: InodeId, now: Instant) -> bool {
+        self.is_active(now) && self.listed.contains(directory)
     }
 
     // ---- listings that only fill the cache ----

@@ -228,7 +228,7 @@ fn continue_with(
         }
         (Purpose::Reopen(inode), _) => data.files.end_open(inode),
         (Purpose::RenameSource(id, call), result) => {
-            remove::on_source(&mut cx.requester(), data, writes, walk, id, *call, inode_of(&result))
+            remove::on_source(&mut cx.requester(), data, writes, id, *call, inode_of(&result))
         }
         (Purpose::RemovalTarget(id, call), result) => remove::on_target(
             &mut cx.requester(),

@@ -12,7 +12,8 @@ use crate::journal::{CachedReply, Counter, Journal};
 use crate::namespace::{Changed, CommittedBatch, Create, NameCache, Predictor, Staging, learn, provisional};
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, LogIndex};
-use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST, created};
+use holdfast_wire::acl::Acl;
+use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
 use holdfast_wire::open::Access;
@@ -36,7 +37,9 @@ pub(super) fn try_answer(
     let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
     inodes.sort_unstable();
     inodes.dedup();
-    if !order::may_queue(cx.barriers, mutation, &outcome, &inodes) {
+    // A removal drops the file's bytes, which a replay of its rename would need.
+    let drops_replacement = order::removed_by(&outcome).is_some_and(|inode| staging.is_required(inode));
+    if drops_replacement || !order::may_queue(cx.barriers, mutation, &outcome, &inodes) {
         return None;
     }
     enter(cx, data, staging, id, change, inodes, &outcome);
@@ -58,13 +61,33 @@ fn predict(cx: &mut Requester<'_>, files: &Files, change: &mut AsyncOp) -> Optio
             }
             Create::In(directory) => {
                 change.inode = cx.take_inode_number()?;
-                Some(Outcome::Created { attributes: created(&directory, change)?, new: true, inherited: false })
+                directory.outcome_of(change)
             }
         },
         Mutation::SetAttributes { inode, set } if may_truncate || (set.size.is_none() && is_at_rest(*inode, true)) => {
             predictor.set_attributes(*inode, set)
         }
+        mutation if mutation.is_link_or_xattr() => {
+            let is_possible =
+                change.is_possible(cx.metadata.cluster.level()) && is_at_rest(mutation.altered_inode()?, true);
+            let outcome = predictor.link_or_xattr(mutation).filter(|_| is_possible)?;
+            if adds_row(mutation) {
+                // The leader grants numbers only while its disks have space.
+                cx.take_inode_number()?;
+            }
+            Some(outcome)
+        }
         mutation => predictor.removal(mutation, |inode| !files.is_opening(inode) && is_at_rest(inode, false)),
+    }
+}
+
+/// Whether a link, or a change of an extended attribute or an ACL, may grow the service's tables.
+fn adds_row(mutation: &Mutation) -> bool {
+    match mutation {
+        Mutation::SetAcl { default, value: Some(value), .. } => {
+            *default || !Acl::parse(value).is_some_and(|list| list.is_minimal())
+        }
+        other => matches!(other, Mutation::Link { .. } | Mutation::SetXattr { .. }),
     }
 }
 
@@ -112,8 +135,10 @@ fn enter(
         _ => {}
     }
     cx.sink.journal.put(Key(Kind::AsyncOp, number, 0), &change);
+    let is_xattr = matches!(change.mutation, Mutation::SetXattr { .. } | Mutation::RemoveXattr { .. });
+    let answer = || if is_xattr { Outcome::Done } else { outcome.clone() };
     // At index 0, any later answer of the service about the file is newer.
-    let reply = |call| CachedReply::Answered { call, at: LogIndex(0), result: Ok(outcome.clone()) };
+    let reply = |call| CachedReply::Answered { call, at: LogIndex(0), result: Ok(answer()) };
     cx.sink.cache_reply(id, provisional(number).0, reply);
     cx.queue_change(id, number, change, inodes);
 }

@@ -65,9 +65,12 @@ pub(super) fn data_lease(cx: &mut Requester<'_>, files: &mut Files, inode: Inode
 }
 
 /// The view that a read of a file would have if it was opened now, if a lease allows caching its data. The cached
-/// attributes are then current. A file with a lease of its own in the log has none, because that ends in other ways.
+/// attributes are then current. A lease of the file's own in the log ends in other ways, so the only one that may exist
+/// is a write lease that has joined a read lease on the data. An open for writing ends that read lease.
 pub(super) fn unopened_view(cx: &Requester<'_>, inode: InodeId) -> Option<View> {
-    if is_unsettled(&cx.leases, &cx.changes, inode) || cx.log.changes(inode) || cx.leases.get(inode).is_some() {
+    let has_other_lease =
+        cx.leases.get(inode).is_some_and(|own| own.rights != Rights::WRITE || !cx.leases.is_held(inode));
+    if is_unsettled(&cx.leases, &cx.changes, inode) || cx.log.changes(inode) || has_other_lease {
         return None;
     }
     let lease = match cx.leases.may(inode, Rights::CACHE_ALL, cx.now()) {

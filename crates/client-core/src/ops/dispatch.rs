@@ -1,18 +1,20 @@
 //! Starts each call in the module for its kind, and drains the ready queue.
 
+use super::context::FileData;
 use super::mount::Mount;
 use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
-    atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat, setattr,
-    small_files, sync, throttle, turns, write, zero,
+    acquire, async_ops, atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat,
+    setattr, small_files, sync, throttle, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::Then;
+use crate::file::{Space, Then};
 use crate::lease::Phase;
 use crate::lock::Locks;
+use crate::namespace::Staging;
 use crate::rpc::MetadataRpc;
 use crate::sink::{Sink, Timer, WaitFor};
 use holdfast_wire::namespace::Mutation;
@@ -114,14 +116,25 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         && let Some(call) = throttle::admit(mount, id, call)
         && let Some(call) = order::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
+        && let Some(call) = acquire::admit(&mut mount.cx.requester(), &mount.data.files, &mut mount.walk, id, call)
     {
         route(mount, id, call);
     }
 }
 
-pub(super) fn link(cx: &mut Requester<'_>, id: CallId, call: Call) {
-    if let Some(Call::Link { inode, parent, name }) = cx.lock_names(id, call) {
-        cx.mutate(Mutation::Link { inode, parent, name }, Purpose::Reply(id));
+pub(super) fn link(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    space: &mut Space,
+    staging: &mut Staging,
+    id: CallId,
+    call: Call,
+) {
+    let Some(Call::Link { inode, parent, name }) = cx.lock_names(id, call) else { return };
+    let mutation = Mutation::Link { inode, parent, name };
+    match async_ops::try_answer(cx, data, staging, id, &mutation) {
+        Some(outcome) => lookup::reply(cx, data, space, id, Ok(outcome)),
+        None => cx.mutate(mutation, Purpose::Reply(id)),
     }
 }
 
@@ -151,18 +164,14 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             let file = data.files.touch(inode).expect("just seen");
             file.await_writes(id, true, Then::Link(Box::new(call)));
         }
-        Call::Link { .. } => link(&mut cx.requester(), id, call),
+        Call::Link { .. } => link(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, id, call),
         Call::Unlink { .. } | Call::RemoveDirectory { .. } => {
-            remove::remove(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, walk, id, call)
+            remove::remove(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, id, call)
         }
-        Call::Rename { .. } => remove::rename(&mut cx.requester(), data, writes, walk, id, call),
+        Call::Rename { .. } => remove::rename(&mut cx.requester(), data, writes, id, call),
         Call::SetAttributes { inode, set } => setattr::start(&mut cx.requester(), data, writes, id, inode, set),
-        Call::SetAcl { .. } => setattr::set_acl(&mut cx.requester(), &mut data.files, id, call),
-        Call::SetXattr { inode, name, value, mode } => {
-            cx.requester().mutate(Mutation::SetXattr { inode, name, value, mode }, Purpose::Reply(id));
-        }
-        Call::RemoveXattr { inode, name } => {
-            cx.requester().mutate(Mutation::RemoveXattr { inode, name }, Purpose::Reply(id))
+        Call::SetAcl { .. } | Call::SetXattr { .. } | Call::RemoveXattr { .. } => {
+            setattr::change_xattr(&mut cx.requester(), data, &mut writes.staging, id, call)
         }
         Call::Open { inode, mode } => open::open(&mut cx.requester(), &mut data.files, id, inode, mode),
         Call::Execute { handle } => {

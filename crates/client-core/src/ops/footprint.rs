@@ -118,7 +118,7 @@ pub(super) fn state(cx: &Context, left: &Left<'_>) -> Statement {
         tails.insert(log.inode, tail);
     }
     for (inode, names) in names.into_iter().filter(|(inode, _)| cx.notes.company.is_shared(*inode)) {
-        let sets = |mutation: &Mutation| matches!(mutation, Mutation::SetAttributes { inode: of, .. } if *of == inode);
+        let sets = |mutation: &Mutation| mutation.altered_inode() == Some(inode);
         if !uncommitted(cx).any(sets) {
             footprint.directories.push(SharedDirectory { inode, names: names.into_iter().cloned().collect() });
         }

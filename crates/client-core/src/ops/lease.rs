@@ -48,7 +48,9 @@ pub(super) fn accept(cx: &mut Context, files: &mut Files, space: &mut Space, gra
                 return false;
             }
             let is_new = cx.leases.get(inode).is_none();
-            if is_new && cache::data_lease(&mut cx.requester(), files, inode).is_none() {
+            let is_cached_unopened =
+                files.get(inode).is_none() && cache::unopened_view(&cx.requester(), inode).is_some();
+            if is_new && !is_cached_unopened && cache::data_lease(&mut cx.requester(), files, inode).is_none() {
                 // Cached data may be older than other hosts' writes.
                 files.uncache(inode);
             }

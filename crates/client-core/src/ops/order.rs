@@ -16,7 +16,7 @@ use crate::call::{Call, CallId};
 use crate::file::{File, Files, Need, Space, Then};
 use crate::namespace::Staging;
 use crate::order::{Barrier, Barriers, EarlyUnlocks};
-use crate::sink::WaitFor;
+use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InjectedBug, InodeId};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Mutation, Outcome};
@@ -107,7 +107,9 @@ fn needs_sync(cx: &Context, staging: &Staging, file: &File) -> bool {
 /// Issues the barriers of local unlocks, touches the files that are due, and sends the requests that have waited.
 pub(super) fn settle(cx: &mut Context, data: &mut FileData, writes: &mut PendingWrites, sharing: &mut Sharing) {
     let now = cx.now();
-    writes.staging.expire(now, &mut cx.sink.journal);
+    if let Some(due) = writes.staging.expire(now, &mut cx.sink.journal) {
+        cx.sink.timer_at(due, Timer::Batch);
+    }
     let unstaged = writes.staging.take_given_up();
     if cx.is_recovering() {
         return;

@@ -116,7 +116,7 @@ pub(super) fn advance(cx: &mut Requester<'_>, walk: &mut Walk) {
     }
 }
 
-fn list(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64) {
+pub(super) fn list(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64) {
     let size = cx.names.peek(inode).map_or(0, |known| known.size);
     let limit = if size <= LISTED_MAX { 2 * size + LISTED_MIN } else { LISTED_MAX } as u32;
     walk.on_sent(inode);

@@ -1,7 +1,7 @@
 //! Carries out the leader's recalls. A read lease ends at once, and any other lease begins to drain.
 
 use super::context::{Context, FileData, Sharing};
-use super::{guards, lease, mappings, open};
+use super::{acquire, guards, lease, mappings, open};
 use crate::effect::Expired;
 use crate::file::{File, Files, Guards};
 use crate::lease::WhenRecalled;
@@ -20,6 +20,7 @@ pub(super) fn carry_out(cx: &mut Context, data: &mut FileData, sharing: &mut Sha
                 || mappings::delay_recall(&mut cx.requester(), &data.files, &mut sharing.mappings, inode) => {}
         Scope::Inode(inode) => {
             if lease::drain(cx, data, recall.scope, recall.seq) == WhenRecalled::InUse {
+                acquire::on_contended(&mut cx.requester(), inode);
                 give_up_tree(cx, data, inode);
             }
         }

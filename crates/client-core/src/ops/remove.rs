@@ -3,27 +3,20 @@
 use super::context::{FileData, PendingWrites};
 use super::purpose::Purpose;
 use super::requester::Requester;
-use super::{acquire, async_ops, cache, lookup};
+use super::{async_ops, cache, lookup};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
 use crate::file::{File, Record, Space, Then};
 use crate::lease::Leases;
-use crate::namespace::{Found, NameCache, Staging, Walk};
+use crate::namespace::{Found, NameCache, Staging};
 use crate::sink::WaitFor;
 use holdfast_types::{FileName, InodeId, Instant, LogIndex};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
 
-/// A file that replaces another must be durable first, and so must one that a crash could leave empty.
-pub(super) fn rename(
-    cx: &mut Requester<'_>,
-    data: &mut FileData,
-    writes: &mut PendingWrites,
-    walk: &Walk,
-    id: CallId,
-    call: Call,
-) {
+/// A file that replaces another must be durable before the rename commits, and so must one that a crash could leave empty.
+pub(super) fn rename(cx: &mut Requester<'_>, data: &mut FileData, writes: &mut PendingWrites, id: CallId, call: Call) {
     let Call::Rename { from_parent: parent, from_name: name, mode, .. } = &call else { return };
     // An older server could not decode a whiteout, and a mutation is never given up.
     if matches!(mode, RenameMode::Whiteout { .. }) && !cx.metadata.cluster.has(Feature::Whiteouts) {
@@ -40,12 +33,22 @@ pub(super) fn rename(
         let query = Query::Lookup { parent: *parent, name: name.clone() };
         cx.query(query, Purpose::RenameSource(id, Box::new(call)));
     } else {
-        on_source(cx, data, writes, walk, id, call, source.inode());
+        on_source(cx, data, writes, id, call, source.inode());
     }
 }
 
 fn is_unsafe(leases: &Leases, file: &File) -> bool {
     file.has_unsafe_data() && !leases.is_contended(file.inode())
+}
+
+/// Whether a rename need not wait for its file's content, because the file's create commits that first. Nobody could
+/// be told that storage has refused the content, so the pool must be far from full.
+fn is_stored_by_create(cx: &Requester<'_>, writes: &PendingWrites, file: &File, call: &Call) -> bool {
+    let Call::Rename { from_parent, from_name, mode: RenameMode::Replace, .. } = call else { return false };
+    writes.staging.covers(file.inode(), file.data.last_number())
+        && writes.space.is_pool_ample()
+        // A new worker and a replay tell by the name which content a rename requires.
+        && cx.log.created_as(file.inode()) == Some((*from_parent, from_name))
 }
 
 fn leased_entry(leases: &Leases, names: &mut NameCache, now: Instant, parent: InodeId, name: &FileName) -> Found {
@@ -61,7 +64,6 @@ pub(super) fn on_source(
     cx: &mut Requester<'_>,
     data: &mut FileData,
     writes: &mut PendingWrites,
-    walk: &Walk,
     id: CallId,
     call: Call,
     source: Option<InodeId>,
@@ -72,10 +74,15 @@ pub(super) fn on_source(
         Some(inode) if writes.losses.dropped.take_file(inode, &mut cx.sink.journal) => {
             cx.sink.report_loss(id, ClientError::Dropped);
         }
+        Some(inode) if data.files.get(inode).is_some_and(|file| is_stored_by_create(cx, writes, file, &call)) => {
+            holdfast_types::probe!("a rename relies on staged content");
+            writes.staging.require(inode);
+            remove(cx, data, &mut writes.space, &mut writes.staging, id, call);
+        }
         Some(inode) if data.files.get(inode).is_some_and(|file| is_unsafe(&cx.leases, file)) => {
             data.files.touch(inode).expect("just seen").await_writes(id, true, Then::Rename(Box::new(call)));
         }
-        _ => remove(cx, data, &mut writes.space, &mut writes.staging, walk, id, call),
+        _ => remove(cx, data, &mut writes.space, &mut writes.staging, id, call),
     }
 }
 
@@ -84,17 +91,9 @@ pub(super) fn remove(
     data: &mut FileData,
     space: &mut Space,
     staging: &mut Staging,
-    walk: &Walk,
     id: CallId,
     call: Call,
 ) {
-    if let Call::Unlink { parent, name }
-    | Call::RemoveDirectory { parent, name, .. }
-    | Call::Rename { from_parent: parent, from_name: name, .. } = &call
-        && acquire::awaits_for_removal(cx, walk, *parent, name)
-    {
-        return cx.sink.calls.park(WaitFor::Leases, id, call);
-    }
     let Some(call) = cx.lock_names(id, call) else { return };
     let Some((parent, name)) = target_of(&call) else { return };
     let is_leased = cx.leases.has(parent, Rights::CHANGE);

@@ -1,12 +1,13 @@
-//! Changes of attributes and ACLs. On a file in use they are ordered with its writes.
+//! Changes of attributes, extended attributes and ACLs. On a file in use they are ordered with its writes.
 
 use super::context::{FileData, PendingWrites};
 use super::purpose::{FilePurpose, Purpose};
 use super::requester::Requester;
 use super::{async_ops, cache, lookup, open_wait, write};
-use crate::call::{Call, CallId};
+use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Change, Files, Space, Then, counting};
+use crate::file::{Change, Space, Then, counting};
+use crate::namespace::{Predictor, Staging};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
@@ -135,11 +136,37 @@ pub(super) fn on_set(
     lookup::reply(cx, data, space, id, result);
 }
 
-pub(super) fn set_acl(cx: &mut Requester<'_>, files: &mut Files, id: CallId, call: Call) {
-    let Call::SetAcl { inode, default, value, clear_set_group_id } = call.clone() else { return };
+/// Sets or removes an extended attribute or an ACL.
+pub(super) fn change_xattr(cx: &mut Requester<'_>, data: &mut FileData, staging: &mut Staging, id: CallId, call: Call) {
     // An ACL changes what the mode means, so earlier writes must clear the set-id bits first.
-    match files.touch(inode).filter(|file| file.size.attributes().clear_set_ids) {
-        Some(file) => file.await_writes(id, false, Then::Restart(Box::new(call))),
-        None => cx.mutate(Mutation::SetAcl { inode, default, value, clear_set_group_id }, Purpose::Done(id)),
+    if let Call::SetAcl { inode, .. } = call
+        && let Some(file) = data.files.touch(inode).filter(|file| file.size.attributes().clear_set_ids)
+    {
+        return file.await_writes(id, false, Then::Restart(Box::new(call)));
     }
+    let mutation = match call {
+        Call::SetAcl { inode, default, value, clear_set_group_id } => {
+            Mutation::SetAcl { inode, default, value, clear_set_group_id }
+        }
+        Call::SetXattr { inode, name, value, mode } => Mutation::SetXattr { inode, name, value, mode },
+        Call::RemoveXattr { inode, name } => Mutation::RemoveXattr { inode, name },
+        other => unreachable!("{other:?} changes no extended attribute"),
+    };
+    if removes_nothing(cx, &mutation) {
+        return cx.sink.fail(id, NamespaceError::NoAttribute);
+    }
+    match async_ops::try_answer(cx, data, staging, id, &mutation) {
+        Some(_) => cx.sink.complete(id, Ok(Reply::Done)),
+        None => cx.mutate(mutation, Purpose::Done(id)),
+    }
+}
+
+/// Whether a mutation removes what is known to be absent, as `cp -a` does with the default ACL of each directory.
+fn removes_nothing(cx: &mut Requester<'_>, mutation: &Mutation) -> bool {
+    let is_leased = mutation.altered_inode().is_some_and(|inode| cx.leases.may(inode, Rights::CHANGE, cx.now()));
+    if !is_leased || cx.config.read_only {
+        return false;
+    }
+    let stamp = cx.stamp();
+    Predictor { names: cx.names, changes: &cx.changes, stamp }.finds_xattr(mutation) == Some(false)
 }

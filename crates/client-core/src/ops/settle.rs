@@ -11,7 +11,7 @@ use super::{
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
-use crate::namespace::{Staging, Walk};
+use crate::namespace::Staging;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::chunk::ByteRange;
@@ -125,7 +125,7 @@ fn follow_file(mount: &mut Mount, inode: InodeId) {
 
 /// Takes a file as far as it can go: flushes, then its size, then the calls that wait for those, and last its close.
 fn advance_file(mount: &mut Mount, inode: InodeId) {
-    let Mount { cx, data, writes, sharing, walk, .. } = mount;
+    let Mount { cx, data, writes, sharing, .. } = mount;
     let now = cx.now();
     let Some(file) = data.files.get_mut(inode) else {
         cx.barriers.forget(inode);
@@ -151,7 +151,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     size::advance(&mut cx.requester(), data, writes, inode, &policy);
     let done = data.files.get_mut(inode).map(|file| file.take_finished_syncs(policy.rights.has(Rights::DEFER_SIZE)));
     for sync in done.unwrap_or_default() {
-        finish_sync(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, walk, inode, sync);
+        finish_sync(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, inode, sync);
     }
     close::finish_closers(&mut cx.requester(), &mut data.files, writes, inode);
     if data.files.get(inode).is_some_and(|file| !file.is_blocked() && !file.open.is_closing()) {
@@ -177,7 +177,6 @@ fn finish_sync(
     data: &mut FileData,
     space: &mut Space,
     staging: &mut Staging,
-    walk: &Walk,
     inode: InodeId,
     Sync { id, then, .. }: Sync,
 ) {
@@ -191,8 +190,8 @@ fn finish_sync(
             // Later barriers may need another sync.
             data.files.touch(inode);
         }
-        Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, space, staging, walk, id, *call),
-        Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, id, *call),
+        Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, space, staging, id, *call),
+        Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, data, space, staging, id, *call),
         Then::Rename(_) | Then::Link(_) => {}
         Then::Copy(copying) => copy::enqueue(cx.sink, &mut data.files, copying),
         Then::Restart(call) => cx.sink.calls.restart(id, *call),

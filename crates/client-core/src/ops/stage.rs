@@ -150,7 +150,7 @@ pub(super) fn on_announced(
             Ok(Outcome::Staged { generation }) => {
                 write(cx.sink, &cx.session, &mut data.storage, staging, inode, *generation)
             }
-            Ok(_) | Err(_) => staging.forget(inode, &mut cx.sink.journal),
+            Ok(_) | Err(_) => staging.on_refused(inode, &mut cx.sink.journal),
         }
     }
     chunks::send_due(cx, data);

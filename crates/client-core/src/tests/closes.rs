@@ -1,6 +1,7 @@
 //! What a crash of the host leaves of closed files: the old or the new content, and a new file whole or absent.
 
 use super::async_ops::{ROOT, WRITE, early, make, rename};
+use super::replay::{GRANTED, fence};
 use super::world::{World, name, write_at};
 use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
 use holdfast_types::size::{KIB, MIB};
@@ -178,6 +179,52 @@ fn later_changes_of_names_do_not_overtake_a_new_files_content() {
     world.at_once(Call::Unlink { parent: ROOT, name: name("first") }).expect("removed");
     world.run_until("the removal", |world| surviving(world, "first").is_none());
     assert_always(&mut world, "f", &[Some(&data)]);
+}
+
+/// A mount that has just answered the replacement of the durable file "f" by a new one.
+fn with_replacement() -> (World, InodeId) {
+    let mut world = early(1, true);
+    put(&mut world, "f", b"old");
+    world.run_for(Duration::from_secs(3));
+    let (inode, _) = put(&mut world, "temporary", b"new");
+    world.at_once(rename((ROOT, "temporary"), (ROOT, "f"))).expect("renamed");
+    (world, inode)
+}
+
+#[test]
+fn a_file_is_replaced_only_once_storage_has_taken_the_new_content() {
+    for is_full in [false, true] {
+        for failure in ["none", "a crash of the worker", "a fence"] {
+            let (mut world, inode) = with_replacement();
+            let group = world.core.mount().cx.session.group(inode, holdfast_types::ChunkIndex(0));
+            world.service.full = is_full;
+            world.service.stuck = (!is_full).then_some(group);
+            match failure {
+                "a crash of the worker" => world.kill(),
+                "a fence" => {
+                    world.cut = true;
+                    fence(&mut world, GRANTED);
+                }
+                _ => {}
+            }
+            world.run_for(Duration::from_secs(25));
+            assert_eq!(surviving(&world, "f"), Some(b"old".into()), "{failure}");
+            world.service.full = false;
+            world.service.stuck = None;
+            world.run_until("the rename", |world| surviving(world, "f") != Some(b"old".into()));
+            assert_always(&mut world, "f", &[Some(b"new")]);
+        }
+    }
+}
+
+#[test]
+fn a_replacement_is_not_dropped_before_it_is_committed() {
+    let (mut world, _) = with_replacement();
+    put(&mut world, "temporary", b"newer");
+    world.cut = true;
+    world.start(rename((ROOT, "temporary"), (ROOT, "f")));
+    fence(&mut world, GRANTED);
+    assert_always(&mut world, "f", &[Some(b"old"), Some(b"new"), Some(b"newer")]);
 }
 
 #[test]

@@ -13,11 +13,11 @@ use holdfast_wire::namespace::{NewNode, SetAttributes, SetTime};
 use holdfast_wire::replay::Regained;
 use std::time::Duration;
 
-const GRANTED: Regained = Regained { is_batch_applied: false, held_volume: true };
+pub(super) const GRANTED: Regained = Regained { is_batch_applied: false, held_volume: true };
 const TIME: Timestamp = Timestamp { seconds: 5, nanos: 6 };
 
 /// Ends the session, and removes what the leader trims with it.
-fn fence(world: &mut World, regained: Regained) {
+pub(super) fn fence(world: &mut World, regained: Regained) {
     world.service.regained = Some(regained);
     end(world, Sequence(0));
     world.service.trim_reservations();

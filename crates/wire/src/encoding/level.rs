@@ -182,6 +182,8 @@ pub enum Feature {
     // ---- level 4 ----
     /// A host that only reads a file may lock all of it shared, although another uses it as shared memory.
     ReaderLocks,
+    /// Hard links, and changes of extended attributes and ACLs, as asynchronous operations.
+    AsyncLinksAndXattrs,
     /// A move keeps the old volume and its snapshots for a metadata restore, and records the volume's former place.
     RetiredVolumes,
     /// A mover or a follower does nothing outside its turn, even where its move or standby has ended.
@@ -266,6 +268,7 @@ impl Feature {
             Self::Audits => (Level::V3, "an audit of a volume's space"),
             Self::Moves => (Level::V3, "moving a volume"),
             Self::ReaderLocks => (Level::V4, "a reader's lock beside shared memory"),
+            Self::AsyncLinksAndXattrs => (Level::V4, "an asynchronous link or extended attribute"),
             Self::RetiredVolumes => (Level::V4, "keeping a moved volume's old snapshots"),
             Self::StrictAttempts => (Level::V4, "refusing a former mover or follower"),
             Self::Launches => (Level::V3, "a report of launches"),

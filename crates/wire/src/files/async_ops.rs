@@ -7,7 +7,7 @@
 //!   range granted to the session.
 //! * Anything that the service could refuse is reserved in advance. Numbers are granted only while the volume's limits
 //!   and the servers' disks have room for that many inodes. An answered change thus commits unless the session ends
-//!   first.
+//!   first. A hard link or an extended attribute also needs room on those disks, so the mount spends a number on each.
 //! * From feature level 3, a create or a truncation to zero can commit the content of a small file with it. The mount
 //!   requests a generation with [`Mutation::Stage`], writes the content there, and then sends the operation as
 //!   [`NewNode::Written`] or [`Mutation::Rewrite`].
@@ -16,7 +16,8 @@ use crate::allocation::Allocation;
 use crate::level::{Feature, Level};
 pub use crate::namespace::AsyncOp;
 use crate::namespace::{Attributes, FileKind, Mutation, NewNode, RenameMode, Staged};
-use holdfast_types::limits::CHUNK_BYTES;
+use crate::open::XATTR_PREFIX;
+use holdfast_types::limits::{CHUNK_BYTES, PATH_BYTES_MAX};
 use holdfast_types::{Generation, InodeId};
 
 /// Maximum changes in one `Mutation::AsyncOps`. Estimated to apply in a few milliseconds, during which other requests
@@ -36,13 +37,17 @@ pub const BOUND_FIRST: u64 = CHUNK_BYTES;
 /// The most staged bytes of one file: what one write to storage can carry.
 pub const STAGED_BYTES_MAX: u64 = CHUNK_BYTES;
 
+/// The largest extended attribute or ACL in an asynchronous operation. A batch is then no larger than one of symlinks.
+pub const ASYNC_XATTR_BYTES_MAX: usize = PATH_BYTES_MAX;
+
 const PERMISSIONS: u16 = 0o777;
 const SET_GROUP_ID: u16 = 0o2000;
 
 impl AsyncOp {
     /// Whether this change may be asynchronous. Changes of names may, and so may changes of attributes other than the
     /// size. From feature level 2, so may a size reservation, which covers writes that the mount acknowledged before
-    /// the volume's limit was lowered. From level 3, so may a truncation to zero.
+    /// the volume's limit was lowered. From level 3, so may a truncation to zero. From level 4, so may hard links, and
+    /// small extended attributes and ACLs. An open policy may not, because it recalls the lease.
     pub fn is_possible(&self, level: Level) -> bool {
         match &self.mutation {
             Mutation::Reserve { .. } => level.has(Feature::Overdrafts),
@@ -53,7 +58,15 @@ impl AsyncOp {
                 set.size.is_none_or(|size| size == 0 && level.has(Feature::StagedContent))
             }
             Mutation::Rewrite { .. } => level.has(Feature::StagedContent),
-            _ => false,
+            Mutation::SetXattr { name, .. } | Mutation::RemoveXattr { name, .. } if name.starts_with(XATTR_PREFIX) => {
+                false
+            }
+            Mutation::SetXattr { value, .. } | Mutation::SetAcl { value: Some(value), .. }
+                if value.len() > ASYNC_XATTR_BYTES_MAX =>
+            {
+                false
+            }
+            other => other.is_link_or_xattr() && level.has(Feature::AsyncLinksAndXattrs),
         }
     }
 

@@ -742,8 +742,7 @@ impl Mutation {
 
     /// The features that the cluster must have for this mutation, the oldest first.
     pub fn features(&self) -> impl Iterator<Item = Feature> {
-        let level_4_feature = matches!(self, Self::RegainShared(..)).then_some(Feature::Footprints);
-        self.level_2_feature().into_iter().chain(self.level_3_feature()).chain(level_4_feature)
+        self.level_2_feature().into_iter().chain(self.level_3_feature()).chain(self.level_4_feature())
     }
 
     fn level_2_feature(&self) -> Option<Feature> {
@@ -774,6 +773,34 @@ impl Mutation {
                 Some(Feature::UntimedSizeCommits)
             }
             Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
+            _ => None,
+        }
+    }
+
+    fn level_4_feature(&self) -> Option<Feature> {
+        match self {
+            Self::RegainShared(..) => Some(Feature::Footprints),
+            Self::AsyncOps { changes, .. } if changes.iter().any(|change| change.mutation.is_link_or_xattr()) => {
+                Some(Feature::AsyncLinksAndXattrs)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether it adds a hard link, or changes an extended attribute or an ACL.
+    pub fn is_link_or_xattr(&self) -> bool {
+        matches!(self, Self::Link { .. } | Self::SetXattr { .. } | Self::RemoveXattr { .. } | Self::SetAcl { .. })
+    }
+
+    /// The inode whose attributes it changes, if it names that by number and may be an asynchronous operation.
+    pub fn altered_inode(&self) -> Option<InodeId> {
+        match self {
+            Self::SetAttributes { inode, .. }
+            | Self::Rewrite { inode, .. }
+            | Self::Link { inode, .. }
+            | Self::SetXattr { inode, .. }
+            | Self::RemoveXattr { inode, .. }
+            | Self::SetAcl { inode, .. } => Some(*inode),
             _ => None,
         }
     }

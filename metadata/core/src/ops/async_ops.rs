@@ -75,10 +75,9 @@ impl Op<'_, '_> {
             Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
                 Ok(covers_name(from_parent, from_name)? && covers_name(to_parent, to_name)?)
             }
-            Mutation::SetAttributes { inode, .. }
-            | Mutation::Rewrite { inode, .. }
-            | Mutation::Reserve { inode, .. } => self.holds_lease(*inode),
-            _ => Ok(false),
+            Mutation::Link { inode, parent, name } => Ok(covers_name(parent, name)? && self.holds_lease(*inode)?),
+            Mutation::Reserve { inode, .. } => self.holds_lease(*inode),
+            other => other.altered_inode().map_or(Ok(false), |inode| self.holds_lease(inode)),
         }
     }
 

@@ -7,7 +7,7 @@ use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, BOUND_FIRST, NUMBERS_MARGIN, NUMBERS_MAX, created};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
-    Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit,
+    Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit, XattrMode,
 };
 use holdfast_wire::open::Access;
 use holdfast_wire::volume::Limits;
@@ -130,6 +130,25 @@ fn async_changes_need_a_write_lease_and_a_supported_kind() {
     let file = change(first, 1, create(ROOT, "a", NewNode::File, false));
     let refused = vec![(0, NamespaceError::Invalid)];
     assert_eq!(world.mutate(session, early(vec![file])), Ok(Outcome::AsyncOps { refused, limited: false }));
+}
+
+#[test]
+fn async_links_and_xattrs_need_the_lease_of_their_inode() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = two_sessions(&mut world);
+    let inode = world.create(session, ROOT, "f", NewNode::File).inode;
+    let changes = vec![
+        change(0, 1, Mutation::Link { inode, parent: ROOT, name: name("g") }),
+        change(0, 2, Mutation::SetXattr { inode, name: "user.a".into(), value: "b".into(), mode: XattrMode::Set }),
+    ];
+    for (leased, refusals) in [(ROOT, 2), (inode, 0)] {
+        let inodes = vec![leased];
+        assert_eq!(world.mutate(session, Mutation::Acquire { inodes: inodes.clone() }), Ok(Outcome::Leases(inodes)));
+        assert_eq!(make(&mut world, session, changes.clone()).len(), refusals);
+    }
+    let found = world.attributes(session, inode);
+    assert_eq!((found.links, found.xattrs, found.ctime), (2, true, changes[1].stamp));
+    world.check();
 }
 
 #[test]

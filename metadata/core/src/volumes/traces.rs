@@ -125,13 +125,12 @@ fn altered(txn: &Txn<'_>, volume: VolumeId, mutation: &Mutation) -> Applied<BTre
             }
             Mutation::Count { inode, count } if count.freed.is_empty() => _ = added_to.insert(*inode),
             Mutation::CommitSizes { sizes } => added_to.extend(sizes.iter().map(|size| size.inode)),
-            // One batch may both add to an inode and alter it.
-            Mutation::SetAttributes { inode, .. } | Mutation::Rewrite { inode, .. } => _ = altered.insert(*inode),
             Mutation::Rename { to_parent, to_name, .. } => {
                 let moved: Option<EntryRow> = txn.get(&entry::key(volume, *to_parent, to_name))?;
                 altered.extend(moved.map(|entry| entry.inode));
             }
-            _ => {}
+            // One batch may both add to an inode and alter it.
+            other => altered.extend(other.altered_inode()),
         }
     }
     let written = txn.written(inode::INODE).map(|key| InodeId(number_at(key, 1)));
