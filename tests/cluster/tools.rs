@@ -46,11 +46,10 @@ const PREPARE: &str = r"cp -a tree marked && setfattr -n user.a -v b marked/*/* 
 /// Prints all that a mount predicts of the files.
 const DESCRIBE: &str = r"find . -type f -printf '%p %m %n %U %s %T@ %C@\n' && getfattr -R -d -m - .";
 
-/// The requests that a call waits for.
-const AWAITED: [&str; 17] = [
+/// The requests that a call waits for. Listings are not among them, because the mount sends most of those ahead.
+const AWAITED: [&str; 16] = [
     "lookup",
     "get_attributes",
-    "read_directory",
     "get_xattr",
     "list_xattrs",
     "create",

@@ -163,7 +163,11 @@ fn awaited(cx: &mut Requester<'_>, files: &Files, walk: &mut Walk, call: &Call) 
 
 fn find_neighbours(cx: &Requester<'_>, walk: &Walk, need: Need<'_>, directory: InodeId) -> Neighbours {
     let now = cx.now();
-    let tree = walk.series.tree_around(cx.names, directory, |above| walk.has_listed(above, now));
+    let tree = match need.only {
+        // The credit would cover the directories of a far larger tree than the program has worked in.
+        Some(FileKind::Directory) => Vec::new(),
+        _ => walk.series.tree_around(cx.names, directory, |above| walk.has_listed(above, now)),
+    };
     let origin = Origin { inode: need.inode, directory, name: need.entry.map(|(_, name)| name), tree };
     Neighbours::find(cx.names, &origin, walk.series.credit(), &|inode, kind| {
         need.only.is_none_or(|only| only == kind)
