@@ -46,12 +46,8 @@ const PREPARE: &str = r"cp -a tree marked && setfattr -n user.a -v b marked/*/* 
 /// Prints all that a mount predicts of the files.
 const DESCRIBE: &str = r"find . -type f -printf '%p %m %n %U %s %T@ %C@\n' && getfattr -R -d -m - .";
 
-/// The requests that a call waits for. Listings are not among them, because the mount sends most of those ahead.
-const AWAITED: [&str; 16] = [
-    "lookup",
-    "get_attributes",
-    "get_xattr",
-    "list_xattrs",
+/// The commits that a call waits for.
+const COMMITS: [&str; 12] = [
     "create",
     "link",
     "unlink",
@@ -65,13 +61,20 @@ const AWAITED: [&str; 16] = [
     "set_acl",
     "acquire",
 ];
+/// The queries, without the listings, most of which are sent ahead. They count only under `--long`: on a busy machine a
+/// lease may lapse, and each path then costs several.
+const QUERIES: [&str; 4] = ["lookup", "get_attributes", "get_xattr", "list_xattrs"];
 
 /// How many of each the only metadata server has answered.
 fn requests(cluster: &Cluster) -> Result<BTreeMap<&'static str, usize>> {
     let page = metrics::get(&metrics::address(cluster.folder(), "metadata-1")?, "/metrics")?;
     let count =
         |kind| metrics::value(&page, &format!("holdfast_metadata_request_seconds_count{{operation=\"{kind}\"}}"));
-    AWAITED.into_iter().map(|kind| Ok((kind, count(kind)? as usize))).collect()
+    COMMITS
+        .into_iter()
+        .chain(QUERIES.into_iter().filter(|_| long()))
+        .map(|kind| Ok((kind, count(kind)? as usize)))
+        .collect()
 }
 
 fn make_tree(at: &Path, files: usize) -> Result<()> {
@@ -112,7 +115,7 @@ fn check_tools(has_idle_mount: bool) -> Result<()> {
         let made: BTreeMap<_, _> = made.filter(|(_, count)| *count > 0).collect();
         let total: usize = made.values().sum();
         note(&format!("{tool}: {total} awaited requests for {files} files: {made:?}"));
-        too_many.extend((total >= 45 + files / 10).then_some((tool, made)));
+        too_many.extend((total >= 40 + files / 10).then_some((tool, made)));
     }
     assert!(too_many.is_empty(), "{too_many:#?}");
 

@@ -105,7 +105,9 @@ impl Series {
         if self.directories.len() >= 2 && !self.directories.contains(directory) {
             for earlier in self.directories.iter().take(2) {
                 let other = path_to_root(names, earlier);
-                levels = levels.max(path.iter().position(|above| other.contains(above)).map_or(0, |common| common + 1));
+                // Unrelated programs have the root in common too.
+                let common = path.iter().position(|above| *above != InodeId::ROOT && other.contains(above));
+                levels = levels.max(common.map_or(0, |common| common + 1));
             }
         }
         path.truncate(levels);
