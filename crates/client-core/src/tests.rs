@@ -30,6 +30,7 @@ mod released;
 mod replay;
 mod retries;
 mod room;
+mod round_trips;
 mod seek;
 mod series;
 mod sharing;

@@ -7,6 +7,7 @@
 mod access;
 pub mod api;
 mod audits;
+mod backlog;
 pub mod blocks;
 mod catch_up;
 mod change;
@@ -38,6 +39,7 @@ mod slice;
 mod span;
 #[cfg(test)]
 mod tests;
+pub mod write_queue;
 
 pub use access::NotPermitted;
 pub use api::{Awaited, Config, Counters, Effect, Input, Limits, Scrubbed};

@@ -22,6 +22,8 @@ pub(crate) enum Wait {
     Unleased,
     /// The cache did not know a name in this directory.
     Unlisted,
+    /// The same, in a small directory. Only its pause is used.
+    FirstMiss,
     /// A change of this inode lacked a lease, as one of a series of changes to many inodes.
     Series,
     /// Such a change was in this directory. It is paused while other hosts use the inodes there.

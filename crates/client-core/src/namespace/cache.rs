@@ -292,8 +292,11 @@ impl NameCache {
         self.nodes.get(&inode).map(|node| node.version)
     }
 
-    pub fn newest_version(&self) -> u64 {
-        self.versions
+    /// An index by which a leased file's trims, and other sessions' writes to it, had ended.
+    pub fn settled_at(&self, inode: InodeId) -> Option<LogIndex> {
+        let node = self.nodes.get(&inode)?;
+        let (known, at) = node.attributes.get()?;
+        known.trim_from.is_none().then_some(at.max(node.data_leased_at))
     }
 
     /// The directory through which a program has probably reached a file.

@@ -184,6 +184,8 @@ pub enum Feature {
     ReaderLocks,
     /// Hard links, and changes of extended attributes and ACLs, as asynchronous operations.
     AsyncLinksAndXattrs,
+    /// A mount with a valid lease gets answers without ReadIndex, and confirms all views with one request for the map.
+    LeasedQueries,
     /// A move keeps the old volume and its snapshots for a metadata restore, and records the volume's former place.
     RetiredVolumes,
     /// A mover or a follower does nothing outside its turn, even where its move or standby has ended.
@@ -271,6 +273,7 @@ impl Feature {
             Self::Moves => (Level::V3, "moving a volume"),
             Self::ReaderLocks => (Level::V4, "a reader's lock beside shared memory"),
             Self::AsyncLinksAndXattrs => (Level::V4, "an asynchronous link or extended attribute"),
+            Self::LeasedQueries => (Level::V4, "a query under a lease"),
             Self::RetiredVolumes => (Level::V4, "keeping a moved volume's old snapshots"),
             Self::StrictAttempts => (Level::V4, "refusing a former mover or follower"),
             Self::Launches => (Level::V3, "a report of launches"),
