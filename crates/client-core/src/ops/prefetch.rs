@@ -158,7 +158,7 @@ pub(super) fn advance(cx: &mut Requester<'_>, walk: &mut Walk) {
     }
 }
 
-fn list(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64) {
+pub(super) fn list(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64) {
     list_page(cx, walk, inode, after, true);
 }
 
