@@ -11,6 +11,7 @@ use super::pages::Pages;
 use super::queue::{Change, Op, OpQueue, Sync, Then};
 use super::retained::Retained;
 use super::size::{Commit, SizeState, WriteAttributes};
+use super::streak::WriteStreak;
 use super::writeback::{Flush, WriteBack};
 use crate::call::{CallId, HandleId};
 use crate::error::ClientError;
@@ -38,6 +39,7 @@ pub(crate) struct File {
     pub losses: FileLosses,
     pub settled_at: SettledAt,
     pub poll: Poll,
+    pub streak: WriteStreak,
     /// The service's last word, and the index at which it held.
     base: Attributes,
     base_at: LogIndex,
@@ -67,6 +69,7 @@ impl File {
             losses: FileLosses::default(),
             settled_at: SettledAt::default(),
             poll: Poll::new(now),
+            streak: WriteStreak::default(),
             base,
             base_at,
             version,
@@ -314,10 +317,10 @@ impl File {
         Some(generation != attributes.generation)
     }
 
-    /// Takes what an asynchronous `setattr` changes.
+    /// Takes what an asynchronous link or change of attributes sets.
     pub fn on_async_set(&mut self, set: &Attributes) {
-        let Attributes { mode, uid, gid, atime, mtime, ctime, .. } = *set;
-        self.base = Attributes { mode, uid, gid, atime, mtime, ctime, ..self.base.clone() };
+        let Attributes { mode, uid, gid, atime, mtime, ctime, links, xattrs, .. } = *set;
+        self.base = Attributes { mode, uid, gid, atime, mtime, ctime, links, xattrs, ..self.base.clone() };
     }
 
     pub fn on_xattr_set(&mut self) {
@@ -552,7 +555,8 @@ impl File {
     pub(super) fn awaits_commit(&self, sync: &Sync, defers_size: bool) -> bool {
         let WriteAttributes { mtime, clear_set_ids, sparse } = self.size.attributes();
         // A sync of the mount precedes an unmount, or other hosts' access.
-        let may_defer = defers_size && !matches!(sync.then, Then::SyncAll);
+        let may_defer =
+            (defers_size || self.open.first_close() == Some(sync.id)) && !matches!(sync.then, Then::SyncAll);
         let is_recoverable =
             !clear_set_ids && !sparse && (sync.data_only || mtime.is_some()) && self.is_size_recoverable();
         !(may_defer && is_recoverable)

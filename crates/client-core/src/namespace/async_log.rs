@@ -10,12 +10,12 @@
 
 use super::attributes::{Commit, provisional};
 use super::cache::NameCache;
-use super::changes::{Counts, names_of};
+use super::changes::Counts;
 use crate::call::{Call, CallId};
 use crate::compat::any_release;
 use crate::journal::Journal;
 use crate::recovery_journal::{Key, Kind};
-use holdfast_types::{InodeId, Instant, LogIndex};
+use holdfast_types::{FileName, InodeId, Instant, LogIndex};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MAX};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
@@ -126,6 +126,11 @@ impl AsyncLog {
         self.queue.back().is_some_and(|entry| entry.change.inode == inode)
     }
 
+    /// The name under which an uncommitted operation creates an inode.
+    pub fn created_as(&self, inode: InodeId) -> Option<(InodeId, &FileName)> {
+        self.batch.iter().chain(&self.queue).rfind(|entry| entry.change.inode == inode)?.change.mutation.added_entry()
+    }
+
     /// Whether a call has become the newest operation, which is not committed yet.
     pub fn has_call(&self, id: CallId) -> bool {
         self.queue.back().or(self.batch.last()).is_some_and(|entry| entry.call == Some(id))
@@ -176,6 +181,7 @@ impl AsyncLog {
             Request::Mutate(
                 Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, .. } | Mutation::Count { inode, .. },
             ) => self.changes(*inode) || is_limited,
+            Request::Mutate(Mutation::CommitAndClose(size)) => self.changes(size.inode),
             Request::Mutate(Mutation::CommitSizes { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),
             Request::Mutate(
                 Mutation::CommitSize { inode, .. }
@@ -316,7 +322,7 @@ impl AsyncLog {
         // The cache may have rejected newer answers meanwhile.
         let commit = Commit { last, at: at.max(self.seen_at) };
         for Entry { change, inodes, .. } in &batch {
-            for (parent, name) in names_of(&change.mutation) {
+            for (parent, name) in change.mutation.changed_entries() {
                 names.on_entry_commit(parent, name, commit);
             }
             for inode in inodes.iter().copied() {

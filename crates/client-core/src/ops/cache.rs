@@ -5,7 +5,7 @@ use super::purpose::Tagged;
 use super::requester::Requester;
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{Fetch, File, Files, View};
+use crate::file::{Fetch, File, Files, Op, View};
 use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
@@ -66,9 +66,12 @@ pub(super) fn data_lease(cx: &mut Requester<'_>, files: &mut Files, inode: Inode
 }
 
 /// The view that a read of a file would have if it was opened now, if a lease allows caching its data. The cached
-/// attributes are then current. A file with a lease of its own in the log has none, because that ends in other ways.
+/// attributes are then current. A lease of the file's own in the log ends in other ways, so the only one that may exist
+/// is a write lease that has joined a read lease on the data. An open for writing ends that read lease.
 pub(super) fn unopened_view(cx: &Requester<'_>, inode: InodeId) -> Option<View> {
-    if is_unsettled(&cx.leases, &cx.changes, inode) || cx.log.changes(inode) || cx.leases.get(inode).is_some() {
+    let has_other_lease =
+        cx.leases.get(inode).is_some_and(|own| own.rights != Rights::WRITE || !cx.leases.is_held(inode));
+    if is_unsettled(&cx.leases, &cx.changes, inode) || cx.log.changes(inode) || has_other_lease {
         return None;
     }
     let lease = match cx.leases.may(inode, Rights::CACHE_ALL, cx.now()) {
@@ -154,7 +157,9 @@ pub(super) fn learn(
         (Err(_), _) => return,
     };
     for attributes in outcome.attributes() {
-        data.files.update(attributes, at);
+        if matches!(request, Request::Mutate(_)) || !awaits_announcement(cx, &data.files, attributes.inode) {
+            data.files.update(attributes, at);
+        }
         data.atimes.follow(attributes);
         // A later local write must not be stamped earlier.
         cx.session.clock.not_before(attributes.ctime, cx.sink.now());
@@ -214,4 +219,11 @@ fn learn_data_leases(cx: &mut Requester<'_>, files: &mut Files, leased: &Leased,
             file.poll.reset();
         }
     }
+}
+
+/// Whether the answer to a size commit may be waiting for the readers' kernels. A query must not bring that size first,
+/// because `fdatasync` and an unlock would then not wait for them.
+fn awaits_announcement(cx: &Context, files: &Files, inode: InodeId) -> bool {
+    cx.leases.is_beside_readers(inode)
+        && files.get(inode).is_some_and(|file| matches!(file.queue.current(), Some(Op::Commit { .. })))
 }

@@ -182,6 +182,8 @@ pub enum Feature {
     // ---- level 4 ----
     /// A host that only reads a file may lock all of it shared, although another uses it as shared memory.
     ReaderLocks,
+    /// Hard links, and changes of extended attributes and ACLs, as asynchronous operations.
+    AsyncLinksAndXattrs,
     /// A mount with a valid lease gets answers without ReadIndex, and confirms all views with one request for the map.
     LeasedQueries,
     /// A move keeps the old volume and its snapshots for a metadata restore, and records the volume's former place.
@@ -200,6 +202,12 @@ pub enum Feature {
     Revalidation,
     /// A mount resumes beside hosts that have not replaced it, and its open files are kept for it.
     Footprints,
+    /// One request overwrites several ranges of a chunk.
+    Patches,
+    /// A writer gets a turn at a whole file that other hosts have open and do not read.
+    TurnsBesideReaders,
+    /// The leader recovers the first length of a delegated file, and a close carries the size commit.
+    SizedCloses,
 }
 
 impl Feature {
@@ -270,6 +278,7 @@ impl Feature {
             Self::Audits => (Level::V3, "an audit of a volume's space"),
             Self::Moves => (Level::V3, "moving a volume"),
             Self::ReaderLocks => (Level::V4, "a reader's lock beside shared memory"),
+            Self::AsyncLinksAndXattrs => (Level::V4, "an asynchronous link or extended attribute"),
             Self::LeasedQueries => (Level::V4, "a query under a lease"),
             Self::RetiredVolumes => (Level::V4, "keeping a moved volume's old snapshots"),
             Self::StrictAttempts => (Level::V4, "refusing a former mover or follower"),
@@ -280,6 +289,9 @@ impl Feature {
             Self::Hosts => (Level::V4, "the list of hosts"),
             Self::Revalidation => (Level::V4, "revalidating cached files"),
             Self::Footprints => (Level::V4, "resuming beside other writers"),
+            Self::Patches => (Level::V4, "a write of several ranges"),
+            Self::TurnsBesideReaders => (Level::V4, "a turn beside readers"),
+            Self::SizedCloses => (Level::V4, "a close with a size commit"),
         }
     }
 }

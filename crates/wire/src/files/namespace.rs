@@ -687,13 +687,16 @@ pub enum Mutation {
     TakeTurn {
         /// Which directory or file.
         inode: InodeId,
-        /// For a file: the reservation for the first appends.
+        /// For a file: the reservation for the first appends. From feature level 4, `None` requests the whole file
+        /// beside sessions that only read it, and is answered as for a directory.
         end: Option<crate::lease::Reservation>,
     },
     // ---- feature level 4 ----
     /// `Regain`, where other sessions may have added to the footprint's shared inodes. The lease of a log is a turn, for
     /// which it waits as `Reserve` does. Answer: `RegainedShared`.
     RegainShared(Box<crate::replay::Regain>, Box<crate::footprint::Footprint>),
+    /// `CommitSize`, and if that succeeds, the session's last `Close` of the file. Answer: `Attributes`.
+    CommitAndClose(SizeCommit),
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -750,8 +753,7 @@ impl Mutation {
 
     /// The features that the cluster must have for this mutation, the oldest first.
     pub fn features(&self) -> impl Iterator<Item = Feature> {
-        let level_4_feature = matches!(self, Self::RegainShared(..)).then_some(Feature::Footprints);
-        self.level_2_feature().into_iter().chain(self.level_3_feature()).chain(level_4_feature)
+        self.level_2_feature().into_iter().chain(self.level_3_feature()).chain(self.level_4_feature())
     }
 
     fn level_2_feature(&self) -> Option<Feature> {
@@ -782,6 +784,35 @@ impl Mutation {
                 Some(Feature::UntimedSizeCommits)
             }
             Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
+            _ => None,
+        }
+    }
+
+    fn level_4_feature(&self) -> Option<Feature> {
+        match self {
+            Self::RegainShared(..) => Some(Feature::Footprints),
+            Self::CommitAndClose(_) => Some(Feature::SizedCloses),
+            Self::AsyncOps { changes, .. } if changes.iter().any(|change| change.mutation.is_link_or_xattr()) => {
+                Some(Feature::AsyncLinksAndXattrs)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether it adds a hard link, or changes an extended attribute or an ACL.
+    pub fn is_link_or_xattr(&self) -> bool {
+        matches!(self, Self::Link { .. } | Self::SetXattr { .. } | Self::RemoveXattr { .. } | Self::SetAcl { .. })
+    }
+
+    /// The inode whose attributes it changes, if it names that by number and may be an asynchronous operation.
+    pub fn altered_inode(&self) -> Option<InodeId> {
+        match self {
+            Self::SetAttributes { inode, .. }
+            | Self::Rewrite { inode, .. }
+            | Self::Link { inode, .. }
+            | Self::SetXattr { inode, .. }
+            | Self::RemoveXattr { inode, .. }
+            | Self::SetAcl { inode, .. } => Some(*inode),
             _ => None,
         }
     }

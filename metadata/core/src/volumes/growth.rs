@@ -16,7 +16,7 @@
 //! All of this is in the leader's memory. Neither `read` nor `write` depends on it.
 
 use super::context::VolumesContext;
-use super::leases::{LeaseTable, Place};
+use super::leases::{LeaseManager, LeaseTable, Place};
 use super::leasing::view;
 use super::pending::ReadFor;
 use crate::api::ticks;
@@ -207,6 +207,18 @@ impl Announcements {
             until: cx.ticks + ticks(HOLD_MAX),
         };
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
+    }
+
+    /// Stops awaiting the readers that wait for the end of the writer's turn. Such a read may have locked a page, so its
+    /// mount cannot confirm first.
+    pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager) {
+        for held in &mut self.held {
+            let (writer, inode) = held.change;
+            held.awaited.retain(|reader, _| !leases.awaits_only_writer(&view(cx), *reader, writer, inode));
+        }
+        for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
+            held.send(cx);
+        }
     }
 
     /// Records that a session has taken write leases back.
