@@ -187,6 +187,7 @@ impl Staging {
     /// What a file's operation waits for. `may_write`: the file may get more writes, which it should wait for.
     pub fn wait_of(&self, inode: InodeId, now: Instant, may_write: impl Fn() -> bool) -> Wait {
         let Some(file) = self.files.get(&inode) else { return Wait::Nothing };
+        let may_write = || !file.is_required && may_write();
         match file.content.as_ref().map(|(_, progress)| *progress) {
             None | Some(Progress::Closed) if now < file.close_by && may_write() => Wait::Close(file.close_by),
             None | Some(Progress::Stored { .. }) => Wait::Nothing,

@@ -6,7 +6,7 @@ use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
     acquire, async_ops, atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat,
-    revalidate, setattr, small_files, sync, throttle, turns, write, zero,
+    revalidate, setattr, small_files, stage, sync, throttle, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
@@ -116,6 +116,7 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         && let Some(call) = revalidate::admit(cx, &mut data.files, id, call)
         && let Some(call) = throttle::admit(mount, id, call)
         && let Some(call) = order::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
+        && let Some(call) = stage::admit(&mut mount.cx.requester(), &mount.data.files, &mount.writes.staging, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
         && let Some(call) = acquire::admit(&mut mount.cx.requester(), &mount.data.files, &mut mount.walk, id, call)
     {

@@ -41,8 +41,8 @@ fn is_unsafe(leases: &Leases, file: &File) -> bool {
     file.has_unsafe_data() && !leases.is_contended(file.inode())
 }
 
-/// Whether a rename need not wait for its file's content, because the file's create commits that first. Nobody could
-/// be told that storage has refused the content, so the pool must be far from full.
+/// Whether a rename need not wait for its file's content, because the file's create commits that first. No call could
+/// report that storage has refused the content, so the pool must be far from full.
 fn is_stored_by_create(cx: &Requester<'_>, writes: &PendingWrites, file: &File, call: &Call) -> bool {
     let Call::Rename { from_parent, from_name, mode: RenameMode::Replace, .. } = call else { return false };
     writes.staging.covers(file.inode(), file.data.last_number())

@@ -11,6 +11,7 @@ use super::chunks;
 use super::context::FileData;
 use super::purpose::{Purpose, StoragePurpose};
 use super::requester::Requester;
+use crate::call::{Call, CallId};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::file::{Buffer, File, Files, Space};
@@ -18,7 +19,7 @@ use crate::lease::{Leases, Session};
 use crate::namespace::{AsyncLog, NameCache, Staging, Wait};
 use crate::pause::Pause;
 use crate::rpc::{Cluster, StorageRequest, StorageRpc};
-use crate::sink::{Sink, Timer};
+use crate::sink::{Sink, Timer, WaitFor};
 use holdfast_types::{ChunkIndex, ChunkKey, Generation, InodeId, LogIndex};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, STAGED_BYTES_MAX};
 use holdfast_wire::chunk::ChunkOp;
@@ -173,6 +174,22 @@ fn write(
     // No other session knows the generation, so the write is not contended, whatever has become of the lease.
     let write = StorageRequest::new(session.group(inode, index), op, pieces, false, purpose);
     storage.start(&mut sink.journal, write);
+}
+
+/// Returns a call that may begin. A change of content that a rename requires waits for its commit. The file might
+/// otherwise become too large to be staged, and a replay would commit the rename with an empty file.
+pub(super) fn admit(cx: &mut Requester<'_>, files: &Files, staging: &Staging, id: CallId, call: Call) -> Option<Call> {
+    let changed = match call {
+        Call::Write { handle, .. }
+        | Call::Zero { handle, .. }
+        | Call::Allocate { handle, .. }
+        | Call::Copy { handle, .. } => files.handle(handle),
+        _ => None,
+    };
+    let Some((inode, _)) = changed.filter(|(inode, _)| staging.is_required(*inode)) else { return Some(call) };
+    cx.log.hurry();
+    cx.sink.calls.park(WaitFor::File(inode), id, call);
+    None
 }
 
 /// An asynchronous operation was committed at `at`.

@@ -219,6 +219,14 @@ fn a_file_is_replaced_only_once_storage_has_taken_the_new_content() {
 }
 
 #[test]
+fn a_replacement_is_committed_before_it_is_changed_again() {
+    let (mut world, inode) = with_replacement();
+    let handle = open(&mut world, inode);
+    write(&mut world, handle, 2 * MIB as usize, b"beyond a hole");
+    assert_eq!(surviving(&world, "f"), Some(b"new".into()));
+}
+
+#[test]
 fn a_replacement_is_not_dropped_before_it_is_committed() {
     let (mut world, _) = with_replacement();
     put(&mut world, "temporary", b"newer");

@@ -329,11 +329,15 @@ pub(super) fn is_watched(txn: &Txn<'_>, volume: VolumeId) -> Applied<bool> {
 }
 
 /// Whether a file's write lease should be withheld for now. Mounts also ask for it when they only take shared locks,
-/// or remove the file's siblings, and a grant counts as a write.
+/// or change the file's siblings, and a grant counts as a write. A file that an absent mount had open is spared for as
+/// long as it is kept for that mount.
 pub(super) fn is_spared(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, now: Timestamp) -> Applied<bool> {
     let watch: Option<WatchRow> = txn.get(&absence::watch(volume))?;
-    let is_recent = |watch: &WatchRow| now.seconds < watch.until.seconds - WATCH_SECONDS + SPARE_SECONDS;
-    let Some(watch) = watch.filter(|watch| is_recent(watch) && inode < watch.inode_next) else { return Ok(false) };
+    let Some(watch) = watch.filter(|watch| inode < watch.inode_next) else { return Ok(false) };
+    let is_recent = now.seconds < watch.until.seconds - WATCH_SECONDS + SPARE_SECONDS;
+    if !is_recent && txn.get_raw(&kept::file(volume, inode))?.is_none() {
+        return Ok(false);
+    }
     let row: UsesRow = txn.get(&absence::uses(volume, inode))?.unwrap_or_default();
     let is_written = row.after(inode, watch.newest).any(|used| used == Use::Write);
     Ok(!is_written && find_inode(txn, volume, inode)?.kind == FileKind::File)
