@@ -37,6 +37,19 @@ const TOOLS: [&str; 20] = [
     "rm -r tree",
 ];
 
+/// These take seconds to start, so they run only under `--long`.
+const INSTALLERS: [&str; 2] = [
+    "python3 -m pip install -q --no-index --disable-pip-version-check --prefix new $SOURCE/tree-1-py3-none-any.whl",
+    "npm install --offline --no-audit --no-fund --no-update-notifier --cache $SOURCE/npm --prefix new $SOURCE/tree.tgz",
+];
+
+/// Makes their packages from `tree`.
+const PACK: &str = r#"mkdir tree-1.dist-info && touch tree-1.dist-info/RECORD &&
+    printf 'Metadata-Version: 2.1\nName: tree\nVersion: 1\n' >tree-1.dist-info/METADATA &&
+    printf 'Wheel-Version: 1.0\nRoot-Is-Purelib: true\n' >tree-1.dist-info/WHEEL &&
+    python3 -m zipfile -c tree-1-py3-none-any.whl tree tree-1.dist-info &&
+    echo '{"name": "tree", "version": "1.0.0"}' >package/package.json && tar -czf tree.tgz package"#;
+
 /// Makes the tools' other inputs from `tree`.
 const PREPARE: &str = r"cp -a tree marked && setfattr -n user.a -v b marked/*/* && setfacl -R -m u:5:r marked &&
     tar -cf tree.tar tree && tar --acls --xattrs -cf marked.tar marked && mkdir -m 755 package package/DEBIAN &&
@@ -98,8 +111,13 @@ fn check_tools(has_idle_mount: bool) -> Result<()> {
         |at: &Path, line: &str| shell(&format!("SOURCE={} && cd {} && {line}", quote(source.path()), quote(at)), LIMIT);
     make_tree(&source.path().join("tree"), files)?;
     run(source.path(), PREPARE)?;
+    let mut tools = TOOLS.to_vec();
+    if long() && can_mount("tools::installers", &["pip", "npm"]) {
+        run(source.path(), PACK)?;
+        tools.extend(INSTALLERS);
+    }
     let first = cluster.mount()?;
-    for number in 0..TOOLS.len() {
+    for number in 0..tools.len() {
         run(cluster.mounted(first).path(), &format!("mkdir -p {number}/new && tar -xf $SOURCE/tree.tar -C {number}"))?;
     }
     cluster.mounted(first).unmount()?;
@@ -108,7 +126,7 @@ fn check_tools(has_idle_mount: bool) -> Result<()> {
     let mount = cluster.mount()?;
     let root = cluster.mounted(mount).path().to_path_buf();
     let mut too_many = Vec::new();
-    for (number, tool) in TOOLS.into_iter().enumerate() {
+    for (number, tool) in tools.into_iter().enumerate() {
         let before = requests(&cluster)?;
         run(&root.join(number.to_string()), tool)?;
         let made = requests(&cluster)?.into_iter().map(|(kind, count)| (kind, count - before[kind]));

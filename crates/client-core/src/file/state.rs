@@ -25,6 +25,7 @@ use holdfast_wire::namespace::{
     without_set_ids,
 };
 use holdfast_wire::open::Access;
+use holdfast_wire::patch::PATCH_BYTES_MAX;
 use std::time::Duration;
 
 pub(crate) struct File {
@@ -179,7 +180,7 @@ impl File {
         let dirty = self.data.dirty();
         let Some(start) = dirty.start_above(0) else { return true };
         let end = dirty.end();
-        // Storage applies one write whole. A flush is cut at a multiple of `request_bytes`, and at the reservation.
+        // A flush is cut at a multiple of `request_bytes`, and at the reservation.
         let is_one_write = dirty.bytes() == end - start
             && start / request_bytes == (end - 1) / request_bytes
             && !(start + 1..end).contains(&self.limit())
@@ -187,7 +188,9 @@ impl File {
         // An overwrite shows when it is stored, and an append when the size covers it.
         let is_overwrite = end <= self.stored_end() && self.surviving_size() == self.stored_end();
         let is_append = start >= self.stored_end();
-        is_one_write && (is_overwrite || is_append)
+        // The primary may cut a write that is larger than a patch into pieces, and fail between two of them.
+        let stays_whole = end - start <= PATCH_BYTES_MAX as u64;
+        is_one_write && ((is_overwrite && stays_whole) || is_append)
     }
 
     /// Whether a sync of the mount waits for it. What `fsync` has covered is durable even if its size is uncommitted.

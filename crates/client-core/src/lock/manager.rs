@@ -91,6 +91,8 @@ pub(crate) struct Locks {
     was_released: bool,
     /// The locks that were released here in this step.
     released: Vec<(InodeId, Lock)>,
+    /// The locks that were still held when the session may have ended, each with the call that releases it.
+    held_too_long: Vec<(CallId, InodeId, Lock)>,
     /// Where the [`STAND_IN`] has locks, and has not begun to unlock.
     stand_ins: BTreeSet<Owner>,
     /// When each owner that holds locks was last granted an exclusive one.
@@ -464,6 +466,18 @@ impl Locks {
         self.stand_ins.extend((owner.number == STAND_IN).then_some(owner));
         self.recorded.insert(owner);
         self.changed.insert(owner);
+    }
+
+    /// A program begins to unlock after so long a silence that another host may have had the lock meanwhile.
+    pub fn on_late_unlock(&mut self, calls: &Calls, id: CallId, inode: InodeId, unlock: &Lock) {
+        self.held_too_long.retain(|(earlier, ..)| calls.is_pending(*earlier));
+        self.held_too_long.extend(self.table.released_by(inode, unlock).map(|part| (id, inode, part)));
+    }
+
+    /// The locks of those unlocks that are still unanswered.
+    pub fn held_too_long(&self, calls: &Calls) -> Vec<(InodeId, Lock)> {
+        let unanswered = self.held_too_long.iter().filter(|(id, ..)| calls.is_pending(*id));
+        unanswered.map(|(_, inode, lock)| (*inode, *lock)).collect()
     }
 
     /// The session has ended while a request was in flight.

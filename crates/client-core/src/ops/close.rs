@@ -53,11 +53,11 @@ fn close_writer(
     if let Some(file) = files.get_mut(inode) {
         file.open.on_close(file.data.last_number());
     }
-    if is_torn_by_crash(cx.config, &cx.metadata.cluster, files, inode)
-        && !stage::on_close(cx.config, cx.sink, files, &writes.space, &mut writes.staging, inode)
-        && !fills_at_once(cx.config, files, inode)
-        && !(cx.metadata.cluster.has(Feature::Patches) && files.get_mut(inode).is_some_and(patch::on_close))
-    {
+    let is_atomic = !is_torn_by_crash(cx.config, &cx.metadata.cluster, files, inode)
+        || stage::on_close(cx.config, cx.sink, files, &writes.space, &mut writes.staging, inode)
+        || fills_at_once(cx.config, files, inode)
+        || (cx.metadata.cluster.has(Feature::Patches) && files.get_mut(inode).is_some_and(patch::on_close));
+    if !is_atomic {
         if let Some(error) = sync::take_loss(cx.sink, files, &mut writes.losses, inode, Some(handle), true) {
             return cx.sink.report_loss(id, error);
         }

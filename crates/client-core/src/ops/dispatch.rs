@@ -22,6 +22,12 @@ use holdfast_wire::snapshot::PAUSE_TIMEOUT;
 
 pub(crate) fn accept(mount: &mut Mount, id: CallId, request: u64, call: Call) {
     mount.cx.sink.calls.begin(id, request, &call);
+    if let Call::SetLock { inode, lock, .. } = &call
+        && lock.kind.is_none()
+        && mount.cx.leases.session_left(mount.cx.now()).is_zero()
+    {
+        mount.sharing.locks.on_late_unlock(&mount.cx.sink.calls, id, *inode, lock);
+    }
     // Another owner may hold a lock for as long as it likes, and an unmount has a limit of its own.
     let may_take_long = matches!(call, Call::SetLock { wait: true, .. } | Call::Unmount);
     start(mount, id, call);
@@ -116,7 +122,7 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         && let Some(call) = revalidate::admit(cx, &mut data.files, id, call)
         && let Some(call) = throttle::admit(mount, id, call)
         && let Some(call) = order::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
-        && let Some(call) = stage::admit(&mut mount.cx.requester(), &mount.data.files, &mount.writes.staging, id, call)
+        && let Some(call) = stage::admit(&mut mount.cx, &mount.data.files, &mount.writes.staging, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
         && let Some(call) = acquire::admit(&mut mount.cx.requester(), &mount.data.files, &mut mount.walk, id, call)
     {

@@ -135,8 +135,8 @@ fn follow_removal(
     }
 }
 
-/// The locks that a mount needs back after its session has ended: those that their owners still count on and, if it
-/// `has_changes` that the service lacks, those under which it may have made them.
+/// The locks that a mount needs back after its session has ended: those that their owners still count on, or did when
+/// it may have ended. If it `has_changes` that the service lacks, also those under which it may have made them.
 pub(super) fn claim(cx: &Context, sharing: &mut Sharing, has_changes: bool) -> Vec<(InodeId, Lock)> {
     let mut unsent = Vec::new();
     for pending in cx.metadata.requests() {
@@ -154,7 +154,7 @@ pub(super) fn claim(cx: &Context, sharing: &mut Sharing, has_changes: bool) -> V
     }
     let unlocking = sharing.locks.finish_unlocks(unsent);
     let released = unlocking.into_iter().chain(sharing.unlocks.locks());
-    sharing.locks.claim(released.filter(|_| has_changes))
+    sharing.locks.claim(released.filter(|_| has_changes).chain(sharing.locks.held_too_long(&cx.sink.calls)))
 }
 
 /// An administrator is listing locks.

@@ -8,7 +8,7 @@
 //! other session, so the release of a lease may wait for it.
 
 use super::chunks;
-use super::context::FileData;
+use super::context::{Context, FileData};
 use super::purpose::{Purpose, StoragePurpose};
 use super::requester::Requester;
 use crate::call::{Call, CallId};
@@ -178,7 +178,7 @@ fn write(
 
 /// Returns a call that may begin. A change of content that a rename requires waits for its commit. The file might
 /// otherwise become too large to be staged, and a replay would commit the rename with an empty file.
-pub(super) fn admit(cx: &mut Requester<'_>, files: &Files, staging: &Staging, id: CallId, call: Call) -> Option<Call> {
+pub(super) fn admit(cx: &mut Context, files: &Files, staging: &Staging, id: CallId, call: Call) -> Option<Call> {
     let changed = match call {
         Call::Write { handle, .. }
         | Call::Zero { handle, .. }

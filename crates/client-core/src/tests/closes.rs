@@ -341,7 +341,8 @@ fn a_truncated_file_that_cannot_commit_with_its_content_has_that_after_close() {
 fn a_file_that_is_changed_in_place_is_old_or_new_and_close_waits_only_for_several_requests() {
     let block = MIB as usize;
     // The writes as offset and length, and whether `close` waits.
-    let cases: [(&[(usize, usize)], bool); 7] = [
+    let cases: [(&[(usize, usize)], bool); 8] = [
+        (&[(0, block / 2)], true),
         (&[(10, 100)], false),
         (&[(LARGE, 100), (LARGE + 100, 100)], false),
         (&[(10, 100), (200, 1), (LARGE - 100, 100)], false),

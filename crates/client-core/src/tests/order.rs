@@ -239,3 +239,21 @@ fn a_resumed_mount_claims_a_released_lock_until_its_writes_are_replayed() {
         assert_eq!(world.service.content(list), b"later", "{case}");
     }
 }
+
+#[test]
+fn a_resumed_mount_claims_a_lock_that_it_has_held_through_its_silence() {
+    for (seconds, locks) in [(1, 0), (15, 1)] {
+        let mut world = early(1, true);
+        let (token, _) = open_file(&mut world, "token");
+        world.at_once(flock(token, Some(Exclusive))).expect("locked");
+        world.ask(Call::SyncAll).expect("synced");
+        world.cut = true;
+        world.run_for(Duration::from_secs(seconds));
+        world.start(flock(token, None));
+        world.run_for(MOMENT);
+        end(&mut world, Sequence(0));
+        let claimed = world.core.mount().cx.resume.as_ref().expect("it resumes").held().claim.locks.len();
+        assert_eq!(claimed, locks, "unlocked after {seconds} s");
+        assert_eq!(world.ask(flock(token, Some(Exclusive))), Ok(Reply::Locked { granted: true }));
+    }
+}
