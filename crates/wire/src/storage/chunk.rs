@@ -3,6 +3,7 @@
 //! The range is split at the chunk's 4 KiB boundaries, and each piece has a CRC-32 (`types::checksum::piece_sums`).
 
 use crate::storage::key_range::KeyRange;
+use crate::storage::patch::CopyRun;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, OpNumber, Sequence, SessionId,
     SnapshotNumber, Term, VolumeId,
@@ -199,7 +200,7 @@ pub enum ChunkOp {
         /// Which chunk.
         chunk: ChunkKey,
         /// The ranges, in the order of their bytes in the payload.
-        runs: Vec<crate::group::CopyRun>,
+        runs: Vec<CopyRun>,
     },
 }
 

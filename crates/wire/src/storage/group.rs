@@ -17,6 +17,7 @@
 //! assumes nothing else.
 
 pub use crate::storage::key_range::KeyRange;
+pub use crate::storage::patch::CopyRun;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, MemberId, OpNumber, Sequence, SessionId,
     SnapshotNumber, VolumeId,
@@ -296,20 +297,6 @@ pub struct Contender {
     /// The offset in the chunk up to which the session made the file durable under the volume lease. 0 if it never did,
     /// or if another session has recorded an end since.
     pub end: u32,
-}
-
-/// One contiguous range of a copy.
-///
-/// From feature level 3, runs of length 0 may follow the others. Each stands for one block that no member can supply,
-/// and has the checksum that the block should have.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyRun {
-    /// First byte within the chunk.
-    pub offset: u32,
-    /// Length in bytes.
-    pub length: u32,
-    /// Checksums of the range's pieces.
-    pub sums: Vec<u32>,
 }
 
 /// The blocks that a version of a chunk shares with an older one.

@@ -3,9 +3,23 @@
 //! A patch is one operation of its group, and one record in each member's journal. Its ranges are sorted, not empty and
 //! disjoint, and may share a block. For the order of a session's requests, a patch also covers the gaps between them.
 
-use crate::group::CopyRun;
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
+use serde::{Deserialize, Serialize};
+
+/// One contiguous range of a copy.
+///
+/// From feature level 3, runs of length 0 may follow the others. Each stands for one block that no member can supply,
+/// and has the checksum that the block should have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyRun {
+    /// First byte within the chunk.
+    pub offset: u32,
+    /// Length in bytes.
+    pub length: u32,
+    /// Checksums of the range's pieces.
+    pub sums: Vec<u32>,
+}
 
 /// The most ranges in a patch. A disk may have to read two blocks for each.
 pub const PATCH_RUNS_MAX: usize = 64;
