@@ -82,8 +82,7 @@ def an_idle_reader_sees_the_writes_of_a_turn(first: Path, second: Path) -> Itera
             with open(second / name, "r+b", 0) as writer:
                 # Without a sync, a copy follows only overwrites at once.
                 length = 100 if how == "sendfile" else 200
-                for _ in range(length):
-                    writer.write(b"n")
+                writer.writelines(b"n" for _ in range(length))
                 if how == "fsync":
                     os.fsync(writer)
                 if how != "read":

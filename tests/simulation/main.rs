@@ -120,7 +120,7 @@ fn random_faults_and_calls_go_on_beside_lost_blocks() {
 /// Replicas halt in the middle of their steps, beside all other faults, and the run passes its checks.
 #[test]
 fn a_failed_assertion_in_a_group_loses_nothing() {
-    let halts = [1, 2].map(|seed| {
+    let halts = [2, 3, 4].map(|seed| {
         let outcome = run(seed, Some(InjectedBug::AssertionFails), 0);
         outcome.unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason)).totals.stats.storage.halts
     });
