@@ -153,8 +153,9 @@ pub(super) fn claim(cx: &Context, sharing: &mut Sharing, has_changes: bool) -> V
         }
     }
     let unlocking = sharing.locks.finish_unlocks(unsent);
+    let late = sharing.locks.held_too_long(&cx.sink.calls);
     let released = unlocking.into_iter().chain(sharing.unlocks.locks());
-    sharing.locks.claim(released.filter(|_| has_changes).chain(sharing.locks.held_too_long(&cx.sink.calls)))
+    sharing.locks.claim(released.filter(|lock| has_changes && !late.contains(lock)).chain(late.iter().copied()))
 }
 
 /// An administrator is listing locks.

@@ -271,10 +271,11 @@ fn one_read_of_a_file_confirms_the_view_for_those_that_follow() {
 }
 
 #[test]
-fn an_answer_from_before_a_file_was_opened_again_confirms_nothing() {
+fn an_answer_from_before_a_truncation_confirms_nothing() {
     let mut late = 0;
     for seed in 0..30 {
         let mut world = World::with(seed, Config { read_cache_bytes: 16 << 10, ..config() }, Service::new());
+        world.service.map.feature_level = 3;
         world.mount();
         world.run_for(Duration::from_millis(100));
         let (inode, handle) = world.create("a");
@@ -291,13 +292,15 @@ fn an_answer_from_before_a_file_was_opened_again_confirms_nothing() {
         world.read(handle, 0, 128 << 10).expect("read");
         world.hold_reads = true;
         world.at_once(Call::Release { handle }).expect("closed");
+        let set = SetAttributes { size: Some(3 << 20), ..SetAttributes::default() };
+        world.ask(Call::SetAttributes { inode, set }).expect("truncated");
         world.run_for(Duration::from_millis(100));
         let handle = open(&mut world);
         late += u64::from(world.sent_chunks > asked + 1 && world.are_reads_held());
         world.hold_reads = false;
         world.release_reads();
         world.run_for(Duration::from_millis(100));
-        assert_eq!(world.unconfirmed_reads(handle, &[1000, 900]), [false, true], "seed {seed}");
+        assert_eq!(world.unconfirmed_reads(handle, &[700, 400]), [false, true], "seed {seed}");
     }
     assert!(late > 0, "no answer came late");
 }
