@@ -202,9 +202,13 @@ fn the_removal_of_a_kept_file_leaves_its_write_lease() {
     let mut hosts = Hosts::new(Access::Read);
     hosts.fence();
     let file = hosts.file;
-    // The leader withholds the lease for five minutes after a fence.
+    // However long ago the fence was, the leader withholds a kept file's lease until the file is changed.
     hosts.world.wall_ahead = Duration::from_secs(600);
     hosts.world.run(ticks(Duration::from_secs(2)));
+    let withheld = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
+    assert_eq!(withheld, Ok(Outcome::Leases(Vec::new())));
+    let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
+    hosts.other_does([Mutation::SetAttributes { inode: file, set }]);
     let granted = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
     assert_eq!(granted, Ok(Outcome::Leases(vec![file])));
     hosts.other_does([unlink("file")]);
