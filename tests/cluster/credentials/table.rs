@@ -13,8 +13,7 @@ use holdfast_wire::authority::{Application, AuthorityRequest, Change, Holder, In
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::credential::{AuditReport, Caller, CredentialId, NewCredential, Scope};
 use holdfast_wire::evidence::Risk;
-use holdfast_wire::group::CopyRun;
-use holdfast_wire::group::KeyRange;
+use holdfast_wire::group::{CopyRun, KeyRange};
 use holdfast_wire::level::Level;
 use holdfast_wire::loss::{LossRequest, Marks};
 use holdfast_wire::metadata::{Heartbeat, Request};
@@ -248,11 +247,11 @@ pub fn to_chunks(chunk: ChunkKey, data: &[u8]) -> Vec<ChunkOp> {
     let ChunkKey { volume, inode, generation, index: from, .. } = chunk;
     vec![
         ChunkOp::Write { chunk, offset: 0, sums: piece_sums(0, data) },
+        ChunkOp::Read { chunk, offset: 0, length: 4096 },
         ChunkOp::Patch {
             chunk,
             runs: vec![CopyRun { offset: 0, length: data.len() as u32, sums: piece_sums(0, data) }],
         },
-        ChunkOp::Read { chunk, offset: 0, length: 4096 },
         ChunkOp::Zero { chunk, offset: 0, length: 4096 },
         ChunkOp::Cut { chunk, length: 0 },
         ChunkOp::Delete { volume, inode, generation, from },
