@@ -38,9 +38,9 @@ fn a_plain_mount_flushes_after_umount_returns() {
     std::fs::write(at.join("f"), vec![5; 3 * MIB]).expect("written");
     holdfast_tests::command::shell(&format!("sync '{}'", at.join("f").display()), LIMIT).expect("synced");
     let file = File::options().write(true).open(at.join("f")).expect("opened");
-    // Nothing can be flushed from here on. `close` does not wait for an overwrite that fits one request.
+    // Nothing can be flushed from here on. `close` does not wait for an overwrite of up to 256 KiB.
     storage(&mut cluster, false);
-    file.write_all_at(&vec![6; MIB / 2], 0).expect("buffered");
+    file.write_all_at(&vec![6; MIB / 4], 0).expect("buffered");
     drop(file);
     holdfast_tests::command::shell(&format!("umount '{}'", at.display()), LIMIT).expect("returns");
     assert!(cluster.mounted(mount).process().is_running(), "the mount has dirty data and cannot flush it");
@@ -54,7 +54,7 @@ fn a_plain_mount_flushes_after_umount_returns() {
     cluster.start_all().expect("starts again");
     cluster.mounted(mount).restart().expect("mounted again");
     let found = std::fs::read(at.join("f")).expect("read");
-    assert!(found[..MIB / 2].iter().all(|byte| *byte == 6) && found[MIB / 2..].iter().all(|byte| *byte == 5));
+    assert!(found[..MIB / 4].iter().all(|byte| *byte == 6) && found[MIB / 4..].iter().all(|byte| *byte == 5));
     cluster.mounted(mount).unmount().expect("unmounts");
 }
 
