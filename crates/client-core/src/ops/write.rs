@@ -291,9 +291,7 @@ fn flush_patch(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, rang
         if !data.buffer.begin_flush(inode, range.bytes(), flushes.is_empty()) {
             return;
         }
-        let mut flush = file.take_flush(range.start, range.end, cx.leases.cache_epoch(), false);
-        flush.sent = cx.sink.now();
-        flushes.push(flush);
+        flushes.push(file.take_flush(range.start, range.end, cx.leases.cache_epoch(), false));
     }
     let start = ranges[0].start;
     let chunk = cx.session.chunk(file.base(), ChunkIndex(start / CHUNK_BYTES));
