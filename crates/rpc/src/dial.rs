@@ -1,23 +1,27 @@
 //! Outgoing connections over QUIC and TLS.
 
 use crate::error::ConnectError;
-use crate::handshake::{self, Party};
 use crate::identity::Identity;
 use crate::port;
-use crate::records;
+use crate::read_ahead::{BUFFER_BYTES, ReadAhead};
 use crate::role::{Expect, PeerIdentity};
 use crate::stream::{Address, Proven, Stream, Transport};
 use quinn::crypto::rustls::QuicClientConfig;
-use rustls::client::UnbufferedClientConnection;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::Join;
 use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio_rustls::{TlsConnector, TlsStream};
 
 /// The initial round-trip estimate. With RFC 9002's default of 333 ms, a first packet that arrives before the server is
 /// up would be retransmitted only after a second.
 const ROUND_TRIP_FIRST: Duration = Duration::from_millis(10);
+
+/// What carries TLS.
+type TcpSocket = Join<ReadAhead<OwnedReadHalf>, OwnedWriteHalf>;
 
 /// Connects to one address.
 pub(crate) async fn dial(
@@ -37,14 +41,15 @@ pub(crate) async fn dial(
 async fn tls(identity: &Identity, remote: &str, expected: Expect) -> Result<Stream, ConnectError> {
     let tcp = TcpStream::connect(remote).await.map_err(|source| ConnectError::Io { address: remote.into(), source })?;
     let name = expected.server_name(identity.cluster());
-    secure(UnbufferedClientConnection::new(identity.tls().client.clone(), name), identity, tcp, remote).await
+    let connector = TlsConnector::from(identity.tls().client.clone());
+    secure(|socket| connector.connect(name, socket), identity, tcp, remote).await
 }
 
 /// Runs the TLS handshake on a TCP socket, as its client or its server.
-pub(crate) async fn secure(
-    party: Result<impl Party, rustls::Error>,
+pub(crate) async fn secure<Handshake: Future<Output = io::Result<impl Into<TlsStream<TcpSocket>>>>>(
+    handshake: impl FnOnce(TcpSocket) -> Handshake,
     identity: &Identity,
-    mut tcp: TcpStream,
+    tcp: TcpStream,
     remote: &str,
 ) -> Result<Stream, ConnectError> {
     let failed = |error: io::Error| match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
@@ -52,11 +57,14 @@ pub(crate) async fn secure(
         None => ConnectError::Io { address: remote.into(), source: error },
     };
     tcp.set_nodelay(true).map_err(failed)?;
-    let party = party.map_err(records::broken).map_err(failed)?;
-    let agreed = handshake::run(party, &mut tcp).await.map_err(failed)?;
-    let proven = proven(agreed.chain.as_deref(), identity, remote)?;
     let (read, write) = tcp.into_split();
-    let (read, write) = records::protect(read, write, agreed.secrets, agreed.schedule).map_err(failed)?;
+    let mut tls = handshake(tokio::io::join(ReadAhead::new(read), write)).await.map_err(failed)?.into();
+    match &mut tls {
+        TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(Some(BUFFER_BYTES)),
+        TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(Some(BUFFER_BYTES)),
+    }
+    let proven = proven(tls.get_ref().1.peer_certificates(), identity, remote)?;
+    let (read, write) = tokio::io::split(tls);
     Ok(Stream { read: Box::new(read), write: Box::new(write), proven, remote: remote.into(), quic: None })
 }
 

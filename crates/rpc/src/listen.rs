@@ -9,7 +9,6 @@ use crate::stream::{Address, Stream, Transport};
 use crate::tls;
 use quinn::{AsyncUdpSocket, Runtime};
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustls::server::UnbufferedServerConnection;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
@@ -17,6 +16,7 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio_rustls::TlsAcceptor;
 
 /// How long a closing QUIC endpoint waits for its peers to acknowledge the close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -242,7 +242,8 @@ impl Accepted {
         match self {
             Self::Local(stream) => local::admit(identity, stream).await,
             Self::Tls(tcp, _) => {
-                secure(UnbufferedServerConnection::new(identity.tls().server.clone()), identity, tcp, &remote).await
+                let acceptor = TlsAcceptor::from(identity.tls().server.clone());
+                secure(|socket| acceptor.accept(socket), identity, tcp, &remote).await
             }
             Self::Quic(incoming) => {
                 let failed =

@@ -73,9 +73,6 @@ impl Configs {
         let suite = |_| IdentityError::Tls(rustls::Error::General("no cipher suite for QUIC".into()));
         let quic_client = Arc::new(QuicClientConfig::try_from(client.clone()).map_err(suite)?);
         let quic_server = Arc::new(QuicServerConfig::try_from(server.clone()).map_err(suite)?);
-        // On TCP, `crate::records` takes over the keys after the handshake.
-        client.enable_secret_extraction = true;
-        server.enable_secret_extraction = true;
         let client = Arc::new(client);
         let server = Arc::new(server);
         let local_client = Arc::new(local_client);
