@@ -28,6 +28,10 @@ use std::collections::BTreeSet;
 
 /// Suspends the pages that read leases cover. Call this before the name cache is emptied.
 pub(super) fn suspend_read_leased(cx: &mut Context, files: &Files) {
+    if cx.suspended.wanted().is_empty() {
+        // A deadline that has passed during the lapse must not cost these files their pages.
+        cx.suspended.stop_waiting();
+    }
     let leased = cx.names.inodes().filter_map(|inode| Some((inode, cx.names.pages_leased_at(inode)?))).collect();
     suspend(cx, files, leased);
 }

@@ -249,6 +249,10 @@ impl<T: Tag> MetadataRpc<T> {
         if is_first && !pending.is_replay && !self.bugs.has(InjectedBug::SequenceNotJournaled) {
             journal(sink, pending);
         }
+        if !is_first && let Request::Renew { wait, .. } = &mut pending.request {
+            // The failed attempt has used up the time that the leases could spare for a held answer.
+            *wait = false;
+        }
         let ticket = sink.ticket();
         let shard = pending.shard(self.shard);
         let server = self.cluster.leader(shard);

@@ -253,6 +253,21 @@ fn without_renewals_nothing_is_served_when_the_lease_is_over() {
 }
 
 #[test]
+fn the_leader_does_not_hold_the_retry_of_a_renewal() {
+    let (mut world, inode) = shared(3);
+    world.cut = true;
+    world.run_for(LEASE_TTL);
+    world.cut = false;
+    let sent = world.sent_renewals;
+    while world.sent_renewals == sent {
+        world.run_for(Duration::from_millis(10));
+    }
+    world.run_for(Duration::from_millis(200));
+    assert!(!is_known(&mut world, Call::GetAttributes { inode }), "the lapse has emptied the cache");
+    assert!(is_known(&mut world, Call::GetAttributes { inode }), "the mount has leases again");
+}
+
+#[test]
 fn what_another_leader_granted_is_void() {
     let (mut world, inode) = shared(4);
     assert!(is_known(&mut world, Call::GetAttributes { inode }));

@@ -65,6 +65,7 @@ pub struct World {
     /// Requests dropped or sent again.
     pub forgotten: u64,
     pub sent_metadata: u64,
+    pub sent_renewals: u64,
     pub sent_chunks: u64,
     /// The bytes that reads have asked storage for.
     pub fetched_bytes: u64,
@@ -143,6 +144,7 @@ impl World {
             outstanding: BTreeMap::new(),
             forgotten: 0,
             sent_metadata: 0,
+            sent_renewals: 0,
             sent_chunks: 0,
             fetched_bytes: 0,
             named_lease: false,
@@ -171,6 +173,7 @@ impl World {
                 Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                     let ticket = of_life(ticket);
                     self.sent_metadata += 1;
+                    self.sent_renewals += u64::from(matches!(envelope.request, Request::Renew { .. }));
                     if let Request::Query(Query::Lookup { .. }) = envelope.request {
                         self.named_lease = envelope.term.0 > 0;
                     }
