@@ -105,6 +105,7 @@ pub(crate) async fn empty_all(mut hands: Hands) -> Result<(), String> {
     for volume in volumes {
         hands.empty(&volume).await?;
     }
+    fence_absent_mounts(&mut hands).await?;
     loop {
         hands.sleep(500, 500).await;
         // Only shard 0's leader knows the usage in every shard.
@@ -120,6 +121,18 @@ pub(crate) async fn empty_all(mut hands: Hands) -> Result<(), String> {
         };
         hands.album().awaited = format!("an emptied volume to count as empty: {left:?}");
     }
+}
+
+/// Fences the clients that were ended for silence and never came back, as `holdfast admin fence` does. The service
+/// would keep the files that they had open for a day.
+async fn fence_absent_mounts(hands: &mut Hands) -> Result<(), String> {
+    let shard = hands.album().main_shard;
+    let listed = hands.ask(shard, Request::ListResumable).await;
+    let Ok(Response::Resumable(absent)) = listed else { return Err(unexpected(listed)) };
+    for mount in absent {
+        hands.ask(shard, Request::EndSession { session: mount.session }).await.map_err(unexpected)?;
+    }
+    Ok(())
 }
 
 /// Deletes what late duplicates of requests have made or brought back, and purges the deleted volumes.
