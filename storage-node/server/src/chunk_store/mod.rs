@@ -1,4 +1,5 @@
-//! The chunk store of one disk: a journal, extent files and an index. No threads, no clock, no runtime.
+//! The chunk store of one disk: a journal, extent files and an index. It has no clock and no runtime, and uses threads
+//! only while it opens a large disk.
 //!
 //! ```text
 //!           apply(batch)
@@ -45,6 +46,7 @@ mod given_up;
 mod history;
 mod holes;
 mod identity;
+mod inventory;
 mod keys;
 mod layout;
 mod lookup;

@@ -5,32 +5,29 @@
 //! ready ─▶ journal opened ─▶ positions compared ─▶ replayed from the checkpoint row ─▶ checkpoint ─▶ next incarnation
 //! ```
 
-use super::damage::Damage;
 use super::deferred::DeferredTable;
 use super::error::OpenError;
 use super::extents::{Extents, FileLimits};
 use super::history::History;
 use super::identity::{self, DiskIdentity, IdentityFile};
+use super::inventory::{Inventory, scan};
 use super::keys::{self, Keys};
 use super::options::LIFE_BEFORE_MAX;
 use super::probe::is_of_device;
 use super::record::{Record, decode_checkpoint};
 use super::row_cache::RowCache;
-use super::rows::{self, APPLIED_KEY, CHECKPOINT_KEY, ChunkRow, GroupRow};
-use super::shares::Counts;
-use super::space::{self, FreeSpace, Run};
+use super::rows::{self, APPLIED_KEY, CHECKPOINT_KEY, GroupRow};
 use super::stage::Writer;
 use super::staged::Staged;
 use super::{ChunkStore, Shared, StoreOptions};
 use bytes::Bytes;
 use holdfast_journal::{Buffers, Disk, Journal, JournalConfig, Position};
 use holdfast_storage_core::local::KeyRange;
-use holdfast_store::{Batch, Pair, Table};
+use holdfast_store::{Batch, Table};
 use holdfast_types::prng::mix;
 use holdfast_types::{GroupId, Incarnation, OpNumber};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
@@ -91,8 +88,9 @@ impl<D: Disk + Clone> ChunkStore<D> {
             replay(&journal, position, table.as_ref(), &mut extents)?;
         }
         let sparse = extents.survey()?;
-        let mut damage = Damage::default();
-        let (mut free, shares) = find_free(table.as_ref(), &extents, &mut damage)?;
+        let inventory = Inventory::take(table.as_ref(), extents.sizes())?;
+        let (shares, damage) = (inventory.shares(), inventory.damage());
+        let mut free = inventory.into_free_space(extents.sizes())?;
         extents.adopt(&sparse, &mut free)?;
         let groups = load_groups(table.as_ref())?;
         let touched = load_touched(table.as_ref())?;
@@ -248,74 +246,17 @@ fn replay<D: Disk>(
     Ok(())
 }
 
-/// All rows of one kind, each decoded when it is needed: a large disk has too many to hold in memory.
-fn scan<T>(
-    table: &dyn Table,
-    kind: u8,
-    decode: impl Fn(&[u8], &[u8]) -> Option<T>,
-) -> impl Iterator<Item = Result<T, OpenError>> {
-    // A range without an end bypasses the table's scan cache, which would copy each key.
-    let onwards = holdfast_store::KeyRange { end: Bound::Unbounded, ..keys::all(kind).into() };
-    let is_beyond = move |(key, _): &Pair| key.first() != Some(&kind);
-    table.range(onwards).take_while(move |pair| !pair.as_ref().is_ok_and(is_beyond)).map(move |pair| {
-        let (key, value) = pair?;
-        decode(&key, &value).ok_or_else(|| OpenError::Damaged(format!("index row {key:02x?} is malformed")))
-    })
-}
-
-/// The free space, and how many further versions share each used block. The same scan finds the given-up blocks.
-fn find_free<D: Disk>(
-    table: &dyn Table,
-    extents: &Extents<D>,
-    damage: &mut Damage,
-) -> Result<(FreeSpace, Counts), OpenError> {
-    let mut chunks =
-        scan(table, b'c', |key, value| Some((keys::parse_chunk(key)?, ChunkRow::decode(key, value).ok()?))).peekable();
-    let unversioned = |(group, chunk)| (group, KeyRange::versions(chunk).first);
-    let mut used = Vec::<Run>::new();
-    let mut shares = Counts::default();
-    // The runs of the current chunk's versions, which are adjacent in the index.
-    let mut runs = Vec::new();
-    let mut versions = 0;
-    while let Some((key @ (group, chunk), row)) = chunks.next().transpose()? {
-        runs.extend(row.runs(0..u32::MAX).map(|(_, run)| run));
-        versions += 1;
-        damage.set_given_up(group, chunk, row.given_up);
-        if matches!(chunks.peek(), Some(Ok((next, _))) if unversioned(*next) == unversioned(key)) {
-            continue;
-        }
-        if std::mem::take(&mut versions) == 1 {
-            used.append(&mut runs);
-            continue;
-        }
-        let mut counts = Counts::default();
-        for run in runs.drain(..) {
-            counts.add(run, 1);
-        }
-        used.extend(counts.all().map(|(run, _)| run));
-        for (run, count) in counts.all().filter(|(_, count)| *count > 1) {
-            shares.add(run, count - 1);
-        }
-    }
-    space::rebuild(extents.sizes(), used).map(|free| (free, shares)).map_err(|run| {
-        OpenError::Damaged(format!(
-            "blocks {}..{} of extent file {} are used twice or do not exist",
-            run.start,
-            run.end(),
-            run.file
-        ))
-    })
-}
-
 fn load_groups(table: &dyn Table) -> Result<BTreeMap<GroupId, GroupRow>, OpenError> {
-    scan(table, b'g', |key, value| Some((keys::parse_group(key)?, GroupRow::decode(key, value).ok()?))).collect()
+    scan(table, keys::all(b'g'), |key, value| Some((keys::parse_group(key)?, GroupRow::decode(key, value).ok()?)))
+        .collect()
 }
 
 type Touched = BTreeMap<GroupId, BTreeMap<OpNumber, Vec<KeyRange>>>;
 
 fn load_touched(table: &dyn Table) -> Result<Touched, OpenError> {
-    let rows =
-        scan(table, b'h', |key, value| Some((keys::parse_touched(key)?, rows::decode_touched(key, value).ok()?)));
+    let rows = scan(table, keys::all(b'h'), |key, value| {
+        Some((keys::parse_touched(key)?, rows::decode_touched(key, value).ok()?))
+    });
     let mut touched = Touched::new();
     for row in rows {
         let ((group, number), ranges) = row?;

@@ -170,7 +170,8 @@ impl FreeSpace {
 /// Computes the free space from the file sizes and the used runs. Fails with the first run that overlaps another or
 /// lies outside its file.
 pub(crate) fn rebuild(files: &BTreeMap<u32, u32>, mut used: Vec<Run>) -> Result<FreeSpace, Run> {
-    used.sort_unstable();
+    // Unlike the unstable sort, this one merges parts that are sorted already.
+    used.sort();
     let mut free = FreeSpace::default();
     let mut runs = used.into_iter().peekable();
     for (&file, &blocks) in files {
