@@ -125,9 +125,7 @@ pub(crate) fn start(
         let vitals = Arc::new(Vitals::default());
         if let Ok(space) = store.space() {
             // The first heartbeat needs these. The writer's first periodic check reports low space.
-            vitals.capacity.store(space.total, Ordering::Relaxed);
-            vitals.free.store(space.free, Ordering::Relaxed);
-            vitals.stored.store(space.stored, Ordering::Relaxed);
+            vitals.set_space(&space);
         }
         vitals.damaged.store(store.reader().blocks_damaged() as u64, Ordering::Relaxed);
         let report = Arc::clone(report);
@@ -389,10 +387,7 @@ impl WriterThread {
     fn look_at_space(&mut self) {
         match self.store.space() {
             Ok(space) => {
-                self.vitals.capacity.store(space.total, Ordering::Relaxed);
-                self.vitals.free.store(space.free, Ordering::Relaxed);
-                self.vitals.reserve.store(space.low_bytes, Ordering::Relaxed);
-                self.vitals.stored.store(space.stored, Ordering::Relaxed);
+                self.vitals.set_space(&space);
                 self.vitals.failure.look(&space);
                 let leeway = self.low_mark.measure(now(), space.free, space.low_bytes);
                 if leeway != self.leeway {

@@ -1,5 +1,6 @@
 //! The status of the node and its disks, which the core's shell and the disk threads write and any task reads.
 
+use crate::chunk_store::StoreSpace;
 use crate::clock::now;
 use crate::failure::Failure;
 use crate::kept::families::FamiliesFile;
@@ -115,6 +116,13 @@ impl Vitals {
     /// The status of a disk that did not open.
     pub fn failed() -> Self {
         Self { failed: AtomicBool::new(true), ..Self::default() }
+    }
+
+    pub fn set_space(&self, space: &StoreSpace) {
+        self.capacity.store(space.total, Ordering::Relaxed);
+        self.free.store(space.free, Ordering::Relaxed);
+        self.reserve.store(space.low_bytes, Ordering::Relaxed);
+        self.stored.store(space.stored, Ordering::Relaxed);
     }
 
     /// Recent read and write latency in microseconds, for heartbeats.

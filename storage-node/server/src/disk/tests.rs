@@ -142,6 +142,18 @@ fn every_read_completes_once_with_its_own_bytes_cached_or_not() {
     }
 }
 
+/// If the reserve came later, the pool's space would drop by it, and mounts would take that for a pool that fills fast.
+#[test]
+fn the_first_heartbeat_knows_the_reserve() {
+    let directory = tempfile::tempdir().expect("a directory for the test");
+    let store = store(directory.path(), IoBackend::Threads, MemoryTable::new());
+    let reserve = store.space().expect("known").low_bytes;
+    assert!(reserve > 0);
+    let running = Running::start(vec![store], 1);
+    assert_eq!(running.disks[0].vitals.reserve.load(Ordering::Relaxed), reserve);
+    running.end();
+}
+
 #[test]
 fn a_hung_read_counts_as_read_latency_and_not_as_a_hung_change() {
     let vitals = Vitals::default();
