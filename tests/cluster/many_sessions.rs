@@ -3,6 +3,7 @@
 
 use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice, OpenMode, Reply};
 use holdfast_tests::mount::Wanted;
+use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Options, bound, can_mount, note, report};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL, SESSION_TTL};
 use holdfast_types::{FileName, InodeId, ShardId};
@@ -11,8 +12,9 @@ use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::NewNode;
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::volume::{Labels, Limits};
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, setpriority_process, setrlimit};
 use std::io::Write;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
@@ -340,29 +342,47 @@ fn remote_mounts_return_after_a_pause_with_few_handshakes() {
     mount_all(&mut cluster, count);
     let paths: Vec<_> = (0..count).map(|number| cluster.mounted(number).path().join("after")).collect();
     let servers: Vec<_> = cluster.servers().iter().filter(|server| server.name().starts_with("metadata")).collect();
-    let logged = |text: &str| servers.iter().map(|server| server.log().matches(text).count()).sum::<usize>();
+    if report::long() {
+        // Each server now gets no more processor time than one of the mounts. The overload must still end.
+        pause_and_write(&servers, pause, &paths, 2 * LIMIT);
+        servers.iter().copied().for_each(give_priority);
+    }
+    pause_and_write(&servers, pause, &paths, Duration::from_secs(15));
+    for (number, path) in paths.iter().enumerate() {
+        assert_eq!(std::fs::read(path).expect("read"), b"back");
+        cluster.mounted(number).unmount().expect("unmounted");
+    }
+}
 
+/// Keeps the mounts from taking a server's processor time, as if it had its own host.
+fn give_priority(server: &Process) {
+    for thread in std::fs::read_dir(format!("/proc/{}/task", server.pid().expect("running"))).expect("listed") {
+        let id = thread.expect("listed").file_name().to_string_lossy().parse().expect("a thread's id");
+        let set = setpriority_process(Pid::from_raw(id), -19);
+        assert!(matches!(set, Ok(()) | Err(rustix::io::Errno::SRCH)), "{set:?}");
+    }
+}
+
+/// Stops the servers for `pause` seconds. Then each of the files must be written and synced `within` that time.
+fn pause_and_write(servers: &[&Process], pause: u64, paths: &[PathBuf], within: Duration) {
+    let logged = |text: &str| servers.iter().map(|server| server.log().matches(text).count()).sum::<usize>();
     servers.iter().for_each(|server| server.suspend().expect("paused"));
     let before = (logged("handshake began"), logged("handshake succeeded"));
     std::thread::sleep(Duration::from_secs(pause));
     servers.iter().for_each(|server| server.signal(Signal::CONT).expect("resumed"));
     let begun = Instant::now();
     std::thread::scope(|scope| {
-        for path in &paths {
+        for path in paths {
             scope.spawn(move || {
                 let mut file = std::fs::File::create(path).expect("created");
                 file.write_all(b"back").and_then(|()| file.sync_all()).expect("durable");
             });
         }
     });
-    bound::check(&format!("the return of {count} mounts"), begun.elapsed(), Duration::from_secs(15));
+    bound::check(&format!("the return of {} mounts", paths.len()), begun.elapsed(), within);
     let handshakes = logged("handshake began") - before.0;
     let connections = logged("handshake succeeded") - before.1;
     note(&format!("{handshakes} handshakes for {connections} connections"));
     // Each server wastes a few handshakes before it notices the surge, which only many mounts outweigh.
     assert!(handshakes < 2 * connections || !report::long(), "{handshakes} handshakes for {connections} connections");
-    for (number, path) in paths.iter().enumerate() {
-        assert_eq!(std::fs::read(path).expect("read"), b"back");
-        cluster.mounted(number).unmount().expect("unmounted");
-    }
 }

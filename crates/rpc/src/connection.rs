@@ -113,7 +113,7 @@ impl Connection {
             tokio::pin!(read);
             let exit = async {
                 match quic.as_ref().filter(|quic| quic.side().is_client()) {
-                    Some(quic) => port::watch(&shared, quic.remote_address()).await,
+                    Some(quic) => port::watch(&shared, quic).await,
                     None => std::future::pending().await,
                 }
             };

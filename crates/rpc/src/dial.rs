@@ -1,14 +1,15 @@
 //! Outgoing connections over QUIC and TLS.
 
+use crate::endpoint::Endpoint;
 use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::port;
 use crate::read_ahead::{BUFFER_BYTES, ReadAhead};
 use crate::role::{Expect, PeerIdentity};
-use crate::stream::{Address, Proven, Stream, Transport};
+use crate::stream::{Proven, Stream};
 use quinn::crypto::rustls::QuicClientConfig;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::Join;
@@ -16,29 +17,17 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::{TlsConnector, TlsStream};
 
-/// The initial round-trip estimate. With RFC 9002's default of 333 ms, a first packet that arrives before the server is
-/// up would be retransmitted only after a second.
+/// A caller's initial round-trip estimate. With RFC 9002's default of 333 ms, a first packet that arrives before the
+/// server is up would be retransmitted only after a second.
 const ROUND_TRIP_FIRST: Duration = Duration::from_millis(10);
+/// The estimate for a server that may be overloaded. With the short one, each attempt sends it a dozen first packets.
+const ROUND_TRIP_SLOW: Duration = Duration::from_millis(333);
 
 /// What carries TLS.
 type TcpSocket = Join<ReadAhead<OwnedReadHalf>, OwnedWriteHalf>;
 
-/// Connects to one address.
-pub(crate) async fn dial(
-    identity: &Identity,
-    transport: Transport,
-    address: &Address,
-    expected: Expect,
-    endpoint: Option<&quinn::Endpoint>,
-) -> Result<Stream, ConnectError> {
-    let remote = address.as_str();
-    match transport {
-        Transport::Tls => tls(identity, remote, expected).await,
-        Transport::Quic => quic(identity, endpoint.expect("a peer over QUIC has an endpoint"), remote, expected).await,
-    }
-}
-
-async fn tls(identity: &Identity, remote: &str, expected: Expect) -> Result<Stream, ConnectError> {
+/// Connects to one address over TCP.
+pub(crate) async fn tls(identity: &Identity, remote: &str, expected: Expect) -> Result<Stream, ConnectError> {
     let tcp = TcpStream::connect(remote).await.map_err(|source| ConnectError::Io { address: remote.into(), source })?;
     let name = expected.server_name(identity.cluster());
     let connector = TlsConnector::from(identity.tls().client.clone());
@@ -84,23 +73,28 @@ pub(crate) fn proven(
     Ok(Proven { peer, chain: chain.unwrap_or_default().to_vec() })
 }
 
-async fn quic(
+/// Connects to one address over QUIC. `is_slow` says that the last attempt has found the server silent or overloaded.
+pub(crate) async fn quic(
     identity: &Identity,
-    endpoint: &quinn::Endpoint,
+    endpoint: &Endpoint,
     remote: &str,
     expected: Expect,
+    is_slow: bool,
 ) -> Result<Stream, ConnectError> {
+    let round_trip = if is_slow { ROUND_TRIP_SLOW } else { ROUND_TRIP_FIRST };
     let failed = |reason: String| ConnectError::Quic { address: remote.into(), reason };
-    let address = resolve(endpoint, remote).await.map_err(|e| failed(e.to_string()))?;
+    let address = endpoint.resolve(remote).await.map_err(|e| failed(e.to_string()))?;
     let config: Arc<QuicClientConfig> = identity.tls().quic_client.clone();
     let mut config = quinn::ClientConfig::new(config);
-    config.transport_config(transport_config());
+    config.transport_config(transport_config(round_trip));
     let name = expected.server_name(identity.cluster());
-    let connecting = endpoint.connect_with(config, address, &name.to_str()).map_err(|e| failed(e.to_string()))?;
+    let connecting = endpoint.connect(config, address, &name.to_str()).map_err(|e| failed(e.to_string()))?;
     let connection = tokio::select! {
         connected = connecting => connected.map_err(|error| quic_refused(remote.into(), &error))?,
         // Otherwise dialling a dead server would take the full timeout.
-        Ok(source) = port::closed(address) => return Err(ConnectError::Io { address: remote.into(), source }),
+        Ok(Some(source)) = port::closed(address, round_trip, || true) => {
+            return Err(ConnectError::Io { address: remote.into(), source });
+        }
     };
     let (write, read) = connection.open_bi().await.map_err(|error| quic_refused(remote.into(), &error))?;
     quic_stream(identity, connection, write, read, remote.into())
@@ -136,21 +130,6 @@ pub(crate) fn quic_stream(
     Ok(Stream { read: Box::new(read), write: Box::new(write), proven, remote, quic: Some(connection) })
 }
 
-/// Resolves `remote` to an address that our socket can reach. An IPv6 socket reaches both families.
-async fn resolve(endpoint: &quinn::Endpoint, remote: &str) -> io::Result<SocketAddr> {
-    let v6 = endpoint.local_addr()?.is_ipv6();
-    let found = tokio::net::lookup_host(remote).await?.find(|address| v6 || address.is_ipv4());
-    found.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no usable address"))
-}
-
-/// A socket for outgoing QUIC connections.
-pub(crate) fn quic_endpoint() -> io::Result<quinn::Endpoint> {
-    let socket =
-        quic_socket((Ipv6Addr::UNSPECIFIED, 0).into()).or_else(|_| quic_socket((Ipv4Addr::UNSPECIFIED, 0).into()))?;
-    let runtime = Arc::new(crate::timers::QuicRuntime);
-    quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime)
-}
-
 /// Requested size of a UDP socket's buffers, to absorb bursts while we are busy. The kernel may grant less.
 const UDP_BUFFER_BYTES: usize = 8 << 20;
 
@@ -167,8 +146,8 @@ pub(crate) fn quic_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket
     Ok(socket.into())
 }
 
-/// One stream per connection, large windows, quick to notice a dead peer.
-pub(crate) fn transport_config() -> Arc<quinn::TransportConfig> {
+/// One stream per connection, large windows, quick to notice a dead peer. `round_trip` is the initial estimate.
+pub(crate) fn transport_config(round_trip: Duration) -> Arc<quinn::TransportConfig> {
     let mut config = quinn::TransportConfig::default();
     let mut mtu = quinn::MtuDiscoveryConfig::default();
     // quinn passes ten datagrams to the kernel at once. With a larger MTU, such a batch can exceed 64 KiB and is then
@@ -176,7 +155,7 @@ pub(crate) fn transport_config() -> Arc<quinn::TransportConfig> {
     mtu.upper_bound(6000);
     let idle = Duration::from_secs(5).try_into().expect("five seconds fit into a QUIC timeout");
     config
-        .initial_rtt(ROUND_TRIP_FIRST)
+        .initial_rtt(round_trip)
         .mtu_discovery_config(Some(mtu))
         .max_concurrent_bidi_streams(1u32.into())
         .max_concurrent_uni_streams(0u32.into())

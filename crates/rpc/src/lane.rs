@@ -17,7 +17,8 @@
 
 use crate::bounds::Bounds;
 use crate::connection::{Connection, Side};
-use crate::dial::{dial, quic_endpoint};
+use crate::dial;
+use crate::endpoint::Endpoint;
 use crate::error::{ConnectError, RpcError};
 use crate::identity::Identity;
 use crate::local;
@@ -26,7 +27,7 @@ use crate::resolver;
 use crate::retry::Backoff;
 use crate::role::Expect;
 use crate::shared::Shared;
-use crate::stream::{Address, Transport};
+use crate::stream::{Address, Stream, Transport};
 use crate::table::{Completion, Draft, End};
 use crate::timers::next_beat;
 use holdfast_wire::build::Incompatible;
@@ -140,8 +141,12 @@ impl Lane {
     }
 
     /// Returns once it has closed the connection for [`PeerOptions::close_unused_after`].
-    async fn close_when_unused(&self) {
+    ///
+    /// A connection that follows timeouts first lasts longer, by their `growth`. Otherwise a mount that searches for the
+    /// leader among slow servers would need new handshakes in each round.
+    async fn close_when_unused(&self, growth: u32) {
         let Some(limit) = self.target.options.close_unused_after else { return std::future::pending().await };
+        tokio::time::sleep(limit * (growth - 1)).await;
         while let Err(left) = self.renew_if_unused(limit) {
             // A connection in use comes here again and again, so it shares the wake-ups of its beats.
             let beat = self.target.bounds.beat;
@@ -246,10 +251,11 @@ struct Driver {
     lane: Arc<Lane>,
     backoff: Backoff,
     not_before: Instant,
-    endpoint: Option<quinn::Endpoint>,
+    /// Only for a peer over QUIC.
+    endpoint: Option<Endpoint>,
     /// Which address the next attempt begins with.
     rotation: usize,
-    /// How many attempts in a row have timed out.
+    /// How many attempts in a row have timed out, or were turned away by a busy server.
     timeouts: u32,
     /// Since when attempts have failed.
     failing_since: Option<Instant>,
@@ -263,9 +269,6 @@ impl Drop for Driver {
     /// Stops the lane, also after a handler's panic.
     fn drop(&mut self) {
         self.lane.stop("the peer was closed");
-        if let Some(endpoint) = &self.endpoint {
-            endpoint.close(0u32.into(), b"");
-        }
     }
 }
 
@@ -314,8 +317,9 @@ impl Driver {
             _ = shared.run_timers() => unreachable!("the idle timeout starts after the hello"),
         };
         let before = self.incompatible.take();
-        let has_timed_out = matches!(attempt, Err(ConnectError::Timeout(_)));
-        self.timeouts = if has_timed_out { self.timeouts.saturating_add(1) } else { 0 };
+        let growth = self.growth();
+        let is_slow = matches!(attempt, Err(ConnectError::Timeout(_) | ConnectError::Quic { .. }));
+        self.timeouts = if is_slow { self.timeouts.saturating_add(1) } else { 0 };
         match attempt {
             Err(ConnectError::Incompatible(builds)) => {
                 if before != Some(builds) {
@@ -337,13 +341,13 @@ impl Driver {
             Ok(connection) => {
                 self.failing_since = None;
                 self.warned = false;
-                self.run_connection(connection, &shared).await;
+                self.run_connection(connection, &shared, growth).await;
             }
         }
     }
 
     /// Runs a connection until it is lost or unused. Only a loss delays the next attempt.
-    async fn run_connection(&mut self, connection: Connection, shared: &Arc<Shared>) {
+    async fn run_connection(&mut self, connection: Connection, shared: &Arc<Shared>, growth: u32) {
         let lane = self.lane.clone();
         let options = &lane.target.options;
         let began = Instant::now();
@@ -354,7 +358,7 @@ impl Driver {
                 }
                 self.not_before = Instant::now() + self.backoff.failed();
             }
-            () = lane.close_when_unused() => {
+            () = lane.close_when_unused(growth) => {
                 tracing::debug!(peer = %shared.name(), connection = shared.id(), "closed an unused connection");
                 self.backoff.reset();
             }
@@ -378,7 +382,7 @@ impl Driver {
         let target = &lane.target;
         if target.transport == Transport::Quic && self.endpoint.is_none() {
             let address = target.addresses[0].to_string();
-            self.endpoint = Some(quic_endpoint().map_err(|source| ConnectError::Io { address, source })?);
+            self.endpoint = Some(Endpoint::new().map_err(|source| ConnectError::Io { address, source })?);
         }
         let mut places = Vec::new();
         let mut failures = Vec::new();
@@ -459,7 +463,7 @@ impl Driver {
     /// another server. A server that has answered has paid for the handshake, so its hello gets a timeout of its own,
     /// which grows.
     async fn attempt_one(&self, shared: &Arc<Shared>, address: &Address) -> Result<Connection, ConnectError> {
-        let Target { identity, transport, expected, options, .. } = &*self.lane.target;
+        let Target { expected, options, .. } = &*self.lane.target;
         let timeout = options.connect_timeout + self.local_extension(address).await;
         let deadline = tokio::time::Instant::now() + timeout;
         let absent = match self.attempt_local(shared, address).await {
@@ -467,8 +471,7 @@ impl Driver {
             Local::Absent => true,
             Local::Useless => false,
         };
-        let dialled = dial(identity, *transport, address, *expected, self.endpoint.as_ref());
-        let stream = tokio::time::timeout_at(deadline, dialled).await.map_err(|_| ConnectError::Timeout(timeout))??;
+        let stream = self.dial(address, deadline).await.ok_or(ConnectError::Timeout(timeout))??;
         // A server that is just starting may have opened its local socket since the first try. Try again, because this
         // connection may last for months.
         if absent && let Local::Up(connection) = self.attempt_local(shared, address).await {
@@ -477,6 +480,25 @@ impl Driver {
         let timeout = (options.connect_timeout * self.growth()).min(HELLO_TIMEOUT.max(options.connect_timeout));
         let hello = Connection::introduce(stream, shared.clone(), Side::Dialled(*expected));
         tokio::time::timeout(timeout, hello).await.map_err(|_| ConnectError::Timeout(timeout))?
+    }
+
+    /// Runs the handshake over the network. Returns `None` if its time is up.
+    ///
+    /// A busy QUIC server needs two round trips through its full socket. If callers gave up between them, no handshake
+    /// would ever end. So one that has answered by the `deadline` gets as long as it gives a handshake itself.
+    async fn dial(&self, address: &Address, deadline: tokio::time::Instant) -> Option<Result<Stream, ConnectError>> {
+        let Target { identity, expected, .. } = &*self.lane.target;
+        let Some(endpoint) = &self.endpoint else {
+            return tokio::time::timeout_at(deadline, dial::tls(identity, address.as_str(), *expected)).await.ok();
+        };
+        let mut handshake =
+            std::pin::pin!(dial::quic(identity, endpoint, address.as_str(), *expected, self.timeouts > 0));
+        match tokio::time::timeout_at(deadline, &mut handshake).await {
+            Err(_) if address.ip().is_some_and(|host| endpoint.has_heard(host)) => {
+                tokio::time::timeout(HELLO_TIMEOUT, handshake).await.ok()
+            }
+            ended => ended.ok(),
+        }
     }
 
     /// Tries the server's local socket. After any failure the caller tries the network, and reports that error.

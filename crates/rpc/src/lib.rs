@@ -28,6 +28,7 @@ mod cork;
 mod delay;
 mod dial;
 mod directory;
+mod endpoint;
 mod error;
 pub mod files;
 mod handler;

@@ -20,6 +20,9 @@ use tokio_rustls::TlsAcceptor;
 
 /// How long a closing QUIC endpoint waits for its peers to acknowledge the close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// A server's initial round-trip estimate. It is long, so that a busy server does not repeat handshake packets whose
+/// acknowledgements wait in its socket.
+const ROUND_TRIP_FIRST: Duration = Duration::from_millis(100);
 /// Milliseconds to wait for a QUIC port to become free. It has never taken more than a few.
 const FREE_WAITS: u32 = 1000;
 
@@ -126,7 +129,7 @@ fn is_not_ours(error: &io::Error) -> bool {
 impl Listener {
     fn quic(tls: &tls::Configs, at: SocketAddr) -> io::Result<(SocketAddr, Self)> {
         let mut config = quinn::ServerConfig::with_crypto(tls.quic_server.clone());
-        config.transport_config(transport_config());
+        config.transport_config(transport_config(ROUND_TRIP_FIRST));
         let socket = quic_socket(at).or_else(|error| match without_ipv6(&at.to_string(), &error) {
             Some(at) => quic_socket(at),
             None => Err(error),

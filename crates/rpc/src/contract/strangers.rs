@@ -2,7 +2,7 @@
 
 use super::{CLUSTER, LONG, Way, World, client_identity, contract, echo, identity, text, who};
 use crate::ca::Authority;
-use crate::dial::dial;
+use crate::dial;
 use crate::lane::Names;
 use crate::{Address, ConnectError, Expect, Identity, Peer, PeerOptions, Role, RpcError, ServerOptions, Transport};
 use bytes::Bytes;
@@ -127,7 +127,7 @@ async fn knock(address: &Address, way: Way, bytes: &[u8]) {
 
 /// Sends raw bytes after a successful TLS handshake, and waits until the server closes the connection.
 async fn send_authenticated(address: &Address, bytes: &[u8]) {
-    let stream = dial(&client_identity(), Transport::Tls, address, Expect::Anyone, None).await.expect("connected");
+    let stream = dial::tls(&client_identity(), address.as_str(), Expect::Anyone).await.expect("connected");
     throw(tokio::io::join(stream.read, stream.write), bytes).await;
 }
 
