@@ -154,6 +154,23 @@ fn an_outdated_disk_keeps_what_it_has_and_passes_its_marks_on() {
 }
 
 #[test]
+fn status_names_the_purge_of_a_deleted_volume_that_has_lost_data() {
+    if !can_mount("given_up::status_names_the_purge_of_a_deleted_volume_that_has_lost_data", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    lab.within("main", &format!("{PUT} put a 0 2"));
+    lab.run("volume delete main");
+    let purge = format!("volume purge --id {} main", lab.json("volume list --deleted")[0]["id"]);
+    lose_disk(&mut lab, 1);
+    await_finding(&lab, "storage recover");
+    lab.run("storage recover --accept-data-loss");
+    await_finding(&lab, &purge);
+    lab.run(&purge);
+    lab.wait_healthy(LIMIT).expect("the finding ends");
+}
+
+#[test]
 fn a_standby_fetches_lost_data_again_without_a_new_backup() {
     if !can_mount("given_up::a_standby_fetches_lost_data_again_without_a_new_backup", &[]) {
         return;

@@ -4,10 +4,10 @@ import re
 
 from finding import Finding, attempts
 
-# Commands for a server or disk that is lost for good, and for the move that this interrupts.
+# Commands for a lost server or disk, the move that this interrupts, and deleted volumes that it damages.
 _REPAIRS = re.compile(
     r"holdfast admin (storage recover(?: --accept-data-loss)?|(?:storage|metadata) (?:replace|remove) \d+|ca import"
-    r"|volume move db --cancel)"
+    r"|volume move db --cancel|volume purge --id \d+ \S+)"
 )
 
 

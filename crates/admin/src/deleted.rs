@@ -59,7 +59,7 @@ fn period(seconds: u64) -> String {
 }
 
 /// All deleted volumes, oldest first.
-async fn all(cluster: &Cluster) -> Result<Vec<DeletedVolume>> {
+pub(crate) async fn all(cluster: &Cluster) -> Result<Vec<DeletedVolume>> {
     let mut all = page(cluster, VolumeId(0)).await?.volumes;
     while let Some(last) = all.last() {
         let more = page(cluster, last.record.id).await?.volumes;

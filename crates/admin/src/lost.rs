@@ -6,13 +6,15 @@
 //! ```
 
 use crate::common::{SERVER_TIMEOUT, ask_map, unexpected_response};
-use crate::names;
+use crate::{deleted, names};
 use anyhow::{Context, Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health::{self, Code};
+use holdfast_terminal::shell::quote;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkKey, DiskId, GroupId, InodeId, NodeId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk, InodeFacts, InodeVersions};
+use holdfast_wire::deletion::DeletedVolume;
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::health::{Finding, volume_subject};
 use holdfast_wire::level::Feature;
@@ -108,35 +110,56 @@ pub(crate) async fn explain(cluster: &Cluster, findings: &mut Vec<Finding>) -> R
     if !by_volume.is_empty() && !found.has_damage && found.omission.is_none() {
         findings.retain(|finding| !Code::BlocksDamaged.matches(finding));
     }
-    let own = by_volume.into_iter().map(|((volume, cause), files)| finding(volume, cause, &files)).collect();
+    let has_deleted = by_volume.keys().any(|(volume, _)| volume.ends_with(DELETED));
+    let deleted = if has_deleted { deleted::all(cluster).await? } else { Vec::new() };
+    let own = by_volume.into_iter().map(|((volume, cause), files)| finding(volume, cause, &files, &deleted)).collect();
     *findings = health::merge(std::mem::take(findings), own);
     Ok(())
 }
 
-fn finding(volume: &str, cause: Cause, files: &[String]) -> Finding {
+fn finding(volume: &str, cause: Cause, files: &[String], deleted: &[DeletedVolume]) -> Finding {
     let subject = volume_subject(volume);
     let more = files.len().saturating_sub(SHOWN_MAX);
     let rest = if more > 0 { format!(", and {more} more files") } else { String::new() };
     let files = format!("{}{rest}", files[..files.len() - more].join(", "));
+    let action = action(volume, cause, deleted);
     if cause == Cause::Damaged {
-        let action = "Start any storage node that is down. If the blocks stay lost, restore or remove the files, and \
-                      delete the snapshots that have them. To list all: holdfast admin fsck";
         return Code::BlocksDamaged.finding(&subject, format!("{subject} has lost blocks: {files}"), action);
     }
-    let action = if volume.ends_with(DELETED) {
-        "Purge the volume, or wait for its retention to end. See: holdfast admin volume list --deleted".into()
-    } else {
-        format!(
-            "A standby fetches the data again by itself. Otherwise restore or remove the files that `holdfast admin \
-             fsck` lists, and delete the snapshots that have them. To read zeros instead: holdfast admin volume \
-             accept-zeros {}",
-            holdfast_terminal::shell::quote(volume)
-        )
-    };
     let summary = format!("{subject} has data that was given up: {files}");
     let effect =
         "Reads of the lost bytes fail with EIO. Backups that need them are partial, and a move stops at them.".into();
     Finding { effect, ..Code::BlocksDamaged.finding(subject, summary, action) }
+}
+
+/// The step that ends a volume's finding.
+fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
+    if let Some(DeletedVolume { record, .. }) = deleted.iter().find(|it| deleted_name(it.record.id) == volume) {
+        return format!(
+            "Wait for the volume's retention to end. Or, if you no longer need any of its files: holdfast admin volume \
+             purge --id {} {}",
+            record.id.0,
+            quote(&record.name)
+        );
+    }
+    match cause {
+        _ if volume.ends_with(DELETED) => "Wait until the cluster has purged the volume.".into(),
+        Cause::Damaged => {
+            "Start any storage node that is down. If the blocks stay lost, restore or remove the files, and \
+                           delete the snapshots that have them. To list all: holdfast admin fsck"
+                .into()
+        }
+        Cause::GivenUp => format!(
+            "A standby fetches the data again by itself. Otherwise restore or remove the files that `holdfast admin \
+             fsck` lists, and delete the snapshots that have them. To read zeros instead: holdfast admin volume \
+             accept-zeros {}",
+            quote(volume)
+        ),
+    }
+}
+
+fn deleted_name(id: VolumeId) -> String {
+    format!("{}{DELETED}", id.0)
 }
 
 /// Finds the files with lost blocks. Lists the blocks, and then searches for paths, each for as long as `patience` allows.
@@ -241,7 +264,7 @@ async fn name(cluster: &Cluster, map: &ClusterMap, by_member: ByMember, patience
     let deadline = Instant::now() + patience;
     let mut files = Vec::new();
     for (id, inodes) in members {
-        let volume = names.get(&id).cloned().unwrap_or_else(|| format!("{}{DELETED}", id.0));
+        let volume = names.get(&id).cloned().unwrap_or_else(|| deleted_name(id));
         let mut paths = BTreeMap::new();
         // A file whose path is not found keeps its inode number.
         let numbers: Vec<InodeId> = inodes.keys().map(|(inode, _)| *inode).collect();
