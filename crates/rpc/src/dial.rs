@@ -9,7 +9,6 @@ use crate::role::{Expect, PeerIdentity};
 use crate::stream::{Proven, Stream};
 use quinn::crypto::rustls::QuicClientConfig;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::Join;
@@ -128,22 +127,6 @@ pub(crate) fn quic_stream(
         .and_then(|any| any.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>().ok());
     let proven = proven(chain.as_deref().map(Vec::as_slice), identity, &remote)?;
     Ok(Stream { read: Box::new(read), write: Box::new(write), proven, remote, quic: Some(connection) })
-}
-
-/// Requested size of a UDP socket's buffers, to absorb bursts while we are busy. The kernel may grant less.
-const UDP_BUFFER_BYTES: usize = 8 << 20;
-
-pub(crate) fn quic_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    use socket2::{Domain, Protocol, Socket, Type};
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    // Smaller buffers only cost retransmissions.
-    let _ = socket.set_recv_buffer_size(UDP_BUFFER_BYTES);
-    let _ = socket.set_send_buffer_size(UDP_BUFFER_BYTES);
-    socket.bind(&address.into())?;
-    Ok(socket.into())
 }
 
 /// One stream per connection, large windows, quick to notice a dead peer. `round_trip` is the initial estimate.

@@ -3,7 +3,6 @@
 //! quinn reports nothing until a handshake is complete, but any datagram from the server shows that it is alive, even a
 //! late answer to an earlier attempt.
 
-use crate::dial::quic_socket;
 use crate::timers::QuicRuntime;
 use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
@@ -13,6 +12,23 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+
+/// Requested size of a UDP socket's buffers, to absorb bursts while we are busy. The kernel may grant less.
+const UDP_BUFFER_BYTES: usize = 8 << 20;
+
+/// Binds the UDP socket of a caller or a server.
+pub(crate) fn quic_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
+    use socket2::{Domain, Protocol, Socket, Type};
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    // Smaller buffers only cost retransmissions.
+    let _ = socket.set_recv_buffer_size(UDP_BUFFER_BYTES);
+    let _ = socket.set_send_buffer_size(UDP_BUFFER_BYTES);
+    socket.bind(&address.into())?;
+    Ok(socket.into())
+}
 
 /// An endpoint for outgoing QUIC connections, one at a time. Dropping it closes them.
 pub(crate) struct Endpoint {

@@ -1,7 +1,8 @@
 //! Listening sockets and incoming handshakes for each transport.
 
 use crate::admission::Origin;
-use crate::dial::{quic_socket, quic_stream, secure, transport_config};
+use crate::dial::{quic_stream, secure, transport_config};
+use crate::endpoint::quic_socket;
 use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::local;
