@@ -171,14 +171,14 @@ def a_write_takes_privileges_that_another_host_has_given(a, b):
             os.write(fd, b"new")
             assert os.listxattr(there) == []
         os.chown(there, 0, 5151)
-        os.chmod(there, 0o6666)
-        if os.fork() == 0:
-            os.setuid(4242)
-            os._exit(os.write(fd, b"new") != 3)
-        assert os.wait()[1] == 0
-        # Before Linux 5.11, a write does not say that its caller is unprivileged.
-        linux = tuple(int(part) for part in os.uname().release.replace("-", ".").split(".")[:2])
-        assert os.stat(there).st_mode & 0o7777 in ((0o666,) if linux >= (5, 11) else (0o666, 0o2666))
+        for mode, change, argument in ((0o6666, os.write, b"new"), (0o6777, os.ftruncate, 1)):
+            os.chmod(there, mode)
+            if os.fork() == 0:
+                os.setuid(4242)
+                change(fd, argument)
+                os._exit(0)
+            assert os.wait()[1] == 0
+            assert os.stat(there).st_mode & 0o7777 == mode & 0o777, (change, oct(os.stat(there).st_mode))
         os.close(fd)
 
 

@@ -446,7 +446,7 @@ class Process:
         return audit.tree()
 
     def try_mount(self):
-        file = os.open("/", os.O_WRONLY | os.O_TMPFILE)
+        file = linux.open_nameless("/")
         try:
             os.write(file, b"x")
             os.fsync(file)

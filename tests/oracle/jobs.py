@@ -30,7 +30,6 @@ _OPEN_FLAGS = {
     "write": os.O_WRONLY | os.O_CREAT,
     "create": os.O_WRONLY | os.O_CREAT | os.O_EXCL,
     "rewrite": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
-    "tmpfile": os.O_RDWR | os.O_TMPFILE,
     "unlinked": os.O_RDWR | os.O_CREAT,
     "read": os.O_RDONLY,
     "update": os.O_RDWR,
@@ -76,7 +75,10 @@ class JobProcess(Process):
     def _opened(self, path, how, keep=False):
         file = self._kept.get((path, how))
         if file is None:
-            file = os.open(os.path.dirname(path) if how == "tmpfile" else path, _OPEN_FLAGS[how], 0o644)
+            if how == "tmpfile":
+                file = linux.open_nameless(os.path.dirname(path))
+            else:
+                file = os.open(path, _OPEN_FLAGS[how], 0o644)
             if how == "unlinked":
                 os.unlink(path)
         if keep:

@@ -10,6 +10,7 @@ import time
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
 VERSION = tuple(int(part) for part in platform.release().replace("-", ".").split(".")[:2])
+HAS_FUSE_TMPFILE = VERSION >= (6, 1)
 AT_FDCWD = -100
 # The size of the largest `struct file_handle`.
 HANDLE_BYTES = 8 + 128
@@ -203,3 +204,13 @@ def remount(path):
 def detach(path, abort=False):
     """Unmounts lazily. `abort` also fails the requests that a FUSE server has not answered."""
     _invoke("umount2", os.fsencode(path), _MNT_DETACH | (_MNT_FORCE if abort else 0))
+
+
+def open_nameless(directory: str) -> int:
+    """A new file without a name. Where FUSE lacks `O_TMPFILE`, it has one for a moment."""
+    if HAS_FUSE_TMPFILE:
+        return os.open(directory, os.O_RDWR | os.O_TMPFILE, 0o644)
+    path = os.path.join(directory, os.urandom(8).hex())
+    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644)
+    os.unlink(path)
+    return file

@@ -95,6 +95,8 @@ class Lockstep:
         """The call as it applies now and its process's slots, or None if it is to be skipped."""
         if step.host not in self.volume.mounts or rules.an_empty_chown_needs_no_permission(step):
             return None
+        if rules.old_kernels_lack_tmpfile(step) or rules.old_kernels_cannot_zero_a_range(step):
+            return None
         if self.is_unseen(step):
             if self._was_shared and rules.getcwd_follows_within_a_second(step):
                 return None
@@ -113,7 +115,7 @@ class Lockstep:
             return None
         if step.get("fd") in slots["fds"]:
             file, flags = slots["fds"][step.get("fd")]
-            if rules.directory_locks_are_local(step, file):
+            if rules.directory_locks_are_local(step, file) or rules.old_ext4_ignores_a_punch_beyond_the_end(step, file):
                 return None
             if rules.old_kernels_cannot_map_an_appending_descriptor(step, flags):
                 return None

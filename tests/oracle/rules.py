@@ -8,6 +8,7 @@ import os
 import stat
 
 import linux
+from program import Step
 from results import CLOCK_NS_MIN, Attributes
 
 _REQUEST_PAGES = 256
@@ -28,6 +29,19 @@ def directory_locks_are_local(step, file):
 
 def old_kernels_cannot_map_an_appending_descriptor(step, flags):
     return linux.VERSION < (6, 6) and step.name == "mmap" and bool(flags & os.O_APPEND)
+
+
+def old_kernels_lack_tmpfile(step: Step) -> bool:
+    return not linux.HAS_FUSE_TMPFILE and "TMPFILE" in str(step.get("flags"))
+
+
+def old_kernels_cannot_zero_a_range(step: Step) -> bool:
+    return linux.VERSION < (5, 14) and step.name == "fallocate" and "ZERO_RANGE" in step.get("mode", "")
+
+
+def old_ext4_ignores_a_punch_beyond_the_end(step: Step, file: Attributes) -> bool:
+    is_punch = step.name == "fallocate" and "PUNCH_HOLE" in step.get("mode", "")
+    return linux.VERSION <= (6, 1) and is_punch and step.get("offset") >= file.size
 
 
 def an_empty_chown_needs_no_permission(step):

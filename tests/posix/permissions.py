@@ -24,7 +24,7 @@ NET_BIND_SERVICE = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
 TICK = 0.02
 # What FUSE lacks in older kernels. docs/reference/posix.md lists it.
 LINUX = tuple(int(part) for part in os.uname().release.replace("-", ".").split(".")[:2])
-HAS_TMPFILE, HAS_ZERO_RANGE, REPORTS_UNPRIVILEGED_WRITES = LINUX >= (6, 1), LINUX >= (5, 14), LINUX >= (5, 11)
+HAS_TMPFILE, HAS_ZERO_RANGE = LINUX >= (6, 1), LINUX >= (5, 14)
 
 
 def fallocate(fd, mode, offset, length):
@@ -129,13 +129,7 @@ def a_change_from_outside_the_group_takes_set_group_id():
             os.chown(name, USER if how == "chown" else 1, GROUP)
             os.chmod(name, 0o2666)
             as_user(uid, groups, partial(change, name))
-            mode = os.stat(name).st_mode & 0o7777
-            if who == "outsider" and mode == 0o2666 and not REPORTS_UNPRIVILEGED_WRITES:
-                print(f"an outsider's {how} keeps the set-group-id bit")
-                continue
-            assert mode == left, name
-    if not REPORTS_UNPRIVILEGED_WRITES:
-        return
+            assert os.stat(name).st_mode & 0o7777 == left, name
     as_user(USER, [], lambda: CHANGES["append"]("append-member"))
     assert os.stat("append-member").st_mode & 0o7777 == 0o666, "after a member's write"
 

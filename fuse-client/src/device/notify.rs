@@ -32,6 +32,10 @@ pub trait KernelCache: Send + Sync + 'static {
     fn forget_pages(&self, inode: InodeId, _offset: u64, _length: Option<u64>) {
         self.forget_inode(inode);
     }
+    /// Whether each write and truncation says if its caller lacks `CAP_FSETID` (Linux 5.11).
+    fn reports_unprivileged(&self) -> bool {
+        true
+    }
     /// Whether a file that was opened for direct I/O can be mapped shared (Linux 6.6).
     fn maps_direct_files(&self) -> bool {
         true
@@ -130,6 +134,10 @@ impl<T: Transport> KernelCache for Notifier<T> {
 
     fn writes_back(&self) -> bool {
         self.negotiated.has(abi::init::WRITEBACK_CACHE)
+    }
+
+    fn reports_unprivileged(&self) -> bool {
+        self.negotiated.has(abi::init::HANDLE_KILLPRIV_V2)
     }
 
     fn maps_direct_files(&self) -> bool {

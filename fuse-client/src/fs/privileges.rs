@@ -1,6 +1,7 @@
 //! Clears set-id bits and file capabilities when a file's data or owner changes, as Linux does.
 //!
-//! With `HANDLE_KILLPRIV_V2` the kernel leaves that to us. The rules:
+//! With `HANDLE_KILLPRIV_V2` the kernel leaves that to us. An older kernel clears only the bits that it has cached, and
+//! misses those that another host has just set. The rules:
 //! * Every data change removes the capabilities, even for root. (On a change of owner the kernel removes them itself.)
 //! * Without `CAP_FSETID`, set-user-id is cleared. So is set-group-id, if the file is group-executable or the caller is
 //!   not in the group.
@@ -50,6 +51,11 @@ impl Changer {
         loses.then_some(left & !SET_GROUP_ID | ONLY_CLEARS_SET_IDS)
     }
 
+    /// Whether the file loses set-id bits, although the request does not say so.
+    pub(super) fn clears_unreported(self, file: Privileges) -> bool {
+        self.keeps_set_ids.is_none() && self.clearing(file).is_some()
+    }
+
     /// The change that clears the set-id bits, if the file loses any.
     fn clearing(self, file: Privileges) -> Option<SetAttributes> {
         let mode = self.mode_for_outsider(file);
@@ -91,6 +97,8 @@ impl PrivilegeRemover {
 
     /// `keeps_set_ids` is whether the caller has `CAP_FSETID`, if the request says so.
     pub fn changer(&self, caller: Caller, keeps_set_ids: Option<bool>) -> Changer {
+        let is_reported = self.cache.kernel().is_none_or(|kernel| kernel.reports_unprivileged());
+        let keeps_set_ids = keeps_set_ids.filter(|keeps| !keeps || is_reported);
         Changer { caller, keeps_set_ids, device: self.view.get().device }
     }
 
@@ -157,7 +165,7 @@ impl PrivilegeRemover {
         then: impl FnOnce(Reply) + Send + 'static,
     ) {
         let Some(seen) = change.seen else { return then(reply) };
-        if change.changer.mode_for_outsider(seen).is_some() {
+        if change.changer.mode_for_outsider(seen).is_some() || change.changer.clears_unreported(seen) {
             self.drop_privileges(reply, inode, change.changer, then);
         } else {
             self.drop_capability(reply, inode, seen.capability, then);

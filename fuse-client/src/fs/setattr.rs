@@ -137,7 +137,9 @@ impl AttributeChanges {
         self.privileges.with_current(reply, inode, move |reply, file| {
             // Change the mode and the other attributes in one call, because the next worker can tell a request's calls
             // apart only by their kind.
-            let set = SetAttributes { mode: set.mode.or_else(|| changer.mode_for_outsider(file)), ..set };
+            let clear_set_ids = set.clear_set_ids || (set.mode.is_none() && changer.clears_unreported(file));
+            let set =
+                SetAttributes { mode: set.mode.or_else(|| changer.mode_for_outsider(file)), clear_set_ids, ..set };
             let privileges = this.privileges.clone();
             privileges
                 .drop_capability(reply, inode, resizes && file.capability, move |reply| this.commit(reply, inode, set));
