@@ -117,6 +117,8 @@ class Lockstep:
             file, flags = slots["fds"][step.get("fd")]
             if rules.directory_locks_are_local(step, file) or rules.old_ext4_ignores_a_punch_beyond_the_end(step, file):
                 return None
+            if rules.old_kernels_cache_a_write_to_a_set_group_id_file(step, file, self.volume.mounts[step.host].options):
+                return None
             if rules.old_kernels_cannot_map_an_appending_descriptor(step, flags):
                 return None
         return step, slots

@@ -39,6 +39,12 @@ def old_kernels_cannot_zero_a_range(step: Step) -> bool:
     return linux.VERSION < (5, 14) and step.name == "fallocate" and "ZERO_RANGE" in step.get("mode", "")
 
 
+def old_kernels_cache_a_write_to_a_set_group_id_file(step: Step, file: Attributes, mount_options: str) -> bool:
+    """Applies only if the file is not group-executable, so that the bit grants nothing."""
+    is_cached = linux.VERSION < (5, 11) and "writeback_cache" in mount_options and step.name == "write"
+    return is_cached and step.get("user", 0) != 0 and file.mode & (stat.S_ISGID | stat.S_IXGRP) == stat.S_ISGID
+
+
 def old_ext4_ignores_a_punch_beyond_the_end(step: Step, file: Attributes) -> bool:
     is_punch = step.name == "fallocate" and "PUNCH_HOLE" in step.get("mode", "")
     return linux.VERSION <= (6, 1) and is_punch and step.get("offset") >= file.size
