@@ -165,6 +165,8 @@ fn fill_volumes(watched: &mut Watched) -> Result<()> {
     ensure!(info["bytes_used"] == 10 << 20 && info["inodes_used"] == 3 && info["mounts"][0]["id"].is_u64(), "{info}");
     ensure!(entries(&info["findings"]).map(|finding| &finding["code"]).eq([&json!("volume_full")]), "{info}");
     ensure!(watched.cluster.admin(&["volume", "list", "--usage"])?.contains("10.0 MiB of 10.0 MiB (100 %)"));
+    // One panel has data only while a volume has a limit, and a rate needs two scrapes.
+    until("data in every panel", bound::limit(WITHIN), || check_dashboard(watched))?;
     watched.json(&["volume", "limit", "main", "--bytes", "none"])?;
     ensure!(watched.json(&["volume", "delete", name])?["deleted"] == true);
     Ok(())
@@ -199,8 +201,6 @@ fn lost_servers_and_full_volumes_are_reported_everywhere() {
     follower.start().expect("started");
     watched.json(&["volume", "create", "one", "--inodes", "0", "--snapshots", "daily=1"]).expect("created");
     fill_volumes(&mut watched).expect("volumes");
-    // A rate needs two scrapes.
-    until("data in every panel", bound::limit(WITHIN), || check_dashboard(&watched)).expect("the dashboard");
     lose_servers(&mut watched).expect("servers");
     let volumes = [("volume_nearly_full", "volume main"), ("volume_full", "volume main")];
     watched.expect("healthy", &[], &volumes).expect("the limit was lifted");
