@@ -171,12 +171,11 @@ def a_write_takes_privileges_that_another_host_has_given(a, b):
             os.write(fd, b"new")
             assert os.listxattr(there) == []
         os.chown(there, 0, 5151)
-        for mode, change, argument in ((0o6666, os.write, b"new"), (0o6777, os.ftruncate, 1)):
+        for mode, change, argument, result in ((0o6666, os.write, b"new", 3), (0o6777, os.ftruncate, 1, None)):
             os.chmod(there, mode)
             if os.fork() == 0:
                 os.setuid(4242)
-                change(fd, argument)
-                os._exit(0)
+                os._exit(change(fd, argument) != result)
             assert os.wait()[1] == 0
             assert os.stat(there).st_mode & 0o7777 == mode & 0o777, (change, oct(os.stat(there).st_mode))
         os.close(fd)
