@@ -163,8 +163,7 @@ fn status_names_the_purge_of_a_deleted_volume_that_has_lost_data() {
     lab.run("volume delete main");
     let purge = format!("volume purge --id {} main", lab.json("volume list --deleted")[0]["id"]);
     lose_disk(&mut lab, 1);
-    await_finding(&lab, "storage recover");
-    lab.run("storage recover --accept-data-loss");
+    give_up(&lab);
     await_finding(&lab, &purge);
     lab.run(&purge);
     lab.wait_healthy(LIMIT).expect("the finding ends");

@@ -146,7 +146,7 @@ fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
         _ if volume.ends_with(DELETED) => "Wait until the cluster has purged the volume.".into(),
         Cause::Damaged => {
             "Start any storage node that is down. If the blocks stay lost, restore or remove the files, and \
-                           delete the snapshots that have them. To list all: holdfast admin fsck"
+             delete the snapshots that have them. To list all: holdfast admin fsck"
                 .into()
         }
         Cause::GivenUp => format!(
