@@ -135,9 +135,14 @@ fn finding(volume: &str, cause: Cause, files: &[String], deleted: &[DeletedVolum
 /// The step that ends a volume's finding.
 fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
     if let Some(DeletedVolume { record, .. }) = deleted.iter().find(|it| deleted_name(it.record.id) == volume) {
+        // The volume can still be undeleted, and a node that is down may have good copies.
+        let wait = match cause {
+            Cause::Damaged => "Start any storage node that is down. If the blocks stay lost, wait",
+            Cause::GivenUp => "Wait",
+        };
         return format!(
-            "Wait for the volume's retention to end. Or, if you no longer need any of its files: holdfast admin volume \
-             purge --id {} {}",
+            "{wait} for the volume's retention to end. Or, if you no longer need any of its files: holdfast admin \
+             volume purge --id {} {}",
             record.id.0,
             quote(&record.name)
         );

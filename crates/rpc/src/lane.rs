@@ -471,7 +471,7 @@ impl Driver {
             Local::Absent => true,
             Local::Useless => false,
         };
-        let stream = self.dial(address, deadline).await.ok_or(ConnectError::Timeout(timeout))??;
+        let stream = self.dial(address, deadline, timeout).await?;
         // A server that is just starting may have opened its local socket since the first try. Try again, because this
         // connection may last for months.
         if absent && let Local::Up(connection) = self.attempt_local(shared, address).await {
@@ -482,22 +482,29 @@ impl Driver {
         tokio::time::timeout(timeout, hello).await.map_err(|_| ConnectError::Timeout(timeout))?
     }
 
-    /// Runs the handshake over the network. Returns `None` if its time is up.
+    /// Runs the handshake over the network. The attempt's `timeout` ends at the `deadline`.
     ///
     /// A busy QUIC server needs two round trips through its full socket. If callers gave up between them, no handshake
     /// would ever end. So one that has answered by the `deadline` gets as long as it gives a handshake itself.
-    async fn dial(&self, address: &Address, deadline: tokio::time::Instant) -> Option<Result<Stream, ConnectError>> {
+    async fn dial(
+        &self,
+        address: &Address,
+        deadline: tokio::time::Instant,
+        timeout: Duration,
+    ) -> Result<Stream, ConnectError> {
         let Target { identity, expected, .. } = &*self.lane.target;
         let Some(endpoint) = &self.endpoint else {
-            return tokio::time::timeout_at(deadline, dial::tls(identity, address.as_str(), *expected)).await.ok();
+            let handshake = dial::tls(identity, address.as_str(), *expected);
+            return tokio::time::timeout_at(deadline, handshake).await.map_err(|_| ConnectError::Timeout(timeout))?;
         };
         let mut handshake =
             std::pin::pin!(dial::quic(identity, endpoint, address.as_str(), *expected, self.timeouts > 0));
         match tokio::time::timeout_at(deadline, &mut handshake).await {
             Err(_) if address.ip().is_some_and(|host| endpoint.has_heard(host)) => {
-                tokio::time::timeout(HELLO_TIMEOUT, handshake).await.ok()
+                let ended = tokio::time::timeout(HELLO_TIMEOUT, handshake).await;
+                ended.map_err(|_| ConnectError::Timeout(timeout + HELLO_TIMEOUT))?
             }
-            ended => ended.ok(),
+            ended => ended.map_err(|_| ConnectError::Timeout(timeout))?,
         }
     }
 
