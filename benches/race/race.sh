@@ -52,7 +52,7 @@ measure() {
     cp "$HOLDFAST" "$LAB/holdfast"
     export HOLDFAST=$LAB/holdfast MOUNT_HOST=4
     case $system in
-    disk) exec "${bench[@]}" --label "$*" --second "$LAB/mnt" --further "$LAB/mnt" ;;
+    disk) exec "${bench[@]}" --label="$*" --second "$LAB/mnt" --further "$LAB/mnt" ;;
     one-mount | snapshots) script=$here/holdfast.sh ;;
     storage-host) script=$here/holdfast.sh MOUNT_HOST=1 ;;
     tenfold)
@@ -82,7 +82,7 @@ measure() {
     elif [ "$system" = snapshots ]; then
         "$script" snapshots
     fi
-    bench+=(--label "$label" --processes "$programs")
+    bench+=(--label="$label" --processes "$programs")
     "${bench[@]}" --remount "umount ${LAB@Q}/mnt && ${script@Q} mount && mountpoint ${LAB@Q}/mnt" || status=$?
     # A neighbour that failed would have left the volume to one mount.
     if [ -e "$LAB/neighbour-failed" ]; then
