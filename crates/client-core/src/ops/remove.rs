@@ -125,7 +125,7 @@ pub(super) fn on_target(
     let open = target.filter(|inode| data.files.is_open(*inode) || data.files.is_opening(*inode));
     // Also if it is open now: its last close may purge it before the removal is answered.
     let guarded = target.filter(|_| !matches!(call, Call::RemoveDirectory { .. }));
-    let (mutation, found) = match call {
+    let (mut mutation, found) = match call {
         Call::Unlink { parent, name } => (Mutation::Unlink { parent, name, open }, None),
         Call::RemoveDirectory { parent, name, found } => (Mutation::RemoveDirectory { parent, name }, found),
         Call::Rename { from_parent, from_name, to_parent, to_name, mode } => {
@@ -140,11 +140,20 @@ pub(super) fn on_target(
     if let Some(inode) = guarded {
         cx.begin_removal(inode);
     }
+    let writes = target.and_then(|inode| data.files.get(inode)).map(|file| &file.data);
+    let is_flushing = writes.is_some_and(|writes| writes.is_flushing());
+    let has_writes = writes.is_some_and(|writes| !writes.is_clean());
     // An asynchronous answer needs the parent's write lease, under which the target cannot move.
     if (found.is_none() || found == target)
+        && !is_flushing
         && let Some(outcome) = async_ops::try_answer(cx, data, staging, id, &mutation)
     {
         return on_removed(cx, data, space, id, guarded, LogIndex(0), Ok(outcome));
+    }
+    // A write that reached storage after the purge would leave a chunk that no file owns. So the file counts as open
+    // while a flush is in flight, or may begin before the answer. Its close follows the last flush.
+    if has_writes && let Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } = &mut mutation {
+        *open = target;
     }
     let mutation = match found {
         Some(found) if cx.metadata.cluster.has(Feature::ConditionalRemovals) => unless_moved(mutation, found),
@@ -200,7 +209,7 @@ pub(super) fn on_removed(
     }
 }
 
-/// An inode has lost a name. Returns whether it is an orphan that a close, which is sent at once, will purge.
+/// An inode has lost a name. Returns whether it is an orphan whose close waits only for the flushes in flight.
 fn on_unlinked(
     cx: &mut Requester<'_>,
     data: &mut FileData,
@@ -218,12 +227,11 @@ fn on_unlinked(
         Some(file) if is_orphan => {
             // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
             file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
-            let is_private = cx.leases.own(inode, Rights::DELEGATION).is_some() && !cx.leases.is_turn(inode);
+            let is_private = cx.leases.covers(inode, Rights::DELEGATION) && !cx.leases.is_turn(inode);
             if !file.open.is_open() && is_private && !is_wanted {
-                // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
-                let is_prompt = !file.data.is_flushing();
+                // No host has it open, so its buffered writes are of no use.
                 cache::on_gone(cx.names, data, inode);
-                return is_prompt;
+                return true;
             }
         }
         Some(_) => cache::on_gone(cx.names, data, inode),

@@ -97,6 +97,57 @@ fn an_asynchronous_removal_commits_after_the_writes_whatever_follows_it() {
     }
 }
 
+/// A closed file whose only write is on its way to storage.
+fn flushing_file(world: &mut World, text: &str) -> InodeId {
+    let (inode, handle) = open_file(world, text);
+    world.write(handle, 0, "old").expect("buffered");
+    world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("stored");
+    world.hold_chunks = true;
+    world.write(handle, 0, "new").expect("buffered");
+    world.ask(Call::Release { handle }).expect("closed");
+    world.run_for(config().writeback_delay + MOMENT);
+    inode
+}
+
+#[test]
+fn a_purge_waits_for_the_writes_in_flight() {
+    for way in 0..3 {
+        let mut world = early(1, true);
+        let inode = flushing_file(&mut world, "list");
+        let generation = |world: &World| world.service.inodes.get(&inode).map(|row| row.attributes.generation);
+        let written = generation(&world);
+        let call = match way {
+            0 => unlink("list"),
+            1 => rename((ROOT, "first"), (ROOT, "list")),
+            _ => {
+                world.ask(Call::Open { inode, mode: WRITE }).expect("opened");
+                Call::SetAttributes { inode, set: SetAttributes { size: Some(0), ..SetAttributes::default() } }
+            }
+        };
+        let call = world.start(call);
+        world.run_for(3 * config().writeback_delay);
+        assert_eq!(generation(&world), written, "way {way}");
+        world.release_reads();
+        world.wait(call).expect("it goes on");
+        world.run_until("the purge", |world| generation(world) != written);
+    }
+}
+
+#[test]
+fn a_removal_from_a_limited_volume_returns_when_the_space_is_free() {
+    let mut service = Service::new();
+    service.bytes_max = 1 << 30;
+    let mut world = World::with(1, config(), service);
+    world.mount();
+    let inode = flushing_file(&mut world, "list");
+    let call = world.start(unlink("list"));
+    world.run_for(MOMENT);
+    assert!(!exists(&world, "list") && !world.completed.contains_key(&call));
+    world.release_reads();
+    world.wait(call).expect("removed");
+    assert!(!world.service.inodes.contains_key(&inode));
+}
+
 #[test]
 fn the_recall_of_the_volume_does_not_make_the_writes_wait_for_the_removal() {
     let mut world = early(1, true);
