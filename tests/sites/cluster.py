@@ -1,6 +1,7 @@
 """One site: a small cluster of real processes, whose volumes have one replica and whose shards have one server."""
 
 import contextlib
+import os
 import shutil
 import socket
 import subprocess
@@ -9,11 +10,16 @@ import threading
 from finding import PATIENCE_SECONDS, Finding, attempts
 from processes import kill
 
+# Below the ports that the kernel gives to outgoing connections, which could take one before its server starts.
+_PORTS = iter(range(10000 + os.getpid() % 5000, 20000))
+
 
 def _free_address(kind):
-    with socket.socket(type=kind) as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    for port in _PORTS:
+        with socket.socket(type=kind) as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return f"127.0.0.1:{port}"
+    raise OSError("no free port is left below 20000; run fewer seeds at a time")
 
 
 class Cluster:
