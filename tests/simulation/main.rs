@@ -194,7 +194,7 @@ fn batched_sizes_survive_recalls_and_worker_restarts() {
 /// A copy on the storage nodes stores its source's bytes, or is declined and undone.
 #[test]
 fn copies_are_whole_or_undone_despite_crashes_truncations_and_recalls() {
-    for seed in 3..=4 {
+    for seed in 4..=6 {
         for hosts in [1, 2] {
             if let Err(failure) = run_copies(seed, hosts) {
                 panic!("seed {seed}, {hosts} hosts: {}", failure.reason);
