@@ -97,7 +97,7 @@ fn an_asynchronous_removal_commits_after_the_writes_whatever_follows_it() {
     }
 }
 
-/// A closed file whose only write is on its way to storage.
+/// A closed file whose last write is on its way to storage.
 fn flushing_file(world: &mut World, text: &str) -> InodeId {
     let (inode, handle) = open_file(world, text);
     world.write(handle, 0, "old").expect("buffered");
