@@ -1,6 +1,6 @@
 //! Data that an operator gives up reads as an error wherever it is used, until it is replaced or zeros are accepted.
 
-use crate::restored_data::restore_with_current_map;
+use crate::restored_data::restore;
 use anyhow::ensure;
 use holdfast_tests::cluster::free_address;
 use holdfast_tests::command::{quote, shell};
@@ -213,7 +213,7 @@ fn a_restore_of_older_metadata_does_not_hide_the_loss() {
     lab.run("volume accept-zeros main");
     assert_eq!(look(&mut lab, "main", "a"), "00");
 
-    restore_with_current_map(&mut lab, &saved);
+    restore(&mut lab, &saved);
     lab.run(&format!("backup create main {url}"));
     let held = lab.json(&format!("backup prune {url} --keep-last 1"))["held"][0].clone();
     assert_eq!((held, look(&mut lab, "other", "a b c d")), (good, "E E E E".into()));

@@ -1,6 +1,6 @@
 //! Backups and standbys through recovery steps: metadata restores, a failback, a pruned backup and a lost pool.
 
-use crate::restored_data::{restore, restore_with_current_map};
+use crate::restored_data::restore;
 use crate::standby::wait_for_finding;
 use anyhow::{Result, ensure};
 use holdfast_tests::cluster::free_address;
@@ -121,7 +121,7 @@ fn content_that_one_restore_has_dropped_is_still_lost_after_the_next() {
     lab.within("main", "echo draft > log; sync log; echo precious > log");
     let good = lab.json(&format!("backup create main {url}"))["id"].clone();
     for _ in 0..2 {
-        restore_with_current_map(&mut lab, &saved);
+        restore(&mut lab, &saved);
         lab.within("main", "echo more >> log");
         lab.run(&format!("backup create main {url}"));
         assert_eq!(lab.json(&format!("backup prune {url} --keep-last 1"))["held"][0], good);

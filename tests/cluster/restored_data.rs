@@ -34,12 +34,14 @@ fn await_stored(lab: &Lab, bytes_max: u64) {
     until("the space is back", LIMIT, is_back).expect("no leak");
 }
 
-/// Kills every process, and restores the only metadata server. Returns what the restore reports.
+/// Loses the only metadata server, restarts the storage node, and restores. Returns what the restore reports.
+///
+/// The node stops cleanly, because a running one saves its map up to a second late. After a kill within that second of
+/// a view change, the restore refuses to guess the views.
 pub fn restore(lab: &mut Lab, backup: &str) -> Value {
     let directory = lab.folder().join("cluster/metadata-1");
-    for name in ["metadata-1", "storage-1"] {
-        lab.server(name).expect("ours").kill().expect("killed");
-    }
+    lab.server("storage-1").expect("ours").terminate(LIMIT).expect("stopped");
+    lab.server("metadata-1").expect("ours").kill().expect("killed");
     std::fs::remove_dir_all(directory.join("data")).expect("destroyed");
     lab.server("storage-1").expect("ours").start().expect("started");
     let config = directory.join("config.toml");
@@ -48,13 +50,6 @@ pub fn restore(lab: &mut Lab, backup: &str) -> Value {
     lab.restart("metadata-1").expect("the restored server leads");
     lab.wait_healthy(LIMIT).expect("whole again");
     serde_json::from_str(&said).expect("JSON")
-}
-
-/// Like [`restore`], right after views have changed. A running node saves its map up to a second late, and the restore
-/// would refuse to guess those views, so the node first stops cleanly.
-pub fn restore_with_current_map(lab: &mut Lab, backup: &str) -> Value {
-    lab.server("storage-1").expect("ours").terminate(LIMIT).expect("stopped");
-    restore(lab, backup)
 }
 
 /// The `chunks` that `fsck` counts.
