@@ -10,6 +10,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::report::{Counts, Skip};
 
+/// The most lines of a panic that the summary repeats. They cover the error of a command that a test has waited for.
+const PANIC_LINES: usize = 7;
+
 /// The outcome of one test.
 #[derive(Debug, PartialEq)]
 pub struct Outcome {
@@ -30,7 +33,9 @@ impl Outcome {
     pub fn counts(&self) -> Counts {
         if self.failed {
             // The closing lines may be all that is left of a run in CI, so they repeat the place and the message.
-            let panic = self.output.lines().skip_while(|line| !line.contains("panicked at ")).take(2);
+            let panic = self.output.lines().skip_while(|line| !line.contains("panicked at "));
+            let is_backtrace = |line: &str| line.to_lowercase().contains("backtrace");
+            let panic = panic.take_while(|line| !is_backtrace(line)).filter(|line| !line.is_empty()).take(PANIC_LINES);
             let cause: String = panic.flat_map(|line| "\n    ".chars().chain(line.chars().take(400))).collect();
             return Counts::failure(&format!("{} {}{cause}", self.program, self.name));
         }
@@ -162,8 +167,9 @@ mod tests {
 
     #[test]
     fn a_failure_repeats_its_panic() {
-        let counts = read("<failure/><system-err>a\nthread 'a' panicked at a.rs:1:\nwhy\nnote</system-err>").counts();
-        assert_eq!(counts, Counts::failure("p::t m::a\n    thread 'a' panicked at a.rs:1:\n    why"));
+        let output = "a\nthread 'a' panicked at a.rs:1:\nwhat\n\nwhy\nstack backtrace:\n0: main";
+        let counts = read(&format!("<failure/><system-err>{output}</system-err>")).counts();
+        assert_eq!(counts, Counts::failure("p::t m::a\n    thread 'a' panicked at a.rs:1:\n    what\n    why"));
     }
 
     #[test]
