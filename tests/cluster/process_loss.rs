@@ -216,3 +216,21 @@ fn acknowledged_appends_survive_a_takeover() {
         "the storage nodes supplied the log's length; the size of a hole is committed at once"
     );
 }
+
+#[test]
+fn new_clients_pass_over_a_silent_first_server() {
+    const BELOW_THE_CONNECT_TIMEOUT: Duration = Duration::from_millis(1800);
+    if !can_mount("process_loss::new_clients_pass_over_a_silent_first_server", &[]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options { storage: 1, replicas: 1, ..Options::default() }).expect("healthy");
+    cluster.server("metadata-1").expect("ours").suspend().expect("frozen");
+    until("the others to serve", LIMIT, || cluster.admin(&["volume", "list"])).expect("elected");
+
+    let begun = Instant::now();
+    cluster.admin(&["volume", "create", "new"]).expect("created");
+    bound::check("a command", begun.elapsed(), BELOW_THE_CONNECT_TIMEOUT);
+    let begun = Instant::now();
+    cluster.mount().expect("mounted");
+    bound::check("a mount", begun.elapsed(), BELOW_THE_CONNECT_TIMEOUT);
+}

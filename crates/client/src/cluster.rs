@@ -1,6 +1,7 @@
 //! Requests outside a session, as sent by `holdfast admin` and by `up` while it starts.
 
 use crate::cluster_file::ClusterFile;
+use crate::first_contact;
 use crate::transport::{Member, Transport};
 use holdfast_client_core::Failure;
 use holdfast_rpc::PeerIdentity;
@@ -154,7 +155,9 @@ impl Cluster {
         let started = tokio::time::Instant::now();
         let mut servers = self.servers();
         let favourite = &self.favourites[shard.0.min(SHARDS_MAX) as usize];
-        let mut at = favourite.load(Ordering::Relaxed) % servers.len();
+        let preferred = favourite.load(Ordering::Relaxed) % servers.len();
+        let first = first_contact::choose(preferred, servers.len(), |at| self.transport.connect(servers[at]));
+        let mut at = tokio::time::timeout(timeout / 2, first).await.unwrap_or(preferred);
         let mut pause = Duration::from_millis(20);
         // Servers whose build cannot serve the request, the latest such error, and the attempts since the first one.
         let mut unfit = BTreeSet::new();

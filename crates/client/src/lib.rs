@@ -9,6 +9,7 @@ mod clock;
 mod cluster;
 mod cluster_file;
 mod credentials;
+mod first_contact;
 mod flights;
 mod message;
 mod metadata_peers;

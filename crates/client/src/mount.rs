@@ -12,6 +12,7 @@ mod timer;
 
 use crate::clock::now;
 use crate::cluster_file::ClusterFile;
+use crate::first_contact;
 use crate::flights::{Blame, Flight, Flights};
 use crate::message::{Cause, Message, Trouble};
 use crate::metrics::{Begun, Metrics};
@@ -102,7 +103,9 @@ impl Client {
     /// # Errors
     /// [`MountError`] if the certificate is unusable or the cluster refuses (no such volume, superseded instance).
     pub async fn connect(cluster: &ClusterFile, options: MountOptions) -> Result<(Self, Notices), MountError> {
-        let (config, transport) = prepare(cluster, &options)?;
+        let (mut config, transport) = prepare(cluster, &options)?;
+        let first = first_contact::choose(0, config.servers.len(), |at| transport.connect(config.servers[at])).await;
+        config.servers.rotate_left(first);
         let core = ClientCore::new(config, now(), random_u128() as u64);
         let (client, notices) = Self::begin(core, transport, options);
         client.ask(Call::Mount).await?;

@@ -44,6 +44,8 @@ const STORAGE_LANE_BYTES: u64 = 32 << 20;
 const FAILURE_PAUSE: Duration = Duration::from_millis(5);
 /// Deadline of a report on paths. The next one replaces it.
 const REPORT_DEADLINE: Duration = Duration::from_secs(1);
+/// Deadline of the call that opens a connection. The connection attempt outlives it.
+const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// A boxed future.
 pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -111,6 +113,10 @@ impl From<Result<Answer, Failure>> for Outcome<Answer> {
 
 /// Sends requests and waits for their answers, at most for `timeout`.
 pub(crate) trait Transport: Send + Sync + 'static {
+    /// Connects to a metadata server, unless it is connected. Resolves to whether it is connected now.
+    fn connect(&self, _server: ServerId) -> Boxed<bool> {
+        Box::pin(std::future::ready(true))
+    }
     /// Sends a request to a metadata server.
     fn metadata(&self, server: ServerId, envelope: Envelope, timeout: Duration) -> Boxed<Result<Answer, Failure>>;
     /// Sends an admin request to a metadata server.
@@ -300,6 +306,18 @@ async fn failed(error: &RpcError) -> Failure {
 }
 
 impl Transport for Sockets {
+    fn connect(&self, server: ServerId) -> Boxed<bool> {
+        let peer = self.metadata.get(server);
+        Box::pin(async move {
+            let Some(peer) = peer else { return false };
+            if peer.link().is_none() {
+                // A call opens the connection, even if the server is too old to answer a probe.
+                let _ = peer.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), PROBE_DEADLINE).await;
+            }
+            peer.link().is_some()
+        })
+    }
+
     fn servers(&self) -> Vec<ServerId> {
         self.metadata.ids()
     }
