@@ -9,7 +9,7 @@ use holdfast_csi_driver::proto::{
     ControllerGetVolumeRequest, ControllerModifyVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest,
     DeleteSnapshotRequest, ListSnapshotsRequest, Snapshot, VolumeContentSource,
 };
-use holdfast_tests::report::long;
+use holdfast_tests::process::suspend_group;
 use holdfast_tests::until;
 use rustix::process::{Signal, kill_process_group};
 use std::collections::HashMap;
@@ -218,27 +218,26 @@ async fn a_class_sets_rates_and_schedules_snapshots_that_can_be_restored() -> Re
     Ok(())
 }
 
-/// Only in the long run, because it waits out the time that a mount has to flush.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_snapshot_names_the_frozen_mount() -> Result<()> {
-    let name = "snapshots::a_failed_snapshot_names_the_frozen_mount";
-    if !long() {
-        holdfast_tests::skip(name, "it waits out the time that a mount has to flush");
-        return Ok(());
-    }
-    let Some(world) = world(name) else { return Ok(()) };
+async fn a_snapshot_goes_without_a_frozen_mount_and_names_it() -> Result<()> {
+    let Some(world) = world("snapshots::a_snapshot_goes_without_a_frozen_mount_and_names_it") else { return Ok(()) };
     let (mut a, mut pod) = (world.connect("a"), OnNode::new(&world, "frozen", "a", Mode::SingleNodeWriter));
     made(&mut a, "frozen").await;
     pod.up(&mut a).await;
     let group = world.group_of_mount(&pod.staging);
-    kill_process_group(group, Signal::STOP)?;
-    let failed = a.controller.create_snapshot(snapshot("frozen", "s")).await;
+    let mut file = std::fs::File::create(pod.target.join("file"))?;
+    file.write_all(b"before")?;
+    suspend_group(group)?;
+    let created = a.controller.create_snapshot(snapshot("frozen", "s")).await;
     kill_process_group(group, Signal::CONT)?;
-    let failed = failed.expect_err("the mount cannot flush");
-    assert!(failed.code() == Code::FailedPrecondition && failed.message().contains("frozen.staging"), "{failed}");
-    std::fs::write(pod.target.join("file"), "it was not fenced")?;
+    let id = created?.into_inner().snapshot.expect("a snapshot").snapshot_id;
+    file.write_all(b" and after")?;
+    file.sync_all()?;
+    drop(file);
+    let (listed, _) = world.cluster.admin_json(&["snapshot", "list", "--quick", "--json"], LIMIT)?;
+    assert!(listed[0]["lacks_writes_of"].as_str().is_some_and(|mounts| mounts.contains("frozen.staging")), "{listed}");
+    assert_eq!(std::fs::read_to_string(pod.target.join("file"))?, "before and after");
     pod.down(&mut a).await;
-    let id = taken(&mut a, "frozen", "s").await.snapshot_id;
     a.controller.delete_snapshot(deletion(&id)).await?;
     gone(&mut a, "frozen").await;
     assert_nothing_left(&world);

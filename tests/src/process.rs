@@ -150,24 +150,13 @@ impl Process {
         }
     }
 
-    /// Sends `SIGSTOP` and waits until all threads have stopped. A thread on another CPU runs on for a moment, and
-    /// could still answer requests.
+    /// Stops the process and its descendants with [`suspend_group`].
     ///
     /// # Errors
     /// When it does not run, or does not stop.
     pub fn suspend(&self) -> Result<()> {
-        const LIMIT: Duration = Duration::from_secs(30);
-        self.signal(Signal::STOP)?;
-        let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
-        crate::until(&format!("{} to stop", self.name), LIMIT, || {
-            for (member, _) in members(pid) {
-                for task in std::fs::read_dir(format!("/proc/{member}/task"))? {
-                    let state = stat(&task?.path()).context("it has ended")?.0;
-                    ensure!(state == 'T', "a thread is in state {state:?}");
-                }
-            }
-            Ok(())
-        })
+        let running = self.running.as_ref().with_context(|| format!("{} does not run", self.name))?;
+        suspend_group(running.pid).with_context(|| format!("cannot suspend {}", self.name))
     }
 
     /// Sends a signal to the process and its descendants. `CONT` resumes a suspended process.
@@ -251,6 +240,25 @@ impl Process {
         let tail = lines[lines.len().saturating_sub(40)..].join("\n    ");
         format!("end of the log of {}:\n    {tail}", self.name)
     }
+}
+
+/// Sends `SIGSTOP` to a process group and waits until all threads have stopped. A thread on another CPU runs on for a
+/// moment, and could still answer requests.
+///
+/// # Errors
+/// When the group does not exist, or does not stop.
+pub fn suspend_group(group: Pid) -> Result<()> {
+    const LIMIT: Duration = Duration::from_secs(30);
+    kill_process_group(group, Signal::STOP)?;
+    crate::until("all threads to stop", LIMIT, || {
+        for (member, _) in members(group.as_raw_nonzero().get()) {
+            for task in std::fs::read_dir(format!("/proc/{member}/task"))? {
+                let state = stat(&task?.path()).context("it has ended")?.0;
+                ensure!(state == 'T', "a thread is in state {state:?}");
+            }
+        }
+        Ok(())
+    })
 }
 
 /// State and group of a process or thread, from its folder in `/proc`.
