@@ -341,6 +341,24 @@ fn the_table_checks_ignore_a_volume_that_has_left_its_family_and_is_not_dropped_
 }
 
 #[test]
+fn a_leader_whose_replica_of_shard_0_lags_does_not_revive_a_swept_family() {
+    let mut world = World::formed(1, 3);
+    let (session, volume) = mount(&mut world, "main");
+    unmount(&mut world, session);
+    take(&mut world, volume.id, "last", None);
+    purge(&mut world, "main");
+    world.run(50);
+    // The command of an earlier leader, whose replica of shard 0 had the snapshot's deletion.
+    let known = &world.core(1).volumes.machine.families()[&volume.id].family;
+    let change = FamilyChange { family: known.emptied(known.version.next()), records: Vec::new() };
+    world.command(1, VolumesCommand::Family(Box::new(FamilyCommand::Follow(change))));
+    world.run(200);
+    let found = crate::fsck::check_snapshots(&world.table(1, ShardId::CLUSTER), &world.table(1, VOLUMES));
+    assert_eq!(found.unwrap(), [""; 0]);
+    assert!(world.core(1).volumes.machine.families().is_empty());
+}
+
+#[test]
 fn a_snapshot_is_read_only_and_what_is_mounted_is_not_deleted_or_rolled_back() {
     let mut world = World::formed(1, 3);
     let (session, volume) = mount(&mut world, "main");

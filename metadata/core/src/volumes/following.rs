@@ -75,12 +75,20 @@ fn newer(cx: &VolumesContext<'_>, id: VolumeId) -> Option<Family> {
     let known = cx.volumes.machine.families().get(&id).map(|row| &row.family);
     match cluster.families.get(id) {
         _ if id.shard() != cx.volumes.shard => None,
+        Some(family) if known.is_none() && was_swept(cx, family) => None,
         Some(family) => known.is_none_or(|known| known.version < family.version).then(|| family.clone()),
         // Shard 0 forgets a family with its last member.
         None => known
             .filter(|known| !known.is_empty() && known.version < cluster.version())
             .map(|known| known.emptied(cluster.version())),
     }
+}
+
+/// Whether shard 1, which has no row of this family, has removed that row after the family's last member. This server's
+/// replica of shard 0 then lags. A family that is really new has only pending snapshots.
+fn was_swept(cx: &VolumesContext<'_>, family: &Family) -> bool {
+    let pending = cx.cluster.machine.families.pending().filter(|row| row.snapshot.family == family.id);
+    cx.volumes.machine.dropped().contains_key(&family.id) && pending.count() < family.snapshots().len()
 }
 
 /// A family, with the records of the volumes that are new to shard 1.
