@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 /// The pause between two starts.
 const GAP: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(60);
+/// A busy machine may leave this test a third of a core. Six clusters then miss their heartbeats, and do not settle.
+const CLUSTERS_AT_ONCE: usize = 2;
 
 /// Batches of processes that start together, each with the pause that follows it.
 type Order = (Vec<Vec<String>>, Duration);
@@ -15,7 +17,9 @@ type Order = (Vec<Vec<String>>, Duration);
 /// Starts clusters in parallel, since they mostly wait. Each has its own hosts, so that ports do not collide.
 fn start_each(orders: &[Order]) {
     let begun = Instant::now();
-    std::thread::scope(|scope| orders.iter().for_each(|(order, gap)| drop(scope.spawn(|| start_in(order, *gap)))));
+    for batch in orders.chunks(CLUSTERS_AT_ONCE) {
+        std::thread::scope(|scope| batch.iter().for_each(|(order, gap)| drop(scope.spawn(|| start_in(order, *gap)))));
+    }
     note(&format!("{} orders in {:.0} s", orders.len(), begun.elapsed().as_secs_f64()));
 }
 
