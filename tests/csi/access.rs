@@ -9,6 +9,7 @@ use holdfast_csi_driver::proto::{
 };
 use holdfast_tests::chart::{can_render, objects};
 use holdfast_tests::command::{holdfast, run};
+use holdfast_tests::process::suspend_group;
 use holdfast_tests::{Cluster, bound, note};
 use rustix::process::{Signal, kill_process_group};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -206,7 +207,7 @@ async fn a_fenced_node_changes_nothing_when_it_wakes() {
     // Freeze all Holdfast processes on that node in the middle of their work.
     held.write_all_at(b"aaxx", 0).expect("written, and not sent yet");
     let mount = world.group_of_mount(&on_a.staging);
-    kill_process_group(mount, Signal::STOP).expect("stopped");
+    suspend_group(mount).expect("stopped");
     world.driver("a").suspend().expect("stopped");
     let timed_out = takeovers_by_silence(&mut world.cluster);
     // The orchestrator abandons the node without unpublishing or unstaging anything there.

@@ -5,6 +5,7 @@ use crate::orchestrator::{MIB, OnNode, create, gone, publish, unpublish};
 use crate::world::{LIMIT, World, world};
 use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
+use holdfast_tests::process::suspend_group;
 use holdfast_tests::report::long;
 use holdfast_tests::{can_mount, note, skip, until};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -43,7 +44,7 @@ struct Frozen {
 
 impl Frozen {
     fn new(mount: Pid, others: Vec<Pid>) -> Self {
-        kill_process_group(mount, Signal::STOP).expect("stopped");
+        suspend_group(mount).expect("stopped");
         for process in &others {
             kill_process(*process, Signal::STOP).expect("stopped");
         }
