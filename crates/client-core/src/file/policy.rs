@@ -149,8 +149,9 @@ impl Policy {
             holdfast_types::probe!("a truncate waits for flushes");
             return None;
         }
-        let grows =
-            matches!(change, Change::Set { set: SetAttributes { size: Some(size), .. }, .. } if *size >= file.length());
+        // The service compares the new size with the committed one.
+        let grows = matches!(change, Change::Set { set: SetAttributes { size: Some(size), .. }, .. }
+            if *size >= file.length() || file.would_mark_sparse(*size));
         if grows && self.may_release(file) { Some(Step::Release) } else { file.queue.pop().map(Step::Change) }
     }
 

@@ -228,6 +228,13 @@ impl File {
         self.size.uncommitted_end() > self.base.size
     }
 
+    /// Whether the service would take a truncation to `size` for the file's first hole, only because the writes below
+    /// that size are not committed yet.
+    pub fn would_mark_sparse(&self, size: u64) -> bool {
+        let has_holes = self.base.sparse || self.size.attributes().sparse;
+        !has_holes && self.base.size < size && size <= self.length()
+    }
+
     /// How far bytes may be sent. An answer may show a reservation that was released since.
     pub fn limit(&self) -> u64 {
         let is_reserved = self.size.is_reserved() && self.queue.current() != Some(Op::Commit { release: true });

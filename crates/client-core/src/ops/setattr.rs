@@ -73,6 +73,13 @@ fn enqueue(
         return run(cx, data, writes, id, inode, set, false);
     }
     let call = Call::SetAttributes { inode, set: set.clone() };
+    // The writes go first. In a file that counts as sparse, `fsck` and a metadata restore take missing bytes for holes.
+    if let Some(file) = data.files.touch(inode)
+        && set.size.is_some_and(|size| file.would_mark_sparse(size))
+        && !file.data.is_clean()
+    {
+        return file.await_writes(id, true, Then::Restart(Box::new(call)));
+    }
     if !write::take_space(&cx.leases, data, &mut writes.space, id, call) {
         return;
     }

@@ -78,6 +78,8 @@ pub(super) fn lose(
                     sink.calls.restart(sync.id, call);
                 }
             }
+            // A truncation must work on a full volume. The writers hear of the loss at their next sync.
+            Then::Restart(call) if matches!(*call, Call::SetAttributes { .. }) => sink.calls.restart(sync.id, *call),
             Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Copy(_) | Then::Restart(_) => {
                 sink.report_loss(sync.id, error.clone())
             }

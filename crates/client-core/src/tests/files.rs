@@ -22,6 +22,33 @@ fn random_bytes(prng: &mut Prng, length: u64) -> Bytes {
 }
 
 #[test]
+fn a_truncation_within_uncommitted_writes_makes_no_hole() {
+    for (size, is_synced) in [(5000, false), (5000, true), (9000, false), (9000, true)] {
+        let mut world = World::new(1);
+        world.mount();
+        let (inode, handle) = world.create("a");
+        world.write(handle, 0, vec![7; 9000]).expect("buffered");
+        if is_synced {
+            world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
+        }
+        world.ask(truncate(inode, size)).expect("truncated");
+        assert!(!world.stat(inode).sparse, "to {size}, synced: {is_synced}");
+        assert_eq!(world.read(handle, 0, 10_000), Ok(vec![7; size as usize]));
+    }
+}
+
+#[test]
+fn a_truncation_works_although_the_writes_before_it_find_no_room() {
+    let mut world = World::new(1);
+    world.mount();
+    let (inode, handle) = world.create("a");
+    world.service.full = true;
+    world.write(handle, 0, vec![7; 9000]).expect("buffered");
+    world.ask(truncate(inode, 5000)).expect("truncated");
+    assert_eq!(world.ask(Call::Fsync { inode, handle: Some(handle), data_only: false }), Err(ClientError::NoSpace));
+}
+
+#[test]
 fn a_group_that_is_stuck_does_not_hold_back_the_floor_of_others() {
     let mut world = World::new(5);
     world.mount();
