@@ -5,16 +5,15 @@ use super::blocks::{REGION, SLOT_BYTES, offset_of};
 use super::script::Script;
 use holdfast_client_core::{Call, HandleId, OpenMode};
 use holdfast_types::InodeId;
-use holdfast_wire::namespace::{Attributes, FileKind};
+use holdfast_wire::namespace::FileKind;
 
 /// Bytes per read of a log.
 const PART_BYTES: u32 = 64 << 10;
 
 impl Script {
     /// Queues the calls that inspect an inode that the auditor has found.
-    pub(super) fn look_at(&mut self, attributes: &Attributes) {
-        let inode = attributes.inode;
-        match attributes.kind {
+    pub(super) fn look_at(&mut self, inode: InodeId, kind: FileKind) {
+        match kind {
             FileKind::Directory => self.audit.push_back(directory(inode, 0)),
             FileKind::File => self.audit.push_back(Call::Open { inode, mode: OpenMode::default() }),
             FileKind::Symlink => self.audit.push_back(Call::ReadLink { inode }),

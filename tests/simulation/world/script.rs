@@ -607,10 +607,8 @@ impl Sim {
                     if !is_log_name(&entry.name) {
                         script.learn(entry.inode, entry.kind);
                     }
-                    if script.auditor
-                        && let Some(attributes) = &entry.attributes
-                    {
-                        script.look_at(attributes);
+                    if script.auditor {
+                        script.look_at(entry.inode, entry.kind);
                     }
                 }
                 if script.auditor

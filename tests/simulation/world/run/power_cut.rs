@@ -11,7 +11,7 @@ use holdfast_types::{LogIndex, MemberId, Term};
 use holdfast_wire::history::Watermark;
 use std::time::Duration;
 
-const OVER_BY: Duration = Duration::from_secs(70);
+const OVER_BY: Duration = Duration::from_secs(90);
 /// The time from the return of power until every group takes writes.
 const SERVES_WITHIN: Duration = RESUME_AFTER.saturating_add(Duration::from_secs(15));
 
@@ -41,6 +41,22 @@ fn is_serving(sim: &Sim) -> bool {
     })
 }
 
+/// Runs until the clients have committed changes that a rollback would lose. They may first have to wait for the lease
+/// of a dead host.
+fn await_commits(sim: &mut Sim) -> Result<(), String> {
+    // More than the three clients can have in flight.
+    const COMMITS: usize = 10;
+    let enough = sim.truth[1].entries.len() + COMMITS;
+    let deadline = sim.world.now() + Duration::from_secs(25);
+    while sim.truth[1].entries.len() < enough {
+        if sim.world.now() > deadline {
+            return Err("the clients commit nothing before the power cut".into());
+        }
+        sim.advance(Duration::from_millis(50))?;
+    }
+    Ok(())
+}
+
 fn cut_power(sim: &mut Sim, survivors: Survivors) -> Result<(), String> {
     let mut order = [0, 1, 2];
     sim.prng.shuffle(&mut order);
@@ -49,6 +65,7 @@ fn cut_power(sim: &mut Sim, survivors: Survivors) -> Result<(), String> {
         sim.crash_actor(sim.servers[third].actor, Loss::Power);
     }
     let copy = snapshot(sim, second);
+    await_commits(sim)?;
     pause(sim, 4_000, 6_000)?;
     // A group without a third member in sync cannot spare a second.
     while sim.degraded().is_some() {
