@@ -96,7 +96,7 @@ fn missing_coverage_is_reported() {
 /// leaks.
 #[test]
 fn a_metadata_restore_shows_no_wrong_contents() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=12 };
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=20 };
     let failed = |seed| Some(format!("seed {seed}: {}", run_restore(seed).err()?.reason));
     assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }

@@ -208,6 +208,8 @@ pub enum Feature {
     TurnsBesideReaders,
     /// The leader recovers the first length of a delegated file, and a close carries the size commit.
     SizedCloses,
+    /// A clone or a rollback recounts the files with block maps, if its snapshot was taken while a recount was queued.
+    InheritedRecounts,
 }
 
 impl Feature {
@@ -292,6 +294,7 @@ impl Feature {
             Self::Patches => (Level::V4, "a write of several ranges"),
             Self::TurnsBesideReaders => (Level::V4, "a turn beside readers"),
             Self::SizedCloses => (Level::V4, "a close with a size commit"),
+            Self::InheritedRecounts => (Level::V4, "recounting the files of a clone"),
         }
     }
 }

@@ -166,7 +166,8 @@ fn map(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow) -> Applied<()> {
     Ok(())
 }
 
-fn edit(
+/// Marks ranges of a file with a map as used or free.
+pub(super) fn edit(
     op: &mut Op<'_, '_>,
     inode: InodeId,
     row: &mut InodeRow,

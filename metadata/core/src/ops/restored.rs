@@ -3,6 +3,7 @@
 use super::{Op, block_map, settle_bounds};
 use crate::error::Applied;
 use holdfast_types::InodeId;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::level::Feature;
 use holdfast_wire::lost_tail;
 
@@ -21,7 +22,6 @@ impl Op<'_, '_> {
         let before = row.charges();
         if (has_gaps || row.allocation().is_mapped()) && self.txn.level()?.has(Feature::BlockCounts) {
             block_map::before_resize(self, inode, &mut row, size, Some(0), false)?;
-            block_map::request_recount(self, inode)?;
         }
         row.sparse |= has_gaps;
         row.size = size;
@@ -32,6 +32,26 @@ impl Op<'_, '_> {
         block_map::charge(self, before, &row, true)?;
         self.put_inode(inode, &row);
         Ok(())
+    }
+
+    /// Counts the holes that were filled since the backup. Storage has the file's bytes up to `written_end`.
+    ///
+    /// The last written block counts at once, because the next restore detects a truncation by that block, and its
+    /// backup may be taken before the recount has found the others.
+    pub(crate) fn count_stored(&mut self, inode: InodeId, written_end: u64) -> Applied<()> {
+        let mut row = self.file(inode)?;
+        if !row.allocation().is_mapped() || written_end == 0 {
+            return Ok(());
+        }
+        let before = row.charges();
+        let last_block = ByteRange::new(written_end - 1, written_end).outer();
+        if written_end <= row.untrimmed_end() && block_map::edit(self, inode, &mut row, &[last_block], true)?.bytes > 0
+        {
+            block_map::unmap_if_full(self, inode, &mut row)?;
+            block_map::charge(self, before, &row, true)?;
+            self.put_inode(inode, &row);
+        }
+        block_map::request_recount(self, inode)
     }
 
     /// Has a file's purge visit the chunks up to `end`, which a truncation since the backup may have emptied.

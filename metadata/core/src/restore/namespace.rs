@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | a file lost bytes | marks it, so that they read as an error and not as zeros |
 //! | a file grew | raises its size, because its older bytes may have been overwritten to match |
+//! | a file's holes were filled | has their blocks counted |
 //! | a file was emptied and written again | queues its new chunks for removal, which counts as a loss of its volume |
 //! | a file or a volume was made | queues its chunks for removal |
 
@@ -219,7 +220,7 @@ impl File<'_> {
         };
         for (volume, row, contents) in family.volumes().keys().filter_map(of).filter(|(_, row, _)| row.links > 0) {
             let mut op = Op::at(txn, volume, SessionId::SERVICE, self.stamp);
-            let end = row.trim.map_or(row.size, |(from, _)| from.min(row.size));
+            let end = row.untrimmed_end();
             let used_end =
                 if row.allocation().is_mapped() { BlockMap(volume, inode).used_end(op.txn, end)? } else { end };
             // Preallocated space stays with one volume, so its clones may lack used blocks.
@@ -243,6 +244,7 @@ impl File<'_> {
             // The trimmed bytes may be appends that a backup or a standby has.
             let is_trimmed = contents.written_end() > row.size && !is_extended;
             outcome.volumes_with_losses.extend((is_lost || is_trimmed).then_some(volume));
+            op.count_stored(inode, contents.written_end())?;
             op.cover_emptied(inode, contents.emptied_end())?;
         }
         let found = leftovers::find(txn, self.readers, self.stored)?;
@@ -277,15 +279,23 @@ impl File<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tables::blocks;
     use crate::testing::World;
     use holdfast_types::{ChunkKey, DiskId, Generation, Incarnation, NodeId, SnapshotNumber as Layer};
+    use holdfast_wire::allocation::Allocation;
     use holdfast_wire::inventory::Listing;
     use holdfast_wire::metadata::ClientRecord;
     use holdfast_wire::namespace::NewNode;
 
-    /// Compares an empty file, which may await a trim, with a chunk of 100 bytes that was written after some
-    /// truncations to zero.
-    fn compare_grown_file(trim: Option<(u64, u64)>, truncations: u64) -> Outcome {
+    /// The outcome of a comparison, and the state in which it leaves the file.
+    struct Compared {
+        outcome: Outcome,
+        row: InodeRow,
+        is_queued_for_recount: bool,
+    }
+
+    /// Compares an empty file, after `change`, with a chunk of 100 bytes that was written after some truncations to zero.
+    fn compare_written_file(change: impl FnOnce(&mut InodeRow), truncations: u64) -> Compared {
         let mut world = World::formed(1, 3);
         let (session, _) = world.attach();
         let (_, record) = world.open(ClientRecord::default());
@@ -293,13 +303,14 @@ mod tests {
         let (volume, inode, stamp) = (record.id, file.inode, file.ctime);
         let table = world.table(1, ShardId::VOLUMES);
         let mut namespace = Namespace::open(ShardId::VOLUMES, &table, LogPosition::default(), stamp).unwrap();
-        let set_trim = |txn: &mut Txn<'_>| {
+        let change_row = |txn: &mut Txn<'_>| {
             let mut op = Op::at(txn, volume, SessionId::SERVICE, stamp);
-            let row = InodeRow { trim, ..op.inode(inode)? };
+            let mut row = op.inode(inode)?;
+            change(&mut row);
             op.put_inode(inode, &row);
             Ok(())
         };
-        namespace.change(set_trim).unwrap();
+        namespace.change(change_row).unwrap();
 
         let generation = Generation(file.generation.0 + truncations);
         let chunk = ChunkKey { volume, inode, generation, index: ChunkIndex(0), born: Layer(0) };
@@ -312,19 +323,31 @@ mod tests {
         };
         let mut outcome = Outcome::default();
         namespace.compare(&decided, &mut list, &mut outcome).unwrap();
-        outcome
+        let row = namespace.change(|txn| txn.get(&inode::key(volume, inode))).unwrap().unwrap();
+        let queued = namespace.change(|txn| txn.get_raw(&blocks::recount(volume, inode))).unwrap();
+        Compared { outcome, row, is_queued_for_recount: queued.is_some() }
+    }
+
+    #[test]
+    fn a_hole_that_was_filled_since_the_backup_is_counted() {
+        let make_hole = |row: &mut InodeRow| {
+            (row.size, row.sparse) = (1 << 20, true);
+            row.set_allocation(Allocation::Mapped(0));
+        };
+        let Compared { row, is_queued_for_recount, .. } = compare_written_file(make_hole, 0);
+        assert_eq!((row.allocation(), is_queued_for_recount), (Allocation::Mapped(4096), true));
     }
 
     #[test]
     fn bytes_above_the_size_are_adopted_or_count_as_a_loss() {
         let counts = |outcome: Outcome| (outcome.files_extended, outcome.volumes_with_losses.len());
-        assert_eq!(counts(compare_grown_file(None, 0)), (1, 0));
-        assert_eq!(counts(compare_grown_file(Some((0, 50)), 0)), (0, 1));
+        assert_eq!(counts(compare_written_file(|_| {}, 0).outcome), (1, 0));
+        assert_eq!(counts(compare_written_file(|row| row.trim = Some((0, 50)), 0).outcome), (0, 1));
     }
 
     #[test]
     fn a_newer_generation_that_is_dropped_counts_as_a_loss() {
-        let outcome = compare_grown_file(None, 1);
+        let outcome = compare_written_file(|_| {}, 1).outcome;
         assert_eq!((outcome.files_lost, outcome.files_dropped, outcome.volumes_with_losses.len()), (0, 1, 1));
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const BLOCKS: u8 = 0x40;
 /// Files to recount.
 pub(crate) const RECOUNT: u8 = 0x41;
-/// Volumes that may have files from feature level 1 which are not queued yet.
+/// Volumes that may have files to recount which are not queued yet.
 pub(crate) const SEARCH: u8 = 0x42;
 
 /// A page of a block map: sorted, disjoint ranges of whole blocks.

@@ -182,6 +182,11 @@ impl InodeRow {
         MapTotals { bytes, tail: self.tail() }
     }
 
+    /// The end of the bytes that lie below the size and that no pending trim removes.
+    pub(crate) fn untrimmed_end(&self) -> u64 {
+        self.trim.map_or(self.size, |(from, _)| from.min(self.size))
+    }
+
     /// See [`Attributes::awaits_recount`].
     pub(crate) fn awaits_recount(&self) -> bool {
         self.sparse && self.allocation() == Allocation::Plain

@@ -2,7 +2,7 @@
 
 use super::levels::{connect, finalize, mixed};
 use super::limits::{limit, publish, reserve, usage};
-use super::{World, name};
+use super::{World, name, snapshots};
 use crate::api::Caller;
 use crate::tables::blocks::{BLOCKS, RECOUNT, SEARCH};
 use holdfast_store::{KeyRange, View};
@@ -127,6 +127,25 @@ fn what_an_old_mount_writes_is_counted_all_the_same() {
     publish(&mut world, s, image, 64 * MIB, false);
     world.until("the file is recounted", |world| rows(world, RECOUNT) == 0);
     assert_eq!(usage(&mut world, s).bytes_used, 6 * MIB, "what was set aside stays");
+    world.check();
+}
+
+#[test]
+fn a_clone_finishes_the_recount_that_was_queued_at_its_snapshot() {
+    let mut world = World::formed(1, 3);
+    let (s, volume) = snapshots::mount(&mut world, "main");
+    let image = world.create(s, ROOT, "image", NewNode::File).inode;
+    resize(&mut world, s, image, 64 * MIB);
+    (world.allocated, world.chunks_stuck) = (vec![ByteRange::new(0, MIB)], true);
+    publish(&mut world, s, image, 64 * MIB, false);
+    let snapshot = snapshots::take(&mut world, volume.id, "early", Some(s));
+    assert_eq!(rows(&world, RECOUNT), 1);
+    world.chunks_stuck = false;
+    snapshots::clone(&mut world, snapshot.id, "copy");
+    // The snapshot keeps its search for later clones.
+    world.until("all is recounted", |world| (rows(world, RECOUNT), rows(world, SEARCH)) == (0, 1));
+    let (copy, _) = snapshots::mount(&mut world, "copy");
+    assert_eq!(world.attributes(copy, image).allocation(), Allocation::Mapped(MIB));
     world.check();
 }
 

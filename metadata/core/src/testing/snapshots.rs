@@ -100,7 +100,7 @@ pub(super) fn finish(
     }
 }
 
-fn take(world: &mut World, volume: VolumeId, name: &str, writer: Option<SessionId>) -> Snapshot {
+pub(super) fn take(world: &mut World, volume: VolumeId, name: &str, writer: Option<SessionId>) -> Snapshot {
     let new = new_snapshot(world, volume, name);
     finish(world, &new, writer).unwrap()
 }
@@ -111,7 +111,7 @@ fn listed(world: &mut World) -> Vec<String> {
     all.iter().map(Snapshot::full_name).collect()
 }
 
-fn clone(world: &mut World, snapshot: VolumeId, name: &str) {
+pub(super) fn clone(world: &mut World, snapshot: VolumeId, name: &str) {
     let (name, nonce, (limits, open, labels)) = (name.into(), nonce(world), Default::default());
     let request = SnapshotRequest::Clone { snapshot, name, limits, open, labels, nonce };
     let first = ask(world, request.clone()).unwrap();

@@ -10,6 +10,7 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, number_at};
 use crate::txn::{Txn, decode};
 use holdfast_types::{InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Response;
 
 /// Starts a search of every volume.
@@ -32,8 +33,11 @@ pub(super) fn inherit(txn: &mut Txn<'_>, from: VolumeId, to: VolumeId) -> Applie
 pub(super) fn search(txn: &mut Txn<'_>, stamp: Timestamp, volume: VolumeId, limit: usize) -> Applied<Response> {
     let Some(SearchRow { after }) = txn.get(&table::search(volume))? else { return Ok(Response::Done) };
     let found = txn.prefix_after(Key::of(inode::INODE).number(volume.0).done(), inode::key(volume, after), limit)?;
+    // A snapshot records only that some files were queued, so each file with a block map may be one of them.
+    let includes_mapped = txn.level()?.has(Feature::InheritedRecounts);
     for (key, value) in &found {
-        if decode::<InodeRow>(key, value)?.awaits_recount() {
+        let row: InodeRow = decode(key, value)?;
+        if row.awaits_recount() || (includes_mapped && row.allocation().is_mapped()) {
             block_map::request_recount(&mut service(txn, volume, stamp), InodeId(number_at(key, 1)))?;
         }
     }
