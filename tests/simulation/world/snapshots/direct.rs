@@ -5,7 +5,7 @@ use super::port::{Got, Port, Task, Want};
 use crate::Sim;
 use holdfast_client_core::{Call, ClientError, Reply};
 use holdfast_types::ShardId;
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,13 +28,23 @@ impl Sim {
 
     /// Sends an administrator's request, which must succeed.
     pub(crate) fn ask_now(&mut self, shard: ShardId, request: Request) -> Result<Response, String> {
+        let what = format!("{request:?}");
+        self.try_ask_now(shard, request)?.map_err(|error| format!("{what}: {error}"))
+    }
+
+    /// Sends an administrator's request, which the service may refuse.
+    pub(crate) fn try_ask_now(
+        &mut self,
+        shard: ShardId,
+        request: Request,
+    ) -> Result<Result<Response, MetadataError>, String> {
         let (slot, what) = (Rc::new(Cell::new(None)), format!("{request:?}"));
         let result = slot.clone();
         self.spawn(async move |mut hands: Hands| {
             result.set(Some(hands.ask(shard, request).await));
             Ok(())
         });
-        self.await_result(&what, &slot)?.map_err(|error| format!("{what}: {error}"))
+        self.await_result(&what, &slot)
     }
 
     /// Replaces the operator's mount.

@@ -10,7 +10,7 @@ use holdfast_client_core::{Call, HandleId, OpenMode, Reply, ZeroMode};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{NewNode, SetAttributes};
 use holdfast_wire::snapshot::{NewSnapshot, SnapshotRequest};
 use std::collections::BTreeMap;
@@ -154,7 +154,12 @@ impl History<'_> {
         self.unmount()?;
         match self.members.remove(&id) {
             Some(Member { source: None, name, .. }) => {
-                self.sim.ask_now(ShardId::CLUSTER, Request::DeleteVolume { name, seen: None })?;
+                self.sim.ask_now(ShardId::CLUSTER, Request::DescribeVolume { name: name.clone() })?;
+                match self.sim.try_ask_now(ShardId::CLUSTER, Request::DeleteVolume { name, seen: None })? {
+                    // The volume existed, so `NoVolume` answers a retry after a lost reply.
+                    Ok(_) | Err(MetadataError::NoVolume { .. }) => {}
+                    Err(error) => return Err(unexpected(error)),
+                }
                 self.sim.ask_now(ShardId::CLUSTER, Request::PurgeVolume { volume: id }).map(drop)
             }
             _ => self.ask_snapshots(SnapshotRequest::Delete { snapshot: id }).map(drop),
