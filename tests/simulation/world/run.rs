@@ -260,6 +260,23 @@ impl Sim {
         if self.setup.pools { self.check_pools() } else { Ok(()) }
     }
 
+    /// Advances simulated time by `step` until nothing is `left` to wait for. After `limit`, fails with what is left.
+    fn advance_while(
+        &mut self,
+        limit: Duration,
+        step: Duration,
+        left: impl Fn(&Self) -> Option<String>,
+    ) -> Result<(), String> {
+        let end = self.world.now() + limit;
+        while let Some(what) = left(self) {
+            if self.world.now() > end {
+                return Err(what);
+            }
+            self.advance(step)?;
+        }
+        Ok(())
+    }
+
     /// Moves to the next phase if the current one is complete. Returns whether all phases are.
     fn phase_done(&mut self) -> Result<bool, String> {
         self.check_cores()?;

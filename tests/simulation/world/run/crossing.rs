@@ -78,14 +78,10 @@ impl Sim {
     }
 
     pub(super) fn until_state(&mut self, host: usize, state: State) -> Result<(), String> {
-        let end = self.world.now() + Duration::from_secs(20);
-        while self.clients[host].script.state != state {
-            if self.world.now() > end {
-                return Err(format!("host {host} is still {:?}, not {state:?}", self.clients[host].script.state));
-            }
-            self.advance(Duration::from_millis(1))?;
-        }
-        Ok(())
+        self.advance_while(Duration::from_secs(20), Duration::from_millis(1), |sim| {
+            let current = &sim.clients[host].script.state;
+            (*current != state).then(|| format!("host {host} is still {current:?}, not {state:?}"))
+        })
     }
 
     /// Starts calls at the same moment, in this order. All must succeed in time.

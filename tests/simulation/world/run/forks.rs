@@ -32,14 +32,7 @@ fn write_all(sim: &mut Sim, files: &[File], slot: u64) -> Range<usize> {
 }
 
 fn until(sim: &mut Sim, what: &str, holds: impl Fn(&Sim) -> bool) -> Result<(), String> {
-    let end = sim.world.now() + WITHIN;
-    while !holds(sim) {
-        if sim.world.now() > end {
-            return Err(format!("timed out waiting until {what}"));
-        }
-        sim.advance(STEP)?;
-    }
-    Ok(())
+    sim.advance_while(WITHIN, STEP, |sim| (!holds(sim)).then(|| format!("timed out waiting until {what}")))
 }
 
 /// Slows the reads from the first comparison on, so that a fork follows the listing and precedes the copy of its source.

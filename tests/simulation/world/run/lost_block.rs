@@ -110,14 +110,9 @@ impl<'a> Story<'a> {
     }
 
     fn until(&mut self, what: &str, holds: impl Fn(&Sim) -> bool) -> Result<(), String> {
-        let end = self.sim.world.now() + PROGRESS_WITHIN;
-        while !holds(self.sim) {
-            if self.sim.world.now() > end {
-                return Err(format!("timed out waiting until {what}"));
-            }
-            self.sim.advance(Duration::from_millis(100))?;
-        }
-        Ok(())
+        self.sim.advance_while(PROGRESS_WITHIN, Duration::from_millis(100), |sim| {
+            (!holds(sim)).then(|| format!("timed out waiting until {what}"))
+        })
     }
 
     fn until_in_sync(&mut self, count: usize) -> Result<(), String> {

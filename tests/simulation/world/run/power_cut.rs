@@ -47,14 +47,9 @@ fn await_commits(sim: &mut Sim) -> Result<(), String> {
     // More than the three clients can have in flight.
     const COMMITS: usize = 10;
     let enough = sim.truth[1].entries.len() + COMMITS;
-    let deadline = sim.world.now() + Duration::from_secs(25);
-    while sim.truth[1].entries.len() < enough {
-        if sim.world.now() > deadline {
-            return Err("the clients commit nothing before the power cut".into());
-        }
-        sim.advance(Duration::from_millis(50))?;
-    }
-    Ok(())
+    sim.advance_while(Duration::from_secs(25), Duration::from_millis(50), |sim| {
+        (sim.truth[1].entries.len() < enough).then(|| "the clients commit nothing before the power cut".into())
+    })
 }
 
 fn cut_power(sim: &mut Sim, survivors: Survivors) -> Result<(), String> {

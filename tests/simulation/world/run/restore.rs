@@ -96,14 +96,7 @@ impl History<'_> {
 
     /// Runs until nothing is left to wait for.
     fn until(&mut self, left: impl Fn(&Sim) -> Option<String>) -> Result<(), String> {
-        let end = self.sim.world.now() + PROGRESS_WITHIN;
-        while let Some(what) = left(self.sim) {
-            if self.sim.world.now() > end {
-                return Err(what);
-            }
-            self.sim.advance(Duration::from_millis(200))?;
-        }
-        Ok(())
+        self.sim.advance_while(PROGRESS_WITHIN, Duration::from_millis(200), left)
     }
 
     /// The files that `fsck` reports as lost. It must find nothing else.

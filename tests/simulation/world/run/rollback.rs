@@ -87,17 +87,12 @@ pub(super) fn pause(sim: &mut Sim, ms_min: u64, ms_max: u64) -> Result<(), Strin
 }
 
 fn until_caught_up(sim: &mut Sim) -> Result<(), String> {
-    let end = sim.world.now() + CAUGHT_UP_WITHIN;
-    loop {
+    sim.advance_while(CAUGHT_UP_WITHIN, Duration::from_millis(50), |sim| {
         let waiting = sim.servers.iter().flat_map(|server| &server.process).find_map(|process| process.core.waiting());
-        if waiting.is_none() && sim.leader_of(0).is_some() && sim.leader_of(1).is_some() {
-            return sim.advance(Duration::from_millis(500));
-        }
-        if sim.world.now() > end {
-            return Err(format!("the servers are all up but do not catch up: {waiting:?}"));
-        }
-        sim.advance(Duration::from_millis(50))?;
-    }
+        let is_behind = waiting.is_some() || sim.leader_of(0).is_none() || sim.leader_of(1).is_none();
+        is_behind.then(|| format!("the servers are all up but do not catch up: {waiting:?}"))
+    })?;
+    sim.advance(Duration::from_millis(500))
 }
 
 fn round(sim: &mut Sim) -> Result<(), String> {

@@ -35,14 +35,7 @@ impl Sim {
 
     /// Runs until nothing is `left`.
     pub(super) fn until_gone(&mut self, left: impl Fn(&Self) -> Option<String>) -> Result<(), String> {
-        let end = self.world.now() + 2 * PROGRESS_WITHIN;
-        while let Some(what) = left(self) {
-            if self.world.now() > end {
-                return Err(format!("snapshots: {what}"));
-            }
-            self.advance(4 * SLICE)?;
-        }
-        Ok(())
+        self.advance_while(2 * PROGRESS_WITHIN, 4 * SLICE, |sim| left(sim).map(|what| format!("snapshots: {what}")))
     }
 
     pub(super) fn await_operator(&mut self) -> Result<(), String> {

@@ -52,13 +52,9 @@ fn write_after_eviction(sim: &mut Sim, unaware: Vec<Actor>) -> Result<(), String
     sim.advance(Duration::from_secs(1))?;
 
     sim.unaware = unaware;
-    let end = sim.world.now() + WITHIN;
-    while primary_of(sim) == Some(primary) {
-        if sim.world.now() > end {
-            return Err("the primary is not evicted".into());
-        }
-        sim.advance(Duration::from_millis(100))?;
-    }
+    sim.advance_while(WITHIN, Duration::from_millis(100), |sim| {
+        (primary_of(sim) == Some(primary)).then(|| "the primary is not evicted".into())
+    })?;
     sim.advance(Duration::from_millis(500))?;
     sim.write_at_once(ZOMBIE, file, 0..1);
     sim.advance(Duration::from_secs(1))?;
