@@ -413,6 +413,8 @@ fn leader_handles_node_loss_in_a_large_pool() {
         config.groups = if nodes == 1000 { 65_536 } else { 4096 };
         config.out_after = Duration::from_secs(5);
     });
+    // A real node sends no evidence of groups that are in sync. These would each list every group of the pool.
+    world.storage.values_mut().for_each(|node| node.holds = None);
     world.until("formed", |world| world.leader(CLUSTER).is_some() && !world.map().views.is_empty());
     world.run(15 * SECOND);
     let second = |what: &str, world: &mut World, seconds: u64| {
