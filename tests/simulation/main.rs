@@ -5,7 +5,7 @@ use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
     Failure, HANDOVERS, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, failover_time, run, run_busy_hosts,
     run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_replay, run_restore,
-    run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow, takeover_time,
+    run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow, run_write_after_purge, takeover_time,
 };
 use holdfast_types::InjectedBug;
 use std::time::Duration;
@@ -144,6 +144,13 @@ fn hosts_that_write_by_turns_know_the_size() {
         if let Err(failure) = run_turns(seed) {
             panic!("seed {seed}: {}", failure.reason);
         }
+    }
+}
+
+#[test]
+fn a_write_that_arrives_after_another_hosts_truncation_leaves_no_chunk() {
+    for seed in 1..=4 {
+        run_write_after_purge(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }
 }
 

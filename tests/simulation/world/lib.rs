@@ -70,6 +70,7 @@ pub use run::dead_host::{DEAD_HOSTS, run_dead_host};
 pub use run::exchange::run_exchange;
 pub use run::handover::{HANDOVERS, run_handover};
 pub use run::host_death::run_host_death;
+pub use run::late_write::run_write_after_purge;
 pub use run::life::{run_life, run_with_pools};
 pub use run::lost_block::{run_lost_block, run_with_losses};
 pub use run::orders::{Start, all_orders, run_in_order};

@@ -50,6 +50,13 @@ pub(super) fn scrub(store: &ChunkStore<MemoryDisk>, rotten: &BTreeSet<(GroupId, 
 type Held = (holdfast_types::ChunkKey, u32, u32);
 
 impl Sim {
+    /// The chunks on all running nodes, once for each replica.
+    pub(super) fn stored_chunks(&self) -> impl Iterator<Item = ChunkSummary> {
+        let stores = self.nodes.iter().flat_map(|node| &node.process).map(|process| &process.store);
+        stores
+            .flat_map(|store| store.groups().into_iter().flat_map(|state| list(store, state.group).unwrap_or_default()))
+    }
+
     /// The cluster map on the leader of shard 0.
     pub(super) fn leaders_map(&self) -> Option<ClusterMap> {
         let leader = self.leader_of(0)?;

@@ -15,6 +15,7 @@ pub(super) mod handover;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod host_death;
 pub(super) mod kept_pages;
+pub(super) mod late_write;
 pub(super) mod life;
 pub(super) mod lost_block;
 #[allow(dead_code, reason = "the simulator's program runs seeds; tests/simulation/orders.rs runs these")]

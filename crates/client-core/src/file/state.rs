@@ -646,7 +646,8 @@ impl File {
                     raced.map_or(commit.covers, |number| commit.covers.min(number - 1)),
                     now,
                 );
-                if raced.is_some() {
+                // The end that was stored in a new generation does not depend on the writes to an older one.
+                if self.data.raced().iter().any(|flush| flush.generation == self.base.generation) {
                     self.size.drop_end();
                 }
                 None

@@ -346,15 +346,15 @@ impl WriteBack {
         self.confirming_within = within;
     }
 
-    /// Sorts the writes of `begin_confirm` by the attributes that came back. Those of an older generation count as made
-    /// before the truncate. Returns the number of the oldest raced write.
+    /// Sorts the writes of `begin_confirm` by the attributes that came back. Returns the number of the oldest raced
+    /// write. One of an older generation counts as made before the truncate, but may have come after the purge.
     pub(super) fn confirm(&mut self, now: &Attributes) -> Option<u64> {
         let end = now.size.min(now.trim_from.unwrap_or(u64::MAX));
         let count = std::mem::take(&mut self.confirming).min(self.unconfirmed.len());
         let within = self.confirming_within;
         let mut done = Vec::new();
         for flush in self.unconfirmed.extract_if(..count, |flush| flush.end <= within) {
-            if flush.generation == now.generation && flush.end > end {
+            if flush.generation < now.generation || (flush.generation == now.generation && flush.end > end) {
                 self.raced.push(flush);
             } else {
                 done.push((flush.start, flush.end));

@@ -403,6 +403,10 @@ pub(crate) fn storage(
             let survived = result.map(|reply| matches!(reply.answer, ChunkAnswer::Made { stands: true }));
             size::on_checked(&mut cx.sink, data, losses, inode, sequence, survived);
         }
+        // The write counts as made before the truncate, so a refusal loses no data.
+        StoragePurpose::Purge(inode, sequence) => {
+            size::on_checked(&mut cx.sink, data, losses, inode, sequence, Ok(false))
+        }
         StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.err().filter(|_| !was_stored)),
     }
     Ok(())

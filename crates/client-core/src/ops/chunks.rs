@@ -28,7 +28,8 @@ pub(super) fn request(
     payload: Vec<Bytes>,
     purpose: StoragePurpose,
 ) -> Option<Sequence> {
-    let is_contended = op.is_change() && !cx.leases.has(inode, Rights::BUFFER_DATA);
+    // Only a chunk can record a contended change, and a purge names none.
+    let is_contended = op.is_change() && op.chunk().is_some() && !cx.leases.has(inode, Rights::BUFFER_DATA);
     let request = StorageRequest::new(cx.session.group(inode, index), op, payload, is_contended, purpose);
     let sequence = data.storage.start(&mut cx.sink.journal, request);
     send_due(cx, data);

@@ -320,6 +320,8 @@ pub(crate) enum StoragePurpose {
     Survey(InodeId, Question),
     /// Whether a write has survived a concurrent truncate.
     Check(InodeId, Sequence),
+    /// The deletion of a write whose generation a concurrent truncate has ended.
+    Purge(InodeId, Sequence),
     Fetch(u64),
     Seek(u64, Question),
     /// A change of the previous worker's.
@@ -340,7 +342,8 @@ impl StoragePurpose {
             | Self::Copy(inode)
             | Self::Preallocate(inode, _)
             | Self::Survey(inode, _)
-            | Self::Check(inode, _) => Some(inode),
+            | Self::Check(inode, _)
+            | Self::Purge(inode, _) => Some(inode),
             Self::Fetch(_) | Self::Seek(..) | Self::Replay => None,
         }
     }

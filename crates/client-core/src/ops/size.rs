@@ -280,19 +280,26 @@ pub(super) fn on_trimmed(
     }
 }
 
-/// Asks storage on which side of another host's truncate the raced writes were made, once the trim is done.
+/// Asks storage on which side of another host's truncate the raced writes were made, once the trim is done. Those of an
+/// older generation are deleted instead, because the leader's purge may have come before them.
 fn check_raced(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId) {
     let Some(file) = data.files.get_mut(inode) else { return };
     if file.base().trim_from.is_some() {
         return write::await_trim(cx, &mut data.files, inode);
     }
     let chunk = |start: u64| cx.session.chunk(file.base(), ChunkIndex(start / CHUNK_BYTES));
+    let flushes = file.data.raced().iter();
     let raced: BTreeMap<_, _> =
-        file.data.raced().iter().filter_map(|flush| Some((flush.sequence?, chunk(flush.start)))).collect();
+        flushes.filter_map(|flush| Some((flush.sequence?, (chunk(flush.start), flush.generation)))).collect();
     file.queue.begin(Op::Check { left: raced.len() });
-    for (sequence, chunk) in raced {
-        let purpose = StoragePurpose::Check(inode, sequence);
-        chunks::request(cx, data, inode, chunk.index, ChunkOp::Made { chunk, sequence }, Vec::new(), purpose);
+    for (sequence, (chunk, generation)) in raced {
+        let (op, purpose) = if generation < chunk.generation {
+            let op = ChunkOp::Delete { volume: chunk.volume, inode, generation, from: ChunkIndex(0) };
+            (op, StoragePurpose::Purge(inode, sequence))
+        } else {
+            (ChunkOp::Made { chunk, sequence }, StoragePurpose::Check(inode, sequence))
+        };
+        chunks::request(cx, data, inode, chunk.index, op, Vec::new(), purpose);
     }
 }
 

@@ -74,7 +74,8 @@ fn of_storage(mount: &Mount, purpose: StoragePurpose) -> Option<CallId> {
         | StoragePurpose::Copy(inode)
         | StoragePurpose::Preallocate(inode, _)
         | StoragePurpose::Survey(inode, _)
-        | StoragePurpose::Check(inode, _) => of_file(mount, inode),
+        | StoragePurpose::Check(inode, _)
+        | StoragePurpose::Purge(inode, _) => of_file(mount, inode),
         StoragePurpose::Replay => None,
     }
 }

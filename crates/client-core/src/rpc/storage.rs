@@ -124,7 +124,8 @@ impl<T> StorageRequest<T> {
     }
 
     fn journal(&self, journal: &mut Journal, waits: bool) {
-        if let Some(sequence) = self.sequence {
+        // A purge names no chunk. A new worker derives it again from the write that it deletes.
+        if let Some(sequence) = self.sequence.filter(|_| self.op.chunk().is_some()) {
             let key = Key(Kind::Change, sequence.0, if waits { WAITING } else { 0 });
             journal.put_with_data(key, &(&self.op, self.is_contended), &self.payload);
         }

@@ -1129,6 +1129,10 @@ impl Service {
                 self.preallocated += u64::from(*length);
                 (done, Bytes::new())
             }
+            &ChunkOp::Delete { inode, generation, .. } => {
+                self.chunks.retain(|key, _| (key.inode, key.generation) != (inode, generation));
+                (done, Bytes::new())
+            }
             ChunkOp::Zero { .. } if self.refuses_zeroing => (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new()),
             ChunkOp::Zero { chunk, offset, length } => {
                 if let Some(bytes) = self.chunks.get_mut(chunk) {

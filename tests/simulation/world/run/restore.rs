@@ -8,10 +8,10 @@ mod history;
 mod model;
 
 use super::{Failure, Outcome, PROGRESS_WITHIN, judged};
+use crate::Sim;
 use crate::names::Look;
 use crate::setup::{Flavour, Setup};
 use crate::snapshots::image::{Node, windows};
-use crate::{Sim, replicas};
 use history::{History, unexpected};
 use holdfast_client_core::{Call, ClientError, Reply};
 use holdfast_journal::memory::Loss;
@@ -217,11 +217,7 @@ impl History<'_> {
         }
         self.unmount()?;
         self.until(|sim| {
-            let stores = sim.nodes.iter().flat_map(|node| &node.process).map(|process| &process.store);
-            let mut chunks = stores.flat_map(|store| {
-                store.groups().into_iter().flat_map(|state| replicas::list(store, state.group).unwrap_or_default())
-            });
-            chunks.find(|chunk| chunk.length > 0).map(|chunk| format!("{} is still stored", chunk.chunk))
+            sim.stored_chunks().find(|chunk| chunk.length > 0).map(|chunk| format!("{} is still stored", chunk.chunk))
         })?;
         self.reported()?.pop().map_or(Ok(()), Err)
     }
