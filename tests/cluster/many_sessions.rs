@@ -298,6 +298,10 @@ fn many_kernel_mounts_keep_their_files_across_a_failover() {
     allow_descriptors();
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let file = ClusterFile::load(&cluster.file()).expect("readable");
+    if report::long() {
+        // So many mounts saturate two cores. A server with the share of one mount would miss its heartbeats.
+        cluster.servers().iter().for_each(give_priority);
+    }
     runtime(1).block_on(create_volumes(&file, count));
     mount_all(&mut cluster, count);
     let append_everywhere = |cluster: &mut Cluster| {
