@@ -7,7 +7,7 @@ use holdfast_fuse_client::device::{
     Answer, Caller, Entry, KernelCache, NewAttributes, OpenHints, Operation, Reply, Request, Service, Sink,
 };
 use holdfast_fuse_client::fs::{FileSystem, Server, Shared};
-use holdfast_types::{InodeId, Timestamp};
+use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::{FileKind, SetTime};
 use memory::{Memory, Pace};
 use parking_lot::Mutex;
@@ -129,6 +129,44 @@ fn a_concurrently_created_file_is_looked_up_again_before_open() {
         assert_eq!(asker.ask(ROOT, create(libc::O_CREAT)).unwrap_err(), Errno::STALE);
         assert_eq!(asker.ask(ROOT, create(libc::O_CREAT | libc::O_EXCL)).unwrap_err(), Errno::EXIST);
     });
+}
+
+/// The kernel repeats an open only once after `ESTALE`, however long the second try takes.
+#[test]
+fn a_retry_after_estale_outlasts_a_stalled_cluster() {
+    let mut asker = Asker::new(Pace::AtOnce, Duration::ZERO);
+    let make_file = |asker: &mut Asker| {
+        let node = Operation::MakeNode { name: b"f", mode: 0o100644, umask: 0, rdev: 0 };
+        asker.entry(ROOT, node).attributes.inode
+    };
+    let remove_elsewhere = |asker: &Asker| {
+        let name = FileName::new(&b"f"[..]).expect("a valid name");
+        asker.volume.elsewhere(Call::Unlink { parent: ROOT, name }).expect("removed");
+    };
+    let stall = |asker: &mut Asker| {
+        asker.volume.set_pace(Pace::Held);
+        asker.begin(ROOT, 0, Operation::Lookup { name: b"absent" });
+        for _ in 0..25 {
+            std::thread::sleep(Duration::from_millis(100));
+            asker.fs.sweep_cache();
+        }
+        asker.volume.set_pace(Pace::AtOnce);
+        asker.volume.release();
+        assert_eq!(asker.answer().1.unwrap_err(), Errno::NOENT);
+    };
+    let first = make_file(&mut asker);
+    remove_elsewhere(&asker);
+    let second = make_file(&mut asker);
+    assert_eq!(asker.ask(first, Operation::Open { flags: 0 }).unwrap_err(), Errno::STALE);
+
+    stall(&mut asker);
+    assert_eq!(asker.entry(ROOT, Operation::Lookup { name: b"f" }).attributes.inode, second);
+    remove_elsewhere(&asker);
+    stall(&mut asker);
+    asker.ask(second, Operation::Open { flags: 0 }).expect("the lookup has pinned the file");
+
+    (0..20).for_each(|_| asker.fs.sweep_cache());
+    assert_eq!(asker.volume.open_handles(), 1, "the pin ends once the cluster answers");
 }
 
 #[test]

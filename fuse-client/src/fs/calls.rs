@@ -12,6 +12,7 @@ use crate::callers::Callers;
 use crate::device::Reply;
 use crate::errno;
 use crate::volume::Volume;
+use foldhash::HashSet;
 use holdfast_client::{Call, CallId, ClientError, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::Attributes;
@@ -204,6 +205,13 @@ impl Calls {
     /// Waits until [`Self::is_watching`] may have become true.
     pub async fn watch_begun(&self) {
         self.waiting.watch_begun.notified().await;
+    }
+
+    /// The threads that have waited long for the cluster. A wait for another program does not count, because that
+    /// program may be waiting for a pin of the thread.
+    pub fn stalled_threads(&self) -> HashSet<u32> {
+        let slow = self.waiting.slow_calls().into_iter();
+        slow.filter(|(_, call)| !self.volume.awaits_program(*call)).map(|(thread, _)| thread).collect()
     }
 
     /// The number of requests that are waiting.

@@ -135,11 +135,13 @@ impl<V: Volume> FileSystem<V> {
 
     // ---- sweeps ----
 
-    /// Drops the stale pages, names and pins that are due, and checks places. Call this a few times a second.
+    /// Drops the stale pages, names and pins that are due, and checks places. Call this ten times a second.
     pub fn sweep_cache(&self) {
         self.common.cache.sweep(self.volume());
         self.remote_renames.sweep();
-        self.common.retries.sweep(Instant::now());
+        if self.common.retries.is_used() {
+            self.common.retries.sweep(&self.common.calls.stalled_threads());
+        }
     }
 
     /// Cancels waiting calls that are overdue: the caller is being killed, was asked to terminate or was interrupted

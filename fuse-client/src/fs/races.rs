@@ -15,7 +15,6 @@ use crate::volume::Volume;
 use holdfast_types::InodeId;
 use rustix::io::Errno;
 use std::sync::Arc;
-use std::time::Instant;
 
 /// Finds the lookups that belong to such a rename.
 pub(super) struct RenameRaces {
@@ -54,7 +53,7 @@ impl RenameRaces {
             if !is_target {
                 return then(reply, place);
             }
-            this.retries.restart_rename(thread, Instant::now());
+            this.retries.restart_rename(thread);
             reply.error(Errno::STALE);
         });
     }

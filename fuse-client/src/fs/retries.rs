@@ -1,27 +1,26 @@
 //! The threads whose system calls the kernel is retrying after `ESTALE`, and the inodes that are pinned for them.
 //!
-//! Invariant: a pin ends within [`RETRY_LASTS`] and one sweep, so it delays no purge and no open policy for long.
+//! Invariant: a pin ends with its [`Lifetime`], so it delays no purge and no open policy for long.
 
 use crate::cache::Cache;
 use crate::volume::Volume;
 use bytes::Bytes;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use holdfast_client::{Call, ClientError, HandleId, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Attributes, NamespaceError};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
 
-/// How long a retry may take from one request to the next. An estimate that covers a throttled control group.
-const RETRY_LASTS: Duration = Duration::from_secs(2);
+/// How many sweeps a retry may take, which is 2 s. An estimate that covers a throttled control group.
+const RETRY_SWEEPS: u32 = 20;
+/// The extra sweeps, a minute, for callers outside the mount's PID namespace. One of them may always be stalled.
+const HIDDEN_STALLED_SWEEPS: u32 = 600;
 /// The lookups that are pinned after one `ESTALE`: two for each symbolic link of a path, and two for the file.
 const PINS_MAX: u32 = 12;
 /// The same for all callers outside the mount's PID namespace together, which the mount cannot tell apart.
 const HIDDEN_PINS_MAX: u32 = 256;
-/// The longest that a restarted rename is assumed to take. An estimate that covers a throttled control group.
-const RESTART_LASTS: Duration = Duration::from_secs(2);
 
 /// What a call gives if its inode no longer exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,29 +46,57 @@ pub(super) enum Hold {
     Target(Bytes),
 }
 
+/// How long the mount assumes that a thread is still in its system call, whose end the kernel does not report.
+///
+/// It counts sweeps, so it stands still while the mount is frozen. It also stands still while a request of the thread is
+/// stalled, for example by a failover.
+struct Lifetime {
+    sweeps: u32,
+    stalled_sweeps: u32,
+}
+
+impl Lifetime {
+    fn new(thread: u32) -> Self {
+        Self { sweeps: RETRY_SWEEPS, stalled_sweeps: if thread == 0 { HIDDEN_STALLED_SWEEPS } else { u32::MAX } }
+    }
+
+    /// Counts a sweep. Returns whether any time is left.
+    fn survives_sweep(&mut self, is_stalled: bool) -> bool {
+        let left = if is_stalled { &mut self.stalled_sweeps } else { &mut self.sweeps };
+        *left = left.saturating_sub(1);
+        *left > 0
+    }
+}
+
 struct Pin {
     thread: u32,
     attributes: Attributes,
     hold: Hold,
-    until: Instant,
+    lifetime: Lifetime,
 }
 
 struct Retry {
     pins_left: u32,
-    until: Instant,
+    lifetime: Lifetime,
 }
 
 #[derive(Default)]
 struct Table {
     retries: HashMap<u32, Retry>,
     pins: Vec<Pin>,
+    /// The threads whose `rename(2)` was restarted (see `races`).
+    restarted: HashMap<u32, Lifetime>,
 }
 
 impl Table {
+    fn is_empty(&self) -> bool {
+        self.retries.is_empty() && self.pins.is_empty() && self.restarted.is_empty()
+    }
+
     /// Removes some pins. Returns the handles to release.
-    fn unpin(&mut self, is_over: impl Fn(&Pin) -> bool) -> Vec<HandleId> {
+    fn unpin(&mut self, is_over: impl FnMut(&mut Pin) -> bool) -> Vec<HandleId> {
         let handle = |pin: Pin| if let Hold::Open(handle) = pin.hold { Some(handle) } else { None };
-        self.pins.extract_if(.., |pin| is_over(pin)).filter_map(handle).collect()
+        self.pins.extract_if(.., is_over).filter_map(handle).collect()
     }
 }
 
@@ -79,8 +106,6 @@ pub(super) struct Retries {
     table: Mutex<Table>,
     /// Whether the table has anything. It nearly never has, so lookups and opens skip its lock.
     is_used: AtomicBool,
-    /// The threads whose `rename(2)` was restarted (see `races`), and until when each counts as such.
-    restarted: Mutex<HashMap<u32, Instant>>,
 }
 
 impl Retries {
@@ -90,7 +115,6 @@ impl Retries {
             cache: cache.clone(),
             table: Mutex::default(),
             is_used: AtomicBool::new(false),
-            restarted: Mutex::default(),
         })
     }
 
@@ -143,8 +167,13 @@ impl Retries {
     /// Records that a thread is about to get `ESTALE`.
     pub fn begin(&self, thread: u32) {
         let pins_left = if thread == 0 { HIDDEN_PINS_MAX } else { PINS_MAX };
+        self.add(|table| _ = table.retries.insert(thread, Retry { pins_left, lifetime: Lifetime::new(thread) }));
+    }
+
+    /// Adds to the table, and asks for sweeps.
+    fn add(&self, add: impl FnOnce(&mut Table)) {
         let mut table = self.table.lock();
-        table.retries.insert(thread, Retry { pins_left, until: Instant::now() + RETRY_LASTS });
+        add(&mut table);
         self.is_used.store(true, Ordering::Release);
         drop(table);
         self.cache.gone_stale.notify_one();
@@ -161,13 +190,12 @@ impl Retries {
     }
 
     pub fn pin(&self, thread: u32, attributes: Attributes, hold: Hold) {
-        let mut table = self.table.lock();
-        let until = Instant::now() + RETRY_LASTS;
-        if let Some(retry) = table.retries.get_mut(&thread) {
-            *retry = Retry { pins_left: retry.pins_left.saturating_sub(1), until };
-        }
-        table.pins.push(Pin { thread, attributes, hold, until });
-        self.is_used.store(true, Ordering::Release);
+        self.add(|table| {
+            if let Some(retry) = table.retries.get_mut(&thread) {
+                *retry = Retry { pins_left: retry.pins_left.saturating_sub(1), lifetime: Lifetime::new(thread) };
+            }
+            table.pins.push(Pin { thread, attributes, hold, lifetime: Lifetime::new(thread) });
+        });
     }
 
     /// The attributes and the target of a pinned symbolic link.
@@ -199,30 +227,31 @@ impl Retries {
         }
     }
 
-    /// Removes the retries and releases the pins that have timed out.
-    pub fn sweep(&self, now: Instant) {
+    /// Removes the retries and releases the pins that have timed out. The `stalled` threads wait for the cluster.
+    pub fn sweep(&self, stalled: &HashSet<u32>) {
         let mut table = self.table.lock();
-        table.retries.retain(|_, retry| retry.until > now);
-        let pinned = table.unpin(|pin| pin.until <= now);
-        self.is_used.store(!table.retries.is_empty() || !table.pins.is_empty(), Ordering::Release);
+        table.retries.retain(|thread, retry| retry.lifetime.survives_sweep(stalled.contains(thread)));
+        table.restarted.retain(|thread, lifetime| lifetime.survives_sweep(stalled.contains(thread)));
+        let pinned = table.unpin(|pin| !pin.lifetime.survives_sweep(stalled.contains(&pin.thread)));
+        self.is_used.store(!table.is_empty(), Ordering::Release);
         drop(table);
         self.release(pinned);
     }
 
     /// Records that a thread's rename is about to get `ESTALE`.
-    pub fn restart_rename(&self, thread: u32, now: Instant) {
-        let mut restarted = self.restarted.lock();
-        restarted.retain(|_, until| *until > now);
-        restarted.insert(thread, now + RESTART_LASTS);
+    pub fn restart_rename(&self, thread: u32) {
+        self.add(|table| _ = table.restarted.insert(thread, Lifetime::new(thread)));
     }
 
     /// Whether a thread may be repeating its rename, which the kernel does only once.
     fn is_restarted(&self, thread: u32) -> bool {
-        self.restarted.lock().get(&thread).is_some_and(|until| *until > Instant::now())
+        self.is_used() && self.table.lock().restarted.contains_key(&thread)
     }
 
     /// Records that a thread's rename has ended.
     pub fn end_restart(&self, thread: u32) {
-        self.restarted.lock().remove(&thread);
+        if self.is_used() {
+            self.table.lock().restarted.remove(&thread);
+        }
     }
 }

@@ -194,6 +194,13 @@ impl Waiting {
         request.is_some_and(|request| request.is_over(self.callers))
     }
 
+    /// The calls that have taken [`SHORT`] or longer, each with its thread.
+    pub fn slow_calls(&self) -> Vec<(u32, CallId)> {
+        let state = self.state.lock();
+        let slow = state.requests.values().filter(|request| request.begun.elapsed() >= SHORT);
+        slow.filter_map(|request| Some((request.pid, request.call?))).collect()
+    }
+
     /// The number of waiting requests.
     pub fn count(&self) -> usize {
         self.state.lock().requests.len()

@@ -8,7 +8,7 @@
 
 use parking_lot::Mutex;
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -465,7 +465,10 @@ fn rename_over(folder: PathBuf) -> Opening {
 
 fn renamed(truth: &Truth, at: &Path) -> Step {
     let acknowledged = seen(&truth.current);
-    let got = std::fs::read(at)?;
+    let mut got = Vec::new();
+    if let Err(error) = File::open(at)?.read_to_end(&mut got) {
+        return wrong(format!("it was opened, but the read failed: {error}"));
+    }
     let begun = seen(&truth.renamed);
     let number = got.first_chunk().map_or(u64::MAX, |bytes| u64::from_le_bytes(*bytes));
     if (acknowledged..=begun).contains(&number) && got == block("current", number) {
