@@ -4,8 +4,9 @@
 use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
     Failure, HANDOVERS, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, failover_time, run, run_busy_hosts,
-    run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_replay, run_restore,
-    run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow, run_write_after_purge, takeover_time,
+    run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_publishing, run_replay,
+    run_restore, run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow, run_write_after_purge,
+    takeover_time,
 };
 use holdfast_types::InjectedBug;
 use std::time::Duration;
@@ -151,6 +152,13 @@ fn hosts_that_write_by_turns_know_the_size() {
 fn a_write_that_arrives_after_another_hosts_truncation_leaves_no_chunk() {
     for seed in 1..=4 {
         run_write_after_purge(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+    }
+}
+
+#[test]
+fn an_open_file_survives_its_replacement_while_metadata_servers_crash() {
+    for seed in 1..=4 {
+        run_publishing(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }
 }
 
@@ -335,11 +343,14 @@ fn a_slow_member_is_demoted_and_returns() {
 /// Servers at two feature levels serve together, roll back and finalize, under a seed's faults.
 #[test]
 fn a_rolling_upgrade_is_safe_and_reversible() {
+    let mut totals = Totals::default();
     for seed in 1..=10 {
-        if let Err(failure) = run_upgrade(seed, None, 0) {
-            panic!("cargo xtask sim --upgrade --seeds 1 --from {seed}: {}", failure.reason);
+        match run_upgrade(seed, None, 0) {
+            Ok(outcome) => totals.add(&outcome.totals),
+            Err(failure) => panic!("cargo xtask sim --upgrade --seeds 1 --from {seed}: {}", failure.reason),
         }
     }
+    assert!(totals.stats.programs > 0, "no client ran a program");
 }
 
 /// A volume with one, two or four replicas keeps every promise under a seed's faults.

@@ -25,6 +25,7 @@ pub(super) mod outage;
 pub(super) mod overfull;
 pub(super) mod pauses;
 pub(super) mod power_cut;
+pub(super) mod publishing;
 pub(crate) mod rates;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod replay;

@@ -19,7 +19,7 @@ pub fn run_upgrade(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<O
         _ => Build::RELEASE_0_3,
     };
     // Release 0.1.0 cannot detect a restored disk.
-    let setup = Setup { restores: false, ..Setup::of(seed, bug) };
+    let setup = Setup { restores: false, ..Setup::random(seed, bug) };
     judged(Sim::new(seed, setup, keep), |sim| {
         sim.plan_upgrade(release);
         sim.begin_all();
