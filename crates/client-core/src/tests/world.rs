@@ -15,6 +15,7 @@ use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request};
 use holdfast_wire::namespace::{Attributes, NewNode, Query};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Cursor, Write};
 use std::time::Duration;
 
 enum Event {
@@ -33,6 +34,14 @@ fn is_held(event: &Event, ticket: Ticket) -> bool {
             envelope.request,
             Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. } | Query::AwaitAccess { .. })
         )
+}
+
+/// The first 200 bytes of an effect's description. Formatting stops there, because a payload can have megabytes.
+fn trace_line(now: Instant, effect: &Effect) -> String {
+    let mut line = Cursor::new([0; 200]);
+    // The only error is that the buffer is full.
+    let _ = write!(line, "{now:?} {effect:?}");
+    String::from_utf8_lossy(&line.get_ref()[..line.position() as usize]).into_owned()
 }
 
 pub struct World {
@@ -162,7 +171,7 @@ impl World {
                 return self.kill();
             }
             self.effects += 1;
-            self.trace.push(format!("{:?} {effect:?}", self.now).chars().take(200).collect());
+            self.trace.push(trace_line(self.now, &effect));
             let of_life = |ticket: Ticket| Ticket(ticket.0 + self.lives * TICKETS);
             match effect {
                 Effect::Journal(changes) => {
