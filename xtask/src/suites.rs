@@ -72,7 +72,7 @@ pub const SUITES: &[Suite] = &[
     Suite::of_servers("docker", &["holdfast-tests::docker"]),
     Suite::of_servers("posix", &["holdfast-tests::posix"]),
     Suite { name: "kubernetes", programs: &[], starts_servers: true, steps: kubernetes },
-    Suite::of_servers(UNIT, &[]),
+    Suite { name: UNIT, programs: &[], starts_servers: true, steps: doc_tests },
 ];
 
 /// Test programs that read no clock and wait for nothing.
@@ -166,11 +166,16 @@ fn check(context: &Context<'_>) -> Result<Vec<Step>> {
     if context.tier == Tier::Long {
         // Every other step has the tests' features, and the pass above has the faults too.
         steps.push(cargo("clippy as released", "clippy --release --quiet --package holdfast -- -D warnings"));
-        steps.push(cargo("doc tests", "test --release --workspace --doc --no-fail-fast"));
         let doc = "RUSTDOCFLAGS=-Dwarnings cargo doc --release --workspace --no-deps --keep-going";
         steps.push(Step::exits("cargo doc", &["sh", "-c", doc]));
     }
     Ok(steps)
+}
+
+/// The examples in doc comments, which nextest does not run.
+fn doc_tests(context: &Context<'_>) -> Result<Vec<Step>> {
+    let step = cargo("doc tests", "test --release --workspace --doc --no-fail-fast");
+    Ok(Vec::from_iter(context.tier.has_rest().then_some(step)))
 }
 
 /// The whole-cluster simulator on fixed seeds, and with each injected bug.

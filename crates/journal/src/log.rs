@@ -11,7 +11,7 @@
 //! * After a failed write or sync, the journal writes nothing more. The next open recovers it.
 //! * Segments are zero-filled in advance and reused, so a durable append changes no file system metadata. Appends write
 //!   whole blocks, rewriting the last partial block with the same leading bytes, so that they can use one direct
-//!   request ([`DiskFile::write_durable_at`]).
+//!   request ([`crate::DiskFile::write_durable_at`]).
 //!
 //! [`mod@format`] shows the layout. A segment is started only after the previous one is complete and synced. It is
 //! reused only after a superblock whose head lies beyond it is durable.

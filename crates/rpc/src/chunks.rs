@@ -1,4 +1,4 @@
-//! Calls to storage nodes: one chunk request, or several in an [envelope](holdfast_wire::envelope).
+//! Calls to storage nodes: one chunk request, or several in an [envelope].
 //!
 //! Invariants:
 //! * The caller of each request learns exactly one outcome.

@@ -1,5 +1,5 @@
 //! What each release can read. The simulator checks that nothing else is written before an upgrade is finalized.
-//! [`leases`] translates the releases' lease messages.
+//! The module `leases` translates the releases' lease messages.
 
 pub(crate) mod leases;
 

@@ -3,7 +3,7 @@
 //! A schedule is stored in its volume's labels, so `CreateVolume` and `Clone` set it atomically:
 //!
 //! ```
-//! # use holdfast_wire::{namespace::Labels, schedule::Schedule};
+//! # use holdfast_wire::{schedule::Schedule, volume::Labels};
 //! let mut labels = Labels::new();
 //! Schedule::parse(Some("hourly=24,daily=7"), Some("weekly=4"), Some("offsite"))?.write(&mut labels);
 //! # Ok::<(), String>(())

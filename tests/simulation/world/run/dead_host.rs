@@ -30,7 +30,7 @@ enum Holds {
     Volume,
 }
 
-/// The number of seeds that cover every [`Holds`].
+/// The number of seeds that cover every `Holds`.
 pub const DEAD_HOSTS: u64 = 3;
 
 impl Sim {

@@ -32,7 +32,7 @@ enum Meanwhile {
     AdministratorFences,
 }
 
-/// The number of seeds that cover every combination of [`Meanwhile`] and the other host's staying.
+/// The number of seeds that cover every combination of `Meanwhile` and the other host's staying.
 pub const OUTAGES: u64 = 10;
 
 pub(super) fn name(text: &str) -> FileName {

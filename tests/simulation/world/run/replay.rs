@@ -34,7 +34,7 @@ enum Disturbance {
     Conflict,
 }
 
-/// The number of seeds that cover every combination of [`Disturbance`] and the way in which the host is cut off.
+/// The number of seeds that cover every combination of `Disturbance` and the way in which the host is cut off.
 pub const REPLAYS: u64 = 12;
 
 /// A directory, as the absent host's programs know it.
