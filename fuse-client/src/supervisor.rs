@@ -54,6 +54,8 @@ const SUSPICIOUS: Duration = Duration::from_secs(60);
 const ENDS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often to check for a worker that has exited but cannot be reaped yet.
 const LOOK: Duration = Duration::from_secs(1);
+/// How long the last worker may take to finish exiting. Freeing a large cache takes seconds on a busy host.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Exit status of a Rust program that panicked.
 const PANICKED: i32 = 101;
 
@@ -189,7 +191,8 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
         let killed = killed_for_memory();
         let (end, upgraded, how) = match start(&program, &arguments, &held, &begin) {
             Ok((mut worker, socket)) => {
-                let (status, upgraded) = signals.wait(&mut worker, &socket, &mut program, &mut begin).await?;
+                let (status, upgraded) =
+                    signals.wait(&mut worker, &socket, &mut program, &mut begin, &mut held).await?;
                 take_out(&socket, &mut held);
                 // An unmount sends no signal, but earlier writes must still be flushed.
                 begin.ends |= held.values().any(|descriptor| is_cut_off(descriptor.as_fd()));
@@ -319,12 +322,14 @@ impl Signals {
         socket: &OwnedFd,
         program: &mut Program,
         begin: &mut Begin,
+        held: &mut Held,
     ) -> std::io::Result<(ExitStatus, bool)> {
         let begun = Instant::now();
         let mut upgraded = false;
         let look = holdfast_client::Timer::new()?;
         look.set(begun + LOOK);
         let mut ended = false;
+        let mut exiting_since = None;
         loop {
             let told = tokio::select! {
                 status = worker.wait() => return Ok((status?, upgraded)),
@@ -335,6 +340,11 @@ impl Signals {
                     // answer.
                     let before = std::mem::replace(&mut ended, worker.id().is_some_and(has_ended));
                     if before && ended {
+                        take_out(socket, held);
+                        // If no worker follows, this one's exit status is the mount's, so it is worth a wait.
+                        if held.is_empty() && exiting_since.get_or_insert_with(Instant::now).elapsed() < EXIT_TIMEOUT {
+                            continue;
+                        }
                         return Ok((ExitStatus::from_raw(Signal::KILL.as_raw()), upgraded));
                     }
                     // A worker of any release sends the descriptors back once it has read the recovery journal.
@@ -394,6 +404,32 @@ fn has_ended(process: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The status of a worker whose main thread ends at once, and whose last thread exits with 3 after `seconds`.
+    async fn status_after_slow_exit(seconds: u32, mut held: Held) -> u8 {
+        let script = format!(
+            "import ctypes, os, threading; threading.Timer({seconds}, os._exit, [3]).start(); \
+             ctypes.CDLL(None).pthread_exit(0)"
+        );
+        let mut worker = Command::new("python3").args(["-c", &script]).kill_on_drop(true).spawn().expect("python3");
+        let socket = OwnedFd::from(std::os::unix::net::UnixDatagram::unbound().expect("a socket"));
+        let mut program = Program { path: PathBuf::new(), newer: Vec::new(), on_trial: false, failure: None };
+        let mut signals = Signals::new().expect("signal handlers");
+        let ended = signals.wait(&mut worker, &socket, &mut program, &mut Begin::default(), &mut held).await;
+        exit_status(ended.expect("a status").0)
+    }
+
+    #[tokio::test]
+    async fn a_last_worker_that_exits_slowly_keeps_its_status() {
+        assert_eq!(status_after_slow_exit(4, Held::new()).await, 3);
+    }
+
+    #[tokio::test]
+    async fn a_worker_with_a_stuck_thread_counts_as_killed() {
+        let device = Held::from([("device".to_owned(), File::open("/dev/null").expect("opened").into())]);
+        let statuses = tokio::join!(status_after_slow_exit(600, device), status_after_slow_exit(600, Held::new()));
+        assert_eq!(statuses, (137, 137));
+    }
 
     #[test]
     fn a_worker_crash_is_distinguished_from_a_kill() {
