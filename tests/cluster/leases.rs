@@ -115,3 +115,40 @@ fn idle_leases_end_and_synced_appends_outlive_their_holder() {
     cluster.mounted(mounts[0]).kill().expect("the host dies");
     assert_eq!(fs::read(b.join("d/log")).expect("read after the fence"), [7; 20_000]);
 }
+
+#[test]
+fn a_file_opened_just_before_its_host_froze_outlives_its_replacement() {
+    if !can_mount("leases::a_file_opened_just_before_its_host_froze_outlives_its_replacement", &[]) {
+        return;
+    }
+    let (mut cluster, mounts, [a, b]) = start();
+    let publish = |text: &str| {
+        fs::write(a.join("new"), text).expect("written");
+        fs::rename(a.join("new"), a.join("current")).expect("renamed");
+        File::open(&a).and_then(|root| root.sync_all()).expect("synced");
+    };
+    publish("old");
+    until("the reader can open the file without a message", LIMIT, || {
+        fs::metadata(b.join("current"))?;
+        let held = holders(&cluster, "current")?;
+        anyhow::ensure!(held.iter().all(|what| what == "memory") && !held.is_empty(), "{held:?}");
+        Ok(())
+    })
+    .expect("leased");
+    let mut opened = File::open(b.join("current")).expect("opened");
+    cluster.mounted(mounts[1]).process().suspend().expect("suspended");
+    publish("new");
+    cluster.mounted(mounts[1]).process().signal(Signal::CONT).expect("continued");
+
+    let mut text = String::new();
+    opened.read_to_string(&mut text).expect("read through the descriptor");
+    assert_eq!((text.as_str(), fs::read_to_string(b.join("current")).expect("read").as_str()), ("old", "new"));
+    let used = || rustix::fs::statvfs(&a).map(|volume| volume.f_files - volume.f_ffree);
+    assert_eq!(used(), Ok(3));
+    drop(opened);
+    until("the replaced file is deleted", LIMIT, || {
+        anyhow::ensure!(used()? == 2);
+        Ok(())
+    })
+    .expect("deleted");
+}

@@ -3,10 +3,10 @@
 
 use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
-    Failure, HANDOVERS, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, failover_time, run, run_busy_hosts,
-    run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_publishing, run_replay,
-    run_restore, run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow, run_write_after_purge,
-    takeover_time,
+    Failure, HANDOVERS, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, Unreachable, failover_time, run,
+    run_busy_hosts, run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_publishing,
+    run_replay, run_restore, run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow,
+    run_write_after_purge, takeover_time,
 };
 use holdfast_types::InjectedBug;
 use std::time::Duration;
@@ -158,7 +158,14 @@ fn a_write_that_arrives_after_another_hosts_truncation_leaves_no_chunk() {
 #[test]
 fn an_open_file_survives_its_replacement_while_metadata_servers_crash() {
     for seed in 1..=4 {
-        run_publishing(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+        run_publishing(seed, Unreachable::Servers).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+    }
+}
+
+#[test]
+fn an_open_file_survives_its_replacement_while_its_host_is_silent() {
+    for seed in 1..=6 {
+        run_publishing(seed, Unreachable::Hosts).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }
 }
 

@@ -111,6 +111,10 @@ pub(crate) enum VolumesCommand {
     ReleaseKept { session: SessionId },
     /// Records the tails of files that may have lost uncommitted bytes, and forgets those that are marked.
     WatchTails { watched: Vec<TailRow>, ended: Vec<TailId> },
+    /// Keeps a volume's present files after their removal, because these sessions may have them open without a record.
+    BeginGrace { volume: VolumeId, sessions: Vec<SessionId> },
+    /// Stops keeping the next `rows` orphans of a volume's grace period. The last step ends the period.
+    EndGrace { volume: VolumeId, rows: u32 },
 }
 
 impl VolumesCommand {

@@ -143,6 +143,10 @@ pub enum VolumesEntry {
     },
     /// Stops keeping the files that an ended session had open.
     ReleaseKept(SessionId),
+    /// Keeps the volume's present files after their removal.
+    BeginGrace,
+    /// Stops keeping this many more orphans.
+    EndGrace(u32),
     /// Raises the feature level.
     RaiseLevel(Level),
     /// Anything else, the empty entry of a new term included.
@@ -167,7 +171,7 @@ pub fn volumes_entry(data: &[u8]) -> Option<VolumesEntry> {
     decode(data, None)
 }
 
-/// As [`volumes_entry`], without the trims and length recoveries of other volumes.
+/// As [`volumes_entry`], without the trims, length recoveries and grace periods of other volumes.
 pub fn entry_about(data: &[u8], volume: VolumeId) -> Option<VolumesEntry> {
     decode(data, Some(volume))
 }
@@ -227,7 +231,11 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
             VolumesEntry::Resume { session, resume, footprint: Some(footprint) }
         }
         VolumesCommand::ReleaseKept { session } => VolumesEntry::ReleaseKept(session),
-        VolumesCommand::Park { .. }
+        VolumesCommand::BeginGrace { volume, .. } if counts(volume) => VolumesEntry::BeginGrace,
+        VolumesCommand::EndGrace { volume, rows } if counts(volume) => VolumesEntry::EndGrace(rows),
+        VolumesCommand::BeginGrace { .. }
+        | VolumesCommand::EndGrace { .. }
+        | VolumesCommand::Park { .. }
         | VolumesCommand::ReportUses { .. }
         | VolumesCommand::Limit { .. }
         | VolumesCommand::Room { .. }

@@ -267,7 +267,7 @@ impl Namespace {
             let is_orphan = orphans.contains(&(*volume, *number));
             let first = (*volume, *number, SessionId(0));
             let opened = self.openers.range(first..).next().is_some_and(|(v, i, _)| (v, i) == (volume, number));
-            let is_unused = is_orphan && !opened && view.get(&crate::tables::kept::file(*volume, *number))?.is_none();
+            let is_unused = is_orphan && !opened && !crate::ops::is_kept(view, *volume, *number)?;
             if is_orphan != (row.links == 0) || is_unused {
                 self.wrong.push(format!("{volume}/{number}: links {}, orphan {is_orphan}, open {opened}", row.links));
             }

@@ -197,7 +197,7 @@ impl Sim {
         self.undo(length, Fault::Restart(actor));
     }
 
-    fn block_for(&mut self, from: Actor, to: Actor, length: Duration) {
+    pub(crate) fn block_for(&mut self, from: Actor, to: Actor, length: Duration) {
         self.world.network().block(from, to);
         self.undo(length, Fault::Unblock { from, to });
     }
@@ -209,7 +209,7 @@ impl Sim {
         }
     }
 
-    fn stop_for(&mut self, actor: Actor, length: Duration) {
+    pub(crate) fn stop_for(&mut self, actor: Actor, length: Duration) {
         self.world.stop(actor);
         self.undo(length, Fault::GoOn(actor));
     }

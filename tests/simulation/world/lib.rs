@@ -78,7 +78,7 @@ pub use run::outage::{OUTAGES, run_outage};
 pub use run::overfull::{run_lowered_limit, run_overfull};
 pub use run::pauses::run_pauses;
 pub use run::power_cut::{Survivors, run_power_cut};
-pub use run::publishing::run_publishing;
+pub use run::publishing::{Unreachable, run_publishing};
 pub use run::rates::{run_limited_hosts, run_with_rates};
 pub use run::replay::{REPLAYS, run_replay};
 pub use run::restore::run_restore;

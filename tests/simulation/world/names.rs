@@ -20,6 +20,7 @@ use holdfast_wire::open::{Access, OPEN_XATTR, OpenRule};
 use holdfast_wire::replay::{Regain, Regained};
 use holdfast_wire::resume::Resume;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// A session's size reservation on a file that it has just created.
 const BOUND_FIRST: u64 = 4 << 20;
@@ -328,6 +329,8 @@ pub(super) struct Names {
     /// The generations in which sessions may stage content, and the highest one so far.
     staged: BTreeSet<(SessionId, InodeId, u64)>,
     generation_floor: u64,
+    /// The numbers of the files that a grace period keeps.
+    grace: Range<u64>,
     level_2: bool,
     level_3: bool,
     level_4: bool,
@@ -381,6 +384,8 @@ impl Names {
             }
             VolumesEntry::GrantVolume { session } => self.start_caching(*session),
             VolumesEntry::ReleaseKept(session) => self.release_kept(*session),
+            VolumesEntry::BeginGrace => self.grace = 0..self.next,
+            VolumesEntry::EndGrace(rows) => self.end_grace(*rows as usize),
             VolumesEntry::End { sessions, displaced } => {
                 for session in displaced {
                     self.keep_open_files(*session);
@@ -497,11 +502,22 @@ impl Names {
         }
     }
 
-    /// Removes an inode without names and openers. If it is kept for another session, this one only lets go of it.
+    /// Takes up to `rows` orphans out of the grace period. A step that finds fewer ends it.
+    fn end_grace(&mut self, rows: usize) {
+        let covered = self.inodes.iter().filter(|(id, file)| file.links == 0 && self.grace.contains(&id.0));
+        let orphans: Vec<InodeId> = covered.map(|(id, _)| *id).take(rows).collect();
+        self.grace.start = orphans.get(rows - 1).map_or(self.grace.end, |last| last.0 + 1);
+        for inode in orphans {
+            self.touched.insert(inode);
+            self.remove_if_unused(inode, SessionId::NONE);
+        }
+    }
+
+    /// Removes an inode without names and openers. If it is kept for other sessions, this one only lets go of it.
     fn remove_if_unused(&mut self, inode: InodeId, session: SessionId) {
         let is_unused = |file: &&mut Inode| file.links == 0 && file.openers.is_empty();
         let Some(file) = self.inodes.get_mut(&inode).filter(is_unused) else { return };
-        if file.keepers.is_empty() {
+        if file.keepers.is_empty() && !(file.kind == FileKind::File && self.grace.contains(&inode.0)) {
             self.inodes.remove(&inode);
         } else if !file.keepers.contains(&session)
             && let Some(reach) = file.unbind(session)

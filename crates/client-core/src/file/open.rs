@@ -9,8 +9,8 @@ use holdfast_types::Instant;
 use holdfast_wire::open::Access;
 use std::time::Duration;
 
-/// An open under a read lease is recorded after this long. A host that loses its leases while it is unreachable may
-/// lose the files that it opened within this time.
+/// An open under a read lease is recorded after this long. If the host becomes unreachable before that, only the
+/// leader's grace period keeps the file.
 pub(crate) const RECORD_AFTER: Duration = Duration::from_secs(1);
 /// The bounds of the pause between two tries to get a lease on a contended file. It doubles each time.
 const POLL_PAUSE_MIN: Duration = Duration::from_secs(1);

@@ -287,7 +287,7 @@ fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeR
         }
     }
     let orphan = cursors.orphans.take(at)?.is_some();
-    let is_unused = orphan && !opened && check.view.get(&crate::tables::kept::file(volume, number))?.is_none();
+    let is_unused = orphan && !opened && !crate::ops::is_kept(check.view, volume, number)?;
     if orphan != (row.links == 0) || is_unused {
         check.found(format!("{volume}/{number}: links {}, orphan {orphan}, open {opened}", row.links));
     }

@@ -1,5 +1,7 @@
-//! Keeps the open files of a mount that was fenced for silence, so that it finds their data when it resumes. Feature
-//! level 4.
+//! Keeps removed files for a mount that is out of reach, so that it finds their data when it returns. Feature level 4.
+//!
+//! If the mount was fenced for silence, its open files are kept for it. The service does not know which files it has
+//! opened under read leases, so a *grace period* keeps all of the volume's files, but only for a short time.
 //!
 //! Invariants:
 //! * A kept file without a name stays an orphan, although no session has it open.
@@ -7,14 +9,25 @@
 
 use super::{Op, settle_bounds};
 use crate::error::Applied;
-use crate::tables::kept::{self, KeepersRow, KeptRow};
-use crate::tables::mark;
-use holdfast_types::{InodeId, Timestamp};
+use crate::tables::kept::{self, GraceRow, KeepersRow, KeptRow};
+use crate::tables::volume::{self, VolumeRow};
+use crate::tables::{Key, mark, number_at};
+use crate::txn::decode;
+use holdfast_store::View;
+use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_wire::namespace::FileKind;
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::CLAIMED_MAX;
 
 /// The files that are kept for one session. One command releases them all, in some tens of milliseconds.
 const KEPT_MAX: usize = 4096;
+
+/// Whether anything keeps an orphan that no session has open.
+pub(crate) fn is_kept(view: &dyn View, volume: VolumeId, inode: InodeId) -> Applied<bool> {
+    let key = kept::grace(volume);
+    let grace = view.get(&key)?.map(|value| decode::<GraceRow>(&key, &value)).transpose()?;
+    Ok(grace.is_some_and(|grace| grace.covers(inode)) || view.get(&kept::file(volume, inode))?.is_some())
+}
 
 impl Op<'_, '_> {
     /// Keeps the session's orphans and the files that it only reads. The removal of any other keeps its mount out.
@@ -64,6 +77,39 @@ impl Op<'_, '_> {
 
     pub(crate) fn keepers(&self, inode: InodeId) -> Applied<KeepersRow> {
         Ok(self.txn.get(&kept::file(self.volume, inode))?.unwrap_or_default())
+    }
+
+    /// Begins a grace period, which replaces any earlier one and takes over its orphans.
+    pub(crate) fn begin_grace(&mut self, sessions: &[SessionId], since: LogIndex) -> Applied<()> {
+        // The volume may have been deleted since the proposal.
+        let Some(VolumeRow { inode_next, .. }) = self.txn.get(&volume::key(self.volume))? else { return Ok(()) };
+        if self.txn.get_raw(&volume::dropped(self.volume))?.is_none() {
+            let sessions = sessions.to_vec();
+            let grace = GraceRow { sessions, since, began: self.stamp, released: InodeId(0), inode_next };
+            self.txn.put(kept::grace(self.volume), &grace);
+        }
+        Ok(())
+    }
+
+    /// Releases up to `limit` orphans from the grace period, and deletes those that nothing else keeps.
+    pub(crate) fn end_grace(&mut self, limit: usize) -> Applied<()> {
+        let key = kept::grace(self.volume);
+        let Some(grace) = self.txn.get::<GraceRow>(&key)? else { return Ok(()) };
+        let all = Key::of(mark::ORPHAN).number(self.volume.0).done();
+        let rows = self.txn.prefix_after(all, mark::orphan(self.volume, grace.released), limit)?;
+        let numbers = rows.iter().map(|(key, _)| InodeId(number_at(key, 1)));
+        let orphans: Vec<InodeId> = numbers.filter(|inode| grace.covers(*inode)).collect();
+        match orphans.last() {
+            Some(last) if orphans.len() == limit => self.txn.put(key, &GraceRow { released: *last, ..grace }),
+            Some(_) | None => self.txn.remove(key),
+        }
+        orphans.into_iter().try_for_each(|inode| self.delete_if_unused(inode))
+    }
+
+    /// Whether a grace period keeps an inode. A mount opens only regular files without a message.
+    pub(super) fn is_in_grace(&self, inode: InodeId, kind: FileKind) -> Applied<bool> {
+        let grace: Option<GraceRow> = self.txn.get(&kept::grace(self.volume))?;
+        Ok(kind == FileKind::File && grace.is_some_and(|grace| grace.covers(inode)))
     }
 
     /// Ends the session's reservation of a kept orphan. Its mount takes the file for deleted, and would never release

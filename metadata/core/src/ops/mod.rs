@@ -33,6 +33,7 @@ mod turn;
 mod unlink;
 mod xattr;
 
+pub(crate) use keeping::is_kept;
 pub(crate) use length::{in_the_way, reserve_waits};
 pub(crate) use obstacles::{Obstacle, obstacles, policy};
 pub(crate) use query::answer as query;
@@ -241,7 +242,7 @@ impl<'t, 'a> Op<'t, 'a> {
             self.add_opener(inode, Access::Read)?;
         }
         let is_open = !self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?.is_empty();
-        if is_open || !self.keepers(inode)?.0.is_empty() {
+        if is_open || !self.keepers(inode)?.0.is_empty() || self.is_in_grace(inode, row.kind)? {
             self.txn.put_raw(mark::orphan(self.volume, inode), bytes::Bytes::new());
             self.put_inode(inode, row);
             if !is_open {

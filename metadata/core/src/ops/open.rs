@@ -150,10 +150,10 @@ impl Op<'_, '_> {
             // The end of the session goes on to recover the length.
             return Ok(());
         }
-        if !keepers.is_empty() {
+        let row = self.inode(inode)?;
+        if !keepers.is_empty() || self.is_in_grace(inode, row.kind)? {
             return self.abandon(inode);
         }
-        let row = self.inode(inode)?;
         self.txn.remove(mark::orphan(self.volume, inode));
         self.delete_inode(inode, &row)?;
         if !self.bugs.has(InjectedBug::LeftoversKept) {

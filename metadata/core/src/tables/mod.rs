@@ -70,7 +70,7 @@
 //! | 0x5d | 0 | – | [`holdfast_wire::branches::Breaks`] |
 //! | 0x5e | 0 | shard, group | [`loss::UnmarkedRow`] |
 //! | 0x5f | 1 | volume, inode, generation | [`loss::TailRow`] |
-//! | 0x68 | 1 | 0, volume and inode, or 1 and session | the rows of [`kept`] (hot) |
+//! | 0x68 | 1 | 0, volume and inode; 1 and session; or 2 and volume | the rows of [`kept`] (hot) |
 //! | 0x70 | 0 | | [`hosts::RosterRow`] |
 //! | 0x71 | 0 | host | [`holdfast_wire::hosts::Host`] |
 

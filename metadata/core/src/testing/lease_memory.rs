@@ -83,9 +83,9 @@ fn lease_tables_stay_within_their_limits() {
     }
     figure(&format!("{} files, {leased} read leases granted, at most {most} records", directories * PAGE));
     assert!(leased >= directories * PAGE && most >= total * 9 / 10, "{leased} leases, {most} records");
-    // The sessions fall silent, so their leases expire.
+    // The sessions fall silent, so their leases expire. Each keeps its own record, and two of them a lapse.
     world.run(ticks(Duration::from_secs(30)));
-    assert_eq!(world.core(1).lease_records(), sessions.len());
+    assert_eq!(world.core(1).lease_records(), sessions.len() + 2);
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod fences;
 pub(crate) mod figures;
 mod generations;
 mod gone;
+mod grace;
 mod growth;
 mod guards;
 mod health;

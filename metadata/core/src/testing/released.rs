@@ -405,6 +405,19 @@ fn rows_of_kept_files_and_traces_keep_their_bytes() {
 }
 
 #[test]
+fn commands_and_the_row_of_a_grace_period_keep_their_bytes() {
+    use crate::tables::kept;
+    let mut lines = Lines::default();
+    let (volume, sessions) = (VolumeId(2), vec![SESSION]);
+    lines.command(Command::Volumes(VolumesCommand::BeginGrace { volume, sessions: sessions.clone() }));
+    lines.command(Command::Volumes(VolumesCommand::EndGrace { volume, rows: 3 }));
+    let (released, inode_next) = (InodeId(6), InodeId(7));
+    let row = kept::GraceRow { sessions, since: LogIndex(5), began: time(1), released, inode_next };
+    lines.row("grace", kept::grace(volume), row);
+    lines.assert_are(include_str!("fixtures/0.4.0-grace.txt"));
+}
+
+#[test]
 fn rows_of_a_replay_keep_their_bytes() {
     let mut lines = Lines::default();
     let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)], held_writable: true };

@@ -256,6 +256,7 @@ pub(super) fn forget_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<()> 
     for (key, _) in txn.prefix(kept::files(volume), usize::MAX)? {
         txn.remove(key.to_vec());
     }
+    remove_if_present(txn, kept::grace(volume))?;
     remove_if_present(txn, absence::removals(volume))
 }
 

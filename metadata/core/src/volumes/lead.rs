@@ -9,6 +9,7 @@ use super::generations::{self, Superseded};
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
+use super::kept_files;
 use super::leased_queries;
 use super::leases::{
     Change, LeaseManager, MutationId, MutationRequest, Place, RenewalRequest, Visibility, WaitingQuery,
@@ -353,6 +354,7 @@ impl VolumesLead {
             ) => {
                 cx.refuse(waiter.asker, lost());
             }
+            (Purpose::Own(Work::Grace(_)), Outcome::Applied(_)) => self.leasing.advance_mutations(cx, &self.lock_waits),
             (Purpose::Own(work), _) => {
                 self.waiting.work_done(cx, work);
                 self.cleaner.work_done(work);
@@ -594,6 +596,7 @@ impl VolumesLead {
         self.limits.tick(cx, &mut self.leasing);
         self.leasing.meters().tick(cx);
         self.leasing.tick_renewals(cx);
+        kept_files::tick(cx, &mut self.leasing);
         self.waiting.tick_waiting(cx, |cx| {
             [
                 (self.cleaner.at_ends_of_files(cx), Wanted::EndOfFile),

@@ -13,7 +13,7 @@ use super::locks::LockWaits;
 use super::meters::Meters;
 use super::pending::{Purpose, ReadFor, Work};
 use crate::api::Effect;
-use crate::command::LeaseStep;
+use crate::command::{LeaseStep, VolumesCommand};
 use crate::compat::leases::{Renewal, command_for, has_unseen_event};
 use crate::long_polls::LongPolls;
 use crate::machine::Output;
@@ -149,6 +149,9 @@ impl Leasing {
             Decision::LogRelease(waiter, session, release) => {
                 cx.propose(Purpose::Answer(waiter.asker), command_for(session, LeaseStep::Release(release)));
             }
+            Decision::BeginGrace(volume, sessions) => {
+                cx.propose_own(Work::Grace(volume), VolumesCommand::BeginGrace { volume, sessions });
+            }
             Decision::Answer(waiter, session, query) => {
                 cx.replies.end_hold(waiter.asker, cx.now);
                 cx.read(ReadFor::Query(waiter, session, query));
@@ -233,7 +236,7 @@ impl Leasing {
     pub(super) fn tick_waiting_mutations(&mut self, cx: &mut VolumesContext<'_>, locks: &LockWaits) {
         let now = cx.now;
         let ticks = cx.ticks + cx.hasty_ticks();
-        cx.counters.leases_lapsed += self.leases.tick_leases(ticks);
+        self.with_leases(cx, |leases, view, out| leases.tick_leases(view, ticks, out));
         self.advance_mutations(cx, locks);
         let due = self.leases.waiting_mutations().filter(|key| cx.is_due(*key)).collect();
         self.with_leases(cx, |leases, view, out| leases.expire_mutations(view, &due, out));

@@ -17,6 +17,7 @@ mod generations;
 pub(crate) mod growth;
 mod holders;
 mod inspections;
+mod kept_files;
 pub(crate) mod lead;
 mod leased_queries;
 mod leases;
@@ -55,9 +56,10 @@ use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};
 use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
+use crate::ops::Op;
 use crate::session_table::{InVolume, SessionTable};
 use crate::tables::inode::{self, InodeRow};
-use crate::tables::kept::{self, KeptRow};
+use crate::tables::kept::{self, GraceRow, KeptRow};
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::level::{self, LevelRow};
 use crate::tables::lock;
@@ -96,6 +98,7 @@ pub(crate) struct Volumes {
     writers: BTreeSet<(VolumeId, InodeId, SessionId)>,
     /// The ended sessions whose files are kept, and until when.
     kept: BTreeMap<SessionId, Timestamp>,
+    graces: BTreeMap<VolumeId, GraceRow>,
     changed: Changed,
 }
 
@@ -144,6 +147,11 @@ impl Volumes {
     /// The ended sessions whose files are kept, and until when.
     pub(crate) fn kept(&self) -> &BTreeMap<SessionId, Timestamp> {
         &self.kept
+    }
+
+    /// The volumes' grace periods.
+    pub(crate) fn graces(&self) -> &BTreeMap<VolumeId, GraceRow> {
+        &self.graces
     }
 
     /// Volumes that were deleted.
@@ -289,6 +297,13 @@ impl Volumes {
                     None => self.kept.remove(&session),
                 };
             }
+            (kept::KEPT, value) if key.starts_with(&kept::graces()) => {
+                let volume = VolumeId(number_at(key, 1));
+                match value {
+                    Some(value) => self.graces.insert(volume, decode(key, value)?),
+                    None => self.graces.remove(&volume),
+                };
+            }
             (mark::OPENER, value) => self.follow_opener(key, value),
             (mark::BOUND, value) if number_at(key, 0) == SessionId::SERVICE.0 => {
                 let file = mark::volume_and_inode(key);
@@ -317,7 +332,8 @@ impl Machine for Volumes {
             versions::FAMILY,
         ]
         .map(|table| vec![table]);
-        for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE), kept::sessions()]) {
+        for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE), kept::sessions(), kept::graces()])
+        {
             for pair in view.range(KeyRange::prefix(prefix)) {
                 let (key, value) = pair?;
                 machine.follow_row(&key, Some(&value))?;
@@ -347,6 +363,14 @@ impl Machine for Volumes {
                 sessions::attach(txn, context, *session, volume, client, *read_only)?
             }
             VolumesCommand::ReleaseKept { session } => absences::release_kept(txn, context, *session)?,
+            VolumesCommand::BeginGrace { volume, sessions } => {
+                Op::new(txn, *volume, SessionId::NONE, context).begin_grace(sessions, at)?;
+                Response::Done
+            }
+            VolumesCommand::EndGrace { volume, rows } => {
+                Op::new(txn, *volume, SessionId::NONE, context).end_grace(*rows as usize)?;
+                Response::Done
+            }
             VolumesCommand::Resume { session, resume } | VolumesCommand::ResumeV2 { session, resume, .. } => {
                 let footprint = command.resume().and_then(|(_, footprint)| footprint);
                 let repeated = txn.get_raw(&session::key(*session))?.is_some();

@@ -48,6 +48,7 @@ pub(crate) enum Work {
     End,
     EndStep(SessionId),
     ReleaseKept(SessionId),
+    Grace(holdfast_types::VolumeId),
     Park,
     Cleaned,
     Drop(holdfast_types::VolumeId),

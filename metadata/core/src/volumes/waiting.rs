@@ -17,21 +17,17 @@ mod attaching;
 mod endings;
 mod unmatched;
 
-use super::absences;
 use super::context::VolumesContext;
-use super::generations::{self, Superseded};
+use super::generations::Superseded;
 use super::leasing::Leasing;
 use super::pending::{Leaving, Work};
 use super::takeovers::{Claim, Takeovers};
 use crate::api::{TICK, ticks};
 use crate::command::VolumesCommand;
-use crate::error::{Applied, Fail};
 use crate::long_polls::LongPolls;
 use crate::replica::Outcome;
 use crate::replies::Waiter;
-use crate::tables::absence::{self, AbsenceRow};
 use crate::tables::session::{Phase, SessionRow};
-use crate::txn::Txn;
 use attaching::Newcomers;
 use endings::Endings;
 use holdfast_types::limits::SESSION_TTL;
@@ -238,7 +234,6 @@ impl Waiting {
                 self.look_at_silence(cx);
             }
             self.look_who_is_wanted(cx, wanted(cx));
-            release_kept_files(cx);
             let mut sessions = self.unmatched.changed_in_shard_0(cx);
             sessions.extend(self.unmatched.all());
             self.reconcile(cx, sessions);
@@ -404,23 +399,4 @@ impl Waiting {
             self.due.insert(row.volume);
         }
     }
-}
-
-/// Releases the files that are kept for mounts which will not come back.
-fn release_kept_files(cx: &mut VolumesContext<'_>) {
-    for (session, until) in cx.volumes.machine.kept().clone() {
-        if cx.stamp() > until || cx.look(|txn| may_need_files(txn, session)) == Ok(false) {
-            cx.propose_own(Work::ReleaseKept(session), VolumesCommand::ReleaseKept { session });
-        }
-    }
-}
-
-/// Whether an ended session's mount may still come for its kept files.
-fn may_need_files(txn: &Txn<'_>, session: SessionId) -> Applied<bool> {
-    let Some(absent) = txn.get::<AbsenceRow>(&absence::key(session))? else { return Ok(false) };
-    if absent.resumed.is_some() {
-        return Ok(true);
-    }
-    let is_superseded = matches!(generations::admits(txn, absent.volume, &absent.client), Err(Fail::Unkept(_)));
-    Ok(!is_superseded && absences::may_resume(txn, &absent)?)
 }

@@ -1,4 +1,4 @@
-//! A directed scenario: each of two hosts keeps replacing a file that the other reads, while metadata servers crash.
+//! A directed scenario: each of two hosts keeps replacing a file that the other reads, during outages.
 //!
 //! A reader opens most versions under a read lease, without a message. Each must still be readable until it is closed.
 
@@ -8,7 +8,7 @@ use super::{Failure, Outcome, Sim};
 use crate::script::APART;
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply};
 use holdfast_journal::memory::Loss;
-use holdfast_sim::WorldTime;
+use holdfast_sim::{Actor, WorldTime};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode};
 use std::collections::VecDeque;
@@ -19,6 +19,15 @@ const OUTAGES: u32 = 6;
 const WITHIN: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_micros(500);
 const ROOT: InodeId = InodeId::ROOT;
+
+/// Who is out of reach.
+#[derive(Clone, Copy, Debug)]
+pub enum Unreachable {
+    /// A majority of the metadata servers.
+    Servers,
+    /// One or both hosts, for longer than their read leases last.
+    Hosts,
+}
 
 /// A program that opens a file, uses it and closes it, again and again.
 struct Program {
@@ -135,22 +144,46 @@ fn work(sim: &mut Sim, programs: &mut [Program; 4]) -> Result<(), String> {
     Ok(())
 }
 
+fn crash_servers(sim: &mut Sim) {
+    let mut servers = Vec::from_iter(sim.servers.iter().map(|server| server.actor));
+    sim.prng.shuffle(&mut servers);
+    for server in &servers[..2] {
+        let length = Duration::from_millis(sim.prng.between(100, 7_000));
+        sim.crash_for(*server, Loss::Process, length);
+    }
+}
+
+/// Freezes hosts, or cuts their links in one direction or both. They return before they can be fenced.
+fn silence_hosts(sim: &mut Sim) {
+    let others: Vec<Actor> = (0..sim.director.0).map(Actor).collect();
+    let hosts = sim.prng.pick(&[0..1, 1..2, 0..2]).clone();
+    for host in hosts {
+        let host = sim.clients[host].actor;
+        let length = Duration::from_millis(sim.prng.between(4_600, 7_000));
+        let others_than_host = others.iter().filter(|other| **other != host);
+        match sim.prng.below(4) {
+            0 => sim.stop_for(host, length),
+            1 => sim.part_for(host, &others, length),
+            2 => others_than_host.for_each(|other| sim.block_for(host, *other, length)),
+            _ => others_than_host.for_each(|other| sim.block_for(*other, host, length)),
+        }
+    }
+}
+
 /// Runs the scenario, followed by the audit and all checks.
 ///
 /// # Errors
 /// [`Failure`]: a call on an open file has failed, or a check has.
-pub fn run_publishing(seed: u64) -> Result<Outcome, Failure> {
+pub fn run_publishing(seed: u64, unreachable: Unreachable) -> Result<Outcome, Failure> {
     run_told(seed, WITHIN * OUTAGES, |sim| {
         (0..2).try_for_each(|host| mount(sim, host))?;
         let mut programs = [(0, create(0)), (0, look_up(1)), (1, create(1)), (1, look_up(0))]
             .map(|(host, first)| Program::new(sim, host, first));
         work(sim, &mut programs)?;
         for _ in 0..OUTAGES {
-            let mut servers = Vec::from_iter(sim.servers.iter().map(|server| server.actor));
-            sim.prng.shuffle(&mut servers);
-            for server in &servers[..2] {
-                let length = Duration::from_millis(sim.prng.between(100, 7_000));
-                sim.crash_for(*server, Loss::Process, length);
+            match unreachable {
+                Unreachable::Servers => crash_servers(sim),
+                Unreachable::Hosts => silence_hosts(sim),
             }
             work(sim, &mut programs)?;
         }

@@ -7,7 +7,7 @@ use crate::api::Counters;
 use crate::command::VolumesCommand;
 use crate::replies::Waiter;
 use crate::report::Report;
-use holdfast_types::{LogIndex, SessionId};
+use holdfast_types::{LogIndex, SessionId, VolumeId};
 use holdfast_wire::lease::Release;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
@@ -27,6 +27,8 @@ pub(crate) enum Decision {
     LogRecall(SessionId),
     /// Log its release, and answer the request that carried it.
     LogRelease(Waiter, SessionId, Release),
+    /// Log the beginning of a volume's grace period for these sessions.
+    BeginGrace(VolumeId, Vec<SessionId>),
     /// Run a query again, and answer it.
     Answer(Waiter, SessionId, Query),
     /// Refuse a query.

@@ -16,6 +16,7 @@ use super::conflicts::{ANY_WRITER, FromReaders, FromWriter, Target, Use, conflic
 use super::cooldowns::Cooldowns;
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
+use super::lapses::Lapses;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
 use super::table::{Lease, LeaseTable, RecallRequest};
 use super::turns::{self, Turns};
@@ -54,6 +55,7 @@ pub(crate) struct LeaseManager {
     table: LeaseTable,
     changes: Changes,
     cooldowns: Cooldowns,
+    lapses: Lapses,
     queue: WaitQueue,
     turns: Turns,
 }
@@ -131,6 +133,10 @@ impl LeaseManager {
         });
         if !waiting.awaited.is_empty() && !view.config.bugs.has(InjectedBug::RecallNotAwaited) {
             holdfast_types::probe!("a mutation waits for read leases");
+            return self.queue.push_mutation(waiting);
+        }
+        let changed = waiting.change.as_ref().and_then(|change| change.places().next());
+        if changed.is_some_and(|(place, _)| self.awaits_grace(view, place.volume, waiting.request.session, out)) {
             return self.queue.push_mutation(waiting);
         }
         if !is_new {
@@ -438,7 +444,9 @@ impl LeaseManager {
 
     /// Grants a volume's only session the lease of the volume, unless it has it.
     pub(crate) fn grant_volume(&mut self, view: &View<'_>, session: SessionId, out: &mut Decisions<'_>) {
-        if let Some(volume) = view.shared_volume_of(session) {
+        if let Some(volume) = view.shared_volume_of(session)
+            && !self.awaits_grace(view, volume, session, out)
+        {
             let grant = Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: 0 };
             self.table.grant(view, session, volume, grant, out);
         }
@@ -568,6 +576,27 @@ impl LeaseManager {
         }
     }
 
+    // ---- lapses ----
+
+    /// Whether a session must wait for a grace period before it changes a volume or leases it. Asks for that period.
+    fn awaits_grace(&self, view: &View<'_>, volume: VolumeId, session: SessionId, out: &mut Decisions<'_>) -> bool {
+        let Some(lapsed) = self.lapses.uncovered(view, volume, session) else { return false };
+        holdfast_types::probe!("a change waits for a grace period");
+        out.push(Decision::BeginGrace(volume, lapsed));
+        true
+    }
+
+    /// Whether a volume's grace period must go on.
+    pub(crate) fn needs_grace(&self, view: &View<'_>, volume: VolumeId) -> bool {
+        self.lapses.needs_grace(view, volume)
+    }
+
+    /// Ends the lapses that are over. `heir` gives the newest session of a session's mount, unless it is gone for good.
+    pub(crate) fn expire_lapses(&mut self, view: &View<'_>, heir: impl Fn(SessionId) -> Option<SessionId>) {
+        let is_settled = |session| heir(session).is_none_or(|heir| self.table.has_reported_opens(heir));
+        self.lapses.expire(view, |session| self.table.is_renewing(session), is_settled);
+    }
+
     // ---- sessions ----
 
     /// Begins a term as leader.
@@ -575,6 +604,7 @@ impl LeaseManager {
         self.table.begin_term(view, wall);
         self.changes = Changes::in_term(view.replica.term().0);
         self.cooldowns = Cooldowns::default();
+        self.lapses = Lapses::inherit(view, wall);
     }
 
     /// Handles a renewal in this term.
@@ -618,10 +648,14 @@ impl LeaseManager {
         self.cooldowns.retain(|session| !gone.contains(&session));
     }
 
-    /// Expires leases and cooldowns. Returns how many sessions have lost their leases.
-    pub(crate) fn tick_leases(&mut self, now: u64) -> u64 {
+    /// Expires leases and cooldowns.
+    pub(crate) fn tick_leases(&mut self, view: &View<'_>, now: u64, out: &mut Decisions<'_>) {
         self.cooldowns.expire(now);
-        self.table.expire_leases(now)
+        let expiry = self.table.expire_leases(now);
+        out.counters.leases_lapsed += expiry.silent;
+        for session in expiry.unacknowledged {
+            self.lapses.note(view, session);
+        }
     }
 
     /// Expires contention, holding times, and the recalls that no request waits for any more.
@@ -635,7 +669,11 @@ impl LeaseManager {
     /// The number of entries in all tables.
     #[cfg(test)]
     pub(crate) fn records(&self) -> usize {
-        self.table.records() + self.changes.records() + self.cooldowns.records() + self.turns.records()
+        self.table.records()
+            + self.changes.records()
+            + self.cooldowns.records()
+            + self.turns.records()
+            + self.lapses.records()
     }
 
     /// The waiting mutations, in order.

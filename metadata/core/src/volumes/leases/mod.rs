@@ -6,6 +6,7 @@
 //!
 //! Invariants:
 //! * The leader recalls conflicting leases before it proposes a change, so no client serves stale data afterwards.
+//! * If a holder has not acknowledged the end of its read leases, the change also waits for a grace period.
 //! * From the proposal of a write lease or a delegation until it is applied, the leader proposes no other session's
 //!   change of the inode.
 //! * A request never waits for its own session's read lease: it names the inodes whose cache the client bypasses, and
@@ -19,6 +20,7 @@ mod conflicts;
 mod cooldowns;
 mod decision;
 mod grants;
+mod lapses;
 mod manager;
 mod queue;
 mod table;

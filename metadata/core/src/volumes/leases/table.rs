@@ -24,7 +24,7 @@ use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{FileName, InjectedBug, InodeId, Instant, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::{Grant, Recall, Release, Rights, Scope};
 use logged_recalls::LoggedRecalls;
-use read_leases::{ReadLeases, Reader};
+use read_leases::{Expiry, ReadLeases, Reader};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Where a lease is recorded.
@@ -157,6 +157,16 @@ impl LeaseTable {
     /// The sessions that may still use the read leases of an earlier leader, which this table does not list.
     pub(super) fn unrenewed(&self) -> impl Iterator<Item = SessionId> + '_ {
         self.read_leases.unrenewed()
+    }
+
+    /// Whether a session renews its read leases in time.
+    pub(super) fn is_renewing(&self, session: SessionId) -> bool {
+        self.read_leases.is_renewing(session)
+    }
+
+    /// Whether a session has had time to report the files that it opened under read leases which have expired.
+    pub(super) fn has_reported_opens(&self, session: SessionId) -> bool {
+        self.read_leases.is_steady(session)
     }
 
     // ---- what a request takes from whom ----
@@ -338,8 +348,8 @@ impl LeaseTable {
         self.read_leases.remove_session(session);
     }
 
-    /// Expires leases. Returns how many sessions have lost theirs.
-    pub(super) fn expire_leases(&mut self, now: u64) -> u64 {
+    /// Expires leases.
+    pub(super) fn expire_leases(&mut self, now: u64) -> Expiry {
         self.read_leases.tick(now)
     }
 

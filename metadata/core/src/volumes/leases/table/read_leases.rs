@@ -33,6 +33,15 @@ pub(super) struct Reader {
     pub(super) left: u64,
 }
 
+/// What has expired in one tick.
+#[derive(Debug, Default)]
+pub(crate) struct Expiry {
+    /// How many sessions have stopped renewing.
+    pub(crate) silent: u64,
+    /// The sessions that may have held leases to their end, and have not acknowledged that end.
+    pub(crate) unacknowledged: Vec<SessionId>,
+}
+
 /// A session's read lease on an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReadLease {
@@ -52,6 +61,8 @@ struct Holder {
     count: usize,
     /// When it last renewed, in ticks.
     renewed: u64,
+    /// The tick since which it has renewed in time, and acknowledged every recall.
+    steady_since: Option<u64>,
     /// Its leases have expired.
     expired: bool,
     /// The recalls that it has not acknowledged yet.
@@ -183,8 +194,22 @@ impl ReadLeases {
         self.unrenewed.remove(&session);
         let holder = self.sessions.entry(session).or_default();
         holder.renewed = now;
+        holder.steady_since.get_or_insert(now);
         holder.expired = false;
         self.valid_until = self.valid_until.min(now + LEASE_TICKS);
+    }
+
+    /// Whether a session has renewed with this leader, and its leases have not expired since.
+    pub(super) fn is_renewing(&self, session: SessionId) -> bool {
+        self.sessions.get(&session).is_some_and(|holder| !holder.expired)
+    }
+
+    /// Whether a session has kept renewing for a lease period since anything of it expired. A mount that has lost its
+    /// leases holds back its second renewal until the service has recorded its opens. The period allows for the retries
+    /// of the first renewal, which look the same to the leader.
+    pub(super) fn is_steady(&self, session: SessionId) -> bool {
+        let holder = self.sessions.get(&session);
+        holder.is_some_and(|holder| holder.steady_since.is_some_and(|since| holder.renewed > since + LEASE_TICKS))
     }
 
     /// Ends the leases that a session was asked for in its recalls up to a number.
@@ -248,26 +273,28 @@ impl ReadLeases {
         self.unrenewed.remove(&session);
     }
 
-    /// Expires leases and recalls. Returns how many sessions have lost their leases.
-    pub(super) fn tick(&mut self, now: u64) -> u64 {
+    /// Expires leases and recalls.
+    pub(super) fn tick(&mut self, now: u64) -> Expiry {
+        let mut expiry = if now > self.valid_until { self.expire(now) } else { Expiry::default() };
         if now > self.began + LEASE_TICKS {
-            self.unrenewed.clear();
+            expiry.unacknowledged.extend(std::mem::take(&mut self.unrenewed));
         }
-        let expired = if now > self.valid_until { self.expire(now) } else { 0 };
         self.sweep();
-        expired
+        expiry
     }
 
     /// Visits every holder, and finds the next tick at which that is needed.
-    fn expire(&mut self, now: u64) -> u64 {
-        let mut expired = 0;
-        for holder in self.sessions.values_mut().filter(|h| !h.expired && now > h.renewed + LEASE_TICKS) {
+    fn expire(&mut self, now: u64) -> Expiry {
+        let mut expiry = Expiry::default();
+        for (session, holder) in self.sessions.iter_mut().filter(|(_, h)| !h.expired && now > h.renewed + LEASE_TICKS) {
+            expiry.unacknowledged.extend((holder.count > 0).then_some(*session));
+            holder.steady_since = None;
             // By its own clock the client has dropped all leases, and it does so before it accepts another renewal.
             holder.next_epoch();
             holder.recalls.clear();
             holder.expired = true;
             holder.acknowledged = self.recall_last;
-            expired += 1;
+            expiry.silent += 1;
         }
         let is_over = |holder: &Holder| {
             holder.recalls.iter().take_while(|pending| pending.until < now).last().map(|o| o.recall.seq)
@@ -276,13 +303,15 @@ impl ReadLeases {
             self.sessions.iter().filter_map(|(session, holder)| Some((*session, is_over(holder)?))).collect();
         for (session, number) in over {
             self.acknowledge(session, number);
+            self.sessions.entry(session).and_modify(|holder| holder.steady_since = None);
+            expiry.unacknowledged.push(session);
         }
         let ends = self.sessions.values().filter(|holder| !holder.expired).flat_map(|holder| {
             holder.recalls.front().map(|pending| pending.until).into_iter().chain([holder.renewed + LEASE_TICKS])
         });
         self.valid_until = ends.min().unwrap_or(u64::MAX);
-        self.has_void |= expired > 0;
-        expired
+        self.has_void |= expiry.silent > 0;
+        expiry
     }
 
     /// Removes records that are void, some at a time.
