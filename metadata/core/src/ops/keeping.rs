@@ -11,7 +11,7 @@ use super::{Op, settle_bounds};
 use crate::error::Applied;
 use crate::tables::kept::{self, GraceRow, KeepersRow, KeptRow};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, mark, number_at};
+use crate::tables::{mark, number_at};
 use crate::txn::decode;
 use holdfast_store::View;
 use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
@@ -95,7 +95,7 @@ impl Op<'_, '_> {
     pub(crate) fn end_grace(&mut self, limit: usize) -> Applied<()> {
         let key = kept::grace(self.volume);
         let Some(grace) = self.txn.get::<GraceRow>(&key)? else { return Ok(()) };
-        let all = Key::of(mark::ORPHAN).number(self.volume.0).done();
+        let all = mark::orphans(self.volume);
         let rows = self.txn.prefix_after(all, mark::orphan(self.volume, grace.released), limit)?;
         let numbers = rows.iter().map(|(key, _)| InodeId(number_at(key, 1)));
         let orphans: Vec<InodeId> = numbers.filter(|inode| grace.covers(*inode)).collect();

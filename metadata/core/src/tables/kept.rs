@@ -3,11 +3,6 @@
 use super::{Key, Row};
 use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
-
-/// How long removed files are kept for a mount that may have opened them without a report. That is longer than a
-/// failover or the restart of a switch, and each dead host delays the freeing of space by as much.
-pub(crate) const GRACE: Duration = Duration::from_secs(60);
 
 /// Kept files, by inode, by session and by volume. A metadata restore carries them over, so that the leader still
 /// deletes them.

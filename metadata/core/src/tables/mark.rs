@@ -129,6 +129,11 @@ pub(crate) fn opened_by(session: SessionId) -> Vec<u8> {
     Key::of(OPENER_BY_SESSION).number(session.0).done()
 }
 
+/// Key prefix of a volume's orphans.
+pub(crate) fn orphans(volume: VolumeId) -> Vec<u8> {
+    Key::of(ORPHAN).number(volume.0).done()
+}
+
 /// Key of an orphan.
 pub(crate) fn orphan(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(ORPHAN).number(volume.0).number(inode.0).done()

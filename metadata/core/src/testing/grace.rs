@@ -2,12 +2,12 @@
 
 use super::leases::{begin, renew};
 use super::levels::formed_with;
-use super::limits::limit;
+use super::limits::{limit, publish, reserve};
 use super::sessions::two_sessions;
 use super::{World, create, envelope, name};
-use crate::api::{Caller, ticks};
+use crate::api::{Caller, Input, ticks};
 use crate::command::VolumesCommand;
-use crate::tables::kept::GRACE;
+use crate::volumes::GRACE;
 use holdfast_types::{InodeId, SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::{EndReason, Wanted};
@@ -175,16 +175,45 @@ fn files_stay_for_a_fenced_reader_only_if_it_may_resume() {
     }
 }
 
-#[test]
-fn a_volume_near_its_limit_keeps_nothing() {
+/// Checks that `fill` ends a grace period, and that no other begins afterwards.
+#[track_caller]
+fn assert_nothing_is_kept_after(fill: impl FnOnce(&mut Hosts)) {
     let mut hosts = Hosts::new();
     hosts.remove("0");
     assert_eq!(hosts.left(), 5);
-    limit(&mut hosts.world, None, Some(5));
+    fill(&mut hosts);
     hosts.pass(2, &[hosts.remover]);
     assert_eq!(hosts.left(), 4);
     hosts.remove("1");
     assert_eq!(hosts.left(), 3);
+}
+
+#[test]
+fn a_volume_near_its_inode_limit_keeps_nothing() {
+    assert_nothing_is_kept_after(|hosts| limit(&mut hosts.world, None, Some(5)));
+}
+
+#[test]
+fn a_volume_near_its_size_limit_keeps_nothing() {
+    const MIB: u64 = 1 << 20;
+    assert_nothing_is_kept_after(|hosts| {
+        let (world, session, inode) = (&mut hosts.world, hosts.remover, hosts.files[4]);
+        reserve(world, session, inode, 9 * MIB, 9 * MIB).unwrap();
+        publish(world, session, inode, 9 * MIB, true);
+        limit(world, Some(12 * MIB), None);
+        hosts.pass(2, &[hosts.remover]);
+        assert_eq!(hosts.left(), 5, "three quarters are in use");
+        limit(&mut hosts.world, Some(10 * MIB), None);
+    });
+}
+
+#[test]
+fn metadata_servers_that_are_low_on_space_keep_nothing() {
+    assert_nothing_is_kept_after(|hosts| {
+        for server in 1..=3 {
+            hosts.world.step(server, Input::Room { low: true });
+        }
+    });
 }
 
 #[test]

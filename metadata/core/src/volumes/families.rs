@@ -101,7 +101,7 @@ fn stop(txn: &mut Txn<'_>, member: VolumeId) -> Applied<()> {
     txn.remove(blocks::search(member));
     // No mount may resume with what it knew.
     txn.remove(absence::watch(member));
-    remove_all(txn, Key::of(mark::ORPHAN).number(member.0).done())?;
+    remove_all(txn, mark::orphans(member))?;
     super::absences::forget_volume(txn, member)
 }
 
@@ -171,7 +171,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         txn.put(inode::key(volume, inode), &row);
         txn.put(inode::key(id, inode), &InodeRow { bounds: Vec::new(), late: Vec::new(), stale_bound: 0, ..row });
     }
-    for (key, _) in txn.prefix(Key::of(mark::ORPHAN).number(volume.0).done(), usize::MAX)? {
+    for (key, _) in txn.prefix(mark::orphans(volume), usize::MAX)? {
         leave_out(txn, volume, id, InodeId(number_at(&key, 1)), &mut totals)?;
     }
     txn.put(volume::key(id), &totals);

@@ -50,6 +50,8 @@ mod traces;
 mod unflushed;
 mod waiting;
 
+#[cfg(test)]
+pub(crate) use leases::GRACE;
 pub(crate) use sessions::make_root;
 
 use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};

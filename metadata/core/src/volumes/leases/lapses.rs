@@ -10,19 +10,22 @@
 
 use super::view::View;
 use crate::api::ticks;
-use crate::tables::kept::GRACE;
 use crate::tables::volume::{self, VolumeRow};
 use holdfast_types::{LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// How long removed files are kept for a mount that may have opened them without a report. That is longer than a
+/// failover, and each dead host delays the freeing of space by as much.
+pub(crate) const GRACE: Duration = Duration::from_secs(60);
+
 /// Orphans count against a volume's limits. Above this share of a limit, a removal must free its space at once.
 const FULL_PERCENT: u128 = 80;
 
 /// The lapses in one volume.
 #[derive(Debug, Default)]
-struct InVolume {
+struct VolumeLapses {
     /// Each session with the tick at which its lapse ends at the latest. `None` while no host of the volume is in
     /// reach, because the first to return from a long outage may remove a file before the others have reported.
     sessions: BTreeMap<SessionId, Option<u64>>,
@@ -33,7 +36,7 @@ struct InVolume {
 /// The lapses of one term.
 #[derive(Debug, Default)]
 pub(super) struct Lapses {
-    volumes: BTreeMap<VolumeId, InVolume>,
+    volumes: BTreeMap<VolumeId, VolumeLapses>,
 }
 
 impl Lapses {
@@ -43,7 +46,7 @@ impl Lapses {
         for (volume, grace) in view.machine().graces().iter().filter(|(_, grace)| !grace.is_ending()) {
             let end = view.ticks + ticks(grace_left(grace.began, wall));
             let sessions = grace.sessions.iter().map(|session| (*session, Some(end))).collect();
-            lapses.volumes.insert(*volume, InVolume { sessions, newest: LogIndex(0) });
+            lapses.volumes.insert(*volume, VolumeLapses { sessions, newest: LogIndex(0) });
         }
         for (session, row) in view.machine().sessions().iter() {
             let is_known = lapses.volumes.get(&row.volume).is_some_and(|known| known.sessions.contains_key(session));
@@ -114,13 +117,14 @@ fn grace_left(began: Timestamp, wall: Timestamp) -> Duration {
 
 /// Whether a volume and the metadata servers can afford to keep removed files.
 fn has_room(view: &View<'_>, volume: VolumeId) -> bool {
+    if view.machine().is_short_of_room() {
+        return false;
+    }
     // The next mutation reports an unreadable table.
     let row: Option<VolumeRow> = view.read(|txn| txn.get(&volume::key(volume)).unwrap_or_default());
     let is_full = |used: u128, limit: Option<u64>| limit.is_some_and(|max| used * 100 > u128::from(max) * FULL_PERCENT);
     row.is_some_and(|row| {
         let limits = row.record.limits();
-        !view.machine().is_short_of_room()
-            && !is_full(row.bytes_used + row.bytes_granted, limits.bytes)
-            && !is_full(row.inodes_used.into(), limits.inodes)
+        !is_full(row.bytes_used + row.bytes_granted, limits.bytes) && !is_full(row.inodes_used.into(), limits.inodes)
     })
 }

@@ -29,6 +29,8 @@ mod view;
 
 pub(super) use changes::Change;
 pub(super) use decision::{Decision, Decisions, Visibility};
+#[cfg(test)]
+pub(crate) use lapses::GRACE;
 pub(super) use manager::{LeaseManager, RenewalRequest};
 pub(super) use queue::{MutationId, MutationRequest, WaitingQuery};
 pub(super) use table::{LeaseTable, Lifetime};
