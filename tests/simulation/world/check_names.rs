@@ -24,13 +24,16 @@ pub(super) fn after(index: u64) -> u64 {
 /// Versions, oldest first, each with the position at which it became current.
 type Versions<T> = Vec<(u64, T)>;
 
+/// A directory's entries, sorted by name.
+type Listing = Vec<(FileName, InodeId)>;
+
 /// The version history of the namespace, by position.
 #[derive(Debug, Default)]
 pub(super) struct Timeline {
     pub(super) entries: BTreeMap<(InodeId, FileName), Versions<Option<InodeId>>>,
     pub(super) looks: BTreeMap<InodeId, Versions<Option<Look>>>,
     /// Each directory's entries.
-    pub(super) listings: BTreeMap<InodeId, Versions<Vec<(FileName, InodeId)>>>,
+    pub(super) listings: BTreeMap<InodeId, Versions<Listing>>,
     /// Positions of asynchronous directory operations, by session and number.
     pub(super) early: BTreeMap<(SessionId, u64), u64>,
     /// The namespace at the commit of each snapshot.
@@ -68,24 +71,36 @@ impl Timeline {
             if versions.last().map(|(_, last)| last) != Some(&look) {
                 versions.push((index, look));
             }
-            let listing: Vec<(FileName, InodeId)> = found
+            let listing: Listing = found
                 .map(|f| f.entries.iter().map(|(name, (to, _))| (name.clone(), *to)).collect())
                 .unwrap_or_default();
-            let before =
-                self.listings.get(&inode).and_then(|all| all.last()).map(|(_, last)| last.clone()).unwrap_or_default();
-            if before == listing {
+            let before = self.listings.get(&inode).and_then(|all| all.last()).map_or(&[][..], |(_, last)| last);
+            let changed = changed_entries(before, &listing);
+            if changed.is_empty() {
                 continue;
             }
-            let (old, new): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                (before.into_iter().collect(), listing.iter().cloned().collect());
-            for name in old.keys().chain(new.keys()) {
-                if old.get(name) != new.get(name) {
-                    self.entries.entry((inode, name.clone())).or_default().push((index, new.get(name).copied()));
-                }
+            for (name, to) in changed {
+                self.entries.entry((inode, name)).or_default().push((index, to));
             }
             self.listings.entry(inode).or_default().push((index, listing));
         }
     }
+}
+
+/// The names that differ between two sorted listings, each with its inode in the new one.
+fn changed_entries(old: &[(FileName, InodeId)], new: &[(FileName, InodeId)]) -> Vec<(FileName, Option<InodeId>)> {
+    let mut changed = Vec::new();
+    let mut old = old.iter().peekable();
+    for (name, inode) in new {
+        while let Some((removed, _)) = old.next_if(|(other, _)| other < name) {
+            changed.push((removed.clone(), None));
+        }
+        if old.next_if(|(other, _)| other == name).is_none_or(|(_, before)| before != inode) {
+            changed.push((name.clone(), Some(*inode)));
+        }
+    }
+    changed.extend(old.map(|(removed, _)| (removed.clone(), None)));
+    changed
 }
 
 /// Strips the times and the count of blocks, which the model does not track.

@@ -10,12 +10,12 @@ use super::Sim;
 use super::blocks::{SLOT_BYTES, offset_of};
 use super::node::Node;
 use super::record::CallRecord;
-use super::replicas::{list, rot_key};
+use super::replicas::{list_range, rot_key};
 use holdfast_client_core::Call;
 use holdfast_journal::{Disk, DiskFile};
 use holdfast_sim::WorldTime;
 use holdfast_storage_core::blocks::GIVEN_UP_SUM;
-use holdfast_storage_core::local::{Change, LocalCommand, LocalOp, LocalOutcome};
+use holdfast_storage_core::local::{Change, KeyRange, LocalCommand, LocalOp, LocalOutcome};
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkKey, GroupId, InodeId, SessionId, VolumeId};
@@ -140,8 +140,8 @@ impl Sim {
         let Some(process) = &self.nodes[at].process else { return false };
         let views = process.cores.all.iter().filter_map(|core| core.map().view(group));
         let Some(view) = views.max_by_key(|view| view.epoch).filter(|view| !view.is_dormant()) else { return false };
-        let versions = list(&process.store, group).unwrap_or_default().into_iter().map(|found| found.chunk);
-        versions.filter(|version| rot_key(group, *version) == (group, chunk)).any(|version| {
+        let versions = list_range(&process.store, group, KeyRange::versions(chunk)).unwrap_or_default();
+        versions.into_iter().map(|found| found.chunk).any(|version| {
             let mut members = view.in_sync.iter().map(|member| &self.nodes[member.node.0 as usize - 1]);
             is_damaged(&self.nodes[at], group, version, block) == Some(true)
                 && members.all(|node| is_damaged(node, group, version, block) != Some(false))

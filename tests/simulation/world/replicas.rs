@@ -15,7 +15,15 @@ const LIST_MAX: u32 = 10_000;
 pub(super) const ENDS_BYTES: u32 = 64 << 10;
 
 pub(super) fn list(store: &ChunkStore<MemoryDisk>, group: GroupId) -> Result<Vec<ChunkSummary>, String> {
-    match store.reader().serve(&LocalCommand::List { group, range: KeyRange::ALL, limit: LIST_MAX }) {
+    list_range(store, group, KeyRange::ALL)
+}
+
+pub(super) fn list_range(
+    store: &ChunkStore<MemoryDisk>,
+    group: GroupId,
+    range: KeyRange,
+) -> Result<Vec<ChunkSummary>, String> {
+    match store.reader().serve(&LocalCommand::List { group, range, limit: LIST_MAX }) {
         Ok(LocalOutcome::Chunks { chunks }) => Ok(chunks),
         other => Err(format!("{group} cannot be listed: {other:?}")),
     }
