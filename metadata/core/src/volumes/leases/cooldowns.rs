@@ -19,13 +19,20 @@ struct Cooldown {
     since: u64,
     until: u64,
     pause: u64,
-    /// The only session that changes the inode, which is exempt. `None` if there are several.
-    by: Option<SessionId>,
+    /// The session of the last change. It is exempt unless the inode is shared.
+    by: SessionId,
+    /// A cooldown after the last change that followed another session's.
+    shared_until: Option<u64>,
 }
 
 impl Cooldown {
+    /// Whether several sessions change the inode.
+    fn is_shared(&self, now: u64) -> bool {
+        self.shared_until.is_some_and(|until| until > now)
+    }
+
     fn excludes(&self, session: SessionId, now: u64) -> bool {
-        self.until > now && self.by != Some(session)
+        self.until > now && (self.by != session || self.is_shared(now))
     }
 }
 
@@ -53,32 +60,31 @@ impl Cooldowns {
 
     /// Whether a session gets no read lease on an inode.
     pub(super) fn is_paused_for(&self, session: SessionId, place: Place, now: u64) -> bool {
-        let is_paused = |cooldown: &Cooldown| cooldown.by.is_none() || cooldown.since + cooldown.pause > now;
+        let is_paused = |cooldown: &Cooldown| cooldown.is_shared(now) || cooldown.since + cooldown.pause > now;
         self.places.get(&place).is_some_and(|cooldown| cooldown.excludes(session, now) && is_paused(cooldown))
     }
 
     /// Starts the cooldown of an inode whose leases a session's change recalls.
     pub(super) fn start(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
+        self.extend(place, by, now, until);
         let before = self.places.get(&place);
-        let is_only_writer = before.filter(|before| before.until > now).is_none_or(|before| before.by == Some(by));
+        let shared_until = before.and_then(|before| before.shared_until).filter(|until| *until > now);
         let pause = before.map_or(0, |before| (before.pause * PAUSE_GROWTH).max(1).min(until - now));
-        self.places.insert(place, Cooldown { since: now, until, pause, by: is_only_writer.then_some(by) });
+        self.places.insert(place, Cooldown { since: now, until, pause, by, shared_until });
     }
 
     /// Handles a change that recalls nothing. Sessions that change an inode in turns would recall it from each other
-    /// every time, so its cooldown lasts for as long as they do.
+    /// every time, so its cooldown lasts for as long as they do. A session that goes on alone does not extend it, or an
+    /// `rm -r` that has once met another host would run to its end without leases.
     pub(super) fn extend(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
-        if let Some(cooldown) = self.places.get_mut(&place).filter(|cooldown| cooldown.until > now) {
-            cooldown.by = cooldown.by.filter(|before| *before == by);
-            if cooldown.by.is_none() {
-                cooldown.until = until;
-            }
+        if let Some(cooldown) = self.places.get_mut(&place).filter(|before| before.until > now && before.by != by) {
+            *cooldown = Cooldown { until, by, shared_until: Some(until), ..*cooldown };
         }
     }
 
     /// Drops the cooldowns that only the changes of sessions which are gone have caused.
     pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
-        self.places.retain(|_, cooldown| cooldown.by.is_none_or(&exists));
+        self.places.retain(|_, cooldown| cooldown.shared_until.is_some() || exists(cooldown.by));
     }
 
     /// Forgets cooldowns. One outlasts its pause, so that the recall which follows still finds it.
@@ -105,6 +111,24 @@ mod tests {
         assert!(cooldowns.is_cooling_for(next, PLACE, 1));
         cooldowns.retain(|session| session == next);
         assert!(!cooldowns.is_cooling_for(next, PLACE, 1));
+    }
+
+    #[test]
+    fn a_shared_inode_cools_down_when_one_session_goes_on_alone() {
+        let other = SessionId(3);
+        for change in [Cooldowns::extend, Cooldowns::start] {
+            let mut cooldowns = Cooldowns::default();
+            cooldowns.start(PLACE, WRITER, 0, 20);
+            for now in 1..=50 {
+                change(&mut cooldowns, PLACE, if now % 2 == 0 { WRITER } else { other }, now, now + 20);
+                assert!(cooldowns.is_paused_for(WRITER, PLACE, now) && cooldowns.is_paused_for(other, PLACE, now));
+            }
+            for now in 51..100 {
+                change(&mut cooldowns, PLACE, WRITER, now, now + 20);
+                assert_eq!(cooldowns.is_paused_for(WRITER, PLACE, now), now < 70, "at {now}");
+                assert_eq!(cooldowns.is_cooling_for(WRITER, PLACE, now), now < 70, "at {now}");
+            }
+        }
     }
 
     #[test]
