@@ -32,7 +32,7 @@ const DESCRIPTORS: u64 = 8192;
 /// The longest allowed outage.
 const SERVES: Duration = Duration::from_secs(3);
 
-fn name(text: &str) -> FileName {
+pub(crate) fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).expect("a name")
 }
 
@@ -40,7 +40,7 @@ fn volume(number: usize) -> String {
     format!("volume-{number}")
 }
 
-fn runtime(threads: usize) -> Runtime {
+pub(crate) fn runtime(threads: usize) -> Runtime {
     Builder::new_multi_thread().worker_threads(threads).enable_all().build().expect("a runtime")
 }
 
@@ -53,10 +53,14 @@ fn allow_descriptors() {
     }
 }
 
-/// Opens another session on a volume. It lives as long as its runtime.
 async fn connect(file: &ClusterFile, of: usize, host: usize) -> Client {
+    connect_to(file, &volume(of), host).await
+}
+
+/// Opens another session on a volume. It lives as long as its runtime.
+pub(crate) async fn connect_to(file: &ClusterFile, volume: &str, host: usize) -> Client {
     let record = ClientRecord { host: format!("host-{host}"), ..ClientRecord::default() };
-    let options = MountOptions::new(volume(of), record);
+    let options = MountOptions::new(volume.to_owned(), record);
     let (client, mut notices) = Client::connect(file, options).await.expect("attached");
     let heeds = client.clone();
     tokio::spawn(async move {
