@@ -36,6 +36,7 @@ pub(crate) mod mount;
 mod open;
 mod open_wait;
 mod order;
+mod overwrites;
 pub(crate) mod pause;
 mod prefetch;
 mod purpose;

@@ -113,7 +113,9 @@ impl Policy {
         // The size to commit is unknown until storage has said which writes have survived.
         if !file.data.raced().is_empty() {
             holdfast_types::probe!("a commit waits for writes that raced a truncate");
-            return Some(Step::CheckRaced);
+            // Storage would refuse a write that arrives after this session's purge of its generation.
+            let awaits_write = file.data.in_flight().any(|flush| flush.generation < file.base().generation);
+            return (!awaits_write).then_some(Step::CheckRaced);
         }
         // This change has waited for the race, which is settled now.
         if file.queue.next_change().is_some() {

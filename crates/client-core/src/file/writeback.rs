@@ -332,9 +332,12 @@ impl WriteBack {
 
     /// Whether a range has writes that are not known to count.
     pub(super) fn is_pending(&self, start: u64, end: u64) -> bool {
-        self.dirty.start_above(start).is_some_and(|from| from < end)
-            || self.overlaps_in_flight(start, end)
-            || self.undecided().any(|flush| flush.overlaps(start, end))
+        self.dirty.start_above(start).is_some_and(|from| from < end) || self.was_sent(start, end)
+    }
+
+    /// Whether storage may have such writes already.
+    pub fn was_sent(&self, start: u64, end: u64) -> bool {
+        self.overlaps_in_flight(start, end) || self.undecided().any(|flush| flush.overlaps(start, end))
     }
 
     pub(super) fn push_unconfirmed(&mut self, flush: Flush) {

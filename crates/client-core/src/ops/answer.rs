@@ -5,8 +5,8 @@ use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
     acquire, append, async_ops, atime, beside_readers, blocks, cache, chunks, close, confirm, copy, dispatch, given_up,
-    growth, guards, lease, leased_outcome, lock, lookup, open, pause, prefetch, read, recover, remove, resume,
-    revalidate, seek, session, setattr, size, stage, turns, write, zero,
+    growth, guards, lease, leased_outcome, lock, lookup, open, overwrites, pause, prefetch, read, recover, remove,
+    resume, revalidate, seek, session, setattr, size, stage, turns, write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -236,7 +236,12 @@ fn continue_with(
             guards::on_answer(&mut cx.requester(), &mut data.files, sharing, inode, guard, caller, result);
             acknowledge_recall(cx, &mut data.files, &mut writes.space, &writes.staging, &mut sharing.guards, inode);
         }
-        (Purpose::Reopen(inode), _) => data.files.end_open(inode),
+        (Purpose::Reopen(inode), result) => {
+            data.files.end_open(inode);
+            if let Ok(Outcome::Attributes { attributes }) = result {
+                overwrites::on_reopened(cx, &attributes);
+            }
+        }
         (Purpose::RenameSource(id, call), result) => {
             remove::on_source(&mut cx.requester(), data, writes, id, *call, inode_of(&result))
         }

@@ -127,7 +127,7 @@ pub(super) fn state(cx: &Context, left: &Left<'_>) -> Statement {
 }
 
 /// The unanswered mutations that the leader may have.
-fn sent(cx: &Context) -> impl Iterator<Item = (Sequence, &Mutation)> {
+pub(super) fn sent(cx: &Context) -> impl Iterator<Item = (Sequence, &Mutation)> {
     cx.metadata.requests().filter_map(|pending| match &pending.request {
         Request::Mutate(mutation) => Some((pending.sequence?, mutation)),
         _ => None,

@@ -16,7 +16,7 @@ use super::context::{Context, FileData, Sharing};
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, Tagged};
 use super::requester::Requester;
-use super::{cache, dispatch, footprint, lock, open, recover, replay, session, sync};
+use super::{cache, dispatch, footprint, lock, open, overwrites, recover, replay, session, sync};
 use crate::call::{Call, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
@@ -88,7 +88,7 @@ fn suspend(
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx, data, sharing);
     let mut changed = uncommitted(&cx.metadata, &mut cx.names, &cx.log);
-    // A write-through has not been acknowledged, and its call begins again.
+    // A write-through has not been acknowledged. Its call begins again or fails: see `overwrites.rs`.
     let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
     let written: BTreeSet<InodeId> = data.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
     changed.extend(sharing.unlocks.directories().filter(|_| !written.is_empty()));
@@ -155,6 +155,7 @@ fn suspend(
     let held = Held { claim, reason, nonce: nonce(&mut cx.sink), files, dropped, lost_bytes, lost_changes };
     let mut attempt = Attempt::new(held, replay, Some(statement), handles, lost);
     attempt.set_appends(appends);
+    attempt.set_overwrites(overwrites::collect(cx, &data.files));
     attempt
 }
 
@@ -254,12 +255,13 @@ pub(super) fn advance(
     ask(cx);
     regain(cx, losses);
     let Some(attempt) = &mut cx.resume else { return };
-    for inode in attempt.begin_reopening() {
-        // Readers may have leased these files' data meanwhile. Only an open recalls that.
-        if !cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
-            holdfast_types::probe!("a resume waits for the recall of readers");
-            open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
-        }
+    let mut reopened = attempt.begin_reopening();
+    // Readers may have leased these files' data meanwhile. Only an open recalls that. It also brings the attributes.
+    let is_overwritten = |inode: InodeId| attempt.overwrites().iter().any(|call| call.inode == inode);
+    reopened.retain(|inode| !cx.leases.covers(*inode, Rights::EXCLUDE_SESSIONS) || is_overwritten(*inode));
+    for inode in reopened {
+        holdfast_types::probe!("a resume waits for the recall of readers");
+        open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
     }
     if let Some(attempt) = cx.resume.take_if(|attempt| attempt.is_reopening() && !data.files.is_opening_any()) {
         finish(cx, data, staging, losses, locks, *attempt);

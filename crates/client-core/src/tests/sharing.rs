@@ -306,6 +306,32 @@ fn a_write_on_top_of_one_that_waits_goes_to_what_others_left_before_it() {
 }
 
 #[test]
+fn the_purge_after_another_hosts_truncate_waits_for_the_writes_in_flight() {
+    for seed in 0..10 {
+        let mut world = uncached(seed);
+        let (inode, handle) = world.create("a");
+        world.write(handle, 0, vec![1; 1000]).expect("write");
+        world.run_until("the release of the reservation", |w| w.service.inodes[&inode].bound == 0);
+        let writes = [0, 500].map(|offset| world.start(write_at(handle, offset, vec![2; 100])));
+        world.run_until("the first write is stored", |w| w.service.content(inode)[0] == 2);
+        world.hold_chunks = true;
+        world.service.index += 1;
+        let row = world.service.inodes.get_mut(&inode).expect("there");
+        let old = row.attributes.generation;
+        row.attributes.generation = old.next();
+        row.attributes.size = 0;
+        row.bound = 0;
+        world.run_for(Duration::from_millis(100));
+        assert!(world.are_reads_held(), "seed {seed}: the second write is not in flight");
+        world.release_reads();
+        for write in writes {
+            world.wait(write).expect("it counts as made before the truncate");
+        }
+        assert!(world.service.chunks.keys().all(|key| key.generation != old), "seed {seed}: no file owns a chunk");
+    }
+}
+
+#[test]
 fn a_read_shows_nothing_that_was_written_above_a_cut_and_is_not_published() {
     for length in [5, 100] {
         let mut world = uncached(9);

@@ -268,6 +268,10 @@ impl World {
                 (*chunk, runs[0].offset, u64::from(last.offset + last.length - runs[0].offset))
             }
             ChunkOp::Zero { chunk, offset, length } => (*chunk, *offset, u64::from(*length)),
+            &ChunkOp::Delete { inode, generation, .. } => {
+                let is_written = self.writing.values().any(|(file, ..)| *file == (inode, generation));
+                return assert!(!is_written, "a purge may overtake a write, which storage would then refuse");
+            }
             _ => return,
         };
         let start = chunk.index.0 * holdfast_types::limits::CHUNK_BYTES + u64::from(offset);
