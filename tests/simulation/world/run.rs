@@ -428,6 +428,7 @@ impl Sim {
         self.check_tables()?;
         self.check_replicas()?;
         let timeline = self.check_names()?;
+        self.record.abandoned.clone_from(&timeline.names.abandoned);
         self.check_snapshots(&timeline)?;
         self.check_calls(&timeline)?;
         self.check_resumes(&timeline)?;
