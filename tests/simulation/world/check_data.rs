@@ -3,7 +3,7 @@
 //! * An acknowledged write took effect, unless its mount ended uncleanly before a flush. In that case it may have taken
 //!   effect, and its own mount may have read it.
 //!   Only such a write may end early, at the block where its mount's size reservation ended.
-//! * So may a write that was not flushed before its mount deleted the file, if that is kept for a silent host.
+//! * A write is optional in the same way if its mount deleted the file without an `fsync`, and the service kept the file.
 //! * An ended mount's unflushed write never appears after its fence has settled and a reader has seen it absent,
 //!   unless the mount replays it. It then takes effect by the time the mount has its write leases back.
 

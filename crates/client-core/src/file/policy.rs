@@ -113,7 +113,7 @@ impl Policy {
         // The size to commit is unknown until storage has said which writes have survived.
         if !file.data.raced().is_empty() {
             holdfast_types::probe!("a commit waits for writes that raced a truncate");
-            // Storage would refuse a write that arrives after this session's purge of its generation.
+            // Storage would refuse a write that arrives after the mount's own purge of its generation.
             let awaits_write = file.data.in_flight().any(|flush| flush.generation < file.base().generation);
             return (!awaits_write).then_some(Step::CheckRaced);
         }
