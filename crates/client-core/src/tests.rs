@@ -16,6 +16,7 @@ mod footprints;
 mod guards;
 mod herd;
 mod holes;
+mod kept;
 mod lease_memory;
 mod leases;
 mod listings;

@@ -3,7 +3,6 @@
 //! * An acknowledged write took effect, unless its mount ended uncleanly before a flush. In that case it may have taken
 //!   effect, and its own mount may have read it.
 //!   Only such a write may end early, at the block where its mount's size reservation ended.
-//! * A write is optional in the same way if its mount deleted the file without an `fsync`, and the service kept the file.
 //! * An ended mount's unflushed write never appears after its fence has settled and a reader has seen it absent,
 //!   unless the mount replays it. It then takes effect by the time the mount has its write leases back.
 
@@ -210,17 +209,13 @@ impl Sim {
     }
 
     /// The order from which every host must see a write that returned at order `returned`. That is later only if it
-    /// was replayed. `None` if it need not survive, because its mount ended uncleanly or deleted the file before
-    /// flushing it.
+    /// was replayed. `None` if it need not survive, because its mount ended uncleanly before flushing it.
     pub(super) fn kept_from(&self, (mount, inode): (usize, InodeId), returned: u64, flushes: &Flushes) -> Option<u64> {
         let ended = &self.record.mounts[mount];
-        let is_deleted = ended.session.is_some_and(|session| self.record.abandoned.contains(&(session, inode)));
-        if (!ended.over || ended.clean) && !is_deleted {
+        if !ended.over || ended.clean {
             return Some(returned);
         }
-        // A flush of all files may have come after the deletion.
-        let files = [Some(inode)].into_iter().chain((!is_deleted).then_some(None));
-        let all = files.filter_map(|file| flushes.get(&(mount, file))).flatten();
+        let all = [Some(inode), None].into_iter().filter_map(|file| flushes.get(&(mount, file))).flatten();
         all.filter(|flush| flush.invoked > returned).map(|flush| flush.replayed_at.unwrap_or(returned)).min()
     }
 

@@ -331,8 +331,6 @@ pub(super) struct Names {
     generation_floor: u64,
     /// The numbers of the files that a grace period keeps.
     grace: Range<u64>,
-    /// The orphans that are kept only for silent or absent mounts, each with the last session that let go of it.
-    pub(super) abandoned: BTreeSet<(SessionId, InodeId)>,
     level_2: bool,
     level_3: bool,
     level_4: bool,
@@ -521,12 +519,11 @@ impl Names {
         let Some(file) = self.inodes.get_mut(&inode).filter(is_unused) else { return };
         if file.keepers.is_empty() && !(file.kind == FileKind::File && self.grace.contains(&inode.0)) {
             self.inodes.remove(&inode);
-        } else if !file.keepers.contains(&session) {
-            self.abandoned.insert((session, inode));
-            if let Some(reach) = file.unbind(session) {
-                file.stale_bound = file.stale_bound.max(reach);
-                file.settle();
-            }
+        } else if !file.keepers.contains(&session)
+            && let Some(reach) = file.unbind(session)
+        {
+            file.stale_bound = file.stale_bound.max(reach);
+            file.settle();
         }
     }
 

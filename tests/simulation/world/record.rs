@@ -95,8 +95,6 @@ pub(super) struct Record {
     pub(super) forced: BTreeSet<SessionId>,
     /// The groups that an operator has asked to restart without their last in-sync member, each with the order of that.
     pub(super) forced_restarts: Vec<(u64, holdfast_types::GroupId)>,
-    /// The files that each session took for deleted, although the service kept them. Known at the end of a run.
-    pub(super) abandoned: BTreeSet<(SessionId, InodeId)>,
 }
 
 impl Record {

@@ -428,7 +428,6 @@ impl Sim {
         self.check_tables()?;
         self.check_replicas()?;
         let timeline = self.check_names()?;
-        self.record.abandoned.clone_from(&timeline.names.abandoned);
         self.check_snapshots(&timeline)?;
         self.check_calls(&timeline)?;
         self.check_resumes(&timeline)?;

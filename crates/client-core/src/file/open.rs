@@ -5,7 +5,7 @@
 //! by then.
 
 use crate::call::CallId;
-use holdfast_types::Instant;
+use holdfast_types::{Instant, LogIndex};
 use holdfast_wire::open::Access;
 use std::time::Duration;
 
@@ -38,6 +38,9 @@ pub(crate) struct OpenState {
     record: Record,
     /// The record may be that of a writer.
     is_recorded_writer: bool,
+    /// The index of this mount's create of the file, unless a lease was granted later. Before such a grant, another host
+    /// may have opened the file.
+    created_at: Option<LogIndex>,
     /// The cluster has part of what the present writers have changed.
     is_exposed: bool,
     /// The first of the present writers found the file as an earlier one had created and closed it: empty.
@@ -61,6 +64,7 @@ impl OpenState {
             writers: 0,
             record: Record::No,
             is_recorded_writer: false,
+            created_at: None,
             is_exposed: false,
             was_closed_empty: false,
             was_filled: false,
@@ -128,6 +132,19 @@ impl OpenState {
         self.closed_at = now;
         self.is_exposed &= self.has_writers();
         self.was_closed_empty &= self.has_writers();
+    }
+
+    pub fn on_created(&mut self, at: LogIndex) {
+        self.created_at = Some(at);
+    }
+
+    pub(super) fn on_granted(&mut self, at: Option<LogIndex>) {
+        self.created_at = self.created_at.filter(|created_at| Some(*created_at) == at);
+    }
+
+    /// Whether the lease that the mount holds, if any, is as old as the file. No other host has then ever opened it.
+    pub(super) fn is_unshared(&self) -> bool {
+        self.created_at.is_some()
     }
 
     /// The newest writer has opened an existing file that never had content.

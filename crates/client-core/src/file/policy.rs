@@ -72,6 +72,11 @@ impl Policy {
         self.rights.has(Rights::BUFFER_DATA)
     }
 
+    /// Whether the write-back delay does not apply to a file.
+    fn is_hurried(&self, file: &File) -> bool {
+        !self.buffers() || file.is_recalled() || self.is_reclaiming || file.is_closed_orphan()
+    }
+
     /// When the write-back delay that began at `since` ends.
     fn due(&self, since: Instant) -> Instant {
         let at = (since + self.writeback_delay).0;
@@ -194,7 +199,7 @@ impl Policy {
         let is_closed = !file.open.is_open();
         let closes = self.may_close && is_closed && file.open.record() != Record::No && file.is_committed();
         let must_release = file.size.is_reserved() && (!closes || file.is_recalled());
-        if !self.buffers() || file.is_recalled() || self.is_reclaiming {
+        if self.is_hurried(file) {
             return file.needs_commit(false) || must_release;
         }
         // Another host may be about to read a new file, so its size leaves with its close.
@@ -292,7 +297,7 @@ impl Policy {
         }
         let dirty = file.data.dirty();
         let limit = file.flush_limit();
-        let is_urgent = is_urgent || !self.buffers() || file.is_recalled() || self.is_reclaiming;
+        let is_urgent = is_urgent || self.is_hurried(file);
         let target = file.syncs().iter().map(|sync| sync.target).fold(file.data.hurried_to(), u64::max);
         // A full block waits for its reservation. Only a range that is due is cut at the limit.
         let full = dirty.full_blocks().take(SEARCH_MAX).map(|start| (start, start + request_bytes));

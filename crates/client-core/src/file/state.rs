@@ -148,6 +148,17 @@ impl File {
         self.data.is_clean() && has_size && !self.queue.is_changing_data()
     }
 
+    /// Whether its data must be stored even if it loses its last name. A host that is out of reach may have it open,
+    /// and the service keeps it for that host without telling this mount.
+    pub fn must_outlive_removal(&self) -> bool {
+        self.has_unsafe_data() && !self.open.is_unshared()
+    }
+
+    /// Whether it has neither a name nor a handle. Its space is freed by its close, which follows its writes.
+    pub(super) fn is_closed_orphan(&self) -> bool {
+        self.base.links == 0 && !self.open.is_open()
+    }
+
     /// Whether it has no name, and data that is not safe yet.
     pub fn is_unsafe_orphan(&self) -> bool {
         self.base.links == 0 && self.has_unsafe_data()
@@ -368,6 +379,7 @@ impl File {
             self.blocks.forget(&self.base, self.data.dirty());
         }
         self.size.forget_mark();
+        self.open.on_granted(at);
     }
 
     /// Whether appends wait for a reservation, and nothing else is under way or in doubt.

@@ -37,9 +37,10 @@ pub(super) fn try_answer(
     let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
     inodes.sort_unstable();
     inodes.dedup();
-    // A removal drops the file's bytes, which a replay of its rename would need.
-    let drops_replacement = order::removed_by(&outcome).is_some_and(|inode| staging.is_required(inode));
-    if drops_replacement || !order::may_queue(cx.barriers, mutation, &outcome, &inodes) {
+    // A removal drops the file's bytes, which a replay of its rename or an absent host may need.
+    let is_needed = |inode| staging.is_required(inode) || data.files.get(inode).is_some_and(File::must_outlive_removal);
+    if order::removed_by(&outcome).is_some_and(is_needed) || !order::may_queue(cx.barriers, mutation, &outcome, &inodes)
+    {
         return None;
     }
     enter(cx, data, staging, id, change, inodes, &outcome);

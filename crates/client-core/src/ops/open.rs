@@ -86,7 +86,11 @@ pub(super) fn on_created(
     let inode = attributes.inode;
     let is_old = answered.cache_epoch != cx.leases.cache_epoch();
     let is_leased = cx.leases.has(inode, Rights::TRACK_OPENS) || cx.log.is_creating(inode);
+    let is_first_use = new && !is_old && files.get(inode).is_none();
     let file = cache::file(&cx.leases, cx.sink.now(), files, &attributes, answered.at);
+    if is_first_use {
+        file.open.on_created(answered.at);
+    }
     if file.open.is_closing() {
         holdfast_types::probe!("a create waits for its file's close");
         // The file existed. The close may undo this open's record, so the call starts again after it.
@@ -218,10 +222,7 @@ pub(super) fn on_opened(
     if is_recorded {
         cache::file(&cx.leases, cx.sink.now(), files, &attributes, at).open.note(Record::Yes, mode.write);
     }
-    // No lease keeps the service from deleting an orphan that it has kept for an absent mount. Only a record does.
-    let is_foreign_orphan = attributes.kind == FileKind::File && attributes.links == 0 && !files.is_open(inode);
     match cx.sink.calls.is_pending(id) {
-        true if is_foreign_orphan && !is_recorded => send_open(cx, files, inode, mode.access(), Purpose::Open(call)),
         true if is_recorded || needs_no_record(&cx.leases, files, inode, mode) => {
             finish(cx, files, id, attributes, at, mode)
         }
@@ -245,6 +246,10 @@ fn finish(
         _ => return cx.sink.fail(id, NamespaceError::Invalid),
     }
     let inode = attributes.inode;
+    if attributes.links == 0 && !files.is_open(inode) {
+        // The service may keep it only for absent mounts, without the writes that its creator dropped with its name.
+        return cx.sink.fail(id, ClientError::Stale);
+    }
     let handle = add_handle(cx, files, &mut attributes, at, mode);
     if mode.write {
         cx.note_writer(inode);

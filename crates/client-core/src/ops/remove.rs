@@ -140,9 +140,9 @@ pub(super) fn on_target(
     if let Some(inode) = guarded {
         cx.begin_removal(inode);
     }
-    let writes = target.and_then(|inode| data.files.get(inode)).map(|file| &file.data);
-    let is_flushing = writes.is_some_and(|writes| writes.is_flushing());
-    let has_writes = writes.is_some_and(|writes| !writes.is_clean());
+    let file = target.and_then(|inode| data.files.get(inode));
+    let is_flushing = file.is_some_and(|file| file.data.is_flushing());
+    let has_writes = file.is_some_and(|file| !file.data.is_clean() || file.must_outlive_removal());
     // An asynchronous answer needs the parent's write lease, under which the target cannot move.
     if (found.is_none() || found == target)
         && !is_flushing
@@ -194,7 +194,7 @@ pub(super) fn on_removed(
     if let Ok(Outcome::Removed { attributes, orphan } | Outcome::Renamed { replaced: Some(attributes), orphan, .. }) =
         &mut result
     {
-        // The reply shows the buffered writes, which are about to be dropped.
+        // The reply shows the buffered writes, which may be dropped next.
         cache::show(&cx.leases, data, attributes);
         let is_closing = on_unlinked(cx, data, attributes, *orphan, at);
         closing = (is_closing && cx.is_limited()).then_some(attributes.inode);
@@ -209,7 +209,7 @@ pub(super) fn on_removed(
     }
 }
 
-/// An inode has lost a name. Returns whether it is an orphan whose close waits only for the flushes in flight.
+/// An inode has lost a name. Returns whether it is an orphan whose close waits only for its own writes.
 fn on_unlinked(
     cx: &mut Requester<'_>,
     data: &mut FileData,
@@ -222,17 +222,17 @@ fn on_unlinked(
         return false;
     }
     let is_opening = data.files.is_opening(inode);
-    let is_wanted = is_opening || !cx.sink.calls.parked(&WaitFor::Removal(inode)).is_empty();
     match data.files.touch(inode) {
         Some(file) if is_orphan => {
             // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
             file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
             let is_private = cx.leases.covers(inode, Rights::DELEGATION) && !cx.leases.is_turn(inode);
-            if !file.open.is_open() && is_private && !is_wanted {
-                // No host has it open, so its buffered writes are of no use.
+            let is_closing = !file.open.is_open() && is_private && !is_opening;
+            if is_closing && !file.must_outlive_removal() {
+                // No host can read its buffered writes any more.
                 cache::on_gone(cx.names, data, inode);
-                return true;
             }
+            return is_closing;
         }
         Some(_) => cache::on_gone(cx.names, data, inode),
         // It was closed while the removal was in flight, or an open in flight decides whether it stays in use. The close

@@ -48,7 +48,7 @@ fn repeated_names_attributes_opens_and_closes_cost_no_message() {
 
 /// A file handle can name such a file, and the service deletes it without a recall.
 #[test]
-fn an_absent_mounts_orphan_is_neither_cached_nor_opened_without_a_record() {
+fn an_absent_mounts_orphan_is_neither_cached_nor_opened() {
     let mut world = World::new(1);
     let [looked_at, opened] = [(); 2].map(|()| world.service.make(FileKind::File, InodeId::ROOT));
     world.mount();
@@ -56,8 +56,7 @@ fn an_absent_mounts_orphan_is_neither_cached_nor_opened_without_a_record() {
         world.service.inodes.get_mut(&inode).expect("made").attributes.links = 0;
         assert_eq!(world.stat(inode).links, 0);
     }
-    world.ask(Call::Open { inode: opened, mode: OpenMode::default() }).expect("open");
-    assert!(world.service.is_opener(opened));
+    assert_eq!(world.ask(Call::Open { inode: opened, mode: OpenMode::default() }), Err(ClientError::Stale));
     world.service.inodes.remove(&looked_at);
     assert_eq!(world.ask(Call::GetAttributes { inode: looked_at }), Err(NamespaceError::Stale.into()));
 }

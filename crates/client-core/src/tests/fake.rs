@@ -80,6 +80,8 @@ pub struct Service {
     pub confirmed: u64,
     /// The `map_min` that the end of a pause brings, and that of the last data request.
     pub map_min: (MapVersion, MapVersion),
+    /// Removed files are never deleted, as in a grace period.
+    pub keeps_files: bool,
     /// Requests for the map get no answer.
     pub holds_map: bool,
     pub term: u64,
@@ -198,6 +200,7 @@ impl Service {
             spent: Vec::new(),
             confirmed: 0,
             map_min: (MapVersion(1), MapVersion(0)),
+            keeps_files: false,
             holds_map: false,
             term: 1,
             recalls: Vec::new(),
@@ -931,7 +934,7 @@ impl Service {
                 if let Some(row) = self.inodes.get_mut(inode) {
                     row.opener = false;
                     row.bound = 0;
-                    if row.orphan {
+                    if row.orphan && !self.keeps_files {
                         self.inodes.remove(inode);
                     }
                 }
@@ -1037,7 +1040,7 @@ impl Service {
         row.attributes.links = 0;
         row.attributes.ctime = self.now;
         row.opener |= open;
-        row.orphan = row.opener;
+        row.orphan = row.opener || self.keeps_files;
         let attributes = Attributes { size_bound: row.bound, ..row.attributes.clone() };
         let orphan = row.orphan;
         if !orphan {
