@@ -31,6 +31,7 @@ use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::history::Trust;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Heartbeat, Request, Response};
+use holdfast_wire::peer::PeerMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +57,8 @@ pub(super) struct Server {
     /// Injected bug: the server does not compare its history with its peers'.
     pub(super) trusting: bool,
     pub(super) process: Option<Process>,
+    /// Per shard: the most parts of one snapshot that it has confirmed.
+    snapshot_parts: [u32; 2],
     /// Its process has exited on a host that still runs.
     refuses_connections: bool,
     starts: u64,
@@ -158,9 +161,15 @@ impl Server {
             history,
             trusting,
             process: None,
+            snapshot_parts: [0; 2],
             refuses_connections: false,
             starts: 0,
         }
+    }
+
+    /// Rises while a snapshot transfer to it gets further than any before. One that keeps starting again does not count.
+    pub(super) fn snapshot_progress(&self) -> u32 {
+        self.snapshot_parts.iter().sum()
     }
 
     /// The two shards that it holds.
@@ -325,6 +334,10 @@ impl Sim {
             }
             Effect::PersistHistory(history) => self.world.after(actor, HISTORY_WRITE, Local::HistoryDone(history)),
             Effect::Send { to, message } => {
+                if let PeerMessage::SnapshotSeen { shard, next, .. } = message {
+                    let parts = &mut self.servers[at].snapshot_parts[shard.slot()];
+                    *parts = next.max(*parts);
+                }
                 let peer = &self.servers[slot_of(to)];
                 if peer.id == to {
                     self.send(actor, peer.actor, Body::Peer { from: self.servers[at].id, to, message });

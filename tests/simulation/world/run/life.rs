@@ -13,6 +13,7 @@ use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
 use crate::Sim;
 use crate::faults::Mix;
 use crate::life::{ending, human, moves, pool, pools, restore, standby, volumes};
+use crate::metadata::Server;
 use crate::setup::Setup;
 use crate::snapshots::hands::Hands;
 use crate::snapshots::plan;
@@ -120,10 +121,14 @@ impl Sim {
         self.complete(ending::adopt_main)?;
         for _ in 0..*self.prng.pick(&RESTORES) {
             self.complete(restore::lose_and_restore)?;
-            // The servers are replaced one at a time, and each gets all rows in parts of a few hundred bytes.
+            // The servers are replaced one at a time, and each gets all rows in parts of a few hundred bytes. That
+            // can take minutes, because only the simulated network reorders parts. So the time limit applies to a stall.
+            let progress = |sim: &Self| sim.servers.iter().map(Server::snapshot_progress).sum::<u32>();
             while let Some(server) = self.hosts.retired.first().copied() {
+                let before = progress(self);
                 self.until_gone(|sim| {
-                    sim.hosts.retired.contains(&server).then(|| format!("{server} has no successor"))
+                    let is_stalled = sim.hosts.retired.contains(&server) && progress(sim) == before;
+                    is_stalled.then(|| format!("{server} has no successor"))
                 })?;
             }
             self.until_gone(Self::degraded)?;
