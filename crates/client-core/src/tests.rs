@@ -17,6 +17,7 @@ mod guards;
 mod herd;
 mod holes;
 mod kept;
+mod late_leases;
 mod lease_memory;
 mod leases;
 mod listings;

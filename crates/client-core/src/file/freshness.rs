@@ -8,6 +8,8 @@ pub(crate) struct Freshness {
     needs_refresh: bool,
     /// Another host may have changed the file before this mount got its lease. Calls wait for a refresh.
     is_unverified: bool,
+    /// The number of the newest write that was made before that refresh ended.
+    verified_after: u64,
     /// The number of the newest write that was made without a lease.
     required: u64,
     /// The attributes were requested after the writes up to this number.
@@ -23,6 +25,11 @@ impl Freshness {
 
     pub fn is_unverified(&self) -> bool {
         self.is_unverified
+    }
+
+    /// The writes up to this number may be from before the lease.
+    pub(super) fn doubts_up_to(&self) -> u64 {
+        if self.is_unverified { u64::MAX } else { self.verified_after }
     }
 
     /// Whether every write may be sent.
@@ -62,8 +69,11 @@ impl Freshness {
         self.on_request();
     }
 
-    pub(super) fn on_refreshed(&mut self) {
+    pub(super) fn on_refreshed(&mut self, newest_write: u64) {
         self.on_answer();
+        if self.is_unverified {
+            self.verified_after = newest_write;
+        }
         // If the lease was granted after the request left, another refresh follows.
         self.is_unverified &= self.needs_refresh;
     }

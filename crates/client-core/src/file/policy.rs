@@ -147,7 +147,7 @@ impl Policy {
         // On a contended file, the last appends are committed and their reservation is released first. Other hosts
         // get their turn in between.
         let may_append = self.buffers() || !file.size.is_reserved();
-        (file.queue.has_appends() && may_append).then_some(Step::Append)
+        (file.queue.has_appends() && may_append && !file.has_writes_in_doubt()).then_some(Step::Append)
     }
 
     fn next_change(&self, file: &mut File) -> Option<Step> {

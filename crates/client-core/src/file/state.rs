@@ -133,7 +133,13 @@ impl File {
 
     /// Whether the length may be wrong, or is about to change.
     pub fn is_length_unsettled(&self) -> bool {
-        self.fresh.is_unverified() || self.queue.has_data_change()
+        self.fresh.is_unverified() || self.queue.has_data_change() || self.has_writes_in_doubt()
+    }
+
+    /// Whether a lease has arrived before the outcome of a contended write. Another host may have replaced or removed
+    /// that write's bytes, so the mount cannot answer from its own state yet.
+    pub fn has_writes_in_doubt(&self) -> bool {
+        !self.is_gone && self.data.has_contended(self.fresh.doubts_up_to())
     }
 
     /// Whether any data, or the size that covers it, is not safe yet.
@@ -613,7 +619,7 @@ impl File {
     }
 
     pub fn on_refreshed(&mut self, is_contended: bool) {
-        self.fresh.on_refreshed();
+        self.fresh.on_refreshed(self.data.last_number());
         if !is_contended && self.base.size_bound > 0 {
             // The previous worker obtained it.
             self.hold_reservation();

@@ -300,6 +300,13 @@ impl WriteBack {
         self.unconfirmed.iter().chain(&self.raced)
     }
 
+    /// Whether a contended write up to this number is unanswered or undecided.
+    pub(super) fn has_contended(&self, up_to: u64) -> bool {
+        let mut in_flight = self.in_flight_order.range(..=(up_to, u64::MAX));
+        in_flight.any(|(_, start)| self.in_flight[start].sequence.is_some())
+            || self.undecided().any(|flush| flush.number <= up_to)
+    }
+
     pub(super) fn has_unconfirmed(&self) -> bool {
         !self.unconfirmed.is_empty()
     }

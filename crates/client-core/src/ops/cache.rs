@@ -23,7 +23,7 @@ pub(super) fn show(leases: &Leases, data: &FileData, attributes: &mut Attributes
     if let Some(file) = data.files.get(attributes.inode).filter(|file| !file.is_gone()) {
         let committed = attributes.size.max(file.base().size);
         file.show(attributes);
-        if leases.is_contended(attributes.inode) {
+        if leases.is_contended(attributes.inode) || file.has_writes_in_doubt() {
             // Reads end there while a write is in flight. A kernel that was told more would fill its page with zeros.
             attributes.size = committed;
         }
