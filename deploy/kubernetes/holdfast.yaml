@@ -13,7 +13,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   hard: { pods: 1M }
   scopeSelector:
@@ -33,7 +33,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   maxUnavailable: 1
   selector:
@@ -54,7 +54,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   maxUnavailable: 1
   selector:
@@ -74,7 +74,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 ---
 # Source: holdfast/templates/failover.yaml
 apiVersion: v1
@@ -87,7 +87,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 ---
 # Source: holdfast/templates/rbac.yaml
 apiVersion: v1
@@ -100,7 +100,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 ---
 # Source: holdfast/templates/csi-node.yaml
 # The CSI controller fills it with the cluster's addresses and authority.
@@ -117,7 +117,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 ---
 # Source: holdfast/templates/csi-driver.yaml
 apiVersion: storage.k8s.io/v1
@@ -129,7 +129,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 provisioner: csi.holdfast.io
 reclaimPolicy: Delete
 allowVolumeExpansion: true
@@ -146,7 +146,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 provisioner: csi.holdfast.io
 parameters:
   open: shared
@@ -165,7 +165,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 provisioner: csi.holdfast.io
 parameters:
   open: single-writer
@@ -186,7 +186,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 provisioner: csi.holdfast.io
 parameters:
   open: exclusive
@@ -209,7 +209,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 provisioner: csi.holdfast.io
 mountOptions:
   - noatime
@@ -231,7 +231,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
   - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
   # For the zone of its node.
@@ -247,7 +247,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
   # Releases fenced volumes from `volumesInUse`.
@@ -268,7 +268,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -327,7 +327,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-node }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
@@ -342,7 +342,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -357,7 +357,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
@@ -373,7 +373,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [holdfast-csi-node], verbs: [get] }
 ---
@@ -388,7 +388,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [holdfast-failover], verbs: [get, update] }
@@ -404,7 +404,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list] }
 ---
@@ -420,7 +420,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -441,7 +441,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-node }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
@@ -458,7 +458,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -474,7 +474,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -491,7 +491,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
@@ -509,7 +509,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -532,7 +532,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -554,7 +554,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   selector:
     matchLabels:
@@ -573,7 +573,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -587,7 +587,7 @@ spec:
       hostPID: true
       containers:
         - name: holdfast
-          image: holdfast:0.4.0
+          image: holdfast:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -664,7 +664,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
   replicas: 2
@@ -680,7 +680,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -700,7 +700,7 @@ spec:
               app.kubernetes.io/component: csi-controller
       containers:
         - name: holdfast
-          image: holdfast:0.4.0
+          image: holdfast:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -795,7 +795,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   replicas: 2
   selector:
@@ -810,7 +810,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -830,7 +830,7 @@ spec:
               app.kubernetes.io/component: failover
       containers:
         - name: holdfast
-          image: holdfast:0.4.0
+          image: holdfast:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - failover-controller
@@ -883,7 +883,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   serviceName: holdfast-metadata
   replicas: 3
@@ -904,7 +904,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -940,7 +940,7 @@ spec:
               app.kubernetes.io/component: metadata
       containers:
         - name: holdfast
-          image: holdfast:0.4.0
+          image: holdfast:0.5.0
           imagePullPolicy: IfNotPresent
           args: [metadata, --config, /etc/holdfast/config.toml]
           env:
@@ -1028,7 +1028,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   serviceName: holdfast-storage
   replicas: 3
@@ -1049,7 +1049,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.4.0
+        app.kubernetes.io/version: 0.5.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -1085,7 +1085,7 @@ spec:
               app.kubernetes.io/component: storage
       containers:
         - name: holdfast
-          image: holdfast:0.4.0
+          image: holdfast:0.5.0
           imagePullPolicy: IfNotPresent
           args: [storage, --config, /etc/holdfast/config.toml]
           env:
@@ -1218,7 +1218,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.4.0
+    app.kubernetes.io/version: 0.5.0
 spec:
   # Required: attaching allows a node to mount, and detaching fences it.
   attachRequired: true

@@ -4,32 +4,35 @@
 pub(crate) mod leases;
 
 use crate::command::{
-    ClusterCommand, Command, FamilyCommand, MoveCommand, Proposal, ScheduleCommand, ShardCommand, VolumesCommand,
+    ClusterCommand, Command, FamilyCommand, HostCommand, MoveCommand, Proposal, ScheduleCommand, ShardCommand,
+    VolumesCommand,
 };
 use holdfast_wire::codec;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::Mutation;
 use serde::Serialize;
 
-/// How many variants of an enum the releases of levels 1, 2 and 3 know. Variants are only appended, so counts suffice.
-type Variants = [u8; 3];
+/// How many variants of an enum the releases of levels 1 to 4 know. Variants are only appended, so counts suffice.
+type Variants = [u8; 4];
 
-const VOLUMES_COMMANDS: Variants = [16, 23, 23];
-const FAMILY_COMMANDS: Variants = [0, 4, 5];
-const MUTATIONS: Variants = [19, 24, 30];
-const NEW_NODES: Variants = [7, 7, 8];
-const RENAME_MODES: Variants = [3, 4, 5];
-const CLUSTER_COMMANDS: Variants = [18, 30, 33];
-const NODE_CHANGES: Variants = [4, 4, 4];
-const VIEW_STEPS: Variants = [5, 6, 6];
-const ACCESS_COMMANDS: Variants = [0, 7, 7];
-const SNAPSHOT_COMMANDS: Variants = [0, 5, 5];
-const SCHEDULE_COMMANDS: Variants = [0, 4, 7];
-const STANDBY_CHANGES: Variants = [0, 0, 7];
-const SET_COMMANDS: Variants = [0, 3, 7];
-const SHARD_COMMANDS: Variants = [0, 0, 3];
-const MOVE_COMMANDS: Variants = [0, 0, 2];
-const MOVE_CHANGES: Variants = [0, 0, 3];
+const VOLUMES_COMMANDS: Variants = [16, 23, 23, 28];
+const FAMILY_COMMANDS: Variants = [0, 4, 5, 5];
+const MUTATIONS: Variants = [19, 24, 30, 32];
+const NEW_NODES: Variants = [7, 7, 8, 8];
+const RENAME_MODES: Variants = [3, 4, 5, 5];
+const CLUSTER_COMMANDS: Variants = [18, 30, 33, 35];
+const NODE_CHANGES: Variants = [4, 4, 4, 4];
+const VIEW_STEPS: Variants = [5, 6, 6, 6];
+const ACCESS_COMMANDS: Variants = [0, 7, 7, 7];
+const SNAPSHOT_COMMANDS: Variants = [0, 5, 5, 5];
+const SCHEDULE_COMMANDS: Variants = [0, 4, 7, 7];
+const STANDBY_CHANGES: Variants = [0, 0, 7, 7];
+const SET_COMMANDS: Variants = [0, 3, 7, 7];
+const SHARD_COMMANDS: Variants = [0, 0, 3, 4];
+const MOVE_COMMANDS: Variants = [0, 0, 2, 2];
+const MOVE_CHANGES: Variants = [0, 0, 3, 3];
+const LOSS_COMMANDS: Variants = [0, 0, 0, 2];
+const HOST_COMMANDS: Variants = [0, 0, 0, 3];
 
 /// Whether the release whose highest level is `release` can decode a log entry.
 ///
@@ -71,7 +74,7 @@ fn reads_mutation(release: Level, mutation: &Mutation) -> bool {
 
 fn reads_cluster_command(release: Level, command: &ClusterCommand) -> bool {
     let reads_fields = match command {
-        ClusterCommand::RaiseLevel { to, .. } => *to <= release,
+        ClusterCommand::RaiseLevel { to, .. } | ClusterCommand::Hosts(HostCommand::Begin { to, .. }) => *to <= release,
         ClusterCommand::Form { feature_level, .. } => Level(*feature_level) <= release,
         ClusterCommand::Update { nodes, views } => {
             nodes.iter().all(|change| knows(release, NODE_CHANGES, change))
@@ -91,6 +94,8 @@ fn reads_cluster_command(release: Level, command: &ClusterCommand) -> bool {
         ClusterCommand::Sets(inner) => knows(release, SET_COMMANDS, inner),
         ClusterCommand::Shards(inner) => knows(release, SHARD_COMMANDS, inner),
         ClusterCommand::Move(inner) => knows(release, MOVE_COMMANDS, inner),
+        ClusterCommand::Loss(inner) => knows(release, LOSS_COMMANDS, inner),
+        ClusterCommand::Hosts(inner) => knows(release, HOST_COMMANDS, inner),
         _ => true,
     };
     knows(release, CLUSTER_COMMANDS, command) && reads_fields
@@ -104,6 +109,7 @@ pub fn release_reads_row(release: Level, key: &[u8]) -> bool {
             Level::V2
         }
         Some(0x2f | 0x43 | 0x4d..=0x51 | 0x5a | 0x5b) => Level::V3,
+        Some(0x5d..=0x5f | 0x68 | 0x70 | 0x71) => Level::V4,
         _ => return false,
     };
     needed <= release
@@ -154,5 +160,16 @@ mod tests {
         assert!(!release_reads_entry(Level::V3, &raise(Level::V4)));
         assert!(release_reads_row(Level::V3, &[crate::tables::moves::MOVE]));
         assert!(!release_reads_row(Level::V3, &[crate::tables::moves::MOVE + 1]));
+    }
+
+    #[test]
+    fn release_0_4_reads_level_4_but_not_level_5() {
+        let raise = |to| entry(Command::Volumes(VolumesCommand::RaiseLevel { to }));
+        let begin = |to| entry(Command::Cluster(ClusterCommand::Hosts(HostCommand::Begin { to, checked: 0 })));
+        assert!(release_reads_entry(Level::V4, &raise(Level::V4)) && release_reads_entry(Level::V4, &begin(Level::V4)));
+        assert!(!release_reads_entry(Level::V4, &raise(Level::V5)));
+        assert!(!release_reads_entry(Level::V4, &begin(Level::V5)));
+        assert!(release_reads_row(Level::V4, &[crate::tables::kept::KEPT]));
+        assert!(!release_reads_row(Level::V3, &[crate::tables::kept::KEPT]));
     }
 }

@@ -6,6 +6,7 @@
 //! | 2 | 12 |
 //! | 3 | 13 |
 //! | 4 | 14 |
+//! | 5 | 15 |
 //!
 //! A directory keeps its format until the upgrade is finalized, so the previous release can still open it. Afterwards
 //! that release refuses it by its number. Each level only adds rows and commands, so a migration is one

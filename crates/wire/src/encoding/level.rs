@@ -24,8 +24,10 @@ impl Level {
     pub const V3: Self = Self(3);
     /// Release 0.4.0.
     pub const V4: Self = Self(4);
+    /// Release 0.5.0.
+    pub const V5: Self = Self(5);
     /// The highest level that this build knows.
-    pub const NEWEST: Self = Self::V4;
+    pub const NEWEST: Self = Self::V5;
 
     /// The level for a stored number. The number is 0 until the cluster is formed, which counts as level 1.
     pub fn from_stored(number: u32) -> Self {
