@@ -57,6 +57,8 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// `close` waits as `fsync` does. Implies `dirsync`.
     pub flush_on_close: bool,
+    /// After 10 s of silence, any other host's change fences the mount for good.
+    pub strict_fence: bool,
     /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
     pub fuseblk: bool,
     /// The option `io_uring` of release 0.2.0 was given. It has no effect.
@@ -125,6 +127,7 @@ impl Default for Options {
             subdir: Vec::new(),
             labels: BTreeMap::new(),
             flush_on_close: false,
+            strict_fence: false,
             fuseblk: true,
             io_uring: false,
             exclusive: false,
@@ -198,6 +201,7 @@ pub const KNOWN: &[&str] = &[
     "async",
     "dirsync",
     "flush_on_close",
+    "strict_fence",
     "nofuseblk",
     "io_uring",
     "exclusive",
@@ -302,6 +306,7 @@ impl Options {
                 self.flush_on_close = true;
                 self.dirsync = true;
             }
+            ("strict_fence", None) => self.strict_fence = true,
             ("nofuseblk", None) => self.fuseblk = false,
             ("io_uring", None) => self.io_uring = true,
             ("exclusive", None) => self.exclusive = true,

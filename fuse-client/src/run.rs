@@ -350,6 +350,7 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<KernelInvalida
     options.zone.clone_from(&config.options.zone);
     options.dirsync = config.options.dirsync;
     options.flush_on_close = config.options.flush_on_close;
+    options.strict_fence = config.options.strict_fence;
     options.block_when_over = config.options.on_lost == OnLost::Block;
     let invalidator = Arc::new(KernelInvalidator::default());
     options.invalidator = Some(invalidator.clone());

@@ -31,6 +31,7 @@ writeback_delay=DURATION     How long a write may stay in the buffer. Default: 1
 sync, async                  Whether each write is durable when its call returns; sync implies dirsync. Default: async.
 dirsync                      Each namespace change is durable when its call returns. Default: off.
 flush_on_close               Closing a file that is open for writing waits as fsync does; implies dirsync. Default: off.
+strict_fence                 After 10 s of silence, any other host's change fences the mount for good. Default: off.
 nofuseblk                    Mount as plain fuse.holdfast, which sync and umount may not wait for. Default: off.
 io_uring                     Accepted, and has no effect.
 exclusive, noexclusive       Whether to refuse other mounts of the volume. Default: noexclusive.

@@ -48,6 +48,8 @@ pub struct Config {
     pub writeback_delay: Duration,
     /// Closing a handle that may write waits as `fsync` does.
     pub flush_on_close: bool,
+    /// Once the mount has been silent for its session's time to live, any other host's change fences it for good.
+    pub strict_fence: bool,
     /// After the session's end, calls block until they are cancelled, for programs that take an error worse than a
     /// halt.
     pub block_when_over: bool,
@@ -96,6 +98,7 @@ impl Config {
             writes_before_turn: 12,
             writeback_delay: WRITEBACK_DELAY,
             flush_on_close: false,
+            strict_fence: false,
             block_when_over: false,
             keeps_journal: false,
             expires_kernel_cache: false,

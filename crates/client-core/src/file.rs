@@ -2,6 +2,7 @@
 
 mod allocating;
 mod append_ends;
+mod append_run;
 mod assembly;
 mod blocks;
 mod buffer;

@@ -117,6 +117,7 @@ fn inode_of_query(query: &Query) -> Option<InodeId> {
     match query {
         Query::Lookup { parent: inode, .. }
         | Query::GetAttributes { inode }
+        | Query::Take { inode }
         | Query::ReadDirectory { inode, .. }
         | Query::ReadLink { inode }
         | Query::GetXattr { inode, .. }
@@ -143,6 +144,7 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::Resize { inode, .. }
         | Mutation::Count { inode, .. }
         | Mutation::Reserve { inode, .. }
+        | Mutation::ReserveAppend { inode, .. }
         | Mutation::TakeTurn { inode, .. }
         | Mutation::CommitSize { inode, .. }
         | Mutation::CommitAndClose(SizeCommit { inode, .. })

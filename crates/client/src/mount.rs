@@ -108,7 +108,12 @@ impl Client {
         config.servers.rotate_left(first);
         let core = ClientCore::new(config, now(), random_u128() as u64);
         let (client, notices) = Self::begin(core, transport, options);
-        client.ask(Call::Mount).await?;
+        let mounted = client.ask(Call::Mount).await;
+        if let Err(ClientError::Refused { .. }) = mounted {
+            // The session is attached, and the next mount would have to wait for it to expire.
+            client.ask(Call::Unmount).await?;
+        }
+        mounted?;
         Ok((client, notices))
     }
 

@@ -38,6 +38,8 @@ pub struct MountOptions {
     pub dirsync: bool,
     /// See [`crate::Config::flush_on_close`].
     pub flush_on_close: bool,
+    /// See [`crate::Config::strict_fence`].
+    pub strict_fence: bool,
     /// See [`crate::Config::kernel_write_back`].
     pub kernel_write_back: bool,
     /// See [`crate::Config::zone`].
@@ -82,6 +84,7 @@ impl MountOptions {
             relatime: true,
             dirsync: false,
             flush_on_close: false,
+            strict_fence: false,
             kernel_write_back: false,
             zone: None,
             metrics: Arc::new(Metrics::unseen()),

@@ -68,6 +68,8 @@ pub enum InjectedBug {
     ReadIndexSkipped,
     /// The leader calls a volume quiet although another session has written to it.
     OtherWriterOverlooked,
+    /// A change waits only for leases, and not for the other sessions that hold the file.
+    TakenWithoutAsking,
     /// A mutation's first reply is not cached, so a retry is executed again.
     ReplyNotCached,
     /// Cached replies are dropped before the session acknowledges them.

@@ -22,6 +22,7 @@ use holdfast_wire::authority::Holder;
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 pub use holdfast_wire::credential::Caller;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope};
 use holdfast_wire::peer::PeerMessage;
 use std::sync::Arc;
@@ -321,6 +322,8 @@ pub enum Input {
         request: u64,
         /// The sender.
         from: Caller,
+        /// The highest protocol level that the sender speaks. It tells whether a mount asks before each change.
+        speaks: Level,
         /// The request.
         envelope: Envelope,
         /// When the caller stops waiting. Long polls are answered shortly before.

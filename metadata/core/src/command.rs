@@ -115,6 +115,30 @@ pub(crate) enum VolumesCommand {
     BeginGrace { volume: VolumeId, sessions: Vec<SessionId> },
     /// Stops keeping the next `rows` orphans of a volume's grace period. The last step ends the period.
     EndGrace { volume: VolumeId, rows: u32 },
+
+    // ---- feature level 5 ----
+    /// Ends sessions as `End` does, and then records takings. So a mount that is fenced for a taking cannot resume ahead
+    /// of it.
+    Take { ended: Vec<(SessionId, EndReason)>, takings: Vec<Taking> },
+}
+
+/// A session's change of a file, which the leader has allowed or is about to allow. Feature level 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Taking {
+    pub(crate) session: SessionId,
+    pub(crate) inode: InodeId,
+    pub(crate) by: Act,
+}
+
+/// How a session changes a file, from the least to the most that this can take from a holder. Feature level 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) enum Act {
+    /// It makes the file longer. That may be an append, so it neither begins nor ends the sharing of a log.
+    Extend,
+    /// It appends with `O_APPEND`.
+    Append,
+    /// Any other change.
+    Change,
 }
 
 impl VolumesCommand {

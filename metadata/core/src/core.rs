@@ -84,6 +84,7 @@ pub struct MetadataCore {
 struct Postponed {
     waiter: Waiter,
     from: Caller,
+    speaks: Level,
     envelope: Envelope,
 }
 
@@ -131,10 +132,10 @@ impl MetadataCore {
         self.clock.advance(now);
         match input {
             Input::Tick { wall } => self.tick(wall),
-            Input::Request { request, from, envelope, deadline } => {
+            Input::Request { request, from, speaks, envelope, deadline } => {
                 self.replies.open(request, self.clock.now());
                 self.screen.open(request, from, &envelope.request);
-                self.request(Waiter { asker: Asker::Shell(request), deadline }, from, envelope);
+                self.request(Waiter { asker: Asker::Shell(request), deadline }, from, speaks, envelope);
             }
             Input::Cancelled { request } => {
                 self.replies.cancel(request);
@@ -483,17 +484,17 @@ impl MetadataCore {
         if self.postponed.iter().all(|request| self.awaits_successor(request.envelope.shard)) {
             return;
         }
-        for Postponed { waiter, from, envelope } in std::mem::take(&mut self.postponed) {
-            self.request(waiter, from, envelope);
+        for Postponed { waiter, from, speaks, envelope } in std::mem::take(&mut self.postponed) {
+            self.request(waiter, from, speaks, envelope);
         }
         self.run();
     }
 
-    fn request(&mut self, waiter: Waiter, from: Caller, mut envelope: Envelope) {
+    fn request(&mut self, waiter: Waiter, from: Caller, speaks: Level, mut envelope: Envelope) {
         let shard = envelope.shard;
         let session = envelope.session;
         if self.awaits_successor(shard) {
-            return self.postponed.push(Postponed { waiter, from, envelope });
+            return self.postponed.push(Postponed { waiter, from, speaks, envelope });
         }
         if let Err(mut error) = self.admit(from, &mut envelope) {
             if let MetadataError::Denied { reason } = &error {
@@ -529,7 +530,7 @@ impl MetadataCore {
                 &mut self.out,
             );
         }
-        self.on_volumes(|lead, cx| lead.request(cx, waiter, envelope));
+        self.on_volumes(|lead, cx| lead.request(cx, waiter, speaks, envelope));
     }
 
     /// Checks that the caller may make a request, and that this server can take it.
@@ -706,7 +707,12 @@ impl MetadataCore {
     }
 
     fn forward_request(&mut self, asker: Asker, from: ServerId, envelope: Envelope) {
-        self.request(Waiter { asker, deadline: self.clock.now() + FORWARD_TIMEOUT }, Caller::Server(from), envelope);
+        self.request(
+            Waiter { asker, deadline: self.clock.now() + FORWARD_TIMEOUT },
+            Caller::Server(from),
+            self.level(),
+            envelope,
+        );
     }
 
     fn forward_answered(&mut self, id: u64, answer: &Answer) {

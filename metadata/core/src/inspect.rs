@@ -212,7 +212,8 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         VolumesCommand::RecallVolume { session } => VolumesEntry::RecallVolume { session },
         VolumesCommand::ReleaseVolume { session, event, open } => VolumesEntry::ReleaseVolume { session, event, open },
         VolumesCommand::GrantVolume { session } => VolumesEntry::GrantVolume { session },
-        VolumesCommand::End { sessions } => {
+        VolumesCommand::Take { ended, .. } if ended.is_empty() => VolumesEntry::Other,
+        VolumesCommand::End { sessions } | VolumesCommand::Take { ended: sessions, .. } => {
             let displaced = sessions.iter().filter(|(_, reason)| matches!(reason, EndReason::Displaced(_)));
             let displaced = displaced.map(|(session, _)| *session).collect();
             VolumesEntry::End { displaced, sessions: sessions.into_iter().map(|(session, _)| session).collect() }

@@ -26,6 +26,7 @@ use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::lease::{self, LeaseRow};
+use crate::tables::level::{self, LevelRow};
 use crate::tables::lock::{self, LockRow, LocksRow};
 use crate::tables::purge::{self, TrimRow};
 use crate::tables::session::{self, Phase, SessionRow};
@@ -36,6 +37,7 @@ use holdfast_store::{KeyRange, View};
 use holdfast_types::{GroupId, GroupRange, InodeId, NodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::acl::{ACCESS, Acl, DEFAULT};
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::level::Feature;
 use holdfast_wire::lock::{HeldLock, LockKind};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
@@ -452,6 +454,7 @@ impl Namespace {
             }
         }
         let leases = all::<LeaseRow>(view, lease::LEASE)?;
+        let has_takings = all::<LevelRow>(view, level::LEVEL)?.iter().any(|(_, row)| row.0.has(Feature::Takings));
         for (key, LeaseRow { session, .. }) in &leases {
             let (volume, inode) = lease::place(key);
             let openers = self.openers.range((volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX)));
@@ -462,8 +465,8 @@ impl Namespace {
             let mut conflicts = false;
             for (_, _, other) in openers.filter(|(_, _, other)| other != session && !is_turn) {
                 let writes = view.get(&mark::opener(volume, inode, *other))?.is_some_and(|value| !value.is_empty());
-                // A replay does not wait for readers to close the file.
-                conflicts |= writes || view.get(&absence::replay(*session))?.is_none();
+                // A replay does not wait for readers to close the file, nor for writers that have not taken it.
+                conflicts |= (writes && !has_takings) || view.get(&absence::replay(*session))?.is_none();
             }
             if !is_listed || !exists || conflicts {
                 self.wrong.push(format!("{volume}/{inode}: the write lease of {session} is stray or conflicts"));

@@ -430,10 +430,11 @@ impl Machine {
                 }
                 let request = self.next_request;
                 self.next_request += 1;
+                let speaks = respond.link().build().highest;
                 self.waiting.insert(request, respond);
                 trigger = self.timings.taken(request, &envelope, arrived, trace);
                 let left = deadline.saturating_duration_since(std::time::Instant::now());
-                Input::Request { request, from, envelope: *envelope, deadline: now() + left }
+                Input::Request { request, from, speaks, envelope: *envelope, deadline: now() + left }
             }
             Arrival::Admin(from, request, respond, desk) => {
                 let permit = self.core.permit(from, &request, &mut self.effects);

@@ -23,7 +23,10 @@ impl Sim {
         let name = ADMIN + self.next_call();
         let envelope = Envelope::outside(shard, request);
         let deadline = self.world.local_now(self.servers[leader].actor) + Duration::from_secs(30);
-        self.server_input(leader, Input::Request { request: name, from: Caller::Admin, envelope, deadline });
+        self.server_input(
+            leader,
+            Input::Request { request: name, from: Caller::Admin, speaks: Level::NEWEST, envelope, deadline },
+        );
     }
 
     /// The session of a client's mount.

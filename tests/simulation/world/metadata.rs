@@ -484,7 +484,10 @@ impl Sim {
                 }
                 process.requests.insert(request, (from, call));
                 let deadline = now + patience;
-                self.server_input(at, Input::Request { request, from: caller, envelope: *envelope, deadline });
+                self.server_input(
+                    at,
+                    Input::Request { request, from: caller, speaks: Level::NEWEST, envelope: *envelope, deadline },
+                );
             }
             Body::Cancel { call } => {
                 let Some(process) = &mut self.servers[at].process else { return };

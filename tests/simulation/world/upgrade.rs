@@ -174,7 +174,10 @@ impl Sim {
         let request = u64::MAX - self.upgrade.attempts;
         let envelope = Envelope::outside(ShardId::CLUSTER, Request::RaiseLevel { to: Level::NEWEST });
         let deadline = self.world.local_now(leader) + PATIENCE;
-        self.server_input(at, Input::Request { request, from: Caller::Admin, envelope, deadline });
+        self.server_input(
+            at,
+            Input::Request { request, from: Caller::Admin, speaks: Level::NEWEST, envelope, deadline },
+        );
     }
 
     /// Checks that the previous release can read all entries and rows. Also fails if the level was raised too early.

@@ -1,6 +1,7 @@
 //! One file that is open, dirty or being changed: the service's attributes, and the transitions that span its parts.
 
 use super::append_ends::AppendEnds;
+use super::append_run::AppendRun;
 use super::blocks::{BlockView, Blocks};
 use super::closed::ClosedContent;
 use super::confirmed::SettledAt;
@@ -34,6 +35,7 @@ pub(crate) struct File {
     pub retained: Retained,
     pub size: SizeState,
     pub append_ends: AppendEnds,
+    pub run: AppendRun,
     pub blocks: Blocks,
     pub queue: OpQueue,
     pub fresh: Freshness,
@@ -64,6 +66,7 @@ impl File {
             retained: Retained::default(),
             size: SizeState::new(now),
             append_ends: AppendEnds::default(),
+            run: AppendRun::default(),
             blocks: Blocks::default(),
             queue: OpQueue::default(),
             fresh: Freshness::default(),
@@ -275,7 +278,7 @@ impl File {
     }
 
     /// The size that other hosts see if the session ends now.
-    pub(super) fn surviving_size(&self) -> u64 {
+    pub fn surviving_size(&self) -> u64 {
         if self.is_size_recoverable() { self.size.uncommitted_end() } else { self.base.size }
     }
 
@@ -636,7 +639,10 @@ impl File {
         let mtime = self.mtime();
         let generation = self.base.generation;
         self.queue.begin(Op::Commit { release });
-        self.fresh.on_request();
+        // The service has only a commit of overwrites take the file as the writes that wait for fresh attributes must.
+        if size <= self.base.size && self.size.attributes().mtime.is_some() {
+            self.fresh.on_request();
+        }
         self.data.begin_confirm(if within < end { within } else { u64::MAX });
         let commit = Commit { covers: self.data.durable_below() - 1, size, mtime, clear_set_ids, sparse };
         let sparse = if self.base.allocation().is_mapped() { !self.blocks.take_uncounted() } else { sparse };

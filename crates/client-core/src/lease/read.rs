@@ -105,6 +105,7 @@ impl ReadLeases {
         let Request::Query(
             Query::Lookup { parent: asked, .. }
             | Query::GetAttributes { inode: asked }
+            | Query::Take { inode: asked }
             | Query::ReadDirectory { inode: asked, .. },
         ) = request
         else {

@@ -169,6 +169,7 @@ impl AsyncLog {
                 Mutation::AsyncOps { .. }
                 | Mutation::TakeNumbers { .. }
                 | Mutation::Stage { .. }
+                | Mutation::FenceStrictly
                 | Mutation::Acquire { .. }
                 | any_release!(),
             ) => false,
@@ -179,7 +180,10 @@ impl AsyncLog {
             Request::Mutate(Mutation::SetAccessTimes { times }) => times.iter().any(|time| self.changes(time.inode)),
             // An uncommitted removal may free the space that is asked for.
             Request::Mutate(
-                Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, .. } | Mutation::Count { inode, .. },
+                Mutation::Reserve { inode, .. }
+                | Mutation::ReserveAppend { inode, .. }
+                | Mutation::TakeTurn { inode, .. }
+                | Mutation::Count { inode, .. },
             ) => self.changes(*inode) || is_limited,
             Request::Mutate(Mutation::CommitAndClose(size)) => self.changes(size.inode),
             Request::Mutate(Mutation::CommitSizes { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),

@@ -56,6 +56,8 @@ impl Changed {
             Mutation::CommitSizes { sizes } => inodes.extend(sizes.iter().map(|size| size.inode)),
             Mutation::SetAccessTimes { .. }
             | Mutation::Reserve { .. }
+            | Mutation::ReserveAppend { .. }
+            | Mutation::FenceStrictly
             | Mutation::Open { .. }
             | Mutation::Guard { .. }
             | Mutation::Close { .. }

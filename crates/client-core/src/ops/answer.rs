@@ -62,7 +62,11 @@ fn of_session(
             let update = if let Ok(Response::Map(update)) = answer.result { Some(update) } else { None };
             let is_answered = update.is_some();
             let known_loss = given_up::last_loss(cx);
+            let is_first = !cx.metadata.cluster.has_map();
             if cx.metadata.cluster.on_map(update, is_subscription) {
+                if is_first {
+                    data.files.touch_where(|file| !file.fresh.covers_all());
+                }
                 if given_up::last_loss(cx) != known_loss {
                     given_up::on_loss(cx, data, &mut writes.staging);
                 }
@@ -217,6 +221,7 @@ fn continue_with(
         }
         (Purpose::Reply(id), result) => lookup::reply(&mut cx.requester(), data, &mut writes.space, id, result),
         (Purpose::Done(id), result) => cx.sink.complete(id, result.map(|_| Reply::Done)),
+        (Purpose::FenceStrictly(id), result) => cx.sink.complete(id, result.map(|_| cx.session.mounted())),
         (Purpose::Create(id, call), result) => {
             open::on_created(&mut cx.requester(), &mut data.files, id, *call, answered, result)
         }

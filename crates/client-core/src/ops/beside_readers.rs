@@ -34,10 +34,8 @@ pub(super) fn writeback_delay(cx: &Requester<'_>, inode: InodeId) -> Duration {
 /// A write waits for the cluster only because the file has no lease. No write waits for the request that may follow.
 pub(super) fn on_write_through(cx: &mut Requester<'_>, file: &mut File) {
     let inode = file.inode();
-    let is_possible = acquire::is_possible(cx)
-        && cx.metadata.cluster.has(Feature::TurnsBesideReaders)
-        && cx.leases.would_gain(inode)
-        && !cx.notes.company.is_shared(inode);
+    let is_possible =
+        acquire::is_possible(cx) && cx.metadata.cluster.has(Feature::TurnsBesideReaders) && cx.leases.would_gain(inode);
     if is_possible && file.streak.on_write(cx.config.writes_before_turn, cx.now()) {
         cx.mutate(Mutation::TakeTurn { inode, end: None }, Purpose::TurnBesideReaders(inode));
     }

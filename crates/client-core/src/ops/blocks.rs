@@ -105,6 +105,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
     }
     let is_through = write::is_through(&cx.leases, inode);
     let file = data.files.touch(inode).expect("a handle keeps its file");
+    file.run.on_other_change();
     if is_through {
         file.fresh.require(file.data.next_number());
     }

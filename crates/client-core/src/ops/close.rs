@@ -82,13 +82,11 @@ fn is_torn_by_crash(config: &Config, cluster: &Cluster, files: &Files, inode: In
     is_promised && files.get(inode).is_some_and(|file| file.is_torn_by_crash(config.request_bytes))
 }
 
-/// Whether `close` may return once a delegated file's first content is stored. The replay of a shared log could not
-/// tell whether the service has recovered that length.
+/// Whether `close` may return once a delegated file's first content is stored.
 fn may_defer_first_size(cx: &Requester<'_>, file: &File) -> bool {
     file.stored_end() == 0
         && cx.leases.rights(file.inode()) == Rights::DELEGATION
         && cx.metadata.cluster.has(Feature::SizedCloses)
-        && !cx.notes.company.is_shared(file.inode())
 }
 
 /// Whether one write fills a file that was closed empty. If so, it is noted.

@@ -67,7 +67,10 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, losses: &MountL
 /// Storage has the source's bytes.
 pub(super) fn enqueue(sink: &mut Sink, files: &mut Files, copying: Copying) {
     match files.touch(copying.target) {
-        Some(file) => file.queue.push(Change::Copy(copying)),
+        Some(file) => {
+            file.run.on_other_change();
+            file.queue.push(Change::Copy(copying));
+        }
         None => decline(sink, copying.id),
     }
 }

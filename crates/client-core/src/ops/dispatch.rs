@@ -6,7 +6,7 @@ use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
     acquire, async_ops, atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat,
-    revalidate, setattr, small_files, stage, sync, throttle, turns, write, zero,
+    revalidate, session, setattr, small_files, stage, sync, throttle, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
@@ -149,7 +149,7 @@ pub(super) fn link(
 fn route(mount: &mut Mount, id: CallId, call: Call) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     match call {
-        Call::Mount => cx.sink.complete(id, Ok(cx.session.mounted())),
+        Call::Mount => session::confirm_mount(cx, id),
         Call::Unmount => {
             cx.session.unmount();
             cx.leases.deactivate();

@@ -1,39 +1,23 @@
 //! Notes how the mount uses files and names, and states that when its session ends. See [`holdfast_wire::footprint`].
 //!
-//! Invariant: a file counts as a shared log only if all that it may lack is a run of whole appends, and the leader can
-//! tell which of them it has.
+//! Invariant: a file counts as a log only if all that it may lack is a run of whole appends, and the leader can tell
+//! which of them it has. The leader knows whether other hosts share it.
 
 use super::context::Context;
 use super::requester::Requester;
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::file::{File, Files, Guards, Then, retained};
 use crate::journal::LostFile;
-use crate::recovery::{Moment, PlacedAppend, Statement, Tail};
-use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Timestamp};
-use holdfast_wire::footprint::{Footprint, LockName, SharedDirectory, SharedLog};
+use crate::recovery::{PlacedAppend, Statement, Tail};
+use holdfast_types::{FileName, InodeId, LogIndex, Sequence};
+use holdfast_wire::footprint::{Footprint, LockName, ResumeRule, SharedDirectory, SharedLog};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
+use holdfast_wire::namespace::{Mutation, Outcome};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 // ---- while the session lives ----
-
-fn moment(cx: &Requester<'_>) -> Moment {
-    let now = cx.now();
-    Moment { now, is_in_touch: !cx.leases.needs_read_leases() || cx.leases.read_ttl(now).is_some() }
-}
-
-/// The mount appends `[start, end)` to a file, at `stamp` by the leader's clock.
-pub(super) fn on_append(cx: &mut Requester<'_>, file: &Attributes, start: u64, end: u64, stamp: Timestamp) {
-    let moment = moment(cx);
-    if cx.leases.only_appends(file.inode) {
-        cx.notes.company.on_turn(file.inode, moment);
-    }
-    let age = u64::try_from(stamp.as_nanos().abs_diff(file.mtime.as_nanos())).unwrap_or(u64::MAX);
-    cx.notes.company.on_append(file, start, end, Duration::from_nanos(age), moment);
-}
 
 /// A mutation has succeeded, here or at the leader.
 pub(super) fn on_mutation(cx: &mut Requester<'_>, caller: Option<CallId>, mutation: &Mutation, outcome: &Outcome) {
@@ -42,8 +26,6 @@ pub(super) fn on_mutation(cx: &mut Requester<'_>, caller: Option<CallId>, mutati
         _ => false,
     };
     cx.notes.lock_names.on_mutation(mutation, outcome, may_exist);
-    let moment = moment(cx);
-    cx.notes.company.on_mutation(mutation, moment);
 }
 
 /// The leader has answered a request at `at`.
@@ -55,15 +37,8 @@ pub(super) fn on_answer(
     outcome: &Outcome,
 ) {
     if let Request::Mutate(mutation) = request {
-        cx.notes.company.on_committed(at);
+        cx.notes.on_mutated(at);
         on_mutation(cx, caller, mutation, outcome);
-    }
-    if let Outcome::Attributes { attributes } | Outcome::Entry { attributes } | Outcome::Turn { attributes } = outcome
-        && attributes.kind == FileKind::Directory
-        && !cx.leases.covers(attributes.inode, Rights::CHANGE)
-        && !cx.changes.touches(attributes.inode)
-    {
-        cx.notes.company.on_directory(attributes, at, cx.sink.now());
     }
 }
 
@@ -106,18 +81,25 @@ pub(super) fn state(cx: &Context, left: &Left<'_>) -> Statement {
             .filter(is_only_read)
             .collect(),
         lock_names: cx.notes.lock_names.iter().filter(is_committed).map(with_removal).collect(),
-        has_all_lock_names: cx.notes.lock_names.is_complete(),
+        has_all_lock_names: true,
         ..Footprint::default()
     };
     let mut tails = BTreeMap::new();
-    if left.was_recovering || !cx.metadata.cluster.has(Feature::Footprints) {
+    // A new worker may lack the map, but a strict mount has begun at that level.
+    let is_strict = cx.config.strict_fence;
+    if !is_strict && !cx.metadata.cluster.has(Feature::Takings) {
+        // That service would take the mount's word for which files are shared.
+        return Statement { footprint, tails };
+    }
+    footprint.extensions.set(&ResumeRule { is_strict, mutated_at: cx.notes.mutated_at() });
+    if left.was_recovering {
         return Statement { footprint, tails };
     }
     for (log, tail) in left.files.iter().filter_map(|file| shared_log(cx, left, file)) {
         footprint.logs.push(log);
         tails.insert(log.inode, tail);
     }
-    for (inode, names) in names.into_iter().filter(|(inode, _)| cx.notes.company.is_shared(*inode)) {
+    for (inode, names) in names {
         let sets = |mutation: &Mutation| mutation.altered_inode() == Some(inode);
         if !uncommitted(cx).any(sets) {
             footprint.directories.push(SharedDirectory { inode, names: names.into_iter().cloned().collect() });
@@ -146,21 +128,26 @@ fn uncommitted(cx: &Context) -> impl Iterator<Item = &Mutation> {
 fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, Tail)> {
     let inode = file.inode();
     let has_writers = file.open.has_writers();
-    if !cx.notes.company.is_shared(inode) || !(has_writers || file.has_unsafe_data() || file.needs_commit(false)) {
+    let has_changes = file.has_unsafe_data() || file.needs_commit(false);
+    if !(if has_changes { file.run.is_appending() } else { has_writers }) {
         return None;
     }
     let only_appends = left.handles.iter().all(|open| open.inode != inode || open.mode.append || !open.mode.write);
     let is_changing = file.is_gone() || file.queue.has_data_change() || left.changed.contains(&inode);
-    // Under such a lease the leader recovers the size from storage, so the mount cannot know what the file has.
-    if !only_appends || is_changing || left.guards.has(inode) || cx.leases.covers(inode, Rights::DEFER_SIZE) {
+    if !only_appends || is_changing || left.guards.has(inode) || cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
+        return None;
+    }
+    // The leader may recover a length that includes an append whose caller waits, and the call would be made again.
+    let may_be_recovered = cx.leases.covers(inode, Rights::DEFER_SIZE) || file.open.first_close().is_some();
+    if may_be_recovered && acknowledged_end(file) < file.length() {
         return None;
     }
     let commit = sent_commit(cx, inode);
-    let start = file.base().size;
+    let start = file.surviving_size();
     let start_if_committed = commit.map_or(start, |(_, size)| size.max(start));
     let end = if cx.leases.is_contended(inode) { start } else { acknowledged_end(file).max(start) };
     let tail = Tail { start, start_if_committed, end };
-    let is_whole = [start, start_if_committed, end].iter().all(|offset| cx.notes.company.is_boundary(inode, *offset));
+    let is_whole = [start, start_if_committed, end].iter().all(|offset| file.run.is_boundary(*offset));
     let has_bytes = || left.lost.iter().any(|lost| lost.inode == inode && covers(lost, tail));
     let log = SharedLog { inode, has_writers, commit: commit.map(|(sequence, _)| sequence) };
     (start == end || (is_whole && has_bytes())).then_some((log, tail))
@@ -220,10 +207,9 @@ pub(super) fn doubt_of_append(
     sent_commit(cx, inode).filter(|(_, size)| offset < *size).map(|(sequence, _)| sequence)
 }
 
-/// A file's unanswered size commit, with its size. Sizes leave in batches only under write leases.
+/// A file's unanswered size commit, with its size.
 fn sent_commit(cx: &Context, inode: InodeId) -> Option<(Sequence, u64)> {
-    sent(cx).find_map(|(sequence, mutation)| match mutation {
-        Mutation::CommitSize { inode: of, size, .. } if *of == inode => Some((sequence, *size)),
-        _ => None,
+    sent(cx).find_map(|(sequence, mutation)| {
+        mutation.size_commits().find(|commit| commit.inode == inode).map(|commit| (sequence, commit.size))
     })
 }

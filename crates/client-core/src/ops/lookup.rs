@@ -158,6 +158,7 @@ pub(super) fn reply(
             | Outcome::Numbers { .. }
             | Outcome::Regained(_)
             | Outcome::RegainedShared(..)
+            | Outcome::RegainedRecovered(..)
             | Outcome::Staged { .. }
             | Outcome::Turn { .. }
             | Outcome::Aborted

@@ -116,6 +116,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         | Purpose::AwaitLock(_)
         | Purpose::HandOver(..)
         | Purpose::AccessTimes
+        | Purpose::FenceStrictly(_)
         | Purpose::InodeNumbers
         | Purpose::Space => false,
     }

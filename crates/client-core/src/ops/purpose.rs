@@ -54,6 +54,8 @@ pub(crate) enum Purpose {
     Reply(CallId),
     /// The call is told only that it is done.
     Done(CallId),
+    /// Records `strict_fence`, and then answers a `Call::Mount`.
+    FenceStrictly(CallId),
     /// The answer only fills the cache.
     Prefetch,
     /// A listing that fills the cache, from after this position. The calls that miss in the directory wait for it.

@@ -53,9 +53,6 @@ pub(crate) fn load(
     writes.pause = Pause::restore(&journaled)?;
     sharing.guards = Guards::restore(&journaled)?;
     let lost = journaled.unquarantined();
-    if journaled.session().is_some() {
-        cx.notes.lock_names.set_incomplete();
-    }
     if let Some((held, replay)) = Attempt::recorded(&journaled)? {
         // The previous worker was resuming, which this one repeats from the start.
         for (key, _) in journaled.of(Kind::Mutation) {

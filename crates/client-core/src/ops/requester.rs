@@ -282,7 +282,10 @@ impl Requester<'_> {
 
     /// Notes an open for writing, unless the service will see it.
     pub fn note_writer(&mut self, inode: InodeId) {
-        self.leases.0.note_use(inode, Use::Write);
+        // From that level on, the service goes by size commits. The kernel's write-back cache writes without one.
+        if !self.metadata.cluster.has(Feature::Takings) || self.config.kernel_write_back {
+            self.leases.0.note_use(inode, Use::Write);
+        }
     }
 
     /// A reserved number for a new inode. Asks for more if few are left.

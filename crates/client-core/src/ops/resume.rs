@@ -305,6 +305,10 @@ pub(super) fn on_regained(cx: &mut Context, losses: &mut MountLosses, answer: &A
         (Ok(Response::Outcome(Outcome::RegainedShared(regained, logs))), Some(attempt)) => {
             attempt.on_regained(*regained, logs.clone(), answer.applied);
         }
+        (Ok(Response::Outcome(Outcome::RegainedRecovered(regained, logs, lengths))), Some(attempt)) => {
+            attempt.on_recovered(lengths);
+            attempt.on_regained(*regained, logs.clone(), answer.applied);
+        }
         _ => give_up_replay(cx, losses),
     }
 }

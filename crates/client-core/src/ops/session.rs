@@ -1,10 +1,11 @@
 //! Opens, renews and leaves the session, and follows the grants and recalls that renewals bring.
 
 use super::context::{Context, FileData, PendingWrites, Sharing};
-use super::purpose::{SessionPurpose, Tagged};
+use super::purpose::{Purpose, SessionPurpose, Tagged};
 use super::{lease, lock, pause, recall};
+use crate::call::{Call, CallId};
 use crate::compat::{self, Attached, Directive};
-use crate::error::End;
+use crate::error::{ClientError, End};
 use crate::file::Space;
 use crate::journal::{SESSION, SessionRecord};
 use crate::lease::{Phase, Session, TurnStage};
@@ -17,7 +18,9 @@ use holdfast_types::{Instant, LogIndex, Term};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Contact;
 use holdfast_wire::lease::{Recall, Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
+use holdfast_wire::namespace::Mutation;
 use holdfast_wire::resume::Resume;
 use std::time::Duration;
 
@@ -106,6 +109,20 @@ pub(super) fn on_attached(cx: &mut Context, space: &mut Space, sent_at: Instant,
     Ok(())
 }
 
+/// Answers `Call::Mount`. No program may begin under `strict_fence` before the service has that on record.
+pub(super) fn confirm_mount(cx: &mut Context, id: CallId) {
+    if !cx.config.strict_fence {
+        return cx.sink.complete(id, Ok(cx.session.mounted()));
+    }
+    if !cx.metadata.cluster.has_map() {
+        return cx.sink.calls.park(WaitFor::Map, id, Call::Mount);
+    }
+    match cx.metadata.cluster.level().require(Feature::StrictFences) {
+        Ok(()) => cx.requester().mutate(Mutation::FenceStrictly, Purpose::FenceStrictly(id)),
+        Err(error) => cx.sink.fail(id, ClientError::Refused { reason: error.to_string() }),
+    }
+}
+
 // ---- renewals ----
 
 /// Renews the session and listens for events. One such request is in flight at a time.
@@ -139,6 +156,9 @@ pub(super) fn on_renewed(
         return Ok(());
     };
     let now = cx.now();
+    // The leader answers a shared volume's renewal early if another host must know that this one is alive.
+    let may_be_probe =
+        renewal.directives.is_empty() && cx.leases.needs_read_leases() && cx.metadata.cluster.has(Feature::Takings);
     let mut is_awaited =
         renew_read_leases(cx, data, sharing, sent_at, answer.term, answer.applied, renewal.take_read_recalls());
     cx.leases.extend_session(sent_at, now);
@@ -169,7 +189,7 @@ pub(super) fn on_renewed(
     }
     // A server that does not hold its answers must not be asked in a tight loop.
     if !is_awaited && now.since(sent_at) < Duration::from_millis(5) && cx.leases.read_left(now) > LEASE_RENEWAL * 2 {
-        cx.sink.timer_in(Duration::from_millis(20), Timer::Renew);
+        cx.sink.timer_in(Duration::from_millis(if may_be_probe { 1 } else { 20 }), Timer::Renew);
     } else {
         renew(cx, &mut writes.space);
     }

@@ -19,7 +19,7 @@ use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, SizeCommit};
+use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, Query, SizeCommit};
 use std::collections::BTreeMap;
 
 pub(super) fn policy(cx: &Requester<'_>, buffer: &Buffer, space: &Space, pause: &Pause, inode: InodeId) -> Policy {
@@ -50,9 +50,14 @@ pub(super) fn advance(
     let Some(file) = data.files.get_mut(inode).filter(is_free) else { return };
     let stored_end = file.stored_end();
     match policy.next_step(file) {
+        // The feature level decides how a write asks. The first map touches the file.
+        Some(Step::Refresh) if !file.fresh.covers_all() && !cx.metadata.cluster.has_map() => {}
         Some(Step::Refresh) => {
+            // Other hosts may hold the file, so the writes that wait for this answer must take it first.
+            let takes = !file.fresh.covers_all() && cx.metadata.cluster.has(Feature::Takings);
             file.begin_refresh();
-            cx.attributes(inode, Purpose::File(inode, FilePurpose::Refresh));
+            let query = if takes { Query::Take { inode } } else { Query::GetAttributes { inode } };
+            cx.query(query, Purpose::File(inode, FilePurpose::Refresh));
         }
         Some(Step::Change(Change::Set { id, set, is_part })) => setattr::run(cx, data, writes, id, inode, set, is_part),
         Some(Step::Change(Change::Zero(zeroing))) => zero::begin(cx, data, inode, zeroing),

@@ -133,11 +133,14 @@ fn begin_request(cx: &mut Requester<'_>, inode: InodeId) -> bool {
 
 /// Adds the request for a turn to the reservation for appends, if one is due.
 pub(super) fn with_reservation(cx: &mut Requester<'_>, mutation: Mutation) -> Mutation {
-    match mutation {
-        Mutation::Reserve { inode, generation, bound, least } if begin_request(cx, inode) => {
-            Mutation::TakeTurn { inode, end: Some(Reservation { generation, bound, least }) }
-        }
-        mutation => mutation,
+    let Mutation::Reserve { inode, generation, bound, least } = mutation else { return mutation };
+    let end = Reservation { generation, bound, least };
+    if begin_request(cx, inode) {
+        Mutation::TakeTurn { inode, end: Some(end) }
+    } else if cx.metadata.cluster.has(Feature::Takings) {
+        Mutation::ReserveAppend { inode, end }
+    } else {
+        mutation
     }
 }
 

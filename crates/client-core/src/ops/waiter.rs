@@ -22,6 +22,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
     match *purpose {
         Purpose::Reply(id)
         | Purpose::Done(id)
+        | Purpose::FenceStrictly(id)
         | Purpose::Create(id, _)
         | Purpose::OpenCreated(id, _)
         | Purpose::Open(OpenCall { id, .. })

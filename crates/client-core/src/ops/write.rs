@@ -159,15 +159,16 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         file.data.enable_journal();
     }
     let by = WriteAttributes { mtime: (!cx.config.kernel_write_back).then_some(stamp), clear_set_ids, sparse: false };
+    if mode.append {
+        let is_first = !file.run.is_appending() && !file.has_unsafe_data() && !file.has_grown();
+        file.run.on_append(offset, end, file.base().size, is_first);
+    } else {
+        file.run.on_other_change();
+    }
     let number = file.write(offset, bytes.clone(), by, is_through, now);
     data.buffer.recount(file);
     if cx.leases.only_appends(inode) {
         file.append_ends.add(offset, end, file.base().size);
-    }
-    if mode.append {
-        super::footprint::on_append(cx, file.base(), offset, end, stamp);
-    } else {
-        cx.notes.company.on_overwrite(inode);
     }
     if is_through && !mode.append && !cx.config.bugs.has(InjectedBug::WriteWithoutRefresh) {
         // Another host may have truncated the file. An append has just learned the size from its reservation.

@@ -38,6 +38,7 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id
         return cx.sink.report_loss(id, error);
     }
     let file = data.files.touch(inode).expect("a handle keeps its file");
+    file.run.on_other_change();
     // If the previous worker has zeroed the range, only the count, the size or the time is left.
     let whole = Zeroing { id, offset, length, mode, needs_end: is_through && length > 0, asked_at: None };
     let zeroing = match repeated {

@@ -198,8 +198,9 @@ impl Attempt {
             return false;
         }
         self.stage = Stage::Asking;
-        // A mount that has shared inodes has seen the feature, so this map is older.
-        self.statement.take_if(|statement| !has_footprints && statement.footprint.shared().next().is_none());
+        // A mount that has a rule or shared inodes has seen the feature, so this map is older.
+        let is_plain = |footprint: &Footprint| footprint.rule().is_none() && footprint.shared().next().is_none();
+        self.statement.take_if(|statement| !has_footprints && is_plain(&statement.footprint));
         true
     }
 
@@ -257,6 +258,15 @@ impl Attempt {
         self.logs = logs;
         self.stage = Stage::Decided;
         self.grant = Some(Regrant { regained, at });
+    }
+
+    /// The leader has recovered the lengths of these logs.
+    pub fn on_recovered(&mut self, lengths: &[(InodeId, u64)]) {
+        for (inode, length) in lengths {
+            if let Some(tail) = self.statement.as_mut().and_then(|statement| statement.tails.get_mut(inode)) {
+                tail.on_recovered(*length);
+            }
+        }
     }
 
     /// There will be no replay. Returns the one that was planned.

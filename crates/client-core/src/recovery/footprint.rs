@@ -1,12 +1,11 @@
 //! The mount's footprint: what it notes while its session lives, and what an attempt to resume keeps of that.
 
-use super::company::Company;
 use super::lock_names::LockNames;
 use super::replay::PlacedAppend;
 use crate::file::retained;
 use crate::journal::LostFile;
 use crate::recovery_journal::{Key, Kind};
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::footprint::{Contact, Footprint};
 use holdfast_wire::namespace::LogEnd;
 use serde::{Deserialize, Serialize};
@@ -18,16 +17,26 @@ pub(crate) const STATEMENT: Key = Key(Kind::Session, 40, 0);
 /// What the mount notes in case it is fenced. It outlasts a session, but not a worker.
 #[derive(Default)]
 pub(crate) struct Notes {
-    pub company: Company,
     pub lock_names: LockNames,
     /// The last two answers of the leader, the older first.
     contacts: Option<[Contact; 2]>,
+    /// The index of the mount's newest answered mutation.
+    mutated_at: LogIndex,
 }
 
 impl Notes {
     /// The leader has answered an attach or a renewal.
     pub fn on_contact(&mut self, contact: Contact) {
         self.contacts = Some([self.contacts.map_or(contact, |[_, newer]| newer), contact]);
+    }
+
+    /// The leader has answered a mutation at this index.
+    pub fn on_mutated(&mut self, at: LogIndex) {
+        self.mutated_at = self.mutated_at.max(at);
+    }
+
+    pub fn mutated_at(&self) -> LogIndex {
+        self.mutated_at
     }
 
     /// A moment before the mount fell silent. The newest answer may have waited in a socket during a pause.
@@ -53,6 +62,12 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
+    /// The leader has found the log this long in storage, so it has the appends up to there.
+    pub fn on_recovered(&mut self, length: u64) {
+        self.start = self.start.max(length);
+        self.start_if_committed = self.start_if_committed.max(length);
+    }
+
     /// Whether the unanswered size commit has put an append into the log.
     pub fn has_committed(self, append: PlacedAppend, log: &LogEnd) -> bool {
         let end = append.offset + u64::from(append.length);

@@ -445,7 +445,7 @@ impl Service {
     /// Whether a mutation may have to wait for what another session has: not for a file that this one has open.
     fn may_wait(&self, mutation: &Mutation) -> bool {
         match mutation {
-            Mutation::Reserve { .. } | Mutation::TakeTurn { .. } => true,
+            Mutation::Reserve { .. } | Mutation::ReserveAppend { .. } | Mutation::TakeTurn { .. } => true,
             Mutation::Create { .. } | Mutation::Unlink { .. } | Mutation::Rename { .. } | Mutation::SetXattr { .. } => {
                 !self.holds_volume
             }
@@ -494,7 +494,9 @@ impl Service {
 
     fn leased(&self, request: &Request) -> Option<Leased> {
         let file = match request {
-            Request::Query(Query::GetAttributes { inode } | Query::ReadDirectory { inode, .. })
+            Request::Query(
+                Query::GetAttributes { inode } | Query::Take { inode } | Query::ReadDirectory { inode, .. },
+            )
             | Request::Mutate(Mutation::Open { inode, .. }) => Some(*inode),
             _ => None,
         };
@@ -660,7 +662,7 @@ impl Service {
                 let (inode, _) = self.entries.get(&(*parent, name.clone())).ok_or(NamespaceError::NotFound)?;
                 Ok(Outcome::Entry { attributes: self.attributes(*inode)? })
             }
-            Query::GetAttributes { inode } | Query::AwaitTrim { inode } => {
+            Query::GetAttributes { inode } | Query::Take { inode } | Query::AwaitTrim { inode } => {
                 Ok(Outcome::Attributes { attributes: self.attributes(*inode)? })
             }
             Query::ReadDirectory { inode, after, limit, plus } => {
@@ -945,6 +947,8 @@ impl Service {
                 let granted = self.write_leases.as_mut().map(|held| held.extend(inodes)).map(|()| inodes.clone());
                 Ok(Outcome::Leases(granted.unwrap_or_default()))
             }
+            Mutation::ReserveAppend { inode, end } => return self.mutate(&end.for_file(*inode)),
+            Mutation::FenceStrictly => Outcome::Done,
             Mutation::TakeTurn { inode, end } => {
                 let without_turn = match *end {
                     Some(Reservation { generation, bound, least }) => {

@@ -24,6 +24,7 @@ pub(super) fn prepare(
         config.async_ops_max = 0;
     }
     config.flush_on_close = options.flush_on_close;
+    config.strict_fence = options.strict_fence;
     config.host_epoch = crate::clock::host_epoch();
     config.kernel_write_back = options.kernel_write_back;
     config.relatime = options.relatime;

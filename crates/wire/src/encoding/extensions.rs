@@ -52,6 +52,8 @@ pub mod tag {
     pub const DISK_REPORTS: u16 = 81;
     /// [`crate::deletion::Reclaimable`]
     pub const RECLAIMABLE: u16 = 150;
+    /// [`crate::footprint::ResumeRule`]
+    pub const RESUME_RULE: u16 = 160;
 }
 
 /// A value that travels or is stored under a tag.

@@ -212,6 +212,12 @@ pub enum Feature {
     SizedCloses,
     /// A clone or a rollback recounts the files with block maps, if its snapshot was taken while a recount was queued.
     InheritedRecounts,
+
+    // ---- level 5 ----
+    /// A mount changes a file that another holds only once that one has answered, or is fenced.
+    Takings,
+    /// A silent mount is fenced for good once another host changes anything.
+    StrictFences,
 }
 
 impl Feature {
@@ -297,6 +303,8 @@ impl Feature {
             Self::TurnsBesideReaders => (Level::V4, "a turn beside readers"),
             Self::SizedCloses => (Level::V4, "a close with a size commit"),
             Self::InheritedRecounts => (Level::V4, "recounting the files of a clone"),
+            Self::Takings => (Level::V5, "taking a file from its holders"),
+            Self::StrictFences => (Level::V5, "the mount option strict_fence"),
         }
     }
 }

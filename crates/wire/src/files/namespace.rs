@@ -367,6 +367,13 @@ pub enum Query {
         /// At most [`crate::lease::BATCH_MAX`], each with an index at which this session had a lease on its data.
         files: Vec<(InodeId, LogIndex)>,
     },
+    // ---- feature level 5 ----
+    /// `GetAttributes`, before the session changes a file's bytes without a lease. It waits until each other session that
+    /// holds the file has answered, or is fenced. Answer: `Attributes`.
+    Take {
+        /// Which file.
+        inode: InodeId,
+    },
 }
 
 impl Query {
@@ -375,6 +382,7 @@ impl Query {
         match self {
             Self::Lookup { parent: inode, .. }
             | Self::GetAttributes { inode }
+            | Self::Take { inode }
             | Self::ReadDirectory { inode, .. }
             | Self::ReadLink { inode }
             | Self::GetXattr { inode, .. }
@@ -697,6 +705,17 @@ pub enum Mutation {
     RegainShared(Box<crate::replay::Regain>, Box<crate::footprint::Footprint>),
     /// `CommitSize`, and if that succeeds, the session's last `Close` of the file. Answer: `Attributes`.
     CommitAndClose(SizeCommit),
+    // ---- feature level 5 ----
+    /// `Reserve`, for `O_APPEND` writes to a file without a lease. Unlike any other change, an append can make two
+    /// sessions share the file. The leader logs it as a `Reserve`. Answer: `Attributes`.
+    ReserveAppend {
+        /// Which file.
+        inode: InodeId,
+        /// The reservation.
+        end: crate::lease::Reservation,
+    },
+    /// Has the leader fence the session for good if it is silent while another session changes the volume. Answer: `Done`.
+    FenceStrictly,
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -747,13 +766,16 @@ impl Mutation {
                 | Self::Close { .. }
                 | Self::SetLock { .. }
                 | Self::ReturnDelegation { .. }
+                | Self::FenceStrictly
                 | Self::Guard { guard: None | Some(Guard::Program), .. }
         )
     }
 
     /// The features that the cluster must have for this mutation, the oldest first.
     pub fn features(&self) -> impl Iterator<Item = Feature> {
-        self.level_2_feature().into_iter().chain(self.level_3_feature()).chain(self.level_4_feature())
+        [self.level_2_feature(), self.level_3_feature(), self.level_4_feature(), self.level_5_feature()]
+            .into_iter()
+            .flatten()
     }
 
     fn level_2_feature(&self) -> Option<Feature> {
@@ -797,6 +819,28 @@ impl Mutation {
             }
             _ => None,
         }
+    }
+
+    fn level_5_feature(&self) -> Option<Feature> {
+        match self {
+            Self::ReserveAppend { .. } => Some(Feature::Takings),
+            Self::RegainShared(_, footprint) if footprint.rule().is_some() => Some(Feature::Takings),
+            Self::FenceStrictly => Some(Feature::StrictFences),
+            _ => None,
+        }
+    }
+
+    /// The size commits in it.
+    pub fn size_commits(&self) -> impl Iterator<Item = SizeCommit> + '_ {
+        let (one, batch): (_, &[SizeCommit]) = match self {
+            &Self::CommitSize { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
+                (Some(SizeCommit { inode, generation, size, mtime, release, clear_set_ids, sparse }), &[])
+            }
+            Self::CommitAndClose(size) => (Some(*size), &[]),
+            Self::CommitSizes { sizes } => (None, sizes),
+            _ => (None, &[]),
+        };
+        one.into_iter().chain(batch.iter().copied())
     }
 
     /// Whether it adds a hard link, or changes an extended attribute or an ACL.
@@ -1058,6 +1102,10 @@ pub enum Outcome {
     // ---- feature level 4 ----
     /// Of `RegainShared`.
     RegainedShared(crate::replay::Regained, Vec<LogEnd>),
+    // ---- feature level 5 ----
+    /// Of `RegainShared`, if the leader has recovered the lengths of some of the logs from storage. Each such log comes
+    /// with that length, up to which it has the session's appends.
+    RegainedRecovered(crate::replay::Regained, Vec<LogEnd>, Vec<(InodeId, u64)>),
 }
 
 impl Outcome {
@@ -1082,6 +1130,7 @@ impl Outcome {
             | Self::Numbers { .. }
             | Self::Regained(_)
             | Self::RegainedShared(..)
+            | Self::RegainedRecovered(..)
             | Self::Aborted
             | Self::Leases(_)
             | Self::Unpaused { .. }

@@ -85,7 +85,7 @@ impl Claim {
 /// What a session did with an inode, other than reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Use {
-    /// It changed the inode, or opened it for writing.
+    /// It changed the inode, or got the right to do so unasked. Below feature level 5, any open for writing counts.
     Write,
     /// It was granted a lock.
     Lock {

@@ -55,6 +55,10 @@ pub enum Wanted {
     Open,
     /// To take a snapshot.
     Snapshot,
+    /// To change a file that it holds. Feature level 5.
+    Change,
+    /// To change anything, while it had `strict_fence`. Feature level 5.
+    AnyChange,
 }
 
 impl EndReason {
@@ -88,6 +92,8 @@ impl fmt::Display for EndReason {
                 Wanted::Lock => "silent while another session wanted a lock of its",
                 Wanted::Open => "silent while another session wanted to open a file that it has open",
                 Wanted::Snapshot => "silent while another session wanted a snapshot",
+                Wanted::Change => "silent while another session wanted to change a file that it holds",
+                Wanted::AnyChange => "silent under strict_fence while another session changed the volume",
             },
             Self::Denied(text) | Self::Other(text) => text,
         })

@@ -3,8 +3,12 @@
 //! By a [`crate::resume::Claim`] alone, any change of a claimed inode keeps the mount out. A [`Footprint`] lets the
 //! metadata service tell a host that worked beside the mount from one that has replaced it. P4 in
 //! `docs/reference/semantics.md` has the rule.
+//!
+//! From feature level 5 a footprint has a [`ResumeRule`], and the service knows which files are shared. Without one,
+//! the mount lists only the logs and directories in which it has seen other hosts at work.
 
-use crate::extensions::Extensions;
+use crate::extensions::{Extension, Extensions, tag};
+use crate::level::Feature;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -18,19 +22,43 @@ pub struct Footprint {
     pub contact: Contact,
     /// The open files that it runs as programs.
     pub programs: Vec<InodeId>,
-    /// The files to which it only appended, and other hosts did too.
+    /// The files to which it only appended.
     pub logs: Vec<SharedLog>,
-    /// The directories in which it has uncommitted changes, and other hosts were creating too.
+    /// The directories in which it has only added or removed names without a commit.
     pub directories: Vec<SharedDirectory>,
     /// The names that it may hold as locks.
     pub lock_names: Vec<LockName>,
-    /// Whether it has made no others.
+    /// Whether it has made no others. Unused with a [`ResumeRule`].
     pub has_all_lock_names: bool,
     /// Later additions.
     pub extensions: Extensions,
 }
 
+/// Asks the service to judge a claim by what other sessions have taken. Feature level 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResumeRule {
+    /// The mount has `strict_fence`: it also stays out if another session has changed anything since
+    /// [`Footprint::contact`].
+    pub is_strict: bool,
+    /// The index of its newest answered mutation. It may have removed and made its lock names itself until then.
+    pub mutated_at: LogIndex,
+}
+
+impl Extension for ResumeRule {
+    const TAG: u16 = tag::RESUME_RULE;
+}
+
 impl Footprint {
+    /// Its rule, if it has one. One that cannot be decoded counts as the strictest.
+    pub fn rule(&self) -> Option<ResumeRule> {
+        self.extensions.get().unwrap_or(Some(ResumeRule { is_strict: true, mutated_at: LogIndex(0) }))
+    }
+
+    /// The newest feature that it needs.
+    pub fn feature(&self) -> Feature {
+        if self.rule().is_some() { Feature::Takings } else { Feature::Footprints }
+    }
+
     /// The inodes of the shared logs and directories.
     pub fn shared(&self) -> impl Iterator<Item = InodeId> + '_ {
         self.logs.iter().map(|log| log.inode).chain(self.directories.iter().map(|directory| directory.inode))
@@ -52,7 +80,7 @@ pub struct Contact {
     pub time: Timestamp,
 }
 
-/// A file to which several hosts append.
+/// A file to which the mount has only appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedLog {
     /// The file.
@@ -63,7 +91,7 @@ pub struct SharedLog {
     pub commit: Option<Sequence>,
 }
 
-/// A directory in which several hosts create.
+/// A directory in which the mount has uncommitted changes of names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedDirectory {
     /// The directory.
@@ -82,6 +110,7 @@ pub struct LockName {
     /// What it named.
     pub inode: InodeId,
     /// The change time that a link or a rename gave the inode. The next holder of such a lock may use the same inode.
+    /// Unused with a [`ResumeRule`].
     pub linked_at: Option<Timestamp>,
     /// The sequence of the mount's own unanswered removal.
     pub removal: Option<Sequence>,

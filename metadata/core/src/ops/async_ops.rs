@@ -38,6 +38,8 @@ impl Op<'_, '_> {
                 volume: self.volume,
                 session: self.session,
                 rights: Rights::WRITE,
+                is_alone: self.is_alone,
+                index: self.index,
                 stamp: change.stamp,
                 given: Some(change.inode),
                 bugs: self.bugs,

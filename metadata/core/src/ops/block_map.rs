@@ -150,8 +150,12 @@ pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
 
 pub(super) fn charge(op: &mut Op<'_, '_>, before: inode::Charges, row: &InodeRow, overdraws: bool) -> Applied<()> {
     let given = if overdraws { Some(InodeId(0)) } else { op.given };
-    let Op { volume, session, rights, stamp, bugs, .. } = *op;
-    Op { txn: &mut *op.txn, volume, session, rights, stamp, given, bugs }.charge(before, row.charges(), 0)
+    let Op { volume, session, rights, is_alone, index, stamp, bugs, .. } = *op;
+    Op { txn: &mut *op.txn, volume, session, rights, is_alone, index, stamp, given, bugs }.charge(
+        before,
+        row.charges(),
+        0,
+    )
 }
 
 /// Gives a file a map, unless it has one.

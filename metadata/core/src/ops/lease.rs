@@ -1,19 +1,20 @@
 //! Grants and releases the leases that the log records, of every scope.
 //!
 //! Invariants (checked by `invariants`):
-//! * A leased inode exists, and no other session has it open for writing. Only a replay gets the lease of a file that
-//!   others have open for reading. A turn at the end of a file (`turn.rs`) is exempt from both rules.
+//! * A leased inode exists, and no other session has it open. A replay and a turn (`turn.rs`) are exempt, because the
+//!   other sessions ask the leader before they read or change the file.
 //! * The leader checks the read leases, which only it knows, before it proposes a grant.
 
 use super::lease_rows::{holder, is_turn, remove};
-use super::{InodeRow, Op, policy};
+use super::{InodeRow, Op, policy, writers};
 use crate::error::Applied;
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::session::{self, SessionRow};
-use crate::tables::{inode, lock, mark};
+use crate::tables::{absence, inode, lock, mark};
 use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, SessionId};
 use holdfast_wire::lease::{BATCH_MAX, Release, Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 use holdfast_wire::open::OpenRule;
 
@@ -141,8 +142,17 @@ impl Op<'_, '_> {
             // The open policy applies to readers too, so they must ask.
             let must_ask =
                 row.kind == FileKind::File && policy(self.txn, self.volume, &row)?.rule == OpenRule::Exclusive;
-            readable.extend((row.links > 0 && !must_ask).then_some(inode));
+            readable.extend((row.links > 0 && !must_ask && !self.has_replayed_beside_writer(inode)?).then_some(inode));
         }
         Ok(readable)
+    }
+
+    /// Whether the session may have leased a file for a replay, and another has it open for writing. Its mount would take
+    /// a read lease for one on the data.
+    fn has_replayed_beside_writer(&self, inode: InodeId) -> Applied<bool> {
+        if self.txn.get_raw(&absence::replay(self.session))?.is_none() || !self.txn.level()?.has(Feature::Takings) {
+            return Ok(false);
+        }
+        Ok(writers(self.txn, self.volume, inode)?.iter().any(|writer| *writer != self.session))
     }
 }

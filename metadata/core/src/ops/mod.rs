@@ -24,7 +24,8 @@ mod mutate;
 mod obstacles;
 mod open;
 mod query;
-pub(crate) mod rename;
+pub(crate) mod remade_names;
+mod rename;
 mod restored;
 mod set_attributes;
 mod squash;
@@ -35,7 +36,7 @@ mod xattr;
 
 pub(crate) use keeping::is_kept;
 pub(crate) use length::{in_the_way, reserve_waits};
-pub(crate) use obstacles::{Obstacle, obstacles, policy};
+pub(crate) use obstacles::{Obstacle, obstacles, policy, writers};
 pub(crate) use query::answer as query;
 
 use crate::block_pages::BlockMap;
@@ -47,7 +48,7 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{mark, purge};
 use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
-use holdfast_types::{FileName, InjectedBugs, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{FileName, InjectedBugs, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError};
@@ -64,6 +65,10 @@ pub(crate) struct Op<'t, 'a> {
     pub(crate) session: SessionId,
     /// The rights that the session is known to have on every inode that the operation touches.
     pub(crate) rights: Rights,
+    /// Whether the session has the volume lease.
+    pub(crate) is_alone: bool,
+    /// The index of the entry that is being applied, or 0 for the service's own work.
+    pub(crate) index: LogIndex,
     pub(crate) stamp: Timestamp,
     /// For an asynchronous operation, the number of the inode to create. Such an operation skips space checks.
     pub(crate) given: Option<InodeId>,
@@ -73,12 +78,23 @@ pub(crate) struct Op<'t, 'a> {
 impl<'t, 'a> Op<'t, 'a> {
     /// An operation of the entry that is being applied, for a session that has no rights.
     pub(crate) fn new(txn: &'t mut Txn<'a>, volume: VolumeId, session: SessionId, context: &Context<'_>) -> Self {
-        Self { bugs: context.bugs, ..Self::at(txn, volume, session, context.stamp) }
+        Self { index: context.index, bugs: context.bugs, ..Self::at(txn, volume, session, context.stamp) }
     }
 
     /// As [`Self::new`], at a given time.
     pub(crate) fn at(txn: &'t mut Txn<'a>, volume: VolumeId, session: SessionId, stamp: Timestamp) -> Self {
-        Self { txn, volume, session, rights: Rights::NONE, stamp, given: None, bugs: InjectedBugs::default() }
+        let bugs = InjectedBugs::default();
+        Self {
+            txn,
+            volume,
+            session,
+            rights: Rights::NONE,
+            is_alone: false,
+            index: LogIndex(0),
+            stamp,
+            given: None,
+            bugs,
+        }
     }
 
     /// An inode; `Stale` if there is none.
@@ -131,6 +147,7 @@ impl<'t, 'a> Op<'t, 'a> {
         directory.cookie_next += 1;
         directory.size += 1;
         self.put_entry(parent, name, EntryRow { inode, kind, cookie });
+        self.note_made_name(parent, name)?;
         self.touch_directory(directory)
     }
 
@@ -153,6 +170,7 @@ impl<'t, 'a> Op<'t, 'a> {
         directory.size -= 1;
         self.txn.remove(entry::key(self.volume, parent, name));
         self.txn.remove(entry::cookie_key(self.volume, parent, row.cookie));
+        self.note_removed_name(parent, name, row.inode)?;
         self.touch_directory(directory)?;
         Ok(())
     }

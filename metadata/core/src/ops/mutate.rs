@@ -73,8 +73,12 @@ impl Op<'_, '_> {
             Mutation::Stage { inodes } => self.stage(inodes),
             Mutation::Rewrite { inode, set, content } => self.rewrite(*inode, set, content),
             Mutation::TakeNumbers { count } => self.allocate_numbers(*count),
-            // It concerns sessions, so `volumes` applies it.
-            Mutation::Regain(_) | Mutation::RegainShared(..) => Err(NamespaceError::Invalid.into()),
+            // These concern sessions, so `volumes` applies them.
+            Mutation::Regain(_) | Mutation::RegainShared(..) | Mutation::FenceStrictly => {
+                Err(NamespaceError::Invalid.into())
+            }
+            // The leader logs it as a `Reserve`.
+            Mutation::ReserveAppend { .. } => Err(NamespaceError::Invalid.into()),
         }
     }
 }

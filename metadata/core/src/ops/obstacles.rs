@@ -64,6 +64,13 @@ pub(crate) fn obstacles(
     Ok(found)
 }
 
+/// The sessions that have recorded a file as open for writing.
+pub(crate) fn writers(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Vec<SessionId>> {
+    let openers = txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)?;
+    let opens = openers.iter().map(|(key, value)| mark::held(key, value));
+    Ok(opens.filter(|(_, access)| *access == Access::Write).map(|(session, _)| session).collect())
+}
+
 fn guard_of(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, session: SessionId) -> Applied<Option<Guard>> {
     Ok(txn.get_raw(&mark::opened(session, volume, inode))?.and_then(|value| mark::guard_in(&value)))
 }

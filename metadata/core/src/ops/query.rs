@@ -38,7 +38,7 @@ pub(crate) fn answer(
             let attributes = named(txn, volume, row.inode)?.attributes(row.inode, session);
             Ok(Outcome::Entry { attributes })
         }
-        Query::GetAttributes { inode } => {
+        Query::GetAttributes { inode } | Query::Take { inode } => {
             let attributes = find_inode(txn, volume, *inode)?.attributes(*inode, session);
             Ok(Outcome::Attributes { attributes })
         }

@@ -54,11 +54,13 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::Guard { .. }
         | Mutation::Close { .. }
         | Mutation::Reserve { .. }
+        | Mutation::ReserveAppend { .. }
         | Mutation::CommitSize { .. }
         | Mutation::CommitSizes { .. }
         | Mutation::CommitAndClose(_)
         | Mutation::Count { .. }
         | Mutation::SetAccessTimes { .. }
+        | Mutation::FenceStrictly
         | Mutation::SetLock { .. } => true,
         // A lease grants nothing that is not checked when its changes arrive.
         Mutation::AsyncOps { .. }

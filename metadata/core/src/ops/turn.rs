@@ -6,14 +6,13 @@
 //!   size reservation is the only one.
 //! * A turn at a whole file has the same rows. Other sessions have that file open only for reading.
 
-use super::{InodeRow, Op, lease_rows};
+use super::{InodeRow, Op, lease_rows, writers};
 use crate::error::Applied;
 use crate::tables::mark;
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::lease::{Reservation, Rights};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Outcome};
-use holdfast_wire::open::Access;
 
 impl Op<'_, '_> {
     /// Applies a `TakeTurn` of the log entry `at`.
@@ -40,10 +39,8 @@ impl Op<'_, '_> {
 
     fn take_turn_beside_readers(&mut self, inode: InodeId, at: LogIndex) -> Applied<Outcome> {
         let row = self.inode(inode)?;
-        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), usize::MAX)?;
-        let writers =
-            openers.iter().map(|(key, value)| mark::held(key, value)).filter(|(_, access)| *access == Access::Write);
-        let is_only_writer = writers.map(|(session, _)| session).eq([self.session]);
+        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 2)?;
+        let is_only_writer = writers(self.txn, self.volume, inode)? == [self.session];
         // Without readers, a delegation serves the writer better.
         if !is_only_writer || openers.len() == 1 || !self.may_have_turn(inode, &row)? {
             return Ok(Outcome::Done);

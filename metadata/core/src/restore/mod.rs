@@ -50,7 +50,7 @@ use crate::tables::schedule;
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Row, number_at, snapshot};
+use crate::tables::{Row, number_at, snapshot, taking};
 use bytes::Bytes;
 use groups::Known;
 use history::History;
@@ -318,7 +318,7 @@ impl Restoration {
             // Written at the end.
             Some(&(applied::APPLIED | members::MEMBERS | session::ENDED_FLOOR)) => {}
             // The uses since the backup are unknown, so no mount may resume.
-            Some(&(absence::ABSENCE | absence::USES)) => {}
+            Some(&(absence::ABSENCE | absence::USES | taking::SLOT | taking::CONDUCT)) => {}
             Some(&session::SESSION) => {
                 let mut row: SessionRow = decode(key, value)?;
                 if row.phase == Phase::Attached {

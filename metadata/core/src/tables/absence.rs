@@ -11,6 +11,8 @@ pub(crate) const ABSENCE: u8 = 0x1c;
 /// The uses of a watched volume's inodes.
 pub(crate) const USES: u8 = 0x1d;
 
+/// How long a volume is watched after its newest absence: as long as a silent session is parked.
+pub(crate) const WATCH_SECONDS: i64 = 24 * 60 * 60;
 /// Absences kept in the whole cluster: four times the sessions that a leader is tested with.
 const ABSENCES_MAX: u64 = 4096;
 /// Rows of uses per volume. They are overwritten and never deleted, so scans meet no dead rows.

@@ -1,6 +1,6 @@
 //! The tables whose rows are all held in memory.
 
-use super::{absence, answer, kept, level, mark, session, versions, volume};
+use super::{absence, answer, kept, level, mark, session, taking, versions, volume};
 
 /// Tables whose rows are held in memory.
 pub(crate) const HOT: &[u8] = &[
@@ -15,6 +15,7 @@ pub(crate) const HOT: &[u8] = &[
     level::LEVEL,
     absence::ABSENCE,
     kept::KEPT,
+    taking::CONDUCT,
     versions::MEMBER,
 ];
 

@@ -100,6 +100,7 @@ pub(crate) mod schedule;
 pub(crate) mod session;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
+pub(crate) mod taking;
 pub(crate) mod versions;
 pub(crate) mod volume;
 

@@ -61,6 +61,7 @@ mod staging;
 mod standbys;
 mod storage;
 mod subscribers;
+mod takings;
 mod targets;
 mod views;
 
@@ -136,6 +137,8 @@ pub(crate) struct World {
     pub(crate) reports: Vec<Report>,
     /// Drives random disk delays, and the loss, duplication and reordering of messages.
     pub(crate) chaos: Option<holdfast_types::prng::Prng>,
+    /// The protocol level of the mounts that send requests.
+    pub(crate) speaks: holdfast_wire::level::Level,
 }
 
 pub(crate) fn address_of(server: u64) -> String {
@@ -157,6 +160,7 @@ impl World {
         change(&mut config);
         let node = Storage::new();
         let mut world = Self {
+            speaks: holdfast_wire::level::Level::NEWEST,
             servers: BTreeMap::new(),
             storage: (1..=storage).map(|id| (id, node.clone())).collect(),
             messages: VecDeque::new(),
@@ -463,7 +467,7 @@ impl World {
     pub(crate) fn ask_until(&mut self, id: u64, from: Caller, envelope: Envelope, patience: Duration) -> u64 {
         self.requests += 1;
         let request = self.requests;
-        self.step(id, Input::Request { request, from, envelope, deadline: self.now + patience });
+        self.step(id, Input::Request { request, from, speaks: self.speaks, envelope, deadline: self.now + patience });
         request
     }
 

@@ -6,8 +6,8 @@
 //!                          └──fenced by an administrator, or a day without a newer absence──▶ forgotten
 //! ```
 //! Invariants:
-//! * While a volume has an absence, every write to an inode that the absent mount can know, every open for writing and
-//!   every granted lock is recorded in the command that applies it.
+//! * While a volume has an absence, every change of an inode that the absent mount can know, every lease that allows one
+//!   and every granted lock is recorded in the command that applies it. `takings.rs` adds the changes of bytes.
 //! * The holder of the volume lease opens and locks locally, and reports that before it gives up the lease. A lease
 //!   that ends without a report counts as a use of everything.
 //! * Whatever no longer fits in the bounded tables counts as a conflict.
@@ -17,19 +17,21 @@
 
 use super::findings::{self, Inquiry};
 use super::succession::{self, Facts, Hold, Replaced};
-use super::traces;
 use super::unflushed::holds_writable;
+use super::{sharers, strict, traces};
 use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::ops::{Op, find_inode};
-use crate::tables::absence::{self, AbsenceRow, NumberRow, ReplayRow, UncommittedRow, UsesRow, WatchRow};
+use crate::tables::absence::{
+    self, AbsenceRow, NumberRow, ReplayRow, UncommittedRow, UsesRow, WATCH_SECONDS, WatchRow,
+};
 use crate::tables::answer::{self, AnswerRow, AnswersRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::kept::{self, KeptRow};
 use crate::tables::session::{self, EndedRow, Phase, SessionRow};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{inode, number_at};
+use crate::tables::{inode, mark, number_at, taking};
 use crate::txn::{Txn, decode};
 use holdfast_store::KeyRange;
 use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
@@ -37,18 +39,13 @@ use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
-use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::replay::Regain;
 use holdfast_wire::resume::{Claim, Resumable, USES_MAX, Use, UseReport};
 use std::collections::BTreeSet;
 
-/// How long a volume is watched after its newest absence: as long as a silent session is parked.
-const WATCH_SECONDS: i64 = 24 * 60 * 60;
-/// How long after an absence no write lease is granted that could keep the mount out. As long as a volume's last mount
-/// waits for parked ones.
-const SPARE_SECONDS: i64 = 5 * 60;
 /// How long files stay kept for a resumed mount that has yet to open them. That may take the fence of another host.
 const REOPEN_SECONDS: i64 = 60;
 
@@ -146,9 +143,13 @@ fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<Vec<Sequence>> 
     let mut batches = Vec::new();
     for (key, value) in txn.range(range, usize::MAX)? {
         let answer: AnswerRow = decode(&key, &value)?;
-        let may_be_commit =
-            matches!(answer.result, Ok(Outcome::Attributes { .. })) && txn.level()?.has(Feature::Footprints);
-        if may_be_commit || matches!(answer.result, Ok(Outcome::AsyncOps { .. })) {
+        let is_listed = match answer.result {
+            Ok(Outcome::AsyncOps { .. }) => true,
+            Ok(Outcome::Attributes { .. }) => txn.level()?.has(Feature::Footprints),
+            Ok(Outcome::SizesCommitted(_)) => txn.level()?.has(Feature::Takings),
+            _ => false,
+        };
+        if is_listed {
             batches.push(Sequence(number_at(&key, 1)));
         }
     }
@@ -190,6 +191,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
         }
         txn.remove(absence::key(session));
         remove_if_present(txn, absence::uncommitted(session))?;
+        remove_if_present(txn, taking::recovered(session))?;
     }
     Ok(())
 }
@@ -257,6 +259,7 @@ pub(super) fn forget_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<()> 
         txn.remove(key.to_vec());
     }
     remove_if_present(txn, kept::grace(volume))?;
+    remove_if_present(txn, taking::changers(volume))?;
     remove_if_present(txn, absence::removals(volume))
 }
 
@@ -281,6 +284,7 @@ fn stop_awaiting_replay(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
 /// Whether a replay may change `inodes`, after all that other sessions have done since `previous` fell silent.
 pub(super) fn may_replay(
     txn: &Txn<'_>,
+    session: SessionId,
     previous: SessionId,
     regain: &Regain,
     footprint: &Footprint,
@@ -301,7 +305,7 @@ pub(super) fn may_replay(
         return Ok(false);
     }
     let buffered = regain.inodes.iter().copied().collect();
-    let inquiry = Inquiry { txn, volume: absent.volume, since, footprint, buffered };
+    let inquiry = Inquiry { txn, volume: absent.volume, session, since, footprint, buffered };
     let lock_names = inquiry.lock_names(regain.origin, absent.unapplied_from)?;
     let mut facts = Facts { has_unreported_uses, lock_names, ..Facts::default() };
     for inode in inodes {
@@ -327,21 +331,6 @@ pub(super) fn replay_granted(op: &mut Op<'_, '_>, at: LogIndex, leased: &[InodeI
 /// Whether a volume's uses are being recorded.
 pub(super) fn is_watched(txn: &Txn<'_>, volume: VolumeId) -> Applied<bool> {
     Ok(txn.get_raw(&absence::watch(volume))?.is_some())
-}
-
-/// Whether a file's write lease should be withheld for now. Mounts also ask for it when they only take shared locks,
-/// or change the file's siblings, and a grant counts as a write. A file that an absent mount had open is spared for as
-/// long as it is kept for that mount.
-pub(super) fn is_spared(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, now: Timestamp) -> Applied<bool> {
-    let watch: Option<WatchRow> = txn.get(&absence::watch(volume))?;
-    let Some(watch) = watch.filter(|watch| inode < watch.inode_next) else { return Ok(false) };
-    let is_recent = now.seconds < watch.until.seconds - WATCH_SECONDS + SPARE_SECONDS;
-    if !is_recent && txn.get_raw(&kept::file(volume, inode))?.is_none() {
-        return Ok(false);
-    }
-    let row: UsesRow = txn.get(&absence::uses(volume, inode))?.unwrap_or_default();
-    let is_written = row.after(inode, watch.newest).any(|used| used == Use::Write);
-    Ok(!is_written && find_inode(txn, volume, inode)?.kind == FileKind::File)
 }
 
 /// Records the uses of a mutation that `txn` has just applied. Every inode row that it wrote counts, so that no
@@ -372,7 +361,14 @@ pub(super) fn mutated(
     let mut uses: Vec<(InodeId, Use)> = written.collect();
     match (mutation, outcome) {
         (Mutation::Open { access: Access::Write, .. } | Mutation::Create { open: Some(Access::Write), .. }, _) => {
-            uses.extend(outcome.attributes().map(|attributes| (attributes.inode, Use::Write)));
+            for Attributes { inode, .. } in outcome.attributes() {
+                let opener = txn.get_raw(&mark::opener(volume, *inode, session))?;
+                let is_delegated = opener.is_some_and(|value| mark::delegated_since(&value).is_some());
+                // Below that level, nothing announces the writes that may follow.
+                if is_delegated || !txn.level()?.has(Feature::Takings) {
+                    uses.push((*inode, Use::Write));
+                }
+            }
         }
         (Mutation::SetLock { inode, lock }, Outcome::Locked { in_the_way: None, .. }) => {
             uses.extend(Use::of_lock(lock).map(|used| (*inode, used)));
@@ -390,7 +386,14 @@ pub(super) fn mutated(
     record(txn, context.index, context.stamp, volume, &uses)
 }
 
-fn record(txn: &mut Txn<'_>, at: LogIndex, stamp: Timestamp, volume: VolumeId, uses: &[(InodeId, Use)]) -> Applied<()> {
+/// Records uses, if the volume is watched.
+pub(super) fn record(
+    txn: &mut Txn<'_>,
+    at: LogIndex,
+    stamp: Timestamp,
+    volume: VolumeId,
+    uses: &[(InodeId, Use)],
+) -> Applied<()> {
     let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(()) };
     if stamp > watch.until {
         txn.remove(absence::watch(volume));
@@ -488,7 +491,7 @@ pub(super) fn check(
     let mut facts = volume_facts(&absent, &watch);
     let none = Footprint::default();
     let buffered = claim.buffered.iter().copied().collect();
-    let inquiry = Inquiry { txn, volume, since, footprint: footprint.unwrap_or(&none), buffered };
+    let inquiry = Inquiry { txn, volume, session: previous, since, footprint: footprint.unwrap_or(&none), buffered };
     for (inode, hold) in findings::holds(claim, footprint) {
         facts.inodes.push(inquiry.finding(inode, hold)?);
     }
@@ -499,10 +502,14 @@ pub(super) fn check(
         }
     }
     facts.lock_names = inquiry.lock_names(previous, absent.unapplied_from)?;
+    facts.is_overtaken = inquiry.is_overtaken(facts.has_unreported_uses)?;
     let Err(replaced) = succession::decide(&facts) else { return Ok(()) };
     match replaced {
         Replaced::Volume => {
             holdfast_types::probe!("no resume of a sole mount after a change");
+        }
+        Replaced::Overtaken => {
+            holdfast_types::probe!("no resume of a strict mount after a change");
         }
         Replaced::Unreported => {
             holdfast_types::probe!("no resume after unreported uses");
@@ -577,6 +584,15 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim, footprin
         Op { bugs: op.bugs, ..Op::at(op.txn, op.volume, claim.previous, op.stamp) }.release_kept()?;
     } else if let Some(row) = op.txn.get::<KeptRow>(&kept::session(claim.previous))? {
         op.txn.put(kept::session(claim.previous), &KeptRow { until: seconds_after(op.stamp, REOPEN_SECONDS), ..row });
+    }
+    if let Some((footprint, rule)) = footprint.and_then(|footprint| Some((footprint, footprint.rule()?))) {
+        let session = op.session;
+        for log in &footprint.logs {
+            sharers::update(op.txn, op.volume, log.inode, |sharers| sharers.on_resume(claim.previous, session))?;
+        }
+        if rule.is_strict {
+            strict::begin(op.txn, op.volume, session)?;
+        }
     }
     let key = absence::key(claim.previous);
     let absent: AbsenceRow = op.txn.get(&key)?.ok_or_else(|| Fail::Broken("a checked absence is missing".into()))?;

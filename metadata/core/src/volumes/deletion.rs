@@ -9,7 +9,7 @@
 use crate::error::{Applied, Fail};
 use crate::tables::session;
 use crate::tables::volume::{self, DroppedRow};
-use crate::tables::{Key, absence, blocks, lock, mark, purge, versions};
+use crate::tables::{Key, absence, blocks, lock, mark, purge, taking, versions};
 use crate::txn::Txn;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::metadata::Response;
@@ -17,6 +17,7 @@ use holdfast_wire::metadata::Response;
 /// The tables whose keys begin with the volume, other than those that a family shares.
 const OWN: &[u8] = &[
     absence::USES,
+    taking::SLOT,
     blocks::RECOUNT,
     blocks::SEARCH,
     mark::OPENER,

@@ -14,7 +14,7 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow, VERSIONED};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, absence, blocks, mark, number_at, purge};
+use crate::tables::{Key, absence, blocks, mark, number_at, purge, taking};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair};
@@ -49,6 +49,7 @@ pub(super) fn follow(txn: &mut Txn<'_>, change: &FamilyChange) -> Applied<Respon
             txn.remove(volume::key(member));
             remove_all(txn, session::generations(member))?;
             remove_all(txn, Key::of(absence::USES).number(member.0).done())?;
+            remove_all(txn, Key::of(taking::SLOT).number(member.0).done())?;
         }
     }
     for (member, layer) in new.snapshots().iter().filter(|(member, _)| old.layer(**member).is_none()) {

@@ -1,17 +1,20 @@
 //! Reads from the tables what has become of an absent mount's inodes and lock names. `succession.rs` judges that.
 
+mod compat;
+
+use super::sharers::Sharers;
+use super::strict;
 use super::succession::{Change, Finding, Hold, LockNames};
-use super::traces::{self, Trace};
+use super::traces::Trace;
 use crate::error::Applied;
-use crate::ops::policy;
+use crate::ops::remade_names::is_remade;
+use crate::ops::{policy, writers};
 use crate::tables::absence::{self, UsesRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
-use crate::tables::mark;
 use crate::txn::Txn;
-use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, SessionId, VolumeId};
-use holdfast_wire::footprint::{Footprint, LockName};
+use holdfast_wire::footprint::Footprint;
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::open::{Access, OpenRule};
 use holdfast_wire::resume::{Claim, Use};
@@ -35,6 +38,8 @@ pub(super) fn holds(claim: &Claim, footprint: Option<&Footprint>) -> BTreeMap<In
 pub(super) struct Inquiry<'a> {
     pub(super) txn: &'a Txn<'a>,
     pub(super) volume: VolumeId,
+    /// The mount's newest session that has been attached.
+    pub(super) session: SessionId,
     pub(super) since: LogIndex,
     pub(super) footprint: &'a Footprint,
     /// The inodes that the mount's uncommitted changes touch.
@@ -43,6 +48,7 @@ pub(super) struct Inquiry<'a> {
 
 impl Inquiry<'_> {
     pub(super) fn finding(&self, inode: InodeId, hold: Hold) -> Applied<Finding> {
+        let hold = if hold == Hold::Shares && self.appends_alone(inode)? { Hold::Owns } else { hold };
         let uses: UsesRow = self.txn.get(&absence::uses(self.volume, inode))?.unwrap_or_default();
         let is_written = uses.after(inode, self.since).any(|used| used == Use::Write);
         let row = self.inode(inode)?;
@@ -60,6 +66,14 @@ impl Inquiry<'_> {
         Ok(Finding { inode, hold, policy, change })
     }
 
+    /// Whether the mount has a log open that it does not share with those who append to it. A mount without a rule lists
+    /// only the logs that it has seen others append to.
+    fn appends_alone(&self, inode: InodeId) -> Applied<bool> {
+        let is_open = self.footprint.rule().is_some()
+            && self.footprint.logs.iter().any(|log| log.inode == inode && log.has_writers);
+        Ok(is_open && !Sharers::load(self.txn, self.volume, inode)?.has_partner(self.session))
+    }
+
     fn is_only_added_to(&self, inode: InodeId) -> Applied<bool> {
         let directories = self.footprint.directories.iter().filter(|directory| directory.inode == inode);
         for name in directories.flat_map(|directory| &directory.names) {
@@ -72,48 +86,32 @@ impl Inquiry<'_> {
     }
 
     fn is_retired(&self, inode: InodeId, row: &InodeRow) -> Applied<bool> {
-        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), usize::MAX)?;
-        let has_writer = openers.iter().any(|(key, value)| mark::held(key, value).1 == Access::Write);
+        let has_writer = !writers(self.txn, self.volume, inode)?.is_empty();
         Ok(row.links == 0 && row.mtime < self.footprint.contact.time && !has_writer)
     }
 
-    /// The worst fate of the lock names of a session, which has applied no mutation from `unapplied_from` on.
+    /// What has become of the lock names of a session, which has applied no mutation from `unapplied_from` on.
     pub(super) fn lock_names(&self, session: SessionId, unapplied_from: Sequence) -> Applied<LockNames> {
-        let Footprint { contact, lock_names, has_all_lock_names, .. } = self.footprint;
-        let is_traced = traces::covers(self.txn, contact.index)?;
-        if is_traced && !traces::has_removal(self.txn, self.volume, session, contact.index)? {
-            return Ok(LockNames::Intact);
-        }
-        let mut worst = if is_traced && *has_all_lock_names { LockNames::Intact } else { LockNames::InDoubt };
+        let Footprint { contact, lock_names, .. } = self.footprint;
+        let Some(rule) = self.footprint.rule() else {
+            return compat::lock_names(self.txn, self.volume, self.since, self.footprint, session, unapplied_from);
+        };
         for lock in lock_names {
-            let fate = self.lock_name(lock)?;
             let may_be_released = lock.removal.is_some_and(|sequence| sequence < unapplied_from);
-            worst = worst.max(if may_be_released { fate.min(LockNames::InDoubt) } else { fate });
+            if !may_be_released && is_remade(self.txn, self.volume, lock, contact.index.max(rule.mutated_at))? {
+                return Ok(LockNames::Broken(lock.parent));
+            }
         }
-        Ok(worst)
+        Ok(LockNames::Intact)
     }
 
-    fn lock_name(&self, lock: &LockName) -> Applied<LockNames> {
-        let broken = LockNames::Broken(lock.parent);
-        let is_remade = self.has(Trace::Remade(lock.parent, &lock.name))?;
-        if is_remade == Some(true) {
-            return Ok(broken);
+    /// Whether the mount has `strict_fence`, and another session may have changed anything since it was last heard.
+    pub(super) fn is_overtaken(&self, has_unreported_uses: bool) -> Applied<bool> {
+        if !self.footprint.rule().is_some_and(|rule| rule.is_strict) {
+            return Ok(false);
         }
-        // What happened before the fence has left no trace, so the times must tell.
-        let Some(found) = self.entry(lock.parent, &lock.name)? else { return Ok(LockNames::InDoubt) };
-        let Some(row) = self.inode(found)? else { return Ok(LockNames::InDoubt) };
-        let contact = self.footprint.contact.time;
-        if found != lock.inode && row.btime >= contact {
-            return Ok(broken);
-        }
-        let is_as_made = found == lock.inode && lock.linked_at.is_none_or(|at| at == row.ctime || row.ctime < contact);
-        if is_as_made && is_remade.is_some() {
-            return Ok(LockNames::Intact);
-        }
-        // A write sets both times, and the mount's own changes have ended with its leases.
-        let is_late = row.ctime.seconds > contact.seconds.saturating_add_unsigned(LEASE_TTL.as_secs());
-        let is_relinked = !is_as_made && is_late && row.ctime.seconds != row.mtime.seconds;
-        Ok(if is_relinked { broken } else { LockNames::InDoubt })
+        let changer = strict::changer(self.txn, self.volume, self.session, self.footprint.contact.index)?;
+        Ok(changer.is_some() || has_unreported_uses)
     }
 
     fn has(&self, trace: Trace<'_>) -> Applied<Option<bool>> {

@@ -12,7 +12,7 @@ use super::inspections::Inspection;
 use super::kept_files;
 use super::leased_queries;
 use super::leases::{
-    Change, LeaseManager, MutationId, MutationRequest, Place, RenewalRequest, Visibility, WaitingQuery,
+    Change, LeaseManager, MutationId, MutationRequest, Place, RenewalRequest, Sender, Visibility, WaitingQuery,
 };
 use super::leasing::{Leasing, view};
 use super::limits::LimitCopier;
@@ -21,12 +21,13 @@ use super::locks::LockWaits;
 use super::measuring::Measuring;
 use super::numbers::UnusedNumbers;
 use super::opens::OpenWaits;
-use super::pending::{Leaving, Purpose, ReadFor, Work};
+use super::pending::{Leaving, Purpose, ReadFor, TakeQuery, Work};
 use super::purge::Cleaner;
 use super::quiet::Quiet;
 use super::recount::Recounter;
 use super::reply_cache::live;
 use super::snapshotting::Snapshotting;
+use super::take_queries::TakeQueries;
 use super::waiting::Waiting;
 use crate::api::ChunkFailure;
 use crate::command::VolumesCommand;
@@ -38,10 +39,10 @@ use crate::replies::{self, Waiter};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
-use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, SessionId, Term, VolumeId};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::moves::MoveRequest;
 use holdfast_wire::namespace::{self, Query};
@@ -57,6 +58,7 @@ pub(crate) struct VolumesLead {
     limits: LimitCopier,
     lock_waits: LockWaits,
     open_waits: OpenWaits,
+    takes: TakeQueries,
     announcements: Announcements,
     numbers: UnusedNumbers,
     waiting: Waiting,
@@ -70,7 +72,7 @@ pub(crate) struct VolumesLead {
 
 impl VolumesLead {
     /// Routes a request that the core has admitted.
-    pub(crate) fn request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, envelope: Envelope) {
+    pub(crate) fn request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, speaks: Level, envelope: Envelope) {
         let Envelope { session, sequence, answered_below, term, request, bypassed, .. } = envelope;
         if is_inspection(&request) {
             return cx.read(ReadFor::Inspection(waiter, request));
@@ -92,8 +94,11 @@ impl VolumesLead {
             let reason = "a request to a volume needs a session".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
-        self.waiting.heard_session(cx, session);
-        self.open_waits.heard_of_opener(cx, session);
+        if self.waiting.end_if_overtaken(cx, session) {
+            let reason = "the session was silent under strict_fence, and is being fenced".into();
+            return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
+        }
+        self.hear(cx, session);
         if let Some(release) = compat::leases::release_in(&request) {
             return self.leasing.with_leases(cx, |leases, _, out| leases.release(session, release, waiter, out));
         }
@@ -108,20 +113,24 @@ impl VolumesLead {
                 if let Err(error) = mutation.features().try_for_each(|feature| cx.require(feature)) {
                     return cx.refuse(waiter.asker, error);
                 }
+                let (mutation, sender) = Sender::of(mutation, speaks);
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
-                self.mutate(cx, waiter, MutationRequest { session, sequence, command, bypassed, has_rival: false });
+                self.mutate(
+                    cx,
+                    waiter,
+                    MutationRequest { session, sequence, command, bypassed, has_rival: false, sender },
+                );
             }
+            Request::Query(Query::Take { inode }) => match cx.require(Feature::Takings) {
+                Ok(()) => self.take(cx, TakeQuery { waiter, session, term, inode, is_logged: false }),
+                Err(error) => cx.refuse(waiter.asker, error),
+            },
             Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
             Request::Query(Query::Spent(spent)) => {
                 let allowed = self.leasing.meters().charge(cx, session, &spent).map(namespace::Outcome::Allowed);
                 cx.answer(waiter.asker, None, allowed.map(Response::Outcome));
             }
-            Request::Query(query) => {
-                match leased_queries::answer(cx, &mut self.leasing, &self.quiet, session, term, &query) {
-                    Some(answer) => cx.send(waiter.asker, answer),
-                    None => cx.read(ReadFor::Query(waiter, session, query)),
-                }
-            }
+            Request::Query(query) => self.start_query(cx, waiter, session, term, query),
             Request::Renew { seen, wait, recalled, unused } => {
                 let release = compat::leases::release_in_renewal(recalled);
                 let renewal = RenewalRequest { waiter, session, release, unused };
@@ -141,7 +150,7 @@ impl VolumesLead {
                 self.waiting.attach(cx, waiter, session, VolumesCommand::Attach { session, volume, client, read_only });
             }
             Request::Resume(resume) => self.waiting.resume(cx, waiter, session, resume),
-            Request::ResumeV2(resume, footprint) => match cx.require(Feature::Footprints) {
+            Request::ResumeV2(resume, footprint) => match cx.require(footprint.feature()) {
                 Ok(()) => {
                     self.waiting.attach(cx, waiter, session, VolumesCommand::ResumeV2 { session, resume, footprint })
                 }
@@ -157,6 +166,47 @@ impl VolumesLead {
             }
             _ => unreachable!("already answered, or never routed to shard 1"),
         }
+    }
+
+    /// Records that a session is alive, and lets the requests go on that have waited for that.
+    fn hear(&mut self, cx: &mut VolumesContext<'_>, session: SessionId) {
+        self.waiting.heard_session(cx, session);
+        self.open_waits.heard_of_opener(cx, session);
+        // The takers go before this session's request, which might be a change that makes them ask again.
+        if self.leasing.with_leases(cx, |leases, view, _| leases.hear(view, session)) {
+            self.leasing.advance_mutations(cx, &self.lock_waits);
+            self.advance_takes(cx);
+        }
+    }
+
+    fn start_query(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        session: SessionId,
+        term: Term,
+        query: Query,
+    ) {
+        match leased_queries::answer(cx, &mut self.leasing, &self.quiet, session, term, &query) {
+            Some(answer) => cx.send(waiter.asker, answer),
+            None => cx.read(ReadFor::Query(waiter, session, query)),
+        }
+    }
+
+    fn take(&mut self, cx: &mut VolumesContext<'_>, query: TakeQuery) {
+        if let Some(query) = self.takes.admit(cx, &mut self.leasing, query) {
+            self.answer_take(cx, query);
+        }
+    }
+
+    fn advance_takes(&mut self, cx: &mut VolumesContext<'_>) {
+        for query in self.takes.advance(cx, &mut self.leasing) {
+            self.answer_take(cx, query);
+        }
+    }
+
+    fn answer_take(&mut self, cx: &mut VolumesContext<'_>, TakeQuery { waiter, session, term, inode, .. }: TakeQuery) {
+        self.start_query(cx, waiter, session, term, Query::GetAttributes { inode });
     }
 
     fn snapshot_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: SnapshotRequest) {
@@ -261,6 +311,7 @@ impl VolumesLead {
                 let wall = cx.stamp();
                 self.leasing.with_leases(cx, |leases, view, _| leases.begin_term(view, wall));
                 self.leasing.advance_mutations(cx, &self.lock_waits);
+                self.advance_takes(cx);
                 self.waiting.begin(cx);
                 self.cleaner.rescan();
             }
@@ -276,6 +327,7 @@ impl VolumesLead {
                 self.following.look_at(changed.families);
                 self.lock_waits.wake_lock_waits(cx, changed.locks);
                 if changed.openers || !changed.sessions.is_empty() {
+                    self.advance_takes(cx);
                     self.open_waits.decide_open_waits(cx);
                     self.answer_freed_queries(cx);
                     self.leasing.advance_mutations(cx, &self.lock_waits);
@@ -316,6 +368,7 @@ impl VolumesLead {
                 Some(row) => self.quiet.on_mutation(row.volume, *session, at),
                 None => self.quiet.disturb_all(at),
             },
+            Purpose::Take(_) => {}
             Purpose::Own(Work::Cleaned) if self.cleaner.reports_only_purges() => {}
             _ => self.quiet.disturb_all(at),
         }
@@ -341,6 +394,9 @@ impl VolumesLead {
                 cx.answer(asker, Some(output.at), output.result);
             }
             (Purpose::Answer(asker), Outcome::Lost | Outcome::Wait) => cx.refuse(asker, lost()),
+            (Purpose::Take(Some(query)), Outcome::Applied(_)) if cx.liveness.is_leading() => self.take(cx, query),
+            (Purpose::Take(Some(query)), _) => cx.refuse(query.waiter.asker, lost()),
+            (Purpose::Take(None), _) => {}
             (Purpose::Snapshot(number), outcome) => self.snapshotting.on_proposed(cx, number, outcome),
             (Purpose::Attach(session), outcome) => self.waiting.attach_proposed(cx, session, outcome),
             (Purpose::End(leaving), Outcome::Applied(_)) => self.waiting.end_applied(cx, leaving),
@@ -378,8 +434,11 @@ impl VolumesLead {
             self.leasing.with_leases(cx, |leases, view, _| leases.begin_turn(view, session, attributes.inode));
         }
         self.numbers.follow(cx, session, change, output);
-        if let Ok(Response::Outcome(namespace::Outcome::Regained(_) | namespace::Outcome::RegainedShared(..))) =
-            &output.result
+        if let Ok(Response::Outcome(
+            namespace::Outcome::Regained(_)
+            | namespace::Outcome::RegainedShared(..)
+            | namespace::Outcome::RegainedRecovered(..),
+        )) = &output.result
         {
             self.announcements.regained(session);
         }
@@ -473,7 +532,8 @@ impl VolumesLead {
                 }
             },
             ReadFor::Renewal { seen, wait, .. } => {
-                let wait = wait && !self.open_waits.is_sign_wanted(cx, session);
+                let is_asked = self.leasing.manager().takings().awaited().any(|(holder, _)| holder == session);
+                let wait = wait && !is_asked && !self.open_waits.is_sign_wanted(cx, session);
                 self.leasing.renewal(cx, waiter, session, seen, wait);
             }
             ReadFor::Inspection(_, request) => {
@@ -570,7 +630,7 @@ impl VolumesLead {
         let unproposed: BTreeSet<_> = lead.cleaner.waiting_mutations().chain(leases.waiting_mutations()).collect();
         let held: Vec<Waiter> = unproposed.into_iter().flat_map(|key| cx.pending.end_mutation(key)).collect();
         let reads = lead.cleaner.waiters().chain(lead.lock_waits.waiters()).chain(lead.open_waits.waiters());
-        let reads = reads.chain(lead.announcements.end_term(cx));
+        let reads = reads.chain(lead.takes.waiters()).chain(lead.announcements.end_term(cx));
         let sessions = lead.waiting.waiters().chain(lead.leasing.waiters()).chain(lead.snapshotting.waiters());
         for waiter in held.into_iter().chain(reads).chain(leases.waiting_queries()).chain(sessions) {
             cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
@@ -586,6 +646,7 @@ impl VolumesLead {
         self.leasing.tick_waiting_mutations(cx, &self.lock_waits);
         self.lock_waits.tick_lock_waits(cx);
         self.open_waits.tick_open_waits(cx);
+        self.advance_takes(cx);
         self.announcements.yield_to_readers(cx, self.leasing.manager());
         self.announcements.tick(cx);
         self.leasing.tick_waiting_queries(cx);
@@ -603,6 +664,7 @@ impl VolumesLead {
                 (self.lock_waits.holders_wanted(cx), Wanted::Lock),
                 (self.open_waits.openers_wanted(cx), Wanted::Open),
                 (self.leasing.table().blocking_holders(&view(cx)), Wanted::WriteLease),
+                (self.leasing.manager().takings().awaited().collect(), Wanted::Change),
             ]
         });
         self.cleaner.tick();

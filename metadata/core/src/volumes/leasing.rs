@@ -2,7 +2,6 @@
 //!
 //! Waiting requests go to the manager one at a time, so each sees the effects of the decisions on those before it.
 
-use super::absences;
 use super::context::VolumesContext;
 use super::inspections::{Inspection, Inspections};
 use super::leases::{
@@ -12,6 +11,7 @@ use super::leases::{
 use super::locks::LockWaits;
 use super::meters::Meters;
 use super::pending::{Purpose, ReadFor, Work};
+use super::sparing;
 use crate::api::Effect;
 use crate::command::{LeaseStep, VolumesCommand};
 use crate::compat::leases::{Renewal, command_for, has_unseen_event};
@@ -151,6 +151,9 @@ impl Leasing {
             }
             Decision::BeginGrace(volume, sessions) => {
                 cx.propose_own(Work::Grace(volume), VolumesCommand::BeginGrace { volume, sessions });
+            }
+            Decision::LogTaking(taking) => {
+                cx.propose(Purpose::Take(None), VolumesCommand::Take { ended: Vec::new(), takings: vec![taking] });
             }
             Decision::Answer(waiter, session, query) => {
                 cx.replies.end_hold(waiter.asker, cx.now);
@@ -365,6 +368,6 @@ pub(super) fn view<'a>(cx: &'a VolumesContext<'_>) -> View<'a> {
 fn withheld<'a>(locks: &'a LockWaits, view: &'a View<'_>, now: Timestamp) -> impl Fn(SessionId, Place) -> bool + 'a {
     move |session, place| {
         locks.of(place.volume, place.inode).any(|(waiting, _)| waiting != session)
-            || view.read(|txn| absences::is_spared(txn, place.volume, place.inode, now)).unwrap_or(false)
+            || view.read(|txn| sparing::is_spared(txn, place.volume, place.inode, session, now)).unwrap_or(false)
     }
 }

@@ -13,7 +13,8 @@ use crate::command::Measured;
 use crate::error::Applied;
 use crate::ops::{Op, block_map, find_inode, settle_bounds};
 use crate::tables::inode::{self, InodeRow};
-use crate::tables::mark;
+use crate::tables::taking::{self, RecoveredRow};
+use crate::tables::{absence, mark};
 use crate::txn::Txn;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, GroupRange, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
@@ -21,6 +22,10 @@ use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use std::collections::BTreeSet;
+
+/// The recovered lengths that are recorded for one absent session. Each is a file that grew in its last second, and the
+/// row is in memory.
+const RECOVERED_MAX: usize = 4096;
 
 /// The request for a file's end, and the groups to send it to: those of the reserved chunks above the size.
 pub(super) fn question(
@@ -85,11 +90,29 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
             // The time of the write is unknown, but no later than now.
             row.mtime = row.mtime.max(stamp);
             row.ctime = row.ctime.max(stamp);
+            note_recovered(op.txn, volume, inode, length)?;
         }
         op.release(inode, &mut row);
         settle_bounds(&mut op, inode, &mut row);
         op.charge(before, row.charges(), 0)?;
         op.put_inode(inode, &row);
     }
+    Ok(())
+}
+
+/// Records a recovered length for the file's writer, if that may resume. It replays only the appends beyond it.
+fn note_recovered(txn: &mut Txn<'_>, volume: VolumeId, inode: InodeId, length: u64) -> Applied<()> {
+    let writer = txn.get_raw(&mark::bound(SessionId::SERVICE, volume, inode))?.map(|value| mark::writer_of(&value));
+    let Some(writer) = writer else { return Ok(()) };
+    if !txn.level()?.has(Feature::Takings) || txn.get_raw(&absence::key(writer))?.is_none() {
+        return Ok(());
+    }
+    let mut row: RecoveredRow = txn.get(&taking::recovered(writer))?.unwrap_or_default();
+    if row.lengths.len() < RECOVERED_MAX {
+        row.lengths.push((inode, length));
+    } else {
+        row.is_incomplete = true;
+    }
+    txn.put(taking::recovered(writer), &row);
     Ok(())
 }

@@ -42,10 +42,15 @@ mod replays;
 mod reply_cache;
 mod rows;
 mod sessions;
+mod sharers;
 mod snapshotting;
+mod sparing;
+mod strict;
 mod succession;
 mod surveys;
+mod take_queries;
 mod takeovers;
+mod takings;
 mod traces;
 mod unflushed;
 mod waiting;
@@ -70,11 +75,12 @@ use crate::tables::mark;
 use crate::tables::number_at;
 use crate::tables::purge::{self as queue, TrimRow};
 use crate::tables::session::{self, SessionRow};
+use crate::tables::taking;
 use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
-use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::{Grant, Rights, Scope};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -98,6 +104,10 @@ pub(crate) struct Volumes {
     leases: LoggedLeases,
     /// Opens for writing.
     writers: BTreeSet<(VolumeId, InodeId, SessionId)>,
+    /// Files and directories on which a session has a lock.
+    lockers: BTreeSet<(VolumeId, InodeId, SessionId)>,
+    /// The sessions with `strict_fence`.
+    strict: BTreeSet<SessionId>,
     /// The ended sessions whose files are kept, and until when.
     kept: BTreeMap<SessionId, Timestamp>,
     graces: BTreeMap<VolumeId, GraceRow>,
@@ -201,6 +211,17 @@ impl Volumes {
         self.writers.range(all).any(|(_, _, writer)| *writer != session)
     }
 
+    /// The sessions that have recorded an inode as open for writing or as locked, some of them twice.
+    pub(crate) fn writers_and_lockers(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = SessionId> + '_ {
+        let all = (volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX));
+        self.writers.range(all.clone()).chain(self.lockers.range(all)).map(|(_, _, session)| *session)
+    }
+
+    /// The sessions with `strict_fence`.
+    pub(crate) fn strict(&self) -> &BTreeSet<SessionId> {
+        &self.strict
+    }
+
     /// The files that a session has open for writing without a write lease or a delegation.
     pub(crate) fn contended_files(&self, session: SessionId, volume: VolumeId) -> impl Iterator<Item = InodeId> + '_ {
         let all = (volume, InodeId(0), SessionId(0))..=(volume, InodeId(u64::MAX), SessionId(u64::MAX));
@@ -246,11 +267,7 @@ impl Volumes {
     fn follow_opener(&mut self, key: &[u8], value: Option<&bytes::Bytes>) {
         let (volume, inode) = mark::opened_in(key);
         let session = mark::opener_in(key);
-        if value.is_some_and(|value| !value.is_empty()) {
-            self.writers.insert((volume, inode, session));
-        } else {
-            self.writers.remove(&(volume, inode, session));
-        }
+        set_member(&mut self.writers, (volume, inode, session), value.is_some_and(|value| !value.is_empty()));
         let scope = Scope::Inode(inode);
         let rights = Rights::DELEGATION;
         match value.and_then(|value| mark::delegated_since(value)) {
@@ -306,6 +323,13 @@ impl Volumes {
                     None => self.graces.remove(&volume),
                 };
             }
+            (lock::LOCK_BY_SESSION, value) => {
+                let (volume, inode) = mark::volume_and_inode(key);
+                set_member(&mut self.lockers, (volume, inode, SessionId(number_at(key, 0))), value.is_some());
+            }
+            (taking::CONDUCT, value) if key.starts_with(&taking::all_strict()) => {
+                set_member(&mut self.strict, SessionId(number_at(key, 1)), value.is_some());
+            }
             (mark::OPENER, value) => self.follow_opener(key, value),
             (mark::BOUND, value) if number_at(key, 0) == SessionId::SERVICE.0 => {
                 let file = mark::volume_and_inode(key);
@@ -331,11 +355,12 @@ impl Machine for Volumes {
             level::LEVEL,
             mark::OPENER,
             lease::LEASE,
+            lock::LOCK_BY_SESSION,
             versions::FAMILY,
         ]
         .map(|table| vec![table]);
-        for prefix in tables.into_iter().chain([mark::bounds_of(SessionId::SERVICE), kept::sessions(), kept::graces()])
-        {
+        let parts = [mark::bounds_of(SessionId::SERVICE), kept::sessions(), kept::graces(), taking::all_strict()];
+        for prefix in tables.into_iter().chain(parts) {
             for pair in view.range(KeyRange::prefix(prefix)) {
                 let (key, value) = pair?;
                 machine.follow_row(&key, Some(&value))?;
@@ -407,11 +432,10 @@ impl Machine for Volumes {
                 let (session, step) = compat::leases::step_in(command);
                 sessions::step_lease(txn, context, session, &step)?
             }
-            VolumesCommand::End { sessions } => {
-                let done = sessions::end(txn, context, sessions)?;
-                if context.bugs.has(InjectedBug::ReleasedBeforeFence) {
-                    sessions::give_too_early(txn, context, sessions)?;
-                }
+            VolumesCommand::End { sessions } => sessions::end(txn, context, sessions)?,
+            VolumesCommand::Take { ended, takings } => {
+                let done = sessions::end(txn, context, ended)?;
+                takings::record_all(txn, context, takings)?;
                 done
             }
             VolumesCommand::EndStep { session, rows } => sessions::end_step(txn, context, *session, *rows as usize)?,
@@ -451,6 +475,14 @@ impl Machine for Volumes {
 
     fn follow(&mut self, batch: &Batch) -> Applied<()> {
         batch.iter().try_for_each(|(key, value)| self.follow_row(key, value))
+    }
+}
+
+fn set_member<T: Ord>(set: &mut BTreeSet<T>, member: T, is_member: bool) {
+    if is_member {
+        set.insert(member);
+    } else {
+        set.remove(&member);
     }
 }
 

@@ -36,8 +36,22 @@ pub(super) enum Purpose {
     Revive { waiter: Waiter, session: SessionId, seen: u64, wait: bool },
     /// Commits the snapshot of the pause with this number.
     Snapshot(u64),
+    /// Records a taking, for which a query may wait.
+    Take(Option<TakeQuery>),
     /// The leader's own work.
     Own(Work),
+}
+
+/// A session's `Take` query.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TakeQuery {
+    pub(super) waiter: Waiter,
+    pub(super) session: SessionId,
+    /// As in its envelope.
+    pub(super) term: holdfast_types::Term,
+    pub(super) inode: holdfast_types::InodeId,
+    /// Whether the log has the taking.
+    pub(super) is_logged: bool,
 }
 
 /// The kinds of the leader's own commands. At most one of each kind is in flight.

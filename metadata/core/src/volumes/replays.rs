@@ -2,17 +2,19 @@
 //!
 //! Invariants:
 //! * The session gets all leases or none, in the command that checks the uses since its mount fell silent.
-//! * Other sessions may keep a leased file open for reading, and locked. Their reads wait for the release.
+//! * Other sessions may keep a leased file open for reading, and locked. From feature level 5 they may also have it open
+//!   for writing. Their reads and changes wait for the release.
 //! * The lease of a shared log is a turn. No other session has reserved its end, so the size in the answer stays.
 //! * A repeated request gets the same answer, because a new worker cannot know whether the first was applied.
 
 use super::absences;
 use crate::error::{Applied, Fail};
-use crate::ops::{Op, in_the_way, lease_rows};
+use crate::ops::{Op, in_the_way, lease_rows, writers};
 use crate::tables::absence::{self, AbsenceRow, ReplayRow, UncommittedRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
+use crate::tables::taking::{self, RecoveredRow};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
@@ -54,11 +56,20 @@ pub(super) fn regain(
         holdfast_types::probe!("no replay of another mount's session");
         return Err(stale.into());
     }
+    let recovered: RecoveredRow = op.txn.get(&taking::recovered(regain.origin))?.unwrap_or_default();
+    let is_log = |inode: InodeId| {
+        footprint.is_some_and(|of| of.rule().is_some() && of.logs.iter().any(|log| log.inode == inode))
+    };
+    if recovered.is_incomplete && regain.written.iter().any(|inode| is_log(*inode)) {
+        holdfast_types::probe!("no replay of a log whose recovered length is unknown");
+        return Err(stale.into());
+    }
+    let recovered: Vec<(InodeId, u64)> = recovered.lengths.into_iter().filter(|(inode, _)| is_log(*inode)).collect();
     if let ReplayRow::Awaited { previous } = replay {
         let inodes = touched(op, regain, origin.had_volume)?;
         let none = Footprint::default();
         let footprint = footprint.unwrap_or(&none);
-        if !absences::may_replay(op.txn, previous, regain, footprint, &inodes)? {
+        if !absences::may_replay(op.txn, op.session, previous, regain, footprint, &inodes)? {
             return Err(stale.into());
         }
         grant(op, at, regain, footprint, inodes)?;
@@ -77,7 +88,11 @@ pub(super) fn regain(
         let attributes = op.inode(log.inode)?.attributes(log.inode, op.session);
         ends.push(LogEnd { attributes, is_commit_applied: is_applied(log.commit) });
     }
-    Ok(Outcome::RegainedShared(regained, ends))
+    Ok(if recovered.is_empty() {
+        Outcome::RegainedShared(regained, ends)
+    } else {
+        Outcome::RegainedRecovered(regained, ends, recovered)
+    })
 }
 
 /// Grants the leases of the inodes that exist, unless another session is in the way.
@@ -150,11 +165,12 @@ fn is_guarded_elsewhere(op: &Op<'_, '_>, inode: InodeId) -> Applied<bool> {
     Ok(false)
 }
 
-/// Whether another session has an inode leased, reserved or open for writing.
+/// Whether another session has an inode leased or reserved, or may write to it without asking.
 fn is_written_elsewhere(op: &Op<'_, '_>, inode: InodeId, row: &InodeRow) -> Applied<bool> {
-    let openers = op.txn.rows_of_inode(mark::openers(op.volume, inode), usize::MAX)?;
-    let opens = openers.iter().map(|(key, value)| mark::held(key, value));
-    let writers = opens.filter(|(_, access)| *access == Access::Write).map(|(session, _)| session);
-    let holder = lease_rows::holder(op.txn, op.volume, inode)?;
-    Ok(writers.chain(holder).chain(row.bound_sessions()).any(|session| session != op.session))
+    let mut sessions = row.bound_sessions();
+    sessions.extend(op.leased_elsewhere(inode)?);
+    if !op.txn.level()?.has(Feature::Takings) {
+        sessions.extend(writers(op.txn, op.volume, inode)?);
+    }
+    Ok(sessions.into_iter().any(|session| session != op.session))
 }

@@ -5,7 +5,7 @@
 //! * A session that acknowledges nothing gets backpressure, so that its cache stays bounded.
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
-use super::{absences, possible_writes, replays};
+use super::{absences, possible_writes, replays, sparing, strict, takings};
 use crate::compat::leases::any_release;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
@@ -18,8 +18,10 @@ use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 use holdfast_types::{InjectedBug, Sequence, SessionId};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
+use holdfast_wire::open::Access;
 
 /// A live session's row.
 ///
@@ -124,19 +126,25 @@ fn apply(
         return Ok(Err(NamespaceError::ReadOnly));
     }
     let volume = row.volume;
-    let mut op = Op { rights: row.lease.rights(), ..Op::new(txn, volume, session, context) };
+    takings::before_mutation(txn, context, session, row, mutation)?;
+    let mut op =
+        Op { rights: row.lease.rights(), is_alone: row.lease.is_held(), ..Op::new(txn, volume, session, context) };
     let result = match mutation {
         Mutation::Regain(regain) => replays::regain(&mut op, context.index, regain, None),
         Mutation::RegainShared(regain, footprint) => replays::regain(&mut op, context.index, regain, Some(footprint)),
+        Mutation::FenceStrictly => strict::begin(op.txn, volume, session).map(|()| Outcome::Done),
         _ => op.mutate(mutation, context.index),
     };
     match result {
         Ok(outcome) => {
             if !op.rights.has(Rights::BUFFER_DATA) {
-                op.delegate(mutation, &outcome, context.index)?;
+                if !is_spared(&op, mutation, &outcome)? {
+                    op.delegate(mutation, &outcome, context.index)?;
+                }
                 possible_writes::mutated(txn, context.index, volume, mutation, &outcome)?;
             }
             absences::mutated(txn, context, session, volume, mutation, &outcome)?;
+            strict::mutated(txn, context.index, session, volume, mutation)?;
             Ok(Ok(outcome))
         }
         Err(Fail::Refused(MetadataError::Namespace(error))) => {
@@ -144,6 +152,20 @@ fn apply(
             Ok(Err(error))
         }
         Err(other) => Err(other),
+    }
+}
+
+/// Whether a mutation opens a file for writing that an absent mount holds.
+fn is_spared(op: &Op<'_, '_>, mutation: &Mutation, outcome: &Outcome) -> Applied<bool> {
+    let opens = matches!(
+        mutation,
+        Mutation::Open { access: Access::Write, .. } | Mutation::Create { open: Some(Access::Write), .. }
+    );
+    match outcome.attributes().next() {
+        Some(file) if opens && op.txn.level()?.has(Feature::Takings) => {
+            sparing::is_spared(op.txn, op.volume, file.inode, op.session, op.stamp)
+        }
+        Some(_) | None => Ok(false),
     }
 }
 

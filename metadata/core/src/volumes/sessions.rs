@@ -2,7 +2,7 @@
 
 use super::reply_cache::live;
 use super::rows::others;
-use super::{absences, generations, lengths, possible_writes};
+use super::{absences, generations, lengths, possible_writes, sparing};
 use crate::command::LeaseStep;
 use crate::compat;
 use crate::error::{Applied, Fail, ensure};
@@ -16,12 +16,13 @@ use crate::tables::lock;
 use crate::tables::mark;
 use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, VolumeLease, superseding};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, number_at, versions};
+use crate::tables::{Key, absence, number_at, taking, versions};
 use crate::txn::Txn;
-use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{Generation, InjectedBug, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::resume::Resume;
@@ -214,15 +215,14 @@ pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(Session
             }
         }
     }
+    if context.bugs.has(InjectedBug::ReleasedBeforeFence) {
+        give_too_early(txn, context, sessions)?;
+    }
     Ok(Response::Done)
 }
 
 /// Injected bug: closes a session's files when it ends, before it is fenced.
-pub(super) fn give_too_early(
-    txn: &mut Txn<'_>,
-    context: &Context<'_>,
-    sessions: &[(SessionId, EndReason)],
-) -> Applied<()> {
+fn give_too_early(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(SessionId, EndReason)]) -> Applied<()> {
     for (session, _) in sessions {
         for (key, _) in txn.prefix(mark::opened_by(*session), usize::MAX)? {
             let (volume, inode) = mark::volume_and_inode(&key);
@@ -243,11 +243,17 @@ pub(super) fn end_step(
     let Phase::Ending { reason } = row.phase else {
         return Err(Fail::Broken(format!("session {session} is being cleaned up, but is still live")));
     };
+    let keeps_holds = txn.level()?.has(Feature::Takings) && txn.get_raw(&absence::key(session))?.is_some();
+    let keep_hold = |txn: &mut Txn<'_>, inode| match keeps_holds {
+        true => sparing::keep_hold(txn, context.index, row.volume, inode),
+        false => Ok(()),
+    };
     let mut left = limit.max(1);
     // Release locks before openers, so that a file deleted with its last opener has no locks left.
     while left > 0 {
         let Some((key, _)) = txn.prefix(lock::all_by_session(session), 1)?.into_iter().next() else { break };
         let (volume, inode) = mark::volume_and_inode(&key);
+        keep_hold(txn, inode)?;
         let mut op = Op::new(txn, volume, session, context);
         let dropped = op.drop_locks(inode, left)?;
         ensure!(dropped > 0, "{volume}: {session} counts locks on {inode} and holds none");
@@ -255,6 +261,7 @@ pub(super) fn end_step(
     }
     for (key, _) in txn.prefix(mark::opened_by(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
+        keep_hold(txn, inode)?;
         let mut op = Op::new(txn, volume, session, context);
         lengths::keep_first_content(&mut op, inode, context.index)?;
         op.close(inode, false)?;
@@ -270,6 +277,7 @@ pub(super) fn end_step(
     // After the reservations, so that no other session sees a file before its length recovery has begun.
     for (key, _) in txn.prefix(lease::all_of(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
+        keep_hold(txn, inode)?;
         ops::lease_rows::remove(txn, session, volume, inode);
         left -= 1;
     }
@@ -284,8 +292,13 @@ pub(super) fn end_step(
     if left > 0 {
         txn.remove(session::key(session));
         txn.remove(answer::answers(session));
-        if txn.get_raw(&session::squashed(session))?.is_some() {
-            txn.remove(session::squashed(session));
+        for marker in [session::squashed(session), taking::strict(session)] {
+            if txn.get_raw(&marker)?.is_some() {
+                txn.remove(marker);
+            }
+        }
+        if row.lease.is_held() {
+            keep_hold(txn, sparing::WHOLE_VOLUME)?;
         }
         txn.put(session::ended(session), &EndedRow { reason });
         forget_oldest(txn)?;

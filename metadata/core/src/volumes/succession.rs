@@ -14,7 +14,7 @@ use holdfast_wire::open::OpenRule;
 pub(super) enum Hold {
     Reads,
     Runs,
-    /// It appended to the file, or changed names in the directory, while other hosts did too.
+    /// It only changed names in the directory, or only appended to a file that it shares or has closed.
     Shares,
     /// It wrote or locked it, or has not said.
     Owns,
@@ -24,7 +24,7 @@ pub(super) enum Hold {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     None,
-    /// They have only written to the file, or changed names in the directory that the mount has not.
+    /// They have only appended to the file, or changed names in the directory that the mount has not.
     Added,
     /// They have removed its last name, and left its content alone.
     Retired,
@@ -47,9 +47,9 @@ pub(super) struct Finding {
 pub(super) enum LockNames {
     #[default]
     Intact,
-    /// One may have been removed. A consumer does that to a producer's files, and a successor to a stale lock.
+    /// One may have been removed. Only `findings/compat.rs` finds this.
     InDoubt,
-    /// Another host has made one of them again, in this directory.
+    /// Another host has removed one of them and made it again, in this directory.
     Broken(InodeId),
 }
 
@@ -60,6 +60,8 @@ pub(super) struct Facts {
     pub(super) is_volume_changed: bool,
     /// Another host may have opened and locked any file without a record.
     pub(super) has_unreported_uses: bool,
+    /// The mount has `strict_fence`, and another host may have changed something during its silence.
+    pub(super) is_overtaken: bool,
     pub(super) inodes: Vec<Finding>,
     /// A file on which another host has taken one of the mount's locks.
     pub(super) lost_lock: Option<InodeId>,
@@ -71,15 +73,17 @@ pub(super) struct Facts {
 pub(super) enum Replaced {
     #[error("another host has changed the volume, which this mount had to itself")]
     Volume,
+    #[error("another host has changed the volume while this mount was silent, and the mount has strict_fence")]
+    Overtaken,
     #[error("another host had the volume to itself, and did not report what it opened and locked")]
     Unreported,
-    #[error("another host has changed inode {}, or opened it for writing", .0.get())]
+    #[error("another host has changed inode {}, which this mount held", .0.get())]
     Inode(InodeId),
     #[error("other hosts have changed too many files to rule out inode {}", .0.get())]
     Overflow(InodeId),
     #[error("another host has locked inode {}", .0.get())]
     Lock(InodeId),
-    #[error("another host has replaced a name in inode {} that this mount may have made as a lock", .0.get())]
+    #[error("another host has removed and made again a name in inode {} that this mount may have made as a lock", .0.get())]
     LockName(InodeId),
 }
 
@@ -90,6 +94,9 @@ pub(super) fn decide(facts: &Facts) -> Result<(), Replaced> {
     }
     if facts.had_volume && facts.has_unreported_uses {
         return Err(Replaced::Unreported);
+    }
+    if facts.is_overtaken {
+        return Err(Replaced::Overtaken);
     }
     if let LockNames::Broken(directory) = facts.lock_names {
         return Err(Replaced::LockName(directory));
@@ -111,5 +118,51 @@ fn effective_hold(finding: &Finding, lock_names: LockNames) -> Hold {
         (_, OpenRule::Exclusive) | (Hold::Shares, OpenRule::SingleWriter) => Hold::Owns,
         (Hold::Shares, _) if lock_names != LockNames::Intact => Hold::Owns,
         (hold, _) => hold,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: InodeId = InodeId(2);
+
+    fn facts(hold: Hold, policy: OpenRule, change: Change) -> Facts {
+        Facts { inodes: vec![Finding { inode: FILE, hold, policy, change }], ..Facts::default() }
+    }
+
+    #[test]
+    fn each_hold_survives_only_the_changes_that_take_nothing_from_it() {
+        let changes = [Change::None, Change::Added, Change::Retired, Change::Other, Change::Unknown];
+        let table = [
+            (Hold::Reads, OpenRule::Shared, [true, true, true, true, true]),
+            (Hold::Reads, OpenRule::Exclusive, [true, false, false, false, false]),
+            (Hold::Runs, OpenRule::Shared, [true, false, true, false, false]),
+            (Hold::Shares, OpenRule::Shared, [true, true, false, false, false]),
+            (Hold::Shares, OpenRule::SingleWriter, [true, false, false, false, false]),
+            (Hold::Owns, OpenRule::Shared, [true, false, false, false, false]),
+        ];
+        for (hold, policy, resumes) in table {
+            let found = changes.map(|change| decide(&facts(hold, policy, change)).is_ok());
+            assert_eq!(found, resumes, "{hold:?} under {policy}");
+        }
+    }
+
+    #[test]
+    fn a_lost_volume_or_lock_keeps_a_mount_out_whatever_became_of_its_files() {
+        let owner = || facts(Hold::Owns, OpenRule::Shared, Change::None);
+        let sharer = facts(Hold::Shares, OpenRule::Shared, Change::Added);
+        let table = [
+            (Facts { is_volume_changed: true, ..owner() }, Ok(())),
+            (Facts { had_volume: true, is_volume_changed: true, ..owner() }, Err(Replaced::Volume)),
+            (Facts { has_unreported_uses: true, ..owner() }, Err(Replaced::Unreported)),
+            (Facts { is_overtaken: true, ..Facts::default() }, Err(Replaced::Overtaken)),
+            (Facts { lost_lock: Some(FILE), ..owner() }, Err(Replaced::Lock(FILE))),
+            (Facts { lock_names: LockNames::Broken(FILE), ..owner() }, Err(Replaced::LockName(FILE))),
+            (Facts { lock_names: LockNames::InDoubt, ..sharer }, Err(Replaced::Inode(FILE))),
+        ];
+        for (facts, verdict) in table {
+            assert_eq!(decide(&facts), verdict, "{facts:?}");
+        }
     }
 }

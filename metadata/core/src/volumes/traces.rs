@@ -6,11 +6,11 @@
 //!   holder is fenced, because a name needs no lease.
 
 use crate::error::Applied;
+use crate::ops::remade_names::hash_of_name;
 use crate::tables::absence::{self, NumberRow, RemovalsRow, UsesRow, WatchRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::{inode, number_at};
 use crate::txn::Txn;
-use holdfast_types::prng::mix;
 use holdfast_types::{FileName, InodeId, LogIndex, SessionId, VolumeId};
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::resume::Use;
@@ -27,19 +27,20 @@ pub(super) enum Trace<'a> {
     Remade(InodeId, &'a FileName),
     /// It has got the right to write a file. `possible_writes` records this one, also without an absence.
     Writable(InodeId),
+    /// It held an inode when it was fenced for silence. Feature level 5.
+    Held(InodeId),
 }
 
 impl Trace<'_> {
     /// The key of its slot, and its number there. Names with the same hash can only keep a mount out.
     fn place(self, volume: VolumeId) -> (Vec<u8>, InodeId) {
-        let hash = |parent: InodeId, name: &FileName| {
-            InodeId(name.as_bytes().iter().fold(mix(parent.0), |hash, byte| mix(hash ^ u64::from(*byte))))
-        };
+        let hash = |parent, name| InodeId(hash_of_name(parent, name));
         let (kind, subject) = match self {
             Self::Altered(inode) => (1, inode),
             Self::Removed(parent, name) => (2, hash(parent, name)),
             Self::Remade(parent, name) => (3, hash(parent, name)),
             Self::Writable(inode) => (4, inode),
+            Self::Held(inode) => (5, inode),
         };
         (absence::traces(volume, kind, subject), subject)
     }

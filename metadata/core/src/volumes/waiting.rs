@@ -12,9 +12,11 @@
 //! * A new leader restarts every timer.
 //! * An event drives only its own volume, and a tick only the volumes that wait for something.
 //! * A silent session is parked. It loses nothing until another session needs what it holds, or a day has passed.
+//!   With `strict_fence`, any change of another session ends it.
 
 mod attaching;
 mod endings;
+mod overtaken;
 mod unmatched;
 
 use super::context::VolumesContext;
@@ -23,7 +25,7 @@ use super::leasing::Leasing;
 use super::pending::{Leaving, Work};
 use super::takeovers::{Claim, Takeovers};
 use crate::api::{TICK, ticks};
-use crate::command::VolumesCommand;
+use crate::command::{Taking, VolumesCommand};
 use crate::long_polls::LongPolls;
 use crate::replica::Outcome;
 use crate::replies::Waiter;
@@ -35,6 +37,7 @@ use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::resume::Resume;
+use overtaken::Overtaken;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use unmatched::{Mismatch, Unmatched};
@@ -48,7 +51,7 @@ const ONE_ACTIVE_TICKS: u64 = ticks(Duration::from_secs(5 * 60));
 const LOOK_TICKS: u64 = 20;
 
 /// The sessions that hold something which others wait for, by what that is.
-pub(super) type Blockers = [(Vec<(SessionId, Claim)>, Wanted); 4];
+pub(super) type Blockers = [(Vec<(SessionId, Claim)>, Wanted); 5];
 
 /// The leader's in-memory state of sessions.
 #[derive(Debug, Default)]
@@ -70,6 +73,7 @@ pub(super) struct Waiting {
     /// Volumes with all sessions but one parked, with the tick at which that began.
     one_active_since: BTreeMap<VolumeId, u64>,
     endings: Endings,
+    overtaken: Overtaken,
     takeovers: Takeovers,
     to_park: Vec<(SessionId, bool)>,
 }
@@ -78,6 +82,7 @@ impl Waiting {
     /// Restarts every timer when this server becomes leader.
     pub(super) fn begin(&mut self, cx: &mut VolumesContext<'_>) {
         self.one_active_since.clear();
+        self.overtaken = Overtaken::begin(cx);
         let sessions: Vec<_> = cx.volumes.machine.sessions().iter().map(|(id, row)| (*id, row.volume)).collect();
         for (session, volume) in sessions {
             self.takeovers.follow(cx, session);
@@ -115,6 +120,16 @@ impl Waiting {
         cx.liveness.note_return(session, cx.volumes.machine.sessions(), cx.ticks);
         cx.liveness.hear(session, cx.ticks);
         self.endings.hear(session);
+        self.overtaken.hear(cx, session);
+    }
+
+    /// Ends a session with `strict_fence` if another has changed the volume during its silence. Returns whether it does.
+    pub(super) fn end_if_overtaken(&mut self, cx: &VolumesContext<'_>, session: SessionId) -> bool {
+        let Some(by) = self.overtaken.by(cx, session) else { return false };
+        holdfast_types::probe!("a strict session is overtaken");
+        self.takeovers.request_end(cx, session, Some(by), cx.now);
+        self.endings.end(session, EndReason::Displaced(Wanted::AnyChange));
+        true
     }
 
     /// Queues a session that asks to attach.
@@ -168,6 +183,7 @@ impl Waiting {
         }
         if !cx.volumes.machine.sessions().contains_key(&session) {
             self.fenced.remove(&session);
+            self.overtaken.remove_session(session);
             for (waiter, _) in self.leaving.take(session) {
                 cx.answer(waiter.asker, None, Ok(Response::Done));
             }
@@ -234,6 +250,9 @@ impl Waiting {
                 self.look_at_silence(cx);
             }
             self.look_who_is_wanted(cx, wanted(cx));
+            for session in cx.volumes.machine.strict() {
+                self.end_if_overtaken(cx, *session);
+            }
             let mut sessions = self.unmatched.changed_in_shard_0(cx);
             sessions.extend(self.unmatched.all());
             self.reconcile(cx, sessions);
@@ -306,7 +325,7 @@ impl Waiting {
 
     /// Advances attaching, recalling and ending as far as currently possible.
     pub(super) fn drive_sessions(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing) {
-        self.drive_lists(cx);
+        self.drive_lists(cx, leasing);
         for volume in std::mem::take(&mut self.due) {
             if self.drive_volume(cx, leasing, volume) {
                 self.unsettled.insert(volume);
@@ -314,7 +333,7 @@ impl Waiting {
                 self.unsettled.remove(&volume);
             }
         }
-        self.drive_lists(cx);
+        self.drive_lists(cx, leasing);
     }
 
     /// Returns whether the volume still waits for something.
@@ -369,11 +388,11 @@ impl Waiting {
         true
     }
 
-    fn drive_lists(&mut self, cx: &mut VolumesContext<'_>) {
+    fn drive_lists(&mut self, cx: &mut VolumesContext<'_>, leasing: &Leasing) {
         if !cx.pending.is_busy(Work::End) {
             let sessions = self.endings.take();
             if !sessions.is_empty() {
-                cx.propose_own(Work::End, VolumesCommand::End { sessions });
+                cx.propose_own(Work::End, end_command(cx, leasing, sessions));
             }
         }
         if !self.to_park.is_empty() && !cx.pending.is_busy(Work::Park) {
@@ -398,5 +417,20 @@ impl Waiting {
             self.fenced.insert(session);
             self.due.insert(row.volume);
         }
+    }
+}
+
+/// The command that ends sessions. It also records what live sessions are waiting to take from them.
+fn end_command(cx: &VolumesContext<'_>, leasing: &Leasing, sessions: Vec<(SessionId, EndReason)>) -> VolumesCommand {
+    let silent = sessions.iter().filter(|(_, reason)| reason.is_silence());
+    let wanted = silent.flat_map(|(holder, _)| leasing.manager().takings().wanted_from(*holder));
+    let takings: Vec<Taking> = wanted
+        .filter(|(taker, ..)| cx.liveness.is_present(*taker, cx.ticks))
+        .map(|(session, place, by)| Taking { session, inode: place.inode, by })
+        .collect();
+    if takings.is_empty() {
+        VolumesCommand::End { sessions }
+    } else {
+        VolumesCommand::Take { ended: sessions, takings }
     }
 }

@@ -95,7 +95,11 @@ impl Servers {
             Asker::Node(at, _) => Caller::Storage(NodeId(at as u64 + 1)),
             Asker::Mount(..) => Caller::Client,
         };
-        self.step(network, at, Input::Request { request: self.requests, from, envelope, deadline });
+        self.step(
+            network,
+            at,
+            Input::Request { request: self.requests, from, speaks: Level::NEWEST, envelope, deadline },
+        );
     }
 
     pub(super) fn step(&mut self, network: &mut Network, at: usize, input: Input) {

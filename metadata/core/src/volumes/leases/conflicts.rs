@@ -145,7 +145,9 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         Mutation::Open { inode, .. } | Mutation::Guard { inode, guard: Some(_), .. } => {
             vec![(Target::Inode(*inode), Use::Open)]
         }
-        Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
+        Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } | Mutation::ReserveAppend { inode, .. } => {
+            vec![(Target::Inode(*inode), Use::Lock)]
+        }
         Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
         Mutation::TakeTurn { inode, .. } => vec![(Target::Inode(*inode), Use::TakeTurn)],
         Mutation::Regain(regain) | Mutation::RegainShared(regain, _) => {
@@ -161,6 +163,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | any_release!()
         | Mutation::AsyncOps { .. }
         | Mutation::Stage { .. }
+        | Mutation::FenceStrictly
         | Mutation::TakeNumbers { .. } => Vec::new(),
     }
 }

@@ -4,7 +4,7 @@ use super::changes::Change;
 use super::queue::{MutationId, MutationRequest};
 use super::view::Place;
 use crate::api::Counters;
-use crate::command::VolumesCommand;
+use crate::command::{Taking, VolumesCommand};
 use crate::replies::Waiter;
 use crate::report::Report;
 use holdfast_types::{LogIndex, SessionId, VolumeId};
@@ -29,6 +29,8 @@ pub(crate) enum Decision {
     LogRelease(Waiter, SessionId, Release),
     /// Log the beginning of a volume's grace period for these sessions.
     BeginGrace(VolumeId, Vec<SessionId>),
+    /// Log a taking, ahead of the mutation that makes it.
+    LogTaking(Taking),
     /// Run a query again, and answer it.
     Answer(Waiter, SessionId, Query),
     /// Refuse a query.

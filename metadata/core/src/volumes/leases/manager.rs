@@ -3,6 +3,7 @@
 //! ```text
 //! mutation ──another mutation is changing its entries──▶ waits for its turn
 //!   ├──a write lease or delegation conflicts──▶ waits for the release ──deadline──▶ aborted, and resubmitted
+//!   ├──another session holds its file──▶ waits until that is heard or fenced ──deadline──▶ aborted, and resubmitted
 //!   └──▶ grants stop, read leases are recalled ──all acknowledged or expired──▶ proposed ──applied──▶ grants resume
 //! ```
 //! * The leader aborts a mutation that would wait past its deadline, and the client resubmits it. The client may have
@@ -12,13 +13,15 @@
 //! * A listing omits the attributes of leased inodes, so it disturbs no writer.
 
 use super::changes::{Change, Changes};
-use super::conflicts::{ANY_WRITER, FromReaders, FromWriter, Target, Use, conflict, uses};
+use super::conflicts::{ANY_WRITER, FromReaders, FromWriter, Use, conflict, uses};
 use super::cooldowns::Cooldowns;
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
 use super::lapses::Lapses;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
 use super::table::{Lease, LeaseTable, RecallRequest};
+use super::taking_gate::TakingGate;
+use super::takings::Takings;
 use super::turns::{self, Turns};
 use super::view::{Place, View};
 use crate::api::ticks;
@@ -35,6 +38,9 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Ticks between searches for the takings of sessions that have ended, or have closed their files under a lease.
+const SWEEP_TICKS: u64 = 20;
 
 /// Whether something other than a lease forbids giving a session the write lease of an inode.
 type Withheld<'a> = &'a dyn Fn(SessionId, Place) -> bool;
@@ -57,6 +63,7 @@ pub(crate) struct LeaseManager {
     cooldowns: Cooldowns,
     lapses: Lapses,
     queue: WaitQueue,
+    takings: Takings,
     turns: Turns,
 }
 
@@ -64,6 +71,22 @@ impl LeaseManager {
     /// Who holds which rights.
     pub(crate) fn table(&self) -> &LeaseTable {
         &self.table
+    }
+
+    /// Who waits to take which file.
+    pub(crate) fn takings(&self) -> &Takings {
+        &self.takings
+    }
+
+    /// Decides which requests may take their files.
+    pub(crate) fn taking_gate<'a>(&'a mut self, view: &'a View<'a>) -> TakingGate<'a> {
+        TakingGate { takings: &mut self.takings, table: &self.table, view }
+    }
+
+    /// A session has sent a request. Returns whether a taker was waiting for that.
+    pub(crate) fn hear(&mut self, view: &View<'_>, session: SessionId) -> bool {
+        let is_live = view.machine().sessions().get(&session).is_some_and(|row| row.phase == Phase::Attached);
+        is_live && self.takings.hear(session)
     }
 
     // ---- mutations ----
@@ -77,7 +100,14 @@ impl LeaseManager {
         out: &mut Decisions<'_>,
     ) {
         let awaited = BTreeMap::new();
-        let new = WaitingMutation { request, change: None, awaited, recalled_at: view.now, blocked_on: None };
+        let new = WaitingMutation {
+            request,
+            change: None,
+            awaited,
+            recalled_at: view.now,
+            blocked_on: None,
+            awaits_holder: false,
+        };
         self.advance(view, new, is_withheld, out);
     }
 
@@ -107,13 +137,18 @@ impl LeaseManager {
             }
             self.screen_turn(view, &mut waiting.request, is_withheld);
             self.drop_contended(view, &mut waiting.request, is_withheld);
+            // It asks even if a lease is in the way, so that a fence for that lease records the taking.
+            let takes = self.taking_gate(view).ask(&waiting.request, out);
+            waiting.awaits_holder = takes.is_none();
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
             waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
             if waiting.blocked_on.is_some() {
                 holdfast_types::probe!("a mutation waits for a write lease");
                 return self.queue.push_mutation(waiting);
             }
+            let Some(takes) = takes else { return self.queue.push_mutation(waiting) };
             let Some(change) = self.describe(view, &waiting.request) else {
+                self.taking_gate(view).pass(&waiting.request, takes, out);
                 let inherited = self.begin_inheriting(view, &waiting.request);
                 return out.push(Decision::Propose(waiting.request, inherited));
             };
@@ -121,6 +156,7 @@ impl LeaseManager {
                 holdfast_types::probe!("a mutation waits for an earlier one");
                 return self.queue.push_mutation(waiting);
             }
+            self.taking_gate(view).pass(&waiting.request, takes, out);
             waiting.awaited = self.recall_readers(view, &change, out);
             waiting.recalled_at = view.now;
             waiting.change = Some(change);
@@ -212,7 +248,7 @@ impl LeaseManager {
 
     /// Notes a session's query. Each read of a file that another session keeps changing asks for its attributes.
     pub(crate) fn note_query(&mut self, view: &View<'_>, session: SessionId, query: &Query) {
-        if let Query::GetAttributes { inode } = *query
+        if let Query::GetAttributes { inode } | Query::Take { inode } = *query
             && let Some(volume) = view.volume_of(session)
             && view.machine().has_other_writer(session, volume, inode)
         {
@@ -294,7 +330,7 @@ impl LeaseManager {
         let (place, used) = uses(mutation)
             .into_iter()
             .filter(|(_, used)| !(skips_children && *used == Use::Unlink))
-            .filter_map(|(target, used)| Some((Place { volume, inode: resolve(view, volume, target)? }, used)))
+            .filter_map(|(target, used)| Some((Place { volume, inode: view.resolve(volume, target)? }, used)))
             .find(|(place, used)| self.is_blocked(view, request, *place, conflict(*used).writer))?;
         if matches!(used, Use::Open | Use::OpenForWriting) && is_refused_anyway(view, session, place, mutation) {
             return None;
@@ -340,7 +376,7 @@ impl LeaseManager {
         // These two may change nothing, but their answers grant leases.
         let mut matters = matches!(mutation, Mutation::Open { .. } | Mutation::Acquire { .. });
         for (target, used) in uses(mutation) {
-            let inode = || resolve(view, volume, target);
+            let inode = || view.resolve(volume, target);
             match conflict(used).readers {
                 FromReaders::Nothing => continue,
                 FromReaders::Entry(name) => {
@@ -412,7 +448,8 @@ impl LeaseManager {
     pub(crate) fn expire_mutations(&mut self, view: &View<'_>, due: &BTreeSet<MutationId>, out: &mut Decisions<'_>) {
         let late = self.queue.take_mutations(|one| one.change.is_none() && due.contains(&one.request.key()));
         let is_held = |place: Place| self.table.holder(view, place, ANY_WRITER).is_some();
-        let (blocked, next): (Vec<_>, Vec<_>) = late.into_iter().partition(|one| one.blocked_on.is_some_and(is_held));
+        let is_blocked = |one: &WaitingMutation| one.awaits_holder || one.blocked_on.is_some_and(is_held);
+        let (blocked, next): (Vec<_>, Vec<_>) = late.into_iter().partition(is_blocked);
         out.list.extend(blocked.into_iter().map(|one| Decision::Abort(one.request.command)));
         // Their turn comes soon. The client retries, or no longer waits.
         out.list.extend(next.into_iter().map(|one| Decision::Refuse(one.request.key(), Self::recall_pending())));
@@ -662,6 +699,13 @@ impl LeaseManager {
     pub(crate) fn tick_recalls(&mut self, view: &View<'_>) {
         self.table.expire_recalls(view.ticks);
         self.turns.expire(view.now);
+        self.takings.expire(view.ticks);
+        if view.ticks.is_multiple_of(SWEEP_TICKS) {
+            let holds = |session, Place { volume, inode }| {
+                view.machine().writers_and_lockers(volume, inode).any(|of| of == session)
+            };
+            self.takings.retain(holds);
+        }
     }
 
     // ---- inspection ----
@@ -673,6 +717,7 @@ impl LeaseManager {
             + self.changes.records()
             + self.cooldowns.records()
             + self.turns.records()
+            + self.takings.records()
             + self.lapses.records()
     }
 
@@ -704,13 +749,6 @@ fn may_hide_durable_changes(view: &View<'_>, place: Place, lease: Lease) -> bool
     lease.rights.has(Rights::CHANGE) || (view.machine().level().has(Feature::SizedCloses) && may_have_content())
 }
 
-fn resolve(view: &View<'_>, volume: VolumeId, target: Target<'_>) -> Option<InodeId> {
-    match target {
-        Target::Inode(inode) => Some(inode),
-        Target::Entry(parent, name) => view.lookup(volume, parent, name),
-    }
-}
-
 /// Whether an open will be refused whatever the holder does, so that it need not disturb the holder.
 fn is_refused_anyway(view: &View<'_>, session: SessionId, place: Place, mutation: &Mutation) -> bool {
     let access = match mutation {
@@ -728,6 +766,6 @@ fn require_lengths(view: &View<'_>, request: &MutationRequest) -> Result<(), Met
     let Some(volume) = volume else { return Ok(()) };
     let Some(mutation) = request.mutation() else { return Ok(()) };
     let files = uses(mutation).into_iter().filter(|(_, used)| conflict(*used).needs_length);
-    let mut inodes = files.filter_map(|(target, _)| resolve(view, volume, target));
+    let mut inodes = files.filter_map(|(target, _)| view.resolve(volume, target));
     inodes.try_for_each(|inode| view.machine().require_length(volume, inode))
 }

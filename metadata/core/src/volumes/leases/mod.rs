@@ -6,6 +6,7 @@
 //!
 //! Invariants:
 //! * The leader recalls conflicting leases before it proposes a change, so no client serves stale data afterwards.
+//! * It proposes no change of a file until the other sessions that hold it have answered or are fenced (`takings.rs`).
 //! * If a holder has not acknowledged the end of its read leases, the change also waits for a grace period.
 //! * From the proposal of a write lease or a delegation until it is applied, the leader proposes no other session's
 //!   change of the inode.
@@ -20,10 +21,13 @@ mod conflicts;
 mod cooldowns;
 mod decision;
 mod grants;
+mod holds;
 mod lapses;
 mod manager;
 mod queue;
 mod table;
+mod taking_gate;
+pub(super) mod takings;
 mod turns;
 mod view;
 
@@ -32,6 +36,7 @@ pub(super) use decision::{Decision, Decisions, Visibility};
 #[cfg(test)]
 pub(crate) use lapses::GRACE;
 pub(super) use manager::{LeaseManager, RenewalRequest};
-pub(super) use queue::{MutationId, MutationRequest, WaitingQuery};
+pub(super) use queue::{MutationId, MutationRequest, Sender, WaitingQuery};
 pub(super) use table::{LeaseTable, Lifetime};
+pub(super) use taking_gate::Permit;
 pub(super) use view::{Place, View};

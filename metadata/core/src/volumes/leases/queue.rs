@@ -7,6 +7,7 @@ use crate::command::VolumesCommand;
 use crate::replies::Waiter;
 use holdfast_types::{InodeId, Instant, Sequence, SessionId};
 use holdfast_wire::admin::Holding;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::namespace::{Mutation, Query};
 use std::collections::BTreeMap;
 
@@ -27,6 +28,29 @@ pub(crate) struct MutationRequest {
     pub(crate) bypassed: Vec<InodeId>,
     /// Another session has wanted the end of the same file while this request did.
     pub(crate) has_rival: bool,
+    pub(crate) sender: Sender,
+}
+
+/// What a mutation's sender has said about it, beyond what the log gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    /// The mount asks before each change of a file's bytes.
+    Asks,
+    /// It does, and this is a reservation for appends.
+    Appends,
+    /// The mount is of a release that overwrites without asking, and marks no appends.
+    Old,
+}
+
+impl Sender {
+    /// Separates what the log gets from the rest, for a mount that speaks this level.
+    pub(crate) fn of(mutation: Mutation, speaks: Level) -> (Mutation, Self) {
+        match mutation {
+            Mutation::ReserveAppend { inode, end } => (end.for_file(inode), Self::Appends),
+            mutation if speaks.has(Feature::Takings) => (mutation, Self::Asks),
+            mutation => (mutation, Self::Old),
+        }
+    }
 }
 
 impl MutationRequest {
@@ -78,6 +102,8 @@ pub(crate) struct WaitingMutation {
     pub(super) recalled_at: Instant,
     /// An inode whose write lease or delegation must be released before anything else.
     pub(super) blocked_on: Option<Place>,
+    /// It waits to hear from a session that holds one of its files.
+    pub(super) awaits_holder: bool,
 }
 
 impl WaitingMutation {

@@ -6,12 +6,11 @@
 //! ```
 //! Only a host that has asked for a turn waits for the minimum holding time. Other requests go first at each release.
 
-use super::queue::MutationRequest;
+use super::queue::{MutationRequest, Sender};
 use super::view::{Place, View};
 use crate::command::VolumesCommand;
 use crate::ops::{find_inode, in_the_way};
 use holdfast_types::{Instant, SessionId};
-use holdfast_wire::lease::Reservation;
 use holdfast_wire::namespace::{FileKind, Mutation};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -78,8 +77,11 @@ pub(super) fn decline(request: &mut MutationRequest) {
         && let Mutation::TakeTurn { inode, end } = *mutation
     {
         *mutation = match end {
-            Some(Reservation { generation, bound, least }) => Mutation::Reserve { inode, generation, bound, least },
+            Some(end) => end.for_file(inode),
             None => Mutation::Acquire { inodes: Vec::new() },
         };
+        if request.sender == Sender::Asks {
+            request.sender = Sender::Appends;
+        }
     }
 }

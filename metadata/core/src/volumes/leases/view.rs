@@ -1,5 +1,6 @@
 //! What the lease manager may read during one input.
 
+use super::conflicts::Target;
 use crate::api::Config;
 use crate::replica::Replica;
 use crate::tables::entry::{self, EntryRow};
@@ -10,7 +11,7 @@ use holdfast_types::{FileName, InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::lease::Rights;
 
 /// An inode of a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Place {
     pub(crate) volume: VolumeId,
     pub(crate) inode: InodeId,
@@ -41,6 +42,14 @@ impl View<'_> {
         // Applying the mutation reports an unreadable table.
         let row: Option<EntryRow> = self.read(|txn| txn.get(&entry::key(volume, parent, name)).unwrap_or_default());
         row.map(|row| row.inode)
+    }
+
+    /// The inode that a request would use now.
+    pub(super) fn resolve(&self, volume: VolumeId, target: Target<'_>) -> Option<InodeId> {
+        match target {
+            Target::Inode(inode) => Some(inode),
+            Target::Entry(parent, name) => self.lookup(volume, parent, name),
+        }
     }
 
     /// The volume that a session is attached to.

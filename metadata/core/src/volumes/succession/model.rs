@@ -1,231 +1,351 @@
-//! Every order of a pause, a fence, another host's acts and a return, with the real [`decide`].
+//! Every order of a pause, another host's changes, leases, a fence and a return, with the real [`Takings`], [`Sharers`]
+//! and [`decide`].
 //!
-//! One mount uses one inode in one of five roles, and may also hold a lock name, an open policy or the volume. The other
-//! host does each act at most once. It can break the lock name before the fence, and needs the fence for all else. The
-//! servers may lose their records. The model keeps what has happened apart from what they can tell.
+//! The *old* host holds one file in one of four roles, and pauses once. The *new* host opens the file and makes up to
+//! three changes, and the old one up to two. The leader may grant either a lease at any time, and a reader may recall it.
+//! Nothing says that a fence happens: it takes a request that waits for the silent host. The model keeps what has
+//! happened apart from what the leader knows.
 //!
-//! Safety: a mount that was replaced never returns. Progress: any other returns, unless the records are in doubt.
+//! Safety: a host that was replaced changes nothing. Progress: each request ends, and a host from which nothing was taken
+//! returns.
 
-use super::{Change, Facts, Finding, Hold, LockNames, decide};
+use super::{Change, Facts, Finding, Hold, decide};
 use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
-use holdfast_types::InodeId;
+use crate::command::Act;
+use crate::volumes::leases::Place;
+use crate::volumes::leases::takings::{Effect, Take, Takings, Verdict};
+use crate::volumes::sharers::Sharers;
+use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::open::OpenRule;
-use std::collections::BTreeSet;
 
-const FILE: InodeId = InodeId(2);
+const FILE: Place = Place { volume: VolumeId(1), inode: InodeId(2) };
+const OLD: SessionId = SessionId(1);
+const NEW: SessionId = SessionId(2);
 
+const APPEND: Effect = Effect::Bytes(Act::Append);
+const OVERWRITE: Effect = Effect::Bytes(Act::Change);
+const RENAME: Effect = Effect::Inode;
+
+/// How the old host uses the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Role {
     Follower,
-    Program,
-    /// The other host was appending or creating too.
-    Partner,
-    SoleWriter,
+    Appender,
+    Overwriter,
     LockHolder,
-}
-
-/// What else keeps other hosts away.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Protection {
-    None,
-    LockName,
-    SingleWriter,
-    Exclusive,
-    Volume,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Act {
-    Add,
-    Truncate,
-    Unlink,
-    Lock,
-    ChangeElsewhere,
-    RemoveName,
-    RemakeName,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Records {
-    Whole,
-    Overflowed,
-    /// The other host has taken its locks under the volume lease, and has died.
-    Unreported,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
+    Awake,
     Paused,
+    /// It has been paused for 10 s.
+    Silent,
     Fenced,
+    /// It has woken or resumed.
     Back,
     Out,
+}
+
+/// What has really happened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Truth {
+    /// The new host has changed bytes since the old one last did.
+    has_taken: bool,
+    has_new_appended: bool,
+    /// The old host has appended after the new one, and neither has done anything else since.
+    is_shared: bool,
+    /// The old host has not been heard since the new host's request arrived.
+    is_unheard: bool,
+    /// The new host has taken the file without the old one's answer.
+    is_replaced: bool,
+    /// A change, or the wait for one, has met the fenced host.
+    has_lost_file: bool,
+    has_zombie_written: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     role: Role,
-    protection: Protection,
     phase: Phase,
-    acts: BTreeSet<Act>,
-    records: Records,
+    lease: Option<SessionId>,
+    is_new_open: bool,
+    /// The new host's request.
+    request: Option<Effect>,
+    /// A reader waits for the old host's lease.
+    is_reading: bool,
+    /// The changes that the old and the new host may still make.
+    changes_left: [u8; 2],
+    takings: Takings,
+    sharers: Sharers,
+    /// The most that the log has recorded since the fence.
+    recorded: Option<Act>,
+    truth: Truth,
+}
+
+/// One part of the rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rule {
+    /// A change waits for the holders, and not only for leases.
+    AskHolders,
+    /// The command that ends a session records what others wait to take from it.
+    RecordAtFence,
+    /// A taking ends when the holder changes the file.
+    EndTakings,
+    /// A fenced host's file gets no lease.
+    SpareHolds,
+    /// The log records who has appended after whom.
+    RecordSharing,
 }
 
 impl State {
-    fn has(&self, acts: &[Act]) -> bool {
-        acts.iter().any(|act| self.acts.contains(act))
+    fn is_heard(&self) -> bool {
+        matches!(self.phase, Phase::Awake | Phase::Back)
     }
 
-    fn is_changed(&self) -> bool {
-        self.has(&[Act::Add, Act::Truncate, Act::Unlink])
+    fn is_attached(&self) -> bool {
+        !matches!(self.phase, Phase::Fenced | Phase::Out)
     }
 
-    /// P4, in terms of what has happened.
-    fn is_replaced(&self) -> bool {
-        let has_lost_role = match self.role {
-            Role::Follower => false,
-            Role::Program => self.has(&[Act::Add, Act::Truncate]),
-            Role::Partner => self.has(&[Act::Truncate, Act::Unlink]),
-            Role::SoleWriter => self.is_changed(),
-            Role::LockHolder => self.is_changed() || self.has(&[Act::Lock]),
-        };
-        let do_both_write = self.role == Role::Partner && self.has(&[Act::Add]);
-        let has_lost_protection = match self.protection {
-            Protection::None => false,
-            Protection::LockName => self.has(&[Act::RemakeName]) || (self.has(&[Act::RemoveName]) && do_both_write),
-            Protection::SingleWriter => do_both_write,
-            Protection::Exclusive => self.is_changed(),
-            Protection::Volume => self.is_changed() || self.has(&[Act::ChangeElsewhere]),
-        };
-        has_lost_role || has_lost_protection
+    fn old_writes(&self) -> bool {
+        matches!(self.role, Role::Appender | Role::Overwriter)
     }
 
-    /// What the mount states and the servers have recorded.
+    fn writers(&self) -> Vec<SessionId> {
+        let old = (self.is_attached() && self.old_writes()).then_some(OLD);
+        old.into_iter().chain(self.is_new_open.then_some(NEW)).collect()
+    }
+
+    /// Whether the new host's change takes nothing from the old one.
+    fn is_harmless(&self, effect: Effect) -> bool {
+        self.role == Role::Follower || (effect == APPEND && self.truth.is_shared)
+    }
+
+    fn hear_old(&mut self) {
+        self.takings.hear(OLD);
+        self.truth.is_unheard = false;
+    }
+
+    /// The new host gets a lease, under which it could change the file without asking.
+    fn grant_to_new(&mut self) {
+        self.lease = Some(NEW);
+        self.record(NEW, Act::Extend);
+    }
+
+    fn record(&mut self, by: SessionId, act: Act) {
+        let absent = if self.phase == Phase::Fenced { &[OLD][..] } else { &[] };
+        let writers = self.writers();
+        self.sharers.on_change(by, act, &writers, absent);
+        if self.phase == Phase::Fenced {
+            self.recorded = self.recorded.max(Some(act));
+        }
+    }
+
     fn facts(&self) -> Facts {
         let hold = match self.role {
             Role::Follower => Hold::Reads,
-            Role::Program => Hold::Runs,
-            Role::Partner => Hold::Shares,
-            Role::SoleWriter | Role::LockHolder => Hold::Owns,
+            Role::Appender if self.sharers.has_partner(OLD) => Hold::Shares,
+            Role::Appender | Role::Overwriter | Role::LockHolder => Hold::Owns,
         };
-        let policy = match self.protection {
-            Protection::SingleWriter => OpenRule::SingleWriter,
-            Protection::Exclusive => OpenRule::Exclusive,
-            Protection::None | Protection::LockName | Protection::Volume => OpenRule::Shared,
+        let change = match self.recorded {
+            None => Change::None,
+            Some(Act::Append | Act::Extend) if hold == Hold::Shares => Change::Added,
+            Some(_) => Change::Other,
         };
-        let change = match [Act::Add, Act::Truncate, Act::Unlink].map(|act| self.has(&[act])) {
-            _ if self.records == Records::Overflowed => Change::Unknown,
-            [false, false, false] => Change::None,
-            [true, false, false] => Change::Added,
-            [false, false, true] => Change::Retired,
-            _ => Change::Other,
-        };
-        let lock_names = match [Act::RemoveName, Act::RemakeName].map(|act| self.has(&[act])) {
-            [_, true] => LockNames::Broken(InodeId::ROOT),
-            [true, false] => LockNames::InDoubt,
-            [false, false] => LockNames::Intact,
-        };
-        let has_unreported_uses = self.records == Records::Unreported;
-        let is_lock_taken = self.role == Role::LockHolder && self.has(&[Act::Lock]);
-        Facts {
-            had_volume: self.protection == Protection::Volume,
-            is_volume_changed: self.is_changed() || self.has(&[Act::ChangeElsewhere]),
-            has_unreported_uses,
-            inodes: vec![Finding { inode: FILE, hold, policy, change }],
-            lost_lock: (is_lock_taken && !has_unreported_uses).then_some(FILE),
-            lock_names,
-        }
+        let finding = Finding { inode: FILE.inode, hold, policy: OpenRule::Shared, change };
+        Facts { inodes: vec![finding], ..Facts::default() }
     }
 }
 
-/// The protocol, with a function that hides a fact from the decision.
-struct Pause(fn(&mut Facts));
+/// The protocol, perhaps without one part.
+struct Pause {
+    without: Option<Rule>,
+}
+
+impl Pause {
+    fn has(&self, rule: Rule) -> bool {
+        self.without != Some(rule)
+    }
+
+    /// The leader looks at the new host's request, and lets it pass if it can.
+    fn advance(&self, state: &mut State) {
+        let Some(effect) = state.request else { return };
+        let take = Take { taker: NEW, place: FILE, effect };
+        let holds = state.is_attached() && state.role != Role::Follower && self.has(Rule::AskHolders);
+        let holders = if holds { &[OLD][..] } else { &[] };
+        if state.takings.ask(take, holders, Instant(0), 0) != Verdict::Free || state.lease == Some(OLD) {
+            return;
+        }
+        state.takings.take(take);
+        state.record(NEW, effect.act().expect("no replay"));
+        state.request = None;
+
+        let is_harmless = state.is_harmless(effect);
+        let truth = &mut state.truth;
+        let lasts = truth.has_taken && effect != RENAME;
+        truth.is_replaced |= truth.is_unheard && !is_harmless && !lasts;
+        truth.has_lost_file |= state.phase == Phase::Fenced && !is_harmless;
+        truth.has_taken |= effect != RENAME;
+        truth.has_new_appended = effect == APPEND;
+        truth.is_shared &= effect == APPEND;
+    }
+
+    /// The old host changes the file. The new one is live, and answers at once.
+    fn old_changes(&self, state: &mut State) {
+        state.changes_left[0] -= 1;
+        state.lease = state.lease.filter(|holder| *holder == OLD);
+        let act = if state.role == Role::Appender { Act::Append } else { Act::Change };
+        if self.has(Rule::EndTakings) {
+            state.takings.take(Take { taker: OLD, place: FILE, effect: Effect::Bytes(act) });
+        }
+        if self.has(Rule::RecordSharing) {
+            state.record(OLD, act);
+        }
+        let truth = &mut state.truth;
+        truth.has_zombie_written |= truth.is_replaced;
+        truth.has_taken = false;
+        truth.is_shared = act == Act::Append && (truth.is_shared || truth.has_new_appended);
+    }
+
+    fn fence(&self, state: &mut State) {
+        state.phase = Phase::Fenced;
+        state.lease = None;
+        state.is_reading = false;
+        let wanted: Vec<Act> = state.takings.wanted_from(OLD).map(|(_, _, act)| act).collect();
+        for act in wanted.into_iter().filter(|_| self.has(Rule::RecordAtFence)) {
+            state.record(NEW, act);
+        }
+        // The old host's answer comes too late for a request that has waited this long.
+        let waits = state.request.is_some_and(|effect| !state.is_harmless(effect));
+        state.truth.has_lost_file |= waits;
+        state.truth.is_replaced |= waits && state.truth.is_unheard;
+        state.takings.retain(|session, _| session == NEW);
+    }
+}
 
 impl Protocol for Pause {
     type State = State;
 
     fn starts(&self) -> Vec<State> {
-        let roles = [Role::Follower, Role::Program, Role::Partner, Role::SoleWriter, Role::LockHolder];
-        let protections = [
-            Protection::None,
-            Protection::LockName,
-            Protection::SingleWriter,
-            Protection::Exclusive,
-            Protection::Volume,
-        ];
-        let start = |role, protection| State {
+        let start = |role| State {
             role,
-            protection,
-            phase: Phase::Paused,
-            acts: BTreeSet::new(),
-            records: Records::Whole,
+            phase: Phase::Awake,
+            lease: None,
+            is_new_open: false,
+            request: None,
+            is_reading: false,
+            changes_left: [2, 3],
+            takings: Takings::default(),
+            sharers: Sharers::default(),
+            recorded: None,
+            truth: Truth::default(),
         };
-        roles.into_iter().flat_map(|role| protections.map(|protection| start(role, protection))).collect()
+        [Role::Follower, Role::Appender, Role::Overwriter, Role::LockHolder].map(start).into()
     }
 
     fn steps(&self, state: &State) -> Vec<(Label, State)> {
-        let mut facts = state.facts();
-        self.0(&mut facts);
-        let (label, phase) = match state.phase {
-            Phase::Paused => ("is fenced", Phase::Fenced),
-            Phase::Fenced if decide(&facts).is_ok() => ("resumes", Phase::Back),
-            Phase::Fenced => ("stays out", Phase::Out),
-            Phase::Back | Phase::Out => return Vec::new(),
-        };
-        vec![((label, 0), changed(state, |next| next.phase = phase))]
+        let mut steps = vec![(("the leader looks at the request", 0), changed(state, |next| self.advance(next)))];
+        let mut step = |label, change: &dyn Fn(&mut State)| steps.push(((label, 0), changed(state, change)));
+        let is_lease_wanted = state.lease == Some(OLD) && (state.is_reading || state.request.is_some());
+        if state.is_heard() {
+            step("the old host renews", &|next| next.hear_old());
+        }
+        if state.is_heard() && is_lease_wanted {
+            step("the old host releases its lease", &|next| {
+                next.hear_old();
+                next.lease = None;
+                next.is_reading = false;
+            });
+        }
+        if matches!(state.phase, Phase::Paused | Phase::Silent) {
+            step("the old host wakes", &|next| {
+                next.phase = Phase::Back;
+                next.hear_old();
+            });
+        }
+        if state.phase == Phase::Silent && (is_lease_wanted || state.takings.awaited().next().is_some()) {
+            step("the leader fences", &|next| self.fence(next));
+        }
+        if state.phase == Phase::Fenced {
+            step("the old host asks to resume", &|next| {
+                next.phase = if decide(&next.facts()).is_ok() { Phase::Back } else { Phase::Out };
+                next.lease = next.lease.filter(|_| next.phase == Phase::Out);
+            });
+        }
+        steps
     }
 
     fn faults(&self, state: &State) -> Vec<(Label, State)> {
-        let mut acts = Vec::new();
-        let mut losses = Vec::new();
-        if state.protection == Protection::LockName && matches!(state.phase, Phase::Paused | Phase::Fenced) {
-            acts.push(if state.has(&[Act::RemoveName]) { Act::RemakeName } else { Act::RemoveName });
+        let mut faults = Vec::new();
+        let mut fault = |label, change: &dyn Fn(&mut State)| faults.push(((label, 0), changed(state, change)));
+        match state.phase {
+            Phase::Awake => fault("the old host pauses", &|next| next.phase = Phase::Paused),
+            Phase::Paused => fault("10 s pass", &|next| next.phase = Phase::Silent),
+            Phase::Silent | Phase::Fenced | Phase::Back | Phase::Out => {}
         }
-        if state.phase == Phase::Fenced {
-            acts.extend([Act::Add, Act::Truncate, Act::Unlink, Act::Lock, Act::ChangeElsewhere]);
-            if state.records == Records::Whole {
-                losses.extend([Records::Overflowed, Records::Unreported]);
+        if state.is_heard() && state.role != Role::Follower && state.changes_left[0] > 0 {
+            fault("the old host changes the file", &|next| {
+                next.hear_old();
+                self.advance(next);
+                self.old_changes(next);
+            });
+        }
+        if state.lease.is_none()
+            && state.is_heard()
+            && state.old_writes()
+            && !state.is_new_open
+            && state.request.is_none()
+        {
+            fault("the old host gets a lease", &|next| next.lease = Some(OLD));
+        }
+        if state.lease == Some(OLD) {
+            fault("a reader recalls the lease", &|next| next.is_reading = true);
+        }
+        if !state.is_new_open && state.lease.is_none() {
+            fault("the new host opens the file", &|next| next.is_new_open = true);
+        }
+        let is_spared = state.recorded.is_none() && state.role != Role::Follower && self.has(Rule::SpareHolds);
+        if state.is_new_open && state.lease.is_none() && state.phase == Phase::Fenced && !is_spared {
+            fault("the new host gets a lease", &|next| next.grant_to_new());
+        }
+        if state.request.is_none() && state.changes_left[1] > 0 {
+            let effects = if state.is_new_open { &[APPEND, OVERWRITE, RENAME][..] } else { &[RENAME] };
+            for effect in effects {
+                fault("the new host asks for a change", &|next| {
+                    next.changes_left[1] -= 1;
+                    next.request = Some(*effect);
+                    next.truth.is_unheard = !next.is_heard();
+                    self.advance(next);
+                });
             }
         }
-        let act = |act| (("acts", 1), changed(state, |next| _ = next.acts.insert(act)));
-        let lose = |records| (("loses records", 1), changed(state, |next| next.records = records));
-        acts.into_iter().map(act).chain(losses.into_iter().map(lose)).collect()
+        faults
     }
 
     fn is_safe(&self, state: &State) -> bool {
-        state.phase != Phase::Back || !state.is_replaced()
+        !state.truth.has_zombie_written
     }
 
     fn is_finished(&self, state: &State) -> bool {
-        state.phase == Phase::Back || state.is_replaced() || state.records != Records::Whole
+        state.request.is_none() && (state.is_heard() || state.truth.has_lost_file)
     }
 }
 
 #[test]
-fn a_paused_mount_returns_exactly_if_it_was_not_replaced() {
-    assert_holds(Pause(|_| {}), 6000);
+fn a_replaced_host_changes_nothing_and_any_other_returns() {
+    assert_holds(Pause { without: None }, 2000);
 }
 
 #[test]
-fn a_zombie_returns_without_any_one_of_the_facts() {
-    let omissions: [fn(&mut Facts); 7] = [
-        |facts| facts.had_volume = false,
-        |facts| facts.has_unreported_uses = false,
-        |facts| facts.lost_lock = None,
-        |facts| facts.lock_names = facts.lock_names.min(LockNames::InDoubt),
-        |facts| {
-            if facts.lock_names == LockNames::InDoubt {
-                facts.lock_names = LockNames::Intact;
-            }
-        },
-        |facts| facts.inodes[0].policy = OpenRule::Shared,
-        |facts| facts.inodes.retain(|finding| finding.change != Change::Unknown),
-    ];
-    for (number, omit) in omissions.into_iter().enumerate() {
-        assert!(violates(Pause(omit), Violated::Safety), "omission {number}");
+fn a_zombie_writes_without_any_one_rule_of_taking() {
+    for rule in [Rule::AskHolders, Rule::RecordAtFence, Rule::EndTakings] {
+        assert!(violates(Pause { without: Some(rule) }, Violated::Safety), "{rule:?}");
     }
 }
 
 #[test]
-fn a_harmless_mount_stays_out_without_its_footprint() {
-    assert!(violates(Pause(|facts| facts.inodes[0].hold = Hold::Owns), Violated::Progress));
+fn a_harmless_host_stays_out_without_spared_holds_or_recorded_sharing() {
+    for rule in [Rule::SpareHolds, Rule::RecordSharing] {
+        assert!(violates(Pause { without: Some(rule) }, Violated::Progress), "{rule:?}");
+    }
 }

@@ -1,0 +1,112 @@
+//! Which files a mutation takes, and which sessions hold them. `takings.rs` decides what follows from that.
+//!
+//! Invariant: a hold does not end with a lease. A session holds a file while it has it open for writing, locked, or open
+//! under the policy `exclusive`, and while it may have buffered changes to it.
+
+use super::conflicts::{ANY_WRITER, Target, Use, uses};
+use super::queue::{MutationRequest, Sender};
+use super::table::LeaseTable;
+use super::takings::{Effect, Take};
+use super::view::{Place, View};
+use crate::command::Act;
+use crate::ops::{find_inode, policy};
+use crate::tables::mark;
+use crate::volumes::takings::act_of_commit;
+use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::{FileKind, Mutation};
+use holdfast_wire::open::OpenRule;
+
+/// The session's volume, if its changes may have to be taken from others.
+pub(super) fn shared_volume(view: &View<'_>, session: SessionId) -> Option<VolumeId> {
+    view.shared_volume_of(session).filter(|_| view.machine().level().has(Feature::Takings))
+}
+
+/// The files that a mutation changes, other than by asynchronous operations and batches, which need write leases.
+pub(super) fn taken_by(view: &View<'_>, request: &MutationRequest) -> Vec<Take> {
+    let taker = request.session;
+    let Some((volume, mutation)) = shared_volume(view, taker).zip(request.mutation()) else { return Vec::new() };
+    let take = |inode: InodeId, effect| Take { taker, place: Place { volume, inode }, effect };
+    let bytes = |inode: &InodeId, act| vec![take(*inode, Effect::Bytes(act))];
+    match mutation {
+        // An old mount does not say which of its reservations are for appends.
+        Mutation::Reserve { inode, .. } | Mutation::Count { inode, .. } if request.sender == Sender::Asks => {
+            bytes(inode, Act::Change)
+        }
+        Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, end: Some(_) } => bytes(inode, Act::Append),
+        Mutation::Count { inode, count } => {
+            bytes(inode, if count.freed.is_empty() { Act::Extend } else { Act::Change })
+        }
+        Mutation::CommitSize { .. } | Mutation::CommitAndClose(_) => {
+            let act = |commit| view.read(|txn| act_of_commit(txn, volume, &commit)).ok().flatten();
+            mutation.size_commits().filter_map(|commit| Some(take(commit.inode, Effect::Bytes(act(commit)?)))).collect()
+        }
+        Mutation::CommitSizes { .. } => Vec::new(),
+        Mutation::Regain(regain) | Mutation::RegainShared(regain, _) => {
+            let is_shared = |inode: &InodeId| match mutation {
+                Mutation::RegainShared(_, footprint) => {
+                    footprint.logs.iter().any(|log| log.inode == *inode && log.has_writers)
+                }
+                _ => false,
+            };
+            let is_written = |inode: &&InodeId| view.machine().has_other_writer(taker, volume, **inode);
+            let changed = regain.written.iter().chain(regain.inodes.iter().filter(is_written)).copied();
+            let removed = regain.entries.iter().filter_map(|(parent, name)| view.lookup(volume, *parent, name));
+            changed.filter(|inode| !is_shared(inode)).chain(removed).map(|inode| take(inode, Effect::Replay)).collect()
+        }
+        _ => {
+            let effect = |(target, used): (Target<'_>, Use<'_>)| {
+                let effect = match used {
+                    Use::Unlink if is_refused_target(mutation, target) => return None,
+                    Use::Change | Use::Unlink | Use::RemoveDirectory => Effect::Inode,
+                    Use::OpenForWriting if request.sender == Sender::Old => Effect::OldOpen,
+                    _ => return None,
+                };
+                Some(take(view.resolve(volume, target)?, effect))
+            };
+            uses(mutation).into_iter().filter_map(effect).collect()
+        }
+    }
+}
+
+/// Whether a rename fails if this target exists.
+fn is_refused_target(mutation: &Mutation, target: Target<'_>) -> bool {
+    matches!(mutation, Mutation::Rename { to_parent, to_name, mode, .. }
+        if mode.refuses_target() && target == Target::Entry(*to_parent, to_name))
+}
+
+/// Whether the taker changes bytes under its own lease. It asked before the grant, and its release waits for nobody.
+pub(super) fn is_leased(view: &View<'_>, table: &LeaseTable, take: Take) -> bool {
+    matches!(take.effect, Effect::Bytes(_))
+        && table.holder(view, take.place, ANY_WRITER).is_some_and(|lease| lease.session == take.taker)
+}
+
+/// The sessions, other than the taker, that hold a file.
+pub(super) fn holders(view: &View<'_>, table: &LeaseTable, take: Take) -> Vec<SessionId> {
+    if view.config.bugs.has(InjectedBug::TakenWithoutAsking) {
+        return Vec::new();
+    }
+    let Place { volume, inode } = take.place;
+    let mut holders: Vec<SessionId> = view.machine().writers_and_lockers(volume, inode).collect();
+    holders.extend(table.holder(view, take.place, ANY_WRITER).map(|lease| lease.session));
+    if take.effect == Effect::Inode {
+        // No other session can have opened such a file to change its bytes.
+        holders.extend(exclusive_openers(view, take.place));
+    }
+    holders.retain(|holder| *holder != take.taker);
+    holders.sort_unstable();
+    holders.dedup();
+    holders
+}
+
+fn exclusive_openers(view: &View<'_>, Place { volume, inode }: Place) -> Vec<SessionId> {
+    let openers = view.read(|txn| {
+        let row = find_inode(txn, volume, inode)?;
+        if row.kind != FileKind::File || policy(txn, volume, &row)?.rule != OpenRule::Exclusive {
+            return Ok(Vec::new());
+        }
+        txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)
+    });
+    // Applying the mutation reports a missing inode or an unreadable table.
+    openers.unwrap_or_default().iter().map(|(key, _)| mark::opener_in(key)).collect()
+}

@@ -1,0 +1,53 @@
+//! Withholds the leases that would keep an absent mount out.
+//!
+//! The holder of a write lease or a delegation changes the file without asking, so the grant counts as a change. But
+//! mounts also get those leases when they only open a file, take a shared lock, or change the file's siblings. So the
+//! holds of a fenced session outlast it: its files get no lease until one is really taken.
+
+use super::sharers::Sharers;
+use super::traces::Trace;
+use crate::error::Applied;
+use crate::ops::find_inode;
+use crate::tables::absence::{self, UsesRow, WATCH_SECONDS, WatchRow};
+use crate::tables::kept;
+use crate::txn::Txn;
+use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::FileKind;
+use holdfast_wire::resume::Use;
+
+/// Stands for all inodes, which a session holds with the volume lease.
+pub(super) const WHOLE_VOLUME: InodeId = InodeId(0);
+/// Below feature level 5 no holds are recorded, and all files are spared for this long after an absence. It is as long as
+/// a volume's last mount waits for parked ones.
+const SPARE_SECONDS: i64 = 5 * 60;
+
+/// Records that an absent session held an inode.
+pub(super) fn keep_hold(txn: &mut Txn<'_>, at: LogIndex, volume: VolumeId, inode: InodeId) -> Applied<()> {
+    Trace::Held(inode).record(txn, volume, at, at)
+}
+
+/// Whether a session must not get a file's write lease or delegation for now.
+pub(super) fn is_spared(
+    txn: &Txn<'_>,
+    volume: VolumeId,
+    inode: InodeId,
+    session: SessionId,
+    now: Timestamp,
+) -> Applied<bool> {
+    let watch: Option<WatchRow> = txn.get(&absence::watch(volume))?;
+    let Some(watch) = watch.filter(|watch| inode < watch.inode_next && now <= watch.until) else { return Ok(false) };
+    let may_be_held = if txn.level()?.has(Feature::Takings) {
+        let is_held = |inode| Trace::Held(inode).is_after(txn, volume, watch.from).map(|found| found != Some(false));
+        is_held(inode)? || (watch.written <= watch.newest && is_held(WHOLE_VOLUME)?)
+    } else {
+        now.seconds < watch.until.seconds - WATCH_SECONDS + SPARE_SECONDS
+            || txn.get_raw(&kept::file(volume, inode))?.is_some()
+    };
+    if !may_be_held || find_inode(txn, volume, inode)?.kind != FileKind::File {
+        return Ok(false);
+    }
+    let row: UsesRow = txn.get(&absence::uses(volume, inode))?.unwrap_or_default();
+    let is_written = row.after(inode, watch.newest).any(|used| used == Use::Write);
+    Ok(!is_written || Sharers::load(txn, volume, inode)?.is_stranger(txn, session)?)
+}

@@ -1,0 +1,50 @@
+//! Finds the sessions with `strict_fence` that other sessions have overtaken: they have been silent for their time to
+//! live, and the volume has changed since the leader last heard them. Feature level 5.
+//!
+//! The leader only fences such a session. Its mount then stays out, because the check of a resume finds the same change.
+
+use crate::tables::session::Phase;
+use crate::volumes::context::VolumesContext;
+use crate::volumes::strict;
+use holdfast_types::{LogIndex, SessionId};
+use std::collections::BTreeMap;
+
+/// The log index at which the leader last heard each strict session.
+#[derive(Debug, Default)]
+pub(super) struct Overtaken {
+    /// The index at which this server began to lead.
+    began: LogIndex,
+    heard: BTreeMap<SessionId, LogIndex>,
+}
+
+impl Overtaken {
+    pub(super) fn begin(cx: &VolumesContext<'_>) -> Self {
+        Self { began: cx.volumes.applied_index(), heard: BTreeMap::new() }
+    }
+
+    pub(super) fn hear(&mut self, cx: &VolumesContext<'_>, session: SessionId) {
+        if cx.volumes.machine.strict().contains(&session) {
+            self.heard.insert(session, cx.volumes.applied_index());
+        }
+    }
+
+    pub(super) fn remove_session(&mut self, session: SessionId) {
+        self.heard.remove(&session);
+    }
+
+    /// The session that has overtaken this one, if the leader must fence it now.
+    pub(super) fn by(&self, cx: &VolumesContext<'_>, session: SessionId) -> Option<SessionId> {
+        let rows = cx.volumes.machine.sessions();
+        let row = cx.volumes.machine.strict().contains(&session).then(|| rows.get(&session)).flatten()?;
+        if row.phase != Phase::Attached || !cx.liveness.is_leading() || !cx.is_session_silent(session, row) {
+            return None;
+        }
+        let has_witness =
+            rows.of(row.volume).any(|(other, _)| other != session && cx.liveness.is_present(other, cx.ticks));
+        // If an earlier leader heard it last, any change may be the one. A needless fence ends in a resume.
+        let since = self.heard.get(&session).copied().unwrap_or(if has_witness { LogIndex(0) } else { self.began });
+        let changer = cx.look(|txn| strict::changer(txn, row.volume, session, since)).ok().flatten()?;
+        // Otherwise the changer has fallen silent too, and both may be behind the same switch.
+        (has_witness || !rows.contains_key(&changer)).then_some(changer)
+    }
+}
