@@ -46,6 +46,7 @@ mod mount_ends;
 mod moves;
 mod network_loss;
 mod no_space;
+mod one_replica;
 mod opens;
 mod page_cache;
 mod partitions;

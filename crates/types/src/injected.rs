@@ -132,6 +132,10 @@ pub enum InjectedBug {
     MemberReadUnderOldMap,
     /// A primary that asked for a promotion does not wait for that member until the map lists it.
     PromotionNotCounted,
+    /// The primary of a group with one replica serves without contact with the leader, if it has a peer.
+    PeerReplacesContact,
+    /// An answered heartbeat lets a node serve although it lacks the map that the answer named.
+    ContactWithoutMap,
     /// A new primary continues numbering from the last settled operation, so it reuses counts. Backups compare counts
     /// without their epoch.
     CountsReused,

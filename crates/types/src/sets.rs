@@ -70,7 +70,7 @@ impl SetId {
 
     /// The members that must be in sync for a write: a majority. `None` for the default set.
     pub fn min_in_sync(self) -> Option<u32> {
-        self.replicas().map(|replicas| replicas / 2 + 1)
+        self.replicas().map(majority)
     }
 
     /// Its group with this number.
@@ -176,6 +176,11 @@ impl GroupId {
 pub fn parse_replicas(text: &str) -> Result<u32, String> {
     let valid = text.parse().ok().filter(|replicas| (1..=REPLICAS_MAX as u32).contains(replicas));
     valid.ok_or_else(|| format!("{text:?} is not a whole number from 1 to {REPLICAS_MAX}"))
+}
+
+/// The members that must be in sync for a write to a group with this many replicas.
+pub fn majority(replicas: u32) -> u32 {
+    replicas / 2 + 1
 }
 
 #[cfg(test)]

@@ -31,6 +31,6 @@ pub use schedules::{run_error, schedule, scheduler, standby};
 pub use service::{compat, control, metadata, outside_writer, peer, permission, referral};
 pub use sessions::{end_reason, footprint, growth, guard, lease, lock, open, replay};
 pub use storage::{
-    audit, chunk, copy, disk_use, envelope, evidence, fences, group, inventory, loss, map, patch, service_terms,
+    audit, chunk, copy, disk_use, envelope, evidence, fences, group, inventory, loss, map, patch, quorum, service_terms,
 };
 pub use volumes::{branches, deletion, lineage, moves, places, rates, snapshot, volume};

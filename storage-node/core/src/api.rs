@@ -128,8 +128,6 @@ pub struct Limits {
     pub resend: Duration,
     /// Requests to the metadata service are repeated after this.
     pub ask_again: Duration,
-    /// A primary without peers stops serving once its last answered heartbeat was sent this long ago.
-    pub leader_ttl: Duration,
     /// Interval between scrubs of a group.
     pub scrub_every: Duration,
     /// Maximum scrub read rate per disk, in bytes per second.
@@ -160,7 +158,6 @@ impl Default for Limits {
             member_timeout: limits::MEMBER_TIMEOUT,
             resend: Duration::from_millis(300),
             ask_again: Duration::from_secs(1),
-            leader_ttl: limits::NODE_TTL,
             scrub_every: Duration::from_secs(7 * 86_400),
             scrub_rate: 16 << 20,
             rebuild_rate: 1 << 30,
@@ -239,6 +236,8 @@ pub enum Input {
     LeaderHeard {
         /// When that heartbeat was *sent*.
         sent_at: Instant,
+        /// The map version that the answer named.
+        version: MapVersion,
     },
     /// Scrub every group that this node is primary of, one at a time, starting now.
     ScrubNow,

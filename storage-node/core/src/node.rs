@@ -265,9 +265,7 @@ impl StorageCore {
             Input::PeerRefused { node } => self.peer_refused(now, node, effects),
             Input::LocalDone { ticket, result } => self.local_done(now, ticket, result, effects),
             Input::ViewAnswer { token: _, result } => self.view_answer(now, result, effects),
-            Input::LeaderHeard { sent_at } => {
-                self.node_state.leader_heard = self.node_state.leader_heard.max(Some(sent_at));
-            }
+            Input::LeaderHeard { sent_at, version } => self.node_state.contact.hear(sent_at, version),
             Input::Reclaimable(is) => self.node_state.reclaimable = is,
             Input::Rates(rates) => self.node_state.served.learn(&rates, now),
             Input::Audits(orders) => {

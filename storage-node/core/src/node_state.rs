@@ -13,13 +13,14 @@ use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
 use crate::write_queue::Priority;
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, SetId, VolumeId};
+use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::disk_use::Tenant;
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
+use holdfast_wire::quorum::{self, Contact};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The end of a volume's sessions in one map.
@@ -67,8 +68,7 @@ pub(crate) struct NodeState {
     pub(crate) refused: BTreeMap<NodeId, Instant>,
     /// When each node was last reported as unresponsive.
     pub(crate) unresponsive: BTreeMap<NodeId, Instant>,
-    /// The send time of the last heartbeat that the leader answered.
-    pub(crate) leader_heard: Option<Instant>,
+    pub(crate) contact: Contact,
     /// The fences that wait for unsettled operations, and in how many groups.
     pub(crate) fences: BTreeMap<Fence, usize>,
     /// The halted replicas that their views still list.
@@ -142,14 +142,10 @@ impl Ctx<'_> {
         self.map.level().has(feature) && !is_withheld
     }
 
-    /// A group serves only with this many members in sync.
-    ///
-    /// A group that no volume uses may lose homes when the pool shrinks. The remaining ones must still accept the
-    /// removal of the last volume's chunks. They accept no client's change (`request::check`).
+    /// A group serves only with this many members in sync. If that is less than a majority, it accepts no client's
+    /// change (`request::check`).
     pub(crate) fn min_in_sync(&self, group: GroupId) -> usize {
-        let majority = self.map.min_in_sync_of(group);
-        let homes = self.map.homes_of(group).len();
-        if group.set() == SetId::DEFAULT || homes == 0 { majority } else { majority.min(homes) }
+        quorum::members_needed(group, self.map.min_in_sync_of(group), self.map.homes_of(group).len())
     }
 
     /// The tenant of a session's change to the chunks that have `family` in their keys.
@@ -234,9 +230,9 @@ impl Ctx<'_> {
         }
     }
 
-    /// Whether the metadata leader was heard recently enough for a primary without peers to serve.
-    pub(crate) fn leader_near(&self) -> bool {
-        self.node_state.leader_heard.is_some_and(|sent| self.now.since(sent) < self.config.limits.leader_ttl)
+    /// Whether the metadata leader was heard recently enough that it completes no fence without this node.
+    pub(crate) fn has_contact(&self) -> bool {
+        self.node_state.contact.is_current(self.now, self.map.version, self.config.bugs)
     }
 
     /// Records that one group has no operations left that this fence waits for.

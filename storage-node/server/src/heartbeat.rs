@@ -178,7 +178,7 @@ impl Beat {
                     let reclaimable = matches!(extensions.get(), Ok(Some(Reclaimable)));
                     let rates = extensions.get().ok().flatten().unwrap_or_default();
                     owner.submit([
-                        Input::LeaderHeard { sent_at },
+                        Input::LeaderHeard { sent_at, version },
                         Input::Reclaimable(reclaimable),
                         Input::Rates(rates),
                         Input::Audits(extensions.get().ok().flatten().unwrap_or_default()),

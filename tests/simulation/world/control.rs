@@ -165,7 +165,7 @@ impl Sim {
                     }
                     let behind = version > process.cores.map_version();
                     process.gauges.heard(self.world.local_now(actor), sent_at);
-                    self.node_input(at, Input::LeaderHeard { sent_at });
+                    self.node_input(at, Input::LeaderHeard { sent_at, version });
                     self.node_input(at, Input::Rates(extensions.get().ok().flatten().unwrap_or_default()));
                     self.node_input(at, Input::Audits(extensions.get().ok().flatten().unwrap_or_default()));
                     if behind {

@@ -13,4 +13,5 @@ pub(crate) mod key_range;
 pub mod loss;
 pub mod map;
 pub mod patch;
+pub mod quorum;
 pub mod service_terms;

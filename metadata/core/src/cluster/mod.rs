@@ -343,7 +343,7 @@ impl Cluster {
         ensure!(views.len().is_power_of_two() && views.iter().all(views::is_valid), "the initial views are invalid");
         ensure_known(Level(feature_level))?;
         self.settings.replicas = replicas;
-        self.settings.min_in_sync = replicas / 2 + 1;
+        self.settings.min_in_sync = holdfast_types::sets::majority(replicas);
         // A cluster with hosts has its level already.
         self.settings.feature_level = feature_level.max(self.settings.feature_level);
         self.settings.groups = views.len() as u32;

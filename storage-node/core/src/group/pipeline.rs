@@ -35,6 +35,7 @@ use holdfast_types::{
 };
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::metadata::Request;
+use holdfast_wire::quorum;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -262,9 +263,10 @@ impl Pipeline {
         self.ops.len() < limits.window_ops && self.window_bytes < limits.window_bytes
     }
 
-    /// Whether a primary without peers must pause. No peer can refuse it, so it needs recent contact with the leader.
-    pub(crate) fn solo_stopped(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        self.counted(base, ctx.config.bugs).is_empty() && !ctx.leader_near()
+    /// Whether this primary must pause, because the leader may have completed a fence without it.
+    pub(crate) fn awaits_contact(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
+        let has_peers = || !self.counted(base, ctx.config.bugs).is_empty();
+        !ctx.has_contact() && quorum::needs_contact(ctx.map.min_in_sync_of(base.group), has_peers(), ctx.config.bugs)
     }
 
     /// A human-readable reason why requests are waiting.
@@ -274,7 +276,7 @@ impl Pipeline {
         match self.phase {
             Phase::Draining | Phase::Querying(_) | Phase::Repairing => "reconciling after a view change".into(),
             Phase::Serving if have < need => format!("{have} members in sync, writes need {need}"),
-            Phase::Serving if self.solo_stopped(base, ctx) => "no recent contact with the metadata leader".into(),
+            Phase::Serving if self.awaits_contact(base, ctx) => "no recent contact with the metadata leader".into(),
             Phase::Serving => "waiting for members".into(),
         }
     }

@@ -111,7 +111,7 @@ impl Primary {
         }
         // A view that takes no writes answers no read either, until its mark is durable.
         let awaits_mark = pipeline.is_unmarked() && pipeline.too_few(base, ctx).is_some();
-        if pipeline.solo_stopped(base, ctx) || awaits_mark {
+        if pipeline.awaits_contact(base, ctx) || awaits_mark {
             holdfast_types::probe!("changes wait at a primary that is alone or unmarked");
             return;
         }

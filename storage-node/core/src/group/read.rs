@@ -288,7 +288,7 @@ impl Reads {
 
     /// Answers the reads whose round is confirmed and whose overlapping operations are committed.
     pub(crate) fn poll(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if self.open.is_empty() || !pipeline.is_serving() || pipeline.solo_stopped(base, ctx) {
+        if self.open.is_empty() || !pipeline.is_serving() || pipeline.awaits_contact(base, ctx) {
             return;
         }
         let committed = pipeline.committed();

@@ -332,7 +332,7 @@ impl Repairs {
         is_changed: impl Fn(ChunkKey) -> bool,
     ) {
         let changes_go_on =
-            pipeline.is_serving() && pipeline.may_number(base, ctx) && !pipeline.solo_stopped(base, ctx);
+            pipeline.is_serving() && pipeline.may_number(base, ctx) && !pipeline.awaits_contact(base, ctx);
         let Some(repair) = self.of.get_mut(&ticket.member) else { return };
         let can_be_copied = |theirs: &Difference| {
             // A queued change that can proceed goes first, or copies could starve it.

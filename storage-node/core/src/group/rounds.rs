@@ -16,7 +16,7 @@ use std::time::Duration;
 pub(crate) fn skips_round(ctx: &Ctx<'_>, request: &ChunkRequest) -> bool {
     let leased = request.term > Term(0) && !request.session.is_service();
     // A node that is cut off would not hear that the session was fenced, or its credential revoked.
-    leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. })
+    leased && ctx.has_contact() && matches!(request.op, ChunkOp::Read { .. })
 }
 
 /// The rounds of one member.

@@ -87,6 +87,12 @@ impl Authority {
         self.changed_at.insert(group, now);
     }
 
+    /// Begins to move a group to a node.
+    pub(crate) fn add(&mut self, now: u64, group: GroupId, node: NodeId) {
+        let member = MemberId { node, disk: DISK, incarnation: self.heard[&node].incarnation };
+        self.change(now, group, |view| view.syncing.push(member));
+    }
+
     /// Takes a node out of a view at once.
     pub(crate) fn dismiss(&mut self, now: u64, group: GroupId, node: NodeId) {
         self.change(now, group, |view| view.in_sync.retain(|member| member.node != node));

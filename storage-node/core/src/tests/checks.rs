@@ -51,7 +51,7 @@ pub(super) fn core_with(limits: Limits, bugs: InjectedBugs) -> StorageCore {
 /// A core that serves one group alone.
 fn serving(limits: Limits) -> StorageCore {
     let mut core = core(limits);
-    step(&mut core, Input::LeaderHeard { sent_at: NOW });
+    step(&mut core, Input::LeaderHeard { sent_at: NOW, version: MapVersion(0) });
     let effects = step(&mut core, Input::Map(MapUpdate::Full(map(1).into())));
     finish(&mut core, effects);
     assert_eq!(core.primary_of().collect::<Vec<_>>(), [(GroupId(0), true)]);
@@ -395,7 +395,7 @@ fn a_failed_disk_serves_nothing_more() {
 #[test]
 fn many_idle_groups_cost_nothing_when_time_passes() {
     let mut core = core(Limits::default());
-    step(&mut core, Input::LeaderHeard { sent_at: NOW });
+    step(&mut core, Input::LeaderHeard { sent_at: NOW, version: MapVersion(0) });
     let effects = step(&mut core, Input::Map(MapUpdate::Full(map(256).into())));
     finish(&mut core, effects);
     step(&mut core, Input::Tick);

@@ -203,3 +203,15 @@ fn a_cancellation_drops_only_its_own_read() {
     }
     assert_eq!([cancelled, other].map(|id| is_served(&rig, id)), [None, Some(true)]);
 }
+
+/// The primary may have a write of a fenced session in flight, which the leader has not waited for.
+#[test]
+fn a_member_of_a_group_with_one_replica_serves_no_read() {
+    for (min_in_sync, served) in [(2, true), (1, false)] {
+        let mut rig = reconciled(Level::V2, &[PRIMARY, 1], &[]);
+        rig.map.min_in_sync = min_in_sync;
+        rig.publish();
+        let id = read(&mut rig, true);
+        assert_eq!(is_served(&rig, id), Some(served), "{min_in_sync} needed");
+    }
+}

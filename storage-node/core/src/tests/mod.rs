@@ -12,6 +12,7 @@ mod lost;
 mod member;
 mod member_reads;
 mod neighbours;
+mod one_replica;
 mod pace;
 mod partitions;
 mod pieces;

@@ -224,7 +224,7 @@ fn a_view_with_too_few_members_serves_no_read_and_no_resync_before_its_mark_is_d
 fn a_read_that_outlasts_contact_with_the_leader_is_not_answered_without_peers() {
     let mut rig = Rig::serving(&[1], &[]);
     let read = rig.ask(rig.reading());
-    rig.now_ms += rig.core.config.limits.leader_ttl.as_millis() as u64;
+    rig.now_ms += holdfast_wire::quorum::CONTACT_TTL.as_millis() as u64;
     rig.sync();
     assert_eq!(rig.answers.get(&read), None);
 }

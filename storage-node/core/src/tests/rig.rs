@@ -105,7 +105,7 @@ impl Rig {
     /// A core that has just entered its first view.
     pub(super) fn new(view: View) -> Self {
         let mut rig = Self::mapless(Lineage::default());
-        rig.step(Input::LeaderHeard { sent_at: at(rig.now_ms) });
+        rig.step(Input::LeaderHeard { sent_at: at(rig.now_ms), version: rig.map.version });
         rig.enter(view);
         rig
     }

@@ -3,7 +3,7 @@
 use super::checks::{NOW, ask, chunk, core_with, finish, map, refusal, request, step};
 use crate::{Effect, Input, Limits, StorageCore};
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, InjectedBugs, Sequence, ShardId, Term};
+use holdfast_types::{ChunkKey, InjectedBug, InjectedBugs, MapVersion, Sequence, ShardId, Term};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::service_terms::ServiceTerms;
@@ -12,7 +12,7 @@ use holdfast_wire::service_terms::ServiceTerms;
 fn serving(bugs: InjectedBugs) -> StorageCore {
     let mut core = core_with(Limits::default(), bugs);
     let service_terms = ServiceTerms::from(Term(5)).with(ShardId(2), Term(9)).with(ShardId(3), Term(2));
-    step(&mut core, Input::LeaderHeard { sent_at: NOW });
+    step(&mut core, Input::LeaderHeard { sent_at: NOW, version: MapVersion(0) });
     let effects = step(&mut core, Input::Map(MapUpdate::Full(ClusterMap { service_terms, ..map(1) }.into())));
     finish(&mut core, effects);
     core

@@ -93,7 +93,7 @@ impl Node {
 
     fn serving_with(count: u32, limits: Limits, map: ClusterMap) -> Self {
         let mut node = Self::new(count, 1, Lineage::default(), &[], limits);
-        node.submit(Input::LeaderHeard { sent_at: at(NOW_MS) });
+        node.submit(Input::LeaderHeard { sent_at: at(NOW_MS), version: MapVersion(0) });
         node.submit(full(map));
         node.sync();
         assert_eq!((node.served(), node.acknowledged), (GROUPS as usize, MapVersion(1)));

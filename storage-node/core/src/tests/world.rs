@@ -11,7 +11,7 @@ use crate::local::Ticket;
 use crate::node::StorageCore;
 use bytes::Bytes;
 use holdfast_types::prng::Prng;
-use holdfast_types::{GroupId, Incarnation, InjectedBug, InjectedBugs, Instant, NodeId};
+use holdfast_types::{GroupId, Incarnation, InjectedBug, InjectedBugs, Instant, MapVersion, NodeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::map::MapUpdate;
@@ -30,7 +30,7 @@ pub(crate) enum Event {
     Tick(usize),
     Beat(usize),
     BeatArrives { node: usize, incarnation: u64, acknowledged: u64, sent: u64 },
-    LeaderHeard { node: usize, sent: u64 },
+    LeaderHeard { node: usize, sent: u64, version: MapVersion },
     Map { node: usize },
     Deliver { link: (usize, usize), connection: u64, message: GroupMessage, payload: Bytes },
     Connect { link: (usize, usize) },
@@ -405,9 +405,9 @@ impl World {
             Event::BeatArrives { node, incarnation, acknowledged, sent } => {
                 self.beat_arrives(node, incarnation, acknowledged, sent);
             }
-            Event::LeaderHeard { node, sent } => {
+            Event::LeaderHeard { node, sent, version } => {
                 if !self.unled.contains(&node) {
-                    self.step(node, Input::LeaderHeard { sent_at: at(sent) });
+                    self.step(node, Input::LeaderHeard { sent_at: at(sent), version });
                 }
             }
             Event::Map { node } => {
@@ -464,13 +464,8 @@ impl World {
     }
 
     fn beat_arrives(&mut self, node: usize, incarnation: u64, acknowledged: u64, sent: u64) {
-        self.authority.heartbeat(
-            self.now,
-            NodeId(node as u64 + 1),
-            Incarnation(incarnation),
-            holdfast_types::MapVersion(acknowledged),
-        );
-        self.later(3, Event::LeaderHeard { node, sent });
+        self.authority.heartbeat(self.now, NodeId(node as u64 + 1), Incarnation(incarnation), MapVersion(acknowledged));
+        self.later(3, Event::LeaderHeard { node, sent, version: self.authority.map.version });
         // The answer to a heartbeat names the newest map.
         if self.nodes[node].core.as_ref().is_some_and(|core| core.map_version() < self.authority.map.version) {
             self.later_map(node);

@@ -143,7 +143,9 @@ impl Nodes {
         let is_answered = result.is_ok();
         match (errand, result) {
             (Errand::View { token }, result) => self.step(network, at, Input::ViewAnswer { token, result }),
-            (Errand::Beat { sent_at }, Ok(_)) => self.step(network, at, Input::LeaderHeard { sent_at }),
+            (Errand::Beat { sent_at }, Ok(Response::HeardV2 { version, .. })) => {
+                self.step(network, at, Input::LeaderHeard { sent_at, version });
+            }
             (_, Ok(Response::MapV2(update, access))) => self.step(network, at, Input::MapWithAccess(update, access)),
             _ => {}
         }

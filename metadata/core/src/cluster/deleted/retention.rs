@@ -23,6 +23,7 @@ use holdfast_wire::events::{Actor, ClusterEvent, Phase};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{Severity, volume_subject};
 use holdfast_wire::level::Feature;
+use holdfast_wire::quorum;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -273,7 +274,7 @@ fn deleted_in(machine: &Cluster, pool: PoolId) -> impl Iterator<Item = &DeletedR
 pub(crate) fn is_blocked(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, set: SetId) -> bool {
     machine.groups.in_set(set).any(|(group, row)| {
         let primary = row.view.primary;
-        row.view.in_sync.len() < machine.min_in_sync(group)
+        row.view.in_sync.len() < quorum::members_needed(group, machine.min_in_sync(group), row.kept().len())
             || machine.nodes.get(&primary.node).is_none_or(|node| !node.record.alive)
             || heard.get(&primary.node).is_some_and(|node| node.usable(primary.disk) != Some(primary.incarnation))
     })

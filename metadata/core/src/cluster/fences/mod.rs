@@ -3,7 +3,10 @@
 //! A fence holds in a group once every member has acknowledged both the fence and the group's current view. A member
 //! that was removed meanwhile then has no peer left that would accept its operations. Any later view comes with a newer
 //! map, so the leader checks each of the volume's groups until it holds there, and never again.
+//!
+//! In a group with one replica, a silent member need not acknowledge: see [`Silence`] and [`quorum`].
 
+mod map_floor;
 #[cfg(test)]
 mod takeover_model;
 
@@ -13,9 +16,10 @@ use crate::api::ticks;
 use crate::replica::Replica;
 use crate::replies::{Asker, Waiter};
 use crate::tables::cluster::GroupRow;
-use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
 use holdfast_types::{GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, VolumeId};
 use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::quorum::{self, CONTACT_WAIT};
+use map_floor::MapFloor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -44,6 +48,7 @@ pub(super) struct Fences {
     blocked: BTreeMap<NodeId, Vec<Asker>>,
     /// The number of changes of groups when all were last due.
     views: u64,
+    map_floor: MapFloor,
 }
 
 impl Fences {
@@ -123,7 +128,7 @@ impl Fences {
         for asker in std::mem::take(&mut self.due) {
             let Some(fence) = self.waiting.get_mut(&asker) else { continue };
             let Some(version) = fence.version else { continue };
-            if let Some(node) = fence.advance(live, version) {
+            if let Some(node) = fence.advance(live, self.map_floor.get(), version) {
                 self.blocked.entry(node).or_default().push(asker);
             } else {
                 self.waiting.remove(&asker);
@@ -135,11 +140,12 @@ impl Fences {
 
     /// Takes the requests that have reached their deadline, each with the reason. Call this on every tick.
     pub(super) fn take_due(&mut self, live: Liveness<'_>, now: Instant) -> Vec<(Asker, String)> {
+        self.map_floor.tick(live.ticks, live.machine.version());
         // A node's silence ends some waits.
         self.unblock_all();
         let late: Vec<Asker> = self.waiters().filter(|waiter| waiter.is_due(now)).map(|waiter| waiter.asker).collect();
         let late = late.into_iter().filter_map(|asker| self.waiting.remove(&asker));
-        late.map(|mut fence| (fence.waiter.asker, fence.reason(live))).collect()
+        late.map(|mut fence| (fence.waiter.asker, fence.reason(live, self.map_floor.get()))).collect()
     }
 
     fn unblock_all(&mut self) {
@@ -149,19 +155,15 @@ impl Fences {
 
 impl Fence {
     /// Passes the groups in which the fence holds. Returns a node that it still waits for.
-    fn advance(&mut self, live: Liveness<'_>, version: MapVersion) -> Option<NodeId> {
+    fn advance(&mut self, live: Liveness<'_>, map_floor: MapVersion, version: MapVersion) -> Option<NodeId> {
         let has = |node, needed| live.heard().get(&node).is_some_and(|at| at.acknowledged_for(self.volume) >= needed);
         let end = self.groups.end;
         for (group, row) in live.machine.groups.starting_at(self.groups.start).take_while(|(group, _)| *group < end) {
             self.groups.start = group;
             for (node, needed) in acknowledgements_needed(row, version) {
                 let needed = if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { needed };
-                // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
-                let has_stopped = || {
-                    live.machine.min_in_sync(group) == 1
-                        && live.silent_for(node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN)
-                };
-                if !has(node, needed) && !has_stopped() {
+                let silence = || Silence { ticks: live.silent_for(node), map_floor };
+                if !has(node, needed) && !silence().has_stopped(live.machine.min_in_sync(group), row, version) {
                     return Some(node);
                 }
             }
@@ -174,14 +176,32 @@ impl Fence {
     }
 
     /// Why it is not enforced yet.
-    fn reason(&mut self, live: Liveness<'_>) -> String {
+    fn reason(&mut self, live: Liveness<'_>, map_floor: MapVersion) -> String {
         let Some(version) = self.version else { return "the fence is not committed yet".into() };
-        match self.advance(live, version) {
+        match self.advance(live, map_floor, version) {
             Some(node) if !self.groups.is_empty() => {
                 format!("storage node {} has not acknowledged the fence yet", node.0)
             }
             Some(_) | None => "a storage node has not acknowledged the change yet".into(),
         }
+    }
+}
+
+/// What the leader knows about a member that has not acknowledged a fence.
+struct Silence {
+    /// The ticks since the last heartbeat of its node that the leader answered.
+    ticks: u64,
+    /// See [`MapFloor`].
+    map_floor: MapVersion,
+}
+
+impl Silence {
+    /// Whether the member takes part in no new write of a session that ended in map `version`.
+    fn has_stopped(&self, min_in_sync: usize, row: &GroupRow, version: MapVersion) -> bool {
+        // The silent member may not know the current view, and would then accept the writes of a former primary. That
+        // one stops once it needs a map with the fence, or with the view.
+        let former_primary_has_stopped = self.map_floor >= version.min(row.changed);
+        quorum::is_timed(min_in_sync) && self.ticks > ticks(CONTACT_WAIT) && former_primary_has_stopped
     }
 }
 

@@ -7,6 +7,10 @@
 //!
 //! * Safety: after the new mount is admitted, the old mount's write reaches no member of the view.
 //! * Progress: the new mount is admitted.
+//!
+//! The module `one_replica` has the group in which the leader may wait out a timeout instead.
+
+mod one_replica;
 
 use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::cluster::fences::acknowledgements_needed;

@@ -44,8 +44,6 @@ pub(super) struct Heartbeats {
 /// What a heartbeat has told the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Beat {
-    /// It may have been in flight when the process died, and is ignored.
-    Late,
     /// The node is as before.
     Same,
     /// The node has changed in a way that may affect a view.
@@ -70,7 +68,7 @@ impl Heartbeats {
         Liveness { heartbeats: self, machine, config, ticks: clock.ticks(), now: clock.now() }
     }
 
-    /// Accepts a node's heartbeat, unless another process runs as that node.
+    /// Accepts a node's heartbeat, unless another process runs as that node, or it may be from one that has died.
     pub(super) fn hear(
         &mut self,
         cx: &ClusterContext<'_>,
@@ -82,7 +80,9 @@ impl Heartbeats {
         let machine = &cx.replica.machine;
         let tick = cx.clock.ticks();
         if self.gone.is_late_word(node, heartbeat.disks.iter().map(|disk| (disk.id, disk.incarnation)), tick) {
-            return Ok(Beat::Late);
+            // An answer would renew the node's contact, while fences go on counting its silence.
+            let reason = format!("the peers of storage node {} have just reported that it has stopped", node.0);
+            return Err(MetadataError::Unavailable { reason });
         }
         let record = machine.nodes.get(&node).map(|row| &row.record).filter(|record| record.alive);
         let is_active = self.at(machine, cx.config, cx.clock).silent_for(node) <= INCUMBENT_TICKS;

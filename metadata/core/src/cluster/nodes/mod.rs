@@ -99,7 +99,7 @@ impl Nodes {
         match self.heartbeats.hear(cx, heartbeat, evidence, extras)? {
             Beat::Changed => self.watch.heard(node),
             Beat::Same if self.watch.is_waiting() => self.watch.heard(node),
-            Beat::Same | Beat::Late => {}
+            Beat::Same => {}
         }
         Ok(())
     }
