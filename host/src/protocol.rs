@@ -248,4 +248,44 @@ mod tests {
         check::<Failure>(json!({"refused": "why"}));
         check::<Failure>(json!({"busy": "why"}));
     }
+
+    #[test]
+    fn registrar_messages_of_release_0_4_keep_their_fields() {
+        let key = json!({"public_key": [1], "wall": 2});
+        let profile = json!({
+            "name": "n", "address": "a", "registrar": "a:3", "disks": ["d"], "metrics_port": 4, "version": "v",
+            "uses_shared": true,
+        });
+        let server = json!({
+            "secret": "s", "metadata_address": "a:1", "storage_address": "a:2", "application": key, "found": [5],
+        });
+        check::<Request>(json!({"join": {"client": key, "server": server, "secret": "s", "profile": profile}}));
+        check::<Request>(json!({"poll": {"secret": "s", "profile": profile}}));
+        check::<Request>(json!({"return": {"secret": "s", "client": key, "node": key, "has_lost_vote": true}}));
+        check::<Request>(
+            json!({"enrol": {"secret": "s", "profile": profile, "metadata_address": "a:1", "seats": [5]}}),
+        );
+        check::<Request>(json!({"credential": {"secret": "s", "application": key}}));
+        let address = json!({"address": {"metadata": "a:1", "storage": "a:2", "has_former": true}});
+        for change in [address, json!({"retired_disks": [5]})] {
+            check::<Request>(json!({"change": {"secret": "s", "change": change}}));
+        }
+        let invite = json!({"invite": {"id": 5, "is_for_clients": true, "seconds": 6, "application": key}});
+        for order in [invite, json!("revoke_tokens"), json!({"describe": {"host": "n"}}), json!({"remove": {"id": 5}})]
+        {
+            check::<Request>(json!({"order": {"secret": "s", "order": order}}));
+        }
+        check::<Ticket>(json!({"registrars": ["a:3"], "certified": {"certificate": "c", "roots": "r"}}));
+        let standing = json!({
+            "is_replicated": true, "address": "a:2", "votes": true, "is_up": true, "has_heir": true, "credential": 7,
+            "is_revoked": true, "admin": 8, "is_shared_revoked": true, "never_shared": true, "retired_disks": [5],
+        });
+        let host = json!({
+            "secret": "s", "metadata_address": "a:1", "storage_address": "a:2", "stage": "lost", "seat": 5, "shard": 2,
+            "founds": true, "profile": profile, "credential": 7, "admin": 8, "has_voted": true, "retired_disks": [5],
+        });
+        check::<Described>(json!({"id": 5, "host": host, "standing": standing}));
+        check::<Failure>(json!("only_first"));
+        check::<Failure>(json!("unknown"));
+    }
 }

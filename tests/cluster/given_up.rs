@@ -45,7 +45,7 @@ fn await_finding(lab: &Lab, text: &str) {
 }
 
 /// One letter for each of a file's blocks from `first` on: `E` for `EIO`, `0` if it ends in a zero, else its last byte.
-fn blocks(path: &Path, first: u64) -> String {
+pub fn blocks(path: &Path, first: u64) -> String {
     let file = File::open(path).expect("opened");
     let letter = |block: u64| {
         let mut bytes = [0; BLOCK as usize];

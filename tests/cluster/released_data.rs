@@ -5,28 +5,34 @@
 
 use anyhow::{Result, ensure};
 use holdfast_tests::command::{holdfast, must, repository};
+use holdfast_tests::report::long;
 use holdfast_tests::site::{LIMIT, SERVERS, Site};
-use holdfast_tests::{can_mount, until};
-use std::path::PathBuf;
+use holdfast_tests::{can_mount, releases, until};
 use std::process::Command;
 
 /// The servers of the second shard, which the data sets have from release 0.3.0 on.
 const SHARD_2: [&str; 3] = ["metadata-4", "metadata-5", "metadata-6"];
 const PROGRAMS: [&str; 4] = ["python3", "xz", "ip", "nsenter"];
 
-/// One site for each release, with that release's archive of this name unpacked.
+/// A site with one of a release's archives.
+fn unpacked(version: &str, name: &str) -> Site {
+    let site = Site::new().expect("a site");
+    let archive = repository().join(format!("tests/compat/fixtures/{version}/{name}.tar.xz"));
+    must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(site.folder()), LIMIT).expect("unpacked");
+    std::fs::write(site.folder().join("release.txt"), version).expect("written");
+    site
+}
+
+/// One site for each release, with that release's archive of this name.
 fn sites(name: &str) -> impl Iterator<Item = Site> {
-    let fixtures = std::fs::read_dir(repository().join("tests/compat/fixtures")).expect("listed");
-    let releases: Vec<PathBuf> = fixtures.map(|entry| entry.expect("listed").path()).filter(|at| at.is_dir()).collect();
-    assert!(!releases.is_empty(), "no release has data sets");
-    releases.into_iter().map(move |release| {
-        let site = Site::new().expect("a site");
-        let archive = release.join(format!("{name}.tar.xz"));
-        must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(site.folder()), LIMIT).expect("unpacked");
-        let version = release.file_name().expect("a name").as_encoded_bytes();
-        std::fs::write(site.folder().join("release.txt"), version).expect("written");
-        site
-    })
+    releases::all().into_iter().map(move |release| unpacked(release.version, name))
+}
+
+/// Like [`sites`], but only for the previous release unless the run is long.
+fn sampled_sites(name: &str) -> impl Iterator<Item = Site> {
+    let all = releases::all();
+    let skipped = if long() { 0 } else { all.len() - 1 };
+    all.into_iter().skip(skipped).map(move |release| unpacked(release.version, name))
 }
 
 /// Those of `names` that the data set has.
@@ -136,7 +142,8 @@ fn stays_unfinalized(site: &mut Site) -> Result<()> {
 #[test]
 fn cleanly_stopped_release_data_opens_intact() {
     if can_mount("cleanly_stopped_release_data_opens_intact", &PROGRAMS) {
-        sites("clean").for_each(|mut site| open_finalize_and_restart(&mut site, stays_unfinalized).expect("whole"));
+        sampled_sites("clean")
+            .for_each(|mut site| open_finalize_and_restart(&mut site, stays_unfinalized).expect("whole"));
     }
 }
 
@@ -173,17 +180,41 @@ fn restore(site: &mut Site) -> Result<()> {
 #[test]
 fn a_release_backup_restores_intact() {
     if can_mount("a_release_backup_restores_intact", &PROGRAMS) {
-        let sets: &[&str] = if holdfast_tests::report::long() { &["clean", "killed"] } else { &["killed"] };
-        sets.iter().flat_map(|name| sites(name)).for_each(|mut site| restore(&mut site).expect("whole"));
+        let sets: &[&str] = if long() { &["clean", "killed"] } else { &["killed"] };
+        sets.iter().flat_map(|name| sampled_sites(name)).for_each(|mut site| restore(&mut site).expect("whole"));
     }
+}
+
+fn check_hosts(release: &str) {
+    let compat = repository().join("tests/compat");
+    let mut check = Command::new("python3");
+    check.arg("-B").arg(compat.join("released_formats.py")).arg("check-hosts").arg(holdfast().expect("built"));
+    must(check.arg(compat.join(format!("fixtures/{release}/hosts.tar.xz"))), LIMIT * 2).expect("the hosts work");
 }
 
 #[test]
 fn the_hosts_of_release_0_3_serve_and_admit_another() {
     if can_mount("the_hosts_of_release_0_3_serve_and_admit_another", &["python3", "xz", "ip", "unshare"]) {
-        let compat = repository().join("tests/compat");
-        let mut check = Command::new("python3");
-        check.arg("-B").arg(compat.join("released_formats.py")).arg("check-hosts").arg(holdfast().expect("built"));
-        must(check.arg(compat.join("fixtures/0.3.0/hosts.tar.xz")), LIMIT * 2).expect("the hosts work");
+        check_hosts("0.3.0");
     }
+}
+
+#[test]
+fn the_hosts_of_release_0_4_serve_and_admit_another() {
+    if can_mount("the_hosts_of_release_0_4_serve_and_admit_another", &["python3", "xz", "ip", "unshare"]) {
+        check_hosts("0.4.0");
+    }
+}
+
+/// Its chunk row has format 3.
+#[test]
+fn blocks_that_release_0_4_has_given_up_stay_errors() -> Result<()> {
+    if !can_mount("blocks_that_release_0_4_has_given_up_stay_errors", &PROGRAMS) {
+        return Ok(());
+    }
+    let mut site = unpacked("0.4.0", "given-up");
+    site.launch(&["metadata-1", "storage-1"], &holdfast()?)?;
+    let at = site.mount("main", &holdfast()?, "main", "ro")?;
+    assert_eq!(crate::given_up::blocks(&at.join("file"), 0), "ExE");
+    site.stop("main")
 }

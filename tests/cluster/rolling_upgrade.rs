@@ -168,6 +168,15 @@ fn an_upgrade_under_load_causes_no_error_or_stall() {
 }
 
 #[test]
+fn an_upgrade_from_release_0_3_causes_no_error_or_stall() {
+    let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
+    if can_mount("an_upgrade_from_release_0_3_causes_no_error_or_stall", &programs) {
+        let mut site = Site::new().expect("a site");
+        upgrade_under_load(&mut site, Some("0.3.0")).expect("upgraded");
+    }
+}
+
+#[test]
 fn an_upgrade_from_release_0_2_causes_no_error_or_stall() {
     let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
     if can_mount("an_upgrade_from_release_0_2_causes_no_error_or_stall", &programs) {

@@ -53,5 +53,7 @@ fn earlier_releases_get_a_map_without_the_unmarked_groups_and_the_breaks() {
             assert_eq!(result_for(&release, &answer(map)), Some(answer(ClusterMap::default())));
         }
     }
-    assert_eq!(result_for(&Build::THIS, &answer(unmarked_map())), None);
+    for build in [Build::RELEASE_0_4, Build::THIS] {
+        assert_eq!(result_for(&build, &answer(unmarked_map())), None);
+    }
 }

@@ -9,6 +9,7 @@ mod footprints;
 mod leased_queries;
 mod level_2;
 mod level_3;
+mod level_4;
 mod losses;
 mod moves;
 mod releases;

@@ -4,6 +4,7 @@
     released_formats.py repository PROGRAM FILE       a backup repository whose key was changed, for crates/backup/fixtures
     released_formats.py journal PROGRAM FOLDER        a busy mount's recovery journal, for fixtures/VERSION
     released_formats.py hosts PROGRAM ARCHIVE         the directories of `holdfast host`, as fixtures/VERSION/hosts.tar.xz
+    released_formats.py given-up PROGRAM ARCHIVE      a cluster with given-up blocks, as fixtures/VERSION/given-up.tar.xz
     released_formats.py check-hosts PROGRAM ARCHIVE   runs those hosts with another build
 
 All need root. Make each sample once, with the released binary. The keys in them are throwaway keys.
@@ -186,6 +187,40 @@ def make_journal(program: str, folder: Path) -> None:
             os.close(descriptor)
 
 
+def make_given_up(program: str, archive: Path) -> None:
+    """The only disk was lost with a file of three blocks. The middle one was written again, with the letter x."""
+    enter_site()
+    folder, root = SITE / "given-up", SITE / "main"
+    cluster = folder / "cluster"
+    run(program, "init", cluster, "--metadata", "1", "--storage", "1", "--replicas", "1", "--groups", "1")
+    os.environ["HOLDFAST_CLUSTER"] = str(cluster / "cluster.toml")
+    root.mkdir()
+
+    def serve(role: str) -> Process:
+        return start(program, role, "--config", cluster / f"{role}-1/config.toml")
+
+    def write(offset: int, data: bytes) -> None:
+        mount = start(program, "mount", "main", root)
+        wait_ready(mount)
+        write_at(root / "file", offset, data)
+        stop([mount])
+
+    metadata, storage = serve("metadata"), serve("storage")
+    retry(program, "admin", "status")
+    write(0, b"o" * 3 * PAGE)
+    stop([storage])
+    run("find", cluster / "storage-1/data", "-mindepth", "1", "-delete")
+    (cluster / "storage-1/data/new-disk").touch()
+    storage = serve("storage")
+    status = [program, "admin", "status"]
+    while "no reachable disk" not in subprocess.run(status, check=False, capture_output=True, text=True).stdout:
+        time.sleep(0.2)
+    run(program, "admin", "storage", "recover", "--accept-data-loss")
+    write(PAGE, b"x" * PAGE)
+    stop([storage, metadata])
+    pack(folder, archive)
+
+
 class Hosts:
     """Hosts in the directories 1, 2, ... of a folder. This class starts their services, in place of systemd."""
 
@@ -262,6 +297,8 @@ def check_hosts(program: str, archive: Path, scratch: Path) -> None:
     run("tar", "-xf", archive, "-C", folder)
     for path in [*folder.glob("*/*/config.toml"), *folder.glob("*/host/record.json")]:
         path.write_text(path.read_text().replace(str(HOSTS), str(folder)))
+    # Release 0.3.0 kept the list of hosts in this file, and gave them all one credential.
+    must_migrate = (folder / "1/host/roster.json").exists()
     hosts = Hosts(program, folder)
     hosts.start_services()
     retry(program, "admin", "status")
@@ -269,11 +306,13 @@ def check_hosts(program: str, archive: Path, scratch: Path) -> None:
     hosts.join(3)
     token = hosts.command(1, "token").split()[-1]
     retry(program, "admin", "upgrade", "finalize", "--yes")
-    await_own_credentials(program, folder)
+    if must_migrate:
+        await_own_credentials(program, folder)
     first_agent = hosts.running.pop(folder / "1")
     first_agent.kill()
     first_agent.wait()
-    run(program, "admin", "--cluster", folder / "2/cluster.toml", "credential", "revoke", "client-1", "--yes")
+    if must_migrate:
+        run(program, "admin", "--cluster", folder / "2/cluster.toml", "credential", "revoke", "client-1", "--yes")
     hosts.command(4, "join", token, "--via", "127.0.0.1:5200", "--address", "127.0.0.1:5400")
     for number in (4, 9):
         run(program, "admin", "--cluster", folder / f"{number}/cluster.toml", "volume", "list")
@@ -298,6 +337,8 @@ if __name__ == "__main__":
             make_journal(program, Path(folder))
         case ["hosts", program, archive]:
             make_hosts(program, Path(archive))
+        case ["given-up", program, archive]:
+            make_given_up(program, Path(archive))
         case ["check-hosts", program, archive]:
             isolate()
             with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:

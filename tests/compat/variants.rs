@@ -1,7 +1,7 @@
 //! A variant that is added to a released message, command or row cannot pass as part of that release.
 //!
 //! Samples do not notice a variant at the end of an enum. So `fixtures/VERSION/variants.txt` counts the variants of
-//! each encoded enum, and later ones must stand below a comment such as `// ---- feature level 4 ----`.
+//! each encoded enum, and later ones must stand below a comment such as `// ---- feature level 5 ----`.
 
 use holdfast_tests::command::repository;
 use holdfast_wire::level::Level;

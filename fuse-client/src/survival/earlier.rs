@@ -215,16 +215,27 @@ mod tests {
     use holdfast_wire::codec;
 
     /// `tests/compat/released_formats.py` describes both files, and says what the mount was doing.
-    const MEMORY: &str = include_str!("../../../tests/compat/fixtures/0.3.0/journal-memory.txt");
-    const RECORDS: &str = include_str!("../../../tests/compat/fixtures/0.3.0/journal-records.txt");
+    struct Released {
+        memory: &'static str,
+        records: &'static str,
+    }
+
+    const RELEASE_0_3: Released = Released {
+        memory: include_str!("../../../tests/compat/fixtures/0.3.0/journal-memory.txt"),
+        records: include_str!("../../../tests/compat/fixtures/0.3.0/journal-records.txt"),
+    };
+    const RELEASE_0_4: Released = Released {
+        memory: include_str!("../../../tests/compat/fixtures/0.4.0/journal-memory.txt"),
+        records: include_str!("../../../tests/compat/fixtures/0.4.0/journal-records.txt"),
+    };
 
     fn unhex(hex: &str) -> Bytes {
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
     }
 
     /// The memfd that the released supervisor held under this name.
-    fn held(name: &str) -> File {
-        let mut lines = MEMORY.lines().filter_map(|line| line.strip_prefix(name)).map(str::trim);
+    fn held(released: &Released, name: &str) -> File {
+        let mut lines = released.memory.lines().filter_map(|line| line.strip_prefix(name)).map(str::trim);
         let region = Region::new(name, lines.next().unwrap().parse().unwrap()).unwrap();
         for line in lines {
             let (offset, hex) = line.split_once(' ').unwrap();
@@ -235,10 +246,19 @@ mod tests {
 
     #[test]
     fn the_recovery_journal_of_release_0_3_is_adopted() {
-        let store = Store::adopt(held(RECORD), held(BUFFER)).unwrap();
+        adopt(&RELEASE_0_3);
+    }
+
+    #[test]
+    fn the_recovery_journal_of_release_0_4_is_adopted() {
+        adopt(&RELEASE_0_4);
+    }
+
+    fn adopt(released: &Released) {
+        let store = Store::adopt(held(released, RECORD), held(released, BUFFER)).unwrap();
         let memory = store.memory();
-        assert_eq!(memory.iter().count(), RECORDS.lines().count());
-        for line in RECORDS.lines() {
+        assert_eq!(memory.iter().count(), released.records.lines().count());
+        for line in released.records.lines() {
             let parts: Vec<Bytes> = line.split(' ').map(unhex).collect();
             let key: Key = codec::decode(&parts[0]).unwrap();
             let value = memory.get(key).unwrap();

@@ -85,6 +85,12 @@ async fn a_repository_of_release_0_3_opens_only_with_its_changed_key() {
     assert!(matches!(world.try_open().await, Err(Error::Key(_))));
 }
 
+/// The release's binary wrote it. Its manifests have the label of a branch.
+#[tokio::test]
+async fn a_repository_of_release_0_4_verifies_restores_and_accepts_backups() {
+    check_released(&load("release-0.4.0.txt", "second-passphrase")).await;
+}
+
 /// Verifies and restores the backups of [`released_history`], then replaces them with a new one.
 async fn check_released(world: &World) {
     let process = world.open().await;

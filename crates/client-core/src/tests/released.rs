@@ -9,6 +9,7 @@ use holdfast_wire::metadata::ClientRecord;
 
 /// Each line has a record's key, message and data. `tests/compat/released_formats.py` says what the mount was doing.
 const RELEASE_0_3: &str = include_str!("../../../../tests/compat/fixtures/0.3.0/journal-records.txt");
+const RELEASE_0_4: &str = include_str!("../../../../tests/compat/fixtures/0.4.0/journal-records.txt");
 
 fn unhex(hex: &str) -> Bytes {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
@@ -16,8 +17,17 @@ fn unhex(hex: &str) -> Bytes {
 
 #[test]
 fn the_journal_records_of_release_0_3_are_taken_over() {
+    take_over(RELEASE_0_3);
+}
+
+#[test]
+fn the_journal_records_of_release_0_4_are_taken_over() {
+    take_over(RELEASE_0_4);
+}
+
+fn take_over(released: &str) {
     let mut records = JournalRecords::default();
-    for line in RELEASE_0_3.lines() {
+    for line in released.lines() {
         let mut parts = line.split(' ').map(unhex);
         let key: Key = codec::decode(&parts.next().unwrap()).unwrap();
         let message = parts.next().unwrap();

@@ -10,7 +10,8 @@ use crate::compat::release_reads_entry;
 use crate::tables::ceiling::{self, Basis, CeilingRow};
 use crate::tables::session::{self, LeaseChange, Phase};
 use crate::tables::{
-    Row, absence, answer, applied, cluster, deleted, entry, event, inode, level, lock, mark, members, purge, volume,
+    Row, absence, answer, applied, cluster, deleted, entry, event, hosts, inode, level, lock, mark, members, purge,
+    volume,
 };
 use holdfast_types::{
     DiskId, Epoch, FileName, Generation, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion,
@@ -21,6 +22,7 @@ use holdfast_wire::codec;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::events::{self, Actor, ClusterEvent};
 use holdfast_wire::health::Severity;
+use holdfast_wire::hosts::{Host, Roster};
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::map::{DiskRecord, NodeRecord, SessionGrant, View};
@@ -358,6 +360,42 @@ fn commands_and_rows_of_level_3_keep_their_bytes() {
     namespace_rows_of_level_3(&mut lines);
     cluster_rows_of_level_3(&mut lines);
     lines.assert_are(include_str!("fixtures/0.3.0.txt"));
+}
+
+#[test]
+fn commands_and_rows_of_level_4_keep_their_bytes() {
+    let mut lines = Lines::default();
+    for command in commands_of_level_4() {
+        let entry = codec::encode(&Proposal { stamp: time(1), command: command.clone() });
+        assert!(release_reads_entry(Level::V4, &entry) && !release_reads_entry(Level::V3, &entry), "{command:?}");
+        lines.command(command);
+    }
+    let row = hosts::RosterRow { version: LogIndex(9), roster: roster() };
+    lines.row("roster", hosts::roster(), row);
+    lines.row("host", hosts::host(11), Host { secret: "secret".into(), seat: Some(12), ..Host::default() });
+    lines.assert_are(include_str!("fixtures/0.4.0.txt"));
+}
+
+/// `tests/compat` has samples with all fields of the roster, the hosts and the footprint.
+fn commands_of_level_4() -> [Command; 5] {
+    use crate::command::HostCommand;
+    use holdfast_wire::hosts::{Amendment, Purpose};
+    let (volume, claim) = (record(), Claim { previous: SessionId(9), ..Claim::default() });
+    let resume = Box::new(Resume { volume, client: client(), read_only: true, claim });
+    let footprint = Box::new(holdfast_wire::footprint::Footprint { programs: vec![INODE], ..Default::default() });
+    let version = LogIndex(9);
+    let of_hosts = |command| Command::Cluster(ClusterCommand::Hosts(command));
+    [
+        Command::Volumes(VolumesCommand::ResumeV2 { session: SESSION, resume, footprint }),
+        Command::Volumes(VolumesCommand::ReleaseKept { session: SESSION }),
+        of_hosts(HostCommand::Begin { to: Level::V4, checked: 7 }),
+        of_hosts(HostCommand::Amend(Box::new(Amendment { version, changed: roster(), forgotten: vec![11] }))),
+        of_hosts(HostCommand::Issue { version, host: 11, purpose: Purpose::Administer }),
+    ]
+}
+
+fn roster() -> Roster {
+    Roster { seats: [12].into(), has_formed: true, ..Roster::default() }
 }
 
 #[test]

@@ -8,15 +8,16 @@ use holdfast_types::InjectedBug;
 use holdfast_wire::build::Build;
 
 /// As [`super::run`], with a rolling upgrade that must end finalized. Odd seeds start with the previous release,
-/// and even ones with 0.1.0 or 0.2.0.
+/// and even ones with each earlier one in turn.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_upgrade(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    let release = match seed % 4 {
+    let release = match seed % 6 {
         0 => Build::RELEASE_0_1,
         2 => Build::RELEASE_0_2,
-        _ => Build::RELEASE_0_3,
+        4 => Build::RELEASE_0_3,
+        _ => Build::RELEASE_0_4,
     };
     // Release 0.1.0 cannot detect a restored disk.
     let setup = Setup { restores: false, ..Setup::random(seed, bug) };

@@ -54,6 +54,12 @@ fn bytes_of_the_first_release_are_written_and_read() {
     assert_eq!(hex(&reserved.encode()), row);
     assert_eq!(ChunkRow::decode(b"c", &bytes(&row)).expect("decodes"), reserved);
 
+    // Feature level 4. An empty range ends the reserved blocks.
+    let given_up = ChunkRow { given_up: [3, 4].into_iter().collect(), ..reserved };
+    let row = format!("03{}0000000003000500", &row[2..]);
+    assert_eq!(hex(&given_up.encode()), row);
+    assert_eq!(ChunkRow::decode(b"c", &bytes(&row)).expect("decodes"), given_up);
+
     let mut sums = SumsRow::default();
     sums.set(0, 0x0102_0304);
     sums.set(63, 0x0506_0708);
