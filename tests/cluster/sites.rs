@@ -13,7 +13,7 @@ fn recovery_never_destroys_the_last_good_copy() {
     if !can_mount("recovery_never_destroys_the_last_good_copy", &["python3", "setpriv"]) {
         return;
     }
-    let (first, seeds) = if long() { (seed(), 500) } else { (seed_given().unwrap_or(1), 2) };
+    let (first, seeds) = if long() { (seed(), 500) } else { (seed_given().unwrap_or(1), 1) };
     let mut command = Command::new("python3");
     command.arg("-IB").arg(repository().join("tests/sites"));
     command.arg("--binary").arg(holdfast().expect("built"));

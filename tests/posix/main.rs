@@ -98,7 +98,7 @@ impl Suite {
             return None;
         }
         let Some(program) = std::env::var_os("HOLDFAST_TEST_PJDFSTEST") else {
-            skip(name, "pjdfstest is not installed (cargo xtask posix installs it)");
+            skip(name, "pjdfstest is not installed (cargo xtask posix --long installs it)");
             return None;
         };
         // The suite switches between two users. Debian provides one, and the test creates the other.
@@ -222,7 +222,7 @@ fn fsx_finds_no_corruption() {
     };
     let up = Up::start(&[]).expect("up is ready");
     let kept = tempfile::tempdir().expect("a folder for what fsx leaves after a failure");
-    let (seeds, operations) = if holdfast_tests::report::long() { (2, "500000") } else { (2, "4000") };
+    let (seeds, operations) = if report::long() { (2, "500000") } else { (2, "4000") };
     let mount = up.mount();
     let exercise = |seed: u64| {
         let mut command = Command::new(&program);

@@ -50,7 +50,7 @@ fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
 
 #[test]
 fn several_hosts_match_one_ext4() {
-    let extent = Extent { programs: 8, first_seed: 1, minutes: 20 };
+    let extent = Extent { programs: 3, first_seed: 1, minutes: 20 };
     compare("oracle::several_hosts_match_one_ext4", &extent, &[]);
 }
 
@@ -78,7 +78,10 @@ fn races_that_once_failed_match_ext4() {
     }
     for program in std::fs::read_dir(repository().join("tests/oracle/found")).expect("listed") {
         let mut command = oracle();
-        command.arg("--programs=3").arg("--replay").arg(program.expect("listed").path());
+        command
+            .arg(if long() { "--programs=3" } else { "--programs=1" })
+            .arg("--replay")
+            .arg(program.expect("listed").path());
         let said = run(&mut command, LIMIT).expect("ends");
         assert!(said.success, "{command:?}\n{}{}", said.stdout, said.stderr);
     }

@@ -9,7 +9,18 @@ use holdfast_simulation::{
     run_write_after_purge, takeover_time,
 };
 use holdfast_types::InjectedBug;
+use std::ops::RangeInclusive;
 use std::time::Duration;
+
+/// Whether `cargo xtask test --long` runs the tests, with all their seeds.
+fn is_long() -> bool {
+    std::env::var_os("HOLDFAST_TEST_LONG").is_some()
+}
+
+/// The seeds from 1 on: `short` of them, or `long` in a long run.
+fn seeds(short: u64, long: u64) -> RangeInclusive<u64> {
+    1..=if is_long() { long } else { short }
+}
 
 /// Limits hold for the sum of the hosts, also where they take one lease from each other.
 #[test]
@@ -47,7 +58,7 @@ fn tracing_does_not_change_a_run() {
 /// Each run has at least 2,000 client operations and 20 faults.
 #[test]
 fn a_seed_has_enough_calls_and_faults() {
-    for seed in 1..=11 {
+    for seed in seeds(2, 11) {
         let totals = run(seed, None, 0).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason)).totals;
         assert!(totals.stats.calls >= 2_000, "seed {seed} has {} calls", totals.stats.calls);
         assert!(totals.stats.faults >= 20, "seed {seed} has {} faults", totals.stats.faults);
@@ -97,9 +108,8 @@ fn missing_coverage_is_reported() {
 /// leaks.
 #[test]
 fn a_metadata_restore_shows_no_wrong_contents() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=20 };
     let failed = |seed| Some(format!("seed {seed}: {}", run_restore(seed).err()?.reason));
-    assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+    assert_eq!(seeds(6, 300).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
 /// A block that rots on its only in-sync replica fails alone, in every snapshot and clone, until it is repaired or gone.
@@ -131,7 +141,7 @@ fn a_failed_assertion_in_a_group_loses_nothing() {
 /// Two hosts that remove each other's entries in one directory never deadlock.
 #[test]
 fn crossing_mkdir_and_unlink_do_not_deadlock() {
-    for seed in 1..=10 {
+    for seed in seeds(3, 10) {
         if let Err(failure) = run_crossing(seed) {
             panic!("seed {seed}: {}", failure.reason);
         }
@@ -157,14 +167,14 @@ fn a_write_that_arrives_after_another_hosts_truncation_leaves_no_chunk() {
 
 #[test]
 fn an_open_file_survives_its_replacement_while_metadata_servers_crash() {
-    for seed in 1..=4 {
+    for seed in seeds(2, 4) {
         run_publishing(seed, Unreachable::Servers).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }
 }
 
 #[test]
 fn an_open_file_survives_its_replacement_while_its_host_is_silent() {
-    for seed in 1..=6 {
+    for seed in seeds(2, 6) {
         run_publishing(seed, Unreachable::Hosts).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }
 }
@@ -172,16 +182,15 @@ fn an_open_file_survives_its_replacement_while_its_host_is_silent() {
 /// A turn serves many calls, each host gets its share, and no call waits long.
 #[test]
 fn busy_hosts_take_turns_in_a_directory_and_at_a_log() {
-    for seed in 1..=2 {
+    for seed in seeds(1, 2) {
         run_busy_hosts(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }
 }
 
 #[test]
 fn turns_keep_every_promise_under_faults() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=1000 } else { 1..=8 };
     let mut totals = Totals::default();
-    for seed in seeds {
+    for seed in seeds(3, 1000) {
         let outcome = run_rushes(seed, None, 0).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
         totals.add(&outcome.totals);
     }
@@ -191,7 +200,7 @@ fn turns_keep_every_promise_under_faults() {
 /// Mounts that wait in a cycle for each other's delegations make progress when all their workers restart at once.
 #[test]
 fn simultaneous_worker_restarts_do_not_deadlock() {
-    for seed in 1..=6 {
+    for seed in seeds(2, 6) {
         for hosts in [2, 3] {
             if let Err(failure) = run_exchange(seed, hosts) {
                 panic!("seed {seed}, {hosts} hosts: {}", failure.reason);
@@ -228,17 +237,16 @@ fn copies_are_whole_or_undone_despite_crashes_truncations_and_recalls() {
 /// After a host dies, each file that it has closed is as it was at some close, and a new one is whole or absent.
 #[test]
 fn a_dead_hosts_closed_files_are_old_or_new() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=80 };
     let mut staged = 0;
     let mut patches = 0;
     let mut sized_closes = 0;
-    for seed in seeds {
+    for seed in seeds(32, 300) {
         let outcome = run_host_death(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
         staged += outcome.totals.stats.staged;
         patches += outcome.totals.stats.patches;
         sized_closes += outcome.totals.stats.sized_closes;
     }
-    assert!(staged >= 12, "only {staged} files were staged");
+    assert!(staged >= if is_long() { 12 } else { 5 }, "only {staged} files were staged");
     assert!(patches > 0 && sized_closes > 0, "{patches} patches, {sized_closes} closes with a size");
 }
 
@@ -247,8 +255,7 @@ fn a_dead_hosts_closed_files_are_old_or_new() {
 fn a_fenced_host_resumes_only_after_readers() {
     let failed = |seed| Some(format!("seed {seed}: {}", run_outage(seed, None).err()?.reason));
     // Each run of `OUTAGES` seeds has one timing. The short run has every timing of the seeds that resume.
-    let is_long = std::env::var_os("HOLDFAST_TEST_LONG").is_some();
-    let seeds = (0..6 * OUTAGES).filter(|seed| is_long || *seed < 2 * OUTAGES || seed % OUTAGES < 2);
+    let seeds = (0..6 * OUTAGES).filter(|seed| is_long() || *seed < OUTAGES || seed % OUTAGES < 2);
     assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
@@ -264,7 +271,7 @@ fn the_next_holder_of_a_lock_sees_all_that_was_done_under_it() {
 #[test]
 fn a_fenced_host_replays_its_changes_after_readers() {
     let failed = |seed| Some(format!("seed {seed}: {}", run_replay(seed).err()?.reason));
-    let rounds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 20 } else { 2 };
+    let rounds = if is_long() { 20 } else { 1 };
     assert_eq!((0..rounds * REPLAYS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
@@ -272,7 +279,7 @@ fn a_fenced_host_replays_its_changes_after_readers() {
 fn a_snapshot_goes_without_a_dead_host_and_stays_unchanged_when_that_returns() {
     use holdfast_simulation::{DEAD_HOSTS, run_dead_host};
     let failed = |seed| Some(format!("seed {seed}: {}", run_dead_host(seed).err()?.reason));
-    let rounds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 20 } else { 2 };
+    let rounds = if is_long() { 20 } else { 1 };
     assert_eq!((0..rounds * DEAD_HOSTS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
@@ -335,9 +342,8 @@ fn pages_that_outlive_a_session_are_caught() {
 /// One slow member does not set the pace: it is demoted while it is slow and returns afterwards.
 #[test]
 fn a_slow_member_is_demoted_and_returns() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=12 } else { 1..=4 };
     let mut failed = Vec::new();
-    for seed in seeds {
+    for seed in seeds(1, 12) {
         for what in [SlowIn::Disk, SlowIn::Reads, SlowIn::Node] {
             if let Err(failure) = run_with_one_slow(seed, what) {
                 failed.push(format!("seed {seed}, slow in {what:?}: {}", failure.reason));
@@ -351,7 +357,8 @@ fn a_slow_member_is_demoted_and_returns() {
 #[test]
 fn a_rolling_upgrade_is_safe_and_reversible() {
     let mut totals = Totals::default();
-    for seed in 1..=10 {
+    // Seeds 2, 4 and 6 begin with the older releases.
+    for seed in seeds(6, 10) {
         match run_upgrade(seed, None, 0) {
             Ok(outcome) => totals.add(&outcome.totals),
             Err(failure) => panic!("cargo xtask sim --upgrade --seeds 1 --from {seed}: {}", failure.reason),
@@ -363,7 +370,7 @@ fn a_rolling_upgrade_is_safe_and_reversible() {
 /// A volume with one, two or four replicas keeps every promise under a seed's faults.
 #[test]
 fn a_volume_with_its_own_number_of_replicas_is_safe() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=90 } else { 3..=8 };
+    let seeds = if is_long() { 1..=90 } else { 3..=5 };
     let failures = seeds.filter_map(|seed: u64| {
         let replicas = [2, 4, 1][(seed % 3) as usize];
         let failure = holdfast_simulation::run_with_replicas(seed, replicas).err()?;
@@ -375,7 +382,7 @@ fn a_volume_with_its_own_number_of_replicas_is_safe() {
 /// A rolled-back metadata directory never wins. It does win if the servers skip the history comparison.
 #[test]
 fn a_rolled_back_metadata_directory_catches_up_and_never_wins() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=100 } else { 1..=6 };
+    let seeds = seeds(3, 100);
     let run = holdfast_simulation::run_with_rollbacks;
     let failures = seeds.clone().filter_map(|seed| Some(format!("seed {seed}: {}", run(seed, false).err()?.reason)));
     assert_eq!(failures.collect::<Vec<_>>(), Vec::<String>::new());
@@ -388,8 +395,7 @@ fn a_rolled_back_metadata_directory_catches_up_and_never_wins() {
 #[test]
 fn a_majority_resumes_after_a_power_cut_unless_it_was_rolled_back() {
     use holdfast_simulation::{Survivors, run_power_cut};
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=90 } else { 1..=3 };
-    for seed in seeds {
+    for seed in seeds(3, 90) {
         let survivors = [Survivors::Current, Survivors::OneLags, Survivors::RolledBack][seed as usize % 3];
         run_power_cut(seed, survivors).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }

@@ -133,7 +133,7 @@ impl Run<'_> {
         };
         if is_chosen("posix") && rustix::process::geteuid().is_root() {
             provide("HOLDFAST_TEST_PJDFSTEST", needs::cargo_tool(target, PJDFSTEST));
-            if tier.has_rest() {
+            if tier == Tier::Long {
                 provide("HOLDFAST_TEST_FSX", needs::cargo_tool(target, FSX));
             }
         }

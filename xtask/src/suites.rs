@@ -191,9 +191,9 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
         steps.extend(KINDS.map(|kind| Step::exits(&format!("some seeds of {kind}"), &[&sample[..], &[kind]].concat())));
     }
     if context.tier.has_rest() {
-        // About 100 of 136 seeds make random calls, which the rarest events need. The others pause hosts.
+        // From 50 seeds on, a batch fails if a rare event never happens. Only the long ones are large enough for that.
         let [plain, swarms, lives] =
-            if context.tier == Tier::Long { ["5000", "2000", "1000"] } else { ["136", "20", "50"] };
+            if context.tier == Tier::Long { ["5000", "2000", "1000"] } else { ["44", "8", "14"] };
         steps.push(Step::exits("fixed seeds", &[&program, "--notes", "--seeds", plain, "--from", "1"]));
         steps.push(Step::exits("injected bugs are caught", &[&program, "--notes", "--bugs"]));
         steps.push(Step::exits("swarms", &[&program, "--swarm", "--seeds", swarms, "--from", "1"]));

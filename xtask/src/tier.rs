@@ -13,8 +13,32 @@ pub enum Tier {
     Long,
 }
 
-/// These tests build an earlier release, which takes as long as the whole first tier.
-const ONLY_LONG: &str = "test(/^rolling_upgrade::/)";
+/// The tests that only [`Tier::Long`] runs, by the beginning of their names. None is the test of a promise.
+const ONLY_LONG: &[&str] = &[
+    // They build an earlier release, which takes as long as the whole first tier.
+    "rolling_upgrade::",
+    // They are about large sizes.
+    "large_directory::a_large_directory_lists_completely_while_it_changes",
+    "many_sessions::remote_mounts_return_after_a_pause_with_few_handshakes",
+    "many_sessions::status_is_quick_with_a_thousand_volumes_and_sessions",
+    "memory::client_memory_does_not_grow_with_file_size",
+    "memory::metadata_memory_does_not_grow_with_file_count",
+    "shard_capacity::a_shard_serves_generated_tables_and_fails_over",
+    "snapshots::a_snapshot_and_a_clone_take_no_longer_for_a_large_volume",
+    // They repeat another test of their file with a different server, load or kind of mount.
+    "full_disk::one_full_storage_disk_only_fails_writes",
+    "membership::five_metadata_servers_survive_losing_two_originals",
+    "pjdfstest_passes_while_another_mount_reads_the_tree",
+    "shards::the_first_of_three_shards_fails_alone",
+    "slow::a_failed_write_fails_only_its_disk",
+    "survival::a_database_and_checked_files_survive_worker_kills",
+    "tools::no_tool_waits_for_each_file_on_a_sole_mount",
+    // They repeat under PostgreSQL what `snapshots` and `standby` check with plain files.
+    "databases::each_snapshot_of_a_busy_postgresql_starts_as_a_clone_and_passes_its_checks",
+    "standby::postgres_survives_the_loss_of_its_site_and_fails_back",
+    // The oracle makes the same calls, and fsx would have to be compiled first.
+    "fsx_finds_no_corruption",
+];
 
 impl Tier {
     /// The tier that a flag of the command line selects.
@@ -49,11 +73,31 @@ impl Tier {
 
     /// Its tests in nextest's filter language, where `default()` stands for the list in its profile.
     pub fn filter(self) -> String {
+        let only_long = ONLY_LONG.join("|");
         match self {
             Self::First => "default()".to_owned(),
-            Self::Rest => format!("all() - {ONLY_LONG} - default()"),
-            Self::Full => format!("all() - {ONLY_LONG}"),
+            Self::Rest => format!("all() - test(/^({only_long})/) - default()"),
+            Self::Full => format!("all() - test(/^({only_long})/)"),
             Self::Long => "all()".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+
+    #[test]
+    fn each_test_that_is_left_to_long_exists_and_is_not_that_of_a_promise() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+        let promises = read("docs/reference/semantics.md");
+        for name in ONLY_LONG {
+            let (module, test) = name.split_once("::").unwrap_or(("main", name));
+            let has_it = |suite: &&str| read(&format!("tests/{suite}/{module}.rs")).contains(&format!("fn {test}"));
+            assert!(["applications", "cluster", "posix"].iter().any(has_it), "{name} does not exist");
+            assert!(!promises.contains(&format!("/{module}.rs::{test}")), "{name} is the test of a promise");
         }
     }
 }
