@@ -20,6 +20,7 @@ mod sets;
 mod shards;
 mod snapshots;
 mod standby;
+mod takings;
 mod variants;
 mod writes;
 

@@ -39,6 +39,7 @@ mod series;
 mod sharing;
 mod small_files;
 mod survival;
+mod takings;
 mod throttle;
 mod turns;
 mod waiters;

@@ -118,8 +118,8 @@ pub(crate) enum VolumesCommand {
 
     // ---- feature level 5 ----
     /// Ends sessions as `End` does, and then records takings. So a mount that is fenced for a taking cannot resume ahead
-    /// of it.
-    Take { ended: Vec<(SessionId, EndReason)>, takings: Vec<Taking> },
+    /// of it. `last_heard` has the index at which the leader last heard those of them that have `strict_fence`.
+    Take { ended: Vec<(SessionId, EndReason)>, takings: Vec<Taking>, last_heard: Vec<(SessionId, LogIndex)> },
 }
 
 /// A session's change of a file, which the leader has allowed or is about to allow. Feature level 5.
@@ -142,6 +142,11 @@ pub(crate) enum Act {
 }
 
 impl VolumesCommand {
+    /// Records one taking.
+    pub(crate) fn of_taking(taking: Taking) -> Self {
+        Self::Take { ended: Vec::new(), takings: vec![taking], last_heard: Vec::new() }
+    }
+
     /// The request in a `Resume` of either version.
     pub(crate) fn resume(&self) -> Option<(&Resume, Option<&Footprint>)> {
         match self {

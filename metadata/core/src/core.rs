@@ -361,6 +361,12 @@ impl MetadataCore {
         self.cluster.machine.visited() + self.volumes.machine.sessions().visited() + self.volumes.hot().visited()
     }
 
+    /// The sessions that this leader waits to hear before another takes a file from them.
+    #[cfg(test)]
+    pub(crate) fn asked_holders(&self) -> Vec<holdfast_types::SessionId> {
+        self.volumes_lead.asked_holders()
+    }
+
     /// The number of entries in memory that describe leases.
     #[cfg(test)]
     pub(crate) fn lease_records(&self) -> usize {

@@ -138,6 +138,8 @@ pub struct Service {
     /// Requests executed, by kind.
     pub queries: u64,
     pub mutations: u64,
+    /// The requests that only a service at feature level 5 can decode, by their names.
+    pub of_level_5: Vec<&'static str>,
     /// Those that set access times.
     pub access_times: u64,
     /// Another session holds a lock that excludes every other.
@@ -216,6 +218,7 @@ impl Service {
             ends: BTreeMap::new(),
             map: ClusterMap::default(),
             data_seen: BTreeSet::new(),
+            of_level_5: Vec::new(),
             refused: None,
             stuck: None,
             uninformed: false,
@@ -389,6 +392,13 @@ impl Service {
         // Release 0.1.0 refuses what it cannot decode like a server that is stopping.
         let is_new = matches!(envelope.request, Request::Query(Query::ListLeases) | Request::Resume(_));
         let is_map = matches!(envelope.request, Request::GetMap { .. });
+        match &envelope.request {
+            Request::Query(query @ Query::Take { .. }) => self.of_level_5.push(query.into()),
+            Request::Mutate(mutation @ (Mutation::ReserveAppend { .. } | Mutation::FenceStrictly)) => {
+                self.of_level_5.push(mutation.into());
+            }
+            _ => {}
+        }
         if (is_new && self.map.feature_level < 2) || (is_map && self.holds_map) {
             return answer(0, Err(MetadataError::Unavailable { reason: "not handled".into() }));
         }
@@ -947,8 +957,8 @@ impl Service {
                 let granted = self.write_leases.as_mut().map(|held| held.extend(inodes)).map(|()| inodes.clone());
                 Ok(Outcome::Leases(granted.unwrap_or_default()))
             }
-            Mutation::ReserveAppend { inode, end } => return self.mutate(&end.for_file(*inode)),
-            Mutation::FenceStrictly => Outcome::Done,
+            Mutation::ReserveAppend { inode, end } => self.mutate(&end.for_file(*inode)),
+            Mutation::FenceStrictly => Ok(Outcome::Done),
             Mutation::TakeTurn { inode, end } => {
                 let without_turn = match *end {
                     Some(Reservation { generation, bound, least }) => {

@@ -81,8 +81,12 @@ impl Op<'_, '_> {
             holdfast_types::probe!("no write lease on a file that is open elsewhere");
             return Ok(true);
         }
+        self.is_locked_elsewhere(inode)
+    }
+
+    pub(super) fn is_locked_elsewhere(&self, inode: InodeId) -> Applied<bool> {
         let locks = self.txn.rows_of_inode(lock::of_inode(self.volume, inode), usize::MAX)?;
-        Ok(locks.iter().any(|(key, _)| is_other(SessionId(crate::tables::number_at(key, 3)))))
+        Ok(locks.iter().any(|(key, _)| SessionId(crate::tables::number_at(key, 3)) != self.session))
     }
 
     /// Ends a lease, and records the opens that were made under it. Returns false if the session does not hold it.

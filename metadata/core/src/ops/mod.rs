@@ -25,7 +25,7 @@ mod obstacles;
 mod open;
 mod query;
 pub(crate) mod remade_names;
-mod rename;
+pub(crate) mod rename;
 mod restored;
 mod set_attributes;
 mod squash;

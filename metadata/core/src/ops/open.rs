@@ -11,6 +11,7 @@ use bytes::Bytes;
 use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 
@@ -87,6 +88,8 @@ impl Op<'_, '_> {
             let openers = self.txn.rows_of_inode(mark::openers(self.volume, attributes.inode), 2)?;
             if let [(_, value)] = &openers[..]
                 && value == mark::WRITES
+                // A session that has opened the file under a read lease may lock it before it reports the open.
+                && !(self.txn.level()?.has(Feature::Takings) && self.is_locked_elsewhere(attributes.inode)?)
             {
                 self.grant_lease(attributes.inode.into(), Rights::DELEGATION, at)?;
             }

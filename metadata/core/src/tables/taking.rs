@@ -98,3 +98,8 @@ pub(crate) fn changers(volume: VolumeId) -> Vec<u8> {
 pub(crate) fn recovered(session: SessionId) -> Vec<u8> {
     Key::of(CONDUCT).number(2).number(session.0).done()
 }
+
+/// Key of the index at which an absent session with `strict_fence` was last heard.
+pub(crate) fn last_heard(session: SessionId) -> Vec<u8> {
+    Key::of(CONDUCT).number(3).number(session.0).done()
+}

@@ -28,6 +28,7 @@ impl Shared {
     fn new(access: Access) -> Self {
         let mut world = World::formed(3, 3);
         let (writer, watcher) = two_sessions(&mut world);
+        world.answering.extend([writer, watcher]);
         let file = world.create(writer, InodeId::ROOT, "f", NewNode::File).inode;
         let mut shared = Self { world, writer, watcher, file, request: 0 };
         shared.confirm(LogIndex(0));

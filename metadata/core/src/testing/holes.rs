@@ -162,6 +162,7 @@ fn a_punch_beside_another_writer_is_checked_against_storage() {
     );
     world.mutate(s, Mutation::Open { inode: image, access: Access::Read }).expect("opened");
     world.mutate(other, Mutation::Open { inode: image, access: Access::Write }).expect("opened");
+    world.answering.insert(other);
     world.allocated = vec![ByteRange::new(0, 10)];
     assert_eq!(count(&mut world, s, image, change(&[], &[(0, MIB)])), Ok(0));
     world.until("the file is recounted", |world| rows(world, RECOUNT) == 0);

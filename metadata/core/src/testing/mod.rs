@@ -139,6 +139,8 @@ pub(crate) struct World {
     pub(crate) chaos: Option<holdfast_types::prng::Prng>,
     /// The protocol level of the mounts that send requests.
     pub(crate) speaks: holdfast_wire::level::Level,
+    /// The sessions that answer at once when another wants to take a file from them, as a live mount does.
+    pub(crate) answering: BTreeSet<SessionId>,
 }
 
 pub(crate) fn address_of(server: u64) -> String {
@@ -161,6 +163,7 @@ impl World {
         let node = Storage::new();
         let mut world = Self {
             speaks: holdfast_wire::level::Level::NEWEST,
+            answering: BTreeSet::new(),
             servers: BTreeMap::new(),
             storage: (1..=storage).map(|id| (id, node.clone())).collect(),
             messages: VecDeque::new(),
@@ -316,6 +319,13 @@ impl World {
     /// Delivers all messages in flight.
     pub(crate) fn deliver(&mut self) {
         self.deliver_while(|world| world.chaos.is_none());
+        let Some(leader) = self.leader(ShardId::VOLUMES).filter(|_| !self.answering.is_empty()) else { return };
+        for holder in self.core(leader).asked_holders() {
+            if self.answering.contains(&holder) {
+                self.ask_as(leader, Caller::Client, envelope(ShardId::VOLUMES, holder, Request::Query(Query::StatVolume)));
+                self.deliver_while(|world| world.chaos.is_none());
+            }
+        }
     }
 
     pub(crate) fn deliver_while(&mut self, goes_on: impl Fn(&mut Self) -> bool) {

@@ -76,6 +76,7 @@ fn a_guard_keeps_out_exactly_what_would_disturb_it() {
         assert_eq!(world.mutate(first, guard(inode, held)), Ok(Outcome::Done));
         assert_eq!(intents.map(|intent| may(&mut world, second, inode, intent)), expected, "{held:?}");
         let cut = Mutation::SetAttributes { inode, set: SetAttributes { size: Some(0), ..Default::default() } };
+        world.answering.insert(first);
         assert_eq!(world.mutate(second, cut).is_ok(), held.is_none());
         world.check();
         world.mutate(first, Mutation::Close { inode, keep_reading: false }).unwrap();

@@ -163,6 +163,7 @@ fn file_open_elsewhere_cannot_be_truncated_by_name() {
     let (mut world, first, second, f) = world_with("single-writer");
     assert!(is_open(world.mutate(first, open(f, Access::Write))));
     world.return_all();
+    world.answering.insert(first);
     let cut = || Mutation::SetAttributes { inode: f, set: SetAttributes { size: Some(0), ..Default::default() } };
     assert_eq!(world.mutate(second, cut()), Err(NamespaceError::Busy.into()));
     world.mutate(first, cut()).unwrap();

@@ -19,7 +19,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::codec;
-use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::events::{self, Actor, ClusterEvent};
 use holdfast_wire::health::Severity;
 use holdfast_wire::hosts::{Host, Roster};
@@ -453,6 +453,34 @@ fn commands_and_the_row_of_a_grace_period_keep_their_bytes() {
     let row = kept::GraceRow { sessions, since: LogIndex(5), began: time(1), released, inode_next };
     lines.row("grace", kept::grace(volume), row);
     lines.assert_are(include_str!("fixtures/0.4.0-grace.txt"));
+}
+
+#[test]
+fn the_command_and_rows_of_takings_keep_their_bytes() {
+    use crate::command::{Act, Taking};
+    use crate::tables::taking;
+    let mut lines = Lines::default();
+    let takings =
+        [Act::Extend, Act::Append, Act::Change].map(|by| Taking { session: SESSION, inode: INODE, by }).into();
+    let reasons = [Wanted::Change, Wanted::AnyChange];
+    let ended = reasons.map(|wanted| (SessionId(4), EndReason::Displaced(wanted))).into();
+    lines.command(Command::Volumes(VolumesCommand::Take {
+        ended,
+        takings,
+        last_heard: vec![(SessionId(4), LogIndex(3))],
+    }));
+    let appender = taking::Appender { session: SESSION, seen: vec![SessionId(4)], partners: vec![SessionId(5)] };
+    lines.row("logs", taking::logs(VOLUME, INODE), taking::LogsRow(vec![(INODE, vec![appender])]));
+    let name = crate::ops::remade_names::hash_of_name(INODE, &super::name("lock"));
+    let removal = taking::RemovalRow { name, inode: InodeId(6), at: LogIndex(7) };
+    lines.row("removed", taking::removed(VOLUME, name), removal);
+    lines.row("remade", taking::remade(VOLUME, name, removal.inode), removal);
+    lines.raw("strict", &[&taking::strict(SESSION), &taking::last_heard(SESSION)]);
+    let changers = taking::ChangersRow([(SESSION, LogIndex(9)), (SessionId(4), LogIndex(8))]);
+    lines.row("changers", taking::changers(VOLUME), changers);
+    let recovered = taking::RecoveredRow { lengths: vec![(INODE, 11)], is_incomplete: true };
+    lines.row("recovered", taking::recovered(SESSION), recovered);
+    lines.assert_are(include_str!("fixtures/0.5.0-takings.txt"));
 }
 
 #[test]

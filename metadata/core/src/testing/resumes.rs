@@ -134,9 +134,12 @@ fn a_mount_may_resume_for_a_day() {
 
 #[test]
 fn a_use_of_what_it_held_keeps_a_mount_out_even_if_it_was_undone() {
-    let written = "changed inode 2, or opened it for writing";
+    let written = "changed inode 2";
     let close = |inode| Mutation::Close { inode, keep_reading: false };
-    Outage::new().does(|inode| Mutation::Open { inode, access: Access::Write }).does(close).stays_out(written);
+    // Such a mount would not say that it overwrites the file.
+    let mut old = Outage::new();
+    old.world.speaks = holdfast_wire::level::Level::V4;
+    old.does(|inode| Mutation::Open { inode, access: Access::Write }).does(close).stays_out(written);
     let unlink = |text| move |_| Mutation::Unlink { parent: ROOT, name: name(text), open: None };
     Outage::new()
         .does(|inode| Mutation::Link { inode, parent: ROOT, name: name("g") })
@@ -282,8 +285,9 @@ fn a_replay_gets_its_write_leases_although_a_reader_has_the_file_open() {
 
 #[test]
 fn a_change_between_the_resume_and_the_replay_refuses_all_leases() {
-    let (outage, session, mut regain) = resumed_with_changes();
+    let (mut outage, session, mut regain) = resumed_with_changes();
     regain.inodes.push(ROOT);
+    outage.world.answering.insert(session);
     let mut outage = outage.changes_mode();
     assert_eq!(outage.regain(session, &regain), Err(NamespaceError::Stale));
     assert_eq!([outage.holder(ROOT), outage.holder(outage.f)], [None; 2]);

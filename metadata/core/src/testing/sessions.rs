@@ -75,6 +75,7 @@ fn second_session_waits_for_the_volume_lease_release() {
     let Ok(Response::Attached { holds_volume, .. }) = world.take(request).expect("attached").result else { panic!() };
     assert!(!holds_volume);
     // The first session's open files are now recorded.
+    world.answering.insert(first);
     let unlink = Mutation::Unlink { parent: ROOT, name: name("f"), open: None };
     assert!(matches!(world.mutate(second, unlink), Ok(Outcome::Removed { orphan: true, .. })));
     world.check();

@@ -206,14 +206,16 @@ fn each_change_of_a_held_file_waits_for_the_holders_answer_or_its_fence() {
 }
 
 #[test]
-fn a_lock_holds_a_file_that_is_only_open_for_reading() {
+fn a_lock_holds_a_file_whose_open_is_not_reported_yet() {
     let mut hosts = Hosts::new();
     let (old, inode) = (hosts.old, hosts.file);
     let lock =
-        Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: u64::MAX, kind: Some(LockKind::Shared) };
-    hosts.world.mutate(old, Mutation::Close { inode, keep_reading: true }).unwrap();
+        Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind: Some(LockKind::Shared) };
+    hosts.world.mutate(old, close(inode)).unwrap();
     hosts.world.mutate(old, Mutation::SetLock { inode, lock }).unwrap();
-    assert!(hosts.send(hosts.new, unlink("file"), &[]) >= 10);
+    // A delegation would let it write without asking.
+    hosts.world.mutate(hosts.new, open(inode)).unwrap();
+    assert!(hosts.send(hosts.new, Query::Take { inode }, &[]) >= 10);
 }
 
 #[test]
@@ -415,6 +417,22 @@ fn a_strict_mount_that_a_reader_has_fenced_resumes_as_a_strict_one() {
     hosts.world.mutate(hosts.new, make("later")).unwrap();
     hosts.wait(13);
     assert!(!hosts.is_attached(session));
+}
+
+#[test]
+fn a_change_from_before_a_strict_mount_was_last_heard_does_not_count() {
+    let mut hosts = strict();
+    let (old, inode) = (hosts.old, hosts.file);
+    hosts.world.mutate(hosts.new, make("after-the-contact")).unwrap();
+    let lock =
+        Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind: Some(LockKind::Exclusive) };
+    hosts.world.mutate(old, Mutation::SetLock { inode, lock }).unwrap();
+    while hosts.is_attached(old) {
+        hosts.world.mutate(hosts.new, Mutation::SetLock { inode, lock }).unwrap();
+        hosts.wait(1);
+    }
+    hosts.claim.open.clear();
+    hosts.resume().unwrap();
 }
 
 #[test]

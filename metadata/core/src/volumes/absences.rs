@@ -192,6 +192,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
         txn.remove(absence::key(session));
         remove_if_present(txn, absence::uncommitted(session))?;
         remove_if_present(txn, taking::recovered(session))?;
+        remove_if_present(txn, taking::last_heard(session))?;
     }
     Ok(())
 }

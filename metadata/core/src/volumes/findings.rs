@@ -110,7 +110,9 @@ impl Inquiry<'_> {
         if !self.footprint.rule().is_some_and(|rule| rule.is_strict) {
             return Ok(false);
         }
-        let changer = strict::changer(self.txn, self.volume, self.session, self.footprint.contact.index)?;
+        // The mount's own record is up to two renewals older.
+        let since = strict::last_heard(self.txn, self.session)?.unwrap_or(self.footprint.contact.index);
+        let changer = strict::changer(self.txn, self.volume, self.session, since)?;
         Ok(changer.is_some() || has_unreported_uses)
     }
 

@@ -701,6 +701,12 @@ impl VolumesLead {
         self.cleaner.chunk_done(cx, job, result);
     }
 
+    /// The sessions that must be heard before another takes a file from them.
+    #[cfg(test)]
+    pub(crate) fn asked_holders(&self) -> Vec<SessionId> {
+        self.leasing.manager().takings().awaited().map(|(holder, _)| holder).collect()
+    }
+
     /// The number of entries in the lease manager.
     #[cfg(test)]
     pub(crate) fn lease_records(&self) -> usize {

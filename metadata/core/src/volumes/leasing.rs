@@ -153,7 +153,7 @@ impl Leasing {
                 cx.propose_own(Work::Grace(volume), VolumesCommand::BeginGrace { volume, sessions });
             }
             Decision::LogTaking(taking) => {
-                cx.propose(Purpose::Take(None), VolumesCommand::Take { ended: Vec::new(), takings: vec![taking] });
+                cx.propose(Purpose::Take(None), VolumesCommand::of_taking(taking));
             }
             Decision::Answer(waiter, session, query) => {
                 cx.replies.end_hold(waiter.asker, cx.now);

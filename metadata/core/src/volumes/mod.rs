@@ -433,8 +433,9 @@ impl Machine for Volumes {
                 sessions::step_lease(txn, context, session, &step)?
             }
             VolumesCommand::End { sessions } => sessions::end(txn, context, sessions)?,
-            VolumesCommand::Take { ended, takings } => {
+            VolumesCommand::Take { ended, takings, last_heard } => {
                 let done = sessions::end(txn, context, ended)?;
+                strict::note_last_heard(txn, last_heard)?;
                 takings::record_all(txn, context, takings)?;
                 done
             }

@@ -3,6 +3,7 @@
 //! Invariant: from a volume's first such session on, each mutation that changes more than an access time is recorded.
 
 use crate::error::Applied;
+use crate::tables::absence::{self, NumberRow};
 use crate::tables::inode;
 use crate::tables::taking::{self, ChangersRow};
 use crate::txn::Txn;
@@ -16,6 +17,21 @@ pub(super) fn begin(txn: &mut Txn<'_>, volume: VolumeId, session: SessionId) -> 
         txn.put(taking::changers(volume), &ChangersRow::default());
     }
     Ok(())
+}
+
+/// Records when the leader last heard the sessions that it has just ended.
+pub(super) fn note_last_heard(txn: &mut Txn<'_>, sessions: &[(SessionId, LogIndex)]) -> Applied<()> {
+    for (session, at) in sessions {
+        if txn.get_raw(&absence::key(*session))?.is_some() {
+            txn.put(taking::last_heard(*session), &NumberRow(at.0));
+        }
+    }
+    Ok(())
+}
+
+/// When an absent session was last heard, if the leader that ended it knew that.
+pub(super) fn last_heard(txn: &Txn<'_>, session: SessionId) -> Applied<Option<LogIndex>> {
+    Ok(txn.get(&taking::last_heard(session))?.map(|NumberRow(at)| LogIndex(at)))
 }
 
 /// Records a mutation that `txn` has just applied. Every inode row that it wrote counts, so none can be overlooked.

@@ -392,13 +392,34 @@ impl Waiting {
         if !cx.pending.is_busy(Work::End) {
             let sessions = self.endings.take();
             if !sessions.is_empty() {
-                cx.propose_own(Work::End, end_command(cx, leasing, sessions));
+                cx.propose_own(Work::End, self.end_command(cx, leasing, sessions));
             }
         }
         if !self.to_park.is_empty() && !cx.pending.is_busy(Work::Park) {
             let sessions = std::mem::take(&mut self.to_park);
             cx.propose_own(Work::Park, VolumesCommand::Park { sessions });
         }
+    }
+
+    /// The command that ends sessions. For those that may resume, it also records what only the leader knows.
+    fn end_command(
+        &self,
+        cx: &VolumesContext<'_>,
+        leasing: &Leasing,
+        ended: Vec<(SessionId, EndReason)>,
+    ) -> VolumesCommand {
+        let silent = || ended.iter().filter(|(_, reason)| reason.is_silence()).map(|(session, _)| *session);
+        let takings: Vec<Taking> = silent()
+            .flat_map(|holder| leasing.manager().takings().wanted_from(holder))
+            .filter(|(taker, ..)| cx.liveness.is_present(*taker, cx.ticks))
+            .map(|(session, place, by)| Taking { session, inode: place.inode, by })
+            .collect();
+        let last_heard: Vec<_> =
+            silent().filter_map(|session| Some((session, self.overtaken.last_heard(session)?))).collect();
+        if takings.is_empty() && last_heard.is_empty() {
+            return VolumesCommand::End { sessions: ended };
+        }
+        VolumesCommand::Take { ended, takings, last_heard }
     }
 
     /// Fences an ending session, and then releases its resources.
@@ -417,20 +438,5 @@ impl Waiting {
             self.fenced.insert(session);
             self.due.insert(row.volume);
         }
-    }
-}
-
-/// The command that ends sessions. It also records what live sessions are waiting to take from them.
-fn end_command(cx: &VolumesContext<'_>, leasing: &Leasing, sessions: Vec<(SessionId, EndReason)>) -> VolumesCommand {
-    let silent = sessions.iter().filter(|(_, reason)| reason.is_silence());
-    let wanted = silent.flat_map(|(holder, _)| leasing.manager().takings().wanted_from(*holder));
-    let takings: Vec<Taking> = wanted
-        .filter(|(taker, ..)| cx.liveness.is_present(*taker, cx.ticks))
-        .map(|(session, place, by)| Taking { session, inode: place.inode, by })
-        .collect();
-    if takings.is_empty() {
-        VolumesCommand::End { sessions }
-    } else {
-        VolumesCommand::Take { ended: sessions, takings }
     }
 }

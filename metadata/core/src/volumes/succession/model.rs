@@ -53,7 +53,7 @@ struct Truth {
     /// The new host has changed bytes since the old one last did.
     has_taken: bool,
     has_new_appended: bool,
-    /// The old host has appended after the new one, and neither has done anything else since.
+    /// The old host has appended after the new one, and neither has overwritten the file since.
     is_shared: bool,
     /// The old host has not been heard since the new host's request arrived.
     is_unheard: bool,
@@ -177,7 +177,9 @@ impl Pause {
             return;
         }
         state.takings.take(take);
-        state.record(NEW, effect.act().expect("no replay"));
+        if effect != RENAME || state.phase == Phase::Fenced {
+            state.record(NEW, effect.act().expect("no replay"));
+        }
         state.request = None;
 
         let is_harmless = state.is_harmless(effect);
@@ -185,9 +187,11 @@ impl Pause {
         let lasts = truth.has_taken && effect != RENAME;
         truth.is_replaced |= truth.is_unheard && !is_harmless && !lasts;
         truth.has_lost_file |= state.phase == Phase::Fenced && !is_harmless;
-        truth.has_taken |= effect != RENAME;
-        truth.has_new_appended = effect == APPEND;
-        truth.is_shared &= effect == APPEND;
+        if effect != RENAME {
+            truth.has_taken = true;
+            truth.has_new_appended = effect == APPEND;
+            truth.is_shared &= effect == APPEND;
+        }
     }
 
     /// The old host changes the file. The new one is live, and answers at once.
@@ -204,6 +208,7 @@ impl Pause {
         let truth = &mut state.truth;
         truth.has_zombie_written |= truth.is_replaced;
         truth.has_taken = false;
+        truth.has_new_appended &= act == Act::Append;
         truth.is_shared = act == Act::Append && (truth.is_shared || truth.has_new_appended);
     }
 
@@ -281,7 +286,8 @@ impl Protocol for Pause {
         match state.phase {
             Phase::Awake => fault("the old host pauses", &|next| next.phase = Phase::Paused),
             Phase::Paused => fault("10 s pass", &|next| next.phase = Phase::Silent),
-            Phase::Silent | Phase::Fenced | Phase::Back | Phase::Out => {}
+            Phase::Silent => fault("a reader of another file causes a fence", &|next| self.fence(next)),
+            Phase::Fenced | Phase::Back | Phase::Out => {}
         }
         if state.is_heard() && state.role != Role::Follower && state.changes_left[0] > 0 {
             fault("the old host changes the file", &|next| {

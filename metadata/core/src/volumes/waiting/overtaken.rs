@@ -28,6 +28,11 @@ impl Overtaken {
         }
     }
 
+    /// When this leader last heard a strict session.
+    pub(super) fn last_heard(&self, session: SessionId) -> Option<LogIndex> {
+        self.heard.get(&session).copied()
+    }
+
     pub(super) fn remove_session(&mut self, session: SessionId) {
         self.heard.remove(&session);
     }
