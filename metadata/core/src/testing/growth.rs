@@ -178,6 +178,7 @@ fn a_truncation_waits_for_the_append_of_another_host() {
             shared.world.until("it is truncated", |world| world.answer(request).is_some());
             assert!(shared.is_answered(request));
         } else {
+            shared.world.answering.clear();
             shared.world.until("the silent writer is fenced", |world| {
                 renew(world, shared.watcher, 0).unwrap();
                 world.mutate(shared.watcher, truncation.clone()).is_ok()

@@ -322,7 +322,11 @@ impl World {
         let Some(leader) = self.leader(ShardId::VOLUMES).filter(|_| !self.answering.is_empty()) else { return };
         for holder in self.core(leader).asked_holders() {
             if self.answering.contains(&holder) {
-                self.ask_as(leader, Caller::Client, envelope(ShardId::VOLUMES, holder, Request::Query(Query::StatVolume)));
+                self.ask_as(
+                    leader,
+                    Caller::Client,
+                    envelope(ShardId::VOLUMES, holder, Request::Query(Query::StatVolume)),
+                );
                 self.deliver_while(|world| world.chaos.is_none());
             }
         }

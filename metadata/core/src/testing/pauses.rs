@@ -282,6 +282,7 @@ fn a_replay_waits_for_the_end_of_a_log_and_learns_what_it_has() {
         let [reserve, commit] = append(hosts.file, 30);
         hosts.other_does([reserve]);
         let session = hosts.resume().unwrap();
+        hosts.world.answering.insert(session);
         let regain = hosts.world.mutation(session, hosts.regain());
         let asked = hosts.world.ask_until(1, Caller::Client, regain, Duration::from_secs(60));
         hosts.world.run(ticks(Duration::from_secs(6)));

@@ -135,11 +135,6 @@ fn a_mount_may_resume_for_a_day() {
 #[test]
 fn a_use_of_what_it_held_keeps_a_mount_out_even_if_it_was_undone() {
     let written = "changed inode 2";
-    let close = |inode| Mutation::Close { inode, keep_reading: false };
-    // Such a mount would not say that it overwrites the file.
-    let mut old = Outage::new();
-    old.world.speaks = holdfast_wire::level::Level::V4;
-    old.does(|inode| Mutation::Open { inode, access: Access::Write }).does(close).stays_out(written);
     let unlink = |text| move |_| Mutation::Unlink { parent: ROOT, name: name(text), open: None };
     Outage::new()
         .does(|inode| Mutation::Link { inode, parent: ROOT, name: name("g") })

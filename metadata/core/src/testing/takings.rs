@@ -209,8 +209,14 @@ fn each_change_of_a_held_file_waits_for_the_holders_answer_or_its_fence() {
 fn a_lock_holds_a_file_whose_open_is_not_reported_yet() {
     let mut hosts = Hosts::new();
     let (old, inode) = (hosts.old, hosts.file);
-    let lock =
-        Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind: Some(LockKind::Shared) };
+    let lock = Lock {
+        space: LockSpace::Whole,
+        owner: 1,
+        pid: 1,
+        start: 0,
+        end: i64::MAX as u64,
+        kind: Some(LockKind::Shared),
+    };
     hosts.world.mutate(old, close(inode)).unwrap();
     hosts.world.mutate(old, Mutation::SetLock { inode, lock }).unwrap();
     // A delegation would let it write without asking.
@@ -424,8 +430,14 @@ fn a_change_from_before_a_strict_mount_was_last_heard_does_not_count() {
     let mut hosts = strict();
     let (old, inode) = (hosts.old, hosts.file);
     hosts.world.mutate(hosts.new, make("after-the-contact")).unwrap();
-    let lock =
-        Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind: Some(LockKind::Exclusive) };
+    let lock = Lock {
+        space: LockSpace::Whole,
+        owner: 1,
+        pid: 1,
+        start: 0,
+        end: i64::MAX as u64,
+        kind: Some(LockKind::Exclusive),
+    };
     hosts.world.mutate(old, Mutation::SetLock { inode, lock }).unwrap();
     while hosts.is_attached(old) {
         hosts.world.mutate(hosts.new, Mutation::SetLock { inode, lock }).unwrap();
