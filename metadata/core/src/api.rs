@@ -170,6 +170,9 @@ pub struct Limits {
     pub cooldown: Duration,
     /// How long an inode gets no write lease after one was recalled. Two hosts that take turns thus cause few recalls.
     pub contended: Duration,
+    /// For tests: the percentage of read leases, write leases and turns that the leader refuses without a reason. No
+    /// promise may depend on who caches what.
+    pub leases_refused_percent: u64,
 }
 
 impl Default for Limits {
@@ -195,6 +198,7 @@ impl Default for Limits {
             leases: 1_000_000,
             cooldown: Duration::from_secs(1),
             contended: Duration::from_secs(10),
+            leases_refused_percent: 0,
         }
     }
 }

@@ -166,7 +166,8 @@ impl Grants<'_, '_> {
     /// change it without a recall while this one has its write lease.
     fn is_stable(&self, session: SessionId, place: Place) -> bool {
         let is_holder = || self.table.holder(self.view, place, Rights::CHANGE).is_some_and(|of| of.session == session);
-        if self.cooldowns.is_paused_for(session, place, self.view.ticks) && !is_holder() {
+        let is_paused = self.cooldowns.is_paused_for(session, place, self.view.ticks);
+        if (is_paused || self.view.refuses_at_random(place)) && !is_holder() {
             return false;
         }
         !self.changes.is_changing_for(session, place) || self.view.config.bugs.has(InjectedBug::GrantedWhileChanging)

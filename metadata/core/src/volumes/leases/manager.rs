@@ -185,6 +185,9 @@ impl LeaseManager {
         let session = request.session;
         let Some(volume) = view.shared_volume_of(session) else { return turns::decline(request) };
         let place = Place { volume, inode };
+        if view.refuses_at_random(place) {
+            return turns::decline(request);
+        }
         let is_append = request.reserves().is_some();
         if !is_append && turns::is_file(view, place) {
             if self.is_used_by_others(view, session, place) || is_withheld(session, place) {
@@ -274,6 +277,7 @@ impl LeaseManager {
         inodes.retain(|inode| {
             let place = Place { volume, inode: *inode };
             !self.table.is_contended(place)
+                && !view.refuses_at_random(place)
                 && !self.cooldowns.is_cooling_for(session, place, view.ticks)
                 && !self.changes.is_changing_for(session, place)
                 && self.table.conflicts(view, session, volume, Scope::Inode(*inode), Rights::CACHE_NAMES).all(is_old)

@@ -6,6 +6,7 @@ use crate::tables::entry::{self, EntryRow};
 use crate::txn::Txn;
 use crate::volumes::Volumes;
 use holdfast_store::Batch;
+use holdfast_types::prng::mix;
 use holdfast_types::{FileName, InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::lease::Rights;
 
@@ -29,6 +30,12 @@ pub(crate) struct View<'a> {
 impl View<'_> {
     pub(super) fn machine(&self) -> &Volumes {
         &self.replica.machine
+    }
+
+    /// Whether a test has the leader refuse a lease now. The server's seed decides, anew at each tick.
+    pub(super) fn refuses_at_random(&self, place: Place) -> bool {
+        let percent = self.config.limits.leases_refused_percent;
+        percent > 0 && mix(self.config.seed ^ mix(self.ticks ^ mix(place.inode.0))) % 100 < percent
     }
 
     /// Reads the table.
