@@ -74,6 +74,19 @@ fn paused_hosts_resume_and_replay_in_random_seeds() {
     panic!("the seeds reach only {:?} and these probes:\n{probes}", totals.pause_coverage());
 }
 
+/// The seeds must show both outcomes: a silent host that is replaced, and one that is fenced and comes back.
+#[test]
+fn a_replaced_host_changes_nothing_and_an_innocent_one_returns() {
+    let mut totals = Totals::default();
+    for seed in 1..=4 {
+        let outcome = holdfast_simulation::run_successors(seed, None, 0)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+        totals.add(&outcome.totals);
+    }
+    let (replaced, resumed) = (totals.stats.successions, totals.stats.resumes);
+    assert!(replaced > 0 && resumed > 0, "{replaced} hosts were replaced, and {resumed} resumed");
+}
+
 /// In this seed, a file's write lease arrives while its close is in flight, and a program then appends to it again.
 #[test]
 fn a_mount_does_not_write_into_a_reservation_that_its_close_has_released() {

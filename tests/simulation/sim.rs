@@ -8,9 +8,10 @@
 //!
 //! | kind | each seed |
 //! | --- | --- |
-//! | none | is one of the next two kinds |
+//! | none | is one of the next three kinds |
 //! | `--calls` | makes random calls under random faults |
 //! | `--pauses` | runs small applications while their hosts pause or are cut off |
+//! | `--successors` | lets another host take over the files of a host that pauses or is cut off |
 //! | `--upgrade` | starts with the previous release, and upgrades it during the faults |
 //! | `--snapshots` | takes snapshots |
 //! | `--losses` | lets all replicas of some blocks rot |
@@ -62,6 +63,7 @@ type Kind = (&'static str, fn(u64, Option<InjectedBug>, usize) -> Result<Outcome
 const PLAIN: Kind = ("", run_any);
 const CALLS: Kind = ("--calls", run);
 const PAUSES: Kind = ("--pauses", run_pauses);
+const SUCCESSORS: Kind = ("--successors", holdfast_simulation::run_successors);
 const UPGRADE: Kind = ("--upgrade", run_upgrade);
 const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
 const LOSSES: Kind = ("--losses", run_with_losses);
@@ -120,9 +122,10 @@ fn options() -> Result<Options, String> {
             "--probes" => options.probes = true,
             "--notes" => options.notes = true,
             other => {
-                let kind = [CALLS, PAUSES, UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE, POOLS]
-                    .into_iter()
-                    .find(|(flag, _)| *flag == other);
+                let kind =
+                    [CALLS, PAUSES, SUCCESSORS, UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE, POOLS]
+                        .into_iter()
+                        .find(|(flag, _)| *flag == other);
                 options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
             }
         }
@@ -257,6 +260,9 @@ fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
     if options.is(PAUSES) {
         return never(&totals.pause_coverage());
     }
+    if options.is(SUCCESSORS) {
+        return never(&totals.succession_coverage());
+    }
     if options.is(LIFE) || options.is(POOLS) {
         return totals.issued.missing();
     }
@@ -269,6 +275,7 @@ fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
     }
     if options.is(PLAIN) {
         missing.extend(never(&totals.pause_coverage()));
+        missing.extend(never(&totals.succession_coverage()));
     }
     missing
 }

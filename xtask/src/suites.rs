@@ -16,8 +16,9 @@ const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19.0" };
 pub const UNDER_TEST: &str = "--example=holdfast";
 
 /// The simulator's kinds of run besides the plain one.
-const KINDS: [&str; 10] = [
+const KINDS: [&str; 11] = [
     "--pauses",
+    "--successors",
     "--upgrade",
     "--snapshots",
     "--losses",

@@ -13,6 +13,7 @@ pub(crate) mod runner;
 mod scratch;
 mod sections;
 mod spool;
+mod succession;
 mod takeover;
 
 use holdfast_types::InodeId;
@@ -28,10 +29,11 @@ pub(crate) enum Job {
     Takeover,
     Relay,
     Churn,
+    Succession,
 }
 
 impl Job {
-    /// The kinds to draw from. Those with many variants appear more often.
+    /// The kinds to draw from. Those with many variants appear more often. Successions have seeds of their own.
     pub(crate) const WEIGHTED: &[Self] = &[
         Self::Sections,
         Self::Sections,
@@ -50,10 +52,11 @@ impl Job {
         Self::Churn,
     ];
 
-    /// Whether no host replaces another in this job, so that a silent mount must come back with all its changes.
+    /// Whether no host replaces another in this job, so that a silent mount must come back with all its changes. A
+    /// succession says itself when that ends, in [`round::Round::is_contested`].
     pub(crate) fn is_harmless(self) -> bool {
         match self {
-            Self::Log | Self::Spool | Self::Scratch => true,
+            Self::Log | Self::Spool | Self::Scratch | Self::Succession => true,
             Self::Sections | Self::Takeover | Self::Relay | Self::Churn => false,
         }
     }
@@ -70,6 +73,7 @@ impl Job {
             Self::Takeover => takeover::run(process, directory).await,
             Self::Relay => relay::run(process, directory).await,
             Self::Churn => churn::run(process, directory).await,
+            Self::Succession => succession::run(process, directory).await,
         }
     }
 }

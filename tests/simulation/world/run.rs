@@ -76,9 +76,10 @@ const SNAPSHOTS_ONE_IN: u64 = 7;
 const SWARMS_ONE_IN: u64 = 13;
 /// Likewise for rate limits.
 const RATES_ONE_IN: u64 = 17;
-/// Likewise, five seeds in nineteen have pauses in place of random calls and faults.
+/// Likewise, five seeds in nineteen have pauses in place of random calls and faults. Two of those have successors.
 const PAUSES_PERIOD: u64 = 19;
-const PAUSES_AT: [u64; 5] = [1, 5, 9, 13, 17];
+const PAUSES_AT: [u64; 3] = [1, 9, 17];
+const SUCCESSORS_AT: [u64; 2] = [5, 13];
 
 /// A run that passed.
 #[derive(Clone, Debug)]
@@ -128,11 +129,15 @@ fn catch_panics() {
     });
 }
 
-/// Runs a seed as [`run`] or as [`pauses::run_pauses`]. An injected bug gets the kind that catches it.
+/// Runs a seed as [`run`], [`pauses::run_pauses`] or [`pauses::run_successors`]. An injected bug gets the kind that
+/// catches it.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_any(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    if bug.is_none() && SUCCESSORS_AT.contains(&(seed % PAUSES_PERIOD)) {
+        return pauses::run_successors(seed, bug, keep);
+    }
     let has_pauses = bug.map_or(PAUSES_AT.contains(&(seed % PAUSES_PERIOD)), needs_jobs);
     if has_pauses { pauses::run_pauses(seed, bug, keep) } else { run(seed, bug, keep) }
 }

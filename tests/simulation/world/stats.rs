@@ -64,6 +64,8 @@ pub struct Stats {
     pub replays: u64,
     /// Critical sections that were checked.
     pub sections: u64,
+    /// Successors that have replaced a silent host.
+    pub successions: u64,
     /// Unflushed bytes of fenced sessions.
     pub lost_bytes: u64,
     /// Calls answered.
@@ -238,6 +240,7 @@ impl Totals {
             (&mut mine.resumes, theirs.resumes),
             (&mut mine.replays, theirs.replays),
             (&mut mine.sections, theirs.sections),
+            (&mut mine.successions, theirs.successions),
             (&mut mine.lost_bytes, theirs.lost_bytes),
             (&mut mine.calls, theirs.calls),
             (&mut mine.entries, theirs.entries),
@@ -306,6 +309,11 @@ impl Totals {
             ("replays granted", self.stats.replays),
             ("critical sections checked", self.stats.sections),
         ]
+    }
+
+    /// The events that seeds with successors must produce, beside resumes.
+    pub fn succession_coverage(&self) -> [(&'static str, u64); 1] {
+        [("silent hosts replaced", self.stats.successions)]
     }
 
     /// The events that rushes must produce.
@@ -425,6 +433,7 @@ impl fmt::Display for Totals {
             .chain(self.snapshot_coverage())
             .chain(self.rush_coverage())
             .chain(self.pause_coverage())
+            .chain(self.succession_coverage())
             .chain(self.issued.counts().filter(|(_, count)| *count > 0))
             .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
         writeln!(f, "{:>12}  runs in which an administrator restarted a group", self.stats.consents)?;

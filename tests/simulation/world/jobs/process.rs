@@ -3,10 +3,10 @@
 use super::round::{Round, Stage};
 use crate::{AUDITOR, task};
 use bytes::Bytes;
-use holdfast_client_core::{Call, ClientError, Durability, HandleId, OpenMode, Reply};
+use holdfast_client_core::{Call, ClientError, Durability, HandleId, OpenMode, Reply, ZeroMode};
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId};
-use holdfast_wire::lock::Lock;
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::{DirectoryEntry, NamespaceError, NewNode, RenameMode, SetAttributes};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -137,6 +137,14 @@ impl Process {
         while let Some(file) = self.files.last().copied() {
             result = result.and(self.close(file).await);
         }
+        match self.go_on_after(result) {
+            Err(Stop::Wrong(reason)) => Err(format!("host {}: {reason}", self.host)),
+            Ok(()) | Err(Stop::Failed { .. }) => Ok(()),
+        }
+    }
+
+    /// Records a failed call for the director. Only a wrong result remains an error.
+    pub(super) fn go_on_after(&self, result: Exit<()>) -> Exit<()> {
         match result {
             Ok(()) => {}
             Err(Stop::Failed { error, .. }) if self.round.is_limited && error.is_out_of_space() => {}
@@ -146,7 +154,7 @@ impl Process {
             Err(Stop::Failed { call, error }) => {
                 self.round.hosts[self.host].failure.borrow_mut().get_or_insert(format!("{error} ({call})"));
             }
-            Err(Stop::Wrong(reason)) => return Err(format!("host {}: {reason}", self.host)),
+            wrong @ Err(Stop::Wrong(_)) => return wrong,
         }
         Ok(())
     }
@@ -222,7 +230,8 @@ impl Process {
         self.step().await
     }
 
-    fn finish_starting(&mut self) {
+    /// Lets the outage begin, as far as this program is concerned.
+    pub(super) fn finish_starting(&mut self) {
         if std::mem::take(&mut self.is_starting) {
             self.round.starting.set(self.round.starting.get() - 1);
         }
@@ -352,8 +361,16 @@ impl Process {
     }
 
     pub(super) async fn truncate(&self, file: File, size: u64) -> Exit<()> {
+        self.resize(file.inode, size).await
+    }
+
+    pub(super) async fn resize(&self, inode: InodeId, size: u64) -> Exit<()> {
         let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
-        self.call(Call::SetAttributes { inode: file.inode, set }).await.map(drop)
+        self.call(Call::SetAttributes { inode, set }).await.map(drop)
+    }
+
+    pub(super) async fn zero(&self, file: File, offset: u64, length: u64, mode: ZeroMode) -> Exit<()> {
+        self.call(Call::Zero { handle: file.handle, offset, length, mode }).await.map(drop)
     }
 
     pub(super) async fn fsync(&self, file: File) -> Exit<()> {
@@ -385,6 +402,14 @@ impl Process {
         let reply = self.call(Call::SetLock { inode: file.inode, lock, wait }).await?;
         self.lock.take_if(|_| reply != Reply::Locked { granted: true });
         Ok(self.lock.is_some())
+    }
+
+    /// Waits for an exclusive `flock`.
+    pub(super) async fn flock(&mut self, file: File) -> Exit<()> {
+        let (space, kind) = (LockSpace::Whole, Some(LockKind::Exclusive));
+        let lock = Lock { space, owner: file.handle.0, pid: 1, start: 0, end: i64::MAX as u64, kind };
+        while !self.lock(file, lock, true).await? {}
+        Ok(())
     }
 
     pub(super) async fn unlock(&mut self) -> Exit<()> {

@@ -1,7 +1,10 @@
 //! What the jobs of one round and their director know of each other.
 
 use crate::AUDITOR;
+use holdfast_types::InodeId;
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
+use std::time::Duration;
 
 /// The stages of a round, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,18 +31,58 @@ pub(crate) struct Host {
     pub(crate) has_returned: Cell<bool>,
     /// A session of its mount has been ended.
     pub(crate) was_fenced: Cell<bool>,
+    /// The latest session that its mount knows of has been ended.
+    pub(crate) is_fenced: Cell<bool>,
     /// The first call that has failed.
     pub(crate) failure: RefCell<Option<String>>,
+    /// The times in which the leader could not hear it. The present one has no end yet.
+    silences: RefCell<Vec<Range<Duration>>>,
+}
+
+impl Host {
+    pub(crate) fn fall_silent(&self, now: Duration) {
+        self.silences.borrow_mut().push(now..Duration::MAX);
+    }
+
+    pub(crate) fn come_back(&self, now: Duration) {
+        self.has_returned.set(true);
+        if let Some(silence) = self.silences.borrow_mut().last_mut() {
+            silence.end = silence.end.min(now);
+        }
+    }
+
+    pub(crate) fn silence_at(&self, time: Duration) -> Option<Range<Duration>> {
+        self.silences.borrow().iter().find(|silence| silence.contains(&time)).cloned()
+    }
+}
+
+/// A call that changes a file of a host which was silent when the call began.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Taking {
+    pub(crate) inode: InodeId,
+    pub(crate) holder: usize,
+    pub(crate) taker: usize,
+    pub(crate) began: Duration,
 }
 
 #[derive(Default)]
 pub(crate) struct Round {
     pub(crate) stage: Cell<Stage>,
+    /// The simulated time.
+    pub(crate) now: Cell<Duration>,
     pub(crate) hosts: [Host; AUDITOR + 1],
     /// The hosts that take part. The first always suffers the outage.
     pub(crate) cast: Vec<usize>,
-    /// Only the first host has the volume mounted before the outage.
+    /// Only the first host has the volume mounted when its programs start.
     pub(crate) starts_alone: bool,
+    /// The first host mounts with `strict_fence`.
+    pub(crate) is_strict: bool,
+    /// A successor has begun a call that may keep the first host out.
+    pub(crate) is_contested: Cell<bool>,
+    /// The successor's call in flight.
+    pub(crate) taking: Cell<Option<Taking>>,
+    /// The successors that have replaced a silent host.
+    pub(crate) successions: Cell<u64>,
     /// The volume is about to reach its size limit.
     pub(crate) is_limited: bool,
     /// The programs run at full speed. They idle through most of an outage, which keeps a seed cheap.

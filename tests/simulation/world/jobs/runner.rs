@@ -2,11 +2,13 @@
 
 use super::process::{Condition, Exit, Got, Process, Task, Want};
 use super::round::Round;
-use crate::Sim;
+use crate::net::{Body, Message};
 use crate::script::{JOB, State};
 use crate::task::Step;
+use crate::{Local, Sim};
 use holdfast_client_core::{Call, ClientError, Reply};
-use holdfast_sim::WorldTime;
+use holdfast_sim::{Event, WorldTime};
+use holdfast_wire::chunk::ChunkOp;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -31,13 +33,11 @@ enum Wait {
 pub(crate) struct Runner {
     round: Rc<Round>,
     tasks: Vec<(Task, Wait)>,
-    /// The ended sessions that `round` knows of.
-    ended: usize,
 }
 
 impl Runner {
-    pub(crate) fn new(sim: &Sim, round: Rc<Round>) -> Self {
-        Self { round, tasks: Vec::new(), ended: sim.truth[1].ended.len() }
+    pub(crate) fn new(round: Rc<Round>) -> Self {
+        Self { round, tasks: Vec::new() }
     }
 
     pub(crate) fn spawn(
@@ -90,6 +90,7 @@ impl Runner {
     ) -> Result<bool, String> {
         let end = sim.world.now() + time;
         loop {
+            self.round.now.set(sim.world.now().since(WorldTime(0)));
             self.follow_fences(sim);
             while self.poll(sim)? {}
             sim.failure.take().map_or(Ok(()), Err)?;
@@ -102,22 +103,43 @@ impl Runner {
                 Wait::Condition(_) | Wait::Return(_) => None,
             });
             match sim.world.next(timers.fold(end.min(now + SLICE), WorldTime::min)) {
-                Some(event) => sim.handle(event),
+                Some(event) => {
+                    self.check_taking(sim, &event)?;
+                    sim.handle(event);
+                }
                 None => sim.check_beliefs()?,
             }
         }
     }
 
-    fn follow_fences(&mut self, sim: &Sim) {
-        let ended = &sim.truth[1].ended;
-        if std::mem::replace(&mut self.ended, ended.len()) == ended.len() {
-            return;
+    fn follow_fences(&self, sim: &Sim) {
+        for &at in &self.round.cast {
+            let host = &self.round.hosts[at];
+            host.is_fenced.set(sim.session_of(at).is_some_and(|session| sim.truth[1].ended.contains_key(&session)));
+            host.was_fenced.set(host.was_fenced.get() || host.is_fenced.get());
         }
-        for host in &self.round.cast {
-            if sim.session_of(*host).is_some_and(|session| ended.contains_key(&session)) {
-                self.round.hosts[*host].was_fenced.set(true);
-            }
+    }
+
+    /// No change of a held file reaches a storage node while its holder is silent and not fenced.
+    fn check_taking(&self, sim: &Sim, event: &Event<Message, Local>) -> Result<(), String> {
+        let (Some(taking), Event::Message { from, message, .. }) = (self.round.taking.get(), event) else {
+            return Ok(());
+        };
+        let Body::Chunk { request, .. } = &message.body else { return Ok(()) };
+        let (ChunkOp::Write { chunk, .. }
+        | ChunkOp::Patch { chunk, .. }
+        | ChunkOp::Zero { chunk, .. }
+        | ChunkOp::Allocate { chunk, .. }) = &request.op
+        else {
+            return Ok(());
+        };
+        let holder = &self.round.hosts[taking.holder];
+        let is_silent = holder.silence_at(taking.began).is_some_and(|silence| silence.contains(&self.round.now.get()));
+        let is_takers = *from == sim.clients[taking.taker].actor && chunk.inode == taking.inode;
+        if is_takers && is_silent && !holder.is_fenced.get() {
+            return Err(format!("a change reaches storage while the holder is silent and not fenced: {taking:?}"));
         }
+        Ok(())
     }
 
     /// Lets one process go on. Returns whether there was one.

@@ -38,6 +38,22 @@ const BUSY_CALLS_MAX: u64 = 300;
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_pauses(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    run_rounds(Sim::new(seed, setup(seed, bug), keep), Plan::draw, |prng| {
+        prng.chance(1, 3).then(|| Plan::draw_limited(prng))
+    })
+}
+
+/// As [`run_pauses`], with a succession in each round, and a leader that refuses leases at random.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_successors(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    let mut setup = setup(seed, bug);
+    setup.metadata_limits.leases_refused_percent = *Prng::new(seed).fork(0x1ea5).pick(&[0, 20, 50, 100]);
+    run_rounds(Sim::new(seed, setup, keep), Plan::draw_succession, |_| None)
+}
+
+fn setup(seed: u64, bug: Option<InjectedBug>) -> Setup {
     let mut setup = Setup {
         flavour: Flavour::Slow,
         calls: 0,
@@ -50,11 +66,24 @@ pub fn run_pauses(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Ou
         ..Setup::of(seed, bug)
     };
     setup.storage_limits.scrub_every = Duration::from_secs(3_600);
-    judged(Sim::new(seed, setup, keep), |sim| {
-        let mut prng = Prng::new(seed).fork(0x9a05);
+    setup
+}
+
+/// The other seeds cover synchronous directory operations, which leave nothing to replay.
+fn buffering(config: Config) -> Config {
+    Config { async_ops_max: 100, ..config }
+}
+
+/// `draw_last` may add a round after the checks, for what the namespace model does not know, such as a size limit.
+fn run_rounds(
+    sim: Sim,
+    draw: fn(&mut Prng) -> Plan,
+    draw_last: fn(&mut Prng) -> Option<Plan>,
+) -> Result<Outcome, Failure> {
+    judged(sim, |sim| {
+        let mut prng = Prng::new(sim.seed).fork(0x9a05);
         for client in &mut sim.clients {
-            // The other seeds cover synchronous directory operations, which leave nothing to replay.
-            client.tune = |config| Config { async_ops_max: 100, ..config };
+            client.tune = buffering;
         }
         // The jobs make their own audits.
         sim.clients[AUDITOR].script.auditor = false;
@@ -62,16 +91,15 @@ pub fn run_pauses(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Ou
         sim.begin_servers();
         sim.advance(Duration::from_secs(5))?;
         for _ in 0..ROUNDS {
-            play(sim, &Plan::draw(&mut prng))?;
+            play(sim, &draw(&mut prng))?;
         }
         sim.quiesce()?;
         sim.check_tables()?;
         let timeline = sim.check_names()?;
         sim.check_resumes(&timeline)?;
         sim.check_locks()?;
-        // This round comes last, because the namespace model knows no size limit.
-        if prng.chance(1, 3) {
-            play(sim, &Plan::draw_limited(&mut prng))?;
+        if let Some(plan) = draw_last(&mut prng) {
+            play(sim, &plan)?;
         }
         sim.count();
         Ok(())
@@ -82,11 +110,12 @@ fn play(sim: &mut Sim, plan: &Plan) -> Result<(), String> {
     let round = Rc::new(Round {
         cast: plan.cast.clone(),
         starts_alone: plan.starts_alone,
+        is_strict: plan.is_strict,
         is_limited: plan.is_limited,
         number: (sim.record.calls.len() as u64).into(),
         ..Round::default()
     });
-    let runner = Runner::new(sim, round.clone());
+    let runner = Runner::new(round.clone());
     Director { sim, plan, round, runner }.direct().map_err(|reason| format!("{reason}; in {plan:?}"))
 }
 
@@ -105,6 +134,12 @@ impl Director<'_> {
         self.runner.set_busy(self.sim, true);
         self.runner.run_until(self.sim, |_, _| self.round.starting.get() == 0)?;
         self.keep_busy(1_500)?;
+        if self.plan.others_join {
+            self.plan.cast[1..].iter().try_for_each(|host| self.mount(*host))?;
+        }
+        if let Some(rest) = self.plan.rest {
+            self.idle(rest)?;
+        }
         if self.plan.is_limited {
             self.round.stage.set(Stage::Disturbed);
             self.runner.run_for(self.sim, Duration::from_millis(500))?;
@@ -192,7 +227,7 @@ impl Director<'_> {
         for (host, absence) in cast.iter().zip(absences).skip(1) {
             self.leave(*host, *absence);
         }
-        if self.plan.starts_alone {
+        if self.plan.starts_alone && !self.plan.others_join {
             cast[1..].iter().for_each(|host| self.sim.come(*host));
         }
         self.idle(*length)?;
@@ -244,6 +279,7 @@ impl Director<'_> {
         let actor = sim.clients[host].actor;
         let servers = sim.servers.iter().map(|server| server.actor);
         sim.stats.faults += 1;
+        self.round.hosts[host].fall_silent(self.round.now.get());
         let lost: Vec<Actor> = match absence {
             Absence::Frozen => return sim.world.stop(actor),
             Absence::CutOff => servers.chain(sim.nodes.iter().map(|node| node.actor)).collect(),
@@ -254,7 +290,7 @@ impl Director<'_> {
 
     fn come_back(&mut self, host: usize) {
         let actor = self.sim.clients[host].actor;
-        self.round.hosts[host].has_returned.set(true);
+        self.round.hosts[host].come_back(self.round.now.get());
         for other in (0..self.sim.director.0).map(Actor) {
             self.sim.world.network().unblock(actor, other);
             self.sim.world.network().unblock(other, actor);
@@ -300,7 +336,7 @@ impl Director<'_> {
             }
             match &*self.round.hosts[host].failure.borrow() {
                 Some(failure) if !was_fenced => return Err(format!("host {host} was not fenced, but: {failure}")),
-                Some(failure) if !self.plan.allows_failure(host, self.round.has_company.get()) => {
+                Some(failure) if !self.plan.allows_failure(host, &self.round) => {
                     return Err(format!("host {host} was not replaced, but: {failure}"));
                 }
                 Some(_) | None => {}
@@ -319,6 +355,7 @@ impl Director<'_> {
             return Err(format!("the audit has failed: {failure}"));
         }
         self.sim.stats.sections += self.round.sections.get();
+        self.sim.stats.successions += self.round.successions.get();
         self.unmount(AUDITOR)
     }
 }

@@ -2,8 +2,12 @@
 
 use crate::AUDITOR;
 use crate::jobs::Job;
+use crate::jobs::round::Round;
 use holdfast_types::prng::Prng;
 use std::time::Duration;
+
+/// The leader fences after 10 s. The rest is for the time since the last renewal, and for reaching the leader again.
+const HARMLESS_SILENCE: Duration = Duration::from_secs(4);
 
 /// How a host is away.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +39,12 @@ pub(super) struct Plan {
     pub(super) jobs: Vec<Job>,
     pub(super) cast: Vec<usize>,
     pub(super) starts_alone: bool,
+    /// The other hosts of such a round mount before the outage.
+    pub(super) others_join: bool,
+    pub(super) is_strict: bool,
     pub(super) is_limited: bool,
+    /// How long the programs idle before the outage, so that leases end.
+    pub(super) rest: Option<Duration>,
     /// How the first hosts of the cast are away.
     pub(super) absences: Vec<Absence>,
     /// How long after the first host the others leave, unless all leave at once.
@@ -63,12 +72,27 @@ impl Plan {
             jobs,
             cast,
             starts_alone,
+            others_join: false,
+            is_strict: false,
             is_limited: false,
+            rest: None,
             absences,
             delay,
             length: Duration::from_millis(length_ms),
             twist,
         }
+    }
+
+    /// A round in which only the first host is away, for less or more than 10 s, and the second may replace it.
+    pub(super) fn draw_succession(prng: &mut Prng) -> Self {
+        let mut plan = Self { jobs: vec![Job::Succession], delay: None, ..Self::draw(prng) };
+        plan.absences.truncate(1);
+        plan.others_join = plan.starts_alone && prng.chance(1, 2);
+        plan.rest = prng.chance(1, 2).then(|| Duration::from_millis(prng.below(6_000)));
+        if prng.chance(1, 5) {
+            plan.length = Duration::from_millis(prng.between(500, 9_000));
+        }
+        plan
     }
 
     /// A round without an outage, in which the programs fill the volume.
@@ -81,21 +105,24 @@ impl Plan {
         self.absences.len() == self.cast.len()
     }
 
-    /// Whether no session may end: no host is away, or all share one outage, after which each gets time to return.
+    /// Whether no session may end: the outage is short, no host is away, or all share one outage, after which each gets
+    /// time to return.
     pub(super) fn forbids_fences(&self) -> bool {
         let is_shared = self.absences.is_empty() || (self.takes_all_away() && self.delay.is_none());
-        is_shared && !matches!(self.twist, Some(Twist::Fenced | Twist::Relapse))
+        (is_shared || self.length < HARMLESS_SILENCE) && !matches!(self.twist, Some(Twist::Fenced | Twist::Relapse))
     }
 
     /// Whether a host's calls may fail once it has been fenced. These are the exceptions of P4.
-    pub(super) fn allows_failure(&self, host: usize, has_company: bool) -> bool {
+    pub(super) fn allows_failure(&self, host: usize, round: &Round) -> bool {
         // A new worker lacks the bytes that its predecessor had stored without a size commit.
         let is_struck = matches!(self.twist, Some(Twist::Fenced | Twist::WorkerDies));
         let is_first = host == self.cast[0];
         // A host that leaves during or after an outage may have seen no other writer for too long to count as sharing.
         let leaves_late = if is_first { self.twist == Some(Twist::Relapse) } else { self.delay.is_some() };
-        (is_first && (self.starts_alone || is_struck))
-            || (leaves_late && has_company)
+        // Any change takes something from a host that has the volume to itself. A succession knows if it makes one.
+        let has_lost_volume = self.starts_alone && self.jobs != [Job::Succession];
+        (is_first && (has_lost_volume || is_struck || round.is_contested.get()))
+            || (leaves_late && round.has_company.get())
             || !self.jobs.iter().all(|job| job.is_harmless())
     }
 }
