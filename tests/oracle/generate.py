@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from draw import DIRECTORY_NAMES, FEATURES, NAMES, Drawer, Style
 from draw_jobs import JobDrawer
+from draw_successors import SuccessorDrawer
 from program import call, event
 from reference import Reference
 
@@ -32,10 +33,11 @@ EVENTS = {
     "takeovers": 0.015,
     "records": 0.08,
     "sections": 0.08,
+    "successors": 0.08,
 }
 # The share of programs whose processes differ from plain ones in each way.
 CALLERS = {"signals": 0.2, "rings": 0.2, "containers": 0.1, "sidecars": 0.1}
-_ENDINGS = ("crashes", "kills", "takeovers", "records", "sections")
+_ENDINGS = ("crashes", "kills", "takeovers", "records", "sections", "successors")
 # Jobs are there to be disturbed, so programs with jobs have these more often.
 _WITH_JOBS = {"freezes": 0.4, "cuts": 0.4, "rates": 0.15, "quotas": 0.2, "signals": 0.2}
 # Just past each timeout: cached names, write-back, idle leases, read leases and access times, and silent sessions.
@@ -112,15 +114,18 @@ class Limits:
 
 def generate(seed, ext4, limits):
     with contextlib.closing(Reference(ext4)) as reference:
-        return _Generator(random.Random(seed), reference, limits).program()
+        return _Generator(seed, reference, limits).program()
 
 
 class _Generator:
-    def __init__(self, source, reference, limits):
+    def __init__(self, seed, reference, limits):
+        source = random.Random(seed)
         self._random, self._reference, self._limits = source, reference, limits
         allowed = [name for name in FEATURES if name not in limits.excluded]
         features = source.sample(allowed, min(len(allowed), source.choice([1, 2, 2, 3, 3, 4, 6, len(allowed)])))
-        events = [name for name, share in (EVENTS | CALLERS).items() if source.random() < share]
+        # Tests name seeds for their programs, so this feature has a source of its own and shifts no other draw.
+        sources = {"successors": random.Random(f"successors {seed}")}
+        events = [name for name, share in (EVENTS | CALLERS).items() if sources.get(name, source).random() < share]
         if {"records", "sections"} & {*events, *limits.required}:
             events += [name for name, share in _WITH_JOBS.items() if source.random() < share]
         self._features = sorted({*features, *events} - set(limits.excluded) | set(limits.required))
@@ -178,7 +183,7 @@ class _Generator:
         rates |= {"waits": 5} if self._has("locks") else {}
         rates |= {"relays": 4} if self._has("transfers", "handles") else {}
         # One outage is slow enough, and jobs have their own.
-        has_outage = self._has("freezes", "cuts") and not self._has("records", "sections")
+        has_outage = self._has("freezes", "cuts") and not self._has("records", "sections", "successors")
         freeze_at = self._random.randrange(length) if has_outage else None
         for number in range(length):
             if number == freeze_at:
@@ -388,6 +393,10 @@ class _Generator:
 
     def _sections(self):
         self._drawer.steps.append(JobDrawer(self._random, self._features, self._mounted).sections())
+
+    def _successors(self):
+        if len(self._mounted) > 1:
+            self._drawer.steps.append(SuccessorDrawer(self._random, self._mounted).successors(self._silence()))
 
     def _waits(self):
         wanted, release = self._drawer.contend(*self._rivals(2))

@@ -7,12 +7,13 @@ import failures
 import races
 import records
 import sections
+import successors
 import waits
 from lockstep import Lockstep
 from results import Finding
 
 # After these the mounts are in one of several allowed states, which ext4 cannot follow.
-_FINAL = ("crash", "kill", "take_over", "records", "sections")
+_FINAL = ("crash", "kill", "take_over", "records", "sections", "successors")
 # How long a result that may be late gets to agree. The documented second is no bound on a loaded machine.
 _LAG_SECONDS = 10
 
@@ -61,6 +62,8 @@ def _apply(lockstep, step):
             records.run(lockstep, step.lanes, **step.arguments)
         case "sections":
             sections.run(lockstep, step.lanes, **step.arguments)
+        case "successors":
+            successors.run(lockstep, step.lanes, **step.arguments)
         case "race":
             races.race(lockstep, step.lanes, **step.arguments)
         case "hand_over":

@@ -71,6 +71,14 @@ fn no_record_is_lost_while_links_are_cut() {
     compare("oracle::no_record_is_lost_while_links_are_cut", &extent, &arguments);
 }
 
+/// `found/` has a host that is replaced. In this seed, a fenced host comes back.
+#[test]
+fn only_a_replaced_host_stays_out() {
+    let arguments = [&JOBS[..], &["--with=successors,freezes,cuts"]].concat();
+    let extent = Extent { programs: 1, first_seed: 1, minutes: 3 };
+    compare("oracle::only_a_replaced_host_stays_out", &extent, &arguments);
+}
+
 #[test]
 fn races_that_once_failed_match_ext4() {
     if !can_mount("oracle::races_that_once_failed_match_ext4", &NEEDS) {
