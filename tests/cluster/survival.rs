@@ -58,7 +58,7 @@ fn signal_worker(cluster: &mut Cluster, mount: usize, signal: Signal) -> i32 {
 }
 
 /// Replaces the worker, as an upgrade does.
-fn upgrade(cluster: &mut Cluster, mount: usize) {
+pub(crate) fn upgrade(cluster: &mut Cluster, mount: usize) {
     let supervisor = cluster.mounted(mount).process().pid().and_then(Pid::from_raw).expect("runs");
     let before = cluster.mounted(mount).process().worker().expect("runs");
     kill_process(supervisor, Signal::USR2).expect("the upgrade signal is sent");
