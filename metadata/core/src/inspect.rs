@@ -8,6 +8,7 @@ use crate::command::{ClusterCommand, Command, FamilyCommand, NodeChange, Proposa
 use crate::tables::Row;
 use crate::tables::absence::{self, AbsenceRow, ReplayRow};
 use crate::tables::applied::{self, AppliedRow};
+use crate::tables::mark;
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId, VolumeId};
 use holdfast_wire::end_reason::EndReason;
@@ -42,6 +43,12 @@ pub fn regains(view: &dyn View) -> Vec<LogIndex> {
         ReplayRow::Awaited { .. } => None,
     });
     granted.collect()
+}
+
+/// The indexes of the opens whose delegations still last.
+pub fn delegations(view: &dyn View) -> Vec<LogIndex> {
+    let rows = view.range(KeyRange::prefix(vec![mark::OPENER])).filter_map(Result::ok);
+    rows.filter_map(|(_, value)| mark::delegated_since(&value)).collect()
 }
 
 /// A command of shard 1, reduced to the parts that affect what clients see.

@@ -105,4 +105,5 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::OtherShardsSessionsEnded, 1),
     (InjectedBug::OverwriteKeepsTurn, 21),
     (InjectedBug::WriteWithoutRefresh, 11),
+    (InjectedBug::TakenWithoutAsking, 6),
 ];

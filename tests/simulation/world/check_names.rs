@@ -136,7 +136,8 @@ fn without_times(outcome: &Outcome) -> Outcome {
         Outcome::SizesCommitted(results) => {
             Outcome::SizesCommitted(results.into_iter().map(|result| result.map(timeless)).collect())
         }
-        Outcome::RegainedShared(regained, mut ends) => {
+        // The checks of logs find a wrong recovered length as a record that is missing or there twice.
+        Outcome::RegainedShared(regained, mut ends) | Outcome::RegainedRecovered(regained, mut ends, _) => {
             for end in &mut ends {
                 end.attributes = timeless(end.attributes.clone());
             }
@@ -188,6 +189,7 @@ impl Sim {
         let mut queries = queries.into_iter().peekable();
         let mut timeline = Timeline::default();
         timeline.names.admitted = self.admitted();
+        timeline.names.delegations = self.truth[1].delegations.clone();
         let mut last = 0;
         for (index, committed) in &self.truth[1].entries {
             if *index != last + 1 {

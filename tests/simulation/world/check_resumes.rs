@@ -11,7 +11,8 @@ use holdfast_client_core::{Call, ClientError};
 use holdfast_metadata_core::inspect::{self, VolumesEntry};
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::footprint::Footprint;
-use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::level::Level;
+use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Claim;
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,9 +114,9 @@ impl Sim {
         inspect::resumes(table).into_iter().chain(inspect::regains(table)).map(|index| index.0).collect()
     }
 
-    /// No session wrote to a claimed inode, or opened it for writing, between the end and the resume. Nor did one write
-    /// to an inode that a replay touches, until the grant of its leases. With a footprint, others may have changed what
-    /// the mount only reads, and added to what it shares.
+    /// No session changed a claimed inode between the end and the resume. Nor did one change an inode that a replay
+    /// touches, until the grant of its leases. With a footprint, others may have changed what the mount only reads, and
+    /// added to its logs and directories; the successions check who may. Below level 5, an open for writing is a change.
     pub(super) fn check_resumes(&self, timeline: &Timeline) -> Result<(), String> {
         let admitted = self.admitted();
         let mut ended: BTreeMap<SessionId, u64> = BTreeMap::new();
@@ -125,6 +126,7 @@ impl Sim {
                 Some(VolumesEntry::End { sessions, .. }) => {
                     sessions.into_iter().for_each(|session| _ = ended.entry(session).or_insert(*index));
                 }
+                Some(VolumesEntry::RaiseLevel(to)) => written.has_takings |= to >= Level::V5,
                 Some(VolumesEntry::Mutate {
                     session,
                     mutation: ref mutation @ (Mutation::Regain(ref regain) | Mutation::RegainShared(ref regain, _)),
@@ -164,12 +166,17 @@ impl Sim {
 /// The index of each inode's last write, and of its last change of another kind than writing data.
 #[derive(Default)]
 struct Written {
+    /// Mounts ask before they change a file, so an open shows nothing.
+    has_takings: bool,
     any: BTreeMap<InodeId, u64>,
     altered: BTreeMap<InodeId, u64>,
 }
 
 impl Written {
     fn add(&mut self, mutation: &Mutation, outcome: &Outcome, at: u64) {
+        if self.has_takings && leaves_file_as_it_is(mutation) {
+            return;
+        }
         for inode in writes(mutation, outcome) {
             self.any.insert(inode, at);
             if !matches!(
@@ -193,6 +200,13 @@ impl Written {
 
 fn only_reads(claim: &Claim, inode: InodeId) -> bool {
     claim.open.contains(&(inode, Access::Read)) && claim.inodes().filter(|claimed| *claimed == inode).count() == 1
+}
+
+/// Whether a mutation only opens a file, or gives a size reservation back.
+fn leaves_file_as_it_is(mutation: &Mutation) -> bool {
+    let mut commits = mutation.size_commits().peekable();
+    matches!(mutation, Mutation::Open { .. })
+        || (commits.peek().is_some() && commits.all(|commit| commit.mtime == MTIME_UNCHANGED))
 }
 
 /// The inodes that a mutation has certainly changed or opened for writing.

@@ -13,7 +13,7 @@ use holdfast_journal::JournalConfig;
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_metadata_core::api::{TICK, ticks};
-use holdfast_metadata_core::inspect::declared_silent;
+use holdfast_metadata_core::inspect::{declared_silent, delegations};
 use holdfast_metadata_core::{
     Caller, ChunkFailure, Config, Counters, Effect, History, Input, LogEntry, LogPosition, LogRecord, MetadataCore,
     Recovered, RecoveredShard,
@@ -547,6 +547,10 @@ impl Sim {
                 if let Err(reason) = truth.applied(id, entry, now) {
                     return self.fail(reason);
                 }
+            }
+            // No mount can end a delegation before some server has applied its grant.
+            if truth.newest() > newest && shard == self.setup.main_shard {
+                truth.delegations.extend(delegations(&tables[slot]).into_iter().map(|index| index.0));
             }
             // The other servers repeat these steps, and the final check compares their tables.
             if truth.newest() / CHECKED_EVERY > newest / CHECKED_EVERY

@@ -318,8 +318,13 @@ pub(super) struct Names {
     pub(super) first: BTreeMap<(SessionId, Sequence), First>,
     /// The indexes of the resumes and replays that were admitted. `check_resumes` judges those decisions.
     pub(super) admitted: BTreeSet<u64>,
+    /// The indexes of the opens that brought a delegation. From level 5 the service withholds one that would keep an
+    /// absent mount out, which the jobs judge by who comes back.
+    pub(super) delegations: BTreeSet<u64>,
     /// The sessions that held the volume lease at their end.
     ended_alone: BTreeSet<SessionId>,
+    /// The sessions that have resumed with buffered changes.
+    replayers: BTreeSet<SessionId>,
     /// The inodes that each session's replay touches.
     pub(super) regained: BTreeMap<SessionId, BTreeSet<InodeId>>,
     /// Inodes that the last entry may have changed.
@@ -334,6 +339,7 @@ pub(super) struct Names {
     level_2: bool,
     level_3: bool,
     level_4: bool,
+    level_5: bool,
     /// The first change that ignored a write lease.
     pub(super) conflict: Option<String>,
 }
@@ -425,6 +431,7 @@ impl Names {
                 self.level_2 = true;
                 self.level_3 |= *to >= Level::V3;
                 self.level_4 |= *to >= Level::V4;
+                self.level_5 |= *to >= Level::V5;
             }
             VolumesEntry::Resume { session, resume, footprint } if self.admitted.contains(&index) => {
                 self.resume(*session, resume, footprint.is_some())
@@ -466,6 +473,7 @@ impl Names {
     /// Attaches a session with the open files and locks that its mount held.
     fn resume(&mut self, session: SessionId, resume: &Resume, has_footprint: bool) {
         self.attach(session, resume.read_only, &(resume.client.instance.clone(), resume.client.instance_generation));
+        self.replayers.extend((!resume.claim.buffered.is_empty()).then_some(session));
         let mut has_all_opens = true;
         for (inode, access) in &resume.claim.open {
             if has_footprint && self.inodes.get(inode).is_some_and(|file| file.exclusive().is_some()) {
@@ -715,7 +723,11 @@ impl Names {
                 file.opened(session, Access::Write);
             }
             let answer = log.commit.and_then(|sequence| self.first.get(&(regain.origin, sequence)));
-            let is_commit_applied = matches!(answer, Some((_, Ok(Outcome::Attributes { .. }))));
+            let is_commit_applied = match answer {
+                Some((_, Ok(Outcome::Attributes { .. }))) => true,
+                Some((_, Ok(Outcome::SizesCommitted(_)))) => self.level_5,
+                _ => false,
+            };
             ends.push(LogEnd {
                 attributes: self.attributes(session, log.inode).expect("just found"),
                 is_commit_applied,
@@ -772,12 +784,16 @@ impl Names {
             }
         }
         if let Mutation::Release { inodes } = mutation {
+            let has_replayed = self.level_5 && self.replayers.contains(&session);
             for (id, open) in inodes {
                 if let Some(inode) = self.inodes.get_mut(id).filter(|inode| inode.exclusive() == Some(session)) {
                     (inode.leased, inode.delegated) = (None, None);
                     open.iter().for_each(|access| inode.opened(session, *access));
                     let must_ask = inode.kind == FileKind::File && inode.open == Some(OpenRule::Exclusive);
-                    listed.extend((inode.links > 0 && !must_ask).then_some(*id));
+                    let is_writer =
+                        |(other, access): (&SessionId, &Access)| *other != session && *access == Access::Write;
+                    let is_beside_writer = has_replayed && inode.openers.iter().any(is_writer);
+                    listed.extend((inode.links > 0 && !must_ask && !is_beside_writer).then_some(*id));
                 }
             }
         }
@@ -845,6 +861,7 @@ impl Names {
             && file.kind == FileKind::File
             && file.openers.len() == 1
             && file.delegated.is_none()
+            && (!self.level_5 || self.delegations.contains(&by.1))
         {
             file.delegated = Some(by);
         }
@@ -983,7 +1000,8 @@ impl Names {
             Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(self.lease(session, mutation)),
             Mutation::TakeTurn { inode, end } => self.take_turn(session, holds_volume, *inode, *end),
             // Times are not compared.
-            Mutation::SetAccessTimes { .. } => Ok(Outcome::Done),
+            Mutation::SetAccessTimes { .. } | Mutation::FenceStrictly => Ok(Outcome::Done),
+            Mutation::ReserveAppend { .. } => unreachable!("the leader logs it as a plain reservation"),
             Mutation::ReturnDelegation { inode, since } => {
                 if let Some(file) = self.inodes.get_mut(inode) {
                     file.delegated = file.delegated.filter(|known| *known != (session, since.0));
@@ -1489,7 +1507,9 @@ impl Names {
                 let attributes = self.attributes(session, inode).ok_or(NamespaceError::Stale)?;
                 Ok(Outcome::Entry { attributes })
             }
-            Query::GetAttributes { inode } | Query::AwaitTrim { inode } => self.answer(session, *inode),
+            Query::GetAttributes { inode } | Query::Take { inode } | Query::AwaitTrim { inode } => {
+                self.answer(session, *inode)
+            }
             // The model tracks whether a conflicting lock exists, not which one is reported.
             Query::TestLock { inode, lock } => {
                 let conflict = find(inode)?.locked_against((session, lock.owner), lock);

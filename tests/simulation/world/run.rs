@@ -135,7 +135,7 @@ fn catch_panics() {
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_any(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    if bug.is_none() && SUCCESSORS_AT.contains(&(seed % PAUSES_PERIOD)) {
+    if bug.map_or(SUCCESSORS_AT.contains(&(seed % PAUSES_PERIOD)), |bug| bug == InjectedBug::TakenWithoutAsking) {
         return pauses::run_successors(seed, bug, keep);
     }
     let has_pauses = bug.map_or(PAUSES_AT.contains(&(seed % PAUSES_PERIOD)), needs_jobs);

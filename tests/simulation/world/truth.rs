@@ -7,7 +7,7 @@ use holdfast_metadata_core::LogEntry;
 use holdfast_metadata_core::inspect::{VolumesEntry, volumes_entry};
 use holdfast_sim::WorldTime;
 use holdfast_types::{InodeId, InstanceGeneration, ServerId, SessionId, ShardId, Term, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A committed entry.
 #[derive(Clone, Debug)]
@@ -27,6 +27,8 @@ pub(super) struct Truth {
     fenced: BTreeMap<SessionId, WorldTime>,
     /// Ended sessions, with the time at which the end was first applied.
     pub(super) ended: BTreeMap<SessionId, WorldTime>,
+    /// The indexes of the opens that have brought a delegation.
+    pub(super) delegations: BTreeSet<u64>,
     /// File lengths measured by storage since this list was last drained.
     pub(super) measured: Vec<(InodeId, u64)>,
     /// Snapshots committed since this list was last drained.
@@ -43,6 +45,7 @@ impl Truth {
             leaders: BTreeMap::new(),
             fenced: BTreeMap::new(),
             ended: BTreeMap::new(),
+            delegations: BTreeSet::new(),
             measured: Vec::new(),
             snapshots: Vec::new(),
             instances: BTreeMap::new(),

@@ -223,7 +223,6 @@ impl Process {
     /// first, so that the outage finds the writers sharing their file or directory.
     pub(super) async fn step_among(&mut self, writers: &Writers) -> bool {
         let has_company = writers.count > 1 && !self.round.starts_alone;
-        self.round.has_company.set(self.round.has_company.get() || has_company);
         if has_company && writers.last.replace(Some(self.host)) == Some(self.host) {
             self.steps -= 1;
         }

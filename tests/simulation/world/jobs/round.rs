@@ -87,8 +87,6 @@ pub(crate) struct Round {
     pub(crate) is_limited: bool,
     /// The programs run at full speed. They idle through most of an outage, which keeps a seed cheap.
     pub(crate) is_busy: Cell<bool>,
-    /// Several hosts add to one file or directory.
-    pub(crate) has_company: Cell<bool>,
     /// The jobs that have made their files.
     pub(crate) prepared: Cell<usize>,
     /// The early programs that have not yet made their first steps.

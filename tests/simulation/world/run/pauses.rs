@@ -74,6 +74,10 @@ fn buffering(config: Config) -> Config {
     Config { async_ops_max: 100, ..config }
 }
 
+fn strict(config: Config) -> Config {
+    Config { strict_fence: true, ..buffering(config) }
+}
+
 /// `draw_last` may add a round after the checks, for what the namespace model does not know, such as a size limit.
 fn run_rounds(
     sim: Sim,
@@ -82,9 +86,6 @@ fn run_rounds(
 ) -> Result<Outcome, Failure> {
     judged(sim, |sim| {
         let mut prng = Prng::new(sim.seed).fork(0x9a05);
-        for client in &mut sim.clients {
-            client.tune = buffering;
-        }
         // The jobs make their own audits.
         sim.clients[AUDITOR].script.auditor = false;
         sim.calm();
@@ -115,6 +116,9 @@ fn play(sim: &mut Sim, plan: &Plan) -> Result<(), String> {
         number: (sim.record.calls.len() as u64).into(),
         ..Round::default()
     });
+    for (host, client) in sim.clients.iter_mut().enumerate() {
+        client.tune = if plan.is_strict && host == plan.cast[0] { strict } else { buffering };
+    }
     let runner = Runner::new(round.clone());
     Director { sim, plan, round, runner }.direct().map_err(|reason| format!("{reason}; in {plan:?}"))
 }

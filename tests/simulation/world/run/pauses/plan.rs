@@ -88,6 +88,7 @@ impl Plan {
         let mut plan = Self { jobs: vec![Job::Succession], delay: None, ..Self::draw(prng) };
         plan.absences.truncate(1);
         plan.others_join = plan.starts_alone && prng.chance(1, 2);
+        plan.is_strict = prng.chance(1, 4);
         plan.rest = prng.chance(1, 2).then(|| Duration::from_millis(prng.below(6_000)));
         if prng.chance(1, 5) {
             plan.length = Duration::from_millis(prng.between(500, 9_000));
@@ -117,12 +118,9 @@ impl Plan {
         // A new worker lacks the bytes that its predecessor had stored without a size commit.
         let is_struck = matches!(self.twist, Some(Twist::Fenced | Twist::WorkerDies));
         let is_first = host == self.cast[0];
-        // A host that leaves during or after an outage may have seen no other writer for too long to count as sharing.
-        let leaves_late = if is_first { self.twist == Some(Twist::Relapse) } else { self.delay.is_some() };
         // Any change takes something from a host that has the volume to itself. A succession knows if it makes one.
         let has_lost_volume = self.starts_alone && self.jobs != [Job::Succession];
         (is_first && (has_lost_volume || is_struck || round.is_contested.get()))
-            || (leaves_late && round.has_company.get())
             || !self.jobs.iter().all(|job| job.is_harmless())
     }
 }
