@@ -8,6 +8,7 @@ use holdfast_client_core::Reply;
 use holdfast_metadata_core::{Caller, Input};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 use holdfast_types::{InstanceGeneration, SessionId, ShardId};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Envelope, Request};
 use std::time::Duration;
 

@@ -10,6 +10,7 @@ use holdfast_types::{ClusterId, Instant, NodeId, ServerId, ShardId, Timestamp};
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
 use holdfast_wire::history::Trust;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Answer, Envelope, Response};
 use std::collections::BTreeMap;
