@@ -218,7 +218,8 @@ pub(super) const LOGS: &[Case] = &[
 
 // ---- locks that are names ----
 
-const TAKE_LOCK: &[Line] = &[(OTHER, "put('report', b'yesterday')"), (PAUSED, "os.mkdir('lock'), sync('.')")];
+const TAKE_LOCK: &[Line] =
+    &[(OTHER, "put('report', b'yesterday'), sync('report')"), (PAUSED, "os.mkdir('lock'), sync('.')")];
 const BEGIN_REPORT: &[Line] = &[(PAUSED, "os.fsync(report := new('report.a', b'older'))")];
 const OVERTAKE: &str = "os.rmdir('lock'), os.mkdir('lock'), put('report.b', b'newer'), os.rename('report.b', 'report')";
 const PUBLISH_LATE: Fate = Fate::Out {
