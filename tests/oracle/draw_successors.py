@@ -29,9 +29,9 @@ class SuccessorDrawer:
         self._owner, self._successor, self._reader = f"{hosts[0]}7", f"{hosts[1]}7", f"{hosts[-1]}8"
         self._tags = itertools.count(9000)
         self._use, self._past = random.choice(list(_USES)), random.choice(_PASTS)
-        self._act = random.choice(_HARMLESS if self._chance(0.25) else _TAKINGS)
+        self._act = random.choice(_HARMLESS if self._chance(0.3) else _TAKINGS)
         if self._use == "appends" and self._chance(0.6):
-            self._act = "append"
+            self._act, self._past = "append", random.choice([self._past, "alternated"])
         if self._use == "locks" and self._chance(0.5):
             self._act = "lock"
 
@@ -39,10 +39,17 @@ class SuccessorDrawer:
         return self._random.random() < probability
 
     def successors(self, how):
-        before = [*self._make_files(), *self._history(), *self._start_owner(), *self._wait()]
+        before = [*self._make_files(), *self._history(), *self._start_owner()]
         files = [_OTHER, _TARGET] if self._use == "overwrites" else [_OTHER]
         busy = [self._write(self._owner, fd) for fd in files if self._chance(0.3)]
         looks = self._looks() if self._chance(0.6) else []
+        is_shared = (self._use, self._past, self._act) == ("appends", "alternated", "append")
+        if self._chance(0.8 if self._act in _HARMLESS or is_shared else 0.15):
+            # A reader fences the owner, because it needs the bytes that the owner still buffers.
+            before += [self._write(self._owner, _OTHER) for _ in range(20)]
+            looks.append(call(self._reader, "get", path=_PATHS[_OTHER]))
+        else:
+            before += self._wait()
         seconds = self._random.choice(_OUTAGES)
         # A late successor finds the owner fenced already, if a reader has needed that.
         delay = self._random.choice([delay for delay in (0, 0, 0, 1, 11) if delay < seconds])

@@ -71,8 +71,11 @@ pub(super) async fn run(process: &mut Process, directory: InodeId) -> Exit<()> {
     process.spawn(hosts[0], Start::Early, async move |process| owner::run(process, &shared).await).await;
     let shared = service.clone();
     process.spawn(hosts[1], Start::Early, async move |process| successor::run(process, &shared).await).await;
-    for _ in 0..process.prng.below(3) {
-        let (host, start) = (*process.prng.pick(&hosts[1..]), *process.prng.pick(&[Start::Early, Start::Late]));
+    // Early readers recall the leases that would hide a missing taking. Late ones fence an owner that must come back.
+    let (least, usual) = if cast.takes() { (0, Start::Early) } else { (1, Start::Late) };
+    for _ in 0..process.prng.between(least, 2) {
+        let host = *process.prng.pick(&hosts[1..]);
+        let start = *process.prng.pick(&[Start::Early, Start::Late, usual, usual]);
         process.spawn(host, start, async move |process| readers::run(process, directory).await).await;
     }
     process.await_audit().await?;

@@ -98,7 +98,7 @@ impl Cast {
         let act = if prng.chance(1, if round.is_strict { 2 } else { 20 }) {
             uses = *prng.pick(&[uses, Use::Nothing]);
             Act::BreaksLock
-        } else if prng.chance(1, 4) {
+        } else if prng.chance(2, 5) {
             *prng.pick(&[Act::Creates, Act::Opens, Act::Reads])
         } else {
             match uses {
@@ -110,6 +110,7 @@ impl Cast {
         let pasts = [Past::Nothing, Past::Standby, Past::Predecessor, Past::Moved, Past::Alternated];
         let pasts = match uses {
             _ if round.starts_alone => &pasts[..1],
+            Use::Appends if act == Act::Appends && prng.chance(1, 3) => &pasts[4..],
             Use::Overwrites | Use::Appends => &pasts[..],
             Use::NeverWrites | Use::Locks | Use::Nothing => &pasts[..4],
         };

@@ -5,10 +5,10 @@ use super::{NOTES, OTHER, TARGET};
 use crate::jobs::process::{Exit, Process, READ, Stop};
 use holdfast_client_core::{Call, ClientError};
 use holdfast_types::InodeId;
-use holdfast_wire::namespace::NamespaceError;
+use holdfast_wire::namespace::NamespaceError::{NotFound, Stale};
 
 pub(super) async fn run(process: &mut Process, directory: InodeId) -> Exit<()> {
-    let mut looks_left = *process.prng.pick(&[1, 6, u64::MAX]);
+    let mut looks_left = *process.prng.pick(&[1, 6, u64::MAX, u64::MAX]);
     if process.prng.chance(1, 3) {
         let name = *process.prng.pick(&[TARGET, OTHER]);
         unless_removed(process.open(directory, name, READ).await)?;
@@ -38,9 +38,7 @@ async fn look(process: &mut Process, directory: InodeId) -> Exit<()> {
 /// Another host may remove a file at any moment, also between its lookup and its use.
 fn unless_removed<T>(result: Exit<T>) -> Exit<()> {
     match result {
-        Err(Stop::Failed {
-            error: ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale), ..
-        }) => Ok(()),
+        Err(Stop::Failed { error: ClientError::Namespace(NotFound | Stale) | ClientError::Stale, .. }) => Ok(()),
         other => other.map(drop),
     }
 }
