@@ -238,6 +238,21 @@ fn a_host_that_is_fenced_for_a_taking_stays_out_even_if_it_returns_first() {
 }
 
 #[test]
+fn a_holder_is_no_longer_heard_after_10_s_although_its_fence_waits_for_the_drift_margin() {
+    for (ticks_more, is_heard) in [(SECOND - 2, true), (SECOND + 2, false)] {
+        let mut hosts = Hosts::new();
+        renew(&mut hosts.world, hosts.old, 0).unwrap();
+        hosts.wait(9);
+        let removal = hosts.world.mutation(hosts.new, unlink("file"));
+        let asked = hosts.world.ask_until(1, Caller::Client, removal, Duration::from_secs(3));
+        hosts.world.run(ticks_more);
+        assert!(hosts.is_attached(hosts.old));
+        assert_eq!(renew(&mut hosts.world, hosts.old, 0).is_ok(), is_heard);
+        hosts.world.until("it is removed", |world| world.answer(asked).is_some());
+    }
+}
+
+#[test]
 fn a_taking_lasts_until_the_holder_changes_the_file() {
     for holder_writes in [false, true] {
         let mut hosts = Hosts::new();

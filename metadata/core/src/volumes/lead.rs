@@ -94,8 +94,8 @@ impl VolumesLead {
             let reason = "a request to a volume needs a session".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
-        if self.waiting.end_if_overtaken(cx, session) {
-            let reason = "the session was silent under strict_fence, and is being fenced".into();
+        if self.waiting.end_if_replaced(cx, self.leasing.manager().takings(), session) {
+            let reason = "the session was silent while another one took over, and is being fenced".into();
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         self.hear(cx, session);
@@ -658,7 +658,7 @@ impl VolumesLead {
         self.leasing.meters().tick(cx);
         self.leasing.tick_renewals(cx);
         kept_files::tick(cx, &mut self.leasing);
-        self.waiting.tick_waiting(cx, |cx| {
+        self.waiting.tick_waiting(cx, self.leasing.manager().takings(), |cx| {
             [
                 (self.cleaner.at_ends_of_files(cx), Wanted::EndOfFile),
                 (self.lock_waits.holders_wanted(cx), Wanted::Lock),

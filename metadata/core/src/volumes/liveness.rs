@@ -101,6 +101,11 @@ impl Liveness {
         !is_awaited && (parked || self.unheard_for(session, now) + hasty > SILENT_TICKS)
     }
 
+    /// Whether a session was silent for its time to live, by this server's clock.
+    pub(super) fn is_overdue(&self, session: SessionId, row: &SessionRow, now: u64) -> bool {
+        self.is_silent(session, row, now, ticks(DRIFT_MARGIN))
+    }
+
     /// The ticks until a session counts as silent.
     pub(super) fn ticks_left(&self, session: SessionId, now: u64) -> u64 {
         let awaited = self.awaited.get(&session).map_or(0, |until| until.saturating_sub(now));

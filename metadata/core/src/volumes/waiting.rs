@@ -21,6 +21,7 @@ mod unmatched;
 
 use super::context::VolumesContext;
 use super::generations::Superseded;
+use super::leases::takings::Takings;
 use super::leasing::Leasing;
 use super::pending::{Leaving, Work};
 use super::takeovers::{Claim, Takeovers};
@@ -123,12 +124,25 @@ impl Waiting {
         self.overtaken.hear(cx, session);
     }
 
-    /// Ends a session with `strict_fence` if another has changed the volume during its silence. Returns whether it does.
-    pub(super) fn end_if_overtaken(&mut self, cx: &VolumesContext<'_>, session: SessionId) -> bool {
-        let Some(by) = self.overtaken.by(cx, session) else { return false };
-        holdfast_types::probe!("a strict session is overtaken");
-        self.takeovers.request_end(cx, session, Some(by), cx.now);
-        self.endings.end(session, EndReason::Displaced(Wanted::AnyChange));
+    /// Whether the leader must no longer hear a session, because it was silent for its time to live while another one
+    /// waited to take a file from it, or overtook it. It ends once the margin for its clock has passed too.
+    pub(super) fn end_if_replaced(&mut self, cx: &VolumesContext<'_>, takings: &Takings, session: SessionId) -> bool {
+        let is_overdue = |row: &&SessionRow| {
+            row.phase == Phase::Attached && cx.liveness.is_leading() && cx.liveness.is_overdue(session, row, cx.ticks)
+        };
+        let Some(row) = cx.volumes.machine.sessions().get(&session).filter(is_overdue) else { return false };
+        let taker =
+            takings.awaited().find(|(holder, (by, _))| *holder == session && cx.liveness.is_present(*by, cx.ticks));
+        let (by, wanted) = match (taker, self.overtaken.by(cx, session, row.volume)) {
+            (Some((_, (by, _))), _) => (by, Wanted::Change),
+            (None, Some(by)) => (by, Wanted::AnyChange),
+            (None, None) => return false,
+        };
+        holdfast_types::probe!("a replaced session is no longer heard");
+        if cx.is_session_silent(session, row) {
+            self.takeovers.request_end(cx, session, Some(by), cx.now);
+            self.endings.end(session, EndReason::Displaced(wanted));
+        }
         true
     }
 
@@ -223,6 +237,7 @@ impl Waiting {
     pub(super) fn tick_waiting(
         &mut self,
         cx: &mut VolumesContext<'_>,
+        takings: &Takings,
         wanted: impl FnOnce(&VolumesContext<'_>) -> Blockers,
     ) {
         let now = cx.now;
@@ -251,7 +266,7 @@ impl Waiting {
             }
             self.look_who_is_wanted(cx, wanted(cx));
             for session in cx.volumes.machine.strict() {
-                self.end_if_overtaken(cx, *session);
+                self.end_if_replaced(cx, takings, *session);
             }
             let mut sessions = self.unmatched.changed_in_shard_0(cx);
             sessions.extend(self.unmatched.all());

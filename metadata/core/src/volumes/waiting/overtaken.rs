@@ -3,10 +3,9 @@
 //!
 //! The leader only fences such a session. Its mount then stays out, because the check of a resume finds the same change.
 
-use crate::tables::session::Phase;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::strict;
-use holdfast_types::{LogIndex, SessionId};
+use holdfast_types::{LogIndex, SessionId, VolumeId};
 use std::collections::BTreeMap;
 
 /// The log index at which the leader last heard each strict session.
@@ -37,18 +36,16 @@ impl Overtaken {
         self.heard.remove(&session);
     }
 
-    /// The session that has overtaken this one, if the leader must fence it now.
-    pub(super) fn by(&self, cx: &VolumesContext<'_>, session: SessionId) -> Option<SessionId> {
-        let rows = cx.volumes.machine.sessions();
-        let row = cx.volumes.machine.strict().contains(&session).then(|| rows.get(&session)).flatten()?;
-        if row.phase != Phase::Attached || !cx.liveness.is_leading() || !cx.is_session_silent(session, row) {
+    /// The session that has overtaken an overdue one.
+    pub(super) fn by(&self, cx: &VolumesContext<'_>, session: SessionId, volume: VolumeId) -> Option<SessionId> {
+        if !cx.volumes.machine.strict().contains(&session) {
             return None;
         }
-        let has_witness =
-            rows.of(row.volume).any(|(other, _)| other != session && cx.liveness.is_present(other, cx.ticks));
+        let rows = cx.volumes.machine.sessions();
+        let has_witness = rows.of(volume).any(|(other, _)| other != session && cx.liveness.is_present(other, cx.ticks));
         // If an earlier leader heard it last, any change may be the one. A needless fence ends in a resume.
         let since = self.heard.get(&session).copied().unwrap_or(if has_witness { LogIndex(0) } else { self.began });
-        let changer = cx.look(|txn| strict::changer(txn, row.volume, session, since)).ok().flatten()?;
+        let changer = cx.look(|txn| strict::changer(txn, volume, session, since)).ok().flatten()?;
         // Otherwise the changer has fallen silent too, and both may be behind the same switch.
         (has_witness || !rows.contains_key(&changer)).then_some(changer)
     }
