@@ -65,6 +65,11 @@ impl SizeState {
         self.end
     }
 
+    /// The greatest length that storage is known to have recorded.
+    pub fn marked_end(&self) -> u64 {
+        self.marked_end
+    }
+
     /// Since when the file is longer than the service knows.
     pub fn grown_since(&self, base: &Attributes) -> Option<Instant> {
         (self.end > base.size).then_some(self.since)

@@ -795,6 +795,7 @@ impl File {
             for sync in &mut self.syncs {
                 sync.end = sync.end.min(size);
             }
+            self.run.on_other_change();
             self.open.expose();
             self.data.truncate(size);
             self.retained.cut(size, u64::MAX);

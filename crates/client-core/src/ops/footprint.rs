@@ -147,7 +147,17 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     let start_if_committed = commit.map_or(start, |(_, size)| size.max(start));
     let end = if cx.leases.is_contended(inode) { start } else { acknowledged_end(file).max(start) };
     let tail = Tail { start, start_if_committed, end };
-    let is_whole = [start, start_if_committed, end].iter().all(|offset| file.run.is_boundary(*offset));
+    let first_unsafe =
+        file.data.dirty().start_above(0).into_iter().chain(file.data.in_flight().map(|flush| flush.start)).min();
+    if !cx.leases.is_contended(inode) && first_unsafe.is_some_and(|first| first < start) {
+        holdfast_types::probe!("a log has unsafe bytes below its end");
+        return None;
+    }
+    // The leader may find the log as long as any flush has marked it, and a flush may end within an append.
+    let marks =
+        file.data.in_flight().filter(|flush| flush.is_last).map(|flush| flush.end).chain([file.size.marked_end()]);
+    let mut sizes = [start, start_if_committed, end].into_iter().chain(marks.filter(|mark| *mark > start));
+    let is_whole = sizes.all(|offset| file.run.is_boundary(offset));
     let has_bytes = || left.lost.iter().any(|lost| lost.inode == inode && covers(lost, tail));
     let log = SharedLog { inode, has_writers, commit: commit.map(|(sequence, _)| sequence) };
     (start == end || (is_whole && has_bytes())).then_some((log, tail))

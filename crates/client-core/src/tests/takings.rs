@@ -1,8 +1,13 @@
-//! A mount without a lease tells the service how it is about to change a file, and asks for `strict_fence`.
+//! A mount without a lease tells the service how it is about to change a file, and asks for `strict_fence`. After a
+//! fence, it moves only whole appends to a file's new end.
 
 use super::fake::Service;
 use super::world::{World, config};
-use crate::{Call, ClientError, Config, OpenMode, Reply, ZeroMode};
+use crate::{Call, ClientError, Config, HandleId, OpenMode, Reply, ZeroMode};
+use holdfast_types::InodeId;
+use holdfast_wire::namespace::SetAttributes;
+use holdfast_wire::replay::Regained;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 fn shared_at(level: u32, config: Config) -> World {
@@ -41,4 +46,55 @@ fn a_strict_mount_begins_only_once_the_service_knows_that() {
     let Err(ClientError::Refused { reason }) = world.ask(Call::Mount) else { panic!("mounted") };
     assert!(reason.contains("strict_fence") && reason.contains("upgrade finalize"), "{reason}");
     assert!(world.service.of_level_5.is_empty());
+}
+
+/// A mount whose only descriptor of an empty, delegated file appends.
+fn appender() -> (World, InodeId, HandleId) {
+    let mut world = shared_at(5, Config { request_bytes: 4096, ..config() });
+    world.service.leases = true;
+    world.service.delegates = true;
+    world.mount();
+    world.run_for(Duration::from_millis(100));
+    let (inode, plain) = world.create("log");
+    let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("not opened") };
+    world.at_once(Call::Release { handle: plain }).expect("closed");
+    (world, inode, handle)
+}
+
+/// Fences the mount, which is cut off, and lets it replay. Returns whether it has claimed the file as a log.
+fn replays_as_log(world: &mut World, inode: InodeId) -> bool {
+    super::replay::fence(world, Regained { is_batch_applied: false, held_volume: false });
+    world.run_until("the grant", |world| world.service.turns.is_some());
+    let is_log = world.service.turns == Some(vec![inode]);
+    assert_eq!(world.ask(Call::SyncAll), Ok(Reply::Done));
+    is_log
+}
+
+#[test]
+fn appends_that_a_truncation_has_passed_are_replayed_at_their_offsets() {
+    let (mut world, inode, handle) = appender();
+    world.write(handle, 0, vec![1; 100]).expect("buffered");
+    let set = SetAttributes { size: Some(200), ..SetAttributes::default() };
+    world.ask(Call::SetAttributes { inode, set }).expect("extended");
+    world.cut = true;
+    assert!(!replays_as_log(&mut world, inode));
+    assert_eq!(world.service.content(inode), [[1; 100], [0; 100]].concat());
+}
+
+#[test]
+fn a_file_is_no_log_while_storage_may_record_a_length_within_an_append() {
+    for (length, is_log) in [(100, true), (5000, false)] {
+        let (mut world, inode, handle) = appender();
+        world.service.write_leases = Some(BTreeSet::new());
+        for _ in 0..3 {
+            world.write(handle, 0, vec![1; 10]).expect("buffered");
+            world.ask(Call::Fsync { inode, handle: Some(handle), data_only: false }).expect("synced");
+        }
+        world.run_for(Duration::from_millis(100));
+        assert_eq!(world.service.write_leases, Some([inode].into()));
+        world.cut = true;
+        world.write(handle, 0, vec![2; length]).expect("buffered");
+        assert_eq!(replays_as_log(&mut world, inode), is_log, "{length} bytes");
+    }
 }

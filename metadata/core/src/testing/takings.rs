@@ -134,6 +134,14 @@ impl Hosts {
         result.map(|_| session).map_err(|error| error.to_string())
     }
 
+    /// The request for the lease under which the old host replays its writes.
+    fn replay(&self) -> Mutation {
+        let (inodes, written) = (vec![self.file], vec![self.file]);
+        let regain =
+            Regain { origin: self.old, batch: None, inodes, if_volume_held: Vec::new(), entries: Vec::new(), written };
+        Mutation::RegainShared(Box::new(regain), Box::new(self.footprint.clone()))
+    }
+
     fn assert_stays_out(&mut self, why: &str) {
         let refusal = self.resume().unwrap_err();
         assert!(refusal.contains(why), "{refusal}");
@@ -287,10 +295,7 @@ fn a_mere_open_takes_nothing_from_a_fenced_holder_and_gets_no_lease() {
     assert_eq!(hosts.world.mutate(new, Mutation::Acquire { inodes: vec![inode] }), Ok(Outcome::Leases(Vec::new())));
     hosts.claim.buffered.push(inode);
     let session = hosts.resume().unwrap();
-    let (inodes, written) = (vec![inode], vec![inode]);
-    let regain =
-        Regain { origin: hosts.old, batch: None, inodes, if_volume_held: Vec::new(), entries: Vec::new(), written };
-    let replay = Mutation::RegainShared(Box::new(regain), Box::new(hosts.footprint.clone()));
+    let replay = hosts.replay();
     assert_eq!(hosts.send(session, replay, &[new]), 0);
     hosts.world.check();
     let release = Mutation::Release { inodes: vec![(inode, Some(Access::Write))] };
@@ -330,6 +335,35 @@ fn a_partner_appends_without_waiting_however_long_ago_the_holder_did() {
     hosts.fence();
     hosts.append(new, &[]);
     hosts.resume().unwrap();
+}
+
+#[test]
+fn a_partner_that_commits_between_the_resume_and_the_replay_stays_one() {
+    let mut hosts = Hosts::new();
+    let (old, new, inode) = (hosts.old, hosts.new, hosts.file);
+    hosts.append_in_turn(&[new, old]);
+    hosts.fence();
+    hosts.append(new, &[]);
+    // With that lease elsewhere, the resume leaves the open to the mount.
+    assert_eq!(hosts.world.mutate(new, Mutation::Acquire { inodes: vec![inode] }), Ok(Outcome::Leases(vec![inode])));
+    hosts.claim.buffered.push(inode);
+    let session = hosts.resume().unwrap();
+    hosts.append(new, &[]);
+    hosts.world.mutate(new, Mutation::Release { inodes: vec![(inode, Some(Access::Write))] }).unwrap();
+    let replay = hosts.replay();
+    hosts.send(session, replay, &[new]);
+}
+
+#[test]
+fn a_replay_takes_its_log_from_a_silent_standby() {
+    let mut hosts = Hosts::new();
+    hosts.fence();
+    hosts.append_in_turn(&[]);
+    hosts.claim.buffered.push(hosts.file);
+    let session = hosts.resume().unwrap();
+    let replay = hosts.replay();
+    assert!(hosts.send(session, replay, &[]) >= 9);
+    assert!(!hosts.is_attached(hosts.new));
 }
 
 #[test]

@@ -11,7 +11,7 @@
 use crate::command::Act;
 use crate::error::Applied;
 use crate::ops::writers;
-use crate::tables::absence::{self, AbsenceRow};
+use crate::tables::absence::{self, AbsenceRow, ReplayRow};
 use crate::tables::taking::{self, Appender, LogsRow};
 use crate::txn::Txn;
 use holdfast_types::{InodeId, SessionId, VolumeId};
@@ -92,11 +92,13 @@ impl Sharers {
         }
     }
 
-    /// Those of its sessions that are absent.
+    /// Those of its sessions that are absent, or have resumed and may not have opened the file again before their replay.
     fn absent(&self, txn: &Txn<'_>) -> Applied<Vec<SessionId>> {
         let mut absent = Vec::new();
         for Appender { session, .. } in &self.0 {
-            if txn.get::<AbsenceRow>(&absence::key(*session))?.is_some_and(|row| row.resumed.is_none()) {
+            if txn.get::<AbsenceRow>(&absence::key(*session))?.is_some_and(|row| row.resumed.is_none())
+                || matches!(txn.get(&absence::replay(*session))?, Some(ReplayRow::Awaited { .. }))
+            {
                 absent.push(*session);
             }
         }

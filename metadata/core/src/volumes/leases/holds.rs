@@ -43,16 +43,10 @@ pub(super) fn taken_by(view: &View<'_>, request: &MutationRequest) -> Vec<Take> 
         }
         Mutation::CommitSizes { .. } => Vec::new(),
         Mutation::Regain(regain) | Mutation::RegainShared(regain, _) => {
-            let is_shared = |inode: &InodeId| match mutation {
-                Mutation::RegainShared(_, footprint) => {
-                    footprint.logs.iter().any(|log| log.inode == *inode && log.has_writers)
-                }
-                _ => false,
-            };
             let is_written = |inode: &&InodeId| view.machine().has_other_writer(taker, volume, **inode);
             let changed = regain.written.iter().chain(regain.inodes.iter().filter(is_written)).copied();
             let removed = regain.entries.iter().filter_map(|(parent, name)| view.lookup(volume, *parent, name));
-            changed.filter(|inode| !is_shared(inode)).chain(removed).map(|inode| take(inode, Effect::Replay)).collect()
+            changed.chain(removed).map(|inode| take(inode, Effect::Replay)).collect()
         }
         _ => {
             let effect = |(target, used): (Target<'_>, Use<'_>)| {
