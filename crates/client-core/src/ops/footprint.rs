@@ -147,9 +147,9 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     let start_if_committed = commit.map_or(start, |(_, size)| size.max(start));
     let end = if cx.leases.is_contended(inode) { start } else { acknowledged_end(file).max(start) };
     let tail = Tail { start, start_if_committed, end };
-    let first_unsafe =
+    let lowest_unstored =
         file.data.dirty().start_above(0).into_iter().chain(file.data.in_flight().map(|flush| flush.start)).min();
-    if !cx.leases.is_contended(inode) && first_unsafe.is_some_and(|first| first < start) {
+    if !cx.leases.is_contended(inode) && lowest_unstored.is_some_and(|first| first < start) {
         holdfast_types::probe!("a log has unsafe bytes below its end");
         return None;
     }

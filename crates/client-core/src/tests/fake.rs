@@ -957,7 +957,7 @@ impl Service {
                 let granted = self.write_leases.as_mut().map(|held| held.extend(inodes)).map(|()| inodes.clone());
                 Ok(Outcome::Leases(granted.unwrap_or_default()))
             }
-            Mutation::ReserveAppend { inode, end } => self.mutate(&end.for_file(*inode)),
+            Mutation::ReserveAppend { inode, end } => self.mutate(&Mutation::reserve(*inode, *end)),
             Mutation::FenceStrictly => Ok(Outcome::Done),
             Mutation::TakeTurn { inode, end } => {
                 let without_turn = match *end {

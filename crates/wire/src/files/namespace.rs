@@ -758,6 +758,11 @@ pub struct AsyncOp {
 }
 
 impl Mutation {
+    /// The request for a reservation alone.
+    pub fn reserve(inode: InodeId, end: crate::lease::Reservation) -> Self {
+        Self::Reserve { inode, generation: end.generation, bound: end.bound, least: end.least }
+    }
+
     /// Whether it changes nothing that others read, so that a read-only session may send it.
     pub fn is_harmless(&self) -> bool {
         matches!(

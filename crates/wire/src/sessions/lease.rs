@@ -21,7 +21,6 @@
 //! * A session releases its least recently used read leases by asking for their recall. Otherwise a new grant could
 //!   cross the release in flight, and the leader would forget a lease that the client still relies on.
 
-use crate::namespace::Mutation;
 use crate::open::Access;
 use holdfast_types::{FileName, Generation, InodeId};
 use serde::{Deserialize, Serialize};
@@ -162,14 +161,6 @@ pub struct Reservation {
     pub bound: u64,
     /// The required end.
     pub least: u64,
-}
-
-impl Reservation {
-    /// The request for this reservation alone.
-    pub fn for_file(self, inode: InodeId) -> Mutation {
-        let Self { generation, bound, least } = self;
-        Mutation::Reserve { inode, generation, bound, least }
-    }
 }
 
 /// The read leases that come with an answer: which parts of it may be cached.

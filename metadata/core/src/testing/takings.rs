@@ -188,7 +188,7 @@ fn changes(inode: InodeId) -> [Request; 7] {
     let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
     [
         Request::Query(Query::Take { inode }),
-        Request::Mutate(end.for_file(inode)),
+        Request::Mutate(Mutation::reserve(inode, end)),
         Request::Mutate(Mutation::ReserveAppend { inode, end }),
         Request::Mutate(Mutation::SetAttributes { inode, set }),
         Request::Mutate(unlink("file")),

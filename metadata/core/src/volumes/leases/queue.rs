@@ -46,7 +46,7 @@ impl Sender {
     /// Separates what the log gets from the rest, for a mount that speaks this level.
     pub(crate) fn of(mutation: Mutation, speaks: Level) -> (Mutation, Self) {
         match mutation {
-            Mutation::ReserveAppend { inode, end } => (end.for_file(inode), Self::Appends),
+            Mutation::ReserveAppend { inode, end } => (Mutation::reserve(inode, end), Self::Appends),
             mutation if speaks.has(Feature::Takings) => (mutation, Self::Asks),
             mutation => (mutation, Self::Old),
         }

@@ -77,7 +77,7 @@ pub(super) fn decline(request: &mut MutationRequest) {
         && let Mutation::TakeTurn { inode, end } = *mutation
     {
         *mutation = match end {
-            Some(end) => end.for_file(inode),
+            Some(end) => Mutation::reserve(inode, end),
             None => Mutation::Acquire { inodes: Vec::new() },
         };
         if request.sender == Sender::Asks {
