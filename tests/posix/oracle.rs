@@ -75,7 +75,7 @@ fn no_record_is_lost_while_links_are_cut() {
 #[test]
 fn only_a_replaced_host_stays_out() {
     let arguments = [&JOBS[..], &["--with=successors,freezes,cuts"]].concat();
-    let extent = Extent { programs: 1, first_seed: 1, minutes: 3 };
+    let extent = Extent { programs: 1, first_seed: 3, minutes: 3 };
     compare("oracle::only_a_replaced_host_stays_out", &extent, &arguments);
 }
 

@@ -15,10 +15,8 @@ use std::time::Duration;
 const NEW: &str = "new";
 /// The last messages of a silent host arrive within this time. The leader rightly takes them as a sign of life.
 const IN_FLIGHT: Duration = Duration::from_millis(100);
-/// The promised 10 s, the leader's margin for drifting clocks, and a little time for the commit.
-const SILENT_AFTER: Duration = Duration::from_millis(10_600);
-/// The leader looks for silent holders once a second.
-const FENCED_WITHIN: Duration = SILENT_AFTER.saturating_add(Duration::from_secs(1));
+/// The promised 10 s, and a little for the leader's clock and its ticks.
+const FENCED_WITHIN: Duration = Duration::from_millis(10_200);
 
 pub(super) async fn run(process: &mut Process, service: &Rc<Service>) -> Exit<()> {
     let kept = service.play_history(process, Role::Successor).await?;
@@ -143,7 +141,7 @@ async fn change_beside(process: &mut Process, service: &Service, kept: Option<Fi
     else {
         return Ok(false);
     };
-    let due = silence.start + SILENT_AFTER;
+    let due = silence.start + FENCED_WITHIN;
     process.until(move |round| round.now.get() >= due || round.stage.get() >= Stage::Stopping).await;
     Ok(round.hosts[host].silence_at(began).is_some_and(|silence| silence.end >= due))
 }
