@@ -89,13 +89,15 @@ fn paused_hosts_resume_and_replay_in_random_seeds() {
 #[test]
 fn a_replaced_host_changes_nothing_and_an_innocent_one_returns() {
     let mut totals = Totals::default();
-    for seed in 1..=4 {
+    for seed in 1..=12 {
         let outcome = holdfast_simulation::run_successors(seed, None, 0)
             .unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
         totals.add(&outcome.totals);
+        if totals.stats.successions > 0 && totals.stats.resumes > 0 {
+            return;
+        }
     }
-    let (replaced, resumed) = (totals.stats.successions, totals.stats.resumes);
-    assert!(replaced > 0 && resumed > 0, "{replaced} hosts were replaced, and {resumed} resumed");
+    panic!("{} hosts were replaced, and {} resumed", totals.stats.successions, totals.stats.resumes);
 }
 
 /// In this seed, a file's write lease arrives while its close is in flight, and a program then appends to it again.

@@ -103,7 +103,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::LeftoversKept, 7),
     (InjectedBug::MovePurgesSharedChunks, 1),
     (InjectedBug::OtherShardsSessionsEnded, 1),
-    (InjectedBug::OverwriteKeepsTurn, 21),
-    (InjectedBug::WriteWithoutRefresh, 11),
+    (InjectedBug::OverwriteKeepsTurn, 16),
+    (InjectedBug::WriteWithoutRefresh, 2),
     (InjectedBug::TakenWithoutAsking, 6),
 ];
