@@ -43,7 +43,7 @@ enum Case {
     /// It is read, and so is a directory in which the silent host has written, renamed and removed without a sync.
     ReadWhileCopying,
     /// It has unflushed data.
-    OpenedForWriting,
+    Overwritten,
     Locked,
     /// It is read, and then an administrator fences the volume's mounts.
     Fenced,
@@ -61,7 +61,7 @@ const CASES: [Case; 7] = [
     Case::ReadWhileDirty,
     Case::ReadByNewcomer,
     Case::ReadWhileCopying,
-    Case::OpenedForWriting,
+    Case::Overwritten,
     Case::Locked,
     Case::Fenced,
 ];
@@ -98,7 +98,7 @@ fn begin(cluster: &mut Cluster, case: Case, quarantine: &Path) -> Play {
         ("cat('data')", "old"),
     ];
     expect(case, &mut silent, &steps);
-    if matches!(case, Case::ReadWhileDirty | Case::OpenedForWriting) {
+    if matches!(case, Case::ReadWhileDirty | Case::Overwritten) {
         expect(case, &mut silent, &[("os.write(log, b'two')", "3")]);
     }
     Play { case, volume, mounts, silent, other }
@@ -118,7 +118,9 @@ fn meanwhile(cluster: &mut Cluster, play: &mut Play) {
         Case::ReadWhileCopying => {
             expect(case, other, &[(&format!("tree('copy') == {COPIED}"), "False")]);
         }
-        Case::OpenedForWriting => expect(case, other, &[("os.close(os.open('log', os.O_WRONLY))", "None")]),
+        Case::Overwritten => {
+            expect(case, other, &[("os.write(file := os.open('log', os.O_WRONLY), b'1') and os.close(file)", "None")])
+        }
         Case::Locked => expect(case, other, &[("lock(file := os.open('log', os.O_RDONLY)) or os.close(file)", "None")]),
         Case::Fenced => drop(cluster.admin(&["fence", "--volume", &play.volume]).expect("fenced")),
     }
@@ -126,14 +128,14 @@ fn meanwhile(cluster: &mut Cluster, play: &mut Play) {
 
 fn judge(cluster: &mut Cluster, play: &mut Play) {
     let (case, silent) = (play.case, &mut play.silent);
-    let resumes = !matches!(case, Case::OpenedForWriting | Case::Locked | Case::Fenced);
+    let resumes = !matches!(case, Case::Overwritten | Case::Locked | Case::Fenced);
     // It was asked during the outage.
     assert_eq!(silent.answer(), if resumes { "None" } else { "EIO" }, "{case:?}: mkdir");
     let word = match case {
         Case::Read | Case::ReadWhileDirty | Case::ReadByNewcomer | Case::ReadWhileCopying => {
             "mount resumed under a new session"
         }
-        Case::OpenedForWriting => "or opened it for writing",
+        Case::Overwritten => "which this mount held",
         Case::Locked => "another host has locked",
         Case::Fenced => "was fenced",
     };
