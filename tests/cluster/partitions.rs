@@ -52,12 +52,16 @@ fn read(file: &File, number: u64) -> io::Result<u8> {
 }
 
 impl Hosts {
-    /// Isolates `server` and the second mount's host. Both sides write the same places and create the same name. The
-    /// majority gets answers. The minority gets neither answers nor stale data until the network heals.
+    /// Isolates `server` and the second mount's host. Both sides write and create the same name, and the minority reads
+    /// what the majority writes. The majority gets answers. The minority gets neither answers nor stale data until the
+    /// network heals. It writes a file of its own, because it would stay out if the majority changed a file that it holds.
     fn cut_off(&self, network: &Network, server: &str) {
         let shared = format!("shared-{server}");
-        let (near, far) = (open(&self.near.join(&shared)), open(&self.far.join(&shared)));
+        let (near, far) = (open(&self.near.join(&shared)), File::open(self.far.join(&shared)).expect("opened"));
+        let own_name = format!("own-{server}");
+        let own = open(&self.far.join(&own_name));
         for number in 0..PLACES {
+            write(&own, number, b'-').expect("no partition is active");
             write(&near, number, b'-').expect("no partition is active");
             assert_eq!(read(&far, number).expect("read"), b'-');
         }
@@ -69,8 +73,8 @@ impl Hosts {
         let claim = self.far.join(&name);
         let claim = spawn(move || File::create_new(claim));
         let change = |number: u64| {
-            let far = far.try_clone().expect("one more");
-            spawn(move || write(&far, number, b'b'))
+            let own = own.try_clone().expect("one more");
+            spawn(move || write(&own, number, b'b'))
         };
         let changes: Vec<_> = (0..PLACES).map(change).collect();
         // The majority continues.
@@ -95,12 +99,10 @@ impl Hosts {
         let claimed = claim.join().expect("answered").expect_err("the name is taken");
         assert_eq!(claimed.kind(), ErrorKind::AlreadyExists, "{claimed}");
         changes.into_iter().for_each(|change| change.join().expect("answered").expect("made late"));
+        let own = File::open(self.near.join(&own_name)).expect("opened");
         for (number, look) in (0..).zip(looks) {
-            let seen = look.join().expect("answered").expect("read late");
-            assert!(b"ab".contains(&seen), "{server}: place {number} is {seen} after it was changed");
-            // Whichever change came last, all hosts see the same one.
-            let (near, far) = (read(&near, number).expect("read"), read(&far, number).expect("read"));
-            assert!(near == far && b"ab".contains(&near), "{server}: place {number} is {near} here and {far} there");
+            assert_eq!(look.join().expect("answered").expect("read late"), b'a', "{server}: place {number} is stale");
+            assert_eq!(read(&own, number).expect("read"), b'b', "{server}: place {number} lacks the late change");
         }
         self.far_load.wait_for(20).expect("all writers continue");
         let late = healed.elapsed().as_secs_f64();

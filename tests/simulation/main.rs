@@ -270,7 +270,7 @@ fn a_dead_hosts_closed_files_are_old_or_new() {
 fn a_fenced_host_resumes_only_after_readers() {
     let failed = |seed| Some(format!("seed {seed}: {}", run_outage(seed, None).err()?.reason));
     // Each run of `OUTAGES` seeds has one timing. The short run has every timing of the seeds that resume.
-    let seeds = (0..6 * OUTAGES).filter(|seed| is_long() || *seed < OUTAGES || seed % OUTAGES < 2);
+    let seeds = (0..6 * OUTAGES).filter(|seed| is_long() || *seed < OUTAGES || seed % OUTAGES < 4);
     assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 

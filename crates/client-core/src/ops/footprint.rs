@@ -150,7 +150,7 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     let lowest_unstored =
         file.data.dirty().start_above(0).into_iter().chain(file.data.in_flight().map(|flush| flush.start)).min();
     if !cx.leases.is_contended(inode) && lowest_unstored.is_some_and(|first| first < start) {
-        holdfast_types::probe!("a log has unsafe bytes below its end");
+        holdfast_types::probe!("a log has unstored bytes below its end");
         return None;
     }
     // The leader may find the log as long as any flush has marked it, and a flush may end within an append.

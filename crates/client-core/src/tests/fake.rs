@@ -70,6 +70,8 @@ pub struct Service {
     pub write_leases: Option<BTreeSet<InodeId>>,
     /// Turns are granted, and these are held.
     pub turns: Option<Vec<InodeId>>,
+    /// The files that a replay has claimed as logs.
+    pub regained_logs: Vec<InodeId>,
     /// The newest inspection of locks, and the newest that the session has confirmed.
     pub inspection: (u64, u64),
     /// The flush or pause that the leader asks for, and the newest that the session has confirmed.
@@ -196,6 +198,7 @@ impl Service {
             wants_back: false,
             write_leases: None,
             turns: None,
+            regained_logs: Vec::new(),
             inspection: (0, 0),
             snapshot: None,
             allowance: Allowance::new(),
@@ -1007,7 +1010,8 @@ impl Service {
                     let is_commit_applied = regained.is_batch_applied && log.commit.is_some();
                     ends.push(LogEnd { attributes: self.attributes(log.inode)?, is_commit_applied });
                 }
-                self.turns = Some(footprint.logs.iter().map(|log| log.inode).collect());
+                self.regained_logs = footprint.logs.iter().map(|log| log.inode).collect();
+                self.turns = Some(self.regained_logs.clone());
                 Ok(Outcome::RegainedShared(regained, ends))
             }
             Mutation::Regain(_) => self.regained.map(Outcome::Regained).ok_or(NamespaceError::Stale),

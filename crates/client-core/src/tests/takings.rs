@@ -65,10 +65,8 @@ fn appender() -> (World, InodeId, HandleId) {
 /// Fences the mount, which is cut off, and lets it replay. Returns whether it has claimed the file as a log.
 fn replays_as_log(world: &mut World, inode: InodeId) -> bool {
     super::replay::fence(world, Regained { is_batch_applied: false, held_volume: false });
-    world.run_until("the grant", |world| world.service.turns.is_some());
-    let is_log = world.service.turns == Some(vec![inode]);
     assert_eq!(world.ask(Call::SyncAll), Ok(Reply::Done));
-    is_log
+    world.service.regained_logs == [inode]
 }
 
 #[test]

@@ -5,6 +5,7 @@ use super::{World, create, envelope, name, outcome};
 use crate::api::Caller;
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, BOUND_FIRST, NUMBERS_MARGIN, NUMBERS_MAX, created};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit, XattrMode,
@@ -232,7 +233,8 @@ fn a_batch_of_sizes_needs_level_2() {
     let mut world = super::levels::mixed();
     let (session, _) = world.attach();
     let inode = reserved_files(&mut world, session, 1)[0];
-    assert!(world.mutate(session, Mutation::CommitSizes { sizes: vec![size_commit(inode, 1)] }).is_err());
+    let batch = Mutation::CommitSizes { sizes: vec![size_commit(inode, 1)] };
+    super::levels::assert_awaits_level(&mut world, session, batch, Level::V2);
     assert_eq!(world.attributes(session, inode).size, 0);
 }
 

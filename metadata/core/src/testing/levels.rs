@@ -32,6 +32,15 @@ pub(super) fn finalize(world: &mut World, from: Caller, to: Level) -> Result<Res
     world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, Request::RaiseLevel { to })).result
 }
 
+/// Asserts that the leader does not apply a mount's mutation, and lets the mount try again once it has reached `level`.
+pub(super) fn assert_awaits_level(world: &mut World, session: SessionId, mutation: Mutation, level: Level) {
+    let (leader, envelope) = (world.leader(ShardId::VOLUMES).unwrap(), world.mutation(session, mutation));
+    let request = world.ask_as(leader, Caller::Client, envelope);
+    let result = world.take(request).expect("answered at once").result;
+    let wanted = format!("needs feature level {level}");
+    assert!(matches!(&result, Err(MetadataError::Unavailable { reason }) if reason.contains(&wanted)), "{result:?}");
+}
+
 fn refusal(world: &mut World) -> String {
     finalize(world, Caller::Admin, Level::V2).expect_err("the level stays").to_string()
 }

@@ -5,6 +5,7 @@ use super::{World, create};
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SetAttributes, Staged};
 
@@ -114,7 +115,8 @@ fn staging_needs_level_3() {
     let mut world = super::levels::mixed();
     let (session, _) = world.attach();
     let [inode] = numbers(&mut world, session);
-    assert!(world.mutate(session, Mutation::Stage { inodes: vec![inode] }).is_err());
     let content = Staged { generation: Generation(2), size: 1, mtime: None };
-    assert!(world.mutate(session, create_written(inode, content, false)).is_err());
+    for mutation in [Mutation::Stage { inodes: vec![inode] }, create_written(inode, content, false)] {
+        super::levels::assert_awaits_level(&mut world, session, mutation, Level::V3);
+    }
 }

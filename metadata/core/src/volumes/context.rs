@@ -73,6 +73,13 @@ impl VolumesContext<'_> {
         })
     }
 
+    /// Checks that this shard has a feature that a mount uses. The mount must try again otherwise: it has seen the level
+    /// in a map, and this server's replicas of both shards may be behind. A final refusal would lose its writes.
+    pub(super) fn require_for_mount(&self, feature: Feature) -> Result<(), MetadataError> {
+        let level = self.volumes.machine.level();
+        level.require(feature).map_err(|error| MetadataError::Unavailable { reason: error.to_string() })
+    }
+
     /// A new token, which identifies a proposal or read until it completes.
     fn token(&mut self) -> Token {
         *self.tokens += 1;

@@ -110,7 +110,7 @@ impl VolumesLead {
         }
         match request {
             Request::Mutate(mutation) => {
-                if let Err(error) = mutation.features().try_for_each(|feature| cx.require(feature)) {
+                if let Err(error) = mutation.features().try_for_each(|feature| cx.require_for_mount(feature)) {
                     return cx.refuse(waiter.asker, error);
                 }
                 let (mutation, sender) = Sender::of(mutation, speaks);
@@ -121,7 +121,7 @@ impl VolumesLead {
                     MutationRequest { session, sequence, command, bypassed, has_rival: false, sender },
                 );
             }
-            Request::Query(Query::Take { inode }) => match cx.require(Feature::Takings) {
+            Request::Query(Query::Take { inode }) => match cx.require_for_mount(Feature::Takings) {
                 Ok(()) => self.take(cx, TakeQuery { waiter, session, term, inode, is_logged: false }),
                 Err(error) => cx.refuse(waiter.asker, error),
             },
@@ -150,7 +150,7 @@ impl VolumesLead {
                 self.waiting.attach(cx, waiter, session, VolumesCommand::Attach { session, volume, client, read_only });
             }
             Request::Resume(resume) => self.waiting.resume(cx, waiter, session, resume),
-            Request::ResumeV2(resume, footprint) => match cx.require(footprint.feature()) {
+            Request::ResumeV2(resume, footprint) => match cx.require_for_mount(footprint.feature()) {
                 Ok(()) => {
                     self.waiting.attach(cx, waiter, session, VolumesCommand::ResumeV2 { session, resume, footprint })
                 }

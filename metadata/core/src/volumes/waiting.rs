@@ -166,7 +166,7 @@ impl Waiting {
         session: SessionId,
         resume: Box<Resume>,
     ) {
-        self.newcomers.resume_request(cx, &mut self.endings, waiter, session, resume);
+        self.newcomers.resume_request(cx, waiter, session, resume);
         self.due.extend(self.newcomers.volume_of(session));
     }
 

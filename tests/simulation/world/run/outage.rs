@@ -26,6 +26,7 @@ const OTHER: usize = 1;
 enum Meanwhile {
     /// Rewrites a file that the absent host had cached and closed, and takes a lock that does not conflict.
     OtherFiles,
+    /// An open takes nothing.
     OpensForWriting,
     LocksAndUnlocks,
     ChangesAndRestores,
@@ -183,7 +184,7 @@ impl Sim {
             self.restart_while_resuming(ended, restarts == 2)?;
         }
         let made = self.result_of(waiting)?;
-        if meanwhile != Meanwhile::OtherFiles {
+        if !matches!(meanwhile, Meanwhile::OtherFiles | Meanwhile::OpensForWriting) {
             return expect("the zombie stays out", matches!(made, Err(ClientError::SessionOver { .. })), true);
         }
         // A new worker cannot know what became of its predecessor's calls.

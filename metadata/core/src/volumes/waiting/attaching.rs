@@ -199,14 +199,13 @@ impl Newcomers {
     pub(super) fn resume_request(
         &mut self,
         cx: &mut VolumesContext<'_>,
-        endings: &mut Endings,
         waiter: Waiter,
         session: SessionId,
         resume: Box<Resume>,
     ) {
-        match cx.volumes.machine.level().require(Feature::Resume) {
+        match cx.require_for_mount(Feature::Resume) {
             Ok(()) => self.attach_request(cx, waiter, session, VolumesCommand::Resume { session, resume }),
-            Err(error) => refuse_resume(cx, endings, waiter.asker, session, error.into()),
+            Err(error) => cx.refuse(waiter.asker, error),
         }
     }
 
