@@ -26,11 +26,14 @@ const ONLY_LONG: &[&str] = &[
     "shard_capacity::a_shard_serves_generated_tables_and_fails_over",
     "snapshots::a_snapshot_and_a_clone_take_no_longer_for_a_large_volume",
     // They repeat another test of their file with a different server, load or kind of mount.
+    "full_disk::an_externally_filled_disk_recovers",
     "full_disk::one_full_storage_disk_only_fails_writes",
     "membership::five_metadata_servers_survive_losing_two_originals",
     "pjdfstest_passes_while_another_mount_reads_the_tree",
     "shards::the_first_of_three_shards_fails_alone",
+    "slow::a_disk_with_slow_reads_keeps_its_replicas",
     "slow::a_failed_write_fails_only_its_disk",
+    "slow::a_slow_node_does_not_stall_clients",
     "survival::a_database_and_checked_files_survive_worker_kills",
     "tools::no_tool_waits_for_each_file_on_a_sole_mount",
     // They repeat under PostgreSQL what `snapshots` and `standby` check with plain files.
