@@ -1,6 +1,6 @@
 //! Tests of block maps: what files with holes cost, and their recount from storage.
 
-use super::levels::{connect, finalize, mixed};
+use super::levels::{assert_awaits_level, connect, finalize, mixed};
 use super::limits::{limit, publish, reserve, usage};
 use super::{World, name, snapshots};
 use crate::api::Caller;
@@ -175,7 +175,8 @@ fn files_of_level_1_are_recounted_after_the_upgrade() {
     let (s, _) = world.attach();
     let image = world.create(s, ROOT, "image", NewNode::File).inode;
     world.mutate(s, Mutation::SetAttributes { inode: image, set: size(900 * MIB) }).expect("longer");
-    assert!(count(&mut world, s, image, change(&[], &[(0, MIB)])).is_err(), "needs level 2");
+    let early = Mutation::Count { inode: image, count: Box::new(change(&[], &[(0, MIB)])) };
+    assert_awaits_level(&mut world, s, early, Level::V2);
     assert_eq!((usage(&mut world, s).bytes_used, world.attributes(s, image).parent), (900 * MIB, InodeId(0)));
     (world.allocated, world.chunks_stuck) = (vec![ByteRange::new(MIB, 5 * MIB - 1)], true);
     connect(&mut world, Caller::Storage(NodeId(3)), Build::THIS);
