@@ -497,6 +497,19 @@ fn a_change_from_before_a_strict_mount_was_last_heard_does_not_count() {
 }
 
 #[test]
+fn a_holder_is_not_heard_after_ten_seconds_in_which_its_lock_was_wanted() {
+    let mut hosts = Hosts::new();
+    let (old, inode, kind) = (hosts.old, hosts.file, Some(LockKind::Exclusive));
+    let lock = Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind };
+    hosts.world.mutate(old, Mutation::SetLock { inode, lock }).unwrap();
+    hosts.world.mutate(hosts.new, Mutation::SetLock { inode, lock }).unwrap();
+    hosts.wait(10);
+    hosts.world.run(SECOND / 4);
+    assert!(hosts.is_attached(old), "the margin for its clock has not passed");
+    assert!(renew(&mut hosts.world, old, 0).is_err(), "it keeps its lock");
+}
+
+#[test]
 fn a_shared_outage_fences_no_strict_mount() {
     for is_first_back in [true, false] {
         let mut hosts = strict();

@@ -94,7 +94,14 @@ impl VolumesLead {
             let reason = "a request to a volume needs a session".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
-        if self.waiting.end_if_replaced(cx, self.leasing.manager().takings(), session) {
+        let holds_wanted = || {
+            vec![
+                (self.lock_waits.holders_wanted(cx), Wanted::Lock),
+                (self.open_waits.openers_wanted(cx), Wanted::Open),
+                (self.leasing.manager().takings().awaited().collect(), Wanted::Change),
+            ]
+        };
+        if self.waiting.end_if_replaced(cx, session, holds_wanted) {
             let reason = "the session was silent while another one took over, and is being fenced".into();
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
@@ -658,7 +665,7 @@ impl VolumesLead {
         self.leasing.meters().tick(cx);
         self.leasing.tick_renewals(cx);
         kept_files::tick(cx, &mut self.leasing);
-        self.waiting.tick_waiting(cx, self.leasing.manager().takings(), |cx| {
+        self.waiting.tick_waiting(cx, |cx| {
             [
                 (self.cleaner.at_ends_of_files(cx), Wanted::EndOfFile),
                 (self.lock_waits.holders_wanted(cx), Wanted::Lock),

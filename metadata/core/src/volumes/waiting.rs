@@ -21,7 +21,6 @@ mod unmatched;
 
 use super::context::VolumesContext;
 use super::generations::Superseded;
-use super::leases::takings::Takings;
 use super::leasing::Leasing;
 use super::pending::{Leaving, Work};
 use super::takeovers::{Claim, Takeovers};
@@ -51,8 +50,10 @@ const ONE_ACTIVE_TICKS: u64 = ticks(Duration::from_secs(5 * 60));
 /// Ticks between scans for silent and unattached sessions.
 const LOOK_TICKS: u64 = 20;
 
-/// The sessions that hold something which others wait for, by what that is.
-pub(super) type Blockers = [(Vec<(SessionId, Claim)>, Wanted); 5];
+/// The sessions that hold one kind of thing which others wait for.
+pub(super) type Claims = (Vec<(SessionId, Claim)>, Wanted);
+/// Those of every kind.
+pub(super) type Blockers = [Claims; 5];
 
 /// The leader's in-memory state of sessions.
 #[derive(Debug, Default)]
@@ -125,16 +126,23 @@ impl Waiting {
     }
 
     /// Whether the leader must no longer hear a session, because it was silent for its time to live while another one
-    /// waited to take a file from it, or overtook it. It ends once the margin for its clock has passed too.
-    pub(super) fn end_if_replaced(&mut self, cx: &VolumesContext<'_>, takings: &Takings, session: SessionId) -> bool {
+    /// waited for something that it holds, or overtook it. It ends once the margin for its clock has passed too.
+    pub(super) fn end_if_replaced(
+        &mut self,
+        cx: &VolumesContext<'_>,
+        session: SessionId,
+        holds_wanted: impl FnOnce() -> Vec<Claims>,
+    ) -> bool {
         let is_overdue = |row: &&SessionRow| {
             row.phase == Phase::Attached && cx.liveness.is_leading() && cx.liveness.is_overdue(session, row, cx.ticks)
         };
         let Some(row) = cx.volumes.machine.sessions().get(&session).filter(is_overdue) else { return false };
-        let taker =
-            takings.awaited().find(|(holder, (by, _))| *holder == session && cx.liveness.is_present(*by, cx.ticks));
+        let taker = holds_wanted()
+            .into_iter()
+            .flat_map(|(claims, wanted)| claims.into_iter().map(move |(holder, (by, _))| (holder, by, wanted)))
+            .find(|(holder, by, _)| *holder == session && cx.liveness.is_present(*by, cx.ticks));
         let (by, wanted) = match (taker, self.overtaken.by(cx, session, row.volume)) {
-            (Some((_, (by, _))), _) => (by, Wanted::Change),
+            (Some((_, by, wanted)), _) => (by, wanted),
             (None, Some(by)) => (by, Wanted::AnyChange),
             (None, None) => return false,
         };
@@ -237,7 +245,6 @@ impl Waiting {
     pub(super) fn tick_waiting(
         &mut self,
         cx: &mut VolumesContext<'_>,
-        takings: &Takings,
         wanted: impl FnOnce(&VolumesContext<'_>) -> Blockers,
     ) {
         let now = cx.now;
@@ -266,7 +273,7 @@ impl Waiting {
             }
             self.look_who_is_wanted(cx, wanted(cx));
             for session in cx.volumes.machine.strict() {
-                self.end_if_replaced(cx, takings, *session);
+                self.end_if_replaced(cx, *session, Vec::new);
             }
             let mut sessions = self.unmatched.changed_in_shard_0(cx);
             sessions.extend(self.unmatched.all());
