@@ -70,15 +70,15 @@ fn a_seed_has_enough_calls_and_faults() {
 fn paused_hosts_resume_and_replay_in_random_seeds() {
     let mut probes = holdfast_simulation::Probes::find().unwrap();
     let mut totals = Totals::default();
-    assert_eq!(probes.seeds("calls wait for a replay"), Some(0));
+    assert_eq!(probes.seeds("calls wait for a recovery or a replay"), Some(0));
     for seed in 2..=12 {
         let outcome = holdfast_simulation::run_pauses(seed, None, 0)
             .unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
-        assert_eq!(outcome.probes.iter().find(|name| probes.seeds(name).is_none()), None, "missing from the report");
+        assert_eq!(outcome.probes.keys().find(|name| probes.seeds(name).is_none()), None, "missing from the report");
         probes.add(&outcome.probes);
         totals.add(&outcome.totals);
         let is_covered = totals.pause_coverage().iter().all(|(_, count)| *count > 0);
-        if is_covered && probes.seeds("calls wait for a replay") > Some(0) {
+        if is_covered && probes.seeds("calls wait for a recovery or a replay") > Some(0) {
             return;
         }
     }

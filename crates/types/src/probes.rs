@@ -1,37 +1,58 @@
-//! Code probes: marks on the safety checks of the cores, which show whether the simulator's seeds reach them.
+//! Probed checks: safety checks of the cores that a test build can count, and switch off by name.
 //!
-//! A check that never refuses or delays anything could be deleted without failing a seed. `cargo xtask sim --probes`
-//! lists such checks. No decision reads a probe, and without the feature `injected-bugs` the compiler removes them all.
+//! `cargo xtask sim --probes` lists the checks that the seeds reach, and `cargo xtask sim --removals` those whose removal
+//! a seed notices. Without the feature `injected-bugs`, a check is its condition and nothing else.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
-/// Whether this build records probes.
+/// Whether this build probes its checks.
 pub const ENABLED: bool = cfg!(feature = "injected-bugs");
 
+/// The environment variable that names the check which a test build leaves out. It applies to any test program.
+pub const OFF_VARIABLE: &str = "HOLDFAST_CHECK_OFF";
+
+/// How often each check has fired.
+pub type Fired = BTreeMap<&'static str, u64>;
+
+#[allow(clippy::disallowed_methods, reason = "constant in a process, and never read by the product")]
+static OFF: LazyLock<Option<String>> = LazyLock::new(|| std::env::var(OFF_VARIABLE).ok());
+
 thread_local! {
-    /// A simulated cluster runs in one thread. The set is bounded by the number of probes in the source.
-    static FIRED: RefCell<BTreeSet<&'static str>> = const { RefCell::new(BTreeSet::new()) };
+    /// A simulated cluster runs in one thread. The map is bounded by the number of checks in the source.
+    static FIRED: RefCell<Option<Fired>> = const { RefCell::new(None) };
 }
 
-/// Records that a safety check has refused or delayed something: `probe!("name")`, or `probe!("name", condition)`.
+/// A safety check: `if check!("name", is_unsafe) { refuse }`. Its value is the condition, or `false` if the check is
+/// switched off. `check!("name")` has the condition `true`, for use after a pattern.
 ///
-/// The name must be unique. The condition must have no side effect, because the product does not evaluate it.
+/// The name must be unique, and says what the check enforces. The condition is true when the core must refuse, wait or
+/// repair. Place the check so that `false` lets the unsafe step go ahead, as if the check had never been written.
 #[macro_export]
-macro_rules! probe {
-    ($name:literal $(, $condition:expr)?) => {
-        if $crate::probes::ENABLED $(&& $condition)? {
-            $crate::probes::fire($name);
-        }
+macro_rules! check {
+    ($name:literal) => {
+        (!$crate::probes::ENABLED || $crate::probes::fire($name))
+    };
+    ($name:literal, $condition:expr $(,)?) => {
+        ($condition && $crate::check!($name))
     };
 }
 
-/// Records a probe. Use [`probe!`](crate::probe), which the simulator looks for in the source.
-pub fn fire(name: &'static str) {
-    FIRED.with_borrow_mut(|fired| fired.insert(name));
+/// Counts a check whose condition holds, and returns whether it is switched on. Use [`check!`](crate::check), which the
+/// simulator looks for in the source.
+pub fn fire(name: &'static str) -> bool {
+    FIRED.with_borrow_mut(|fired| {
+        if let Some(fired) = fired {
+            *fired.entry(name).or_default() += 1;
+        }
+    });
+    OFF.as_deref() != Some(name)
 }
 
-/// The probes that have fired in this thread since the last call.
-pub fn take() -> BTreeSet<&'static str> {
-    FIRED.take()
+/// Runs `work`, and counts the checks that fire in this thread meanwhile.
+pub fn count<T>(work: impl FnOnce() -> T) -> (T, Fired) {
+    FIRED.set(Some(Fired::new()));
+    let result = work();
+    (result, FIRED.take().unwrap_or_default())
 }

@@ -550,7 +550,6 @@ fn route_request(copier: &mut Copier, replicas: &mut Replicas, ctx: &mut Ctx<'_>
     let Asked { id, from, request, deadline } = asked;
     ctx.node_state.asked(id, request.group, !request.session.is_service());
     if let Err(refusal) = request::check(ctx, from, &request, payload) {
-        holdfast_types::probe!("a fenced session's request is refused", refusal == Refusal::SessionEnded);
         return ctx.refuse(id, refusal);
     }
     if matches!(request.op, ChunkOp::Copy { .. }) {
@@ -559,7 +558,6 @@ fn route_request(copier: &mut Copier, replicas: &mut Replicas, ctx: &mut Ctx<'_>
     match replicas.current.get_mut(&request.group) {
         Some(group) => group.guard(ctx, |group, ctx| group.request(ctx, id, request, payload, deadline)),
         None => {
-            holdfast_types::probe!("a request reaches a node outside its group");
             ctx.refuse(id, Refusal::WrongEpoch { asked: request.epoch, current: 0.into(), version: ctx.map.version })
         }
     }

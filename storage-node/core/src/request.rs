@@ -4,7 +4,7 @@ use crate::change::within_chunk;
 use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
-use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId, SnapshotNumber};
+use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId, SnapshotNumber, check};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
@@ -17,13 +17,13 @@ use holdfast_wire::patch;
 /// The refusal to send. If the request implies a newer map, that map is also fetched.
 pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, payload: &Bytes) -> Result<(), Refusal> {
     let have = ctx.map.version;
-    if have == MapVersion(0) {
-        holdfast_types::probe!("a node without a map serves nothing");
+    if check!("a node without a map serves nothing", have == MapVersion(0)) {
         return Err(Refusal::NotServing { reason: "no cluster map yet".into() });
     }
-    if request.map_min > have && !ctx.config.bugs.has(InjectedBug::MapMinForgotten) {
+    if check!("a request needs a newer map", request.map_min > have)
+        && !ctx.config.bugs.has(InjectedBug::MapMinForgotten)
+    {
         ctx.want_map(request.map_min);
-        holdfast_types::probe!("a request needs a newer map");
         return Err(Refusal::OldMap { have });
     }
     session(ctx, from, request)?;
@@ -34,8 +34,10 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     }
     // A metadata restore can bring a volume back into a group that has lost its homes.
     let lacks_homes = ctx.min_in_sync(request.group) < ctx.map.min_in_sync_of(request.group);
-    if lacks_homes && !request.session.is_service() && request.op.is_change() {
-        holdfast_types::probe!("a group with too few disks takes no change");
+    if check!(
+        "a group with too few disks takes no change",
+        lacks_homes && !request.session.is_service() && request.op.is_change()
+    ) {
         return Err(Refusal::NotServing { reason: "the group has fewer disks than a write needs".into() });
     }
     if !request.session.is_service() && ctx.map.unmarked.contains(&(request.op.volume().shard(), request.group)) {
@@ -96,19 +98,22 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
         }
         // Refuse a deposed leader. Its successor has repeated the operation, and clients may have written since.
         let shard = if ctx.config.bugs.has(InjectedBug::OneTermForAllShards) { ShardId::VOLUMES } else { shard };
-        holdfast_types::probe!("a deposed leader cannot trim", request.term < ctx.map.service_terms.of(shard));
-        return if request.term < ctx.map.service_terms.of(shard) { Err(Refusal::StaleSequence) } else { Ok(()) };
+        let is_deposed = check!("a deposed leader cannot trim", request.term < ctx.map.service_terms.of(shard));
+        return if is_deposed { Err(Refusal::StaleSequence) } else { Ok(()) };
     }
     if request.session == SessionId::NONE || from.credential().is_none() {
         return Err(Refusal::Forbidden);
     }
-    if request.session > ctx.map.session_newest && !ctx.config.bugs.has(InjectedBug::MapMinForgotten) {
+    if check!("a session is newer than the map", request.session > ctx.map.session_newest)
+        && !ctx.config.bugs.has(InjectedBug::MapMinForgotten)
+    {
         let have = ctx.map.version;
         ctx.want_map(have.next());
-        holdfast_types::probe!("a session is newer than the map");
         return Err(Refusal::OldMap { have });
     }
-    let Some(grant) = ctx.map.session(request.session) else { return Err(Refusal::SessionEnded) };
+    let Some(grant) = ctx.map.session(request.session) else {
+        return if check!("a fenced session's request is refused") { Err(Refusal::SessionEnded) } else { Ok(()) };
+    };
     let foreign = !ctx.node_state.families.is_keyed(grant.volume, request.op.volume())
         || !ctx.node_state.access.owns(from, request.session);
     let is_for_service = matches!(
@@ -119,8 +124,10 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
             | ChunkOp::List { .. }
             | ChunkOp::MarkLost { .. }
     );
-    if foreign || is_for_service || (grant.read_only && request.op.is_change()) {
-        holdfast_types::probe!("a request exceeds its session's grant");
+    if check!(
+        "a request exceeds its session's grant",
+        foreign || is_for_service || (grant.read_only && request.op.is_change())
+    ) {
         return Err(Refusal::Forbidden);
     }
     Ok(())

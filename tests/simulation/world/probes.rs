@@ -2,7 +2,8 @@
 //!
 //! A probe that never fires leaves no trace in a run, so the list of all probes comes from the cores' source.
 
-use std::collections::{BTreeMap, BTreeSet};
+use holdfast_types::probes::Fired;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fmt, fs, io};
 
@@ -43,7 +44,7 @@ impl Probes {
     }
 
     fn scan(&mut self, path: &Path, source: &str) -> io::Result<()> {
-        for (at, _) in source.match_indices("probe!(") {
+        for (at, _) in source.match_indices("check!(") {
             let name = source[at..].split('"').nth(1).unwrap_or_default();
             let place = format!("{}:{}", path.display(), source[..=at].lines().count());
             if let Some(other) = self.0.insert(name.into(), Probe { place, seeds: 0 }) {
@@ -54,9 +55,9 @@ impl Probes {
     }
 
     /// Counts the probes of one seed.
-    pub fn add(&mut self, fired: &BTreeSet<&str>) {
+    pub fn add(&mut self, fired: &Fired) {
         for (name, probe) in &mut self.0 {
-            probe.seeds += u64::from(fired.contains(name.as_str()));
+            probe.seeds += u64::from(fired.contains_key(name.as_str()));
         }
     }
 

@@ -60,7 +60,7 @@ use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Mutation;
 use std::any::Any;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Once;
 use std::time::Duration;
@@ -88,8 +88,8 @@ pub struct Outcome {
     pub totals: Totals,
     /// Hash of all events.
     pub trace: u64,
-    /// The code probes that have fired.
-    pub probes: BTreeSet<&'static str>,
+    /// How often each probed check has fired.
+    pub probes: probes::Fired,
 }
 
 /// A run that failed.
@@ -192,10 +192,8 @@ fn needs_snapshots(bug: InjectedBug) -> bool {
 /// Runs a simulation and reports a panic as a failure.
 fn judged(mut sim: Sim, run: impl FnOnce(&mut Sim) -> Result<(), String>) -> Result<Outcome, Failure> {
     catch_panics();
-    // An earlier run in this thread may have failed, and left its probes.
-    probes::take();
     WITHIN.with(|within| *within.borrow_mut() = true);
-    let result = std::panic::catch_unwind(AssertUnwindSafe(|| run(&mut sim)));
+    let (result, probes) = probes::count(|| std::panic::catch_unwind(AssertUnwindSafe(|| run(&mut sim))));
     WITHIN.with(|within| *within.borrow_mut() = false);
     let result = result.unwrap_or_else(|_| {
         let panic = PANIC.with(|panic| panic.borrow_mut().take());
@@ -204,7 +202,7 @@ fn judged(mut sim: Sim, run: impl FnOnce(&mut Sim) -> Result<(), String>) -> Res
     let trace = sim.world.trace().hash();
     let tail = if sim.careful { sim.world.trace().to_string() } else { String::new() };
     match result {
-        Ok(()) => Ok(Outcome { totals: sim.totals, trace, probes: probes::take() }),
+        Ok(()) => Ok(Outcome { totals: sim.totals, trace, probes }),
         Err(reason) => {
             let reason = format!("[{:?} at {} in {:?}] {reason}", sim.setup.flavour, sim.world.now(), sim.phase);
             if requested_trace().is_some() {

@@ -9,7 +9,7 @@ use crate::error::ClientError;
 use crate::pause::SnapshotFlush;
 use crate::sink::Sink;
 use holdfast_types::size::MIB;
-use holdfast_types::{InodeId, Instant};
+use holdfast_types::{InodeId, Instant, check};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -85,8 +85,7 @@ impl Buffer {
         file.retained.release(file.base().size, file.size.uncommitted_end());
         let (before, now) = file.retained.recount();
         self.retained = self.retained - before + now;
-        if now > before && self.retained > RETAINED_BYTES_MAX {
-            holdfast_types::probe!("too many bytes to retain for a replay");
+        if check!("too many bytes to retain for a replay", now > before && self.retained > RETAINED_BYTES_MAX) {
             file.retained.give_up();
             self.retained -= file.retained.recount().0;
         }

@@ -5,9 +5,9 @@ use super::queue::Change;
 use super::size::Commit;
 use super::space::blocks;
 use super::state::File;
-use holdfast_types::Instant;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
+use holdfast_types::{Instant, check};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{SetAttributes, SizeCommit};
@@ -88,15 +88,18 @@ impl Policy {
     pub fn next_step(&self, file: &mut File) -> Option<Step> {
         // These requests could overtake a close. The mount would then take the reservation in their answer for its own,
         // although the close has released it, and could never commit what it writes there.
-        if file.open.is_closing() && (file.fresh.needs_refresh() || file.queue.has_data_change()) {
-            holdfast_types::probe!("a refresh or a truncate waits for a close");
+        if check!(
+            "a refresh or a truncate waits for a close",
+            file.open.is_closing() && (file.fresh.needs_refresh() || file.queue.has_data_change())
+        ) {
             return None;
         }
         // Every rule below decides by the attributes. A change is also ordered with the writes before it, which were
         // made without a lease and may have met another host's truncate.
         let is_stale = !file.is_gone() && !file.fresh.covers_all();
-        if file.fresh.needs_refresh() || (is_stale && file.queue.next_change().is_some()) {
-            holdfast_types::probe!("a change waits for fresh attributes", !file.fresh.needs_refresh());
+        if file.fresh.needs_refresh()
+            || check!("a change waits for fresh attributes", is_stale && file.queue.next_change().is_some())
+        {
             return Some(Step::Refresh);
         }
         // A call waits for each change, and reads and writes wait for a change of the data. But the service must know
@@ -110,14 +113,12 @@ impl Policy {
             return Some(Step::FailAppends);
         }
         // An `fallocate`, or a write that has survived a truncate, extends the file. A commit needs a reservation.
-        if file.data.surviving_end() > file.limit() {
-            holdfast_types::probe!("a surviving write waits for a reservation");
+        if check!("a surviving write waits for a reservation", file.data.surviving_end() > file.limit()) {
             return Some(self.reserve(file, file.data.surviving_end()));
         }
         file.size.extend(file.data.take_surviving_end());
         // The size to commit is unknown until storage has said which writes have survived.
-        if !file.data.raced().is_empty() {
-            holdfast_types::probe!("a commit waits for writes that raced a truncate");
+        if check!("a commit waits for writes that raced a truncate", !file.data.raced().is_empty()) {
             // Storage would refuse a write that arrives after the mount's own purge of its generation.
             let awaits_write = file.data.in_flight().any(|flush| flush.generation < file.base().generation);
             return (!awaits_write).then_some(Step::CheckRaced);
@@ -140,8 +141,7 @@ impl Policy {
             return Some(Step::Claim);
         }
         // The answers to the three requests above have the attributes too, so this one is needed only without them.
-        if is_stale {
-            holdfast_types::probe!("a write waits for fresh attributes");
+        if check!("a write waits for fresh attributes", is_stale) {
             return Some(Step::Refresh);
         }
         // On a contended file, the last appends are committed and their reservation is released first. Other hosts
@@ -152,8 +152,7 @@ impl Policy {
 
     fn next_change(&self, file: &mut File) -> Option<Step> {
         let change = file.queue.next_change()?;
-        if change.touches_data() && file.data.is_flushing() {
-            holdfast_types::probe!("a truncate waits for flushes");
+        if check!("a truncate waits for flushes", change.touches_data() && file.data.is_flushing()) {
             return None;
         }
         // The service compares the new size with the committed one.
@@ -319,7 +318,7 @@ impl Policy {
         let may_cut = self.buffers() || self.is_refused;
         let whole = claimed.filter(|(_, end)| *end <= limit || may_cut);
         let found = whole.map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
-            awaited.trim |= *end > file.trim_from();
+            awaited.trim |= check!("a write waits for a trim", *end > file.trim_from());
             *end <= file.trim_from() && start < end && !file.data.overlaps_in_flight(*start, *end)
         });
         (found, awaited)

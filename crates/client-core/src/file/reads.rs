@@ -16,7 +16,7 @@ use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use bytes::Bytes;
 use holdfast_types::size::KIB;
-use holdfast_types::{Generation, InodeId, Instant, LogIndex};
+use holdfast_types::{Generation, InodeId, Instant, LogIndex, check};
 use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::namespace::Attributes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -221,7 +221,7 @@ impl Reads {
     pub fn overwritten(&mut self, inode: InodeId, start: u64, end: u64) {
         for number in self.by_inode.get(&inode).into_iter().flatten() {
             let Fetch { range, stale, .. } = self.fetches.get_mut(number).expect("indexed");
-            if range.start < end && start < range.end {
+            if check!("a write outdates a fetch in flight", range.start < end && start < range.end) {
                 stale.push((start.max(range.start), end.min(range.end)));
             }
         }
@@ -265,7 +265,9 @@ impl Reads {
             parts.put_zeros(stored_end.max(*start), *end);
         }
         missing.retain(|(start, _)| *start < stored_end);
-        let shows_write = !view.is_cached && !view.is_contended && file.data.is_pending(offset, end);
+        let shows_write = !view.is_cached
+            && !view.is_contended
+            && check!("a read that shows a write waits for it", file.data.is_pending(offset, end));
         let shows_write = shows_write.then_some(file.data.last_number());
         let is_short = view.is_size_old && end - offset < u64::from(length);
         let seen = (!view.is_cached).then(|| Seen::new(file.base(), is_short.then_some(end)));
@@ -285,7 +287,10 @@ impl Reads {
     /// Without a lease a read joins no fetch in flight, whose bytes may be older than the read.
     fn fetch_gap(&mut self, file: &mut File, view: View, mut at: u64, end: u64, read: u64) {
         while at < end {
-            let (fetch, until) = match self.joinable(file, view, at).filter(|_| view.is_cached) {
+            let (fetch, until) = match self
+                .joinable(file, view, at)
+                .filter(|_| !check!("a read without a lease joins no fetch", !view.is_cached))
+            {
                 Some((fetch, until)) => (fetch, until.min(end)),
                 None => {
                     let limit = end.min(at - at % self.request_bytes + self.request_bytes);

@@ -8,7 +8,7 @@ use crate::journal::{FileRecord, FileState, Journal, Loss, StoredWrite};
 use crate::lease::Leases;
 use crate::recovery_journal::{JournalRecords, Key, Kind};
 use bytes::Bytes;
-use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp, check};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,8 +133,7 @@ fn state_of(file: &File, leases: &Leases) -> FileState {
 pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestamp>) {
     if state.is_gone {
         file.on_gone();
-    } else {
-        holdfast_types::probe!("a new worker distrusts a file's attributes");
+    } else if check!("a new worker distrusts a file's attributes") {
         file.fresh.distrust();
     }
     file.open.note(Record::Maybe, state.is_recorded_writer);

@@ -18,7 +18,7 @@ use crate::call::{CallId, HandleId};
 use crate::error::ClientError;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp, check};
 use holdfast_wire::async_ops::empty;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::{
@@ -380,8 +380,10 @@ impl File {
 
     /// The mount got a lease that excludes other writers. Until then, another host may have truncated the file.
     pub fn on_granted(&mut self, is_new: bool, at: Option<LogIndex>) {
-        if is_new && !self.is_gone && at.is_none_or(|at| !self.is_committed() || self.base_at < at) {
-            holdfast_types::probe!("a new lease makes a file's attributes suspect");
+        if check!(
+            "a new lease makes a file's attributes suspect",
+            is_new && !self.is_gone && at.is_none_or(|at| !self.is_committed() || self.base_at < at)
+        ) {
             self.fresh.distrust();
         }
         if is_new {

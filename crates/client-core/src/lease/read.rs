@@ -4,7 +4,7 @@
 //! * They hold while the session renews with the leader that granted them, counted from when the renewal was *sent*.
 //! * The mount drops them all before it accepts a renewal that is late or from another leader.
 
-use holdfast_types::{InodeId, Instant, Term};
+use holdfast_types::{InodeId, Instant, Term, check};
 use holdfast_wire::lease::Recall;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
@@ -100,7 +100,7 @@ impl ReadLeases {
     pub fn is_outdated(&self, request: &Request, sent_at: Instant, answer: &Answer) -> bool {
         let inodes = &self.returned;
         if sent_at <= self.dropped_at || sent_at > self.returned_at || inodes.is_empty() {
-            return sent_at <= self.dropped_at;
+            return check!("an answer is older than a drop of the read leases", sent_at <= self.dropped_at);
         }
         let Request::Query(
             Query::Lookup { parent: asked, .. }

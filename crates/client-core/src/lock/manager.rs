@@ -20,7 +20,7 @@ use crate::journal::Journal;
 use crate::lease::{Lease, Leases, State};
 use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Calls, Sink};
-use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, SessionId};
+use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, SessionId, check};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace, closes_circle};
 use holdfast_wire::namespace::{NamespaceError, Outcome};
@@ -307,9 +307,8 @@ impl Locks {
                 } else if self.conflict(call.inode, &call.lock).is_none() {
                     self.cancel(call.id);
                     self.grant(sink, leases, call);
-                } else if self.would_deadlock(&sink.calls, &call) {
+                } else if check!("a woken local lock wait would deadlock", self.would_deadlock(&sink.calls, &call)) {
                     self.cancel(call.id);
-                    holdfast_types::probe!("a woken local lock wait would deadlock");
                     sink.fail(call.id, NamespaceError::Deadlock);
                 }
             }

@@ -6,7 +6,7 @@ use super::cache::NameCache;
 use crate::call::{Call, CallId};
 use crate::compat::any_release;
 use crate::sink::{Calls, WaitFor};
-use holdfast_types::{FileName, InodeId};
+use holdfast_types::{FileName, InodeId, check};
 use holdfast_wire::namespace::{Mutation, Outcome};
 use holdfast_wire::open::XATTR_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -171,8 +171,9 @@ impl Changes {
             }
             _ => Vec::new(),
         };
-        if let Some((parent, name)) = names.iter().find(|name| self.locked.contains(name)) {
-            holdfast_types::probe!("a call waits for another on its name");
+        if let Some((parent, name)) = names.iter().find(|name| self.locked.contains(name))
+            && check!("a call waits for another on its name")
+        {
             calls.park(WaitFor::Name(*parent, name.clone()), id, call);
             return None;
         }

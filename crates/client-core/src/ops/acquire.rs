@@ -154,7 +154,6 @@ fn awaited(cx: &mut Requester<'_>, files: &Files, walk: &mut Walk, call: &Call) 
     if let Some(listed) = list_first(cx, walk, found.unlisted) {
         return Some(WaitFor::Listing(listed));
     }
-    holdfast_types::probe!("a change waits for a batch of leases", !is_removal);
     cx.demand.pause(first.inode, Wait::Series, now);
     walk.series.on_request(directory, &found.inodes);
     cx.demand.want(needs.iter().map(|need| need.inode).chain(found.inodes));

@@ -76,7 +76,6 @@ fn write_within(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, 
 
 pub(super) fn fail_all(sink: &mut Sink, files: &mut Files, inode: InodeId, error: &ClientError) {
     while let Some((id, _)) = files.get_mut(inode).and_then(|file| file.queue.pop_append(0, u64::MAX)) {
-        holdfast_types::probe!("waiting appends fail");
         sink.fail(id, error.clone());
     }
 }

@@ -11,7 +11,7 @@ use crate::file::{File, Files, MountLosses};
 use crate::journal::{CachedReply, Counter, Journal};
 use crate::namespace::{Changed, CommittedBatch, Create, NameCache, Predictor, Staging, learn, provisional};
 use crate::recovery_journal::{Key, Kind};
-use holdfast_types::{InodeId, LogIndex};
+use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::acl::Acl;
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
 use holdfast_wire::lease::Rights;
@@ -39,7 +39,11 @@ pub(super) fn try_answer(
     inodes.dedup();
     // A removal drops the file's bytes, which a replay of its rename or an absent host may need.
     let is_needed = |inode| staging.is_required(inode) || data.files.get(inode).is_some_and(File::must_outlive_removal);
-    if order::removed_by(&outcome).is_some_and(is_needed) || !order::may_queue(cx.barriers, mutation, &outcome, &inodes)
+    if check!("a removal waits for bytes that a replay needs", order::removed_by(&outcome).is_some_and(is_needed))
+        || check!(
+            "no operation queues behind a gate that waits for it",
+            !order::may_queue(cx.barriers, mutation, &outcome, &inodes)
+        )
     {
         return None;
     }
@@ -106,7 +110,7 @@ fn enter(
     if let Some(inode) = order::removed_by(outcome) {
         cx.barriers.forget(inode);
     }
-    if order::is_gate(&change.mutation) {
+    if check!("an asynchronous removal waits for earlier writes", order::is_gate(&change.mutation)) {
         cx.barriers.add_gate(number, now);
     }
     cx.turns.on_mutation(&change.mutation);

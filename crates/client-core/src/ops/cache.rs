@@ -8,7 +8,7 @@ use crate::error::ClientError;
 use crate::file::{Fetch, File, Files, Op, View};
 use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
-use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
+use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, check};
 use holdfast_wire::lease::{Leased, Rights, Scope};
 use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
@@ -37,7 +37,9 @@ pub(super) fn is_unsettled(leases: &Leases, changes: &Changes, inode: InodeId) -
 
 /// What the service would say of an inode now, if a read lease tells. No recall announces the end of a trim.
 pub(super) fn leased_attributes(cx: &mut Requester<'_>, inode: InodeId) -> Option<(Attributes, LogIndex)> {
-    if cx.leases.read_ttl(cx.now()).is_none() || is_unsettled(&cx.leases, &cx.changes, inode) {
+    if cx.leases.read_ttl(cx.now()).is_none()
+        || check!("no cached attributes during a change or a release", is_unsettled(&cx.leases, &cx.changes, inode))
+    {
         return None;
     }
     let (attributes, at) = cx.names.attributes_at(inode)?;

@@ -21,7 +21,7 @@ use crate::file::{Change, Copying, File, Files, MountLosses, Need, Op, SentCopy,
 use crate::rpc::StorageRequest;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
-use holdfast_types::{ChunkIndex, ChunkKey, InodeId};
+use holdfast_types::{ChunkIndex, ChunkKey, InodeId, check};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::lease::Rights;
@@ -43,8 +43,9 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, losses: &MountL
         return decline(cx.sink, id);
     }
     let is_blocked = |inode: &InodeId| data.files.get(*inode).is_some_and(File::is_blocked);
-    if let Some(inode) = [source, target].into_iter().find(is_blocked) {
-        holdfast_types::probe!("a copy waits for a blocked file");
+    if let Some(inode) = [source, target].into_iter().find(is_blocked)
+        && check!("a copy waits for a blocked file")
+    {
         return cx.sink.calls.park(WaitFor::File(inode), id, call);
     }
     let Some(seen) = truncations(cx, &mut data.files, source) else { return decline(cx.sink, id) };
@@ -116,8 +117,7 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
         && has_space
         && may_extend(cx, &data.files, &copying)
         && is_source_uncut(cx, &mut data.files, &copying);
-    if !may_go {
-        holdfast_types::probe!("a copy on the nodes is given up");
+    if check!("a copy on the nodes is given up", !may_go) {
         return give_up(cx.sink, &mut data.files, &copying);
     }
     let file = data.files.get_mut(target).expect("it may be extended");

@@ -17,6 +17,7 @@ use crate::lock::Locks;
 use crate::namespace::Staging;
 use crate::rpc::MetadataRpc;
 use crate::sink::{Sink, Timer, WaitFor};
+use holdfast_types::check;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::snapshot::PAUSE_TIMEOUT;
 
@@ -111,7 +112,9 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
                 _ => cx.sink.fail(id, ClientError::SessionOver { reason: reason.clone() }),
             };
         }
-        _ if !cx.session.is_attached() || cx.is_recovering() => return cx.sink.calls.park(WaitFor::Session, id, call),
+        _ if !cx.session.is_attached() || check!("calls wait for a recovery or a replay", cx.is_recovering()) => {
+            return cx.sink.calls.park(WaitFor::Session, id, call);
+        }
         _ if writes.pause.holds_calls() && call.is_change() => return cx.sink.calls.hold(WaitFor::Unpause, id, call),
         _ if blocks::needs_map(&cx.metadata.cluster, &data.files, &call) => {
             return cx.sink.calls.park(WaitFor::Map, id, call);

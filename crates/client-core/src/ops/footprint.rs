@@ -9,7 +9,7 @@ use crate::call::{Call, CallId, Reopened, Reply};
 use crate::file::{File, Files, Guards, Then, retained};
 use crate::journal::LostFile;
 use crate::recovery::{PlacedAppend, Statement, Tail};
-use holdfast_types::{FileName, InodeId, LogIndex, Sequence};
+use holdfast_types::{FileName, InodeId, LogIndex, Sequence, check};
 use holdfast_wire::footprint::{Footprint, LockName, ResumeRule, SharedDirectory, SharedLog};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -139,7 +139,10 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     }
     // The leader may recover a length that includes an append whose caller waits, and the call would be made again.
     let may_be_recovered = cx.leases.covers(inode, Rights::DEFER_SIZE) || file.open.first_close().is_some();
-    if may_be_recovered && acknowledged_end(file) < file.length() {
+    if check!(
+        "a log with a recoverable append is not shared",
+        may_be_recovered && acknowledged_end(file) < file.length()
+    ) {
         return None;
     }
     let commit = sent_commit(cx, inode);
@@ -149,8 +152,10 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     let tail = Tail { start, start_if_committed, end };
     let lowest_unstored =
         file.data.dirty().start_above(0).into_iter().chain(file.data.in_flight().map(|flush| flush.start)).min();
-    if !cx.leases.is_contended(inode) && lowest_unstored.is_some_and(|first| first < start) {
-        holdfast_types::probe!("a log has unstored bytes below its end");
+    if check!(
+        "a log has unstored bytes below its end",
+        !cx.leases.is_contended(inode) && lowest_unstored.is_some_and(|first| first < start)
+    ) {
         return None;
     }
     // The leader may find the log as long as any flush has marked it, and a flush may end within an append.
@@ -160,7 +165,8 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     let is_whole = sizes.all(|offset| file.run.is_boundary(offset));
     let has_bytes = || left.lost.iter().any(|lost| lost.inode == inode && covers(lost, tail));
     let log = SharedLog { inode, has_writers, commit: commit.map(|(sequence, _)| sequence) };
-    (start == end || (is_whole && has_bytes())).then_some((log, tail))
+    (start == end || (!check!("a log that may end within an append is not shared", !is_whole) && has_bytes()))
+        .then_some((log, tail))
 }
 
 /// A file's length without the last appends, if their callers still wait.

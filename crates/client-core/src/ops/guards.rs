@@ -15,7 +15,7 @@ use crate::error::ClientError;
 use crate::file::{File, Files, Guards, Record};
 use crate::rpc::Cluster;
 use crate::sink::{Sink, WaitFor};
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, check};
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -35,12 +35,10 @@ pub(super) fn execute(cx: &mut Requester<'_>, files: &mut Files, guards: &mut Gu
     if !are_available(cx.config, &cx.metadata.cluster) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
-    if guards.is_changing(inode) {
-        holdfast_types::probe!("a program waits for a changing guard");
+    if check!("a program waits for a changing guard", guards.is_changing(inode)) {
         return cx.sink.calls.park(WaitFor::Guard(inode), id, Call::Execute { handle });
     }
-    if guards.needed(inode) == Some(Guard::SharedMemory) {
-        holdfast_types::probe!("shared memory cannot be run");
+    if check!("shared memory cannot be run", guards.needed(inode) == Some(Guard::SharedMemory)) {
         // A process of this host has it open for writing, so the kernel would refuse too.
         return cx.sink.fail(id, NamespaceError::TextBusy);
     }

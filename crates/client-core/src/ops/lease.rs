@@ -18,7 +18,7 @@ use crate::file::{File, Files, Record, Space};
 use crate::lease::{Phase, Released, WhenRecalled};
 use crate::lock::Locks;
 use crate::sink::{Sink, WaitFor};
-use holdfast_types::{InjectedBug, InodeId, LogIndex};
+use holdfast_types::{InjectedBug, InodeId, LogIndex, check};
 use holdfast_wire::lease::{BATCH_MAX, Grant, Leased, Release, Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Request, Response};
@@ -44,14 +44,16 @@ pub(super) fn accept(cx: &mut Context, files: &mut Files, space: &mut Space, gra
             cx.sink.notify(Notice::VolumeGranted);
         }
         Scope::Inode(inode) => {
-            if !cx.session.is_live() || !cx.leases.admits(inode, at) {
-                holdfast_types::probe!("an outdated write lease is declined");
+            if check!("an outdated write lease is declined", !cx.session.is_live() || !cx.leases.admits(inode, at)) {
                 return false;
             }
             let is_new = cx.leases.get(inode).is_none();
             let is_cached_unopened =
                 files.get(inode).is_none() && cache::unopened_view(&cx.requester(), inode).is_some();
-            if is_new && !is_cached_unopened && cache::data_lease(&mut cx.requester(), files, inode).is_none() {
+            if check!(
+                "a new write lease drops cached data",
+                is_new && !is_cached_unopened && cache::data_lease(&mut cx.requester(), files, inode).is_none()
+            ) {
                 // Cached data may be older than other hosts' writes.
                 files.uncache(inode);
             }
@@ -167,16 +169,12 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
         Scope::Inode(inode) if !cx.leases.is_draining(inode) => true,
         Scope::Inode(inode) => {
             let is_stored = files.get(inode).is_none_or(|file| is_flushed(&cx.config, file));
-            holdfast_types::probe!("a release waits for a file's writes", !is_stored);
-            holdfast_types::probe!("a release waits for a guard", !sharing.guards.is_recorded(inode));
-            holdfast_types::probe!("a release waits for directory operations", cx.log.changes(inode));
-            holdfast_types::probe!("a release waits for its locks", sharing.locks.hand_overs.contains(inode));
-            holdfast_types::probe!("a release waits after a local unlock", sharing.unlocks.barrier_of(inode).is_some());
-            (is_stored || bugs.has(InjectedBug::ReturnedBeforeFlush))
-                && (!cx.log.changes(inode) || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
-                && !sharing.locks.hand_overs.contains(inode)
-                && sharing.unlocks.barrier_of(inode).is_none()
-                && sharing.guards.is_recorded(inode)
+            (!check!("a release waits for a file's writes", !is_stored) || bugs.has(InjectedBug::ReturnedBeforeFlush))
+                && (!check!("a release waits for directory operations", cx.log.changes(inode))
+                    || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
+                && !check!("a release waits for its locks", sharing.locks.hand_overs.contains(inode))
+                && !check!("a release waits after a local unlock", sharing.unlocks.barrier_of(inode).is_some())
+                && !check!("a release waits for a guard", !sharing.guards.is_recorded(inode))
         }
         Scope::Volume => {
             // The service may not record a create, or an open from an earlier cache epoch.
@@ -189,12 +187,13 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
                 && (!sharing.locks.hand_overs.is_empty()
                     || !sharing.guards.are_all_recorded()
                     || mappings::any_awaits_sync(&cx.config, &cx.metadata.cluster, cx.sink.now(), files, sharing));
-            holdfast_types::probe!("the volume's release waits for an open", is_opening);
-            holdfast_types::probe!("the volume's release waits for locks or guards", is_handing_over);
-            !is_opening
-                && !is_handing_over
-                && cx.log.is_empty()
-                && files.iter().all(|file| is_flushed(&cx.config, file))
+            !check!("the volume's release waits for an open", is_opening)
+                && !check!("the volume's release waits for locks or guards", is_handing_over)
+                && !check!("the volume's release waits for directory operations", !cx.log.is_empty())
+                && !check!(
+                    "the volume's release waits for writes",
+                    !files.iter().all(|file| is_flushed(&cx.config, file))
+                )
         }
     }
 }
@@ -266,7 +265,9 @@ fn release(cx: &mut Context, files: &mut Files, scopes: &[Scope]) {
             Scope::Inode(_) if lease.rights == Rights::NONE => {}
             Scope::Inode(inode) => {
                 // Other hosts may write from now on.
-                files.restart_reads(&mut cx.sink.calls, |of| of == inode);
+                files.restart_reads(&mut cx.sink.calls, |of| {
+                    check!("a release restarts the reads of its file", of == inode)
+                });
                 if let Some(access) = files.touch(inode).and_then(|file| file.on_release(cx.sink.now())) {
                     open.push((inode, access));
                 }

@@ -29,7 +29,6 @@ fn learn(cx: &mut Context, data: &mut FileData, request: &Request, tag: &Tagged,
     let Some(leased) = cache::cacheable(cx, request, tag, sent_at, &answer) else { return };
     let Ok(Response::Outcome(mut outcome)) = answer.result else { return };
     if cx.log.correct(&mut outcome, answer.applied, &mut cx.names) {
-        holdfast_types::probe!("a query is answered ahead");
         cache::learn(cx, data, request, tag, answer.applied, &Ok(outcome), Some(&leased));
     }
 }

@@ -11,7 +11,7 @@ use crate::file::{Files, Mappings};
 use crate::lock::{Decider, LockCall, Locks, Next};
 use crate::namespace::NameCache;
 use crate::sink::{Sink, WaitFor};
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, check};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::level::Feature;
 use holdfast_wire::lock::Lock;
@@ -32,7 +32,9 @@ pub(super) fn start(
     let is_known = kind.is_some() || exists(files, inode);
     match (locks.decider(inode, &cx.leases, cx.now()), set) {
         (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => cx.sink.fail(id, NamespaceError::Invalid),
-        _ if locks.awaits_stand_in(inode, &lock) || locks.would_overtake_unlock(inode, &lock) => {
+        _ if locks.awaits_stand_in(inode, &lock)
+            || check!("a lock call waits for an earlier unlock", locks.would_overtake_unlock(inode, &lock)) =>
+        {
             cx.sink.calls.park(WaitFor::LockDecider, id, call)
         }
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
@@ -125,9 +127,10 @@ fn follow_removal(
     result: &Result<Outcome, ClientError>,
 ) {
     if matches!(result, Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale))) {
-        for id in locks.take_local_waits(inode) {
-            holdfast_types::probe!("a local lock wait ends with its file");
-            sink.fail(id, NamespaceError::Stale);
+        if check!("a local lock wait ends with its file") {
+            for id in locks.take_local_waits(inode) {
+                sink.fail(id, NamespaceError::Stale);
+            }
         }
         if exists(&data.files, inode) {
             cache::on_gone(names, data, inode);
@@ -155,7 +158,11 @@ pub(super) fn claim(cx: &Context, sharing: &mut Sharing, has_changes: bool) -> V
     let unlocking = sharing.locks.finish_unlocks(unsent);
     let late = sharing.locks.held_too_long(&cx.sink.calls);
     let released = unlocking.into_iter().chain(sharing.unlocks.locks());
-    sharing.locks.claim(released.filter(|lock| has_changes && !late.contains(lock)).chain(late.iter().copied()))
+    sharing.locks.claim(
+        released
+            .filter(|lock| check!("a resume claims the locks of unsafe changes", has_changes && !late.contains(lock)))
+            .chain(late.iter().copied()),
+    )
 }
 
 /// An administrator is listing locks.

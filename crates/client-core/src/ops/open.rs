@@ -11,7 +11,7 @@ use crate::journal::Counter;
 use crate::lease::Leases;
 use crate::namespace::Staging;
 use crate::sink::{Timer, WaitFor};
-use holdfast_types::{InodeId, LogIndex};
+use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
@@ -38,8 +38,10 @@ pub(super) fn create(
         let mutation = Mutation::CreateUnnamed { parent, mode, umask, uid, gid };
         return cx.mutate(mutation, Purpose::Create(id, Box::new(call)));
     }
-    if cx.leases.is_returning(Rights::TRACK_OPENS) && matches!(call, Call::Create { open: Some(_), .. }) {
-        holdfast_types::probe!("a create waits for the volume's release");
+    if check!(
+        "a create waits for the volume's release",
+        cx.leases.is_returning(Rights::TRACK_OPENS) && matches!(call, Call::Create { open: Some(_), .. })
+    ) {
         // The release does not list the file, and a create that overtook it would not be recorded either.
         return cx.sink.calls.park(WaitFor::VolumeRelease, id, call);
     }
@@ -91,8 +93,7 @@ pub(super) fn on_created(
     if is_first_use {
         file.open.on_created(answered.at);
     }
-    if file.open.is_closing() {
-        holdfast_types::probe!("a create waits for its file's close");
+    if check!("a create waits for its file's close", file.open.is_closing()) {
         // The file existed. The close may undo this open's record, so the call starts again after it.
         return cx.sink.calls.park(WaitFor::File(inode), id, call);
     }
@@ -152,16 +153,13 @@ fn open_or_ask(
 ) {
     let now = cx.now();
     let file = files.get(inode);
-    if cx.changes.is_removing(inode) && !files.is_open(inode) {
-        holdfast_types::probe!("an open waits for a removal");
+    if check!("an open waits for a removal", cx.changes.is_removing(inode) && !files.is_open(inode)) {
         return cx.sink.calls.park(WaitFor::Removal(inode), id, Call::Open { inode, mode });
     }
-    if file.is_some_and(|file| file.open.is_closing()) {
-        holdfast_types::probe!("an open waits for a close");
+    if check!("an open waits for a close", file.is_some_and(|file| file.open.is_closing())) {
         return cx.sink.calls.park(WaitFor::File(inode), id, Call::Open { inode, mode });
     }
-    if file.is_some_and(|file| file.is_gone() && !file.open.is_open()) {
-        holdfast_types::probe!("a deleted file cannot be opened");
+    if check!("a deleted file cannot be opened", file.is_some_and(|file| file.is_gone() && !file.open.is_open())) {
         return cx.sink.fail(id, ClientError::Stale);
     }
     if cx.leases.may(inode, Rights::OPEN, now)

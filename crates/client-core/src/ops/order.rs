@@ -17,7 +17,7 @@ use crate::file::{File, Files, Need, Space, Then};
 use crate::namespace::Staging;
 use crate::order::{Barrier, Barriers, EarlyUnlocks};
 use crate::sink::{Timer, WaitFor};
-use holdfast_types::{InjectedBug, InodeId};
+use holdfast_types::{InjectedBug, InodeId, check};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Mutation, Outcome};
 
@@ -69,9 +69,11 @@ pub(super) fn admit(cx: &mut Context, files: &Files, space: &Space, id: CallId, 
             Need::of(&call, files).filter(may_be_refused).map(|need| need.inode)
         }
     };
-    let Some(inode) = inode.filter(|inode| cx.barriers.holds_call(*inode, id)) else { return Some(call) };
+    let Some(inode) = inode.filter(|inode| check!("a call waits behind a removal", cx.barriers.holds_call(*inode, id)))
+    else {
+        return Some(call);
+    };
     cx.log.hurry();
-    holdfast_types::probe!("a call waits behind a removal");
     cx.sink.calls.park(WaitFor::File(inode), id, call);
     None
 }
@@ -84,11 +86,10 @@ pub(super) fn follow_file(cx: &mut Context, staging: &Staging, file: &mut File) 
     }
     // The loss of a write ends the file's syncs.
     cx.barriers.end_sync(inode, false);
-    if !needs_sync(cx, staging, file) {
+    if !check!("a barrier waits for a file's writes", needs_sync(cx, staging, file)) {
         cx.barriers.forget(inode);
     } else if !cx.log.changes(inode) && cx.barriers.begin_sync(inode) {
         // Any earlier, the sync would keep the file's create from waiting for its `close`.
-        holdfast_types::probe!("a barrier waits for a file's writes");
         file.await_writes(CallId(0), true, Then::Barrier);
     }
 }

@@ -10,7 +10,7 @@ use super::footprint;
 use crate::call::{Call, CallId};
 use crate::file::{File, Files};
 use crate::recovery::Overwrite;
-use holdfast_types::{Sequence, Timestamp};
+use holdfast_types::{Sequence, Timestamp, check};
 use holdfast_wire::namespace::{Attributes, Mutation};
 
 /// The unanswered calls that may have changed bytes which other hosts can read.
@@ -51,8 +51,9 @@ fn known_mtimes(cx: &Context, file: &File) -> Vec<Timestamp> {
 /// The service has answered the open of a file. During a resume, its attributes decide about that file's calls.
 pub(super) fn on_reopened(cx: &mut Context, file: &Attributes) {
     let of_file = cx.resume.iter().flat_map(|attempt| attempt.overwrites()).filter(|call| call.inode == file.inode);
-    for call in of_file.filter(|call| !call.mtimes.contains(&file.mtime)) {
-        holdfast_types::probe!("another host may have replaced an unanswered write");
+    for call in of_file
+        .filter(|call| check!("another host may have replaced an unanswered write", !call.mtimes.contains(&file.mtime)))
+    {
         cx.sink.calls.doubt(call.id, Sequence(0));
     }
 }

@@ -14,7 +14,7 @@ use crate::file::{Files, Read, ReadCall, SeekCall, Then, UnsentFetch, View};
 use crate::sink::{Sink, WaitFor};
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkIndex, Epoch, GroupId, InodeId};
+use holdfast_types::{ChunkIndex, Epoch, GroupId, InodeId, check};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
 
@@ -24,8 +24,12 @@ fn admit(sink: &mut Sink, files: &mut Files, id: CallId, call: Call) -> Option<(
     match files.by_handle(handle) {
         None => sink.fail(id, ClientError::BadHandle),
         // Storage has purged its chunks, and would answer with holes.
-        Some((file, _)) if file.is_gone() => sink.fail(id, ClientError::Stale),
-        Some((file, _)) if file.is_blocked() => sink.calls.park(WaitFor::File(file.inode()), id, call),
+        Some((file, _)) if check!("a read of a deleted file fails", file.is_gone()) => {
+            sink.fail(id, ClientError::Stale)
+        }
+        Some((file, _)) if check!("a read waits for a blocked file", file.is_blocked()) => {
+            sink.calls.park(WaitFor::File(file.inode()), id, call)
+        }
         Some((file, _)) => return Some((file.inode(), call)),
     }
     None
@@ -98,8 +102,7 @@ fn begin(
     if offset >= end {
         return cx.sink.complete(id, Ok(Reply::Data(Data::default())));
     }
-    if file.base().lost_from().is_some_and(|from| end > from) {
-        holdfast_types::probe!("a read reaches a lost tail");
+    if check!("a read reaches a lost tail", file.base().lost_from().is_some_and(|from| end > from)) {
         return cx.sink.fail(id, ClientError::Damaged);
     }
     let done = data.files.begin_read(id, request, end, view);
@@ -164,7 +167,11 @@ pub(super) fn on_fetched(
     let is_current = data.files.get(inode).is_some_and(|file| file.base().generation == fetch.generation);
     let is_leased = cx.leases.has(inode, Rights::CACHE_ALL)
         || (lease.is_some() && cache::data_lease(cx, &mut data.files, inode) == lease);
-    if fetch.view.is_cached && fetch.view.cache_epoch == cx.leases.cache_epoch() && is_leased && is_current {
+    if fetch.view.is_cached
+        && fetch.view.cache_epoch == cx.leases.cache_epoch()
+        && !check!("no bytes are cached after their lease", !is_leased)
+        && !check!("no bytes are cached after a truncate", !is_current)
+    {
         data.files.cache_fetched(fetch);
     }
 }
@@ -173,7 +180,7 @@ fn on_filled(cx: &mut Requester<'_>, data: &mut FileData, number: u64) {
     let Some(read) = data.files.reads().get(number) else { return };
     let inode = read.inode;
     let lease = read.lease;
-    if read.needs_check() {
+    if check!("a read without a lease asks for truncates", read.needs_check()) {
         return match cache::refresh_from_lease(cx, &mut data.files, inode) {
             true => on_checked(cx, data, number, Ok(())),
             false => cx.attributes(inode, Purpose::ReadCheck(number)),
@@ -183,14 +190,20 @@ fn on_filled(cx: &mut Requester<'_>, data: &mut FileData, number: u64) {
     let holds = lease.is_none() || cache::data_lease(cx, &mut data.files, inode) == lease;
     let Some(read) = data.files.take_read(number) else { return };
     data.files.touch(inode);
-    if holds { finish(cx.sink, &mut data.files, read) } else { cx.sink.calls.restart(read.id, read.call()) }
+    if !check!("a read starts again after a recall", !holds) {
+        finish(cx.sink, &mut data.files, read)
+    } else {
+        cx.sink.calls.restart(read.id, read.call())
+    }
 }
 
 pub(super) fn on_checked(cx: &mut Requester<'_>, data: &mut FileData, number: u64, result: Result<(), ClientError>) {
     let Some(read) = data.files.take_read(number) else { return };
     let is_confirmed = data.files.touch(read.inode).is_some_and(|file| read.is_confirmed_by(file.base()));
     match result {
-        Ok(()) if is_confirmed => finish(cx.sink, &mut data.files, read),
+        Ok(()) if !check!("a read starts again after a truncate", !is_confirmed) => {
+            finish(cx.sink, &mut data.files, read)
+        }
         Ok(()) => on_size(cx, data, read.id, read.call()),
         Err(error) => cx.sink.fail(read.id, error),
     }

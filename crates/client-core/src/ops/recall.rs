@@ -5,7 +5,7 @@ use super::{acquire, guards, lease, mappings, open, revalidate};
 use crate::effect::Expired;
 use crate::file::{File, Files, Guards};
 use crate::lease::WhenRecalled;
-use holdfast_types::{InodeId, LogIndex};
+use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::lease::{BATCH_MAX, Recall, Rights, Scope};
 use holdfast_wire::namespace::FileKind;
 
@@ -85,9 +85,11 @@ fn drop_read_leases(cx: &mut Context, files: &mut Files, guards: &mut Guards) {
 
 /// The service must know of an open or a guard under a read lease before it hears that the lease is dropped.
 fn record_open(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) {
-    if guards::record_with_open(&mut cx.requester(), files, guards, inode)
-        || open::record(&mut cx.requester(), files, inode)
-    {
+    if check!(
+        "a recall waits until an open is recorded",
+        guards::record_with_open(&mut cx.requester(), files, guards, inode)
+            || open::record(&mut cx.requester(), files, inode)
+    ) {
         cx.session.renewal.await_record(inode);
     }
 }

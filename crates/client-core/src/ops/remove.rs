@@ -10,7 +10,7 @@ use crate::file::{File, Record, Space, Then};
 use crate::lease::Leases;
 use crate::namespace::{Found, NameCache, Staging};
 use crate::sink::WaitFor;
-use holdfast_types::{FileName, InodeId, Instant, LogIndex};
+use holdfast_types::{FileName, InodeId, Instant, LogIndex, check};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
@@ -75,11 +75,17 @@ pub(super) fn on_source(
             cx.sink.report_loss(id, ClientError::Dropped);
         }
         Some(inode) if data.files.get(inode).is_some_and(|file| is_stored_by_create(cx, writes, file, &call)) => {
-            holdfast_types::probe!("a rename relies on staged content");
-            writes.staging.require(inode);
+            if check!("a rename relies on staged content") {
+                writes.staging.require(inode);
+            }
             remove(cx, data, &mut writes.space, &mut writes.staging, id, call);
         }
-        Some(inode) if data.files.get(inode).is_some_and(|file| is_unsafe(&cx.leases, file)) => {
+        Some(inode)
+            if check!(
+                "a rename waits for its file's writes",
+                data.files.get(inode).is_some_and(|file| is_unsafe(&cx.leases, file))
+            ) =>
+        {
             data.files.touch(inode).expect("just seen").await_writes(id, true, Then::Rename(Box::new(call)));
         }
         _ => remove(cx, data, &mut writes.space, &mut writes.staging, id, call),
@@ -152,7 +158,9 @@ pub(super) fn on_target(
     }
     // A write that reached storage after the purge would leave a chunk that no file owns. So the file counts as open
     // while a flush is in flight, or may begin before the answer. Its close follows the last flush.
-    if has_writes && let Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } = &mut mutation {
+    if check!("a purge waits for its file's flushes", has_writes)
+        && let Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } = &mut mutation
+    {
         *open = target;
     }
     let mutation = match found {

@@ -7,7 +7,7 @@ use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Space, Then};
 use crate::recovery::{PlacedAppend, Recovery};
 use crate::sink::{Sink, WaitFor};
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, check};
 use holdfast_wire::namespace::{Outcome, SetAttributes};
 
 /// Returns whether the call is answered or under way by this.
@@ -21,18 +21,18 @@ pub(super) fn answer(
 ) -> bool {
     let mode = if let Call::Write { handle, .. } = call { data.files.handle(*handle) } else { None };
     let mode = mode.map(|(_, mode)| mode).unwrap_or_default();
-    if cx.sink.calls.is_in_doubt(id, mode.append) {
+    if check!("a call in doubt is not repeated", cx.sink.calls.is_in_doubt(id, mode.append)) {
         if await_replay(&mut cx.recovery, &mut data.files, id).is_some() {
             return true;
         }
-        holdfast_types::probe!("a call in doubt is not repeated");
         cx.sink.fail(id, ClientError::OutcomeUnknown);
-    } else if must_report_drop(&mut cx.sink, losses, call, mode.durable) {
+    } else if check!("a dropped change is reported", must_report_drop(&mut cx.sink, losses, call, mode.durable)) {
         cx.sink.report_loss(id, ClientError::Dropped);
     } else if let Some(error) = cx.recovery.take_failure(&cx.sink, id) {
         cx.sink.fail(id, error);
-    } else if let Some(inode) = awaits_refresh(&cx.sink, &cx.recovery, &data.files, id, call) {
-        holdfast_types::probe!("a repeated call waits for fresh attributes");
+    } else if let Some(inode) = awaits_refresh(&cx.sink, &cx.recovery, &data.files, id, call)
+        && check!("a repeated call waits for fresh attributes")
+    {
         cx.sink.calls.park(WaitFor::File(inode), id, call.clone());
     } else {
         return answer_again(cx, data, space, id, call).is_some()

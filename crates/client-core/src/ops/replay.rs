@@ -17,7 +17,7 @@ use crate::recovery::{KeptFile, Recovery, Regrant, Replay, SentBatch};
 use crate::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
 use crate::sink::Sink;
 use bytes::Bytes;
-use holdfast_types::{InodeId, Timestamp};
+use holdfast_types::{InodeId, Timestamp, check};
 use holdfast_wire::async_ops::{AsyncOp, STAGED_BYTES_MAX};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
@@ -35,7 +35,10 @@ pub(super) fn collect(
     let written_files = || written.iter().filter_map(|inode| files.get(*inode)).filter(|file| !file.is_gone());
     let lacks_bytes = written_files().any(|file| !file.is_replayable() || copied::would_be_lost(file, &cx.sink.calls));
     // The kernel's write-back cache has changes that the mount has never seen.
-    if cx.metadata.cluster.lacks(Feature::Replay) || lacks_bytes || cx.config.kernel_write_back {
+    if cx.metadata.cluster.lacks(Feature::Replay)
+        || check!("no replay without all bytes", lacks_bytes)
+        || cx.config.kernel_write_back
+    {
         return None;
     }
     let written: BTreeSet<InodeId> = written_files().map(File::inode).collect();
@@ -92,7 +95,6 @@ pub(super) fn begin(
     grant: Regrant,
     remains: Remains,
 ) {
-    holdfast_types::probe!("calls wait for a replay");
     let Regrant { regained, at } = grant;
     let mut records: Vec<(Key, Value)> = Vec::new();
     for change in replay.changes(regained) {

@@ -19,7 +19,7 @@ use crate::pause::Pause;
 use crate::recovery::{Notes, Recovery};
 use crate::rpc::MetadataRpc;
 use crate::sink::Sink;
-use holdfast_types::{InjectedBug, InodeId, Instant, Term, Timestamp};
+use holdfast_types::{InjectedBug, InodeId, Instant, Term, Timestamp, check};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::level::Feature;
@@ -125,14 +125,13 @@ impl Requester<'_> {
 
     /// Sends a mutation that may hand a lock to another host, once all changes so far would outlive the session.
     pub fn mutate_behind_barrier(&mut self, mutation: Mutation, purpose: Purpose) {
-        if !self.has_unsafe_changes() {
+        if !check!("an unlock or a removal waits for earlier changes", self.has_unsafe_changes()) {
             return self.mutate(mutation, purpose);
         }
         let request = Request::Mutate(mutation);
         let tag = Tagged { has_waited: true, ..self.tag(&request, purpose) };
         let number = self.metadata.0.add(request, tag, None);
         self.log.0.hurry();
-        holdfast_types::probe!("an unlock or a removal waits for earlier changes");
         self.barriers.hold_request(number, self.sink.now());
     }
 

@@ -28,7 +28,7 @@ use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, PlacedAppend, REP
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{MetadataRpc, Tag};
 use crate::sink::{Sink, WaitFor};
-use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
+use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::level::Feature;
@@ -62,8 +62,9 @@ pub(super) fn begin(mount: &mut Mount, reason: &EndReason) {
     // The new session may have been admitted and have fallen silent too, perhaps before the answer arrived.
     let was_admitted = reason.is_silence();
     if was_admitted {
-        holdfast_types::probe!("a mount is fenced again while it resumes");
-        cx.sink.calls.resolve(Sequence(u64::MAX));
+        if check!("a second fence puts the resumed calls in doubt") {
+            cx.sink.calls.resolve(Sequence(u64::MAX));
+        }
     } else if *reason != EndReason::NeverAttached {
         return start_over(mount, attempt, Some(&reason.to_string()));
     }
@@ -102,8 +103,7 @@ fn suspend(
     let mut replay = replay::collect(cx, &data.files, &changed, &written);
     if replay.is_some() {
         replay::add_retained(&data.files, &mut lost);
-    } else {
-        holdfast_types::probe!("changes cannot be replayed", !dropped.is_empty());
+    } else if check!("changes that cannot be replayed count as lost") {
         mark_lost_writes(losses, &written, &handles);
         losses.add_dropped(changed.iter().copied(), false);
     }
@@ -121,8 +121,9 @@ fn suspend(
     mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes);
     let mut appends = footprint::placed_appends(cx, &data.files);
     for append in &appends {
-        if let Some(sequence) = footprint::doubt_of_append(cx, &left, &statement, *append) {
-            holdfast_types::probe!("a placed append is in doubt");
+        if let Some(sequence) = footprint::doubt_of_append(cx, &left, &statement, *append)
+            && check!("a placed append is in doubt")
+        {
             cx.sink.calls.doubt(append.id, sequence);
         }
     }
@@ -176,7 +177,7 @@ fn mark_doubts(sink: &mut Sink, metadata: &MetadataRpc<Tagged>, changes: &Change
     for pending in metadata.requests() {
         match (&pending.tag.purpose, pending.tag.caller(), pending.sequence) {
             (Purpose::OpenCreated(id, _), ..) => calls.doubt(*id, Sequence(0)),
-            (_, Some(id), Some(sequence)) => calls.doubt(id, sequence),
+            (_, Some(id), Some(sequence)) if check!("an unanswered mutation is in doubt") => calls.doubt(id, sequence),
             _ => {}
         }
     }
@@ -233,8 +234,10 @@ fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) 
         session::open(cx);
         // An unlock counts even if its caller has given up.
         for (id, call) in parked {
-            if matches!(call, Call::SetLock { lock, .. } if lock.kind.is_none() && !cx.sink.calls.is_pending(id)) {
-                holdfast_types::probe!("an abandoned unlock outlives its session");
+            if check!(
+                "an abandoned unlock outlives its session",
+                matches!(call, Call::SetLock { lock, .. } if lock.kind.is_none() && !cx.sink.calls.is_pending(id))
+            ) {
                 cx.sink.calls.park(WaitFor::Session, id, call);
             }
         }
@@ -258,9 +261,11 @@ pub(super) fn advance(
     let mut reopened = attempt.begin_reopening();
     // Readers may have leased these files' data meanwhile. Only an open recalls that. It also brings the attributes.
     let is_overwritten = |inode: InodeId| attempt.overwrites().iter().any(|call| call.inode == inode);
-    reopened.retain(|inode| !cx.leases.covers(*inode, Rights::EXCLUDE_SESSIONS) || is_overwritten(*inode));
+    reopened.retain(|inode| {
+        check!("a resume waits for the recall of readers", !cx.leases.covers(*inode, Rights::EXCLUDE_SESSIONS))
+            || is_overwritten(*inode)
+    });
     for inode in reopened {
-        holdfast_types::probe!("a resume waits for the recall of readers");
         open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
     }
     if let Some(attempt) = cx.resume.take_if(|attempt| attempt.is_reopening() && !data.files.is_opening_any()) {
@@ -316,8 +321,9 @@ pub(super) fn on_regained(cx: &mut Context, losses: &mut MountLosses, answer: &A
 /// Marks all changes of the ended session as dropped.
 fn give_up_replay(cx: &mut Context, losses: &mut MountLosses) {
     let Some(mut attempt) = cx.resume.take() else { return };
-    if let Some(replay) = attempt.give_up_replay() {
-        holdfast_types::probe!("a replay is given up");
+    if let Some(replay) = attempt.give_up_replay()
+        && check!("a replay is given up")
+    {
         mark_lost_writes(losses, &replay.written, attempt.handles());
         losses.add_dropped(attempt.held().dropped.iter().copied(), false);
         losses.record(&mut cx.sink.journal);

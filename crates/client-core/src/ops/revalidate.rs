@@ -17,7 +17,7 @@ use crate::call::{Call, CallId};
 use crate::effect::{Expired, PageState};
 use crate::file::{File, Files};
 use crate::sink::{Timer, WaitFor};
-use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
+use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, check};
 use holdfast_wire::lease::{BATCH_MAX, Leased, Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
@@ -177,12 +177,15 @@ pub(super) fn on_answer(
             _ if !unchanged.contains(&inode) && !cx.config.bugs.has(InjectedBug::ChangedPagesKept) => stale.push(inode),
             // Another host may write it without a recall.
             None => {}
-            Some(leased) if !leased.but.contains(&inode) && take_lease(cx, files, inode, at) => current.push(inode),
+            Some(leased)
+                if !check!("suspended pages are stale", leased.but.contains(&inode))
+                    && take_lease(cx, files, inode, at) =>
+            {
+                current.push(inode)
+            }
             Some(_) => stale.push(inode),
         }
     }
-    holdfast_types::probe!("suspended pages are current", !current.is_empty());
-    holdfast_types::probe!("suspended pages are stale", !stale.is_empty());
     if leased.is_some() {
         cx.suspended.on_decided();
     } else {

@@ -14,7 +14,7 @@ use crate::rpc::{MetadataRpc, backoff};
 use crate::sink::{Timer, WaitFor};
 use crate::throttle::Throttle;
 use holdfast_types::limits::LEASE_RENEWAL;
-use holdfast_types::{Instant, LogIndex, Term};
+use holdfast_types::{Instant, LogIndex, Term, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Contact;
 use holdfast_wire::lease::{Recall, Rights, Scope};
@@ -212,7 +212,7 @@ fn renew_read_leases(
         // Only the leader that has reserved a number knows whom to ask when another host opens its file handle.
         cx.log.numbers.clear();
     }
-    if is_new_leader || cx.leases.read_ttl(now).is_none() {
+    if is_new_leader || check!("a late renewal voids the read leases", cx.leases.read_ttl(now).is_none()) {
         recall::on_read_leases_void(cx, &mut data.files, &mut sharing.guards);
     }
     cx.leases.accept_recalls(&mut recalls);

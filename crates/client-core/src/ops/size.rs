@@ -14,7 +14,7 @@ use crate::pause::Pause;
 use crate::rpc::Cluster;
 use crate::sink::Sink;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence};
+use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence, check};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
@@ -210,9 +210,10 @@ pub(super) fn on_reserved(
             // After another host's truncate or removal, an `fallocate` counts as made before it.
             if !matches!(error, ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) {
                 let limit = file.limit();
-                let refused = file.take_syncs(|sync| matches!(sync.then, Then::Grown) && sync.end > limit);
+                let refused = file.take_syncs(|sync| {
+                    check!("a refused reservation fails a sync", matches!(sync.then, Then::Grown) && sync.end > limit)
+                });
                 for sync in refused.iter() {
-                    holdfast_types::probe!("a refused reservation fails a sync");
                     cx.sink.fail(sync.id, error.clone());
                 }
             }

@@ -16,7 +16,7 @@ use crate::file::{File, Files, Space};
 use crate::lease::{TURN_ENTRIES_MAX, TURN_IDLE, TurnStage as Stage};
 use crate::namespace::{Found, learn};
 use crate::sink::{Timer, WaitFor};
-use holdfast_types::{FileName, InjectedBug, InodeId, LogIndex};
+use holdfast_types::{FileName, InjectedBug, InodeId, LogIndex, check};
 use holdfast_wire::lease::{Grant, Reservation, Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
@@ -64,7 +64,6 @@ fn awaited_directory(cx: &mut Requester<'_>, directory: InodeId, name: Option<&F
             asks
         }
     };
-    holdfast_types::probe!("a call waits for a turn in a directory", waits);
     waits.then_some(directory)
 }
 
@@ -96,9 +95,15 @@ fn awaited_file(cx: &mut Context, data: &mut FileData, call: &Call) -> Option<In
         return None;
     }
     let inode = data_files(&data.files, call).find(|inode| cx.leases.only_appends(*inode))?;
-    holdfast_types::probe!("a read ends a turn", matches!(call, Call::Read { .. }));
-    holdfast_types::probe!("a truncate ends a turn", matches!(call, Call::SetAttributes { .. }));
-    holdfast_types::probe!("an overwrite ends a turn", matches!(call, Call::Write { .. }));
+    let ends_turn = match call {
+        Call::Read { .. } => check!("a read ends a turn"),
+        Call::SetAttributes { .. } => check!("a truncate ends a turn"),
+        Call::Write { .. } => check!("an overwrite ends a turn"),
+        _ => true,
+    };
+    if !ends_turn {
+        return None;
+    }
     lease::give_up(cx, data, inode);
     Some(inode)
 }
@@ -189,8 +194,7 @@ pub(super) fn on_end_answered(
         && cx.leases.get(inode).is_none()
         && cx.leases.admits(inode, at)
         && has_only_appends(cx, data, inode);
-    let Some(file) = data.files.touch(inode).filter(|_| is_usable) else {
-        holdfast_types::probe!("a turn at a file is declined");
+    let Some(file) = data.files.touch(inode).filter(|_| !check!("a turn at a file is declined", !is_usable)) else {
         // The appends go on under the reservation.
         lease::drain(cx, data, Scope::Inode(inode), at.0);
         return end(&mut cx.requester(), inode);
@@ -224,8 +228,7 @@ pub(super) fn on_directory_answered(
         return cx.sink.calls.wake(&WaitFor::Turn(directory));
     };
     let grant = Grant { scope: Scope::Inode(directory), rights: Rights::WRITE, seq: at.0 };
-    if !lease::accept(cx, &mut data.files, space, grant, at) {
-        holdfast_types::probe!("a turn in a directory is declined");
+    if check!("a turn in a directory is declined", !lease::accept(cx, &mut data.files, space, grant, at)) {
         lease::drain(cx, data, grant.scope, at.0);
         return end(&mut cx.requester(), directory);
     }

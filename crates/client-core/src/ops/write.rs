@@ -16,7 +16,7 @@ use crate::lease::Leases;
 use crate::pause::Pause;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
-use holdfast_types::{ChunkIndex, InjectedBug, InodeId};
+use holdfast_types::{ChunkIndex, InjectedBug, InodeId, check};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::group::CopyRun;
 use holdfast_wire::lease::Rights;
@@ -41,20 +41,18 @@ pub(super) fn start(
     let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, data, space, &call);
     let is_through = is_through(&cx.leases, inode);
     let file = data.files.get_mut(inode).expect("a handle keeps its file");
-    if let Some(error) = file.losses.refuse_write() {
-        holdfast_types::probe!("a write fails after a lost one");
+    if let Some(error) = file.losses.refuse_write()
+        && check!("a write fails after a lost one")
+    {
         losses.told(inode, &mut file.losses, &mut cx.sink.journal);
         cx.sink.fail(id, error);
     } else if cx.config.read_only {
         cx.sink.fail(id, NamespaceError::ReadOnly);
-    } else if file.is_blocked() {
-        holdfast_types::probe!("a write waits for a blocked file");
+    } else if check!("a write waits for a blocked file", file.is_blocked()) {
         cx.sink.calls.park(WaitFor::File(inode), id, call);
-    } else if reaches_lost_tail(file, mode, &call) {
-        holdfast_types::probe!("a write reaches a lost tail");
+    } else if check!("a write reaches a lost tail", reaches_lost_tail(file, mode, &call)) {
         cx.sink.fail(id, ClientError::Damaged);
-    } else if !may_go {
-        holdfast_types::probe!("a write waits for memory or space");
+    } else if check!("a write waits for memory or space", !may_go) {
         data.buffer.enqueue(&mut data.files, id, call);
     } else if mode.append && is_through {
         file.queue.push_append(id, call);
@@ -137,8 +135,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     if end > FILE_BYTES_MAX {
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
-    if file.is_gone() {
-        holdfast_types::probe!("a write to a deleted file fails");
+    if check!("a write to a deleted file fails", file.is_gone()) {
         return cx.sink.fail(id, ClientError::Stale);
     }
 
@@ -360,7 +357,6 @@ fn on_flushed(
 /// Waits until storage has removed the bytes of a truncate, before anything is written there.
 pub(super) fn await_trim(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) {
     if files.get_mut(inode).is_some_and(|file| file.queue.set_awaits_trim(true)) {
-        holdfast_types::probe!("a write waits for a trim");
         cx.query(Query::AwaitTrim { inode }, Purpose::File(inode, FilePurpose::AwaitTrim));
     }
 }

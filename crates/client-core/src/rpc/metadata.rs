@@ -16,7 +16,7 @@ use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Calls, Service, Sink, Timer};
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 use holdfast_types::{
-    InjectedBug, InjectedBugs, InodeId, Instant, LogIndex, Sequence, ServerId, SessionId, ShardId, Term,
+    InjectedBug, InjectedBugs, InodeId, Instant, LogIndex, Sequence, ServerId, SessionId, ShardId, Term, check,
 };
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
@@ -260,7 +260,10 @@ impl<T: Tag> MetadataRpc<T> {
         pending.sent_at = sink.now();
         self.by_ticket.insert(ticket, number);
         let (mut term, bypassed) = pending.tag.leases();
-        if matches!(pending.request, Request::Query(_)) && term < self.seen_term {
+        if check!(
+            "a query names no lease of an older term",
+            matches!(pending.request, Request::Query(_)) && term < self.seen_term
+        ) {
             // The leader of that term lacks the changes that a later one has made for this mount.
             term = Term(0);
         }
@@ -375,7 +378,9 @@ impl<T: Tag> MetadataRpc<T> {
         }
         if let Some(sequence) = done.sequence.filter(|_| !done.is_replay) {
             self.settle(sink, [sequence]);
-            if let Some(origin) = done.tag.caller().and_then(|id| sink.origin(id)) {
+            if let Some(origin) = done.tag.caller().and_then(|id| sink.origin(id))
+                && check!("an answer is kept for the next worker")
+            {
                 sink.journal.put_answer(origin, sequence, &answer);
             }
         }

@@ -19,7 +19,7 @@ use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Service, Sink, Timer};
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkKey, Epoch, GroupId, Instant, NodeId, Sequence, Term};
+use holdfast_types::{ChunkKey, Epoch, GroupId, Instant, NodeId, Sequence, Term, check};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::map::ClusterMap;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -223,7 +223,9 @@ impl<T: Copy> StorageRpc<T> {
     }
 
     fn must_wait(&self, request: &StorageRequest<T>) -> bool {
-        request.contended_chunk().is_some_and(|chunk| self.chunk_queues.contains_key(&chunk))
+        request.contended_chunk().is_some_and(|chunk| {
+            check!("a contended change waits for its chunk", self.chunk_queues.contains_key(&chunk))
+        })
     }
 
     fn add(&mut self, request: StorageRequest<T>) {
@@ -258,7 +260,7 @@ impl<T: Copy> StorageRpc<T> {
         let Some(pending) = self.requests.get_mut(&number) else { return };
         let ticket = sink.ticket();
         let repeated = std::mem::replace(&mut pending.was_sent, true);
-        if !repeated && !pending.is_journaled_at_start() {
+        if check!("a change is kept for the next worker", !repeated && !pending.is_journaled_at_start()) {
             pending.journal(&mut sink.journal, false);
         }
         pending.epoch = epoch;
@@ -281,7 +283,7 @@ impl<T: Copy> StorageRpc<T> {
             epoch,
             contended: pending.is_contended,
             ends,
-            repeated,
+            repeated: check!("a resent request says so", repeated),
             op: pending.op.clone(),
         };
         let mut call = ChunkCall::new(node, address, request, pending.payload.clone());
@@ -478,7 +480,11 @@ fn judge<T>(
         }
     };
     let refusal = match (&request.op, &reply.answer) {
-        (ChunkOp::Read { .. }, ChunkAnswer::Data { .. }) if !reply.intact => &Refusal::BadBlock,
+        (ChunkOp::Read { .. }, ChunkAnswer::Data { .. })
+            if check!("a reply that is damaged in transit is read again", !reply.intact) =>
+        {
+            &Refusal::BadBlock
+        }
         (ChunkOp::Allocated { from, .. }, ChunkAnswer::Allocated { through, .. }) if through < from => {
             return violation("the storage node's reply omits the requested chunks");
         }

@@ -7,7 +7,7 @@
 
 use super::Op;
 use crate::error::{Applied, Fail};
-use holdfast_types::{FileName, InodeId, LogIndex};
+use holdfast_types::{FileName, InodeId, LogIndex, check};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MARGIN, NUMBERS_MAX};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -28,8 +28,10 @@ impl Op<'_, '_> {
         let mut refused = Vec::new();
         for (position, change) in (0..).zip(changes) {
             self.txn.settle();
-            if needs_inode_leases && !self.is_covered(&change.mutation)? {
-                holdfast_types::probe!("an asynchronous operation lacks its lease");
+            if check!(
+                "an asynchronous operation lacks its lease",
+                needs_inode_leases && !self.is_covered(&change.mutation)?
+            ) {
                 refused.push((position, NamespaceError::Invalid));
                 continue;
             }

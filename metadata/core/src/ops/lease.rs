@@ -12,7 +12,7 @@ use crate::tables::lease::{self, LeaseRow};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::{absence, inode, lock, mark};
 use bytes::Bytes;
-use holdfast_types::{InodeId, LogIndex, SessionId};
+use holdfast_types::{InodeId, LogIndex, SessionId, check};
 use holdfast_wire::lease::{BATCH_MAX, Release, Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
@@ -72,13 +72,17 @@ impl Op<'_, '_> {
             return Ok(false);
         }
         let is_other = |session: SessionId| session != self.session;
-        if row.stale_bound > 0 || row.bound_sessions().into_iter().any(is_other) {
-            holdfast_types::probe!("no write lease beside a reservation");
+        if check!(
+            "no write lease beside a reservation",
+            row.stale_bound > 0 || row.bound_sessions().into_iter().any(is_other)
+        ) {
             return Ok(true);
         }
         let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 2)?;
-        if openers.iter().any(|(key, _)| is_other(mark::opener_in(key))) {
-            holdfast_types::probe!("no write lease on a file that is open elsewhere");
+        if check!(
+            "no write lease on a file that is open elsewhere",
+            openers.iter().any(|(key, _)| is_other(mark::opener_in(key)))
+        ) {
             return Ok(true);
         }
         self.is_locked_elsewhere(inode)

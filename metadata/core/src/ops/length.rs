@@ -10,7 +10,7 @@ use super::{InodeRow, Op, block_map, settle_bounds};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::limits::FILE_BYTES_MAX;
-use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
+use holdfast_types::{Generation, InodeId, SessionId, Timestamp, check};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
@@ -38,15 +38,13 @@ impl Op<'_, '_> {
         least: u64,
     ) -> Applied<Outcome> {
         let mut row = self.file(inode)?;
-        if row.generation != generation {
-            holdfast_types::probe!("a reservation is older than a truncate");
+        if check!("a reservation is older than a truncate", row.generation != generation) {
             return Err(NamespaceError::Stale.into());
         }
         if bound > FILE_BYTES_MAX || least > bound {
             return Err(NamespaceError::TooLarge.into());
         }
-        if reserve_waits(&row, self.session, self.rights) {
-            holdfast_types::probe!("a reservation waits for another");
+        if check!("a reservation waits for another", reserve_waits(&row, self.session, self.rights)) {
             return Err(Fail::Wait);
         }
         let before = row.charges();
@@ -84,8 +82,7 @@ impl Op<'_, '_> {
         if row.generation == done.generation {
             if done.size > row.size {
                 // A truncation revoked the reservation and may remove the bytes, so they must be written again.
-                if row.bound_of(self.session) < done.size {
-                    holdfast_types::probe!("a size commit exceeds its reservation");
+                if check!("a size commit exceeds its reservation", row.bound_of(self.session) < done.size) {
                     return Err(NamespaceError::Stale.into());
                 }
                 block_map::grow(self, inode, &mut row, done.size)?;

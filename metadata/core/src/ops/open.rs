@@ -8,7 +8,7 @@ use crate::error::Applied;
 use crate::leftovers;
 use crate::tables::{inode, mark};
 use bytes::Bytes;
-use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId};
+use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, check};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -18,8 +18,9 @@ use holdfast_wire::open::Access;
 impl Op<'_, '_> {
     pub(super) fn open(&mut self, inode: InodeId, access: Access) -> Applied<Outcome> {
         let row = self.inode(inode)?;
-        if let Some(refused) = self.opened_elsewhere(inode, access)? {
-            holdfast_types::probe!("an open conflicts with another host's");
+        if let Some(refused) = self.opened_elsewhere(inode, access)?
+            && check!("an open conflicts with another host's")
+        {
             return Ok(refused);
         }
         self.add_opener(inode, access)?;

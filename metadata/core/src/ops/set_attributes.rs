@@ -5,7 +5,7 @@ use crate::error::{Applied, Fail};
 use crate::tables::inode::{self, blocks};
 use crate::tables::{mark, purge};
 use holdfast_types::limits::FILE_BYTES_MAX;
-use holdfast_types::{InodeId, Timestamp};
+use holdfast_types::{InodeId, Timestamp, check};
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -85,11 +85,12 @@ impl Op<'_, '_> {
             return Err(NamespaceError::TooLarge.into());
         }
         // Another session may be appending at the old size, and would overwrite what is appended at the new one.
-        if !self.rights.has(Rights::BUFFER_DATA)
-            && in_the_way(row, self.session).next().is_some()
-            && self.txn.level()?.has(Feature::ExactResizes)
-        {
-            holdfast_types::probe!("a resize waits for a reservation");
+        if check!(
+            "a resize waits for a reservation",
+            !self.rights.has(Rights::BUFFER_DATA)
+                && in_the_way(row, self.session).next().is_some()
+                && self.txn.level()?.has(Feature::ExactResizes)
+        ) {
             return Err(Fail::Wait);
         }
         let end = row.end();

@@ -34,7 +34,7 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{inode, mark, number_at, taking};
 use crate::txn::{Txn, decode};
 use holdfast_store::KeyRange;
-use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::level::Feature;
@@ -312,8 +312,7 @@ pub(super) fn may_replay(
     for inode in inodes {
         facts.inodes.push(inquiry.finding(*inode, if shared.contains(inode) { Hold::Shares } else { Hold::Owns })?);
     }
-    if succession::decide(&facts).is_err() {
-        holdfast_types::probe!("no replay over another host's write");
+    if check!("no replay over another host's write", succession::decide(&facts).is_err()) {
         return Ok(false);
     }
     Ok(true)
@@ -469,20 +468,25 @@ pub(super) fn check(
     let previous = claim.previous;
     let absent = txn.get::<AbsenceRow>(&absence::key(previous))?.filter(|absent| absent.volume == volume);
     let Some(absent) = absent else {
-        holdfast_types::probe!("no resume after a deliberate fence");
+        if !check!("no resume after a deliberate fence") {
+            return Ok(());
+        }
         return Err(match end_reason(txn, previous)?.filter(|reason| !reason.is_silence()) {
             Some(reason) => refusal(reason),
             None => refusal(format_args!("session {} was fenced, or is no longer on record", previous.0)),
         });
     };
     let Some(watch) = watch_of(txn, &absent)? else {
-        holdfast_types::probe!("no resume from an expired or used absence");
+        if !check!("no resume from an expired or used absence") {
+            return Ok(());
+        }
         return Err(refusal(format_args!("session {} ended over a day ago, or has already resumed", previous.0)));
     };
     let mut attached = txn.sessions_of(volume)?.into_iter().map(|(_, row)| row);
-    if let Some(row) = attached.find(|row| row.phase == Phase::Attached && (row.client.exclusive || client.exclusive)) {
+    if let Some(row) = attached.find(|row| row.phase == Phase::Attached && (row.client.exclusive || client.exclusive))
+        && check!("no resume beside an exclusive mount")
+    {
         let ClientRecord { host, mount_point, .. } = &row.client;
-        holdfast_types::probe!("no resume beside an exclusive mount");
         return Err(refusal(format_args!("the volume is mounted at {host}:{mount_point}, and one mount is exclusive")));
     }
     if claim.is_too_large() || footprint.is_some_and(Footprint::is_too_large) {
@@ -504,31 +508,7 @@ pub(super) fn check(
     }
     facts.lock_names = inquiry.lock_names(previous, absent.unapplied_from)?;
     facts.is_overtaken = inquiry.is_overtaken(facts.has_unreported_uses)?;
-    let Err(replaced) = succession::decide(&facts) else { return Ok(()) };
-    match replaced {
-        Replaced::Volume => {
-            holdfast_types::probe!("no resume of a sole mount after a change");
-        }
-        Replaced::Overtaken => {
-            holdfast_types::probe!("no resume of a strict mount after a change");
-        }
-        Replaced::Unreported => {
-            holdfast_types::probe!("no resume after unreported uses");
-        }
-        Replaced::Inode(_) => {
-            holdfast_types::probe!("no resume after a write to a claimed file");
-        }
-        Replaced::Overflow(_) => {
-            holdfast_types::probe!("no resume after too many writes");
-        }
-        Replaced::Lock(_) => {
-            holdfast_types::probe!("no resume after a lost lock");
-        }
-        Replaced::LockName(_) => {
-            holdfast_types::probe!("no resume after a broken lock name");
-        }
-    }
-    Err(refusal(replaced))
+    succession::decide(&facts).map_err(refusal)
 }
 
 /// The facts that hold whatever the mount claims.

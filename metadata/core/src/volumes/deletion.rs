@@ -11,7 +11,7 @@ use crate::tables::session;
 use crate::tables::volume::{self, DroppedRow};
 use crate::tables::{Key, absence, blocks, lock, mark, purge, taking, versions};
 use crate::txn::Txn;
-use holdfast_types::{SessionId, VolumeId};
+use holdfast_types::{SessionId, VolumeId, check};
 use holdfast_wire::metadata::Response;
 
 /// The tables whose keys begin with the volume, other than those that a family shares.
@@ -28,8 +28,7 @@ const OWN: &[u8] = &[
 ];
 
 pub(super) fn drop_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<Response> {
-    if !txn.sessions_of(volume)?.is_empty() {
-        holdfast_types::probe!("a volume's deletion waits for its sessions");
+    if check!("a volume's deletion waits for its sessions", !txn.sessions_of(volume)?.is_empty()) {
         return Err(Fail::Wait);
     }
     let key = volume::dropped(volume);

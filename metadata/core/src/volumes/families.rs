@@ -18,7 +18,7 @@ use crate::tables::{Key, absence, blocks, mark, number_at, purge, taking};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair};
-use holdfast_types::{InodeId, SessionId, SnapshotNumber as Layer, VolumeId};
+use holdfast_types::{InodeId, SessionId, SnapshotNumber as Layer, VolumeId, check};
 use holdfast_wire::family::{Family, MEMBERS_MAX, Readers, branch};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::volume::VolumeRecord;
@@ -116,8 +116,7 @@ fn remove_all(txn: &mut Txn<'_>, prefix: Vec<u8>) -> Applied<()> {
 /// Whether storage holds no bytes of a volume that the service has yet to remove or to count.
 pub(super) fn is_storage_settled(txn: &Txn<'_>, volume: VolumeId, writers: &[SessionId]) -> Applied<bool> {
     for prefix in [Key::of(purge::TRIM).number(volume.0).done(), mark::bounds_in(SessionId::SERVICE, volume)] {
-        if !txn.prefix(prefix, 1)?.is_empty() {
-            holdfast_types::probe!("a snapshot waits for storage to settle");
+        if check!("a snapshot waits for storage to settle", !txn.prefix(prefix, 1)?.is_empty()) {
             return Ok(false);
         }
     }
@@ -151,9 +150,8 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         && writing.clone().map(|(session, _)| session).eq(writers)
         && writing.all(|(_, row)| row.phase == Phase::Attached)
         && is_storage_settled(txn, volume, writers)?;
-    if !is_unchanged {
+    if check!("a snapshot fails after a change", !is_unchanged) {
         let reason = "the volume's mounts or the leader changed meanwhile".into();
-        holdfast_types::probe!("a snapshot fails after a change");
         return Err(Fail::Unkept(MetadataError::SnapshotFailed { reason }));
     }
     follow(txn, change)?;

@@ -39,7 +39,7 @@ use crate::replies::{self, Waiter};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
-use holdfast_types::{InjectedBug, InodeId, SessionId, Term, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, SessionId, Term, VolumeId, check};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::{Feature, Level};
@@ -491,9 +491,8 @@ impl VolumesLead {
             ReadFor::Query(waiter, session, _) | ReadFor::Renewal { waiter, session, .. } => (*waiter, *session),
             ReadFor::Inspection(waiter, _) => (*waiter, SessionId::NONE),
         };
-        if !leads {
+        if check!("a deposed leader refuses a read", !leads) {
             let hint = cx.volumes.leader();
-            holdfast_types::probe!("a deposed leader refuses a read");
             return cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         if let ReadFor::Query(_, _, query) = &read

@@ -59,7 +59,6 @@ pub(super) fn answer(
         let quiet_since = quiet.since(volume, session);
         Response::LeasedOutcome(Box::new(LeasedOutcome { outcome, quiet_since, ahead }))
     });
-    holdfast_types::probe!("a leased query skips ReadIndex");
     Some(compat::leases::with_grants(replies::answer(cx.volumes, None, result), leased, None))
 }
 

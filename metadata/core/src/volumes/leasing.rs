@@ -19,7 +19,7 @@ use crate::long_polls::LongPolls;
 use crate::machine::Output;
 use crate::replies::Waiter;
 use crate::tables::session::Phase;
-use holdfast_types::{InodeId, SessionId, Term, Timestamp};
+use holdfast_types::{InodeId, SessionId, Term, Timestamp, check};
 use holdfast_wire::lease::{Grant, Leased, Rights};
 use holdfast_wire::metadata::{Event, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
@@ -226,8 +226,7 @@ impl Leasing {
         term: Term,
         renewal: RenewalRequest,
     ) -> bool {
-        if term != cx.volumes.term() || !cx.liveness.is_leading() {
-            holdfast_types::probe!("no renewal of another term's leases");
+        if check!("no renewal of another term's leases", term != cx.volumes.term() || !cx.liveness.is_leading()) {
             return false;
         }
         self.with_leases(cx, |leases, view, out| leases.renew(view, renewal, out));
@@ -274,8 +273,9 @@ impl Leasing {
         seen: u64,
         wait: bool,
     ) {
-        if let Err(error) = cx.session_state(session) {
-            holdfast_types::probe!("no renewal for an ended session");
+        if let Err(error) = cx.session_state(session)
+            && check!("no renewal for an ended session")
+        {
             return cx.refuse(waiter.asker, error);
         }
         let Some(row) = cx.volumes.machine.sessions().get(&session) else { return };
@@ -293,8 +293,9 @@ impl Leasing {
 
     fn answer_renewal(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, seen: u64) {
         let asker = waiter.asker;
-        if let Err(error) = cx.session_state(session) {
-            holdfast_types::probe!("a session ends during its renewal");
+        if let Err(error) = cx.session_state(session)
+            && check!("a session ends during its renewal")
+        {
             return cx.refuse(asker, error);
         }
         let recalls = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, session));

@@ -6,8 +6,8 @@
 use crate::api::ticks;
 use crate::session_table::SessionTable;
 use crate::tables::session::{Phase, SessionRow};
-use holdfast_types::SessionId;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_RENEWAL, SESSION_TTL};
+use holdfast_types::{SessionId, check};
 use std::collections::BTreeMap;
 
 /// A session that is silent for longer has expired by every clock.
@@ -52,8 +52,10 @@ impl Liveness {
         let Some(row) = rows.get(&session).filter(|row| self.is_away(session, row, now)) else { return };
         let outage = self.unheard_for(session, now);
         for (peer, row) in rows.of(row.volume) {
-            if self.is_away(peer, row, now) && self.unheard_for(peer, now) <= outage + SILENT_TICKS {
-                holdfast_types::probe!("a host gets time to return from a shared outage", peer != session);
+            if check!(
+                "a host gets time to return from a shared outage",
+                self.is_away(peer, row, now) && self.unheard_for(peer, now) <= outage + SILENT_TICKS
+            ) {
                 self.awaited.insert(peer, now + SILENT_TICKS);
             }
         }

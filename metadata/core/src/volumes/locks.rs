@@ -16,7 +16,7 @@ use crate::tables::lock::LockScope;
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
+use holdfast_types::{InodeId, Instant, SessionId, VolumeId, check};
 use holdfast_wire::lock::{Lock, LockSpace, closes_circle};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{NamespaceError, Query};
@@ -189,8 +189,9 @@ impl LockWaits {
         let waits = std::mem::take(&mut self.waits);
         let look_again = std::mem::take(&mut self.look_again);
         for wait in waits.into_values().flatten() {
-            if let Err(error) = cx.session_state(wait.session) {
-                holdfast_types::probe!("a lock wait ends with its session");
+            if let Err(error) = cx.session_state(wait.session)
+                && check!("a lock wait ends with its session")
+            {
                 cx.refuse(wait.waiter.asker, error);
             } else if wait.waiter.is_due(cx.now) {
                 let reason = "another owner still holds the lock".into();

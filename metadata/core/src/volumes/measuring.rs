@@ -3,7 +3,7 @@
 use super::context::VolumesContext;
 use crate::api::ticks;
 use crate::error::{Applied, Fail};
-use holdfast_types::{InodeId, VolumeId};
+use holdfast_types::{InodeId, VolumeId, check};
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,8 +54,9 @@ impl Measuring {
         let since = |inode| self.since.get(&(volume, inode));
         let is_overdue = |inode| since(inode).is_some_and(|since| cx.ticks + 1 >= since + PATIENCE_TICKS);
         match outcome {
-            Outcome::Entry { attributes } if known.is_err() && is_overdue(attributes.inode) => {
-                holdfast_types::probe!("an unmeasured file is hidden");
+            Outcome::Entry { attributes }
+                if check!("an unmeasured file is hidden", known.is_err() && is_overdue(attributes.inode)) =>
+            {
                 Err(NamespaceError::Busy.into())
             }
             _ => known.map_err(Fail::Unkept),

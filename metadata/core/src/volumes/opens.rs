@@ -19,7 +19,7 @@ use crate::replies::Waiter;
 use crate::tables::session::Phase;
 use crate::txn::Txn;
 use holdfast_store::Batch;
-use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
+use holdfast_types::{InodeId, Instant, SessionId, VolumeId, check};
 use holdfast_wire::guard::{GUARD_WAIT, Intent};
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
@@ -184,8 +184,9 @@ impl OpenWaits {
             return;
         }
         for wait in std::mem::take(&mut self.waits) {
-            if let Err(error) = cx.session_state(wait.session) {
-                holdfast_types::probe!("an open wait ends with its session");
+            if let Err(error) = cx.session_state(wait.session)
+                && check!("an open wait ends with its session")
+            {
                 cx.refuse(wait.waiter.asker, error);
             } else if !cx.is_open(wait.waiter.asker) {
                 // The caller has cancelled.

@@ -15,7 +15,7 @@ use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
 use crate::tables::taking::{self, RecoveredRow};
-use holdfast_types::{InodeId, LogIndex};
+use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::level::Feature;
@@ -43,8 +43,10 @@ pub(super) fn regain(
     }
     for log in footprint.iter().flat_map(|footprint| &footprint.logs) {
         let row: Option<InodeRow> = op.txn.get(&inode::key(op.volume, log.inode))?;
-        if row.is_some_and(|row| in_the_way(&row, op.session).next().is_some()) {
-            holdfast_types::probe!("a replay waits for the end of a log");
+        if check!(
+            "a replay waits for the end of a log",
+            row.is_some_and(|row| in_the_way(&row, op.session).next().is_some())
+        ) {
             return Err(Fail::Wait);
         }
     }
@@ -52,16 +54,17 @@ pub(super) fn regain(
     let replay: ReplayRow = op.txn.get(&absence::replay(op.session))?.ok_or(stale)?;
     let origin: AbsenceRow = op.txn.get(&absence::key(regain.origin))?.ok_or(stale)?;
     let UncommittedRow { batches, .. } = op.txn.get(&absence::uncommitted(regain.origin))?.ok_or(stale)?;
-    if absences::latest(op.txn, regain.origin)? != op.session {
-        holdfast_types::probe!("no replay of another mount's session");
+    if check!("no replay of another mount's session", absences::latest(op.txn, regain.origin)? != op.session) {
         return Err(stale.into());
     }
     let recovered: RecoveredRow = op.txn.get(&taking::recovered(regain.origin))?.unwrap_or_default();
     let is_log = |inode: InodeId| {
         footprint.is_some_and(|of| of.rule().is_some() && of.logs.iter().any(|log| log.inode == inode))
     };
-    if recovered.is_incomplete && regain.written.iter().any(|inode| is_log(*inode)) {
-        holdfast_types::probe!("no replay of a log whose recovered length is unknown");
+    if check!(
+        "no replay of a log whose recovered length is unknown",
+        recovered.is_incomplete && regain.written.iter().any(|inode| is_log(*inode))
+    ) {
         return Err(stale.into());
     }
     let recovered: Vec<(InodeId, u64)> = recovered.lengths.into_iter().filter(|(inode, _)| is_log(*inode)).collect();
@@ -114,8 +117,10 @@ fn grant(
             None => is_written_elsewhere(op, inode, &row)?,
         };
         let reopens = log.is_some_and(|log| log.has_writers);
-        if is_taken || ((reopens || written.contains(&inode)) && is_guarded_elsewhere(op, inode)?) {
-            holdfast_types::probe!("no replay of a file in use elsewhere");
+        if check!(
+            "no replay of a file in use elsewhere",
+            is_taken || ((reopens || written.contains(&inode)) && is_guarded_elsewhere(op, inode)?)
+        ) {
             return Err(NamespaceError::Stale.into());
         }
         if reopens {

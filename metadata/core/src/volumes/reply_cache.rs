@@ -15,7 +15,7 @@ use crate::tables::session::{self, EndedRow, Phase, SessionRow};
 use crate::txn::Txn;
 use holdfast_store::KeyRange;
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
-use holdfast_types::{InjectedBug, Sequence, SessionId};
+use holdfast_types::{InjectedBug, Sequence, SessionId, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -55,8 +55,7 @@ pub(crate) fn mutate(
     let row = live(txn, session)?;
     let mut kept: AnswersRow = txn.get(&answer::answers(session))?.unwrap_or_default();
     forget(txn, session, &mut kept, answered_below)?;
-    if sequence < kept.floor {
-        holdfast_types::probe!("a mutation is below its session's floor");
+    if check!("a mutation is below its session's floor", sequence < kept.floor) {
         return Err(Fail::Unkept(MetadataError::StaleSequence));
     }
     let key = answer::key(session, sequence);
@@ -121,8 +120,7 @@ fn apply(
     row: &SessionRow,
     mutation: &Mutation,
 ) -> Applied<Result<Outcome, NamespaceError>> {
-    if row.read_only && !mutation.is_harmless() {
-        holdfast_types::probe!("a read-only session cannot mutate");
+    if check!("a read-only session cannot mutate", row.read_only && !mutation.is_harmless()) {
         return Ok(Err(NamespaceError::ReadOnly));
     }
     let volume = row.volume;

@@ -18,7 +18,7 @@ use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, V
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, absence, number_at, taking, versions};
 use crate::txn::Txn;
-use holdfast_types::{Generation, InjectedBug, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{Generation, InjectedBug, InodeId, SessionId, Timestamp, VolumeId, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::{Rights, Scope};
@@ -45,9 +45,8 @@ pub(super) fn attach(
     }
     let floor: EndedFloorRow = txn.get(&session::ended_floor())?.unwrap_or_default();
     let ended: Option<EndedRow> = txn.get(&session::ended(session))?;
-    if ended.is_some() || session <= floor.floor {
+    if check!("an ended session cannot attach", ended.is_some() || session <= floor.floor) {
         let reason = ended.map_or_else(|| EndReason::Other("over for long".into()), |row| row.reason);
-        holdfast_types::probe!("an ended session cannot attach");
         return Err(Fail::Unkept(MetadataError::SessionEnded { reason }));
     }
     // Without its row, a former member would use the family's rows as its own.
@@ -58,8 +57,9 @@ pub(super) fn attach(
     }
     generations::admits(txn, record.id, client)?;
     let others = others(txn, record.id, session)?;
-    if let Some(by) = others.iter().filter_map(|(_, row)| superseding(&row.client, client)).max() {
-        holdfast_types::probe!("an older generation cannot attach");
+    if let Some(by) = others.iter().filter_map(|(_, row)| superseding(&row.client, client)).max()
+        && check!("an older generation cannot attach")
+    {
         return Err(Fail::Unkept(MetadataError::Superseded { by }));
     }
     // An exclusive session holds the volume lease for as long as it is attached.
@@ -69,8 +69,7 @@ pub(super) fn attach(
             || row.phase != Phase::Attached
             || superseding(client, &row.client).is_some()
     };
-    if others.iter().any(|(_, row)| in_the_way(row)) {
-        holdfast_types::probe!("an attach waits for another session");
+    if check!("an attach waits for another session", others.iter().any(|(_, row)| in_the_way(row))) {
         return Err(Fail::Wait);
     }
     if txn.get_raw(&volume::key(record.id))?.is_none() {

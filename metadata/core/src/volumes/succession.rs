@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod model;
 
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, check};
 use holdfast_wire::open::OpenRule;
 
 /// What the mount did with an inode.
@@ -89,27 +89,39 @@ pub(super) enum Replaced {
 
 /// Decides whether a mount may go on.
 pub(super) fn decide(facts: &Facts) -> Result<(), Replaced> {
-    if facts.had_volume && facts.is_volume_changed {
+    if check!("no resume of a sole mount after a change", facts.had_volume && facts.is_volume_changed) {
         return Err(Replaced::Volume);
     }
-    if facts.had_volume && facts.has_unreported_uses {
+    if check!("no resume of a sole mount after unreported uses", facts.had_volume && facts.has_unreported_uses) {
         return Err(Replaced::Unreported);
     }
-    if facts.is_overtaken {
+    if check!("no resume of a strict mount after a change", facts.is_overtaken) {
         return Err(Replaced::Overtaken);
     }
-    if let LockNames::Broken(directory) = facts.lock_names {
+    if let LockNames::Broken(directory) = facts.lock_names
+        && check!("no resume after a broken lock name")
+    {
         return Err(Replaced::LockName(directory));
     }
     for finding in &facts.inodes {
         match (effective_hold(finding, facts.lock_names), finding.change) {
-            (Hold::Runs | Hold::Owns, _) if facts.has_unreported_uses => return Err(Replaced::Unreported),
+            (Hold::Runs | Hold::Owns, _) if check!("no resume after unreported uses", facts.has_unreported_uses) => {
+                return Err(Replaced::Unreported);
+            }
             (Hold::Reads, _) | (_, Change::None) | (Hold::Shares, Change::Added) | (Hold::Runs, Change::Retired) => {}
-            (_, Change::Unknown) => return Err(Replaced::Overflow(finding.inode)),
-            (_, Change::Added | Change::Retired | Change::Other) => return Err(Replaced::Inode(finding.inode)),
+            (_, Change::Unknown) => {
+                if check!("no resume after too many writes") {
+                    return Err(Replaced::Overflow(finding.inode));
+                }
+            }
+            (_, Change::Added | Change::Retired | Change::Other) => {
+                if check!("no resume after a write to a claimed file") {
+                    return Err(Replaced::Inode(finding.inode));
+                }
+            }
         }
     }
-    facts.lost_lock.map_or(Ok(()), |inode| Err(Replaced::Lock(inode)))
+    facts.lost_lock.filter(|_| check!("no resume after a lost lock")).map_or(Ok(()), |inode| Err(Replaced::Lock(inode)))
 }
 
 /// A program that counts on an open policy or on a lock name expects no other writer, whatever it does itself.

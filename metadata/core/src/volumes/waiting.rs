@@ -33,7 +33,7 @@ use crate::tables::session::{Phase, SessionRow};
 use attaching::Newcomers;
 use endings::Endings;
 use holdfast_types::limits::SESSION_TTL;
-use holdfast_types::{SessionId, VolumeId};
+use holdfast_types::{SessionId, VolumeId, check};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::resume::Resume;
@@ -146,7 +146,9 @@ impl Waiting {
             (None, Some(by)) => (by, Wanted::AnyChange),
             (None, None) => return false,
         };
-        holdfast_types::probe!("a replaced session is no longer heard");
+        if !check!("a replaced session is no longer heard") {
+            return false;
+        }
         if cx.is_session_silent(session, row) {
             self.takeovers.request_end(cx, session, Some(by), cx.now);
             self.endings.end(session, EndReason::Displaced(wanted));
@@ -307,8 +309,7 @@ impl Waiting {
             wanted.into_iter().flat_map(|(all, what)| all.into_iter().map(move |(holder, claim)| (holder, claim, what)))
         {
             // A request outlives its host's link, and the two hosts may be behind the same switch.
-            if !cx.liveness.is_present(by, cx.ticks) {
-                holdfast_types::probe!("a silent waiter causes no fence");
+            if check!("a silent waiter causes no fence", !cx.liveness.is_present(by, cx.ticks)) {
                 continue;
             }
             self.takeovers.request_end(cx, holder, Some(by), since);

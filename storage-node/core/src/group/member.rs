@@ -18,7 +18,7 @@ use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpNumber, SessionId};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpNumber, SessionId, check};
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::{CHANGED_RANGES_MAX, ChunkDigest, GroupBody, Origin};
 use holdfast_wire::metadata::Request;
@@ -214,8 +214,7 @@ impl Member {
     /// Handles an item of the stream.
     pub(crate) fn on_item(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, item: Arrived) {
         self.join(base, checks, ctx, item.stream);
-        if item.stream < self.stream {
-            holdfast_types::probe!("an operation is from an old stream");
+        if check!("an operation is from an old stream", item.stream < self.stream) {
             return;
         }
         // Injected bug: a restarted member joins mid-stream as if it were its previous incarnation.

@@ -17,7 +17,7 @@ use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::span::Span;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, MapVersion, MemberId, OpNumber, SessionId};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, MapVersion, MemberId, OpNumber, SessionId, check};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::level::Feature;
 use holdfast_wire::quorum;
@@ -63,9 +63,8 @@ impl MemberReads {
     /// Starts a request whose session, epoch and group are already checked, or refuses it.
     pub(crate) fn start(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, id: u64, request: &ChunkRequest) {
         let ChunkOp::Read { chunk, offset, length } = request.op else { return ctx.refuse(id, Refusal::NotPrimary) };
-        if !self.may_serve(base, ctx) {
+        if check!("a member may not serve a read", !self.may_serve(base, ctx)) {
             ctx.want_map(self.map_needed);
-            holdfast_types::probe!("a member may not serve a read");
             return ctx.refuse(id, Refusal::NotPrimary);
         }
         let span = Span::bytes(chunk, offset, length);
@@ -173,12 +172,13 @@ impl MemberReads {
             let Some((sums, bytes, after)) = read.found.take_if(|_| self.rounds.is_confirmed(read.round)) else {
                 return true;
             };
-            if after <= base.settled && is_new_enough(ctx, read.map, self.map_needed) {
+            if !check!("a member serves no unsettled bytes", after > base.settled)
+                && !check!("a member serves no read of an old map", !is_new_enough(ctx, read.map, self.map_needed))
+            {
                 ctx.node_state.counters.member_reads += 1;
                 ctx.answer(read.id, ChunkAnswer::Data { sums }, bytes);
             } else {
                 ctx.node_state.counters.member_reads_overtaken += 1;
-                holdfast_types::probe!("a member gives up a read");
                 ctx.refuse(read.id, Refusal::NotPrimary);
             }
             false
@@ -190,9 +190,11 @@ impl MemberReads {
         let now = ctx.now;
         let patience = ctx.config.limits.resend;
         self.open.retain(|_, read| {
-            let is_late = !self.rounds.is_confirmed(read.round) && now.since(read.arrived) >= patience;
+            let is_late = check!(
+                "a member's read is not confirmed in time",
+                !self.rounds.is_confirmed(read.round) && now.since(read.arrived) >= patience
+            );
             if is_late {
-                holdfast_types::probe!("a member's read is not confirmed in time");
                 ctx.refuse(read.id, Refusal::NotServing { reason: "a member has not confirmed the view".into() });
             }
             !is_late
@@ -213,9 +215,11 @@ impl MemberReads {
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
         let map = ctx.map;
         self.open.retain(|_, read| {
-            let has_ended = !read.session.is_service() && map.session(read.session).is_none();
+            let has_ended = check!(
+                "a fence ends a member's read",
+                !read.session.is_service() && map.session(read.session).is_none()
+            );
             if has_ended {
-                holdfast_types::probe!("a fence ends a member's read");
                 ctx.refuse(read.id, Refusal::SessionEnded);
             }
             !has_ended
@@ -224,9 +228,10 @@ impl MemberReads {
 
     /// Refuses all reads in flight, because their era has ended.
     pub(crate) fn refuse_all(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
-        for read in std::mem::take(&mut self.open).into_values() {
-            holdfast_types::probe!("a view change ends a member's read");
-            ctx.refuse(read.id, refusal.clone());
+        if check!("a view change ends a member's read", !self.open.is_empty()) {
+            for read in std::mem::take(&mut self.open).into_values() {
+                ctx.refuse(read.id, refusal.clone());
+            }
         }
         self.rounds.abandon();
     }

@@ -46,7 +46,9 @@ use base::{Base, Tag};
 use bytes::Bytes;
 use checks::{CheckedBatch, Checks};
 use compare::CompareId;
-use holdfast_types::{DiskId, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId, OpNumber, SessionId, VolumeId};
+use holdfast_types::{
+    DiskId, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId, OpNumber, SessionId, VolumeId, check,
+};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::{GroupBody, GroupMessage, ScrubResult};
 use holdfast_wire::map::View;
@@ -196,8 +198,7 @@ impl Group {
             Role::Failed => ctx.refuse(id, Refusal::Io),
             Role::Outside if self.halt.is_some() => ctx.refuse(id, halted()),
             Role::Outside => ctx.refuse(id, Refusal::WrongEpoch { asked, current: Epoch(0), version }),
-            Role::Member(_) | Role::Primary(_) if asked != current => {
-                holdfast_types::probe!("a request has another epoch");
+            Role::Member(_) | Role::Primary(_) if check!("a request has another epoch", asked != current) => {
                 ctx.refuse(id, Refusal::WrongEpoch { asked, current, version });
             }
             Role::Member(member) => {
@@ -243,9 +244,11 @@ impl Group {
         }
         let meant = to == self.base.me || any_incarnation;
         let is_from_former = matches!(body, GroupBody::Leaving | GroupBody::Fetched { .. });
-        if epoch != current || !meant || !(self.base.view.has(from) || is_from_former) {
+        if check!("a peer's message is from another epoch", epoch != current)
+            || check!("a peer's message is for another incarnation", !meant)
+            || check!("a message is from outside the view", !(self.base.view.has(from) || is_from_former))
+        {
             ctx.node_state.counters.strange_messages += 1;
-            holdfast_types::probe!("a peer's message is from another view");
             return;
         }
         ctx.node_state.active.insert(self.base.group);

@@ -27,7 +27,7 @@ use crate::local::{LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::pace::CopyTicket;
 use bytes::Bytes;
-use holdfast_types::{Instant, MemberId, OpCount, SessionId, VolumeId};
+use holdfast_types::{Instant, MemberId, OpCount, SessionId, VolumeId, check};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,14 +105,14 @@ impl Primary {
     /// Starts the queued requests that can proceed.
     pub(crate) fn start_queued(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let pipeline = &mut self.pipeline;
-        if !pipeline.is_serving() || self.queue.is_empty() {
-            holdfast_types::probe!("changes wait for a group to serve", !self.queue.is_empty());
+        if self.queue.is_empty() || check!("changes wait for a group to serve", !pipeline.is_serving()) {
             return;
         }
         // A view that takes no writes answers no read either, until its mark is durable.
         let awaits_mark = pipeline.is_unmarked() && pipeline.too_few(base, ctx).is_some();
-        if pipeline.awaits_contact(base, ctx) || awaits_mark {
-            holdfast_types::probe!("changes wait at a primary that is alone or unmarked");
+        if check!("a lone primary waits for contact with the leader", pipeline.awaits_contact(base, ctx))
+            || check!("a view without writes waits for its mark", awaits_mark)
+        {
             return;
         }
         while let Some(waiting) = self.queue.next_read() {
@@ -211,9 +211,10 @@ impl Primary {
     /// Refuses the waiting requests of ended sessions, and fences their pending operations.
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>, ended: &BTreeMap<SessionId, VolumeId>) {
         let map = ctx.map;
-        let is_over = |_, session: SessionId, _| !session.is_service() && map.session(session).is_none();
+        let is_over = |_, session: SessionId, _| {
+            check!("a fence ends a waiting request", !session.is_service() && map.session(session).is_none())
+        };
         for id in self.take_unnumbered(ctx, is_over) {
-            holdfast_types::probe!("a fence ends a waiting request");
             ctx.refuse(id, Refusal::SessionEnded);
         }
         self.pipeline.fence(ctx, ended);

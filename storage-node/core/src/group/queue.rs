@@ -27,7 +27,7 @@ use crate::node_state::Ctx;
 use crate::plan::is_read;
 use crate::span::Span;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, OpCount, Sequence, SessionId};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, OpCount, Sequence, SessionId, check};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::level::Feature;
 use holdfast_wire::loss::Marks;
@@ -104,8 +104,9 @@ impl RequestQueue {
             return Err(Refusal::Malformed);
         }
         // This applies to the metadata service too: a delayed duplicate of a cut would remove later writes.
-        if request.sequence < history.floor && !ctx.config.bugs.has(InjectedBug::FloorIgnored) {
-            holdfast_types::probe!("a change is below its session's floor");
+        if check!("a change is below its session's floor", request.sequence < history.floor)
+            && !ctx.config.bugs.has(InjectedBug::FloorIgnored)
+        {
             return Err(Refusal::StaleSequence);
         }
         let mut change = change::from_client(&request.op, payload)?;
@@ -223,9 +224,10 @@ impl RequestQueue {
             Wanted::Change(other, _) => waiting.asker.origin.key() == origin.key() && repeats(change, other),
             Wanted::Read { .. } => false,
         };
-        if let Some(waiting) = self.waiting.iter_mut().find(waits) {
+        if let Some(waiting) = self.waiting.iter_mut().find(waits)
+            && check!("a retry replaces a waiting change")
+        {
             let older = std::mem::replace(&mut waiting.asker.id, id);
-            holdfast_types::probe!("a retry replaces a waiting change");
             ctx.refuse(older, superseded());
             return true;
         }
@@ -241,8 +243,8 @@ impl RequestQueue {
         let Origin { session, sequence, .. } = origin;
         let history = self.sessions.entry(session).or_default();
         let later = history.recent.range((Bound::Excluded(sequence), Bound::Unbounded));
-        if later.into_iter().any(|(_, other)| other.span.overlaps(&span)) {
-            holdfast_types::probe!("a change arrives after a later one");
+        if check!("a change arrives after a later one", later.into_iter().any(|(_, other)| other.span.overlaps(&span)))
+        {
             return Err(Refusal::StaleSequence);
         }
         if history.recent.len() >= RECENT_MAX && !history.recent.contains_key(&sequence) {
@@ -257,10 +259,9 @@ impl RequestQueue {
 
     fn refuse_stale(&mut self, ctx: &mut Ctx<'_>, is_stale: impl Fn(&Waiting) -> bool) {
         self.waiting.retain(|waiting| {
-            let is_stale = is_stale(waiting);
+            let is_stale = check!("a waiting change becomes stale", is_stale(waiting));
             if is_stale {
                 ctx.node_state.shared.release_bytes(waiting.bytes());
-                holdfast_types::probe!("a waiting change becomes stale");
                 ctx.refuse(waiting.asker.id, Refusal::StaleSequence);
             }
             !is_stale
@@ -328,8 +329,8 @@ impl RequestQueue {
                 continue;
             }
             let held = span.keys().is_some_and(|keys| repairs.holds_any(keys));
-            let blocked = held && !ctx.config.bugs.has(InjectedBug::CopyNotHeld);
-            holdfast_types::probe!("a change waits for its chunk's copy", blocked);
+            let blocked =
+                check!("a change waits for its chunk's copy", held) && !ctx.config.bugs.has(InjectedBug::CopyNotHeld);
             if blocked || self.waiting[at].lookup != Lookup::Done {
                 self.look_up(base, ctx, at);
                 at += 1;

@@ -21,7 +21,7 @@ use crate::plan;
 use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId};
+use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId, check};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -206,8 +206,9 @@ impl Reads {
                 (ChunkAnswer::Surveyed { through, held, has_garbage }, Bytes::new())
             }
             Err(LocalError::BadBlock) | Ok(LocalOutcome::Damaged { .. }) => {
-                pipeline.step_down();
-                holdfast_types::probe!("a damaged block is not served");
+                if check!("a primary with a damaged block steps down") {
+                    pipeline.step_down();
+                }
                 (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new())
             }
             Ok(LocalOutcome::Data { bytes, sums }) => (ChunkAnswer::Data { sums }, bytes),
@@ -337,9 +338,10 @@ impl Reads {
 
     /// Refuses all reads in flight.
     pub(crate) fn refuse_all(&mut self, ctx: &mut Ctx<'_>, refusal: &Refusal) {
-        for read in std::mem::take(&mut self.open).into_values() {
-            holdfast_types::probe!("a view change ends a primary's read");
-            ctx.refuse(read.id, refusal.clone());
+        if check!("a view change ends a primary's read", !self.open.is_empty()) {
+            for read in std::mem::take(&mut self.open).into_values() {
+                ctx.refuse(read.id, refusal.clone());
+            }
         }
         self.rounds.abandon();
     }

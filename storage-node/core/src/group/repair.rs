@@ -31,7 +31,7 @@ use crate::local::{BadBlock, Change, ChunkSummary, KeyRange, LocalCommand, Local
 use crate::node_state::Ctx;
 use crate::pace::{CopyTicket, Permit};
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount, SnapshotNumber};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpCount, SnapshotNumber, check};
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, ChunkDigest, Difference, GroupBody};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -360,9 +360,11 @@ impl Repairs {
         let group = base.group;
         for (member, repair) in &mut self.of {
             for (chunk, copying) in &mut repair.copying {
-                let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && pipeline.is_applying(*chunk);
+                let busy = || {
+                    !ctx.config.bugs.has(InjectedBug::CopyTooEarly)
+                        && check!("a copy waits for changes in flight", pipeline.is_applying(*chunk))
+                };
                 if !matches!(copying.stage, Stage::Held) || busy() {
-                    holdfast_types::probe!("a copy waits for changes in flight", matches!(copying.stage, Stage::Held));
                     continue;
                 }
                 if repair.lost.contains_key(chunk) {

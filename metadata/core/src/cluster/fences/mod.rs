@@ -16,7 +16,7 @@ use crate::api::ticks;
 use crate::replica::Replica;
 use crate::replies::{Asker, Waiter};
 use crate::tables::cluster::GroupRow;
-use holdfast_types::{GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, VolumeId};
+use holdfast_types::{GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, VolumeId, check};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::quorum::{self, CONTACT_WAIT};
 use map_floor::MapFloor;
@@ -66,10 +66,9 @@ impl Fences {
         volume: Option<VolumeId>,
     ) -> Result<(), MetadataError> {
         if session > replica.machine.settings.session_newest {
-            if !replica.is_ready_to_lead() {
+            if check!("a fence waits for a new leader's log", !replica.is_ready_to_lead()) {
                 // An earlier leader may have opened it with a command that this one has not applied yet.
                 let reason = format!("session {} is not known here yet; try again", session.0);
-                holdfast_types::probe!("a fence waits for a new leader's log");
                 return Err(MetadataError::Unavailable { reason });
             }
             return Err(MetadataError::Invalid { reason: format!("no session {} was ever opened", session.0) });

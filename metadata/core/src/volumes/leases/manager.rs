@@ -30,7 +30,7 @@ use crate::ops::{find_inode, obstacles};
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::session::Phase;
-use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId, check};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Grant, Leased, Recall, Release, Rights, Scope};
@@ -141,9 +141,10 @@ impl LeaseManager {
             let takes = self.taking_gate(view).ask(&waiting.request, out);
             waiting.awaits_holder = takes.is_none();
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
-            waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
+            waiting.blocked_on = self
+                .recall_writer(view, &waiting.request, out)
+                .filter(|_| check!("a mutation waits for a write lease"));
             if waiting.blocked_on.is_some() {
-                holdfast_types::probe!("a mutation waits for a write lease");
                 return self.queue.push_mutation(waiting);
             }
             let Some(takes) = takes else { return self.queue.push_mutation(waiting) };
@@ -152,8 +153,10 @@ impl LeaseManager {
                 let inherited = self.begin_inheriting(view, &waiting.request);
                 return out.push(Decision::Propose(waiting.request, inherited));
             };
-            if self.changes.has_busy_name(&change) || self.would_overtake(&waiting.request, &change) {
-                holdfast_types::probe!("a mutation waits for an earlier one");
+            if check!(
+                "a mutation waits for an earlier one",
+                self.changes.has_busy_name(&change) || self.would_overtake(&waiting.request, &change)
+            ) {
                 return self.queue.push_mutation(waiting);
             }
             self.taking_gate(view).pass(&waiting.request, takes, out);
@@ -167,8 +170,9 @@ impl LeaseManager {
             let lives = rows.get(session).is_some_and(|row| row.phase == Phase::Attached && Some(row.volume) == volume);
             lives && self.table.is_unacknowledged(*session, *number)
         });
-        if !waiting.awaited.is_empty() && !view.config.bugs.has(InjectedBug::RecallNotAwaited) {
-            holdfast_types::probe!("a mutation waits for read leases");
+        if check!("a mutation waits for read leases", !waiting.awaited.is_empty())
+            && !view.config.bugs.has(InjectedBug::RecallNotAwaited)
+        {
             return self.queue.push_mutation(waiting);
         }
         let changed = waiting.change.as_ref().and_then(|change| change.places().next());
@@ -200,8 +204,9 @@ impl LeaseManager {
     fn is_still_blocked(&mut self, view: &View<'_>, waiting: &WaitingMutation, out: &mut Decisions<'_>) -> bool {
         let session = waiting.request.session;
         let bugs = &view.config.bugs;
-        if !view.is_leading && !bugs.has(InjectedBug::ChangedBeforeLeading) {
-            holdfast_types::probe!("a mutation waits for a new leader's log");
+        if check!("a mutation waits for a new leader's log", !view.is_leading)
+            && !bugs.has(InjectedBug::ChangedBeforeLeading)
+        {
             // This server knows neither all that earlier leaders have done, nor which sessions hold leases.
             return true;
         }
@@ -621,8 +626,11 @@ impl LeaseManager {
 
     /// Whether a session must wait for a grace period before it changes a volume or leases it. Asks for that period.
     fn awaits_grace(&self, view: &View<'_>, volume: VolumeId, session: SessionId, out: &mut Decisions<'_>) -> bool {
-        let Some(lapsed) = self.lapses.uncovered(view, volume, session) else { return false };
-        holdfast_types::probe!("a change waits for a grace period");
+        let Some(lapsed) =
+            self.lapses.uncovered(view, volume, session).filter(|_| check!("a change waits for a grace period"))
+        else {
+            return false;
+        };
         out.push(Decision::BeginGrace(volume, lapsed));
         true
     }

@@ -9,7 +9,7 @@ use super::view::{Place, View};
 use crate::command::{Act, Taking};
 use crate::tables::answer;
 use crate::volumes::takings::is_news;
-use holdfast_types::{InodeId, SessionId};
+use holdfast_types::{InodeId, SessionId, check};
 use holdfast_wire::namespace::Mutation;
 
 /// Whether a session may change a file's bytes.
@@ -94,11 +94,10 @@ impl TakingGate<'_> {
         let Verdict::Held(prompted) = self.takings.ask(take, holders, self.view.now, self.view.ticks) else {
             return true;
         };
-        holdfast_types::probe!("a change waits for the holders of its file");
         if !prompted.is_empty() {
             out.push(Decision::WakeRenewals(prompted));
         }
-        false
+        !check!("a change waits for the holders of its file")
     }
 
     /// Whether a mutation is a retry that gets its first reply, and so changes nothing.

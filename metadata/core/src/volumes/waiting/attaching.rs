@@ -30,7 +30,7 @@ use crate::volumes::measuring::PATIENCE_TICKS;
 use crate::volumes::pending::Purpose;
 use crate::volumes::takeovers::Takeovers;
 use holdfast_store::Batch;
-use holdfast_types::{Instant, SessionId, VolumeId};
+use holdfast_types::{Instant, SessionId, VolumeId, check};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -270,8 +270,7 @@ impl Newcomers {
                 Phase::Attached => make_way(cx, leasing, endings, takeovers, *other, row, &newcomer),
             });
         }
-        if way == Way::AskAgain {
-            holdfast_types::probe!("a newcomer must ask again before a fence");
+        if check!("a newcomer must ask again before a fence", way == Way::AskAgain) {
             self.attaching.remove(&session);
             let reason = "a silent session holds the volume; the next request fences it".into();
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });

@@ -8,7 +8,7 @@
 use crate::api::{Limits, ticks};
 use crate::volumes::leases::view::Place;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
-use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
+use holdfast_types::{FileName, InodeId, SessionId, VolumeId, check};
 use holdfast_wire::lease::{Grant, Recall, Rights, Scope, UNUSED_MAX};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -368,8 +368,10 @@ impl ReadLeases {
         }
         let Some(holder) = self.sessions.get_mut(&session).filter(|holder| !holder.expired) else { return false };
         // The acknowledgement of a pending recall removes the record, and would remove a newer grant with it.
-        if holder.is_clearing() || holder.recalls.iter().any(|pending| pending.place == Some(place)) {
-            holdfast_types::probe!("no read lease during its recall");
+        if check!(
+            "no read lease during its recall",
+            holder.is_clearing() || holder.recalls.iter().any(|pending| pending.place == Some(place))
+        ) {
             return false;
         }
         if known.is_some_and(|grant| grant.epoch == holder.epoch) {
