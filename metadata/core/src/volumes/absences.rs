@@ -297,12 +297,14 @@ pub(super) fn may_replay(
     let mut shared: BTreeSet<InodeId> = footprint.shared().collect();
     for (parent, name) in &regain.entries {
         // The replay would move or remove it with what other hosts have added.
-        if let Some(EntryRow { inode, .. }) = txn.get(&entry::key(absent.volume, *parent, name))? {
+        if let Some(EntryRow { inode, .. }) = txn.get(&entry::key(absent.volume, *parent, name))?
+            && check!("a replay that moves a shared inode owns it")
+        {
             shared.remove(&inode);
         }
     }
     let has_unreported_uses = watch.unknown > since;
-    if has_unreported_uses && inodes.is_empty() {
+    if check!("no replay of names after unreported uses", has_unreported_uses && inodes.is_empty()) {
         return Ok(false);
     }
     let buffered = regain.inodes.iter().copied().collect();
@@ -548,6 +550,7 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim, footprin
         }
         match op.mutate(&mutation, at) {
             Ok(Outcome::Attributes { .. } | Outcome::Locked { in_the_way: None, .. }) => {}
+            Ok(Outcome::Locked { .. }) if !check!("no resume while another host holds its lock") => {}
             Ok(Outcome::Locked { .. }) => {
                 return Err(refusal(format_args!("another host has locked inode {}", inode.0)));
             }

@@ -13,7 +13,7 @@ use crate::tables::absence::{self, UsesRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::txn::Txn;
-use holdfast_types::{FileName, InodeId, LogIndex, Sequence, SessionId, VolumeId};
+use holdfast_types::{FileName, InodeId, LogIndex, Sequence, SessionId, VolumeId, check};
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::open::{Access, OpenRule};
@@ -48,7 +48,11 @@ pub(super) struct Inquiry<'a> {
 
 impl Inquiry<'_> {
     pub(super) fn finding(&self, inode: InodeId, hold: Hold) -> Applied<Finding> {
-        let hold = if hold == Hold::Shares && self.appends_alone(inode)? { Hold::Owns } else { hold };
+        let hold = if check!("a sole appender owns its log", hold == Hold::Shares && self.appends_alone(inode)?) {
+            Hold::Owns
+        } else {
+            hold
+        };
         let uses: UsesRow = self.txn.get(&absence::uses(self.volume, inode))?.unwrap_or_default();
         let is_written = uses.after(inode, self.since).any(|used| used == Use::Write);
         let row = self.inode(inode)?;
@@ -78,7 +82,10 @@ impl Inquiry<'_> {
         let directories = self.footprint.directories.iter().filter(|directory| directory.inode == inode);
         for name in directories.flat_map(|directory| &directory.names) {
             let is_taken = self.entry(inode, name)?.is_some_and(|found| !self.buffered.contains(&found));
-            if is_taken || self.has(Trace::Removed(inode, name))? != Some(false) {
+            if check!(
+                "no resume after another host has used its name",
+                is_taken || self.has(Trace::Removed(inode, name))? != Some(false)
+            ) {
                 return Ok(false);
             }
         }

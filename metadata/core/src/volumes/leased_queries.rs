@@ -13,7 +13,7 @@ use super::leases::{Place, Visibility};
 use super::leasing::{Leasing, view};
 use super::quiet::Quiet;
 use crate::{compat, replies};
-use holdfast_types::{InodeId, SessionId, Term, VolumeId};
+use holdfast_types::{InodeId, SessionId, Term, VolumeId, check};
 use holdfast_wire::lease::{Leased, Rights};
 use holdfast_wire::leased_query::{AnsweredAhead, LeasedOutcome, SMALL_DIRECTORY_ENTRIES};
 use holdfast_wire::level::Feature;
@@ -35,7 +35,9 @@ pub(super) fn answer(
     query: &Query,
 ) -> Option<Answer> {
     let leads_term = term == cx.volumes.term() && cx.liveness.is_leading() && cx.volumes.is_ready_to_lead();
-    if !leads_term || !cx.volumes.machine.level().has(Feature::LeasedQueries) {
+    if check!("a query without a lease of this term needs ReadIndex", !leads_term)
+        || !cx.volumes.machine.level().has(Feature::LeasedQueries)
+    {
         return None;
     }
     let row = cx.volumes.machine.sessions().get(&session)?;
@@ -89,7 +91,12 @@ impl Reader<'_, '_> {
     fn run(&mut self, query: &Query) -> Result<Current, NeedsRound> {
         let Self { session, volume, .. } = *self;
         let manager = self.leasing.manager();
-        let is_changing = |inode| manager.is_changing_for(session, Place { volume, inode });
+        let is_changing = |inode| {
+            check!(
+                "a query of a changing inode needs ReadIndex",
+                manager.is_changing_for(session, Place { volume, inode })
+            )
+        };
         if leasable_inode(query).is_none_or(is_changing) {
             return Err(NeedsRound::Uncertain);
         }
@@ -106,9 +113,10 @@ impl Reader<'_, '_> {
             }
         }
         let is_current = match &result {
-            Ok(Response::Outcome(outcome)) => {
-                !outcome.attributes().any(|shown| is_changing(shown.inode) || changes_unrecalled(shown))
-            }
+            Ok(Response::Outcome(outcome)) => !outcome.attributes().any(|shown| {
+                is_changing(shown.inode)
+                    || check!("a query of what changes without a recall needs ReadIndex", changes_unrecalled(shown))
+            }),
             Err(MetadataError::Namespace(NamespaceError::NotFound | NamespaceError::NoAttribute)) => true,
             _ => false,
         };

@@ -126,7 +126,10 @@ fn grant(
         if reopens {
             op.add_opener(inode, Access::Write)?;
         }
-        if log.is_none() && written.contains(&inode) && op.txn.level()?.has(Feature::TurnsBesideReaders) {
+        if check!(
+            "a replay restarts other hosts' reads",
+            log.is_none() && written.contains(&inode) && op.txn.level()?.has(Feature::TurnsBesideReaders)
+        ) {
             op.restart_others_reads(inode)?;
         }
         op.grant_lease(Scope::Inode(inode), if log.is_some() { Rights::APPEND } else { Rights::WRITE }, at)?;

@@ -32,6 +32,7 @@ pub(crate) fn live(txn: &Txn<'_>, session: SessionId) -> Applied<SessionRow> {
     match row {
         Some(row) => match row.phase {
             Phase::Attached => Ok(row),
+            Phase::Ending { .. } if !check!("an ending session cannot mutate") => Ok(row),
             Phase::Ending { reason } => Err(Fail::Unkept(MetadataError::SessionEnded { reason })),
         },
         None => Err(Fail::Unkept(MetadataError::SessionEnded { reason: ended_reason(txn, session)? })),
@@ -59,7 +60,9 @@ pub(crate) fn mutate(
         return Err(Fail::Unkept(MetadataError::StaleSequence));
     }
     let key = answer::key(session, sequence);
-    if let Some(first) = txn.get::<AnswerRow>(&key)? {
+    if let Some(first) = txn.get::<AnswerRow>(&key)?
+        && check!("a retried mutation gets its first reply")
+    {
         context.counters.answers_repeated += 1;
         txn.put(answer::answers(session), &kept);
         return Ok(output(first, true));

@@ -194,7 +194,7 @@ pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(Session
     for (session, reason) in sessions {
         // An administrator fences the mount, whichever session it has by now.
         let session = &if *reason == EndReason::Fenced { absences::latest(txn, *session)? } else { *session };
-        if *reason == EndReason::Fenced {
+        if check!("a fence ends the absence of its mount", *reason == EndReason::Fenced) {
             absences::forget(txn, *session)?;
         }
         match txn.get::<SessionRow>(&session::key(*session))? {

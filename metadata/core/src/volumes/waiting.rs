@@ -447,7 +447,7 @@ impl Waiting {
 
     /// Fences an ending session, and then releases its resources.
     fn drive_ending(&self, cx: &mut VolumesContext<'_>, session: SessionId) {
-        if self.fenced.contains(&session) {
+        if !check!("a session's resources wait for its fence", !self.fenced.contains(&session)) {
             let rows = cx.config.limits.rows_per_command as u32;
             cx.propose_own(Work::EndStep(session), VolumesCommand::EndStep { session, rows });
         } else {

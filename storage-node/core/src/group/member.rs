@@ -227,10 +227,10 @@ impl Member {
             return self.acknowledge(base, ctx, true);
         };
         let next = self.received + 1;
-        if item.position < next {
+        if check!("a member applies no item twice", item.position < next) {
             return self.acknowledge(base, ctx, false);
         }
-        if item.position > next {
+        if check!("a member holds an item behind a gap", item.position > next) {
             let first_of_gap = self.held.is_empty();
             if self.held.len() < ctx.config.limits.held_items {
                 let Arrived { number, origin, .. } = item;
@@ -359,7 +359,10 @@ impl Member {
 
     /// Continues the report once the disk has no changes in flight.
     pub(crate) fn drained(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        if self.query.is_some() && base.applying == 0 && !base.has(Tag::ReportChanges) {
+        if self.query.is_some()
+            && !check!("a report waits for the disk", base.applying > 0)
+            && !base.has(Tag::ReportChanges)
+        {
             let command = LocalCommand::ChangesAbove { group: base.group, number: base.settled };
             base.local(ctx, command, Tag::ReportChanges);
         }

@@ -63,7 +63,7 @@ impl MemberReads {
     /// Starts a request whose session, epoch and group are already checked, or refuses it.
     pub(crate) fn start(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, id: u64, request: &ChunkRequest) {
         let ChunkOp::Read { chunk, offset, length } = request.op else { return ctx.refuse(id, Refusal::NotPrimary) };
-        if check!("a member may not serve a read", !self.may_serve(base, ctx)) {
+        if !self.may_serve(base, ctx) {
             ctx.want_map(self.map_needed);
             return ctx.refuse(id, Refusal::NotPrimary);
         }
@@ -87,11 +87,10 @@ impl MemberReads {
     fn may_serve(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
         ctx.has(Feature::MemberReads)
             && quorum::members_serve_reads(ctx.map.min_in_sync_of(base.group))
-            && base.view.in_sync.contains(&base.me)
+            && !check!("a syncing member serves no read", !base.view.in_sync.contains(&base.me))
             // Only the primary knows whether a view that takes no writes may answer reads yet.
             && base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)
-            && base.settled.epoch == base.view.epoch
-            && base.settled > self.reconciled_from
+            && !check!("a member serves no read before reconciliation", base.settled.epoch != base.view.epoch || base.settled <= self.reconciled_from)
             && is_new_enough(ctx, ctx.map.version, self.map_needed)
             && self.open.len() < ctx.config.limits.waiting_requests
     }

@@ -32,6 +32,7 @@ use crate::pace::Permit;
 use crate::span::Span;
 use holdfast_types::{
     ChunkKey, InjectedBug, InjectedBugs, Instant, MemberId, NodeId, OpCount, OpNumber, Sequence, SessionId, VolumeId,
+    check,
 };
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::metadata::Request;
@@ -385,7 +386,13 @@ impl Pipeline {
 
     /// Records a member's acknowledgement. Returns whether it is for the member's current stream.
     pub(crate) fn record_ack(&mut self, base: &Base, ctx: &mut Ctx<'_>, from: MemberId, stream: u64, ack: Ack) -> bool {
-        let Some(out) = self.streams.get_mut(&from).filter(|out| out.id == stream) else { return false };
+        let Some(out) = self
+            .streams
+            .get_mut(&from)
+            .filter(|out| !check!("an acknowledgement is of an old stream", out.id != stream))
+        else {
+            return false;
+        };
         out.acknowledge(base, ctx, ack);
         true
     }
@@ -412,7 +419,9 @@ impl Pipeline {
             let (count, op) = first.remove_entry();
             assert!(count > self.committed, "{count} was committed before");
             self.committed = count;
-            let refusal = too_few.clone().filter(|_| needs_writable_view(base, ctx, &op.change));
+            let refusal = too_few
+                .clone()
+                .filter(|_| check!("a small view acknowledges no change", needs_writable_view(base, ctx, &op.change)));
             if refusal.is_none() {
                 acknowledged(op.origin);
             }
@@ -422,7 +431,7 @@ impl Pipeline {
             // Nothing is pending, so unassigned counts are committed too.
             self.committed = self.last_count();
         }
-        if self.committed >= self.hold {
+        if !check!("a new epoch settles only after the old one", self.committed < self.hold) {
             base.settled = base.settled.max(base.number(self.committed));
         }
         self.pass_fences(ctx);
@@ -453,7 +462,13 @@ impl Pipeline {
     /// Makes a retry the request that gets the result of its pending operation. Returns whether there is one.
     pub(crate) fn join_retry(&mut self, ctx: &mut Ctx<'_>, id: u64, origin: Origin, change: &Change) -> bool {
         let Some(&count) = self.index.get(&origin.key()) else { return false };
-        let Some(op) = self.ops.get_mut(&count).filter(|op| repeats(change, &op.change)) else { return false };
+        let Some(op) = self
+            .ops
+            .get_mut(&count)
+            .filter(|op| check!("a retry joins its pending operation", repeats(change, &op.change)))
+        else {
+            return false;
+        };
         if let Some(older) = op.request.replace(id) {
             ctx.answer_change(older, ChunkAnswer::Refused(superseded()), self.awaited(&self.ops[&count]));
         }
@@ -478,7 +493,9 @@ impl Pipeline {
     pub(crate) fn fence(&mut self, ctx: &mut Ctx<'_>, ended: &BTreeMap<SessionId, VolumeId>) {
         let mut last_counts = BTreeMap::new();
         for (count, op) in &self.ops {
-            if let Some(volume) = ended.get(&op.origin.session) {
+            if let Some(volume) = ended.get(&op.origin.session)
+                && check!("a fence waits for pending operations")
+            {
                 last_counts.insert(Fence { version: ctx.map.version, volume: *volume }, *count);
             }
         }

@@ -129,11 +129,11 @@ impl RequestQueue {
             self.in_session_order(ctx, origin, span)?;
         }
         let mut lookup = Lookup::Done;
-        if committed {
+        if check!("a committed change is not applied again", committed) {
             // A retry after a lost reply, or a delayed duplicate. Other sessions may have written since.
             change = Change::Mark;
             span = Span::Nothing;
-        } else if origin.contended && (request.repeated || seen) {
+        } else if check!("a contended retry is looked up on the disk", origin.contended && (request.repeated || seen)) {
             lookup = Lookup::Due;
         }
         Ok(Some(Waiting { lookup, ..Waiting::new(ctx, asker, tenant, Wanted::Change(change, span), deadline) }))

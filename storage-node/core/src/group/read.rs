@@ -294,11 +294,13 @@ impl Reads {
         }
         let committed = pipeline.committed();
         self.open.retain(|_, read| {
-            if !self.rounds.is_confirmed(read.round) {
+            if check!("a primary's read waits for its round", !self.rounds.is_confirmed(read.round)) {
                 return true;
             }
             match read.outcome.take() {
-                Some((answer, bytes, after)) if after <= committed => {
+                Some((answer, bytes, after))
+                    if !check!("a primary's read waits for overlapping changes", after > committed) =>
+                {
                     ctx.answer(read.id, answer, bytes);
                     false
                 }

@@ -162,7 +162,10 @@ impl Fence {
             for (node, needed) in acknowledgements_needed(row, version) {
                 let needed = if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { needed };
                 let silence = || Silence { ticks: live.silent_for(node), map_floor };
-                if !has(node, needed) && !silence().has_stopped(live.machine.min_in_sync(group), row, version) {
+                if check!(
+                    "a fence waits for each storage node",
+                    !has(node, needed) && !silence().has_stopped(live.machine.min_in_sync(group), row, version)
+                ) {
                     return Some(node);
                 }
             }
@@ -199,7 +202,8 @@ impl Silence {
     fn has_stopped(&self, min_in_sync: usize, row: &GroupRow, version: MapVersion) -> bool {
         // The silent member may not know the current view, and would then accept the writes of a former primary. That
         // one stops once it needs a map with the fence, or with the view.
-        let former_primary_has_stopped = self.map_floor >= version.min(row.changed);
+        let former_primary_has_stopped =
+            !check!("a fence waits for a former primary", self.map_floor < version.min(row.changed));
         quorum::is_timed(min_in_sync) && self.ticks > ticks(CONTACT_WAIT) && former_primary_has_stopped
     }
 }

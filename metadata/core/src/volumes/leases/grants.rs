@@ -9,7 +9,7 @@ use super::view::{Place, View};
 use crate::machine::Output;
 use crate::ops::{find_inode, policy};
 use crate::tables::session::Phase;
-use holdfast_types::{InjectedBug, InodeId, SessionId};
+use holdfast_types::{InjectedBug, InodeId, SessionId, check};
 use holdfast_wire::lease::{Grant, Leased, Rights};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, Query};
@@ -29,7 +29,7 @@ impl Grants<'_, '_> {
     /// The leases for the answer to an applied mutation.
     pub(crate) fn for_change(&mut self, change: &Change, output: &Output) -> Option<Leased> {
         let Ok(Response::Outcome(outcome)) = &output.result else { return None };
-        if output.repeated {
+        if check!("a repeated reply grants no lease", output.repeated) {
             return None;
         }
         let gone: Vec<InodeId> = outcome.attributes().filter(|a| a.links == 0).map(|a| a.inode).collect();
@@ -183,6 +183,6 @@ impl Grants<'_, '_> {
         }
         let policy = self.view.read(|txn| find_inode(txn, volume, inode).and_then(|row| policy(txn, volume, &row)));
         policy.is_ok_and(|policy| policy.rule != OpenRule::Exclusive)
-            && !self.view.machine().has_other_writer(session, volume, inode)
+            && !check!("no data lease beside a writer", self.view.machine().has_other_writer(session, volume, inode))
     }
 }

@@ -132,7 +132,9 @@ impl LeaseManager {
         }
         let is_new = waiting.change.is_none();
         if is_new {
-            if let Err(error) = require_lengths(view, &waiting.request) {
+            if let Err(error) = require_lengths(view, &waiting.request)
+                && check!("a mutation waits for length recovery")
+            {
                 return out.push(Decision::Refuse(waiting.request.key(), error));
             }
             self.screen_turn(view, &mut waiting.request, is_withheld);
@@ -181,7 +183,9 @@ impl LeaseManager {
         }
         if !is_new {
             // The leader may have granted a write lease or a delegation while the mutation waited.
-            waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
+            waiting.blocked_on = self
+                .recall_writer(view, &waiting.request, out)
+                .filter(|_| check!("a mutation waits for a lease that was granted meanwhile"));
             if waiting.blocked_on.is_some() {
                 if let Some(change) = waiting.change.take() {
                     self.changes.cancel(&change);
@@ -442,7 +446,9 @@ impl LeaseManager {
         }
         out.counters.recalls += u64::from(!recalls.is_empty());
         let mut awaited = self.table.recall(view, recalls, Some(change.by), out);
-        let unrenewed = self.table.unrenewed().filter(|session| change.may_concern(*session));
+        let unrenewed = self.table.unrenewed().filter(|session| {
+            check!("a mutation waits for the leases of an earlier leader", change.may_concern(*session))
+        });
         awaited.extend(unrenewed.map(|session| (session, 0)));
         awaited
     }
@@ -517,7 +523,8 @@ impl LeaseManager {
     pub(crate) fn query_blocker(&self, view: &View<'_>, session: SessionId, query: &Query) -> Option<Place> {
         let place = Place { volume: view.volume_of(session)?, inode: query.inode()? };
         let rights = conflict(Use::Query).writer.rights()?;
-        self.table.has_conflict(view, session, place, rights).then_some(place)
+        check!("a query waits for a write lease", self.table.has_conflict(view, session, place, rights))
+            .then_some(place)
     }
 
     /// Whether a change of an inode is in progress, other than one for which the session bypasses its cache.
