@@ -16,7 +16,7 @@
 //!   (`replays.rs`) or has gone on without them.
 
 use super::findings::{self, Inquiry};
-use super::succession::{self, Facts, Hold, Replaced};
+use super::succession::{self, Facts, Hold};
 use super::unflushed::holds_writable;
 use super::{sharers, strict, traces};
 use crate::compat;
