@@ -4,7 +4,7 @@
 //! `holdfast-client` and in the simulator. Imports run in one direction:
 //! ```text
 //! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, order ─▶ throttle ─▶ pause, rpc ─▶ compat
-//!      ─▶ lease ─▶ sink ─▶ journal
+//!      ─▶ lease ─▶ sink ─▶ journal, rate
 //! ```
 //! Invariants:
 //! * Every accepted call is completed exactly once.
@@ -32,6 +32,7 @@ mod namespace;
 mod ops;
 mod order;
 mod pause;
+mod rate;
 mod recovery;
 mod rpc;
 mod sink;

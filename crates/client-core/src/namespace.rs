@@ -12,6 +12,7 @@ mod predict;
 mod recent;
 mod series;
 mod small_files;
+mod spans;
 mod staging;
 mod stats;
 mod walk;

@@ -11,6 +11,7 @@ pub(crate) mod answer;
 mod append;
 mod async_ops;
 pub(crate) mod atime;
+mod barriers;
 mod batch;
 mod beside_readers;
 mod blocks;

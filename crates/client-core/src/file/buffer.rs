@@ -1,4 +1,7 @@
 //! The limits of the mount's write buffer, and the files and calls that wait for them.
+//!
+//! The buffer holds about what storage takes in one write-back delay. An unlock, a removal and a recall wait for the
+//! buffer, so with a fixed size they would wait for most of a minute on a slow link.
 
 use super::flush_window::FlushWindow;
 use super::state::File;
@@ -7,11 +10,13 @@ use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::pause::SnapshotFlush;
+use crate::rate::Rate;
 use crate::sink::Sink;
 use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Instant, check};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
+use std::time::Duration;
 
 /// With this many retained bytes, files commit their sizes early. Half of the default read cache, which holds the same
 /// bytes.
@@ -19,19 +24,31 @@ const RETAINED_BYTES_HIGH: u64 = 32 * MIB;
 /// Beyond this, files retain no more. It takes many files that grow at once, or a leader that does not answer.
 const RETAINED_BYTES_MAX: u64 = 4 * RETAINED_BYTES_HIGH;
 
+/// The rate that a new mount assumes, in bytes per second.
+const RATE_FIRST: u64 = 32 * MIB;
+/// The buffer may hold this much however slow storage is. It takes a link of 50 Mbit/s little more than a second.
+const BYTES_MIN: u64 = 8 * MIB;
+/// With fewer bytes in flight, flushes show the latency of storage and not its rate.
+const LOADED_BYTES: u64 = MIB;
+
 #[derive(Default)]
 struct Load {
     bytes: u64,
     requests: usize,
 }
 
-#[derive(Default)]
 pub(crate) struct Buffer {
     /// It waits for the syncs of files, as a sync of the mount does.
     pub snapshot_flush: SnapshotFlush,
-    /// The memory that dirty bytes and flushes in flight take, and its limit.
+    /// The memory that dirty bytes and flushes in flight take, and its limit at the present rate.
     bytes: u64,
     bytes_max: u64,
+    /// The limits in bytes and in time that the mount was given.
+    capacity: u64,
+    delay: Duration,
+    rate: Rate,
+    /// The start of the time that the next measurement of the rate covers.
+    loaded_since: Option<Instant>,
     /// The memory that stored bytes take until a committed size covers them.
     retained: u64,
     /// The flushes in flight, and their limits.
@@ -53,12 +70,31 @@ pub(crate) struct Buffer {
 impl Buffer {
     pub fn new(config: &Config) -> Self {
         let window = FlushWindow::new(config.flush_bytes_in_flight, config.write_buffer_bytes, config.request_bytes);
-        Self {
-            bytes_max: config.write_buffer_bytes,
+        let mut buffer = Self {
+            snapshot_flush: SnapshotFlush::default(),
+            bytes: 0,
+            bytes_max: 0,
+            capacity: config.write_buffer_bytes,
+            delay: config.writeback_delay,
+            rate: Rate::new(RATE_FIRST),
+            loaded_since: None,
+            retained: 0,
+            in_flight: Load::default(),
             window,
             requests_max: config.flush_requests_in_flight,
-            ..Self::default()
-        }
+            throttled: BTreeSet::new(),
+            cursor: None,
+            queue: VecDeque::new(),
+            dirty: BTreeSet::new(),
+            is_pressure_known: false,
+            syncs: BTreeMap::new(),
+        };
+        buffer.follow_rate();
+        buffer
+    }
+
+    fn follow_rate(&mut self) {
+        self.bytes_max = self.rate.amount_in(self.delay).max(BYTES_MIN).min(self.capacity);
     }
 
     pub fn bytes(&self) -> u64 {
@@ -155,24 +191,32 @@ impl Buffer {
     }
 
     /// Returns false if the file must wait for its turn.
-    pub fn begin_flush(&mut self, inode: InodeId, bytes: u64, may_wait: bool) -> bool {
+    pub fn begin_flush(&mut self, inode: InodeId, bytes: u64, may_wait: bool, now: Instant) -> bool {
         if may_wait && !self.may_flush() {
             self.throttled.insert(inode);
             return false;
         }
         self.in_flight.bytes += bytes;
         self.in_flight.requests += 1;
+        if self.in_flight.bytes >= LOADED_BYTES {
+            self.loaded_since.get_or_insert(now);
+        }
         true
     }
 
     pub fn end_flush(&mut self, bytes: u64) {
         self.in_flight.bytes -= bytes;
         self.in_flight.requests -= 1;
+        self.loaded_since.take_if(|_| self.in_flight.bytes < LOADED_BYTES);
     }
 
-    /// Adapts the limit to the time that a stored flush has taken.
+    /// Adapts the limits to the time that a stored flush has taken.
     pub fn measure_flush(&mut self, bytes: u64, sent: Instant, now: Instant) {
         self.window.measure(bytes, sent, now, !self.throttled.is_empty());
+        if let Some(since) = &mut self.loaded_since {
+            self.rate.add(bytes, now.since(std::mem::replace(since, now)));
+            self.follow_rate();
+        }
     }
 
     /// The next throttled file that may flush, round robin.

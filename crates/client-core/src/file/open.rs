@@ -45,8 +45,6 @@ pub(crate) struct OpenState {
     is_exposed: bool,
     /// The first of the present writers found the file as an earlier one had created and closed it: empty.
     was_closed_empty: bool,
-    /// A `close` has not waited for the write that filled such a file.
-    was_filled: bool,
     /// The `close` that waits, or has waited, for a delegated file's first content but not for its size commit.
     first_close: Option<CallId>,
     /// The cluster has a change that is newer than the last `close`, and the number of the last write before that.
@@ -67,7 +65,6 @@ impl OpenState {
             created_at: None,
             is_exposed: false,
             was_closed_empty: false,
-            was_filled: false,
             first_close: None,
             has_unclosed_change: false,
             closed_to: 0,
@@ -152,20 +149,12 @@ impl OpenState {
         self.was_closed_empty |= self.writers == 1;
     }
 
-    pub fn on_filled(&mut self) {
-        self.was_filled = true;
-    }
-
     pub fn on_first_close(&mut self, id: CallId) {
         self.first_close = Some(id);
     }
 
     pub fn first_close(&self) -> Option<CallId> {
         self.first_close
-    }
-
-    pub(super) fn was_filled(&self) -> bool {
-        self.was_filled
     }
 
     pub(super) fn was_closed_empty(&self) -> bool {
@@ -188,6 +177,10 @@ impl OpenState {
     pub fn on_close(&mut self, number: u64) {
         self.has_unclosed_change = false;
         self.closed_to = number;
+    }
+
+    pub(super) fn closed_to(&self) -> u64 {
+        self.closed_to
     }
 
     pub(super) fn has_unclosed_change(&self) -> bool {

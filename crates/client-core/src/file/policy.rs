@@ -77,6 +77,12 @@ impl Policy {
         !self.buffers() || file.is_recalled() || self.is_reclaiming || file.is_closed_orphan()
     }
 
+    /// Whether a file has a reason to flush other than a full block.
+    pub fn is_pressing(&self, file: &File) -> bool {
+        let is_due = |(number, since, _)| number <= file.data.hurried_to() || self.due(since) <= self.now;
+        self.is_hurried(file) || !file.syncs().is_empty() || file.data.dirty().oldest().is_some_and(is_due)
+    }
+
     /// When the write-back delay that began at `since` ends.
     fn due(&self, since: Instant) -> Instant {
         let at = (since + self.writeback_delay).0;

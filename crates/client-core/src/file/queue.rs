@@ -90,6 +90,8 @@ pub(crate) enum Then {
     SnapshotFlush,
     /// The unlocks, removals and renames so far no longer wait for the file.
     Barrier,
+    /// The changes behind the file's `close` no longer wait for it.
+    Closed,
     /// The file is renamed over another.
     Rename(Box<Call>),
     /// The file gets its first name.
@@ -127,6 +129,11 @@ impl OpQueue {
 
     pub fn has_data_change(&self) -> bool {
         self.is_changing_data() || self.changes.iter().any(Change::touches_data)
+    }
+
+    /// Whether a call's change waits, or is being made.
+    pub fn has_change(&self) -> bool {
+        matches!(self.current, Some(Op::Set { .. } | Op::Change { .. })) || !self.changes.is_empty()
     }
 
     pub fn is_idle(&self) -> bool {

@@ -175,7 +175,7 @@ impl File {
 
     /// Whether a crash could leave content that is neither the old nor the new one, if nothing waits for the writes.
     pub fn is_torn_by_crash(&self, request_bytes: u64) -> bool {
-        if self.is_gone || self.base.links == 0 || !self.has_unsafe_data() {
+        if !self.has_name() || !self.has_unsafe_data() {
             return false;
         }
         // An empty file was created or truncated for this content, perhaps through another descriptor.
@@ -187,9 +187,13 @@ impl File {
         self.open.was_closed_empty() && self.stored_end() == 0 && self.changes_at_once(request_bytes)
     }
 
-    /// Whether a crash could still leave it empty after such a write. A new name must wait for the content.
-    pub fn is_being_filled(&self) -> bool {
-        self.open.was_filled() && self.has_unsafe_data()
+    /// Whether it was written since its last `close`.
+    pub fn has_unclosed_writes(&self) -> bool {
+        self.data.last_number() > self.open.closed_to()
+    }
+
+    pub fn has_name(&self) -> bool {
+        !self.is_gone && self.base.links > 0
     }
 
     /// Whether all that the present writers have changed becomes visible in one step.

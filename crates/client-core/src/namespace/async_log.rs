@@ -5,7 +5,7 @@
 //! ```
 //! * They commit in the order in which they were answered.
 //! * A batch ends before a create or truncation that waits for its file's content ([`super::Staging`]).
-//! * It also ends before a removal or rename that waits for earlier writes ([`crate::order`]).
+//! * It also ends before an operation that waits for earlier writes ([`crate::order`]).
 //! * A request about something that they change waits for them. Every `fsync` waits for all of them.
 
 use super::attributes::{Commit, provisional};
@@ -88,8 +88,7 @@ pub(crate) struct AsyncLog {
     queue: VecDeque<Entry>,
     batch: Vec<Entry>,
     inodes: Counts,
-    /// Requests and syncs that wait for the operations up to a number.
-    requests: VecDeque<(u64, u64)>,
+    /// Syncs that wait for the operations up to a number.
     syncs: VecDeque<(u64, CallId, Call)>,
     /// The log index of the last batch, and of the newest answer to any namespace request.
     committed_at: LogIndex,
@@ -215,12 +214,6 @@ impl AsyncLog {
         number <= self.hurried_to
     }
 
-    /// Makes a request wait for the operations up to `after`.
-    pub fn hold_request(&mut self, after: u64, number: u64) {
-        let position = self.requests.partition_point(|(other, _)| *other <= after);
-        self.requests.insert(position, (after, number));
-    }
-
     pub fn hold_sync(&mut self, id: CallId, call: Call) {
         self.hurry();
         self.syncs.push_back((self.newest, id, call));
@@ -229,11 +222,6 @@ impl AsyncLog {
     /// The number of the oldest uncommitted operation, or `u64::MAX`.
     pub fn oldest(&self) -> u64 {
         self.batch.first().or(self.queue.front()).map_or(u64::MAX, |entry| entry.number)
-    }
-
-    pub fn release_request(&mut self) -> Option<u64> {
-        self.requests.front().filter(|(after, _)| *after < self.oldest())?;
-        self.requests.pop_front().map(|(_, number)| number)
     }
 
     pub fn release_sync(&mut self) -> Option<(CallId, Call)> {
@@ -280,11 +268,6 @@ impl AsyncLog {
         self.syncs.iter().map(|(_, id, _)| *id)
     }
 
-    /// Whether a request waits for a batch.
-    pub fn has_requests(&self) -> bool {
-        !self.requests.is_empty()
-    }
-
     /// Whether the next batch is full. The log holds `len_max` operations.
     pub fn is_full(&self, len_max: usize) -> bool {
         self.queue.len() >= ASYNC_BATCH_MAX.min(len_max / 2)
@@ -293,6 +276,11 @@ impl AsyncLog {
     /// The queued operations that fit the next batch.
     pub fn next_changes(&self) -> impl Iterator<Item = &AsyncOp> {
         self.queue.iter().take(ASYNC_BATCH_MAX).map(|entry| &entry.change)
+    }
+
+    /// The number of the queued operation that has this many before it.
+    pub fn queued_at(&self, count: usize) -> Option<u64> {
+        self.queue.get(count).map(|entry| entry.number)
     }
 
     /// How many queued operations precede the one with this number.

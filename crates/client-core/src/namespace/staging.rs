@@ -9,9 +9,12 @@
 //! Invariants:
 //! * A file has at most one such operation: a truncation waits until the file's earlier ones are committed.
 //! * An operation whose content is not `Stored` yet is not sent, and neither is any later one.
-//! * Content that a rename *requires* is never given up, because an empty file would then replace a whole one.
+//! * It is sent in one batch with the operations that precede its content: its [span](super::spans).
+//! * Content is given up only if the cluster refuses it. Content that a rename *requires* never is, because an empty
+//!   file would then replace a whole one.
 //! * The journal has the content from the `close` until the operation is sent.
 
+use super::spans::{Span, Spans};
 use crate::file::ClosedContent;
 use crate::journal::Journal;
 use crate::recovery_journal::{JournalRecords, Key, Kind};
@@ -25,9 +28,8 @@ use std::time::Duration;
 /// The longest that an operation waits for its file to be closed. By eye: a program that writes a small file needs far
 /// less, also on a busy host. All later operations wait too.
 const CLOSE_TIMEOUT_MAX: Duration = Duration::from_millis(500);
-/// How long a round waits for storage. Several times a failover. Without a limit, one unavailable group would stop every
-/// `fsync` of the mount, and the flushes of all later new files.
-const STORAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time from one round to the next if the cluster refuses required content. A full pool is slow to change.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
@@ -37,7 +39,7 @@ enum Progress {
     Writing {
         generation: Generation,
     },
-    /// The content is required, and goes into another round when this one's time is over.
+    /// The content is required, and goes into another round after a pause.
     Refused,
     Stored {
         generation: Generation,
@@ -49,6 +51,8 @@ struct Pending {
     number: u64,
     /// Until when the operation waits for the file's `close`.
     close_by: Instant,
+    /// The newest operation that has changed the file since its last `close`.
+    changed_by: Option<u64>,
     /// `None`: it has not been closed with content.
     content: Option<(ClosedContent, Progress)>,
     /// A later operation sets its mtime, and so overrides the one that this one commits.
@@ -80,8 +84,9 @@ pub(crate) struct Staging {
     closed: usize,
     in_round: usize,
     stored: usize,
-    /// When the round in flight stops waiting for its writes.
-    writes_due: Option<Instant>,
+    spans: Spans,
+    /// When the content that the last round could not store goes into another.
+    retry_at: Option<Instant>,
     /// The files whose content was forgotten in this step.
     given_up: Vec<InodeId>,
 }
@@ -98,12 +103,25 @@ impl Staging {
             let file = Pending {
                 number: 0,
                 close_by: now,
+                changed_by: None,
                 content: Some((content, Progress::Closed)),
                 has_set_mtime: true,
                 is_sent: false,
                 is_required: renamed.contains(&InodeId(*inode)),
             };
             staging.files.insert(InodeId(*inode), file);
+        }
+        // The journal does not say when a file was closed. Its content at least keeps the file's own attributes.
+        for (Key(_, number, _), value) in journaled.of(Kind::AsyncOp) {
+            let change: AsyncOp = value.read()?;
+            if let Some(file) = change.empties().and_then(|inode| staging.files.get_mut(&inode)) {
+                file.number = *number;
+            } else if let Some(file) = change.mutation.altered_inode().and_then(|inode| staging.files.get(&inode)) {
+                let span = staging.spans.joined(Span { first: file.number, last: *number, close_by: now });
+                if file.number > 0 && span.fits_batch() {
+                    staging.spans.insert(span);
+                }
+            }
         }
         Ok(staging)
     }
@@ -112,10 +130,24 @@ impl Staging {
     pub fn on_emptied(&mut self, inode: InodeId, number: u64, now: Instant, writeback_delay: Duration) {
         // The writes cannot leave before the operation, and must within the delay.
         let close_by = now + CLOSE_TIMEOUT_MAX.min(writeback_delay / 2);
-        let file =
-            Pending { number, close_by, content: None, has_set_mtime: false, is_sent: false, is_required: false };
+        let file = Pending {
+            number,
+            close_by,
+            changed_by: None,
+            content: None,
+            has_set_mtime: false,
+            is_sent: false,
+            is_required: false,
+        };
         let earlier = self.files.insert(inode, file);
         assert!(earlier.is_none(), "{inode} is emptied by two uncommitted operations");
+    }
+
+    /// The operation `number` changes a file.
+    pub fn on_changed(&mut self, inode: InodeId, number: u64) {
+        if let Some(file) = self.files.get_mut(&inode) {
+            file.changed_by = Some(number);
+        }
     }
 
     pub fn on_mtime_set(&mut self, inode: InodeId) {
@@ -156,6 +188,32 @@ impl Staging {
         self.files.get(&inode).is_some_and(is_unsent) && self.bytes + size <= bytes_max
     }
 
+    /// The operations that would have to commit at once if a file were closed now, unless that is arranged already.
+    /// `written_behind`: the newest operation before the file's last write, if that is not staged yet.
+    pub fn next_span(&self, inode: InodeId, written_behind: Option<u64>) -> Option<Span> {
+        let file = self.files.get(&inode)?;
+        let last = file.changed_by.max(written_behind)?.max(file.number);
+        Some(self.spans.joined(Span { first: file.number, last, close_by: file.close_by }))
+    }
+
+    /// Arranges a file's [`Self::next_span`]. Returns false if its operation has left, or one batch is too small.
+    pub fn extend_span(&mut self, inode: InodeId, span: Span) -> bool {
+        let Some(file) = self.files.get_mut(&inode).filter(|file| !file.is_sent && span.fits_batch()) else {
+            return false;
+        };
+        file.changed_by = None;
+        self.spans.insert(span);
+        true
+    }
+
+    pub fn span_around(&self, number: u64) -> Option<Span> {
+        self.spans.around(number)
+    }
+
+    pub fn spans(&self) -> impl Iterator<Item = Span> {
+        self.spans.iter()
+    }
+
     /// Replaces the content of a file that [`Self::accepts`] it.
     pub fn on_closed(&mut self, inode: InodeId, content: ClosedContent, journal: &mut Journal) {
         let file = self.files.get_mut(&inode).expect("it accepts content");
@@ -179,17 +237,19 @@ impl Staging {
         self.stored > 0
     }
 
-    /// The number of a file's operation, or 0.
-    pub fn number_of(&self, inode: InodeId) -> u64 {
-        self.files.get(&inode).map_or(0, |file| file.number)
-    }
-
-    /// What a file's operation waits for. `may_write`: the file may get more writes, which it should wait for.
-    pub fn wait_of(&self, inode: InodeId, now: Instant, may_write: impl Fn() -> bool) -> Wait {
+    /// What a file's operation waits for. `may_write`: the file is open, and the operations from this number on may wait
+    /// for its writes.
+    pub fn wait_of(&self, inode: InodeId, now: Instant, may_write: impl Fn(u64) -> bool) -> Wait {
         let Some(file) = self.files.get(&inode) else { return Wait::Nothing };
-        let may_write = || !file.is_required && may_write();
-        match file.content.as_ref().map(|(_, progress)| *progress) {
-            None | Some(Progress::Closed) if now < file.close_by && may_write() => Wait::Close(file.close_by),
+        let progress = file.content.as_ref().map(|(_, progress)| *progress);
+        if matches!(progress, None | Some(Progress::Closed)) && !file.is_required {
+            let Span { first, close_by, .. } =
+                self.spans.joined(Span { first: file.number, last: file.number, close_by: file.close_by });
+            if now < close_by && may_write(first) {
+                return Wait::Close(close_by);
+            }
+        }
+        match progress {
             None | Some(Progress::Stored { .. }) => Wait::Nothing,
             Some(Progress::Closed) => Wait::Round,
             Some(Progress::Announcing | Progress::Writing { .. } | Progress::Refused) => Wait::Storage,
@@ -202,30 +262,26 @@ impl Staging {
 
     /// The `Stage` request for these files is sent.
     pub fn begin_round(&mut self, inodes: &[InodeId]) {
-        self.writes_due = None;
+        self.retry_at = None;
         for inode in inodes {
             self.advance(*inode, Progress::Announcing);
         }
     }
 
-    /// The leader has answered `Stage`. Returns when [`Self::expire`] will end the round.
+    /// The leader has answered `Stage`. Returns when [`Self::retry_refused`] may have work.
     pub fn on_announced(&mut self, now: Instant) -> Instant {
-        *self.writes_due.insert(now + STORAGE_TIMEOUT)
+        *self.retry_at.insert(now + RETRY_PAUSE)
     }
 
-    /// Forgets the content whose writes are overdue. The files still have the bytes, and flush them after the commit.
-    /// Returns when to call it again, if the round goes on for required content.
-    pub fn expire(&mut self, now: Instant, journal: &mut Journal) -> Option<Instant> {
-        self.writes_due.take_if(|due| *due <= now)?;
-        for inode in self.inodes().collect::<Vec<_>>() {
-            match self.progress(inode) {
-                Some(Progress::Writing { .. }) if !self.is_required(inode) => self.forget(inode, journal),
-                Some(Progress::Refused) => _ = self.advance(inode, Progress::Closed),
-                _ => {}
-            }
+    /// Puts refused content into the next round, once the pause is over. Returns when to call it again.
+    pub fn retry_refused(&mut self, now: Instant) -> Option<Instant> {
+        self.retry_at.take_if(|at| *at <= now)?;
+        let is_refused = |inode: &InodeId| self.progress(*inode) == Some(Progress::Refused);
+        for inode in self.inodes().filter(is_refused).collect::<Vec<_>>() {
+            self.advance(inode, Progress::Closed);
         }
-        self.writes_due = self.is_in_round().then(|| now + STORAGE_TIMEOUT);
-        self.writes_due
+        self.retry_at = self.is_in_round().then(|| now + RETRY_PAUSE);
+        self.retry_at
     }
 
     fn progress(&self, inode: InodeId) -> Option<Progress> {
@@ -246,7 +302,7 @@ impl Staging {
         self.advance(inode, Progress::Writing { generation }).map(|content| content.pieces.clone())
     }
 
-    /// Storage has answered the write to a generation. The mount may have stopped waiting for it.
+    /// Storage has answered the write to a generation.
     pub fn on_written(&mut self, inode: InodeId, written: Generation, is_stored: bool, journal: &mut Journal) {
         if self.progress(inode) != Some(Progress::Writing { generation: written }) {
             return;
@@ -300,6 +356,11 @@ impl Staging {
             None => self.forget(inode, journal),
         }
         stored
+    }
+
+    /// The operations before a number are sent.
+    pub fn on_batch_sent(&mut self, number: u64) {
+        self.spans.on_sent(number);
     }
 
     /// A file's operation is committed. Returns its content. The `mtime` is `None` if the file has another by now.

@@ -3,7 +3,7 @@
 use super::context::{Context, FileData, PendingWrites};
 use super::purpose::Purpose;
 use super::requester::Requester;
-use super::{cache, order, stage, sync};
+use super::{barriers, cache, order, stage, sync};
 use crate::call::CallId;
 use crate::effect::Notice;
 use crate::error::ClientError;
@@ -11,6 +11,7 @@ use crate::file::{File, Files, MountLosses};
 use crate::journal::{CachedReply, Counter, Journal};
 use crate::namespace::{Changed, CommittedBatch, Create, NameCache, Predictor, Staging, learn, provisional};
 use crate::recovery_journal::{Key, Kind};
+use crate::sink::Timer;
 use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::acl::Acl;
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
@@ -39,11 +40,15 @@ pub(super) fn try_answer(
     inodes.dedup();
     // A removal drops the file's bytes, which a replay of its rename or an absent host may need.
     let is_needed = |inode| staging.is_required(inode) || data.files.get(inode).is_some_and(File::must_outlive_removal);
-    if check!("a removal waits for bytes that a replay needs", order::removed_by(&outcome).is_some_and(is_needed))
+    // The size commit of a closed file would wait for such an operation. A removal needs none, if it may drop the bytes.
+    let is_dropped = |inode| barriers::removed_by(&outcome) == Some(inode) && cx.closes.is_last(inode, cx.log.newest());
+    let follows_close = |inode: &InodeId| cx.closes.position_of(*inode).is_some() && !is_dropped(*inode);
+    if check!("a removal waits for bytes that a replay needs", barriers::removed_by(&outcome).is_some_and(is_needed))
         || check!(
             "no operation queues behind a gate that waits for it",
-            !order::may_queue(cx.barriers, mutation, &outcome, &inodes)
+            !barriers::may_queue(cx.barriers, mutation, &outcome, &inodes)
         )
+        || check!("no operation queues behind its file's close", inodes.iter().any(follows_close))
     {
         return None;
     }
@@ -107,10 +112,18 @@ fn enter(
 ) {
     let now = cx.now();
     let number = cx.sink.journal.issue(Counter::AsyncOperation);
-    if let Some(inode) = order::removed_by(outcome) {
+    if let Some(inode) = barriers::removed_by(outcome) {
         cx.barriers.forget(inode);
+        cx.closes.forget(inode, now);
     }
-    if check!("an asynchronous removal waits for earlier writes", order::is_gate(&change.mutation)) {
+    for inode in &inodes {
+        staging.on_changed(*inode, number);
+        if let Some(file) = data.files.get_mut(*inode).filter(|file| !file.data.is_clean()) {
+            // This may overtake the writes, so they no longer take effect in one step.
+            file.open.expose();
+        }
+    }
+    if check!("an asynchronous removal waits for earlier writes", barriers::is_gate(&change.mutation)) {
         cx.barriers.add_gate(number, now);
     }
     cx.turns.on_mutation(&change.mutation);
@@ -151,10 +164,13 @@ fn enter(
 /// Sends the next batch if it is due, or begins the round that stores its files' content.
 pub(super) fn send_batch(cx: &mut Requester<'_>, data: &FileData, writes: &mut PendingWrites) {
     let PendingWrites { staging, log_linger, pause, .. } = writes;
+    if let Some(next) = staging.retry_refused(cx.now()) {
+        cx.sink.timer_at(next, Timer::Batch);
+    }
     if !cx.recovery.may_send_async() || !cx.log.can_send() {
         return;
     }
-    let is_awaited = cx.awaits_batches(pause) || cx.log.has_requests();
+    let is_awaited = cx.awaits_batches(pause) || cx.log.is_hurried(cx.log.oldest());
     let is_in_round = staging.is_in_round();
     // What a round has stored has lingered before the round.
     let has_lingered = !is_in_round && staging.has_stored() && stage::sendable(cx, data, staging, pause) > 0;
@@ -186,6 +202,7 @@ pub(super) fn send_batch(cx: &mut Requester<'_>, data: &FileData, writes: &mut P
         }
     };
     cx.send_changes(count, complete);
+    staging.on_batch_sent(cx.log.queued_at(0).unwrap_or(u64::MAX));
 }
 
 pub(super) fn on_committed(
@@ -234,9 +251,7 @@ pub(super) fn on_committed(
         }
         cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error });
     }
-    while let Some(number) = cx.log.release_request() {
-        cx.requester().start(number);
-    }
+    order::settle(&mut cx.requester(), data);
     while let Some((id, call)) = cx.log.release_sync() {
         // An interrupted call must not consume the report of a lost write.
         if cx.sink.calls.is_pending(id) {

@@ -2,18 +2,17 @@
 //!
 //! Invariant, from feature level 3: once `close` has returned, a crash leaves the file as it was at some `close`. It
 //! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one request to storage
-//! brings them all.
+//! brings them all. That step then takes its place in [the order of the mount's changes](crate::order).
 
 use super::context::{Context, FileData, PendingWrites};
+use super::order::{self, Closing};
 use super::purpose::{FilePurpose, Purpose};
 use super::requester::Requester;
 use super::{lease, lookup, stage, sync};
 use crate::call::{Call, CallId, HandleId, Reply};
-use crate::config::Config;
 use crate::error::ClientError;
 use crate::file::{Commit, File, Files, MountLosses, Record, Space, Then, patch};
 use crate::lease::{Leases, Session};
-use crate::rpc::Cluster;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::lease::Rights;
@@ -50,14 +49,24 @@ fn close_writer(
     inode: InodeId,
     handle: HandleId,
 ) {
-    if let Some(file) = files.get_mut(inode) {
-        file.open.on_close(file.data.last_number());
-    }
-    let is_atomic = !is_torn_by_crash(cx.config, &cx.metadata.cluster, files, inode)
-        || stage::on_close(cx.config, cx.sink, files, &writes.space, &mut writes.staging, inode)
-        || fills_at_once(cx.config, files, inode)
-        || (cx.metadata.cluster.has(Feature::Patches) && files.get_mut(inode).is_some_and(patch::on_close));
-    if !is_atomic {
+    let file = files.get_mut(inode).expect("a handle keeps its file");
+    // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
+    let is_promised = !cx.metadata.cluster.lacks(Feature::StagedContent) && file.has_name();
+    let is_torn = file.is_torn_by_crash(cx.config.request_bytes);
+    let must_wait = if !is_promised || (is_torn && stage::on_close(cx, file, &writes.space, &mut writes.staging)) {
+        false
+    } else {
+        let is_atomic = !is_torn
+            || file.fills_at_once(cx.config.request_bytes)
+            || (cx.metadata.cluster.has(Feature::Patches) && patch::on_close(file));
+        match order::on_close(cx, file, id, handle, is_atomic) {
+            Closing::Parked => return,
+            Closing::Queued => false,
+            Closing::InOrder => !is_atomic || order::is_at_risk(cx, file),
+        }
+    };
+    file.open.on_close(file.data.last_number());
+    if must_wait {
         if let Some(error) = sync::take_loss(cx.sink, files, &mut writes.losses, inode, Some(handle), true) {
             return cx.sink.report_loss(id, error);
         }
@@ -75,27 +84,11 @@ fn close_writer(
     }
 }
 
-/// Whether a crash could leave a file with neither its old nor its new content, if its writes were flushed as usual.
-fn is_torn_by_crash(config: &Config, cluster: &Cluster, files: &Files, inode: InodeId) -> bool {
-    // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
-    let is_promised = !cluster.lacks(Feature::StagedContent);
-    is_promised && files.get(inode).is_some_and(|file| file.is_torn_by_crash(config.request_bytes))
-}
-
 /// Whether `close` may return once a delegated file's first content is stored.
 fn may_defer_first_size(cx: &Requester<'_>, file: &File) -> bool {
     file.stored_end() == 0
         && cx.leases.rights(file.inode()) == Rights::DELEGATION
         && cx.metadata.cluster.has(Feature::SizedCloses)
-}
-
-/// Whether one write fills a file that was closed empty. If so, it is noted.
-fn fills_at_once(config: &Config, files: &mut Files, inode: InodeId) -> bool {
-    let Some(file) = files.get_mut(inode).filter(|file| file.fills_at_once(config.request_bytes)) else {
-        return false;
-    };
-    file.open.on_filled();
-    true
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.

@@ -21,7 +21,7 @@ use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
 use crate::lease::{LeaseDemand, Leases, Session, SuspendedPages, Turns};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
-use crate::order::{Barriers, EarlyUnlocks};
+use crate::order::{Barriers, Closes, EarlyUnlocks, Waiters};
 use crate::pause::Pause;
 use crate::recovery::{Attempt, Notes, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
@@ -44,6 +44,8 @@ pub(crate) struct Context {
     pub names: NameCache,
     pub changes: Changes,
     pub log: AsyncLog,
+    pub closes: Closes,
+    pub waiters: Waiters,
     pub barriers: Barriers,
 }
 
@@ -63,6 +65,8 @@ impl Context {
             names: NameCache::new(config.metadata_cache_entries),
             changes: Changes::default(),
             log: AsyncLog::default(),
+            closes: Closes::default(),
+            waiters: Waiters::default(),
             barriers: Barriers::default(),
             config,
         }

@@ -5,13 +5,13 @@ use super::mount::Mount;
 use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
-    acquire, async_ops, atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat,
-    revalidate, session, setattr, small_files, stage, sync, throttle, turns, write, zero,
+    acquire, async_ops, atime, barriers, blocks, close, copy, guards, lock, lookup, mappings, open, order, read,
+    remove, repeat, revalidate, session, setattr, small_files, stage, sync, throttle, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{Space, Then};
+use crate::file::{File, Space, Then};
 use crate::lease::Phase;
 use crate::lock::Locks;
 use crate::namespace::Staging;
@@ -124,10 +124,11 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
     if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call)
         && let Some(call) = revalidate::admit(cx, &mut data.files, id, call)
         && let Some(call) = throttle::admit(mount, id, call)
-        && let Some(call) = order::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
+        && let Some(call) = barriers::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
         && let Some(call) = stage::admit(&mut mount.cx, &mount.data.files, &mount.writes.staging, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
         && let Some(call) = acquire::admit(&mut mount.cx.requester(), &mount.data.files, &mut mount.walk, id, call)
+        && let Some(call) = order::admit(&mut mount.cx.requester(), &mut mount.data.files, id, call)
     {
         route(mount, id, call);
     }
@@ -169,7 +170,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             open::create(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, id, call)
         }
         Call::Link { inode, .. }
-            if data.files.get(inode).is_some_and(|file| file.is_unsafe_orphan() || file.is_being_filled()) =>
+            if data.files.get(inode).is_some_and(File::is_unsafe_orphan) || cx.closes.position_of(inode).is_some() =>
         {
             // No `close` has waited for the content.
             let file = data.files.touch(inode).expect("just seen");

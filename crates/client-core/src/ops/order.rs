@@ -1,169 +1,207 @@
-//! Makes the mount's earlier changes safe before an unlock, a removal or a rename takes effect. See [`crate::order`].
+//! Keeps calls, flushes and closes in [the order of the mount's changes](crate::order).
 //!
-//! | the call is answered | what waits for the barrier |
-//! | --- | --- |
-//! | by the service | its request |
-//! | as an asynchronous operation | the batch that commits it |
-//! | under the write lease of the locked file | the release of that lease |
-//!
-//! Invariant: a barrier waits only for changes that were buffered under leases. Like the drain of a lease, it therefore
-//! waits for no other session, and two mounts cannot wait for each other's barriers.
+//! Invariant: nothing here waits for anything but changes that were buffered under leases. Like the drain of a lease, it
+//! therefore waits for no other session, and two mounts cannot wait for each other.
 
-use super::context::{Context, FileData, PendingWrites, Sharing};
-use super::purpose::Tagged;
-use super::stage;
-use crate::call::{Call, CallId};
-use crate::file::{File, Files, Need, Space, Then};
-use crate::namespace::Staging;
-use crate::order::{Barrier, Barriers, EarlyUnlocks};
-use crate::sink::{Timer, WaitFor};
-use holdfast_types::{InjectedBug, InodeId, check};
-use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Mutation, Outcome};
+use super::context::{Context, FileData};
+use super::requester::Requester;
+use super::{barriers, write};
+use crate::call::{Call, CallId, HandleId};
+use crate::file::{File, Files, Then};
+use crate::order::{Position, Waiter};
+use crate::sink::WaitFor;
+use holdfast_types::{InodeId, check};
 
-/// The directory in which an asynchronous operation removes or renames a name, and the one in which it may replace one.
-fn directories_of(mutation: &Mutation) -> Option<[InodeId; 2]> {
-    match *mutation {
-        Mutation::Unlink { parent, .. } | Mutation::RemoveDirectory { parent, .. } => Some([parent, parent]),
-        Mutation::Rename { from_parent, to_parent, .. } => Some([from_parent, to_parent]),
-        _ => None,
-    }
+// ---- calls ----
+
+/// What a call changes of one file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Target {
+    /// Its bytes, in the buffer.
+    Buffer,
+    /// Its bytes, on the storage nodes.
+    Storage,
+    Size,
+    Attributes,
 }
 
-/// Whether an asynchronous operation waits in the log for the earlier writes.
-pub(super) fn is_gate(mutation: &Mutation) -> bool {
-    directories_of(mutation).is_some()
-}
-
-/// The inode that loses its last name. No other host can see its writes afterwards.
-pub(super) fn removed_by(outcome: &Outcome) -> Option<InodeId> {
-    match outcome {
-        Outcome::Removed { attributes, .. } | Outcome::Renamed { replaced: Some(attributes), .. } => {
-            (attributes.links == 0).then_some(attributes.inode)
+fn target_of(cx: &Requester<'_>, files: &Files, call: &Call) -> Option<(InodeId, Target)> {
+    let file_of = |handle| files.handle(handle).map(|(inode, _)| inode);
+    match *call {
+        Call::Write { handle, .. } => {
+            let inode = file_of(handle)?;
+            Some((inode, if write::is_through(&cx.leases, inode) { Target::Storage } else { Target::Buffer }))
         }
-        _ => None,
-    }
-}
-
-/// Whether an operation that changes `inodes` may be asynchronous: no gate, its own included, may wait for one of them.
-pub(super) fn may_queue(barriers: &Barriers, mutation: &Mutation, outcome: &Outcome, inodes: &[InodeId]) -> bool {
-    let awaits_itself = |inode| is_gate(mutation) && barriers.has_file(inode) && removed_by(outcome) != Some(inode);
-    !inodes.iter().any(|inode| barriers.gate_of(*inode).is_some() || awaits_itself(*inode))
-}
-
-/// Returns a call that may begin. The requests of a file overtake the gates that wait for it, so a call waits here if
-/// it must be committed after them, or may need the space that they free.
-pub(super) fn admit(cx: &mut Context, files: &Files, space: &Space, id: CallId, call: Call) -> Option<Call> {
-    let inode = match call {
-        _ if cx.barriers.closed_gate().is_none() => None,
-        Call::SetAttributes { inode, .. } => Some(inode),
         Call::Zero { handle, .. } | Call::Allocate { handle, .. } | Call::Copy { handle, .. } => {
-            files.handle(handle).map(|(inode, _)| inode)
+            Some((file_of(handle)?, Target::Storage))
         }
-        _ => {
-            let is_limited = cx.requester().is_limited();
-            let may_be_refused = |need: &Need| {
-                let file = files.get(need.inode);
-                !space.covers(*need, file, &cx.leases) || space.needs_grant(*need, file, &cx.leases, is_limited)
-            };
-            Need::of(&call, files).filter(may_be_refused).map(|need| need.inode)
-        }
+        Call::SetAttributes { inode, ref set } if set.size.is_some() => Some((inode, Target::Size)),
+        Call::SetAttributes { inode, .. }
+        | Call::SetAcl { inode, .. }
+        | Call::SetXattr { inode, .. }
+        | Call::RemoveXattr { inode, .. } => Some((inode, Target::Attributes)),
+        _ => None,
+    }
+}
+
+/// Returns a call that may begin. Otherwise it waits for changes that it would overtake, and then starts again.
+pub(super) fn admit(cx: &mut Requester<'_>, files: &mut Files, id: CallId, call: Call) -> Option<Call> {
+    let Some((inode, target)) = target_of(cx, files, &call) else { return Some(call) };
+    let end = cx.position();
+    let may_join = |own: &Position| {
+        matches!(target, Target::Buffer | Target::Storage) && !cx.closes.is_sealed(*own, cx.log.newest())
     };
-    let Some(inode) = inode.filter(|inode| check!("a call waits behind a removal", cx.barriers.holds_call(*inode, id)))
-    else {
+    if let Some(own) = cx.closes.position_of(inode).filter(|own| !may_join(own))
+        && check!("a file's next change waits for its closed content")
+    {
+        park(cx, own.next(), id, call);
+    } else if target == Target::Storage
+        && check!("a change in storage waits for earlier changes", !cx.has_reached(end))
+        && cx.sink.calls.begin_ordering(id)
+    {
+        park(cx, end, id, call);
+    } else if target == Target::Attributes
+        && check!("a change of attributes waits for its file's writes", hides_writes(cx, files.get(inode)))
+        && cx.sink.calls.begin_ordering(id)
+    {
+        files.touch(inode).expect("just seen").await_writes(id, true, Then::Restart(Box::new(call)));
+    } else {
         return Some(call);
-    };
-    cx.log.hurry();
-    cx.sink.calls.park(WaitFor::File(inode), id, call);
+    }
     None
 }
 
-/// Starts the sync of a file that a barrier waits for, or notes that none has to.
-pub(super) fn follow_file(cx: &mut Context, staging: &Staging, file: &mut File) {
-    let inode = file.inode();
-    if !cx.barriers.has_file(inode) || file.syncs().iter().any(|sync| matches!(sync.then, Then::Barrier)) {
-        return;
-    }
-    // The loss of a write ends the file's syncs.
-    cx.barriers.end_sync(inode, false);
-    if !check!("a barrier waits for a file's writes", needs_sync(cx, staging, file)) {
-        cx.barriers.forget(inode);
-    } else if !cx.log.changes(inode) && cx.barriers.begin_sync(inode) {
-        // Any earlier, the sync would keep the file's create from waiting for its `close`.
-        file.await_writes(CallId(0), true, Then::Barrier);
+/// Whether a crash could leave a file's old content with attributes that are meant for the new one. `rsync` would skip
+/// such a file for good. An empty file has no such content, and its `close` waits for both.
+fn hides_writes(cx: &Requester<'_>, file: Option<&File>) -> bool {
+    file.is_some_and(|file| file.surviving_size() > 0 && is_at_risk(cx, file))
+}
+
+fn park(cx: &mut Requester<'_>, position: Position, id: CallId, call: Call) {
+    cx.await_position(position, Waiter::Call(id));
+    cx.sink.calls.park(WaitFor::Order(id), id, call);
+}
+
+// ---- writes ----
+
+/// A write has entered the buffer.
+pub(super) fn on_write(cx: &mut Requester<'_>, inode: InodeId) {
+    let position = cx.position();
+    if !cx.has_reached(position) && cx.closes.position_of(inode).is_none() {
+        cx.closes.on_write(position);
+        cx.waiters.on_write(inode, position);
     }
 }
 
-/// Whether another host could miss writes of a file, although the log is committed.
-fn needs_sync(cx: &Context, staging: &Staging, file: &File) -> bool {
+/// Returns whether a flush that is due must wait. If so, the file is touched when it may go on. A flush that
+/// `is_pressing` also ends the waits of new files for their `close`, which a stream would otherwise do all the time.
+pub(super) fn holds_flush(cx: &mut Requester<'_>, file: &File, is_pressing: bool) -> bool {
     let inode = file.inode();
-    // During a turn, other hosts have the file open.
-    let is_private = file.is_gone() || (file.base().links == 0 && !cx.leases.is_turn(inode));
-    !is_private
-        && !staging.covers(inode, file.data.last_number())
-        && !file.outlives_session(cx.leases.has(inode, Rights::DEFER_SIZE))
-        && !cx.config.bugs.has(InjectedBug::UnlockedBeforeFlush)
+    let oldest = file.data.dirty().oldest().map_or(0, |(number, ..)| number);
+    let position = cx.closes.position_of(inode).unwrap_or(cx.waiters.of_flush(inode, oldest)).min(cx.limit_of(inode));
+    if check!("a flush waits for earlier changes", !cx.has_reached(position)) {
+        cx.closes.hurry(position);
+        cx.waiters.push(position, Waiter::Flush(inode));
+    } else if !check!("a flush waits for its file's own operations", cx.log.changes(inode)) {
+        return false;
+    }
+    if is_pressing {
+        cx.hurry_log();
+    }
+    true
 }
 
-/// Issues the barriers of local unlocks, touches the files that are due, and sends the requests that have waited.
-pub(super) fn settle(cx: &mut Context, data: &mut FileData, writes: &mut PendingWrites, sharing: &mut Sharing) {
-    let now = cx.now();
-    if let Some(due) = writes.staging.expire(now, &mut cx.sink.journal) {
-        cx.sink.timer_at(due, Timer::Batch);
-    }
-    let unstaged = writes.staging.take_given_up();
-    if cx.is_recovering() {
+// ---- closes ----
+
+/// Whether other hosts would miss buffered writes of a file if the session ended now.
+pub(super) fn is_at_risk(cx: &Requester<'_>, file: &File) -> bool {
+    !cx.leases.is_contended(file.inode()) && barriers::is_unsafe(&cx.leases, file)
+}
+
+/// What became of a `close`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Closing {
+    /// It waits for earlier changes, and then starts again.
+    Parked,
+    /// The file's content has its place behind them.
+    Queued,
+    /// They have taken effect. The call must still wait for the content, unless that is safe.
+    InOrder,
+}
+
+/// Puts a `close` in order. `is_atomic`: one step will bring all of the file's unsafe writes.
+pub(super) fn on_close(cx: &mut Requester<'_>, file: &File, id: CallId, handle: HandleId, is_atomic: bool) -> Closing {
+    let inode = file.inode();
+    let has_place = cx.closes.position_of(inode).is_some();
+    // An earlier removal that waits for the file cannot also precede it, and neither can a change in its queue.
+    let may_queue = has_place || (cx.barriers.gate_of(inode).is_none() && !file.queue.has_change());
+    let awaited = if is_atomic && may_queue && is_at_risk(cx, file) {
+        let overflow = cx.closes.overflow(cx.config.writeback_delay).filter(|_| !has_place);
+        if overflow.is_none() {
+            if check!("later changes wait for a closed file") {
+                cx.closes.push([inode], cx.log.newest());
+            }
+            return Closing::Queued;
+        }
+        overflow
+    } else {
+        // Storage may have some of the writes already. What precedes them must not be lost once `close` has returned.
+        let earlier = if cx.log.changes(inode) { cx.position() } else { cx.waiters.last_write(inode) };
+        let waits = file.has_unclosed_writes() && !cx.has_reached(earlier);
+        (check!("a close waits for the changes before its writes", waits) && cx.sink.calls.begin_ordering(id))
+            .then_some(earlier)
+    };
+    let Some(position) = awaited else { return Closing::InOrder };
+    park(cx, position, id, Call::Flush { handle });
+    Closing::Parked
+}
+
+/// Starts the sync of a closed file whose turn has come, or notes that it is safe.
+pub(super) fn follow_file(cx: &mut Requester<'_>, file: &mut File) {
+    let inode = file.inode();
+    if cx.closes.position_of(inode).is_none() || file.syncs().iter().any(|sync| matches!(sync.then, Then::Closed)) {
         return;
     }
-    for inode in unstaged {
-        cx.barriers.on_unstaged(inode, cx.log.last_change_of(inode));
-        data.files.touch(inode);
+    if !barriers::is_unsafe(&cx.leases, file) {
+        cx.closes.forget(inode, cx.sink.now());
+    } else if cx.closes.is_due(inode) {
+        file.await_writes(CallId(0), true, Then::Closed);
     }
-    for (inode, lock) in sharing.locks.take_released() {
-        if cx.requester().has_unsafe_changes() {
-            sharing.unlocks.add_lock(inode, lock, cx.barriers.issue(now), &mut cx.sink.journal);
+}
+
+/// A file is no longer in use.
+pub(super) fn forget(cx: &mut Context, inode: InodeId) {
+    cx.barriers.forget(inode);
+    cx.closes.forget(inode, cx.sink.now());
+    cx.waiters.forget(inode);
+}
+
+// ---- progress ----
+
+/// Lets go on what has waited long enough, and touches the closed files whose turn has come.
+pub(super) fn settle(cx: &mut Requester<'_>, data: &mut FileData) {
+    while let Some(waiter) = cx.waiters.pop(cx.oldest_change()) {
+        match waiter {
+            Waiter::Flush(inode) => {
+                if let Some(file) = data.files.touch(inode) {
+                    cx.waiters.on_reached(inode, file.data.last_number());
+                }
+            }
+            Waiter::Request(number) => cx.start(number),
+            Waiter::Call(id) => cx.sink.calls.wake(&WaitFor::Order(id)),
         }
     }
-    if let Some(barrier) = cx.leases.draining().filter_map(|inode| sharing.unlocks.barrier_of(inode)).max()
-        && cx.barriers.hurry(barrier)
-    {
-        cx.log.hurry();
-    }
-    if let Some(operation) = cx.barriers.follow_log(cx.log.oldest(), cx.log.newest()) {
-        cx.log.hurry_to(operation);
-    }
-    if let Some(gate) = cx.barriers.closed_gate()
-        && (cx.log.is_hurried(gate) || stage::is_log_awaited(&cx.requester(), &data.buffer, &writes.pause))
-    {
-        cx.barriers.hurry_gates();
-    }
-    for inode in cx.barriers.take_due(&mut cx.sink) {
+    for inode in cx.closes.take_due(cx.log.newest(), cx.sink.now()) {
         data.files.touch(inode);
     }
-    if cx.barriers.has_files() && cx.leases.draining().next().is_some() {
-        // The mutations ahead of theirs may wait for the host that waits for this lease.
-        let is_due = |tag: &Tagged| tag.purpose.file().is_some_and(|inode| cx.barriers.is_due(inode));
-        cx.metadata.hurry(&mut cx.sink, is_due);
-    }
-    sharing.unlocks.on_passed(cx.barriers.passed(), &mut cx.sink.journal);
-    while let Some(number) = cx.barriers.release_request() {
-        cx.requester().start(number);
-    }
 }
 
-/// A recovery commits the log before it restores any file, so its gates cannot wait.
-pub(super) fn note_recovered_gates(cx: &mut Context, unlocks: &mut EarlyUnlocks) {
-    let (queued, _) = cx.log.uncommitted();
-    for directory in queued.filter_map(|change| directories_of(&change.mutation)).flatten() {
-        unlocks.add_directory(directory, &mut cx.sink.journal);
-    }
-}
-
-/// A recovery has restored the files. Any of their buffered writes may precede an unlock.
+/// A recovery has restored the files. It cannot tell which were closed, or in what order, so all later changes wait
+/// for all of them.
 pub(super) fn on_restored(cx: &mut Context, files: &Files) {
-    for file in files.iter().filter(|file| file.has_unsafe_data() && !cx.leases.is_contended(file.inode())) {
-        cx.barriers.on_write(file.inode());
-    }
-    let barrier = cx.barriers.issue(cx.sink.now());
-    assert_eq!(barrier, Barrier::FIRST, "a call has begun during the recovery");
+    let buffered = || files.iter().filter(|file| file.has_unsafe_data() && !cx.leases.is_contended(file.inode()));
+    let inodes: Vec<InodeId> = buffered().map(File::inode).collect();
+    cx.closes.push(inodes.iter().copied(), cx.log.newest());
+    cx.closes.hurry(cx.closes.end(cx.log.newest()));
+    barriers::on_restored(cx, &inodes);
 }

@@ -10,7 +10,7 @@
 
 use super::context::{Context, FileData, PendingWrites, Sharing};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
-use super::{cache, chunks, lease, lock, mappings, open, order, session, write};
+use super::{barriers, cache, chunks, lease, lock, mappings, open, order, session, write};
 use crate::call::{Call, CallId, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
@@ -95,7 +95,7 @@ pub(super) fn queue_changes(log: &mut AsyncLog, journaled: &JournalRecords) -> R
 /// Goes from stage to stage.
 pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, sharing: &mut Sharing) {
     if cx.recovery.is_active() && cx.log.can_send() {
-        order::note_recovered_gates(cx, &mut sharing.unlocks);
+        barriers::note_recovered_gates(cx, &mut sharing.unlocks);
     }
     if cx.recovery.stage() == Stage::Begin {
         cx.sink.expire(Expired::All);

@@ -70,7 +70,7 @@ pub(super) fn on_source(
 ) {
     let Some((parent, name)) = target_of(&call).filter(|_| cx.sink.calls.is_pending(id)) else { return };
     let replaces = leased_entry(&cx.leases, cx.names, cx.sink.now(), parent, name) != Found::Absent;
-    match source.filter(|inode| replaces || data.files.get(*inode).is_some_and(File::is_being_filled)) {
+    match source.filter(|inode| replaces || cx.closes.position_of(*inode).is_some()) {
         Some(inode) if writes.losses.dropped.take_file(inode, &mut cx.sink.journal) => {
             cx.sink.report_loss(id, ClientError::Dropped);
         }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! * Every request is tagged with the leases under which it began. One that is not a previous worker's also waits for
-//!   the asynchronous operations that it depends on.
+//!   the buffered changes that it depends on.
 //! * A step that has only a [`Requester`] cannot end the session, nor drain or release a lease. The only lease that it
 //!   can add to the table is the one that a new inode inherits.
 
@@ -14,7 +14,7 @@ use crate::effect::Expired;
 use crate::journal::Journal;
 use crate::lease::{LeaseDemand, Leases, Session, Turns};
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache};
-use crate::order::Barriers;
+use crate::order::{Barriers, Closes, Position, Waiter, Waiters};
 use crate::pause::Pause;
 use crate::recovery::{Notes, Recovery};
 use crate::rpc::MetadataRpc;
@@ -39,12 +39,14 @@ impl<T> Deref for ReadOnly<'_, T> {
     }
 }
 
-/// A loan of the [`Context`]. A step can change the first six fields itself, and the others only through methods.
+/// A loan of the [`Context`]. A step can change the first eight fields itself, and the others only through methods.
 pub(crate) struct Requester<'a> {
     pub sink: &'a mut Sink,
     pub names: &'a mut NameCache,
     pub demand: &'a mut LeaseDemand,
     pub turns: &'a mut Turns,
+    pub closes: &'a mut Closes,
+    pub waiters: &'a mut Waiters,
     pub barriers: &'a mut Barriers,
     pub notes: &'a mut Notes,
     pub config: &'a Config,
@@ -65,6 +67,8 @@ impl Context {
             names: &mut self.names,
             demand: &mut self.demand,
             turns: &mut self.turns,
+            closes: &mut self.closes,
+            waiters: &mut self.waiters,
             barriers: &mut self.barriers,
             notes: &mut self.notes,
             config: &self.config,
@@ -101,6 +105,41 @@ impl Requester<'_> {
     /// Whether the volume is known to have a size limit.
     pub fn is_limited(&self) -> bool {
         self.log.found_limit() || self.session.was_limited()
+    }
+
+    // ---- the order of changes ----
+
+    /// The place behind all changes so far.
+    pub fn position(&self) -> Position {
+        self.closes.end(self.log.newest())
+    }
+
+    /// The place of the oldest change that a crash would lose.
+    pub fn oldest_change(&self) -> Position {
+        Position::of_operation(self.log.oldest()).min(self.closes.oldest())
+    }
+
+    /// Whether all changes before a place would outlive the session.
+    pub fn has_reached(&self, position: Position) -> bool {
+        position <= self.oldest_change()
+    }
+
+    /// The first place that waits for a file's writes. Its flushes and requests must wait for nothing behind that.
+    pub fn limit_of(&self, inode: InodeId) -> Position {
+        let gate = self.barriers.gate_of(inode).map(Position::of_operation);
+        gate.into_iter().chain(self.closes.position_of(inode)).min().unwrap_or(Position::END)
+    }
+
+    /// Makes something wait for the changes before a place, and has those made safe without delay.
+    pub fn await_position(&mut self, position: Position, waiter: Waiter) {
+        self.log.0.hurry_to(position.last_operation());
+        self.closes.hurry(position);
+        self.waiters.push(position, waiter);
+    }
+
+    /// Notes that something waits for all asynchronous operations so far.
+    pub fn hurry_log(&mut self) {
+        self.log.0.hurry();
     }
 
     // ---- sending ----
@@ -147,31 +186,40 @@ impl Requester<'_> {
         self.enter(request, tag)
     }
 
-    /// Starts a tagged request, at once or after the uncommitted asynchronous operations.
+    /// Starts a tagged request, at once or after the buffered changes that it depends on.
     pub fn enter(&mut self, request: Request, tag: Tagged) -> u64 {
-        let hold = tag.purpose.hold();
-        // A request must not wait for a gate that waits for it. One batch of sizes holds up the next.
-        let gate = match tag.purpose {
-            Purpose::File(inode, _) => self.barriers.gate_of(inode),
-            Purpose::SizeBatch(_) => self.barriers.first_gate(),
-            _ => None,
+        let limit = match tag.purpose {
+            Purpose::File(inode, _) => self.limit_of(inode),
+            // One batch of sizes holds up the next.
+            Purpose::SizeBatch(_) => {
+                self.barriers.first_gate().map_or(Position::END, Position::of_operation).min(self.closes.oldest())
+            }
+            _ => Position::END,
         };
-        let after = gate.map_or(self.log.newest(), |gate| gate - 1);
-        let waits = tag.has_waited && self.log.oldest() <= after;
-        // No call waits for the periodic query, so it does not cut short the wait for a new file's content.
-        if waits && !matches!(tag.purpose, Purpose::Space) {
-            self.log.0.hurry();
-        }
-        let number = self.metadata.0.add(request, tag, hold);
-        if waits {
-            self.log.0.hold_request(after, number)
+        let all = self.position().min(limit);
+        let position = if check!("a change waits for earlier closes", is_change(&request) && self.closes.oldest() < all)
+        {
+            all
+        } else if tag.has_waited {
+            Position::of_operation(all.last_operation()).next()
         } else {
-            self.start(number)
+            Position::default()
+        };
+        let is_periodic = matches!(tag.purpose, Purpose::Space);
+        let hold = tag.purpose.hold();
+        let number = self.metadata.0.add(request, tag, hold);
+        if self.has_reached(position) {
+            self.start(number);
+        } else if is_periodic {
+            // No call waits for it, so it does not cut short the wait for a new file's content.
+            self.waiters.push(position, Waiter::Request(number));
+        } else {
+            self.await_position(position, Waiter::Request(number));
         }
         number
     }
 
-    /// Sends a request that the log no longer holds back.
+    /// Sends a request that nothing holds back any longer.
     pub fn start(&mut self, number: u64) {
         self.metadata.0.start(self.sink, number, |tag| tag.purpose.is_urgent(&self.leases));
     }
@@ -317,4 +365,12 @@ impl Requester<'_> {
             self.mutate(batch, Purpose::AsyncBatch);
         }
     }
+}
+
+/// Whether a request changes names or attributes.
+fn is_change(request: &Request) -> bool {
+    let Request::Mutate(mutation) = request else { return false };
+    mutation.changed_entries().next().is_some()
+        || mutation.altered_inode().is_some()
+        || matches!(mutation, Mutation::Resize { .. })
 }

@@ -6,8 +6,8 @@ use super::mount::Mount;
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{
-    async_ops, beside_readers, close, copy, growth, guards, lease, lock, mappings, open, order, pause, prefetch,
-    recover, remove, resume, revalidate, session, size, stage, throttle, write,
+    async_ops, barriers, beside_readers, close, copy, growth, guards, lease, lock, mappings, open, order, pause,
+    prefetch, recover, remove, resume, revalidate, session, size, stage, throttle, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
@@ -38,18 +38,20 @@ pub(crate) fn run(mount: &mut Mount) {
         // The files may have dropped buffered bytes, which frees memory.
         admit_writers(mount);
         // Whether a refused file may retry depends on the releases that the other files have just begun.
-        let holds_up_log = |inode| mount.cx.barriers.gate_of(inode).is_some();
+        let holds_up_log =
+            |inode| mount.cx.barriers.gate_of(inode).is_some() || mount.cx.closes.position_of(inode).is_some();
         mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now(), holds_up_log);
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);
-        order::settle(&mut mount.cx, &mut mount.data, &mut mount.writes, &mut mount.sharing);
+        order::settle(&mut mount.cx.requester(), &mut mount.data);
+        barriers::settle(&mut mount.cx, &mut mount.data, &mut mount.writes, &mut mount.sharing);
         lease::settle(&mut mount.cx, &mut mount.data.files, &mount.sharing);
         // That has restarted the reads of released files, and woken the calls that waited for leases. It may also have
         // begun a recall that waits for the kernel.
         throttle::make_exceptions(mount);
         drain(mount);
         send_background(mount);
-        if !mount.data.files.has_touched() {
+        if !mount.data.files.has_touched() && !mount.cx.sink.calls.has_ready() {
             break;
         }
     }
@@ -66,8 +68,9 @@ fn advance_recovery(mount: &mut Mount) {
 /// Sends the requests that depend on all that the calls and files of a round have done.
 fn send_background(mount: &mut Mount) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
-    // The last calls of the round may have issued barriers.
-    order::settle(cx, data, writes, sharing);
+    // The last calls of the round may have sealed closes, or issued barriers.
+    order::settle(&mut cx.requester(), data);
+    barriers::settle(cx, data, writes, sharing);
     // A batch takes every change of the round, and lingers unless a call is still pending.
     async_ops::send_batch(&mut cx.requester(), data, writes);
     size::send_batch(&mut cx.requester(), data, writes);
@@ -130,7 +133,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     let Mount { cx, data, writes, sharing, .. } = mount;
     let now = cx.now();
     let Some(file) = data.files.get_mut(inode) else {
-        cx.barriers.forget(inode);
+        order::forget(cx, inode);
         return close::finish_closers(&mut cx.requester(), &mut data.files, writes, inode);
     };
     if file.is_gone() && !file.data.dirty().is_empty() {
@@ -139,7 +142,8 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     }
     data.buffer.recount_retained(file);
     write::answer_granted(&mut cx.requester(), file);
-    order::follow_file(cx, &writes.staging, file);
+    order::follow_file(&mut cx.requester(), file);
+    barriers::follow_file(cx, &writes.staging, file);
     if file.is_unrecorded()
         && !file.is_recalled()
         && now >= file.open.opened_at() + RECORD_AFTER
@@ -164,7 +168,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     let Mount { cx, data, .. } = mount;
     close::retire(cx, data, inode);
     if data.files.get(inode).is_none() {
-        cx.barriers.forget(inode);
+        order::forget(cx, inode);
     }
     if let Some(file) = data.files.get_mut(inode)
         && let Some(at) = policy.next_deadline(file)
@@ -192,6 +196,7 @@ fn finish_sync(
             // Later barriers may need another sync.
             data.files.touch(inode);
         }
+        Then::Closed => cx.closes.forget(inode, cx.sink.now()),
         Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, space, staging, id, *call),
         Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, data, space, staging, id, *call),
         Then::Rename(_) | Then::Link(_) => {}

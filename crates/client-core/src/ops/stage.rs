@@ -17,10 +17,11 @@ use crate::error::ClientError;
 use crate::file::{Buffer, File, Files, Space};
 use crate::lease::{Leases, Session};
 use crate::namespace::{AsyncLog, NameCache, Staging, Wait};
+use crate::order::Position;
 use crate::pause::Pause;
 use crate::rpc::{Cluster, StorageRequest, StorageRpc};
 use crate::sink::{Sink, Timer, WaitFor};
-use holdfast_types::{ChunkIndex, ChunkKey, Generation, InodeId, LogIndex};
+use holdfast_types::{ChunkIndex, ChunkKey, Generation, InodeId, LogIndex, check};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, STAGED_BYTES_MAX};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
@@ -39,32 +40,36 @@ pub(super) fn may_defer_truncation(cluster: &Cluster, log: &AsyncLog, files: &Fi
 }
 
 /// A file is being closed. Returns whether its create or truncation will commit all that was written to it.
-pub(super) fn on_close(
-    config: &Config,
-    sink: &mut Sink,
-    files: &mut Files,
-    space: &Space,
-    staging: &mut Staging,
-    inode: InodeId,
-) -> bool {
-    let Some(file) = files.get_mut(inode) else { return false };
+pub(super) fn on_close(cx: &mut Requester<'_>, file: &mut File, space: &Space, staging: &mut Staging) -> bool {
+    let inode = file.inode();
     if staging.covers(inode, file.data.last_number()) {
-        return true;
+        return join_span(cx, staging, inode, None);
     }
     let size = file.length();
-    let is_one_write = size <= config.request_bytes.min(STAGED_BYTES_MAX) && file.data.dirty().bytes() == size;
+    let is_one_write = size <= cx.config.request_bytes.min(STAGED_BYTES_MAX) && file.data.dirty().bytes() == size;
     // No limit refuses an asynchronous operation, and no caller would hear that the pool has refused the content.
-    let has_space = space.is_granted(file, size);
-    if !(is_one_write && has_space && staging.accepts(inode, size, config.flush_bytes_in_flight)) {
+    let has_space = space.is_granted(file, size) && staging.accepts(inode, size, cx.config.flush_bytes_in_flight);
+    // Only a size commit clears the set-id bits.
+    let may_stage = is_one_write && has_space && !file.size.attributes().clear_set_ids;
+    if !may_stage || !join_span(cx, staging, inode, Some(cx.waiters.last_write(inode).last_operation())) {
         return false;
     }
     let mut content = file.closed_content();
-    if config.kernel_write_back {
+    if cx.config.kernel_write_back {
         // The kernel's time need not lie between the operation and now, which the leader assumes for the ctime.
         content.mtime = None;
     }
-    staging.on_closed(inode, content, &mut sink.journal);
+    staging.on_closed(inode, content, &mut cx.sink.journal);
     true
+}
+
+/// Returns whether a file's operation can commit together with all changes that precede its content.
+fn join_span(cx: &Requester<'_>, staging: &mut Staging, inode: InodeId, written_behind: Option<u64>) -> bool {
+    let Some(span) = staging.next_span(inode, written_behind) else { return true };
+    // Other files' writes wait for the first of these operations, so no later one can wait for those writes.
+    let awaits_writes = cx.closes.newest() > Some(Position::of_operation(span.first))
+        || cx.barriers.has_closed_gate(span.first, span.last);
+    !check!("no content is staged across other files' writes", awaits_writes) && staging.extend_span(inode, span)
 }
 
 /// Ends the wait for open files if this file cannot go on before its asynchronous operations are committed.
@@ -92,9 +97,11 @@ pub(super) fn is_log_awaited(cx: &Requester<'_>, buffer: &Buffer, pause: &Pause)
 }
 
 fn wait_of(cx: &Requester<'_>, data: &FileData, staging: &Staging, pause: &Pause, inode: InodeId) -> Wait {
-    let may_write = || {
+    let may_write = |first: u64| {
         let is_written = data.files.get(inode).is_some_and(|file| file.open.has_writers());
-        is_written && !cx.log.is_hurried(staging.number_of(inode)) && !is_log_awaited(cx, &data.buffer, pause)
+        // Its next write would need a span beyond one batch.
+        let is_far_behind = cx.log.newest().saturating_sub(first) >= ASYNC_BATCH_MAX as u64;
+        is_written && !is_far_behind && !cx.log.is_hurried(first) && !is_log_awaited(cx, &data.buffer, pause)
     };
     staging.wait_of(inode, cx.now(), may_write)
 }
@@ -104,13 +111,17 @@ pub(super) fn sendable(cx: &mut Requester<'_>, data: &FileData, staging: &Stagin
     let is_ready = |change: &&AsyncOp| {
         change.empties().is_none_or(|inode| wait_of(cx, data, staging, pause, inode) == Wait::Nothing)
     };
-    let ungated = cx.log.queued_before(cx.barriers.closed_gate().unwrap_or(u64::MAX));
+    let behind_close = cx.closes.oldest().last_operation().saturating_add(1);
+    let ungated = cx.log.queued_before(cx.barriers.closed_gate().unwrap_or(u64::MAX).min(behind_close));
     let count = cx.log.next_changes().take(ungated).take_while(is_ready).count();
     let blocker = cx.log.next_changes().nth(count).and_then(AsyncOp::empties);
     if let Some(Wait::Close(until)) = blocker.map(|inode| wait_of(cx, data, staging, pause, inode)) {
         cx.sink.timer_at(until, Timer::Batch);
     }
-    count
+    match cx.log.queued_at(count).and_then(|number| staging.span_around(number)) {
+        Some(span) if check!("a batch ends between spans") => cx.log.queued_before(span.first),
+        _ => count,
+    }
 }
 
 /// Whether the next operation waits for its file's `close`. No later one can be committed before that.

@@ -71,16 +71,16 @@ pub(super) fn lose(
         match sync.then {
             Then::SyncAll => data.buffer.on_file_synced(sink, sync.id, Some(error.clone())),
             Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
-            Then::Barrier => _ = data.files.touch(inode),
+            Then::Barrier | Then::Closed => _ = data.files.touch(inode),
             // The read may show bytes that will never be stored, but the error is not its own.
             Then::Reply(Reply::Data(_)) => {
                 if let Some(call) = sink.calls.get(sync.id).cloned() {
                     sink.calls.restart(sync.id, call);
                 }
             }
-            // A truncation must work on a full volume. The writers hear of the loss at their next sync.
-            Then::Restart(call) if matches!(*call, Call::SetAttributes { .. }) => sink.calls.restart(sync.id, *call),
-            Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Copy(_) | Then::Restart(_) => {
+            // A truncation or a `chmod` must work on a full volume. The writers hear of the loss at their next sync.
+            Then::Restart(call) => sink.calls.restart(sync.id, *call),
+            Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Copy(_) => {
                 sink.report_loss(sync.id, error.clone())
             }
         }

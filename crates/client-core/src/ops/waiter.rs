@@ -8,6 +8,7 @@ use super::purpose::{ExecuteCall, FilePurpose, ListedPage, OpenCall, Purpose, Se
 use crate::call::CallId;
 use crate::effect::Ticket;
 use crate::lock::LockCall;
+use crate::order::Waiter;
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 
@@ -89,12 +90,15 @@ fn of_file(mount: &Mount, inode: InodeId) -> Option<CallId> {
         .or_else(|| newest(mount, mount.writes.space.closers(inode)))
         .or_else(|| parked(mount, &WaitFor::File(inode)))
         .or_else(|| parked(mount, &WaitFor::Turn(inode)))
+        .or_else(|| mount.cx.closes.position_of(inode).and_then(|_| of_log(mount)))
         .or_else(|| unmount(mount))
 }
 
-/// A call that waits for all asynchronous directory operations so far.
+/// A call that waits for all buffered changes so far.
 fn of_log(mount: &Mount) -> Option<CallId> {
-    newest(mount, mount.cx.log.syncs()).or_else(|| unmount(mount))
+    let parked =
+        mount.cx.waiters.iter().filter_map(|(_, waiter)| if let Waiter::Call(id) = waiter { Some(id) } else { None });
+    newest(mount, mount.cx.log.syncs()).or_else(|| newest(mount, parked)).or_else(|| unmount(mount))
 }
 
 /// An unmount waits for every change.

@@ -6,7 +6,7 @@
 use super::context::FileData;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
-use super::{beside_readers, chunks, open, sync};
+use super::{beside_readers, chunks, open, order, sync};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
@@ -164,6 +164,9 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     }
     let number = file.write(offset, bytes.clone(), by, is_through, now);
     data.buffer.recount(file);
+    if !is_through {
+        order::on_write(cx, inode);
+    }
     if cx.leases.only_appends(inode) {
         file.append_ends.add(offset, end, file.base().size);
     }
@@ -235,6 +238,7 @@ pub(super) fn flush_due(
         // An append must leave before another host's truncate is known, or it would go to its old offset afterwards.
         let may_wait = !cx.leases.is_contended(inode) || file.data.dirty().end() <= file.base().size;
         let (range, awaited) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
+        let range = range.filter(|_| !order::holds_flush(cx, file, is_urgent || policy.is_pressing(file)));
         if awaited.claim || space.has_closers(inode) {
             file.blocks.request_claim();
         }
@@ -249,7 +253,7 @@ pub(super) fn flush_due(
             await_trim(cx, &mut data.files, inode);
         }
         match range {
-            Some((start, end)) if data.buffer.begin_flush(inode, end - start, may_wait) => {
+            Some((start, end)) if data.buffer.begin_flush(inode, end - start, may_wait, cx.now()) => {
                 flush(cx, data, inode, start, end, policy);
             }
             _ => return,
@@ -286,7 +290,7 @@ fn flush_patch(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, rang
     let mut flushes = Vec::new();
     for range in ranges {
         // Only the first range waits for the limit on flushes.
-        if !data.buffer.begin_flush(inode, range.bytes(), flushes.is_empty()) {
+        if !data.buffer.begin_flush(inode, range.bytes(), flushes.is_empty(), cx.now()) {
             return;
         }
         flushes.push(file.take_flush(range.start, range.end, cx.leases.cache_epoch(), false));
@@ -337,10 +341,10 @@ fn on_flushed(
     let end = flush.end;
     let number = flush.number;
     let is_cacheable = may_cache && flush.cache_epoch == cx.leases.cache_epoch();
-    data.buffer.end_flush(end - start);
     if result.is_ok() {
         data.buffer.measure_flush(end - start, flush.sent, cx.sink.now());
     }
+    data.buffer.end_flush(end - start);
     flush.is_last |= cx.config.bugs.has(InjectedBug::SizeNotCommitted);
     match result {
         Ok(()) => data.files.on_flushed(inode, flush, is_cacheable),

@@ -49,7 +49,7 @@ struct Written {
 
 /// A barrier, and the number of an asynchronous operation.
 #[derive(Clone, Copy)]
-struct Position {
+struct Mark {
     barrier: Barrier,
     operation: u64,
 }
@@ -63,9 +63,9 @@ pub(crate) struct Barriers {
     passed: Barrier,
     files: BTreeMap<InodeId, Written>,
     by_first: BTreeSet<(Barrier, InodeId)>,
-    gates: VecDeque<Position>,
+    gates: VecDeque<Mark>,
     /// The stored barrier that passes once the log is committed up to this operation.
-    committing: Option<Position>,
+    committing: Option<Mark>,
     /// The numbers of the requests that wait for a barrier to pass.
     requests: VecDeque<(Barrier, u64)>,
     /// When the oldest barrier that is not due was issued, and the newest.
@@ -131,7 +131,7 @@ impl Barriers {
     }
 
     /// A file's operation will not commit its content after all. Only the gates after `last_operation`, the newest
-    /// one that changes the file, can wait for it.
+    /// one that its flush waits for, can wait for it.
     pub fn on_unstaged(&mut self, inode: InodeId, last_operation: u64) {
         let earlier = self.gates.iter().take_while(|gate| gate.operation <= last_operation);
         let first = earlier.map(|gate| gate.barrier).fold(self.passed, Barrier::max).next();
@@ -174,10 +174,10 @@ impl Barriers {
 
     pub fn add_gate(&mut self, operation: u64, now: Instant) {
         let barrier = self.issue(now);
-        self.gates.push_back(Position { barrier, operation });
+        self.gates.push_back(Mark { barrier, operation });
     }
 
-    fn gate_from(&self, barrier: Barrier) -> Option<&Position> {
+    fn gate_from(&self, barrier: Barrier) -> Option<&Mark> {
         self.gates.get(self.gates.partition_point(|gate| gate.barrier < barrier))
     }
 
@@ -189,6 +189,13 @@ impl Barriers {
     /// The first operation that waits for writes.
     pub fn closed_gate(&self) -> Option<u64> {
         self.gate_from(self.stored().next()).map(|gate| gate.operation)
+    }
+
+    /// Whether an operation behind `first`, and up to `last`, waits for writes.
+    pub fn has_closed_gate(&self, first: u64, last: u64) -> bool {
+        let from = self.closed_gate().map_or(u64::MAX, |gate| gate.max(first + 1));
+        let next = self.gates.get(self.gates.partition_point(|gate| gate.operation < from));
+        next.is_some_and(|gate| gate.operation <= last)
     }
 
     /// The first operation that waits for a file's writes.
@@ -256,14 +263,14 @@ impl Barriers {
     pub fn follow_log(&mut self, oldest: u64, newest: u64) -> Option<u64> {
         self.gates.drain(..self.gates.partition_point(|gate| gate.operation < oldest));
         let stored = self.stored();
-        if let Some(committed) = self.committing.take_if(|position| position.operation < oldest) {
+        if let Some(committed) = self.committing.take_if(|mark| mark.operation < oldest) {
             self.passed = committed.barrier.min(stored);
         }
         if newest < oldest {
             self.passed = stored;
         } else if self.passed < stored {
-            self.committing.get_or_insert(Position { barrier: stored, operation: newest });
+            self.committing.get_or_insert(Mark { barrier: stored, operation: newest });
         }
-        self.committing.filter(|_| self.passed < self.awaited).map(|position| position.operation)
+        self.committing.filter(|_| self.passed < self.awaited).map(|mark| mark.operation)
     }
 }

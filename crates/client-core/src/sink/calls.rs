@@ -34,6 +34,8 @@ pub(crate) enum WaitFor {
     Removal(InodeId),
     /// The file is being truncated, zeroed, verified, closed or recalled.
     File(InodeId),
+    /// This call would overtake earlier changes of the mount.
+    Order(CallId),
     /// A request about the file's guard is in flight.
     Guard(InodeId),
     /// The right to grant a file's locks is moving between the mount and the service.
@@ -66,6 +68,8 @@ struct Pending {
     was_held: bool,
     /// It has passed the rate limits.
     has_begun: bool,
+    /// It has waited for the changes before it, or does so now.
+    is_ordered: bool,
 }
 
 #[derive(Default)]
@@ -83,8 +87,15 @@ pub(crate) struct Calls {
 impl Calls {
     pub fn begin(&mut self, id: CallId, request: u64, call: &Call) {
         self.newest_request = self.newest_request.max(request);
-        let pending =
-            Pending { call: call.clone(), request, doubt: None, open_wait: None, was_held: false, has_begun: false };
+        let pending = Pending {
+            call: call.clone(),
+            request,
+            doubt: None,
+            open_wait: None,
+            was_held: false,
+            has_begun: false,
+            is_ordered: false,
+        };
         let old = self.pending.insert(id, pending);
         assert!(old.is_none(), "{id:?} is in use");
     }
@@ -152,6 +163,11 @@ impl Calls {
         self.pending.entry(id).and_modify(|pending| pending.has_begun = true);
     }
 
+    /// Returns true once. Later changes are concurrent with the call, and could starve it if it waited again.
+    pub fn begin_ordering(&mut self, id: CallId) -> bool {
+        self.pending.get_mut(&id).is_some_and(|pending| !std::mem::replace(&mut pending.is_ordered, true))
+    }
+
     pub fn parked(&self, reason: &WaitFor) -> &[(CallId, Call)] {
         self.parked.get(reason).map_or(&[], Vec::as_slice)
     }
@@ -168,6 +184,10 @@ impl Calls {
     /// Puts a call on the ready queue.
     pub fn restart(&mut self, id: CallId, call: Call) {
         self.ready.push((id, call));
+    }
+
+    pub fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     pub fn take_ready(&mut self) -> Vec<(CallId, Call)> {
@@ -187,6 +207,7 @@ impl Calls {
         self.ready.clear();
         for pending in self.pending.values_mut() {
             pending.open_wait = None;
+            pending.is_ordered = false;
         }
     }
 
