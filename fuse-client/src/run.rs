@@ -246,6 +246,7 @@ async fn go_on(
     config.options.read_only |= snapshot::is_recorded(&earlier.store);
     let (mut options, mut registry, invalidator) = mount_options(&config);
     options.journal = Some(earlier.store.clone());
+    options.follows_crash = keeper.failed();
     let health = Arc::new(MountHealth::new(&options, &mut registry));
     // Reuse the previous address if it is still free, so that scrapers notice nothing.
     let address = earlier.telemetry.clone().unwrap_or_else(|| http::OFF.into());
@@ -532,6 +533,12 @@ async fn heed<V: Volume>(
             // The client logs what it is waiting for, which is often not the server that it has asked.
             Notice::Reachable { reachable, detail } => {
                 tracing::debug!(reachable, detail, "a server's state has changed")
+            }
+            Notice::InvariantBroken { invariant } => {
+                tracing::error!(
+                    invariant,
+                    "an invariant of the mount is broken; remount soon, and please report this bug"
+                );
             }
             Notice::WriteLost { inode, error } => {
                 tracing::error!(%inode, %error, "buffered writes could not be stored")

@@ -55,6 +55,8 @@ pub struct Config {
     pub block_when_over: bool,
     /// Keep a recovery journal ([`crate::Effect::Journal`]).
     pub keeps_journal: bool,
+    /// The previous worker crashed soon after its start. This one reports a broken invariant and does not panic.
+    pub follows_crash: bool,
     /// The kernel caches answers on a shared volume too, and the shell carries out [`crate::Effect::Expire`].
     pub expires_kernel_cache: bool,
     /// Listings come from the kernel, which asks for attributes in every first page, and in later pages only if the
@@ -101,6 +103,7 @@ impl Config {
             strict_fence: false,
             block_when_over: false,
             keeps_journal: false,
+            follows_crash: false,
             expires_kernel_cache: false,
             lists_adaptively: false,
             writes_back_mappings: false,

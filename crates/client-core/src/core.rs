@@ -301,6 +301,10 @@ impl ClientCore {
         inodes.filter(move |inode| is_live && leases.own(*inode, Rights::BUFFER_DATA).is_some() && !is_closing(*inode))
     }
 
+    pub(crate) fn state(&self) -> &Mount {
+        &self.mount
+    }
+
     #[cfg(test)]
     pub(crate) fn mount(&mut self) -> &mut Mount {
         &mut self.mount

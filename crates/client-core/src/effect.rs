@@ -178,6 +178,11 @@ pub enum Notice {
         /// To be repeated in `Invalidated`.
         event: u64,
     },
+    /// The core has a bug, and goes on because of [`crate::Config::follows_crash`]. It reports only the first.
+    InvariantBroken {
+        /// What should have held.
+        invariant: &'static str,
+    },
     /// The mount has the volume lease again.
     VolumeGranted,
     /// A snapshot is being taken. Have the kernel write back its dirty pages, and then pass `WrittenBack`. Only with

@@ -15,7 +15,7 @@ mod uses;
 pub(crate) use demand::{LeaseDemand, Wait};
 pub(crate) use past_names::ENTRIES_MAX as TURN_ENTRIES_MAX;
 pub(crate) use session::{Phase, Session};
-pub(crate) use state::{Lease, Released, State, WhenRecalled};
+pub(crate) use state::{Cover, Lease, Released, State, WhenRecalled};
 pub(crate) use suspended::SuspendedPages;
 pub(crate) use table::Leases;
 #[cfg(test)]

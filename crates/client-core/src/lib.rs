@@ -3,10 +3,10 @@
 //! A shell passes [`Input`]s and the time to [`ClientCore`] and carries out the [`Effect`]s. The same core runs in
 //! `holdfast-client` and in the simulator. Imports run in one direction:
 //! ```text
-//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, order ─▶ throttle ─▶ pause, rpc ─▶ compat
+//! invariants ─▶ core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, order ─▶ throttle ─▶ pause, rpc ─▶ compat
 //!      ─▶ lease ─▶ sink ─▶ journal, rate
 //! ```
-//! Invariants:
+//! Invariants, beside those that [`invariants::check`] asserts:
 //! * Every accepted call is completed exactly once.
 //! * A mutation or chunk change keeps its sequence number until it is answered, however often it is sent.
 //! * Two overlapping changes of a file's data are never in flight together.
@@ -19,6 +19,7 @@ pub mod call;
 pub mod config;
 pub mod effect;
 pub mod error;
+pub mod invariants;
 pub mod payload;
 pub mod recovery_journal;
 

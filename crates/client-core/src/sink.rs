@@ -65,6 +65,15 @@ pub(crate) struct Hits {
     pub reads: u64,
 }
 
+/// What [`Sink::ensure`] does about a broken invariant.
+#[derive(Clone, Copy)]
+enum OnBroken {
+    Panic,
+    Report,
+    /// It has reported one, and each step may break it again.
+    Ignore,
+}
+
 pub(crate) struct Sink {
     pub calls: Calls,
     pub journal: Journal,
@@ -79,6 +88,7 @@ pub(crate) struct Sink {
     /// The shell carries out [`Effect::Expire`].
     expires: bool,
     has_lost_writes: bool,
+    on_broken: OnBroken,
 }
 
 impl Sink {
@@ -95,6 +105,7 @@ impl Sink {
             tickets: 0,
             expires: config.expires_kernel_cache && !config.bugs.has(InjectedBug::KernelCacheOutlivesRecall),
             has_lost_writes: false,
+            on_broken: if config.follows_crash || config.bugs.any() { OnBroken::Report } else { OnBroken::Panic },
         }
     }
 
@@ -141,6 +152,22 @@ impl Sink {
     pub fn notify(&mut self, notice: Notice) {
         self.has_lost_writes |= matches!(notice, Notice::WriteLost { .. });
         self.emit(Effect::Notify(notice));
+    }
+
+    /// Asserts an invariant of the mount's state. A panic ends the worker before any effect of the step runs, and the
+    /// next one starts afresh from the recovery journal. If that leads to the same state, every worker would end, and
+    /// the buffered writes would never be stored. So a worker that follows a crash only reports it.
+    #[track_caller]
+    pub fn ensure(&mut self, holds: bool, invariant: &'static str) {
+        match self.on_broken {
+            _ if holds => {}
+            OnBroken::Panic => panic!("an invariant is broken: {invariant}"),
+            OnBroken::Report => {
+                self.on_broken = OnBroken::Ignore;
+                self.notify(Notice::InvariantBroken { invariant });
+            }
+            OnBroken::Ignore => {}
+        }
     }
 
     /// Whether the mount has refused a write or reported lost ones since the last call.

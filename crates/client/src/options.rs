@@ -52,6 +52,8 @@ pub struct MountOptions {
     pub waits: watch::Sender<Vec<Wait>>,
     /// The recovery journal from which a new worker resumes the mount. `None`: the mount ends with this process.
     pub journal: Option<Arc<dyn RecoveryJournal>>,
+    /// See [`holdfast_client_core::Config::follows_crash`].
+    pub follows_crash: bool,
     /// Invalidates the kernel's cache, which may keep replies for [`crate::Client::leased_for`]. `None`: no such cache.
     pub invalidator: Option<Arc<dyn CacheInvalidator>>,
 }
@@ -91,6 +93,7 @@ impl MountOptions {
             traces: Arc::default(),
             waits: watch::Sender::default(),
             journal: None,
+            follows_crash: false,
             invalidator: None,
         }
     }

@@ -231,6 +231,7 @@ impl Sim {
         let mut effects = std::mem::take(&mut self.room.client);
         let before = mount.core.served_under_leases();
         mount.core.step(now, input, &mut effects);
+        holdfast_client_core::invariants::check(&mount.core);
         let served = mount.core.served_under_leases();
         (self.stats.served, self.stats.read) =
             (self.stats.served + served.0 - before.0, self.stats.read + served.1 - before.1);
@@ -486,6 +487,8 @@ impl Sim {
                 self.stats.early_lost += changes as u64;
             }
             Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Resumed { .. } => {}
+            // Only a core with an injected bug says so, and the checkers must find that bug by its effect.
+            Notice::InvariantBroken { .. } => {}
         }
     }
 

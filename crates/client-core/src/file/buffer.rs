@@ -249,4 +249,16 @@ impl Buffer {
     pub fn has_failed_sync(&self) -> bool {
         self.syncs.values().any(|(_, error)| error.is_some())
     }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self, files: &Files) {
+        assert_eq!(self.bytes, files.iter().map(|file| file.data.cost()).sum::<u64>(), "buffered bytes are counted");
+        let flushes = || files.iter().flat_map(|file| file.data.in_flight());
+        let in_flight = (flushes().map(|flush| flush.end - flush.start).sum(), flushes().count());
+        assert_eq!((self.in_flight.bytes, self.in_flight.requests), in_flight, "flushes are counted");
+        let dirty = files.iter().filter(|file| !file.data.dirty().is_empty()).map(File::inode);
+        assert!(dirty.eq(self.dirty.iter().copied()), "the dirty files are listed");
+        assert!(self.retained <= RETAINED_BYTES_MAX, "too many bytes are retained");
+        assert!(self.queue.is_empty() || self.bytes > 0, "a write waits for an empty buffer");
+    }
 }

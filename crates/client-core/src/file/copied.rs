@@ -13,7 +13,7 @@ use holdfast_wire::chunk::ByteRange;
 /// `None` if storage may not hold what the file's attributes say.
 pub(crate) fn truncations(source: &File) -> Option<Truncations> {
     let base = source.base();
-    let is_doubtful = source.is_gone() || source.fresh.needs_refresh() || source.fresh.is_unverified();
+    let is_doubtful = source.is_gone() || source.fresh.needs_refresh() || source.mode().is_recovering();
     let differs = source.is_truncating() || base.trim_from.is_some() || base.lost_from().is_some();
     let truncations = Truncations { generation: base.generation, cuts: base.cuts, local: source.size.truncations() };
     (!is_doubtful && !differs).then_some(truncations)

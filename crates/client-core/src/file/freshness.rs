@@ -6,10 +6,6 @@
 #[derive(Default)]
 pub(crate) struct Freshness {
     needs_refresh: bool,
-    /// Another host may have changed the file before this mount got its lease. Calls wait for a refresh.
-    is_unverified: bool,
-    /// The number of the newest write that was made before that refresh ended.
-    verified_after: u64,
     /// The number of the newest write that was made without a lease.
     required: u64,
     /// The attributes were requested after the writes up to this number.
@@ -23,18 +19,14 @@ impl Freshness {
         self.needs_refresh
     }
 
-    pub fn is_unverified(&self) -> bool {
-        self.is_unverified
-    }
-
-    /// The writes up to this number may be from before the lease.
-    pub(super) fn doubts_up_to(&self) -> u64 {
-        if self.is_unverified { u64::MAX } else { self.verified_after }
-    }
-
     /// Whether every write may be sent.
     pub fn covers_all(&self) -> bool {
         self.covered >= self.required
+    }
+
+    /// Whether the attributes are current for all that the file has to do.
+    pub(super) fn is_current(&self) -> bool {
+        self.covers_all() && !self.needs_refresh
     }
 
     /// Whether the writes in a range of numbers may be sent. Those made under a lease always may.
@@ -50,11 +42,6 @@ impl Freshness {
         self.needs_refresh = true;
     }
 
-    pub fn distrust(&mut self) {
-        self.needs_refresh = true;
-        self.is_unverified = true;
-    }
-
     /// A request that returns the attributes is sent.
     pub(super) fn on_request(&mut self) {
         self.requested = self.required;
@@ -67,22 +54,5 @@ impl Freshness {
     pub(super) fn begin_refresh(&mut self) {
         self.needs_refresh = false;
         self.on_request();
-    }
-
-    pub(super) fn on_refreshed(&mut self, newest_write: u64) {
-        self.on_answer();
-        if self.is_unverified {
-            self.verified_after = newest_write;
-        }
-        // If the lease was granted after the request left, another refresh follows.
-        self.is_unverified &= self.needs_refresh;
-    }
-
-    pub fn on_refresh_failed(&mut self) {
-        self.needs_refresh |= self.is_unverified;
-    }
-
-    pub(super) fn on_gone(&mut self) {
-        self.is_unverified = false;
     }
 }

@@ -179,7 +179,8 @@ impl OpenState {
         self.closed_to = number;
     }
 
-    pub(super) fn closed_to(&self) -> u64 {
+    /// The number of the last write before the last `close`.
+    pub fn closed_to(&self) -> u64 {
         self.closed_to
     }
 

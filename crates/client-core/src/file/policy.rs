@@ -1,5 +1,6 @@
 //! Decides what one file does next: which bytes to flush, and when to commit its size or reserve more.
 
+use super::mode::{Backlog, Mode};
 use super::open::Record;
 use super::queue::Change;
 use super::size::Commit;
@@ -9,7 +10,6 @@ use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
 use holdfast_types::{Instant, check};
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{SetAttributes, SizeCommit};
 use std::time::Duration;
 
@@ -51,7 +51,8 @@ pub(crate) struct Awaited {
 pub(crate) struct Policy {
     pub now: Instant,
     pub writeback_delay: Duration,
-    pub rights: Rights,
+    /// The service recovers its size if the session ends.
+    pub defers_size: bool,
     /// Its own lease is a delegation, which ends with the last writer's close.
     pub is_delegation: bool,
     /// A close may be sent now.
@@ -68,13 +69,11 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    fn buffers(&self) -> bool {
-        self.rights.has(Rights::BUFFER_DATA)
-    }
-
     /// Whether the write-back delay does not apply to a file.
     fn is_hurried(&self, file: &File) -> bool {
-        !self.buffers() || file.is_recalled() || self.is_reclaiming || file.is_closed_orphan()
+        // The space of such a file is freed by its close, which follows its writes.
+        let is_closed_orphan = file.base().links == 0 && !file.open.is_open();
+        file.mode() != Mode::Buffered || self.is_reclaiming || is_closed_orphan
     }
 
     /// Whether a file has a reason to flush other than a full block.
@@ -152,8 +151,8 @@ impl Policy {
         }
         // On a contended file, the last appends are committed and their reservation is released first. Other hosts
         // get their turn in between.
-        let may_append = self.buffers() || !file.size.is_reserved();
-        (file.queue.has_appends() && may_append && !file.has_writes_in_doubt()).then_some(Step::Append)
+        let may_append = !file.mode().is_through() || !file.size.is_reserved();
+        (file.queue.has_appends() && may_append && file.mode().places_appends()).then_some(Step::Append)
     }
 
     fn next_change(&self, file: &mut File) -> Option<Step> {
@@ -179,8 +178,7 @@ impl Policy {
     /// Whether a sync has its writes stored, and now waits only for the size.
     fn is_commit_awaited(&self, file: &File) -> bool {
         let durable = file.data.durable_below();
-        let defers_size = self.rights.has(Rights::DEFER_SIZE);
-        file.syncs().iter().any(|sync| sync.target < durable && file.awaits_commit(sync, defers_size))
+        file.syncs().iter().any(|sync| sync.target < durable && file.awaits_commit(sync, self.defers_size))
     }
 
     /// Whether the file has grown, and its new size has been deferred for as long as it may be.
@@ -202,8 +200,9 @@ impl Policy {
         let is_due = |since| self.due(since) <= self.now;
         // A close releases the reservation by itself.
         let is_closed = !file.open.is_open();
-        let closes = self.may_close && is_closed && file.open.record() != Record::No && file.is_committed();
-        let must_release = file.size.is_reserved() && (!closes || file.is_recalled());
+        let closes =
+            self.may_close && is_closed && file.open.record() != Record::No && file.backlog() >= Backlog::Reservation;
+        let must_release = file.size.is_reserved() && (!closes || file.mode().is_leaving());
         if self.is_hurried(file) {
             return file.needs_commit(false) || must_release;
         }
@@ -229,16 +228,17 @@ impl Policy {
 
     /// Whether a commit leaves none of this mount's bytes beyond the size.
     fn may_release(&self, file: &File) -> bool {
-        let size = if self.buffers() { file.stored_end() } else { file.size.uncommitted_end() };
+        let size = if file.mode().is_through() { file.size.uncommitted_end() } else { file.stored_end() };
         // Other hosts wait for the end of a contended file, so overwrites in flight do not delay the release.
-        let is_settled = file.data.is_clean() || (!self.buffers() && file.data.end() <= file.base().size);
+        let is_settled = file.data.is_clean() || (file.mode().is_through() && file.data.end() <= file.base().size);
         file.size.is_reserved() && is_settled && !file.data.reaches_beyond(size)
     }
 
     /// `runs_ahead` is an injected bug.
     pub fn begin_commit(&self, file: &mut File, must_release: bool, runs_ahead: bool) -> (SizeCommit, Commit) {
-        let is_done = !file.open.is_open() || self.ends_delegation(file) || self.is_reclaiming || file.is_recalled();
-        let release = must_release || ((!self.buffers() || is_done) && self.may_release(file));
+        let is_done =
+            !file.open.is_open() || self.ends_delegation(file) || self.is_reclaiming || file.mode().is_leaving();
+        let release = must_release || ((file.mode().is_through() || is_done) && self.may_release(file));
         // The size covers the writes that a sync waits for, but no part of an append that is still in flight.
         let durable = file.data.durable_below();
         let synced = file.syncs().iter().filter(|sync| sync.target < durable).map(|sync| sync.end);
@@ -248,7 +248,7 @@ impl Policy {
             file.size.forget_mark();
         }
         // Without a lease, another host may have truncated the file since `base`.
-        let least = if self.buffers() { file.base().size } else { 0 };
+        let least = if file.mode().is_through() { 0 } else { file.base().size };
         file.begin_commit(release, within, if runs_ahead { file.length() } else { least })
     }
 
@@ -256,13 +256,14 @@ impl Policy {
 
     /// A claim also refreshes the attributes. What looks like a gap in outdated ones may be another host's data.
     fn is_claim_due(&self, file: &File, is_stale: bool) -> bool {
-        let is_due = file.block_view().is_claim_due() || (!self.buffers() && file.block_view().has_unclaimed());
+        let is_due =
+            file.block_view().is_claim_due() || (file.mode().is_through() && file.block_view().has_unclaimed());
         is_due && !self.is_refused && (!is_stale || file.base().allocation().is_mapped())
     }
 
     fn nears_limit(&self, file: &File, end: u64) -> bool {
         let known = file.limit().max(file.size.requested().bound);
-        self.buffers()
+        !file.mode().is_through()
             && !self.is_reclaiming
             && file.size.is_reserved()
             && end > file.base().size
@@ -273,7 +274,7 @@ impl Policy {
     /// A file reserves twice its size, because most stay small and a removal must sweep the whole reservation. It takes
     /// at least a chunk more, except under a size limit, which many small files would exhaust.
     fn headroom(&self, file: &File, end: u64) -> u64 {
-        if !self.buffers() || self.is_reclaiming || !file.open.has_writers() {
+        if file.mode().is_through() || self.is_reclaiming || !file.open.has_writers() {
             return 0;
         }
         let least = if self.is_limited { blocks(end) - end } else { CHUNK_BYTES };
@@ -292,7 +293,7 @@ impl Policy {
     pub fn marks_end(&self, file: &File, range: ByteRange) -> bool {
         let is_first_content = file.stored_end() == 0 && range == ByteRange::new(0, file.length());
         let is_closing = || file.syncs().iter().any(|sync| file.open.first_close() == Some(sync.id));
-        self.rights.has(Rights::DEFER_SIZE) || (self.is_delegation && is_first_content && is_closing())
+        self.defers_size || (self.is_delegation && is_first_content && is_closing())
     }
 
     /// The next range to flush, and what others wait for. `is_urgent`: the write-back delay does not apply.
@@ -321,7 +322,7 @@ impl Policy {
             !waits
         });
         // Without a lease, another host's write could land between the two parts of a cut range.
-        let may_cut = self.buffers() || self.is_refused;
+        let may_cut = !file.mode().is_through() || self.is_refused;
         let whole = claimed.filter(|(_, end)| *end <= limit || may_cut);
         let found = whole.map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
             awaited.trim |= check!("a write waits for a trim", *end > file.trim_from());
@@ -337,6 +338,6 @@ impl Policy {
         let closed = (!file.open.is_open() && file.size.is_reserved()).then(|| file.open.closed_at());
         let delayed = [written, flushed, closed, file.size_due(Duration::ZERO)].into_iter().flatten();
         let deadlines = delayed.map(|since| self.due(since)).chain(file.size_due(2 * self.writeback_delay));
-        deadlines.filter(|at| *at > self.now && self.buffers()).min()
+        deadlines.filter(|at| *at > self.now && !file.mode().is_through()).min()
     }
 }

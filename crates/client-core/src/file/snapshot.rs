@@ -8,7 +8,7 @@ use crate::journal::{FileRecord, FileState, Journal, Loss, StoredWrite};
 use crate::lease::Leases;
 use crate::recovery_journal::{JournalRecords, Key, Kind};
 use bytes::Bytes;
-use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp, check};
+use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,8 +133,6 @@ fn state_of(file: &File, leases: &Leases) -> FileState {
 pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestamp>) {
     if state.is_gone {
         file.on_gone();
-    } else if check!("a new worker distrusts a file's attributes") {
-        file.fresh.distrust();
     }
     file.open.note(Record::Maybe, state.is_recorded_writer);
     file.size.set_reserved(state.is_reserved);
@@ -150,7 +148,7 @@ pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestam
 }
 
 /// Restores acknowledged bytes as dirty.
-pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Instant, is_through: bool) {
+pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Instant) {
     let number = file.data.next_number();
     file.data.enable_journal();
     for bytes in data.iter() {
@@ -159,7 +157,7 @@ pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Ins
     file.losses.acknowledge(number);
     // The journal does not say whether a `close` relies on that.
     file.data.keep_together();
-    if is_through {
+    if file.mode().is_through() {
         file.fresh.require(number);
     }
 }

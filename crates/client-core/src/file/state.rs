@@ -3,10 +3,10 @@
 use super::append_ends::AppendEnds;
 use super::append_run::AppendRun;
 use super::blocks::{BlockView, Blocks};
-use super::closed::ClosedContent;
 use super::confirmed::SettledAt;
 use super::freshness::Freshness;
 use super::losses::FileLosses;
+use super::mode::{Backlog, Mode};
 use super::open::{OpenState, Poll, Record};
 use super::pages::Pages;
 use super::queue::{Change, Op, OpQueue, Sync, Then};
@@ -16,6 +16,7 @@ use super::streak::WriteStreak;
 use super::writeback::{Flush, WriteBack};
 use crate::call::{CallId, HandleId};
 use crate::error::ClientError;
+use crate::lease::Cover;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp, check};
@@ -26,7 +27,6 @@ use holdfast_wire::namespace::{
     without_set_ids,
 };
 use holdfast_wire::open::Access;
-use holdfast_wire::patch::PATCH_BYTES_MAX;
 use std::time::Duration;
 
 pub(crate) struct File {
@@ -51,15 +51,21 @@ pub(crate) struct File {
     syncs: Vec<Sync>,
     /// The inode no longer exists.
     is_gone: bool,
-    /// Its lease is draining or being released.
-    is_recalled: bool,
+    mode: Mode,
     /// `base` shows an asynchronous truncation that is not committed.
     is_truncating: bool,
     timer: Option<Instant>,
 }
 
 impl File {
-    pub(super) fn new(base: Attributes, base_at: LogIndex, version: u64, request_bytes: u64, now: Instant) -> Self {
+    pub(super) fn new(
+        base: Attributes,
+        base_at: LogIndex,
+        version: u64,
+        cover: Cover,
+        request_bytes: u64,
+        now: Instant,
+    ) -> Self {
         Self {
             open: OpenState::new(now),
             data: WriteBack::new(request_bytes),
@@ -79,7 +85,7 @@ impl File {
             version,
             syncs: Vec::new(),
             is_gone: false,
-            is_recalled: false,
+            mode: Mode::new(cover),
             is_truncating: false,
             timer: None,
         }
@@ -105,8 +111,8 @@ impl File {
         self.is_gone
     }
 
-    pub fn is_recalled(&self) -> bool {
-        self.is_recalled
+    pub fn mode(&self) -> Mode {
+        self.mode
     }
 
     /// Whether it is open and the service does not know.
@@ -114,35 +120,30 @@ impl File {
         self.open.is_open() && self.open.record() != Record::Yes && !self.is_gone
     }
 
-    /// Whether the service has everything.
-    pub fn is_committed(&self) -> bool {
-        self.has_committed_changes() && !self.open.is_closing()
+    pub fn backlog(&self) -> Backlog {
+        if !self.is_gone
+            && (self.fresh.needs_refresh() || self.queue.current() == Some(Op::Refresh))
+            && self.mode.is_recovering()
+        {
+            Backlog::Refresh
+        } else if !self.is_gone && self.data.has_contended() {
+            Backlog::Contended
+        } else if !self.queue.is_idle() || !self.data.is_clean() || self.needs_commit(false) {
+            Backlog::Changes
+        } else if self.queue.has_appends() {
+            Backlog::Appends
+        } else if self.open.is_closing() {
+            Backlog::Close
+        } else if self.size.is_reserved() {
+            Backlog::Reservation
+        } else {
+            Backlog::Nothing
+        }
     }
 
-    /// Whether the service has every change of its data and attributes.
-    pub fn has_committed_changes(&self) -> bool {
-        self.queue.is_idle() && !self.queue.has_appends() && self.data.is_clean() && !self.needs_commit(false)
-    }
-
-    /// Whether the service has everything, and no reservation is held.
-    pub fn is_settled(&self) -> bool {
-        self.is_committed() && !self.size.is_reserved()
-    }
-
-    /// Whether reads and writes must wait.
+    /// Whether reads and writes must wait: the mode is changing, or the length is about to.
     pub fn is_blocked(&self) -> bool {
-        self.is_recalled || self.is_length_unsettled()
-    }
-
-    /// Whether the length may be wrong, or is about to change.
-    pub fn is_length_unsettled(&self) -> bool {
-        self.fresh.is_unverified() || self.queue.has_data_change() || self.has_writes_in_doubt()
-    }
-
-    /// Whether a lease has arrived before the outcome of a contended write. Another host may have replaced or removed
-    /// that write's bytes, so the mount cannot answer from its own state yet.
-    pub fn has_writes_in_doubt(&self) -> bool {
-        !self.is_gone && self.data.has_contended(self.fresh.doubts_up_to())
+        !self.mode.is_steady() || self.queue.has_data_change()
     }
 
     /// Whether any data, or the size that covers it, is not safe yet.
@@ -161,60 +162,6 @@ impl File {
     /// and the service keeps it for that host without telling this mount.
     pub fn must_outlive_removal(&self) -> bool {
         self.has_unsafe_data() && !self.open.is_unshared()
-    }
-
-    /// Whether it has neither a name nor a handle. Its space is freed by its close, which follows its writes.
-    pub(super) fn is_closed_orphan(&self) -> bool {
-        self.base.links == 0 && !self.open.is_open()
-    }
-
-    /// Whether it has no name, and data that is not safe yet.
-    pub fn is_unsafe_orphan(&self) -> bool {
-        self.base.links == 0 && self.has_unsafe_data()
-    }
-
-    /// Whether a crash could leave content that is neither the old nor the new one, if nothing waits for the writes.
-    pub fn is_torn_by_crash(&self, request_bytes: u64) -> bool {
-        if !self.has_name() || !self.has_unsafe_data() {
-            return false;
-        }
-        // An empty file was created or truncated for this content, perhaps through another descriptor.
-        self.stored_end() == 0 || !self.changes_at_once(request_bytes)
-    }
-
-    /// Whether the empty content is that of an earlier `close`, and one write replaces it.
-    pub fn fills_at_once(&self, request_bytes: u64) -> bool {
-        self.open.was_closed_empty() && self.stored_end() == 0 && self.changes_at_once(request_bytes)
-    }
-
-    /// Whether it was written since its last `close`.
-    pub fn has_unclosed_writes(&self) -> bool {
-        self.data.last_number() > self.open.closed_to()
-    }
-
-    pub fn has_name(&self) -> bool {
-        !self.is_gone && self.base.links > 0
-    }
-
-    /// Whether all that the present writers have changed becomes visible in one step.
-    fn changes_at_once(&self, request_bytes: u64) -> bool {
-        if self.open.is_exposed() {
-            return false;
-        }
-        let dirty = self.data.dirty();
-        let Some(start) = dirty.start_above(0) else { return true };
-        let end = dirty.end();
-        // A flush is cut at a multiple of `request_bytes`, and at the reservation.
-        let is_one_write = dirty.bytes() == end - start
-            && start / request_bytes == (end - 1) / request_bytes
-            && !(start + 1..end).contains(&self.limit())
-            && !self.data.is_flushing();
-        // An overwrite shows when it is stored, and an append when the size covers it.
-        let is_overwrite = end <= self.stored_end() && self.surviving_size() == self.stored_end();
-        let is_append = start >= self.stored_end();
-        // The primary may cut a write that is larger than a patch into pieces, and fail between two of them.
-        let stays_whole = end - start <= PATCH_BYTES_MAX as u64;
-        is_one_write && ((is_overwrite && stays_whole) || is_append)
     }
 
     /// Whether a sync of the mount waits for it. What `fsync` has covered is durable even if its size is uncommitted.
@@ -369,7 +316,6 @@ impl File {
 
     pub fn on_gone(&mut self) {
         self.is_gone = true;
-        self.fresh.on_gone();
         self.data.discard();
         self.blocks.forget(&self.base, self.data.dirty());
         self.size.set_reserved(false);
@@ -378,45 +324,67 @@ impl File {
 
     // ---- leases ----
 
-    pub fn set_recalled(&mut self, is_recalled: bool) {
-        self.is_recalled = is_recalled;
+    /// Takes the mode as far as the lease and the outstanding work allow.
+    pub fn follow(&mut self, cover: Cover) {
+        self.mode = self.next_mode(cover);
+    }
+
+    pub fn next_mode(&self, cover: Cover) -> Mode {
+        self.mode.next(cover, self.backlog())
+    }
+
+    /// Another host may have changed the file. Reads and writes wait for a refresh.
+    pub fn distrust(&mut self) {
+        if !self.is_gone {
+            self.fresh.invalidate();
+            self.mode = self.mode.distrusted();
+        }
+    }
+
+    /// The file is as a previous worker or session has left it, and the mount has its leases back.
+    pub fn on_restored(&mut self, cover: Cover) {
+        self.mode = Mode::restored(cover);
+        if check!("a new worker distrusts a file's attributes") {
+            self.distrust();
+        }
     }
 
     /// The mount got a lease that excludes other writers. Until then, another host may have truncated the file.
-    pub fn on_granted(&mut self, is_new: bool, at: Option<LogIndex>) {
+    pub fn on_granted(&mut self, cover: Cover, is_new: bool, at: Option<LogIndex>) {
         if check!(
             "a new lease makes a file's attributes suspect",
-            is_new && !self.is_gone && at.is_none_or(|at| !self.is_committed() || self.base_at < at)
+            is_new && at.is_none_or(|at| self.backlog() < Backlog::Reservation || self.base_at < at)
         ) {
-            self.fresh.distrust();
+            self.distrust();
         }
         if is_new {
             self.blocks.forget(&self.base, self.data.dirty());
         }
         self.size.forget_mark();
         self.open.on_granted(at);
+        self.follow(cover);
     }
 
     /// Whether appends wait for a reservation, and nothing else is under way or in doubt.
     pub fn has_only_appends(&self) -> bool {
-        let is_fresh = self.fresh.covers_all() && !self.fresh.needs_refresh() && !self.fresh.is_unverified();
         let is_at_rest = self.data.is_clean() && !self.needs_commit(false) && self.queue.next_change().is_none();
-        is_fresh && is_at_rest && self.open.has_writers() && !self.is_gone && !self.is_recalled
+        self.mode == Mode::Through && self.fresh.is_current() && is_at_rest && self.open.has_writers() && !self.is_gone
     }
 
     /// The mount got a turn at the end of the file, together with its attributes.
-    pub fn on_turn_granted(&mut self) {
+    pub fn on_turn_granted(&mut self, cover: Cover) {
         self.blocks.forget(&self.base, self.data.dirty());
+        self.follow(cover);
     }
 
-    pub fn on_volume_granted(&mut self) {
+    pub fn on_volume_granted(&mut self, cover: Cover) {
         self.open.stop_relying_on_record();
-        self.is_recalled = false;
-        self.on_granted(true, None);
+        self.on_granted(cover, true, None);
     }
 
     /// The release of its lease is sent. Returns the open that it reports.
     pub fn on_release(&mut self, now: Instant) -> Option<Access> {
+        self.follow(Cover::Releasing);
         self.poll.restart(now);
         self.append_ends = AppendEnds::default();
         self.size.forget_mark();
@@ -435,8 +403,9 @@ impl File {
 
     // ---- writing ----
 
-    /// Buffers a write and returns its number. `is_through`: it is acknowledged only once it is durable.
-    pub fn write(&mut self, offset: u64, data: Bytes, by: WriteAttributes, is_through: bool, now: Instant) -> u64 {
+    /// Buffers a write and returns its number.
+    pub fn write(&mut self, offset: u64, data: Bytes, by: WriteAttributes, now: Instant) -> u64 {
+        let is_through = self.mode.is_through();
         let was_synced = is_through && !self.is_unsynced();
         let number = self.data.next_number();
         if was_synced {
@@ -627,9 +596,10 @@ impl File {
         self.fresh.begin_refresh();
     }
 
-    pub fn on_refreshed(&mut self, is_contended: bool) {
-        self.fresh.on_refreshed(self.data.last_number());
-        if !is_contended && self.base.size_bound > 0 {
+    /// `is_leased`: no other host can hold a reservation.
+    pub fn on_refreshed(&mut self, is_leased: bool) {
+        self.fresh.on_answer();
+        if is_leased && self.base.size_bound > 0 {
             // The previous worker obtained it.
             self.hold_reservation();
         }
@@ -655,12 +625,11 @@ impl File {
         (SizeCommit { inode: self.inode(), generation, size, mtime, release, clear_set_ids, sparse }, commit)
     }
 
-    /// Returns the error with which writes were lost. `is_leased`: no other host should have changed the file.
+    /// Returns the error with which writes were lost.
     pub fn on_committed(
         &mut self,
         commit: &Commit,
         result: Result<Outcome, ClientError>,
-        is_leased: bool,
         now: Instant,
     ) -> Option<ClientError> {
         let is_stale = matches!(result, Err(ClientError::Namespace(NamespaceError::Stale)));
@@ -689,7 +658,7 @@ impl File {
                 None
             }
             Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => {
-                let is_loss = self.has_grown() && is_leased && self.open.is_open();
+                let is_loss = self.has_grown() && !self.mode.is_through() && self.open.is_open();
                 self.size.drop_all();
                 self.fresh.invalidate();
                 is_loss.then_some(ClientError::Stale)
@@ -719,26 +688,19 @@ impl File {
         self.hold_reservation();
     }
 
-    /// The dirty bytes of a new or emptied file, which must have no gap. They stay dirty.
-    pub fn closed_content(&mut self) -> ClosedContent {
-        let mut pieces = Vec::new();
-        self.data.overlay_dirty(0, u64::MAX, |_, piece| pieces.push(piece));
-        ClosedContent { pieces, number: self.data.last_number(), mtime: self.size.attributes().mtime }
-    }
-
     /// Whether the truncation to zero that has begun may be committed later. The old content must be at rest.
     pub fn may_defer_truncation(&self) -> bool {
-        let is_fresh = self.fresh.covers_all() && !self.fresh.needs_refresh() && !self.fresh.is_unverified();
+        let is_fresh = self.mode == Mode::Buffered && self.fresh.is_current();
         let is_trimming = self.base.trim_from.is_some() || self.queue.awaits_trim();
-        let is_contended = self.data.has_unconfirmed() || self.data.has_race() || self.queue.has_appends();
+        let is_extended = self.data.has_race() || self.queue.has_appends();
         // A sync that waits for the dropped writes must not end while the old content could return.
-        let is_awaited = !self.syncs.is_empty() || self.is_recalled;
+        let is_awaited = !self.syncs.is_empty();
         // A crash must not return to a state that no `close` saw. With a synchronous truncation, `close` waits.
         let has_old_content = self.stored_end() > 0 && !self.open.has_unclosed_change();
         self.open.has_writers()
             && has_old_content
             && is_fresh
-            && !(self.is_gone || is_trimming || is_contended || is_awaited)
+            && !(self.is_gone || is_trimming || is_extended || is_awaited)
     }
 
     /// A truncation to zero is answered. Until it is committed, the file has no limit up to which it could flush.
@@ -760,8 +722,9 @@ impl File {
         }
     }
 
-    /// An asynchronous create or truncation has committed this content. With `pages`, it is cached.
-    pub fn on_adopted(&mut self, staged: &Staged, content: &ClosedContent, mut pages: Option<&mut Pages>) {
+    /// An asynchronous create or truncation has committed `pieces`, the writes up to `number`. With `pages`, they are
+    /// cached.
+    pub fn on_adopted(&mut self, staged: &Staged, number: u64, pieces: &[Bytes], mut pages: Option<&mut Pages>) {
         let size = staged.size;
         staged.show(&mut self.base);
         if let Some(mtime) = staged.mtime {
@@ -769,11 +732,11 @@ impl File {
         }
         self.open.expose();
         // Later writes may lie anywhere among its bytes, so all of them are then flushed again.
-        if content.number == self.data.last_number() {
+        if number == self.data.last_number() {
             self.data.drop_dirty(0, size);
             self.data.unjournal(0, size);
             let mut at = 0;
-            for piece in &content.pieces {
+            for piece in pieces {
                 let length = piece.len() as u64;
                 if let Some(pages) = &mut pages {
                     pages.insert(self.base.inode, at, piece.clone(), length);
@@ -832,7 +795,7 @@ impl File {
         let written = self.needs_commit(false).then_some(self.size.written_at());
         let since = [written, self.size_due(Duration::ZERO), self.data.dirty().oldest().map(|(_, since, _)| since)];
         let is_overdue = since.into_iter().flatten().any(|since| since + 2 * delay <= now);
-        let is_fresh = self.fresh.covers_all() && !self.fresh.needs_refresh() && !self.fresh.is_unverified();
+        let is_fresh = self.mode == Mode::Buffered && self.fresh.is_current();
         let is_unrecorded = self.open.record() == Record::No && !self.open.is_closing();
         self.queue.current().is_none_or(|op| is_set && matches!(op, Op::Set { .. }))
             && (is_set || is_unrecorded)
@@ -845,6 +808,6 @@ impl File {
     /// Whether dirty bytes wait for a change or a refresh that comes first.
     pub(super) fn holds_back_flushes(&self) -> bool {
         let is_changing = self.queue.is_changing_data() || self.queue.next_change().is_some_and(Change::touches_data);
-        is_changing || self.is_gone || self.fresh.is_unverified() || self.fresh.needs_refresh()
+        is_changing || self.is_gone || self.mode.is_recovering() || self.fresh.needs_refresh()
     }
 }

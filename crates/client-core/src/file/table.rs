@@ -19,14 +19,14 @@ use crate::call::{CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::journal::{Journal, LostFile};
-use crate::lease::Leases;
+use crate::lease::{Cover, Leases};
 use crate::sink::{Calls, Sink};
 use bytes::Bytes;
 use holdfast_types::size::KIB;
 use holdfast_types::{InodeId, Instant, LogIndex};
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Attributes, Staged};
+use holdfast_wire::open::Access;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most files that one `fsync` flushes ahead, and the most dirty bytes of each. By eye.
@@ -99,6 +99,18 @@ impl Files {
         self.get(inode).is_some_and(|file| file.open.is_open())
     }
 
+    /// Whether a file is in use, and the rules of buffered writes are in force for it.
+    pub fn buffers(&self, inode: InodeId) -> bool {
+        self.get(inode).is_some_and(|file| !file.mode().is_through())
+    }
+
+    /// Has the modes of all files follow a change that concerns all leases.
+    pub fn follow_all(&mut self, leases: &Leases) {
+        for file in self.touch_all() {
+            file.follow(leases.cover(file.inode()));
+        }
+    }
+
     /// Returns a file, and has the step look at it before it ends.
     pub fn touch(&mut self, inode: InodeId) -> Option<&mut File> {
         self.touched.insert(inode);
@@ -123,12 +135,11 @@ impl Files {
     }
 
     /// Touches a file, and adds it if it is not in use yet.
-    pub fn ensure(&mut self, base: &Attributes, at: LogIndex, is_recalled: bool, now: Instant) -> &mut File {
+    pub fn ensure(&mut self, base: &Attributes, at: LogIndex, cover: Cover, now: Instant) -> &mut File {
         self.touched.insert(base.inode);
         self.files.entry(base.inode).or_insert_with(|| {
             self.versions += 1;
-            let mut file = File::new(base.clone(), at, self.versions, self.request_bytes, now);
-            file.set_recalled(is_recalled);
+            let mut file = File::new(base.clone(), at, self.versions, cover, self.request_bytes, now);
             if self.counts_blocks {
                 file.blocks.enable();
             }
@@ -228,28 +239,28 @@ impl Files {
     }
 
     /// Tells the reads in flight of a write. `number`: the write is acknowledged only once it is durable.
-    pub fn on_written(&mut self, leases: &Leases, inode: InodeId, offset: u64, bytes: Bytes, number: Option<u64>) {
+    pub fn on_written(&mut self, inode: InodeId, offset: u64, bytes: Bytes, number: Option<u64>) {
         let end = offset + bytes.len() as u64;
         self.reads.overwritten(inode, offset, end);
-        if !leases.is_contended(inode) {
+        if self.buffers(inode) {
             self.reads.replace(inode, offset, end, &Content::Bytes(offset, bytes), number);
         }
     }
 
     /// Drops the cached bytes of a zeroed range, and tells the reads in flight. `number` is as for a write.
-    pub fn on_zeroed(&mut self, leases: &Leases, inode: InodeId, range: ByteRange, number: Option<u64>) {
+    pub fn on_zeroed(&mut self, inode: InodeId, range: ByteRange, number: Option<u64>) {
         self.pages.remove(inode, range.start, range.end);
         self.reads.overwritten(inode, range.start, range.end);
-        if !leases.is_contended(inode) {
+        if self.buffers(inode) {
             self.reads.replace(inode, range.start, range.end, &Content::Zeros, number);
         }
     }
 
     /// Drops the cached bytes above a new size, and tells the reads in flight.
-    pub fn on_truncated(&mut self, leases: &Leases, inode: InodeId, size: u64) {
+    pub fn on_truncated(&mut self, inode: InodeId, size: u64) {
         self.pages.remove(inode, size, u64::MAX);
         self.reads.overwritten(inode, size, u64::MAX);
-        if leases.has(inode, Rights::BUFFER_DATA) {
+        if self.buffers(inode) {
             self.reads.replace(inode, size, u64::MAX, &Content::Zeros, None);
         }
     }
@@ -275,7 +286,7 @@ impl Files {
     /// An asynchronous operation has committed the staged content of a file.
     pub fn on_adopted(&mut self, inode: InodeId, staged: &Staged, content: &ClosedContent, is_cacheable: bool) {
         if let Some(file) = self.files.get_mut(&inode) {
-            file.on_adopted(staged, content, is_cacheable.then_some(&mut self.pages));
+            file.on_adopted(staged, content.number, &content.pieces, is_cacheable.then_some(&mut self.pages));
         }
     }
 
@@ -465,5 +476,16 @@ impl Files {
                 self.snapshots.write(journal, leases, inode, self.files.get_mut(&inode));
             }
         }
+    }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        let mut opened: BTreeMap<InodeId, Access> = BTreeMap::new();
+        for open in self.handles.values() {
+            let access = opened.entry(open.inode).or_insert(Access::Read);
+            *access = if open.mode.write { Access::Write } else { *access };
+        }
+        let open = self.iter().filter_map(|file| Some((file.inode(), file.open.access()?)));
+        assert!(open.eq(opened), "the files count their handles");
     }
 }

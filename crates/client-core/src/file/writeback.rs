@@ -184,8 +184,12 @@ impl WriteBack {
 
     /// The memory cost when this was last called, and now.
     pub(super) fn recount(&mut self) -> (u64, u64) {
-        let cost = self.dirty.cost() + self.in_flight_cost;
+        let cost = self.cost();
         (std::mem::replace(&mut self.counted, cost), cost)
+    }
+
+    pub(super) fn cost(&self) -> u64 {
+        self.dirty.cost() + self.in_flight_cost
     }
 
     pub(super) fn overlay_dirty(&mut self, start: u64, end: u64, found: impl FnMut(u64, Bytes)) {
@@ -300,11 +304,9 @@ impl WriteBack {
         self.unconfirmed.iter().chain(&self.raced)
     }
 
-    /// Whether a contended write up to this number is unanswered or undecided.
-    pub(super) fn has_contended(&self, up_to: u64) -> bool {
-        let mut in_flight = self.in_flight_order.range(..=(up_to, u64::MAX));
-        in_flight.any(|(_, start)| self.in_flight[start].sequence.is_some())
-            || self.undecided().any(|flush| flush.number <= up_to)
+    /// Whether a contended write is unanswered or undecided. All flushes in flight were sent in one mode.
+    pub fn has_contended(&self) -> bool {
+        self.in_flight().take(1).any(|flush| flush.sequence.is_some()) || self.undecided().next().is_some()
     }
 
     pub(super) fn has_unconfirmed(&self) -> bool {
@@ -389,5 +391,12 @@ impl WriteBack {
             }
         }
         oldest
+    }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        assert!(self.in_flight().is_sorted_by(|first, second| first.end <= second.start), "flushes in flight overlap");
+        assert_eq!(self.in_flight.len(), self.in_flight_order.len(), "flushes are listed by their numbers");
+        assert!(self.undecided().all(|flush| flush.sequence.is_some()), "a write under a lease is in doubt");
     }
 }

@@ -17,6 +17,28 @@ pub(crate) enum State {
     Releasing,
 }
 
+/// What the leases mean for the writes of one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cover {
+    /// Other hosts may write to it.
+    None,
+    /// The mount may buffer its writes.
+    Held,
+    /// Its own lease is [`State::Draining`].
+    Draining,
+    /// Its own lease is [`State::Releasing`].
+    Releasing,
+    /// The volume lease is ending, or the mount is unmounting. That may take long, so no call waits for it.
+    Unusable,
+}
+
+impl Cover {
+    /// Whether no other host can have seen what the mount has buffered.
+    pub fn keeps_others_out(self) -> bool {
+        matches!(self, Self::Held | Self::Draining | Self::Unusable)
+    }
+}
+
 /// What a recall has found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WhenRecalled {
@@ -60,8 +82,7 @@ impl Lease {
         Self { scope, rights, seq, state, used: Instant(0), invalidating: None, is_regranted: false }
     }
 
-    /// The rights that the mount may use now. While an inode's lease drains, its reads and writes are parked. While the
-    /// volume lease drains, they go to the servers.
+    /// The rights that the mount may use now. While an inode's lease drains, its file finishes what it has begun.
     pub(super) fn usable(&self) -> Rights {
         match (self.state, self.scope) {
             (State::Held, _) => self.rights,

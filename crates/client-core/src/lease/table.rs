@@ -20,7 +20,7 @@
 //! * While the table has the volume lease, no lease on an inode has rights.
 
 use super::read::ReadLeases;
-use super::state::{Lease, Released, State, WhenRecalled};
+use super::state::{Cover, Lease, Released, State, WhenRecalled};
 use super::uses::Uses;
 use crate::sink::{Sink, Timer};
 use holdfast_types::limits::{LEASE_RENEWAL, LEASE_TTL, SESSION_RENEWAL, SESSION_TTL};
@@ -100,7 +100,20 @@ impl Leases {
         self.volume.is_some_and(|lease| lease.state == State::Releasing && lease.rights.has(rights))
     }
 
-    /// Whether other sessions may be writing to a file.
+    /// What the write mode of a file follows.
+    pub fn cover(&self, inode: InodeId) -> Cover {
+        let Some(lease) = self.covering(inode).filter(|lease| lease.rights.has(Rights::BUFFER_DATA)) else {
+            return Cover::None;
+        };
+        match (lease.scope, lease.state) {
+            (_, State::Held) if self.is_active => Cover::Held,
+            (Scope::Inode(_), State::Draining) => Cover::Draining,
+            (Scope::Inode(_), State::Releasing) => Cover::Releasing,
+            (Scope::Volume, _) | (_, State::Held) => Cover::Unusable,
+        }
+    }
+
+    /// Whether other sessions may be writing to a file. For a file that is in use, its mode decides.
     pub fn is_contended(&self, inode: InodeId) -> bool {
         !self.covers(inode, Rights::BUFFER_DATA)
     }
@@ -552,6 +565,14 @@ impl Leases {
     /// Whether `age` has nothing to do, and no lease can become idle.
     fn is_at_rest(&self) -> bool {
         self.inodes.is_empty() && self.released.iter().all(BTreeMap::is_empty)
+    }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        let draining = self.inodes().filter(|(_, lease)| lease.state == State::Draining).map(|(inode, _)| inode);
+        assert!(draining.eq(self.draining()), "the draining leases are listed");
+        let has_rights = self.inodes().any(|(_, lease)| lease.rights != Rights::NONE);
+        assert!(self.volume.is_none() || !has_rights, "an inode's lease has rights beside the volume lease");
     }
 }
 

@@ -19,7 +19,7 @@ use holdfast_types::{FileName, InodeId, Instant, LogIndex};
 use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MAX};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -323,5 +323,20 @@ impl AsyncLog {
             }
         }
         CommittedBatch { batch: batch.into_iter().map(|entry| entry.change).collect(), settled, at: commit.at }
+    }
+
+    /// The number of the newest operation in flight, or 0.
+    pub fn sent_to(&self) -> u64 {
+        self.batch.last().map_or(0, |entry| entry.number)
+    }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        let entries = || self.batch.iter().chain(&self.queue);
+        assert!(entries().is_sorted_by(|first, second| first.number < second.number), "operations are out of order");
+        assert!(self.batch.len() <= ASYNC_BATCH_MAX, "the leader would refuse the batch");
+        let changed: BTreeSet<InodeId> = entries().flat_map(|entry| entry.inodes.iter().copied()).collect();
+        assert!(changed.into_iter().eq(self.inodes.iter()), "the changed inodes are counted");
+        assert!(self.syncs.iter().all(|(after, ..)| *after >= self.oldest()), "a sync waits for nothing");
     }
 }

@@ -389,6 +389,23 @@ impl Staging {
         *self.counter(progress) -= 1;
         Some(content)
     }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        let contents = || self.files.values().filter_map(|file| file.content.as_ref());
+        let count = |matches: fn(&Progress) -> bool| contents().filter(|(_, progress)| matches(progress)).count();
+        assert_eq!(self.bytes, contents().map(|(content, _)| content.size()).sum::<u64>(), "staged bytes are counted");
+        assert_eq!(self.closed, count(|progress| *progress == Progress::Closed));
+        assert_eq!(self.stored, count(|progress| matches!(progress, Progress::Stored { .. })));
+        assert_eq!(self.closed + self.in_round + self.stored, contents().count());
+        for (inode, file) in &self.files {
+            assert!(
+                !file.is_sent || self.stored(*inode).is_some(),
+                "{inode} is committed before its content is stored"
+            );
+        }
+        assert!(self.spans().is_sorted_by(|first, second| first.last < second.first), "spans overlap");
+    }
 }
 
 /// The new files that a journaled rename may put in the place of others.

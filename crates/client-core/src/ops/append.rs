@@ -23,7 +23,7 @@ pub(super) const SHORT_RESERVATION: ClientError =
     ClientError::Protocol { detail: "the size reservation is smaller than requested" };
 
 pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, inode: InodeId) {
-    if !write::is_through(&cx.leases, inode) || cx.config.bugs.has(InjectedBug::AppendUnreserved) {
+    if data.files.buffers(inode) || cx.config.bugs.has(InjectedBug::AppendUnreserved) {
         return write_within(cx, data, space, inode, u64::MAX);
     }
     let Some(file) = data.files.get_mut(inode) else { return };
@@ -50,11 +50,13 @@ pub(super) fn on_reserved(
         Err(ClientError::Namespace(NamespaceError::Stale)) => return file.fresh.invalidate(),
         Err(error) => return fail_all(cx.sink, &mut data.files, inode, &error),
     }
+    // The answer may have brought a turn.
+    file.follow(cx.leases.cover(inode));
     let limit = file.base().size_bound;
     let ends = || file.queue.append_ends(file.length());
     // A recall does not hold these appends back, because it waits for them.
-    if file.is_length_unsettled() {
-        // A waiting truncate comes first. The reservation is released, and another one follows.
+    if file.queue.has_data_change() || !file.mode().places_appends() {
+        // A waiting truncate, or the new mode, comes first. Another reservation follows if one is needed.
     } else if ends().next().is_none_or(|end| end <= limit) {
         write_within(cx, data, space, inode, limit);
     } else if ends().any(|end| end > file.size.requested().least) {

@@ -202,6 +202,7 @@ pub(super) fn send_batch(cx: &mut Requester<'_>, data: &FileData, writes: &mut P
         }
     };
     cx.send_changes(count, complete);
+    cx.sink.ensure(cx.log.sent_to() <= cx.closes.oldest().last_operation(), "a batch overtakes no closed file");
     staging.on_batch_sent(cx.log.queued_at(0).unwrap_or(u64::MAX));
 }
 
@@ -247,7 +248,7 @@ pub(super) fn on_committed(
             cache::on_gone(&mut cx.names, data, change.inode);
         } else if let Some(file) = change.empties().and_then(|inode| data.files.touch(inode)) {
             // It still has its old content.
-            file.fresh.distrust();
+            file.distrust();
         }
         cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error });
     }

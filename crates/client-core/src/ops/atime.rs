@@ -30,7 +30,7 @@ pub(super) fn on_read(cx: &mut Requester<'_>, data: &mut FileData, handle: Handl
         .filter(|(_, mode)| !mode.keep_atime && is_recording(cx.config, &cx.session, &cx.leases, &data.atimes));
     let Some(file) = open.and_then(|(inode, _)| data.files.get(inode)).filter(|file| !file.is_gone()) else { return };
     let mut shown = file.base().clone();
-    cache::show(&cx.leases, data, &mut shown);
+    cache::show(data, &mut shown);
     let stamp = cx.stamp();
     if AccessTimes::is_due(&shown, stamp) {
         // It is later than every change so far, even if the clock has not moved.

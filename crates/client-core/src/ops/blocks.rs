@@ -46,7 +46,7 @@ pub(super) fn on_claimed(
     inode: InodeId,
     result: Result<Outcome, ClientError>,
 ) {
-    let is_contended = cx.leases.is_contended(inode);
+    let is_contended = !data.files.buffers(inode);
     let is_final = space.reclaim.on_answer(inode);
     let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
@@ -103,10 +103,9 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
     if !write::take_space(&cx.leases, data, space, id, call) {
         return;
     }
-    let is_through = write::is_through(&cx.leases, inode);
     let file = data.files.touch(inode).expect("a handle keeps its file");
     file.run.on_other_change();
-    if is_through {
+    if file.mode().is_through() {
         file.fresh.require(file.data.next_number());
     }
     file.queue.push(Change::Allocate(Allocating::new(id, ByteRange::new(offset, offset + length))));

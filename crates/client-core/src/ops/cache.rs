@@ -5,7 +5,7 @@ use super::purpose::Tagged;
 use super::requester::Requester;
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{Fetch, File, Files, Op, View};
+use crate::file::{Backlog, Fetch, File, Files, Op, View};
 use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, check};
@@ -18,12 +18,12 @@ use holdfast_wire::open::XATTR_PREFIX;
 const OF_WRITE_LEASE: u64 = 1 << 63;
 
 /// Adds this mount's uncommitted writes and reads to the service's attributes.
-pub(super) fn show(leases: &Leases, data: &FileData, attributes: &mut Attributes) {
+pub(super) fn show(data: &FileData, attributes: &mut Attributes) {
     data.atimes.show(attributes);
     if let Some(file) = data.files.get(attributes.inode).filter(|file| !file.is_gone()) {
         let committed = attributes.size.max(file.base().size);
         file.show(attributes);
-        if leases.is_contended(attributes.inode) || file.has_writes_in_doubt() {
+        if file.mode().is_through() || file.data.has_contended() {
             // Reads end there while a write is in flight. A kernel that was told more would fill its page with zeros.
             attributes.size = committed;
         }
@@ -63,7 +63,7 @@ pub(super) fn data_lease(cx: &mut Requester<'_>, files: &mut Files, inode: Inode
         return (!cx.leases.session_left(cx.now()).is_zero()).then_some(lease.seq | OF_WRITE_LEASE);
     }
     let lease = cx.names.data_lease(inode)?;
-    files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
+    files.get(inode).filter(|file| !file.open.has_writers() && file.backlog() == Backlog::Nothing)?;
     refresh_from_lease(cx, files, inode).then_some(lease)
 }
 
@@ -99,8 +99,7 @@ pub(super) fn file<'a>(
     attributes: &Attributes,
     at: LogIndex,
 ) -> &'a mut File {
-    let is_recalled = leases.is_ending(attributes.inode);
-    files.ensure(attributes, committed(at), is_recalled, now)
+    files.ensure(attributes, committed(at), leases.cover(attributes.inode), now)
 }
 
 /// The inode no longer exists.

@@ -1,4 +1,4 @@
-//! Sends requests to storage nodes, each with what its file's lease allows at that moment.
+//! Sends requests to storage nodes, each under the rules of its file's mode.
 
 use super::confirm;
 use super::context::FileData;
@@ -9,7 +9,6 @@ use crate::rpc::StorageRequest;
 use bytes::Bytes;
 use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::lease::Rights;
 
 /// Sends a file's queued requests, because another host waits for the file.
 pub(super) fn hurry(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId) {
@@ -29,7 +28,7 @@ pub(super) fn request(
     purpose: StoragePurpose,
 ) -> Option<Sequence> {
     // Only a chunk can record a contended change, and a purge names none.
-    let is_contended = op.is_change() && op.chunk().is_some() && !cx.leases.has(inode, Rights::BUFFER_DATA);
+    let is_contended = op.is_change() && op.chunk().is_some() && !data.files.buffers(inode);
     let request = StorageRequest::new(cx.session.group(inode, index), op, payload, is_contended, purpose);
     let sequence = data.storage.start(&mut cx.sink.journal, request);
     send_due(cx, data);

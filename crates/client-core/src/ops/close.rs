@@ -11,7 +11,7 @@ use super::requester::Requester;
 use super::{lease, lookup, stage, sync};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::error::ClientError;
-use crate::file::{Commit, File, Files, MountLosses, Record, Space, Then, patch};
+use crate::file::{Backlog, Commit, CrashLeaves, File, Files, MountLosses, Record, Space, Then, patch};
 use crate::lease::{Leases, Session};
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
@@ -51,14 +51,15 @@ fn close_writer(
 ) {
     let file = files.get_mut(inode).expect("a handle keeps its file");
     // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
-    let is_promised = !cx.metadata.cluster.lacks(Feature::StagedContent) && file.has_name();
-    let is_torn = file.is_torn_by_crash(cx.config.request_bytes);
-    let must_wait = if !is_promised || (is_torn && stage::on_close(cx, file, &writes.space, &mut writes.staging)) {
+    let is_promised = !cx.metadata.cluster.lacks(Feature::StagedContent) && !file.is_gone() && file.base().links > 0;
+    let left = CrashLeaves::of(file, cx.config.request_bytes);
+    let must_wait = if !is_promised
+        || (left != CrashLeaves::OldOrNew && stage::on_close(cx, file, &writes.space, &mut writes.staging))
+    {
         false
     } else {
-        let is_atomic = !is_torn
-            || file.fills_at_once(cx.config.request_bytes)
-            || (cx.metadata.cluster.has(Feature::Patches) && patch::on_close(file));
+        let is_atomic =
+            left != CrashLeaves::Anything || (cx.metadata.cluster.has(Feature::Patches) && patch::on_close(file));
         match order::on_close(cx, file, id, handle, is_atomic) {
             Closing::Parked => return,
             Closing::Queued => false,
@@ -95,7 +96,7 @@ fn may_defer_first_size(cx: &Requester<'_>, file: &File) -> bool {
 pub(super) fn finish_closers(cx: &mut Requester<'_>, files: &mut Files, writes: &mut PendingWrites, inode: InodeId) {
     // Writes to a contended file are acknowledged only when they are stored.
     while let Some((id, handle)) =
-        writes.space.pop_closer(cx.sink, inode, files.get(inode).filter(|_| !cx.leases.is_contended(inode)))
+        writes.space.pop_closer(cx.sink, inode, files.get(inode).filter(|file| !file.mode().is_through()))
     {
         answer(cx.sink, files, &mut writes.losses, id, inode, handle);
     }
@@ -117,11 +118,13 @@ pub(super) fn may_send(session: &Session, leases: &Leases) -> bool {
 
 /// Tells the service when a file's last writer or last handle is gone, and then forgets the file.
 pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
-    let Some(file) = data.files.get(inode).filter(|file| file.is_committed() && !data.files.is_opening(inode)) else {
+    let Some(file) =
+        data.files.get(inode).filter(|file| file.backlog() >= Backlog::Reservation && !data.files.is_opening(inode))
+    else {
         return;
     };
     let record = file.open.record();
-    let may_send = may_send(&cx.session, &cx.leases) && !file.is_recalled();
+    let may_send = may_send(&cx.session, &cx.leases) && !file.mode().is_leaving();
     if file.open.is_open() {
         let was_written = record == Record::Yes && file.open.is_recorded_writer() && !file.open.has_writers();
         if was_written && !file.size.is_reserved() && may_send {
@@ -164,7 +167,7 @@ pub(super) fn may_carry(cx: &Requester<'_>, data: &FileData, size: &SizeCommit) 
     let Some(file) = data.files.get(inode).filter(|file| file.open.first_close().is_some()) else { return false };
     let is_complete = size.release && size.size == file.length() && file.queue.next_change().is_none();
     let is_unused = !file.open.is_open() && !data.files.is_opening(inode) && !is_in_use(cx, data, file);
-    let is_delegated = cx.leases.rights(inode) == Rights::DELEGATION && !file.is_recalled();
+    let is_delegated = cx.leases.rights(inode) == Rights::DELEGATION && !file.mode().is_leaving();
     let is_recorded = file.open.record() == Record::Yes && !file.open.is_closing() && file.base().links > 0;
     is_complete && is_unused && is_delegated && is_recorded && may_send(&cx.session, &cx.leases)
 }
@@ -191,8 +194,9 @@ pub(super) fn on_closed_with_size(
         file.open.note(Record::Yes, true);
     } else if !cx.leases.closed(inode) && cx.leases.covers(inode, Rights::OPEN) {
         // Another host may have had the file between the close and the grant of the lease that the mount has now.
-        file.on_granted(true, None);
+        file.on_granted(cx.leases.cover(inode), true, None);
     }
+    file.follow(cx.leases.cover(inode));
     lease::drop_data(&mut cx.sink, &mut data.files, vec![inode]);
     on_closed(cx, data, space, inode);
 }
@@ -202,6 +206,7 @@ fn send(cx: &mut Context, files: &mut Files, inode: InodeId, keep_reading: bool)
     let releases = file.size.is_reserved();
     let mutation = file.begin_close(keep_reading);
     if cx.leases.closed(inode) {
+        file.follow(cx.leases.cover(inode));
         lease::drop_data(&mut cx.sink, files, vec![inode]);
     }
     submit(&mut cx.requester(), files, inode, mutation, FilePurpose::Close { releases });

@@ -4,7 +4,7 @@
 
 use super::cache;
 use super::requester::Requester;
-use crate::file::{Basis, Files};
+use crate::file::{Backlog, Basis, Files};
 use holdfast_types::{Epoch, GroupId, InjectedBug, LogIndex, Term};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
@@ -54,7 +54,8 @@ fn settled_at(cx: &mut Requester<'_>, files: &mut Files, number: u64) -> Option<
     let basis = Basis { version: file.version(), cache_epoch: cx.leases.cache_epoch(), lease };
     let first_read_at = file.settled_at.on_read(basis, cx.metadata.seen_index());
     // The name cache may know an earlier index, unless the mount is changing the file.
-    let is_unchanged = !file.open.has_writers() && file.is_settled() && cache::unopened_view(cx, inode).is_some();
+    let is_unchanged =
+        !file.open.has_writers() && file.backlog() == Backlog::Nothing && cache::unopened_view(cx, inode).is_some();
     let cached_at = cx.names.settled_at(inode).filter(|_| is_unchanged);
     Some(cached_at.map_or(first_read_at, |cached_at| cached_at.max(file.base_at()).min(first_read_at)))
 }

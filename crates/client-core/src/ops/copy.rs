@@ -51,11 +51,11 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, losses: &MountL
     let Some(seen) = truncations(cx, &mut data.files, source) else { return decline(cx.sink, id) };
     let file = data.files.get(source).expect("a handle keeps its file");
     // Writes to a contended file count only once they are committed.
-    let size = if cx.leases.is_contended(source) { file.base().size } else { file.length() };
+    let size = if file.mode().is_through() { file.base().size } else { file.length() };
     let length = length.min(size.saturating_sub(source_offset)).min(REQUESTS_PER_CALL * request_bytes(cx));
     let range = ByteRange::new(offset, offset.saturating_add(length));
     let copying = Copying { id, source, source_offset, seen, target, range, is_charged: false };
-    if range.is_empty() || range.end > FILE_BYTES_MAX || !may_extend(cx, &data.files, &copying) {
+    if range.is_empty() || range.end > FILE_BYTES_MAX || !may_extend(&data.files, &copying) {
         return decline(cx.sink, id);
     }
     atime::on_read(cx, data, source_handle);
@@ -97,13 +97,12 @@ fn is_source_uncut(cx: &mut Requester<'_>, files: &mut Files, copying: &Copying)
     truncations(cx, files, copying.source) == Some(copying.seen)
 }
 
-fn may_extend(cx: &Requester<'_>, files: &Files, copying: &Copying) -> bool {
+fn may_extend(files: &Files, copying: &Copying) -> bool {
     let is_sound =
         |file: &File| !file.is_gone() && file.base().lost_from().is_none() && file.losses.pending().is_none();
     // The truncation that undoes a copy would also free preallocated blocks.
     let is_extended = |file: &File| copying.range.start >= file.length() && !file.base().allocation().is_mapped();
-    !write::is_through(&cx.leases, copying.target)
-        && files.get(copying.target).is_some_and(|file| is_sound(file) && is_extended(file))
+    files.buffers(copying.target) && files.get(copying.target).is_some_and(|file| is_sound(file) && is_extended(file))
 }
 
 /// The call is first in its queue. This runs again after each request to the metadata service.
@@ -115,7 +114,7 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
         copying.is_charged || data.buffer.bytes() == 0 || space.covers(need, data.files.get(target), &cx.leases);
     let may_go = cx.sink.calls.is_pending(id)
         && has_space
-        && may_extend(cx, &data.files, &copying)
+        && may_extend(&data.files, &copying)
         && is_source_uncut(cx, &mut data.files, &copying);
     if check!("a copy on the nodes is given up", !may_go) {
         return give_up(cx.sink, &mut data.files, &copying);
@@ -181,7 +180,7 @@ fn send(cx: &mut Requester<'_>, data: &mut FileData, copying: Copying) {
     file.queue.begin_copy(sent, pieces.len());
     copied::on_sent(file, range, stamp, cx.now());
     // The range lies beyond the end, so it reads as zeros so far. Nothing of it may stay cached.
-    data.files.on_zeroed(&cx.leases, target, range, None);
+    data.files.on_zeroed(target, range, None);
     if cx.leases.needs_read_leases() {
         cx.sink.expire(Expired::Inodes(vec![target]));
     }

@@ -11,7 +11,7 @@ use super::{
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{File, Space, Then};
+use crate::file::{Space, Then};
 use crate::lease::Phase;
 use crate::lock::Locks;
 use crate::namespace::Staging;
@@ -157,7 +157,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         Call::Unmount => {
             cx.session.unmount();
             cx.leases.deactivate();
-            data.files.touch_where(|_| true);
+            data.files.follow_all(&cx.leases);
         }
         Call::Lookup { .. }
         | Call::GetAttributes { .. }
@@ -170,7 +170,8 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             open::create(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, id, call)
         }
         Call::Link { inode, .. }
-            if data.files.get(inode).is_some_and(File::is_unsafe_orphan) || cx.closes.position_of(inode).is_some() =>
+            if data.files.get(inode).is_some_and(|file| file.base().links == 0 && file.has_unsafe_data())
+                || cx.closes.position_of(inode).is_some() =>
         {
             // No `close` has waited for the content.
             let file = data.files.touch(inode).expect("just seen");

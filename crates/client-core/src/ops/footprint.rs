@@ -148,13 +148,13 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     let commit = sent_commit(cx, inode);
     let start = file.surviving_size();
     let start_if_committed = commit.map_or(start, |(_, size)| size.max(start));
-    let end = if cx.leases.is_contended(inode) { start } else { acknowledged_end(file).max(start) };
+    let end = if file.mode().is_through() { start } else { acknowledged_end(file).max(start) };
     let tail = Tail { start, start_if_committed, end };
     let lowest_unstored =
         file.data.dirty().start_above(0).into_iter().chain(file.data.in_flight().map(|flush| flush.start)).min();
     if check!(
         "a log has unstored bytes below its end",
-        !cx.leases.is_contended(inode) && lowest_unstored.is_some_and(|first| first < start)
+        !file.mode().is_through() && lowest_unstored.is_some_and(|first| first < start)
     ) {
         return None;
     }
@@ -211,11 +211,14 @@ pub(super) fn doubt_of_append(
     append: PlacedAppend,
 ) -> Option<Sequence> {
     let PlacedAppend { inode, offset, .. } = append;
-    let is_uncommitted = |file: &File| offset >= file.base().size && !file.is_length_unsettled();
+    let is_uncommitted = |file: &File| {
+        let knows_size = !file.mode().is_recovering() && !file.queue.has_data_change();
+        file.mode().is_through() && knows_size && offset >= file.base().size
+    };
     let is_left_out = match statement.tails.get(&inode) {
         Some(tail) => offset >= tail.end,
         None if left.was_recovering || !cx.metadata.cluster.has(Feature::Footprints) => false,
-        None => cx.leases.is_contended(inode) && left.files.get(inode).is_some_and(is_uncommitted),
+        None => left.files.get(inode).is_some_and(is_uncommitted),
     };
     if !is_left_out {
         return Some(Sequence(0));

@@ -8,7 +8,6 @@ use super::context::{Context, FileData};
 use crate::file::given_up::write_again;
 use crate::namespace::Staging;
 use holdfast_types::{LogIndex, SetId};
-use holdfast_wire::lease::Rights;
 
 /// The last loss in the volume's groups that the mount's map shows.
 pub(super) fn last_loss(cx: &Context) -> Option<LogIndex> {
@@ -19,7 +18,7 @@ pub(super) fn last_loss(cx: &Context) -> Option<LogIndex> {
 /// The map shows a new loss.
 pub(super) fn on_loss(cx: &Context, data: &mut FileData, staging: &mut Staging) {
     // Without the lease, a second write could undo another host's.
-    for file in data.files.touch_all().filter(|file| cx.leases.rights(file.inode()).has(Rights::BUFFER_DATA)) {
+    for file in data.files.touch_all().filter(|file| !file.mode().is_through()) {
         write_again(file, cx.now());
         data.buffer.recount(file);
     }

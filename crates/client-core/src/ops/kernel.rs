@@ -58,7 +58,7 @@ pub(crate) fn privileges(
         mode: if file.size.attributes().clear_set_ids { without_set_ids(base.mode) } else { base.mode },
         gid: base.gid,
         capability: base.xattrs && !(is_cached && names.xattr(inode, &name) == Some(None)),
-        current: leases.has(inode, Rights::BUFFER_DATA) && !file.is_blocked(),
+        current: !file.mode().is_through() && !file.is_blocked(),
     })
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn attribute_timeout(
     let Some(mut shown) = names.peek(inode).cloned() else { return Duration::ZERO };
     // Only local changes that other hosts cannot see without a recall may be cached.
     if leases.has(inode, Rights::BUFFER_DATA) {
-        cache::show(leases, data, &mut shown)
+        cache::show(data, &mut shown)
     } else {
         data.atimes.show(&mut shown)
     }

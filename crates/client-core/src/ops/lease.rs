@@ -14,7 +14,7 @@ use super::{acquire, atime, cache, chunks, mappings, revalidate};
 use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
-use crate::file::{File, Files, Record, Space};
+use crate::file::{Backlog, File, Files, Record, Space};
 use crate::lease::{Phase, Released, WhenRecalled};
 use crate::lock::Locks;
 use crate::sink::{Sink, WaitFor};
@@ -38,7 +38,7 @@ pub(super) fn accept(cx: &mut Context, files: &mut Files, space: &mut Space, gra
             cx.names.clear_to(LogIndex(0));
             files.uncache_all();
             for file in files.touch_all() {
-                file.on_volume_granted();
+                file.on_volume_granted(cx.leases.cover(file.inode()));
             }
             space.request_query();
             cx.sink.notify(Notice::VolumeGranted);
@@ -59,7 +59,7 @@ pub(super) fn accept(cx: &mut Context, files: &mut Files, space: &mut Space, gra
             }
             cx.leases.grant(grant, cx.sink.now());
             if let Some(file) = files.touch(inode) {
-                file.on_granted(is_new, Some(at));
+                file.on_granted(cx.leases.cover(inode), is_new, Some(at));
             }
         }
     }
@@ -103,7 +103,7 @@ pub(super) fn drain(cx: &mut Context, data: &mut FileData, scope: Scope, seq: u6
     match (scope, found) {
         (Scope::Inode(inode), WhenRecalled::InUse) => {
             if let Some(file) = data.files.touch(inode) {
-                file.set_recalled(true);
+                file.follow(cx.leases.cover(inode));
                 chunks::hurry(&mut cx.requester(), data, inode);
             }
         }
@@ -134,9 +134,7 @@ fn drop_volume_caches(cx: &mut Context, files: &mut Files) {
     cx.log.numbers.clear();
     cx.names.clear();
     files.uncache_all();
-    for file in files.touch_all() {
-        file.set_recalled(false);
-    }
+    files.follow_all(&cx.leases);
 }
 
 pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
@@ -144,8 +142,9 @@ pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut 
     cx.turns.age(cx.sink.now());
     for inode in cx.leases.sweep(cx.sink.now()) {
         // A lock that is held for long is recorded, so that administrators see it.
-        let is_in_use =
-            |file: &File| (file.open.has_writers() && !sharing.locks.has_unrecorded(inode)) || !file.is_committed();
+        let is_in_use = |file: &File| {
+            (file.open.has_writers() && !sharing.locks.has_unrecorded(inode)) || file.backlog() < Backlog::Reservation
+        };
         // Readers should not depend on a host that has stopped writing.
         if (cx.leases.is_beside_readers(inode) || !data.files.get(inode).is_some_and(is_in_use))
             && !mappings::delay_recall(&mut cx.requester(), &data.files, &mut sharing.mappings, inode)
@@ -158,7 +157,7 @@ pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut 
 /// Whether a file holds up no release.
 fn is_flushed(config: &Config, file: &File) -> bool {
     let is_sent = || file.data.dirty().is_empty() && file.data.is_flushing();
-    file.is_settled() || (config.bugs.has(InjectedBug::ReleasedUnanswered) && is_sent())
+    file.backlog() == Backlog::Nothing || (config.bugs.has(InjectedBug::ReleasedUnanswered) && is_sent())
 }
 
 /// Whether the service has everything that was buffered in a scope.
@@ -268,6 +267,8 @@ fn release(cx: &mut Context, files: &mut Files, scopes: &[Scope]) {
                 files.restart_reads(&mut cx.sink.calls, |of| {
                     check!("a release restarts the reads of its file", of == inode)
                 });
+                let is_safe = files.get(inode).is_none_or(|file| !file.has_unsafe_data()) && !cx.log.changes(inode);
+                cx.sink.ensure(is_safe, "a lease is released after all that was buffered under it");
                 if let Some(access) = files.touch(inode).and_then(|file| file.on_release(cx.sink.now())) {
                     open.push((inode, access));
                 }
@@ -331,7 +332,7 @@ pub(super) fn on_released(
         locks.on_lease_released(inode);
         let mut is_written = false;
         if let Some(file) = data.files.touch(inode) {
-            file.set_recalled(false);
+            file.follow(cx.leases.cover(inode));
             is_written = file.open.has_writers();
             let is_recorded = !release.open.is_empty() && !cx.leases.covers(inode, Rights::TRACK_OPENS);
             if is_recorded && file.open.record() != Record::No {
@@ -365,6 +366,7 @@ fn begin_sharing(cx: &mut Context, data: &mut FileData) {
     for file in data.files.touch_all() {
         file.open.note(if file.open.is_open() { Record::Yes } else { Record::No }, false);
         file.size.forget_mark();
+        file.follow(cx.leases.cover(file.inode()));
     }
     // The mount keeps what it is writing to.
     cx.demand.want(data.files.iter().filter(|file| file.open.has_writers()).map(File::inode));

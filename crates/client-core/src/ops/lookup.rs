@@ -133,7 +133,7 @@ pub(super) fn reply(
     let reply = result.and_then(|mut outcome| {
         if !matches!(outcome, Outcome::Removed { .. } | Outcome::Renamed { .. }) {
             for attributes in outcome.attributes_mut() {
-                cache::show(&cx.leases, data, attributes);
+                cache::show(data, attributes);
             }
         }
         Ok(match outcome {

@@ -3,9 +3,9 @@
 //! Invariant: nothing here waits for anything but changes that were buffered under leases. Like the drain of a lease, it
 //! therefore waits for no other session, and two mounts cannot wait for each other.
 
+use super::barriers;
 use super::context::{Context, FileData};
 use super::requester::Requester;
-use super::{barriers, write};
 use crate::call::{Call, CallId, HandleId};
 use crate::file::{File, Files, Then};
 use crate::order::{Position, Waiter};
@@ -25,12 +25,12 @@ enum Target {
     Attributes,
 }
 
-fn target_of(cx: &Requester<'_>, files: &Files, call: &Call) -> Option<(InodeId, Target)> {
+fn target_of(files: &Files, call: &Call) -> Option<(InodeId, Target)> {
     let file_of = |handle| files.handle(handle).map(|(inode, _)| inode);
     match *call {
         Call::Write { handle, .. } => {
             let inode = file_of(handle)?;
-            Some((inode, if write::is_through(&cx.leases, inode) { Target::Storage } else { Target::Buffer }))
+            Some((inode, if files.buffers(inode) { Target::Buffer } else { Target::Storage }))
         }
         Call::Zero { handle, .. } | Call::Allocate { handle, .. } | Call::Copy { handle, .. } => {
             Some((file_of(handle)?, Target::Storage))
@@ -46,12 +46,16 @@ fn target_of(cx: &Requester<'_>, files: &Files, call: &Call) -> Option<(InodeId,
 
 /// Returns a call that may begin. Otherwise it waits for changes that it would overtake, and then starts again.
 pub(super) fn admit(cx: &mut Requester<'_>, files: &mut Files, id: CallId, call: Call) -> Option<Call> {
-    let Some((inode, target)) = target_of(cx, files, &call) else { return Some(call) };
+    let Some((inode, target)) = target_of(files, &call) else { return Some(call) };
     let end = cx.position();
-    let may_join = |own: &Position| {
-        matches!(target, Target::Buffer | Target::Storage) && !cx.closes.is_sealed(*own, cx.log.newest())
-    };
-    if let Some(own) = cx.closes.position_of(inode).filter(|own| !may_join(own))
+    let changes_bytes = matches!(target, Target::Buffer | Target::Storage);
+    let may_join = |own: &Position| changes_bytes && !cx.closes.is_sealed(*own, cx.log.newest());
+    if check!(
+        "a change of bytes waits for its file's mode",
+        changes_bytes && files.get(inode).is_some_and(|file| !file.mode().is_steady())
+    ) {
+        cx.sink.calls.park(WaitFor::File(inode), id, call);
+    } else if let Some(own) = cx.closes.position_of(inode).filter(|own| !may_join(own))
         && check!("a file's next change waits for its closed content")
     {
         park(cx, own.next(), id, call);
@@ -115,7 +119,7 @@ pub(super) fn holds_flush(cx: &mut Requester<'_>, file: &File, is_pressing: bool
 
 /// Whether other hosts would miss buffered writes of a file if the session ended now.
 pub(super) fn is_at_risk(cx: &Requester<'_>, file: &File) -> bool {
-    !cx.leases.is_contended(file.inode()) && barriers::is_unsafe(&cx.leases, file)
+    !file.mode().is_through() && barriers::is_unsafe(&cx.leases, file)
 }
 
 /// What became of a `close`.
@@ -147,7 +151,7 @@ pub(super) fn on_close(cx: &mut Requester<'_>, file: &File, id: CallId, handle: 
     } else {
         // Storage may have some of the writes already. What precedes them must not be lost once `close` has returned.
         let earlier = if cx.log.changes(inode) { cx.position() } else { cx.waiters.last_write(inode) };
-        let waits = file.has_unclosed_writes() && !cx.has_reached(earlier);
+        let waits = file.data.last_number() > file.open.closed_to() && !cx.has_reached(earlier);
         (check!("a close waits for the changes before its writes", waits) && cx.sink.calls.begin_ordering(id))
             .then_some(earlier)
     };
@@ -199,7 +203,7 @@ pub(super) fn settle(cx: &mut Requester<'_>, data: &mut FileData) {
 /// A recovery has restored the files. It cannot tell which were closed, or in what order, so all later changes wait
 /// for all of them.
 pub(super) fn on_restored(cx: &mut Context, files: &Files) {
-    let buffered = || files.iter().filter(|file| file.has_unsafe_data() && !cx.leases.is_contended(file.inode()));
+    let buffered = || files.iter().filter(|file| file.has_unsafe_data() && !file.mode().is_through());
     let inodes: Vec<InodeId> = buffered().map(File::inode).collect();
     cx.closes.push(inodes.iter().copied(), cx.log.newest());
     cx.closes.hurry(cx.closes.end(cx.log.newest()));

@@ -16,7 +16,7 @@ use holdfast_wire::namespace::{Attributes, Mutation};
 /// The unanswered calls that may have changed bytes which other hosts can read.
 pub(super) fn collect(cx: &Context, files: &Files) -> Vec<Overwrite> {
     let overwrite = |(id, call): (CallId, Call)| {
-        let file = changed_file(files, &call).filter(|file| cx.leases.is_contended(file.inode()))?;
+        let file = changed_file(files, &call).filter(|file| file.mode().is_through())?;
         Some(Overwrite { id, inode: file.inode(), mtimes: known_mtimes(cx, file) })
     };
     cx.sink.calls.all().into_iter().filter_map(overwrite).collect()

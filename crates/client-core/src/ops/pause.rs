@@ -9,7 +9,7 @@ use crate::call::CallId;
 use crate::compat::Renewal;
 use crate::config::Config;
 use crate::effect::Notice;
-use crate::file::{File, Files, Then};
+use crate::file::{Backlog, File, Files, Then};
 use crate::journal::SESSION;
 use crate::lease::Session;
 use crate::pause::{Pause, SnapshotFlush};
@@ -81,7 +81,7 @@ fn is_drained(cx: &Requester<'_>, files: &Files) -> bool {
 }
 
 fn has_changes(file: &File) -> bool {
-    !file.has_committed_changes() || file.size.is_reserved()
+    file.backlog() < Backlog::Close || file.size.is_reserved()
 }
 
 /// Opens, closes, locks and leases do not count: a busy mount is never without them, and no snapshot records them.

@@ -48,7 +48,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, cal
         let file = data.files.get_mut(inode).expect("a handle keeps its file");
         let lacks_lease = cx.leases.may(inode, Rights::CACHE_NAMES, now)
             && cx.names.data_lease(inode).is_none()
-            && cx.leases.is_contended(inode);
+            && file.mode().is_through();
         if lacks_lease && !file.open.has_writers() && file.poll.take_due(now) {
             // The other hosts may have stopped writing.
             return cx.attributes(inode, Purpose::Size(id, Box::new(call)));
@@ -56,7 +56,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, cal
         // The old size will do within the file, unless a trim is pending. An unrecorded open does not keep other hosts
         // from getting a write lease once the read lease has expired.
         let will_do = offset < file.base().size && file.base().trim_from.is_none() && !file.is_unrecorded();
-        if will_do && cx.leases.is_contended(inode) {
+        if will_do && file.mode().is_through() {
             return begin(cx, data, id, ReadCall { handle, offset, length }, None, true);
         }
     }
@@ -95,7 +95,7 @@ fn begin(
     let cache_epoch = cx.leases.cache_epoch();
     let (file, _) = data.files.by_handle(handle).expect("admitted");
     let inode = file.inode();
-    let is_contended = cx.leases.is_contended(file.inode());
+    let is_contended = file.mode().is_through();
     let is_cached = lease.is_some() || cx.leases.may(inode, Rights::CACHE_ALL, cx.sink.now());
     let view = View { cache_epoch, lease, is_cached, is_contended, is_size_old };
     let end = offset.saturating_add(u64::from(length)).min(view.size(file));

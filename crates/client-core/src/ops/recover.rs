@@ -10,7 +10,7 @@
 
 use super::context::{Context, FileData, PendingWrites, Sharing};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
-use super::{barriers, cache, chunks, lease, lock, mappings, open, order, session, write};
+use super::{barriers, cache, chunks, lease, lock, mappings, open, order, session};
 use crate::call::{Call, CallId, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
@@ -214,6 +214,7 @@ fn end_turn(cx: &mut Context, data: &mut FileData, inode: InodeId) {
 
 /// Restores files, handles, leases, bytes and locks. Returns the locks that the service may have and no caller holds.
 pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) -> Vec<(InodeId, Lock)> {
+    let was_active = cx.recovery.is_active();
     let mut left = cx.recovery.finish();
     let now = cx.now();
     // From this step on, the records of files and locks have what these answers said.
@@ -240,7 +241,6 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
     for (attributes, at) in left.named.into_values() {
         let file = cache::file(&cx.leases, cx.sink.now(), &mut data.files, &attributes, at);
         file.open.note(Record::Maybe, true);
-        file.fresh.distrust();
         if attributes.size_bound > 0 {
             file.hold_reservation();
         }
@@ -263,12 +263,14 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
             lease::give_up(cx, data, inode);
         }
     }
+    for file in data.files.iter_mut().filter(|_| was_active) {
+        file.on_restored(cx.leases.cover(file.inode()));
+    }
     // The bytes have waited long enough.
     let since = Instant(now.0.saturating_sub(cx.config.writeback_delay.as_nanos() as u64));
     for (Key(_, inode, at), value) in left.journaled.of(Kind::Bytes) {
-        let is_through = write::is_through(&cx.leases, InodeId(*inode));
         let Some(file) = data.files.get_mut(InodeId(*inode)).filter(|file| !file.is_gone()) else { continue };
-        snapshot::restore_bytes(file, *at, &value.data, since, is_through);
+        snapshot::restore_bytes(file, *at, &value.data, since);
     }
     for (sequence, chunk, end) in left.stored {
         cx.sink.journal.forget(Kind::Change, sequence.0);

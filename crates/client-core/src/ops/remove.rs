@@ -26,9 +26,7 @@ pub(super) fn rename(cx: &mut Requester<'_>, data: &mut FileData, writes: &mut P
         };
     }
     let source = leased_entry(&cx.leases, cx.names, cx.sink.now(), *parent, name);
-    if source == Found::Unknown
-        && (writes.losses.dropped.has_files() || data.files.iter().any(|file| is_unsafe(&cx.leases, file)))
-    {
+    if source == Found::Unknown && (writes.losses.dropped.has_files() || data.files.iter().any(is_unsafe)) {
         // After a recovery, or on a shared volume, a dirty file's name may not be cached.
         let query = Query::Lookup { parent: *parent, name: name.clone() };
         cx.query(query, Purpose::RenameSource(id, Box::new(call)));
@@ -37,8 +35,8 @@ pub(super) fn rename(cx: &mut Requester<'_>, data: &mut FileData, writes: &mut P
     }
 }
 
-fn is_unsafe(leases: &Leases, file: &File) -> bool {
-    file.has_unsafe_data() && !leases.is_contended(file.inode())
+fn is_unsafe(file: &File) -> bool {
+    file.has_unsafe_data() && !file.mode().is_through()
 }
 
 /// Whether a rename need not wait for its file's content, because the file's create commits that first. No call could
@@ -80,12 +78,7 @@ pub(super) fn on_source(
             }
             remove(cx, data, &mut writes.space, &mut writes.staging, id, call);
         }
-        Some(inode)
-            if check!(
-                "a rename waits for its file's writes",
-                data.files.get(inode).is_some_and(|file| is_unsafe(&cx.leases, file))
-            ) =>
-        {
+        Some(inode) if check!("a rename waits for its file's writes", data.files.get(inode).is_some_and(is_unsafe)) => {
             data.files.touch(inode).expect("just seen").await_writes(id, true, Then::Rename(Box::new(call)));
         }
         _ => remove(cx, data, &mut writes.space, &mut writes.staging, id, call),
@@ -203,7 +196,7 @@ pub(super) fn on_removed(
         &mut result
     {
         // The reply shows the buffered writes, which may be dropped next.
-        cache::show(&cx.leases, data, attributes);
+        cache::show(data, attributes);
         let is_closing = on_unlinked(cx, data, attributes, *orphan, at);
         closing = (is_closing && cx.is_limited()).then_some(attributes.inode);
     }

@@ -1,7 +1,7 @@
 //! Answers calls from what a previous worker or session has left: cached replies, unknown outcomes, dropped changes.
 
 use super::context::{Context, FileData};
-use super::{lookup, open, remove, write};
+use super::{lookup, open, remove};
 use crate::call::{Call, CallId, Durability, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Space, Then};
@@ -52,7 +52,7 @@ fn await_replay(recovery: &mut Recovery, files: &mut Files, id: CallId) -> Optio
 /// The file of a repeated truncation, if it still has the size from the journal. The reply would show that size.
 fn awaits_refresh(sink: &Sink, recovery: &Recovery, files: &Files, id: CallId, call: &Call) -> Option<InodeId> {
     let Call::SetAttributes { inode, set: SetAttributes { size: Some(_), .. } } = call else { return None };
-    let is_unverified = files.get(*inode).is_some_and(|file| file.fresh.is_unverified());
+    let is_unverified = files.get(*inode).is_some_and(|file| file.mode().is_recovering());
     (is_unverified && recovery.has_answer(sink, id)).then_some(*inode)
 }
 
@@ -92,7 +92,7 @@ fn answer_again(cx: &mut Context, data: &mut FileData, space: &mut Space, id: Ca
             let answered = open::Answered { at, cache_epoch: 0 };
             open::on_created(&mut cx.requester(), &mut data.files, id, call.clone(), answered, result);
             if let Some(file) = inode.and_then(|inode| data.files.get_mut(inode)) {
-                file.fresh.distrust();
+                file.distrust();
             }
         }
         Call::Unlink { .. } | Call::RemoveDirectory { .. } | Call::Rename { .. } => {
@@ -118,7 +118,7 @@ fn write_again(cx: &mut Context, files: &mut Files, id: CallId, call: &Call) -> 
     let (inode, mode) = files.handle(*handle)?;
     let (offset, length) = cx.recovery.take_write(&cx.sink, id)?;
     let reply = Reply::Written { offset, length };
-    let is_through = write::is_through(&cx.leases, inode);
+    let is_through = !files.buffers(inode);
     // The journal does not say whether the mount had space for it.
     let may_lack_space = cx.config.client.exclusive || cx.requester().is_limited();
     let waits = is_through || mode.durable != Durability::Buffered || may_lack_space;

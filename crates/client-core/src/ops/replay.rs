@@ -42,7 +42,7 @@ pub(super) fn collect(
         return None;
     }
     let written: BTreeSet<InodeId> = written_files().map(File::inode).collect();
-    let is_leased = |inode: &InodeId| !cx.leases.is_contended(*inode);
+    let is_leased = |inode: &InodeId| files.buffers(*inode);
     let uncommitted = files.iter().filter(|file| file.needs_commit(false)).map(File::inode);
     let leased = uncommitted.chain(written.iter().copied()).filter(is_leased);
     let inodes: BTreeSet<InodeId> = changed.iter().copied().chain(leased).collect();

@@ -90,7 +90,7 @@ fn suspend(
     recover::restore(cx, data, sharing);
     let mut changed = uncommitted(&cx.metadata, &mut cx.names, &cx.log);
     // A write-through has not been acknowledged. Its call begins again or fails: see `overwrites.rs`.
-    let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
+    let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !file.mode().is_through());
     let written: BTreeSet<InodeId> = data.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
     changed.extend(sharing.unlocks.directories().filter(|_| !written.is_empty()));
     let dropped: BTreeSet<InodeId> = changed.union(&written).copied().collect();
@@ -141,7 +141,7 @@ fn suspend(
         let base = Attributes { size_bound: 0, ..file.base().clone() };
         let uncommitted = file.size.attributes();
         // The leader moves the mtime when it recovers a length, even one that a program has set after its writes.
-        let may_have_moved = replay.is_some() && file.has_grown() && !file.fresh.is_unverified();
+        let may_have_moved = replay.is_some() && file.has_grown() && !file.mode().is_recovering();
         let mtime = uncommitted.mtime.or(may_have_moved.then_some(base.mtime));
         KeptFile { base, uncommitted: WriteAttributes { mtime, ..uncommitted } }
     };
@@ -398,7 +398,7 @@ fn restore_files(
     for KeptFile { base, uncommitted } in kept {
         let file = cache::file(&cx.leases, cx.sink.now(), &mut data.files, &base, LogIndex(0));
         file.open.note(Record::Maybe, false);
-        file.fresh.distrust();
+        file.on_restored(cx.leases.cover(base.inode));
         file.size.restore(uncommitted);
     }
     for handle in handles {

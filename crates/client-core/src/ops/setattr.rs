@@ -109,7 +109,7 @@ pub(super) fn run(
     if let Some(size) = size {
         data.buffer.recount(file);
         writes.space.on_truncate(file, size);
-        data.files.on_truncated(&cx.leases, inode, size);
+        data.files.on_truncated(inode, size);
     }
     match async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation) {
         Some(outcome) => on_set(cx, data, &mut writes.space, id, inode, is_part, Ok(outcome)),

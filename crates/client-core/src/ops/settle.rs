@@ -15,7 +15,6 @@ use crate::namespace::Staging;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::Query;
 
 /// Each step below may cause work for the later ones. Rounds follow until one leaves no file touched.
@@ -141,21 +140,22 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
         data.buffer.recount(file);
     }
     data.buffer.recount_retained(file);
+    file.follow(cx.leases.cover(inode));
     write::answer_granted(&mut cx.requester(), file);
     order::follow_file(&mut cx.requester(), file);
     barriers::follow_file(cx, &writes.staging, file);
     if file.is_unrecorded()
-        && !file.is_recalled()
+        && !file.mode().is_leaving()
         && now >= file.open.opened_at() + RECORD_AFTER
         && !guards::record_with_open(&mut cx.requester(), &mut data.files, &mut sharing.guards, inode)
     {
         open::record(&mut cx.requester(), &mut data.files, inode);
     }
     stage::hurry_for(&cx.config, &mut cx.log, data, &writes.space, inode);
-    let policy = size::policy(&cx.requester(), &data.buffer, &writes.space, &writes.pause, inode);
+    let policy = size::policy(&cx.requester(), data, &writes.space, &writes.pause, inode);
     write::flush_due(&mut cx.requester(), data, &writes.space, &writes.pause, inode, &policy);
     size::advance(&mut cx.requester(), data, writes, inode, &policy);
-    let done = data.files.get_mut(inode).map(|file| file.take_finished_syncs(policy.rights.has(Rights::DEFER_SIZE)));
+    let done = data.files.get_mut(inode).map(|file| file.take_finished_syncs(policy.defers_size));
     for sync in done.unwrap_or_default() {
         finish_sync(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, inode, sync);
     }

@@ -6,7 +6,7 @@ use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
 use super::{acquire, append, beside_readers, blocks, cache, chunks, close, copy, setattr, sync, write, zero};
 use crate::error::ClientError;
-use crate::file::{Buffer, Change, Commit, File, Files, MountLosses, Need, Op, Policy, Space, Step, Then};
+use crate::file::{Change, Commit, File, Files, MountLosses, Need, Op, Policy, Space, Step, Then};
 use crate::journal::CachedReply;
 use crate::lease::Leases;
 use crate::namespace::{AsyncLog, NameCache};
@@ -22,17 +22,17 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, Query, SizeCommit};
 use std::collections::BTreeMap;
 
-pub(super) fn policy(cx: &Requester<'_>, buffer: &Buffer, space: &Space, pause: &Pause, inode: InodeId) -> Policy {
+pub(super) fn policy(cx: &Requester<'_>, data: &FileData, space: &Space, pause: &Pause, inode: InodeId) -> Policy {
     Policy {
         now: cx.now(),
         writeback_delay: beside_readers::writeback_delay(cx, inode),
-        rights: cx.leases.rights(inode),
+        defers_size: data.files.buffers(inode) && cx.leases.has(inode, Rights::DEFER_SIZE),
         is_delegation: cx.leases.unrecalled_rights(inode) == Rights::DELEGATION,
         may_close: close::may_send(&cx.session, &cx.leases),
         is_reclaiming: space.reclaim.is_active() || pause.holds_calls(),
         is_refused: space.reclaim.is_refused(inode),
         is_limited: cx.is_limited(),
-        retains_much: buffer.retains_much(),
+        retains_much: data.buffer.retains_much(),
         spare_bytes: space.spare_bytes(&cx.leases),
     }
 }
@@ -68,7 +68,7 @@ pub(super) fn advance(
         Some(Step::Commit) if is_batched => writes.sizes.add(inode),
         Some(step @ (Step::Commit | Step::Release)) => {
             let must_release = matches!(step, Step::Release);
-            let is_missed = !must_release && !file.syncs().is_empty() && policy.rights == Rights::DELEGATION;
+            let is_missed = !must_release && !file.syncs().is_empty() && cx.leases.rights(inode) == Rights::DELEGATION;
             let (size, commit) =
                 policy.begin_commit(file, must_release, cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
             let size = with_own_time(size, file, cx.metadata.cluster.has(Feature::UntimedSizeCommits));
@@ -126,7 +126,7 @@ pub(super) fn send_batch(cx: &mut Requester<'_>, data: &mut FileData, writes: &m
     let mut commits = Vec::new();
     for inode in writes.sizes.take(cx.sink, is_urgent) {
         // The file may have changed while it waited.
-        let policy = policy(cx, &data.buffer, &writes.space, &writes.pause, inode);
+        let policy = policy(cx, data, &writes.space, &writes.pause, inode);
         let is_batched = is_batched(&cx.metadata.cluster, &cx.leases, &cx.log, &data.files, &writes.space, inode);
         if let Some(file) = data.files.touch(inode).filter(|_| is_batched)
             && matches!(policy.next_step(file), Some(Step::Commit))
@@ -171,10 +171,7 @@ pub(super) fn on_committed(
     commit: &Commit,
     result: Result<Outcome, ClientError>,
 ) {
-    let is_leased = cx.leases.unrecalled_rights(inode).has(Rights::BUFFER_DATA);
-    if let Some(error) =
-        data.files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
-    {
+    if let Some(error) = data.files.touch(inode).and_then(|file| file.on_committed(commit, result, cx.sink.now())) {
         sync::lose(cx.sink, data, losses, inode, 0, error);
     }
 }
@@ -187,7 +184,7 @@ pub(super) fn on_reserved(
     inode: InodeId,
     result: Result<(), ClientError>,
 ) {
-    let is_contended = cx.leases.is_contended(inode);
+    let is_contended = !data.files.buffers(inode);
     let is_final = space.reclaim.on_answer(inode);
     let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
@@ -258,10 +255,12 @@ pub(super) fn on_refreshed(
     let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
     match result {
-        Ok(()) => file.on_refreshed(cx.leases.is_contended(inode)),
+        Ok(()) => file.on_refreshed(cx.leases.cover(inode).keeps_others_out()),
         Err(ClientError::Namespace(_)) => cache::on_gone(cx.names, data, inode),
         Err(error) => {
-            file.fresh.on_refresh_failed();
+            if file.mode().is_recovering() {
+                file.distrust();
+            }
             sync::lose(cx.sink, data, losses, inode, 0, error);
         }
     }

@@ -14,7 +14,7 @@ use super::requester::Requester;
 use crate::call::{Call, CallId};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{Buffer, File, Files, Space};
+use crate::file::{Buffer, ClosedContent, File, Files, Space};
 use crate::lease::{Leases, Session};
 use crate::namespace::{AsyncLog, NameCache, Staging, Wait};
 use crate::order::Position;
@@ -54,7 +54,7 @@ pub(super) fn on_close(cx: &mut Requester<'_>, file: &mut File, space: &Space, s
     if !may_stage || !join_span(cx, staging, inode, Some(cx.waiters.last_write(inode).last_operation())) {
         return false;
     }
-    let mut content = file.closed_content();
+    let mut content = ClosedContent::of(file);
     if cx.config.kernel_write_back {
         // The kernel's time need not lie between the operation and now, which the leader assumes for the ctime.
         content.mtime = None;

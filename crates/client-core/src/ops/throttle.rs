@@ -32,7 +32,7 @@ fn charge(mount: &mut Mount, call: &Call) {
     let readable = match call {
         Call::Read { handle, offset, .. } => {
             let file = mount.data.files.handle(*handle).and_then(|(inode, _)| mount.data.files.get(inode));
-            let known = file.filter(|file| !mount.cx.leases.is_contended(file.inode()));
+            let known = file.filter(|file| !file.mode().is_through());
             known.map_or(u64::MAX, |file| file.length().saturating_sub(*offset))
         }
         _ => u64::MAX,

@@ -199,9 +199,9 @@ pub(super) fn on_end_answered(
         lease::drain(cx, data, Scope::Inode(inode), at.0);
         return end(&mut cx.requester(), inode);
     };
-    file.on_turn_granted();
-    data.files.uncache(inode);
     cx.leases.grant(Grant { scope: Scope::Inode(inode), rights: Rights::APPEND, seq: at.0 }, now);
+    file.on_turn_granted(cx.leases.cover(inode));
+    data.files.uncache(inode);
     begin_use(&mut cx.requester(), inode);
 }
 

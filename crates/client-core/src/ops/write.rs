@@ -24,10 +24,6 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
 
-pub(super) fn is_through(leases: &Leases, inode: InodeId) -> bool {
-    !leases.has(inode, Rights::BUFFER_DATA)
-}
-
 pub(super) fn start(
     cx: &mut Requester<'_>,
     data: &mut FileData,
@@ -39,7 +35,6 @@ pub(super) fn start(
     let Call::Write { handle, .. } = call else { return };
     let Some((inode, mode)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, data, space, &call);
-    let is_through = is_through(&cx.leases, inode);
     let file = data.files.get_mut(inode).expect("a handle keeps its file");
     if let Some(error) = file.losses.refuse_write()
         && check!("a write fails after a lost one")
@@ -54,7 +49,7 @@ pub(super) fn start(
         cx.sink.fail(id, ClientError::Damaged);
     } else if check!("a write waits for memory or space", !may_go) {
         data.buffer.enqueue(&mut data.files, id, call);
-    } else if mode.append && is_through {
+    } else if mode.append && file.mode().is_through() {
         file.queue.push_append(id, call);
         data.files.touch(inode);
     } else {
@@ -140,7 +135,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     }
 
     cx.keep_lease(inode);
-    let is_through = is_through(&cx.leases, inode);
+    let is_through = file.mode().is_through();
     let needs_grant =
         need.is_some_and(|need| space.needs_grant(need, data.files.get(inode), &cx.leases, cx.is_limited()));
     let has_space = need.is_none_or(|need| charge(&cx.leases, &data.files, space, need));
@@ -162,7 +157,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     } else {
         file.run.on_other_change();
     }
-    let number = file.write(offset, bytes.clone(), by, is_through, now);
+    let number = file.write(offset, bytes.clone(), by, now);
     data.buffer.recount(file);
     if !is_through {
         order::on_write(cx, inode);
@@ -182,6 +177,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
 
     match acknowledge {
         Acknowledge::Buffered => {
+            cx.sink.ensure(cx.leases.cover(inode).keeps_others_out(), "only a lease lets a write return early");
             let may_overdraw = cx.metadata.cluster.has(Feature::Overdrafts);
             space.promise(file, end, &cx.leases, cx.is_limited(), may_overdraw);
             file.losses.acknowledge(number);
@@ -196,8 +192,8 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     if is_through && !from_cache && matches!(mode.durable, Durability::Buffered) {
         beside_readers::on_write_through(cx, file);
     }
-    let asks_for_lease = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_due(now);
-    data.files.on_written(&cx.leases, inode, offset, bytes, is_through.then_some(number));
+    let asks_for_lease = is_through && file.open.is_recorded_writer() && file.poll.take_due(now);
+    data.files.on_written(inode, offset, bytes, is_through.then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.
         cx.sink.expire(Expired::Inodes(vec![inode]));
@@ -212,7 +208,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
 /// Answers the writes whose space the service has granted. They stay in the buffer.
 pub(super) fn answer_granted(cx: &mut Requester<'_>, file: &mut File) {
     // Without the right to buffer, they wait until they are stored.
-    if is_through(&cx.leases, file.inode()) {
+    if file.mode().is_through() {
         return;
     }
     for sync in file.take_granted_syncs() {
@@ -236,7 +232,7 @@ pub(super) fn flush_due(
     while let Some(file) = data.files.get_mut(inode).filter(|_| !pause.is_paused()) {
         let is_urgent = data.buffer.is_under_pressure() || space.hurries(file);
         // An append must leave before another host's truncate is known, or it would go to its old offset afterwards.
-        let may_wait = !cx.leases.is_contended(inode) || file.data.dirty().end() <= file.base().size;
+        let may_wait = !file.mode().is_through() || file.data.dirty().end() <= file.base().size;
         let (range, awaited) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
         let range = range.filter(|_| !order::holds_flush(cx, file, is_urgent || policy.is_pressing(file)));
         if awaited.claim || space.has_closers(inode) {
@@ -263,6 +259,8 @@ pub(super) fn flush_due(
 
 fn flush(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, start: u64, end: u64, policy: &Policy) {
     let file = data.files.get_mut(inode).expect("just seen");
+    let is_in_turn = cx.closes.position_of(inode).is_none_or(|own| cx.has_reached(own));
+    cx.sink.ensure(is_in_turn, "closed files are stored in order");
     let marks_end = policy.marks_end(file, ByteRange::new(start, end));
     let mut flush = file.take_flush(start, end, cx.leases.cache_epoch(), marks_end);
     if cx.config.bugs.has(InjectedBug::BytesForgottenEarly) {
@@ -338,6 +336,7 @@ fn on_flushed(
     let may_cache = cx.leases.has(inode, Rights::CACHE_DATA);
     let Some(file) = data.files.touch(inode) else { return };
     let Some(mut flush) = file.data.end_flush(start) else { return };
+    cx.sink.ensure(flush.sequence.is_some() == file.mode().is_through(), "a flush is answered in its own mode");
     let end = flush.end;
     let number = flush.number;
     let is_cacheable = may_cache && flush.cache_epoch == cx.leases.cache_epoch();

@@ -30,7 +30,7 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
     let repeated = cx.recovery.take_zeroing(&cx.sink, id);
-    let is_through = write::is_through(&cx.leases, inode);
+    let is_through = !data.files.buffers(inode);
     if repeated.is_none() && !write::take_space(&cx.leases, data, space, id, call) {
         return;
     }
@@ -130,7 +130,7 @@ pub(super) fn on_allocated(
 fn run(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
     let Zeroing { id, offset, length, mode, .. } = zeroing;
     let stamp = cx.stamp();
-    let is_through = write::is_through(&cx.leases, inode);
+    let is_through = !data.files.buffers(inode);
     let Some(file) = data.files.touch(inode) else { return };
     let end = if mode == ZeroMode::Extend { offset + length } else { (offset + length).min(file.length()) };
     let size = (end > file.length()).then_some(end);
@@ -174,7 +174,7 @@ fn run(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zer
     }
     data.buffer.recount(file);
     let base = file.base().clone();
-    data.files.on_zeroed(&cx.leases, inode, ByteRange::new(offset, end), is_through.then_some(number));
+    data.files.on_zeroed(inode, ByteRange::new(offset, end), is_through.then_some(number));
     // A repetition could erase what other hosts have written since.
     cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size });
     for part in parts {

@@ -273,4 +273,14 @@ impl Barriers {
         }
         self.committing.filter(|_| self.passed < self.awaited).map(|mark| mark.operation)
     }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        assert!(self.passed <= self.stored(), "{:?} has passed before its writes", self.passed);
+        assert!(self.due <= self.issued && self.awaited <= self.issued, "a barrier is due before it is issued");
+        let firsts: BTreeSet<_> = self.files.iter().map(|(inode, file)| (file.first, *inode)).collect();
+        assert_eq!(firsts, self.by_first, "the files are listed by their first barriers");
+        let is_ordered = |a: &&Mark, b: &&Mark| a.barrier < b.barrier && a.operation < b.operation;
+        assert!(self.gates.iter().is_sorted_by(is_ordered), "gates are out of order");
+    }
 }

@@ -139,4 +139,11 @@ impl Closes {
             self.rate.add(1, now.since(since));
         }
     }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        assert_eq!(self.queue.len(), self.positions.len(), "a file has two places");
+        assert!(self.iter().all(|(position, inode)| self.position_of(inode) == Some(position)));
+        assert!(self.due.is_none_or(|(due, _)| due == self.oldest()), "a close is stored out of turn");
+    }
 }

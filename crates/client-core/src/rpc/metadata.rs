@@ -427,6 +427,16 @@ impl<T: Tag> MetadataRpc<T> {
             }
         }
     }
+
+    /// See [`crate::invariants`].
+    pub fn check(&self) {
+        for (number, pending) in &self.requests {
+            let is_kept = pending.sequence.is_none_or(|sequence| self.unanswered.contains(&sequence));
+            assert!(is_kept, "the service may forget its reply to {:?}", pending.request);
+            assert!(pending.sent.is_none_or(|(ticket, _)| self.by_ticket.get(&ticket) == Some(number)));
+        }
+        assert!(self.by_ticket.values().all(|number| self.requests.contains_key(number)), "a ticket has no request");
+    }
 }
 
 /// Records a request that a new worker must know of.

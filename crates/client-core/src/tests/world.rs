@@ -53,6 +53,7 @@ pub struct World {
     event_next: u64,
     timer: Option<Instant>,
     call_next: u64,
+    unchecked_steps: usize,
     /// Percent of messages lost, each way.
     pub loss: u64,
     /// Added to the time that each message takes.
@@ -140,6 +141,7 @@ impl World {
             event_next: 0,
             timer: None,
             call_next: 1,
+            unchecked_steps: 0,
             loss: 0,
             delay: Duration::ZERO,
             cut: false,
@@ -166,6 +168,7 @@ impl World {
     pub fn step(&mut self, input: Input) {
         let mut effects = Vec::new();
         self.core.step(self.now, input, &mut effects);
+        self.check_invariants();
         for effect in effects {
             if self.killed_at == Some(self.effects) {
                 return self.kill();
@@ -212,6 +215,17 @@ impl World {
                 Effect::Notify(notice) => self.notices.push(notice),
                 Effect::SetTimer { at } => self.timer = Some(at),
             }
+        }
+    }
+
+    /// Checks after each step. A state with thousands of files is checked less often, so that the cost stays linear.
+    fn check_invariants(&mut self) {
+        let state = self.core.state();
+        self.unchecked_steps += 1;
+        let size = state.data.files.iter().size_hint().0 + state.cx.log.len() + state.cx.leases.inode_count();
+        if self.unchecked_steps * 64 > size + self.outstanding.len() {
+            self.unchecked_steps = 0;
+            crate::invariants::check(&self.core);
         }
     }
 

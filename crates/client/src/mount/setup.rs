@@ -32,6 +32,7 @@ pub(super) fn prepare(
     config.zone.clone_from(&options.zone);
     config.block_when_over = options.block_when_over;
     config.keeps_journal = options.journal.is_some();
+    config.follows_crash = options.follows_crash;
     config.expires_kernel_cache = options.invalidator.is_some();
     config.lists_adaptively = options.invalidator.is_some();
     config.writes_back_mappings = options.invalidator.is_some();
