@@ -23,6 +23,8 @@ mod leases;
 mod listings;
 mod locks;
 mod losses;
+mod modes;
+mod one_order;
 mod opens;
 mod order;
 mod pause;

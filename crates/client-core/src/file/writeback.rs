@@ -184,6 +184,7 @@ impl WriteBack {
 
     /// The memory cost when this was last called, and now.
     pub(super) fn recount(&mut self) -> (u64, u64) {
+        self.unjournal_if_done();
         let cost = self.cost();
         (std::mem::replace(&mut self.counted, cost), cost)
     }
@@ -291,10 +292,14 @@ impl WriteBack {
     }
 
     pub(super) fn take_journal_changes(&mut self) -> Vec<(u64, Option<Bytes>)> {
+        self.unjournal_if_done();
+        self.dirty.take_changes()
+    }
+
+    fn unjournal_if_done(&mut self) {
         if self.is_clean() && self.undecided().next().is_none() {
             self.dirty.let_go(0, u64::MAX);
         }
-        self.dirty.take_changes()
     }
 
     // ---- contended writes ----

@@ -46,7 +46,10 @@ fn target_of(files: &Files, call: &Call) -> Option<(InodeId, Target)> {
 
 /// Returns a call that may begin. Otherwise it waits for changes that it would overtake, and then starts again.
 pub(super) fn admit(cx: &mut Requester<'_>, files: &mut Files, id: CallId, call: Call) -> Option<Call> {
-    let Some((inode, target)) = target_of(files, &call) else { return Some(call) };
+    // A zeroing that the previous worker has sent is in storage already, and only this step still knows its outcome.
+    let Some((inode, target)) = target_of(files, &call).filter(|_| !cx.recovery.has_zeroing(cx.sink, id)) else {
+        return Some(call);
+    };
     let end = cx.position();
     let changes_bytes = matches!(target, Target::Buffer | Target::Storage);
     let may_join = |own: &Position| changes_bytes && !cx.closes.is_sealed(*own, cx.log.newest());

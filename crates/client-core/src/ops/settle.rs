@@ -137,8 +137,9 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     };
     if file.is_gone() && !file.data.dirty().is_empty() {
         file.drop_dirty(ByteRange::new(0, u64::MAX));
-        data.buffer.recount(file);
     }
+    // An answer may have confirmed writes that the journal has kept.
+    data.buffer.recount(file);
     data.buffer.recount_retained(file);
     file.follow(cx.leases.cover(inode));
     write::answer_granted(&mut cx.requester(), file);

@@ -452,7 +452,7 @@ fn content_that_storage_refuses_is_reported_lost() {
 }
 
 #[test]
-fn an_unavailable_group_holds_up_other_syncs_only_for_a_while() {
+fn an_unavailable_group_holds_up_later_changes_and_leaves_no_empty_file() {
     let mut world = early(1, false);
     let data = [7; SMALL];
     let (_, earlier) = create(&mut world, "earlier");
@@ -463,11 +463,13 @@ fn an_unavailable_group_holds_up_other_syncs_only_for_a_while() {
     world.run_for(Duration::from_millis(50));
     // The round begins without the file at the head of the log, which is closed later.
     close(&mut world, earlier);
-    world.run_for(Duration::from_secs(5));
+    let sync = world.start(sync_root());
+    world.run_for(Duration::from_secs(60));
     assert_eq!(surviving(&world, "f"), None);
-    world.ask(sync_root()).expect("synced");
+    assert!(!world.completed.contains_key(&sync));
     world.service.stuck = None;
-    world.run_until("the flush", |world| surviving(world, "f").as_deref() == Some(&data[..]));
+    world.wait(sync).expect("synced");
+    assert_always(&mut world, "f", &[Some(&data)]);
 }
 
 #[test]
