@@ -17,6 +17,29 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
+/// On whose behalf the mount syncs a file or changes a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Caller {
+    /// Its own. No reply is due, as if a caller had given up.
+    Mount,
+    Call(CallId),
+}
+
+impl Caller {
+    pub fn call(self) -> Option<CallId> {
+        match self {
+            Self::Mount => None,
+            Self::Call(id) => Some(id),
+        }
+    }
+}
+
+impl From<CallId> for Caller {
+    fn from(id: CallId) -> Self {
+        Self::Call(id)
+    }
+}
+
 /// Names an open file of this client. Never reused within a client's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct HandleId(pub u64);

@@ -251,7 +251,7 @@ impl ClientCore {
 
     /// Whether a call waits until another program releases a lock or closes a file.
     pub fn awaits_program(&self, id: CallId) -> bool {
-        self.mount.sharing.locks.is_waiting(id) || self.mount.cx.sink.calls.open_wait(id).is_some()
+        self.mount.sharing.locks.is_waiting(id.into()) || self.mount.cx.sink.calls.open_wait(id).is_some()
     }
 
     /// The storage nodes that are down, if a group cannot serve without them.

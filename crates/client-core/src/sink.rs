@@ -4,7 +4,7 @@ mod calls;
 
 pub(crate) use calls::{Calls, OpenWait, WaitFor};
 
-use crate::call::{Call, CallId, Reply};
+use crate::call::{Call, CallId, Caller, Reply};
 use crate::config::Config;
 use crate::effect::{Effect, Expired, Notice, Ticket};
 use crate::error::ClientError;
@@ -191,15 +191,16 @@ impl Sink {
     // ---- calls ----
 
     /// Answers a call, unless it is answered already.
-    pub fn complete(&mut self, id: CallId, result: Result<Reply, ClientError>) {
+    pub fn complete(&mut self, caller: impl Into<Caller>, result: Result<Reply, ClientError>) {
+        let Caller::Call(id) = caller.into() else { return };
         self.has_lost_writes |= result.is_err() && matches!(self.calls.get(id), Some(Call::Write { .. }));
         if self.calls.end(id) {
             self.emit(Effect::Complete { id, result });
         }
     }
 
-    pub fn fail(&mut self, id: CallId, error: impl Into<ClientError>) {
-        self.complete(id, Err(error.into()));
+    pub fn fail(&mut self, caller: impl Into<Caller>, error: impl Into<ClientError>) {
+        self.complete(caller, Err(error.into()));
     }
 
     pub fn fail_all(&mut self, error: &ClientError) {

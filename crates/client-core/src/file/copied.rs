@@ -66,5 +66,5 @@ pub(crate) fn on_complete(target: &mut File, range: ByteRange) {
 pub(crate) fn would_be_lost(target: &File, calls: &Calls) -> bool {
     let is_copy = |id| matches!(calls.get(id), Some(Call::Copy { .. }));
     target.retained.copied_to() > target.base().size
-        && !target.syncs().iter().any(|sync| matches!(sync.then, Then::Reply(_)) && is_copy(sync.id))
+        && !target.syncs().iter().any(|sync| matches!(sync.then, Then::Reply(_)) && is_copy(sync.caller))
 }

@@ -4,7 +4,7 @@
 //! open. Under a read lease, the mount reports it before it answers a recall, or after a while: most files are closed
 //! by then.
 
-use crate::call::CallId;
+use crate::call::{CallId, Caller};
 use holdfast_types::{Instant, LogIndex};
 use holdfast_wire::open::Access;
 use std::time::Duration;
@@ -155,6 +155,10 @@ impl OpenState {
 
     pub fn first_close(&self) -> Option<CallId> {
         self.first_close
+    }
+
+    pub(super) fn is_first_close(&self, caller: Caller) -> bool {
+        self.first_close.map(Caller::Call) == Some(caller)
     }
 
     pub(super) fn was_closed_empty(&self) -> bool {

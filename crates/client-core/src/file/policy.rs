@@ -292,7 +292,7 @@ impl Policy {
     /// the service does that only for an empty file.
     pub fn marks_end(&self, file: &File, range: ByteRange) -> bool {
         let is_first_content = file.stored_end() == 0 && range == ByteRange::new(0, file.length());
-        let is_closing = || file.syncs().iter().any(|sync| file.open.first_close() == Some(sync.id));
+        let is_closing = || file.syncs().iter().any(|sync| file.open.is_first_close(sync.caller));
         self.defers_size || (self.is_delegation && is_first_content && is_closing())
     }
 

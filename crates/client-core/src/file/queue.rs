@@ -3,7 +3,7 @@
 use super::allocating::Allocating;
 use super::copying::{Copying, SentCopy};
 use super::survey::{Survey, Zeroing};
-use crate::call::{Call, CallId, HandleId, Reply};
+use crate::call::{Call, CallId, Caller, HandleId, Reply};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::SetAttributes;
 use std::collections::VecDeque;
@@ -66,7 +66,7 @@ impl Change {
 
 /// A call that waits until the writes up to a number are durable and committed.
 pub(crate) struct Sync {
-    pub id: CallId,
+    pub caller: Caller,
     pub target: u64,
     pub data_only: bool,
     /// It ends as soon as the service has granted the space for those writes.

@@ -14,7 +14,7 @@ use super::retained::Retained;
 use super::size::{Commit, SizeState, WriteAttributes};
 use super::streak::WriteStreak;
 use super::writeback::{Flush, WriteBack};
-use crate::call::{CallId, HandleId};
+use crate::call::{CallId, Caller, HandleId};
 use crate::error::ClientError;
 use crate::lease::Cover;
 use bytes::Bytes;
@@ -527,20 +527,35 @@ impl File {
     }
 
     /// Makes a call wait for all writes so far.
-    pub fn await_writes(&mut self, id: CallId, data_only: bool, then: Then) {
-        self.await_sync(id, self.data.last_number(), data_only, None, then);
+    pub fn await_writes(&mut self, caller: impl Into<Caller>, data_only: bool, then: Then) {
+        self.await_sync(caller, self.data.last_number(), data_only, None, then);
     }
 
-    pub fn await_sync(&mut self, id: CallId, target: u64, data_only: bool, handle: Option<HandleId>, then: Then) {
+    pub fn await_sync(
+        &mut self,
+        caller: impl Into<Caller>,
+        target: u64,
+        data_only: bool,
+        handle: Option<HandleId>,
+        then: Then,
+    ) {
         let end = self.length().max(self.data.surviving_end());
-        self.syncs.push(Sync { id, target, data_only, ends_with_grant: false, end, handle, then });
+        self.syncs.push(Sync { caller: caller.into(), target, data_only, ends_with_grant: false, end, handle, then });
     }
 
     /// Makes a call wait until the volume's limit can no longer refuse the writes so far.
     pub fn await_grant(&mut self, id: CallId, then: Then) {
         let target = self.data.last_number();
         let end = self.length();
-        self.syncs.push(Sync { id, target, data_only: true, ends_with_grant: true, end, handle: None, then });
+        self.syncs.push(Sync {
+            caller: id.into(),
+            target,
+            data_only: true,
+            ends_with_grant: true,
+            end,
+            handle: None,
+            then,
+        });
     }
 
     /// Takes out those calls whose wait is over. Their writes count as acknowledged.
@@ -561,8 +576,7 @@ impl File {
     pub(super) fn awaits_commit(&self, sync: &Sync, defers_size: bool) -> bool {
         let WriteAttributes { mtime, clear_set_ids, sparse } = self.size.attributes();
         // A sync of the mount precedes an unmount, or other hosts' access.
-        let may_defer =
-            (defers_size || self.open.first_close() == Some(sync.id)) && !matches!(sync.then, Then::SyncAll);
+        let may_defer = (defers_size || self.open.is_first_close(sync.caller)) && !matches!(sync.then, Then::SyncAll);
         let is_recoverable =
             !clear_set_ids && !sparse && (sync.data_only || mtime.is_some()) && self.is_size_recoverable();
         !(may_defer && is_recoverable)

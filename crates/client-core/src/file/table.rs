@@ -437,7 +437,7 @@ impl Files {
         let file = self.files.get_mut(&inode)?;
         let failed = file.take_syncs(|sync| sync.target >= number);
         // An interrupted caller hears nothing, and the caller of a sync of the mount need not be a user of this file.
-        let pending = || failed.iter().filter(|sync| sink.calls.is_pending(sync.id));
+        let pending = || failed.iter().filter(|sync| sink.calls.is_pending(sync.caller));
         // A read starts again, and reports nothing.
         let reporting = pending().filter(|sync| !matches!(sync.then, Then::Reply(Reply::Data(_))));
         let heard: Vec<&Sync> = reporting.filter(|sync| matches!(sync.then, Then::Reply(_) | Then::Grown)).collect();

@@ -14,7 +14,7 @@
 use super::handover::HandOvers;
 use super::inspection::Inspection;
 use super::table::{Asking, Owner, Table, owners_of, unlock_all};
-use crate::call::{Call, CallId, Reply};
+use crate::call::{Call, CallId, Caller, Reply};
 use crate::error::{ClientError, End};
 use crate::journal::Journal;
 use crate::lease::{Lease, Leases, State};
@@ -35,7 +35,7 @@ const STAND_IN: u64 = u64::MAX;
 /// A `Call::SetLock`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LockCall {
-    pub id: CallId,
+    pub caller: Caller,
     pub inode: InodeId,
     pub lock: Lock,
     pub wait: bool,
@@ -84,7 +84,7 @@ pub(crate) struct Locks {
     /// Those whose request is an unlock that has had to wait for its barrier.
     delayed_unlocks: BTreeSet<Owner>,
     /// Calls that wait at the service, each with the number of its query.
-    remote_waits: BTreeMap<CallId, (u64, LockCall)>,
+    remote_waits: BTreeMap<Caller, (u64, LockCall)>,
     /// Calls that wait here, oldest first.
     local_waits: Vec<LockCall>,
     /// A lock was released since those were last checked.
@@ -156,14 +156,14 @@ impl Locks {
     }
 
     /// Whether a call waits for a lock that another owner holds.
-    pub fn is_waiting(&self, id: CallId) -> bool {
-        self.remote_waits.contains_key(&id) || self.local_waits.iter().any(|call| call.id == id)
+    pub fn is_waiting(&self, caller: Caller) -> bool {
+        self.remote_waits.contains_key(&caller) || self.local_waits.iter().any(|call| call.caller == caller)
     }
 
     /// Ends a call's wait. Returns the query to cancel, so that the service's deadlock detection forgets it too.
-    pub fn cancel(&mut self, id: CallId) -> Option<u64> {
-        self.local_waits.retain(|call| call.id != id);
-        self.remote_waits.remove(&id).map(|(query, _)| query)
+    pub fn cancel(&mut self, caller: Caller) -> Option<u64> {
+        self.local_waits.retain(|call| call.caller != caller);
+        self.remote_waits.remove(&caller).map(|(query, _)| query)
     }
 
     // ---- at the service ----
@@ -212,7 +212,7 @@ impl Locks {
         if self.table.of(call.owner()).is_empty() {
             self.recorded.remove(&call.owner());
         }
-        let is_pending = calls.is_pending(call.id);
+        let is_pending = calls.is_pending(call.caller);
         match result {
             Ok(Outcome::Locked { in_the_way: None, replaced: false }) if !is_pending && call.lock.kind.is_some() => {
                 Next::Undo(LockCall { lock: unlock, wait: false, ..call })
@@ -227,7 +227,7 @@ impl Locks {
     /// The owner's next call to send after this one. An unlock is sent even if its caller has given up.
     pub fn next_request(&mut self, calls: &Calls, done: LockCall) -> Option<LockCall> {
         while let Some(next) = self.busy.get_mut(&done.owner())?.pop_front() {
-            if next.lock.kind.is_none() || calls.is_pending(next.id) {
+            if next.lock.kind.is_none() || calls.is_pending(next.caller) {
                 return Some(self.begin_request(next));
             }
         }
@@ -236,7 +236,7 @@ impl Locks {
     }
 
     pub fn wait_remotely(&mut self, call: LockCall, query: u64) {
-        self.remote_waits.insert(call.id, (query, call));
+        self.remote_waits.insert(call.caller, (query, call));
     }
 
     // ---- here ----
@@ -246,8 +246,8 @@ impl Locks {
     }
 
     pub fn grant(&mut self, sink: &mut Sink, leases: &mut Leases, call: LockCall) {
-        let LockCall { id, inode, lock, wait } = call;
-        if lock.kind.is_some() && !sink.calls.is_pending(id) {
+        let LockCall { caller, inode, lock, wait } = call;
+        if lock.kind.is_some() && !sink.calls.is_pending(caller) {
             return;
         }
         self.note_release(inode, &lock);
@@ -264,11 +264,11 @@ impl Locks {
                 if let Some(used) = Use::of_lock(&lock) {
                     leases.note_use(inode, used);
                 }
-                sink.complete(id, Ok(Reply::Locked { granted: true }));
+                sink.complete(caller, Ok(Reply::Locked { granted: true }));
             }
-            Asking::TooMany => sink.fail(id, NamespaceError::TooManyLocks),
-            Asking::InTheWay if !wait => sink.complete(id, Ok(Reply::Locked { granted: false })),
-            Asking::InTheWay if self.would_deadlock(&sink.calls, &call) => sink.fail(id, NamespaceError::Deadlock),
+            Asking::TooMany => sink.fail(caller, NamespaceError::TooManyLocks),
+            Asking::InTheWay if !wait => sink.complete(caller, Ok(Reply::Locked { granted: false })),
+            Asking::InTheWay if self.would_deadlock(&sink.calls, &call) => sink.fail(caller, NamespaceError::Deadlock),
             Asking::InTheWay => self.local_waits.push(call),
         }
         // A refused whole-file lock releases the owner's old one.
@@ -291,7 +291,7 @@ impl Locks {
         };
         let waits = |owner| {
             let waits = self.local_waits.iter().filter(|next| next.lock.owner == owner && is_range(next));
-            waits.filter(|next| calls.is_pending(next.id)).copied().collect()
+            waits.filter(|next| calls.is_pending(next.caller)).copied().collect()
         };
         is_range(call) && closes_circle(*call, call.lock.owner, in_the_way, waits) == Ok(true)
     }
@@ -305,11 +305,11 @@ impl Locks {
                 if self.decider(call.inode, leases, sink.now()) != Some(Decider::Local) {
                     is_postponed = true;
                 } else if self.conflict(call.inode, &call.lock).is_none() {
-                    self.cancel(call.id);
+                    self.cancel(call.caller);
                     self.grant(sink, leases, call);
                 } else if check!("a woken local lock wait would deadlock", self.would_deadlock(&sink.calls, &call)) {
-                    self.cancel(call.id);
-                    sink.fail(call.id, NamespaceError::Deadlock);
+                    self.cancel(call.caller);
+                    sink.fail(call.caller, NamespaceError::Deadlock);
                 }
             }
         }
@@ -323,7 +323,7 @@ impl Locks {
         let is_local = |(_, call): &(u64, LockCall)| self.decider(call.inode, leases, now) == Some(Decider::Local);
         let waits: Vec<(u64, LockCall)> = self.remote_waits.values().copied().filter(is_local).collect();
         for (_, call) in waits.iter() {
-            self.cancel(call.id);
+            self.cancel(call.caller);
         }
         waits
     }
@@ -335,8 +335,8 @@ impl Locks {
     }
 
     /// Takes out the local waits for a file.
-    pub fn take_local_waits(&mut self, inode: InodeId) -> Vec<CallId> {
-        self.local_waits.extract_if(.., |call| call.inode == inode).map(|call| call.id).collect()
+    pub fn take_local_waits(&mut self, inode: InodeId) -> Vec<Caller> {
+        self.local_waits.extract_if(.., |call| call.inode == inode).map(|call| call.caller).collect()
     }
 
     /// Takes out the local waits whose locks the service now grants.
@@ -344,7 +344,7 @@ impl Locks {
         let is_remote = |call: &LockCall| self.decider(call.inode, leases, now) == Some(Decider::Service);
         let calls: Vec<LockCall> = self.local_waits.iter().copied().filter(is_remote).collect();
         for call in calls.iter() {
-            self.cancel(call.id);
+            self.cancel(call.caller);
         }
         calls
     }
@@ -387,7 +387,7 @@ impl Locks {
         let is_leased =
             |inode: &InodeId| leases.own(*inode, Rights::LOCK).is_some() && leases.has(*inode, Rights::LOCK);
         let waits = self.local_waits.iter().filter(|call| is_leased(&call.inode));
-        if !self.inspection.begin(number, waits.clone().map(|call| call.id)) {
+        if !self.inspection.begin(number, waits.clone().map(|call| call.caller)) {
             return Vec::new();
         }
         let awaited = waits.map(|call| call.inode).collect();
@@ -398,7 +398,7 @@ impl Locks {
 
     /// The number of the inspection that the service now has everything for.
     pub fn finish_inspection(&mut self, calls: &Calls) -> Option<u64> {
-        let is_hidden = |id| calls.is_pending(id) && !self.remote_waits.contains_key(&id);
+        let is_hidden = |caller| calls.is_pending(caller) && !self.remote_waits.contains_key(&caller);
         self.inspection.finish(self.hand_overs.is_empty(), is_hidden)
     }
 

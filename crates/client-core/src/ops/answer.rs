@@ -266,10 +266,10 @@ fn continue_with(
         (Purpose::SeekCheck(number), result) => seek::on_checked(&mut cx.sink, data, number, result.map(drop)),
         (Purpose::Lock(call), result) => lock::on_answer(&mut cx.requester(), data, &mut sharing.locks, call, result),
         (Purpose::AwaitLock(call), result) => {
-            sharing.locks.cancel(call.id);
+            sharing.locks.cancel(call.caller);
             match result {
-                Ok(_) => cx.sink.calls.restart(call.id, call.call()),
-                Err(error) => cx.sink.fail(call.id, error),
+                Ok(_) => cx.sink.calls.restart(call.caller, call.call()),
+                Err(error) => cx.sink.fail(call.caller, error),
             }
         }
         (Purpose::HandOver(inode, lock), result) => {
@@ -311,7 +311,7 @@ fn continue_with(
             setattr::truncate(&mut cx.requester(), data, writes, id, &attributes, at, *set);
         }
         (Purpose::LockTarget(id, call), Ok(Outcome::Attributes { attributes })) if cx.sink.calls.is_pending(id) => {
-            lock::start(cx, &data.files, &mut sharing.locks, id, *call, Some(attributes.kind));
+            lock::start(cx, &data.files, &mut sharing.locks, id.into(), *call, Some(attributes.kind));
         }
         (Purpose::Truncate(..) | Purpose::LockTarget(..), Ok(_)) => {}
     }

@@ -9,7 +9,7 @@
 use super::context::{Context, FileData, PendingWrites, Sharing};
 use super::purpose::Tagged;
 use super::stage;
-use crate::call::{Call, CallId};
+use crate::call::{Call, CallId, Caller};
 use crate::file::{File, Files, Need, Space, Then};
 use crate::lease::Leases;
 use crate::namespace::Staging;
@@ -88,7 +88,7 @@ pub(super) fn follow_file(cx: &mut Context, staging: &Staging, file: &mut File) 
         cx.barriers.forget(inode);
     } else if !cx.log.changes(inode) && cx.barriers.begin_sync(inode) {
         // Any earlier, the sync would keep the file's create from waiting for its `close`.
-        file.await_writes(CallId(0), true, Then::Barrier);
+        file.await_writes(Caller::Mount, true, Then::Barrier);
     }
 }
 

@@ -8,7 +8,7 @@ use super::{
     acquire, async_ops, atime, barriers, blocks, close, copy, guards, lock, lookup, mappings, open, order, read,
     remove, repeat, revalidate, session, setattr, small_files, stage, sync, throttle, turns, write, zero,
 };
-use crate::call::{Call, CallId, Reply};
+use crate::call::{Call, CallId, Caller, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::file::{Space, Then};
@@ -46,7 +46,7 @@ pub(crate) fn give_up(
     id: CallId,
     error: ClientError,
 ) {
-    for query in locks.cancel(id).into_iter().chain(sink.calls.open_wait(id).map(|wait| wait.request)) {
+    for query in locks.cancel(id.into()).into_iter().chain(sink.calls.open_wait(id).map(|wait| wait.request)) {
         metadata.cancel(sink, query);
     }
     sink.fail(id, error);
@@ -71,19 +71,18 @@ pub(crate) fn on_timeout(
 
 /// Starts the ready calls. The calls that one of them wakes go before the next.
 pub(crate) fn drain(mount: &mut Mount) {
-    for (id, call) in mount.cx.sink.calls.take_ready() {
-        restart(mount, id, call);
+    for (caller, call) in mount.cx.sink.calls.take_ready() {
+        restart(mount, caller, call);
     }
 }
 
-pub(super) fn restart(mount: &mut Mount, id: CallId, call: Call) {
+pub(super) fn restart(mount: &mut Mount, caller: Caller, call: Call) {
     let Mount { cx, data, sharing, .. } = mount;
-    match call {
-        // An unlock counts even if its caller has given up.
-        Call::SetLock { lock, .. } if lock.kind.is_none() => {
-            lock::start(cx, &data.files, &mut sharing.locks, id, call, None)
-        }
-        call => start(mount, id, call),
+    // An unlock counts even if its caller has given up.
+    if matches!(call, Call::SetLock { lock, .. } if lock.kind.is_none()) {
+        lock::start(cx, &data.files, &mut sharing.locks, caller, call, None);
+    } else if let Caller::Call(id) = caller {
+        start(mount, id, call);
     }
     drain(mount);
 }
@@ -235,7 +234,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             cx.sink.calls.park(WaitFor::Guard(inode), id, call);
         }
         Call::SetLock { .. } | Call::TestLock { .. } => {
-            lock::start(cx, &data.files, &mut sharing.locks, id, call, None)
+            lock::start(cx, &data.files, &mut sharing.locks, id.into(), call, None)
         }
     }
 }

@@ -193,10 +193,11 @@ pub(super) fn placed_appends(cx: &Context, files: &Files) -> Vec<PlacedAppend> {
     let mut placed = Vec::new();
     for sync in files.iter().flat_map(File::syncs) {
         if let Then::Reply(Reply::Written { offset, length }) = sync.then
-            && let Some(Call::Write { handle, .. }) = cx.sink.calls.get(sync.id)
+            && let Some(id) = sync.caller.call()
+            && let Some(Call::Write { handle, .. }) = cx.sink.calls.get(id)
             && let Some((inode, _)) = files.handle(*handle).filter(|(_, mode)| mode.append)
         {
-            placed.push(PlacedAppend { id: sync.id, inode, offset, length });
+            placed.push(PlacedAppend { id, inode, offset, length });
         }
     }
     placed

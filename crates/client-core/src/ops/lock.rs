@@ -5,7 +5,7 @@ use super::context::{Context, FileData, Sharing};
 use super::purpose::{Purpose, SessionPurpose};
 use super::requester::Requester;
 use super::{acquire, cache, lease, mappings, open_wait};
-use crate::call::{Call, CallId, Reply};
+use crate::call::{Call, CallId, Caller, Reply};
 use crate::error::{ClientError, End};
 use crate::file::{Files, Mappings};
 use crate::lock::{Decider, LockCall, Locks, Next};
@@ -23,21 +23,23 @@ pub(super) fn start(
     cx: &mut Context,
     files: &Files,
     locks: &mut Locks,
-    id: CallId,
+    caller: Caller,
     call: Call,
     kind: Option<FileKind>,
 ) {
     let (Call::SetLock { inode, lock, .. } | Call::TestLock { inode, lock }) = call else { return };
-    let set = if let Call::SetLock { wait, .. } = call { Some(LockCall { id, inode, lock, wait }) } else { None };
+    let set = if let Call::SetLock { wait, .. } = call { Some(LockCall { caller, inode, lock, wait }) } else { None };
     let is_known = kind.is_some() || exists(files, inode);
     match (locks.decider(inode, &cx.leases, cx.now()), set) {
-        (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => cx.sink.fail(id, NamespaceError::Invalid),
+        (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => {
+            cx.sink.fail(caller, NamespaceError::Invalid)
+        }
         _ if locks.awaits_stand_in(inode, &lock)
             || check!("a lock call waits for an earlier unlock", locks.would_overtake_unlock(inode, &lock)) =>
         {
-            cx.sink.calls.park(WaitFor::LockDecider, id, call)
+            cx.sink.calls.park(WaitFor::LockDecider, caller, call)
         }
-        (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
+        (None, _) => cx.sink.calls.park(WaitFor::LockDecider, caller, call),
         (Some(Decider::Service), Some(set)) => {
             if lock.kind.is_some() {
                 acquire::missed(&mut cx.requester(), inode);
@@ -46,17 +48,26 @@ pub(super) fn start(
                 send(&mut cx.requester(), locks, set);
             }
         }
-        (Some(Decider::Service), None) => _ = cx.requester().query(Query::TestLock { inode, lock }, Purpose::Reply(id)),
+        (Some(Decider::Service), None) => ask(cx, caller, Query::TestLock { inode, lock }, Purpose::Reply),
         (Some(Decider::Local), Some(_)) if lock.start > lock.end || lock.end > i64::MAX as u64 => {
-            cx.sink.fail(id, NamespaceError::Invalid);
+            cx.sink.fail(caller, NamespaceError::Invalid);
         }
         (Some(Decider::Local), Some(set)) if is_known || lock.kind.is_none() => {
             locks.grant(&mut cx.sink, &mut cx.leases, set)
         }
         (Some(Decider::Local), None) if is_known => {
-            cx.sink.complete(id, Ok(Reply::Conflict(locks.conflict(inode, &lock))))
+            cx.sink.complete(caller, Ok(Reply::Conflict(locks.conflict(inode, &lock))))
         }
-        (Some(Decider::Local), _) => cx.requester().attributes(inode, Purpose::LockTarget(id, Box::new(call))),
+        (Some(Decider::Local), _) => {
+            ask(cx, caller, Query::GetAttributes { inode }, |id| Purpose::LockTarget(id, Box::new(call)))
+        }
+    }
+}
+
+/// Sends the query of a call. The mount itself only unlocks, which needs none.
+fn ask(cx: &mut Context, caller: Caller, query: Query, purpose: impl FnOnce(CallId) -> Purpose) {
+    if let Caller::Call(id) = caller {
+        cx.requester().query(query, purpose(id));
     }
 }
 
@@ -95,10 +106,13 @@ pub(super) fn on_answer(
             locks.wait_remotely(call, query);
         }
         // Another host uses the file as shared memory.
-        Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy))) if cx.metadata.cluster.has(Feature::Guards) => {
-            open_wait::begin(cx, call.id, call.call(), call.inode, Intent::Lock);
+        Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy)))
+            if cx.metadata.cluster.has(Feature::Guards)
+                && let Caller::Call(id) = call.caller =>
+        {
+            open_wait::begin(cx, id, call.call(), call.inode, Intent::Lock);
         }
-        Next::Reply(reply) => cx.sink.complete(call.id, reply),
+        Next::Reply(reply) => cx.sink.complete(call.caller, reply),
     }
     if let Some(next) = locks.next_request(&cx.sink.calls, call) {
         send(cx, locks, next);
@@ -184,14 +198,14 @@ fn release_lease(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings,
 /// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
 pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
     for (inode, lock) in sharing.locks.take_stand_ins() {
-        start(cx, &data.files, &mut sharing.locks, CallId(0), Call::SetLock { inode, lock, wait: false }, None);
+        start(cx, &data.files, &mut sharing.locks, Caller::Mount, Call::SetLock { inode, lock, wait: false }, None);
     }
     for (query, call) in sharing.locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
         cx.metadata.cancel(&mut cx.sink, query);
         if exists(&data.files, call.inode) {
             sharing.locks.wait_locally(call)
         } else {
-            start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None)
+            start(cx, &data.files, &mut sharing.locks, call.caller, call.call(), None)
         }
     }
     for inode in sharing.locks.hidden_waits() {
@@ -204,7 +218,7 @@ pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharin
         cx.requester().mutate(Mutation::SetLock { inode, lock }, Purpose::HandOver(inode, lock));
     }
     for call in sharing.locks.take_remote_waits(&cx.leases, cx.sink.now()) {
-        start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None);
+        start(cx, &data.files, &mut sharing.locks, call.caller, call.call(), None);
     }
     if let Some(number) = sharing.locks.finish_inspection(&cx.sink.calls) {
         cx.requester().session_request(Request::Query(Query::LocksRecorded { number }), SessionPurpose::LocksRecorded);

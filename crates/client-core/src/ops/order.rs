@@ -6,7 +6,7 @@
 use super::barriers;
 use super::context::{Context, FileData};
 use super::requester::Requester;
-use crate::call::{Call, CallId, HandleId};
+use crate::call::{Call, CallId, Caller, HandleId};
 use crate::file::{File, Files, Then};
 use crate::order::{Position, Waiter};
 use crate::sink::WaitFor;
@@ -172,7 +172,7 @@ pub(super) fn follow_file(cx: &mut Requester<'_>, file: &mut File) {
     if !barriers::is_unsafe(&cx.leases, file) {
         cx.closes.forget(inode, cx.sink.now());
     } else if cx.closes.is_due(inode) {
-        file.await_writes(CallId(0), true, Then::Closed);
+        file.await_writes(Caller::Mount, true, Then::Closed);
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::purpose::{FilePurpose, Purpose, SessionPurpose};
 use super::requester::Requester;
-use crate::call::CallId;
+use crate::call::Caller;
 use crate::compat::Renewal;
 use crate::config::Config;
 use crate::effect::Notice;
@@ -53,7 +53,7 @@ pub(crate) fn flush(files: &mut Files, snapshot_flush: &mut SnapshotFlush, event
         files.touch_where(File::has_unsafe_data);
         let unsafe_files = files.iter_mut().filter(|file| file.has_unsafe_data());
         snapshot_flush
-            .await_syncs(unsafe_files.map(|file| file.await_writes(CallId(0), true, Then::SnapshotFlush)).count());
+            .await_syncs(unsafe_files.map(|file| file.await_writes(Caller::Mount, true, Then::SnapshotFlush)).count());
     }
 }
 

@@ -11,7 +11,7 @@
 use super::context::{Context, FileData, PendingWrites, Sharing};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
 use super::{barriers, cache, chunks, lease, lock, mappings, open, order, session};
-use crate::call::{Call, CallId, Reopened};
+use crate::call::{Call, Caller, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
 use crate::file::{Guards, MountLosses, Record, snapshot};
@@ -134,7 +134,7 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, 
                 sharing.locks.restore(owner, Vec::new());
                 let lock = Lock { pid: lock.pid, ..unlock_all(owner) };
                 let unlock = Call::SetLock { inode, lock, wait: false };
-                lock::start(cx, &data.files, &mut sharing.locks, CallId(0), unlock, None);
+                lock::start(cx, &data.files, &mut sharing.locks, Caller::Mount, unlock, None);
             }
         }
         cx.sink.calls.wake(&WaitFor::Session);

@@ -102,7 +102,7 @@ fn admit_writers(mount: &mut Mount) {
     while next_writer_fits(mount) {
         let mut rest = mount.data.buffer.take_queue();
         if let Some((id, call)) = rest.pop_front() {
-            dispatch::restart(mount, id, call);
+            dispatch::restart(mount, id.into(), call);
         }
         mount.data.buffer.put_back(rest);
     }
@@ -185,24 +185,25 @@ fn finish_sync(
     space: &mut Space,
     staging: &mut Staging,
     inode: InodeId,
-    Sync { id, then, .. }: Sync,
+    Sync { caller, then, .. }: Sync,
 ) {
-    match then {
-        Then::Reply(reply) => cx.sink.complete(id, Ok(reply)),
-        Then::Grown => cx.sink.complete(id, Ok(Reply::Done)),
-        Then::SyncAll => data.buffer.on_file_synced(cx.sink, id, None),
-        Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
-        Then::Barrier => {
+    let waiting = caller.call().filter(|id| cx.sink.calls.is_pending(*id));
+    match (then, waiting) {
+        (Then::Reply(reply), _) => cx.sink.complete(caller, Ok(reply)),
+        (Then::Grown, _) => cx.sink.complete(caller, Ok(Reply::Done)),
+        (Then::SyncAll, _) => caller.call().into_iter().for_each(|id| data.buffer.on_file_synced(cx.sink, id, None)),
+        (Then::SnapshotFlush, _) => data.buffer.snapshot_flush.on_synced(),
+        (Then::Barrier, _) => {
             cx.barriers.end_sync(inode, true);
             // Later barriers may need another sync.
             data.files.touch(inode);
         }
-        Then::Closed => cx.closes.forget(inode, cx.sink.now()),
-        Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, space, staging, id, *call),
-        Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, data, space, staging, id, *call),
-        Then::Rename(_) | Then::Link(_) => {}
-        Then::Copy(copying) => copy::enqueue(cx.sink, &mut data.files, copying),
-        Then::Restart(call) => cx.sink.calls.restart(id, *call),
+        (Then::Closed, _) => cx.closes.forget(inode, cx.sink.now()),
+        (Then::Rename(call), Some(id)) => remove::remove(cx, data, space, staging, id, *call),
+        (Then::Link(call), Some(id)) => dispatch::link(cx, data, space, staging, id, *call),
+        (Then::Rename(_) | Then::Link(_), None) => {}
+        (Then::Copy(copying), _) => copy::enqueue(cx.sink, &mut data.files, copying),
+        (Then::Restart(call), _) => cx.sink.calls.restart(caller, *call),
     }
 }
 

@@ -73,8 +73,9 @@ pub(super) fn advance(
                 policy.begin_commit(file, must_release, cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
             let size = with_own_time(size, file, cx.metadata.cluster.has(Feature::UntimedSizeCommits));
             // A new worker completes this commit. If it also extended the file again, it could undo a later truncate.
-            for sync in file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown) && sync.end <= size.size) {
-                cx.sink.cache_reply(sync.id, u64::MAX, |_| CachedReply::Zeroed { size: None });
+            let grown = file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown) && sync.end <= size.size);
+            for id in grown.filter_map(|sync| sync.caller.call()) {
+                cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size: None });
             }
             if is_missed {
                 acquire::missed(cx, inode);
@@ -194,7 +195,7 @@ pub(super) fn on_reserved(
         Ok(()) => {
             file.hold_reservation();
             let mut extensions = file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown));
-            if extensions.any(|sync| blocks::is_overtaken(cx.sink, file, sync.id)) {
+            if extensions.any(|sync| sync.caller.call().is_some_and(|id| blocks::is_overtaken(cx.sink, file, id))) {
                 file.data.take_surviving_end();
             }
             if !is_short {
@@ -211,7 +212,7 @@ pub(super) fn on_reserved(
                     check!("a refused reservation fails a sync", matches!(sync.then, Then::Grown) && sync.end > limit)
                 });
                 for sync in refused.iter() {
-                    cx.sink.fail(sync.id, error.clone());
+                    cx.sink.fail(sync.caller, error.clone());
                 }
             }
             error

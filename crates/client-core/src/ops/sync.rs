@@ -2,7 +2,7 @@
 
 use super::context::FileData;
 use super::requester::Requester;
-use crate::call::{Call, CallId, HandleId, Reply};
+use crate::call::{Call, CallId, Caller, HandleId, Reply};
 use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Then};
@@ -68,20 +68,21 @@ pub(super) fn lose(
 ) {
     let Some(failed) = data.files.lose(inode, number, &error, losses, sink) else { return };
     for sync in failed {
-        match sync.then {
-            Then::SyncAll => data.buffer.on_file_synced(sink, sync.id, Some(error.clone())),
-            Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
-            Then::Barrier | Then::Closed => _ = data.files.touch(inode),
+        match (sync.then, sync.caller) {
+            (Then::SnapshotFlush, _) => data.buffer.snapshot_flush.on_synced(),
+            // The next look at the file begins another sync, if writes are left.
+            (Then::Barrier | Then::Closed, _) | (_, Caller::Mount) => _ = data.files.touch(inode),
+            (Then::SyncAll, Caller::Call(id)) => data.buffer.on_file_synced(sink, id, Some(error.clone())),
             // The read may show bytes that will never be stored, but the error is not its own.
-            Then::Reply(Reply::Data(_)) => {
-                if let Some(call) = sink.calls.get(sync.id).cloned() {
-                    sink.calls.restart(sync.id, call);
+            (Then::Reply(Reply::Data(_)), caller) => {
+                if let Some(call) = sink.calls.get(caller).cloned() {
+                    sink.calls.restart(caller, call);
                 }
             }
             // A truncation or a `chmod` must work on a full volume. The writers hear of the loss at their next sync.
-            Then::Restart(call) => sink.calls.restart(sync.id, *call),
-            Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Copy(_) => {
-                sink.report_loss(sync.id, error.clone())
+            (Then::Restart(call), caller) => sink.calls.restart(caller, *call),
+            (Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Copy(_), Caller::Call(id)) => {
+                sink.report_loss(id, error.clone())
             }
         }
     }

@@ -51,10 +51,8 @@ pub(super) fn make_exceptions(mount: &mut Mount) {
     if times.iter().all(Option::is_none) {
         return;
     }
-    for ((id, call), from) in mount.cx.sink.calls.unpark(&WaitFor::Allowance).into_iter().zip(times) {
-        if !mount.cx.sink.calls.is_pending(id) {
-            continue;
-        }
+    for ((caller, call), from) in mount.cx.sink.calls.unpark(&WaitFor::Allowance).into_iter().zip(times) {
+        let Some(id) = caller.call().filter(|id| mount.cx.sink.calls.is_pending(*id)) else { continue };
         if from.is_none_or(|from| now < from) {
             mount.cx.sink.calls.park(WaitFor::Allowance, id, call);
             from.into_iter().for_each(|at| mount.cx.sink.timer_at(at, Timer::Throttle));

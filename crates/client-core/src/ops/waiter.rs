@@ -35,9 +35,8 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         | Purpose::Truncate(id, _)
         | Purpose::Size(id, _)
         | Purpose::LockTarget(id, _)
-        | Purpose::Lock(LockCall { id, .. })
-        | Purpose::AwaitLock(LockCall { id, .. })
         | Purpose::File(_, FilePurpose::Set { id, .. }) => Some(id),
+        Purpose::Lock(LockCall { caller, .. }) | Purpose::AwaitLock(LockCall { caller, .. }) => caller.call(),
         Purpose::ReadCheck(number) => mount.data.files.reads().get(number).map(|read| read.id),
         Purpose::SeekCheck(number) => mount.data.seeks.get(number).map(|search| search.id),
         Purpose::File(inode, _) => of_file(mount, inode),
@@ -85,7 +84,7 @@ fn of_storage(mount: &Mount, purpose: StoragePurpose) -> Option<CallId> {
 /// A call that waits for a file's writes, or for its operation in flight.
 fn of_file(mount: &Mount, inode: InodeId) -> Option<CallId> {
     let file = mount.data.files.get(inode)?;
-    newest(mount, file.syncs().iter().map(|sync| sync.id))
+    newest(mount, file.syncs().iter().filter_map(|sync| sync.caller.call()))
         .or_else(|| newest(mount, file.queue.calls()))
         .or_else(|| newest(mount, mount.writes.space.closers(inode)))
         .or_else(|| parked(mount, &WaitFor::File(inode)))
@@ -107,7 +106,7 @@ fn unmount(mount: &Mount) -> Option<CallId> {
 }
 
 fn parked(mount: &Mount, reason: &WaitFor) -> Option<CallId> {
-    newest(mount, mount.cx.sink.calls.parked(reason).iter().map(|(id, _)| *id))
+    newest(mount, mount.cx.sink.calls.parked(reason).iter().filter_map(|(caller, _)| caller.call()))
 }
 
 /// The last of these calls whose caller has not given up.

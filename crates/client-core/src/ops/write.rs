@@ -214,7 +214,7 @@ pub(super) fn answer_granted(cx: &mut Requester<'_>, file: &mut File) {
     for sync in file.take_granted_syncs() {
         if let Then::Reply(reply) = sync.then {
             cx.barriers.on_write(file.inode());
-            cx.sink.complete(sync.id, Ok(reply));
+            cx.sink.complete(sync.caller, Ok(reply));
         }
     }
 }

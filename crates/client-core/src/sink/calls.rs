@@ -4,7 +4,7 @@
 //! * A woken call starts again from the top within the same step, in the order in which it was parked.
 //! * A call that may have taken effect, or consumed an error, under an ended session never starts again.
 
-use crate::call::{Call, CallId};
+use crate::call::{Call, CallId, Caller};
 use crate::journal::{Journal, Origin};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::{FileName, InodeId, Instant, Sequence};
@@ -75,8 +75,8 @@ struct Pending {
 #[derive(Default)]
 pub(crate) struct Calls {
     pending: BTreeMap<CallId, Pending>,
-    parked: BTreeMap<WaitFor, Vec<(CallId, Call)>>,
-    ready: Vec<(CallId, Call)>,
+    parked: BTreeMap<WaitFor, Vec<(Caller, Call)>>,
+    ready: Vec<(Caller, Call)>,
     newest_request: u64,
     /// The previous worker may have begun the requests up to this one.
     replayed_to: u64,
@@ -106,13 +106,13 @@ impl Calls {
     }
 
     /// Whether the caller still waits.
-    pub fn is_pending(&self, id: CallId) -> bool {
-        self.pending.contains_key(&id)
+    pub fn is_pending(&self, caller: impl Into<Caller>) -> bool {
+        self.get(caller).is_some()
     }
 
     /// A pending call, as it was made.
-    pub fn get(&self, id: CallId) -> Option<&Call> {
-        self.pending.get(&id).map(|pending| &pending.call)
+    pub fn get(&self, caller: impl Into<Caller>) -> Option<&Call> {
+        self.pending.get(&caller.into().call()?).map(|pending| &pending.call)
     }
 
     pub fn any_pending(&self) -> bool {
@@ -140,8 +140,8 @@ impl Calls {
 
     // ---- waiting ----
 
-    pub fn park(&mut self, reason: WaitFor, id: CallId, call: Call) {
-        self.parked.entry(reason).or_default().push((id, call));
+    pub fn park(&mut self, reason: WaitFor, caller: impl Into<Caller>, call: Call) {
+        self.parked.entry(reason).or_default().push((caller.into(), call));
     }
 
     /// Parks a call although the cluster is well, so that the wait does not count against its timeout.
@@ -168,11 +168,11 @@ impl Calls {
         self.pending.get_mut(&id).is_some_and(|pending| !std::mem::replace(&mut pending.is_ordered, true))
     }
 
-    pub fn parked(&self, reason: &WaitFor) -> &[(CallId, Call)] {
+    pub fn parked(&self, reason: &WaitFor) -> &[(Caller, Call)] {
         self.parked.get(reason).map_or(&[], Vec::as_slice)
     }
 
-    pub fn unpark(&mut self, reason: &WaitFor) -> Vec<(CallId, Call)> {
+    pub fn unpark(&mut self, reason: &WaitFor) -> Vec<(Caller, Call)> {
         self.parked.remove(reason).unwrap_or_default()
     }
 
@@ -182,15 +182,15 @@ impl Calls {
     }
 
     /// Puts a call on the ready queue.
-    pub fn restart(&mut self, id: CallId, call: Call) {
-        self.ready.push((id, call));
+    pub fn restart(&mut self, caller: impl Into<Caller>, call: Call) {
+        self.ready.push((caller.into(), call));
     }
 
     pub fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    pub fn take_ready(&mut self) -> Vec<(CallId, Call)> {
+    pub fn take_ready(&mut self) -> Vec<(Caller, Call)> {
         std::mem::take(&mut self.ready)
     }
 
