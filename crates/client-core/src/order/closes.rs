@@ -21,7 +21,7 @@ use std::time::Duration;
 /// The files that a mount assumes it can store in a second, one after another, until it has measured that.
 const FILES_PER_SECOND_FIRST: u64 = 256;
 /// This many files may wait however slow storage is, so that a short outage stalls few programs. By eye.
-const FILES_MIN: u64 = 64;
+const FILES_MIN: u64 = 128;
 
 pub(crate) struct Closes {
     /// The number of the newest close.

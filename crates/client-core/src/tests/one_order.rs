@@ -249,11 +249,11 @@ fn closes_wait_once_those_before_them_take_the_write_back_delay() {
     world.delay = Duration::from_millis(50);
     let unsafe_files = |world: &World| files.iter().filter(|inode| !has(world, **inode, b"OlD")).count();
     let first_wait = files.iter().position(|inode| patch(&mut world, *inode)).expect("a close waits");
-    assert!(first_wait >= 64, "{first_wait}");
+    assert!(first_wait >= 128, "{first_wait}");
     for inode in &files[first_wait + 1..] {
         patch(&mut world, *inode);
     }
-    assert!(unsafe_files(&world) <= 64, "{}", unsafe_files(&world));
+    assert!(unsafe_files(&world) <= 128, "{}", unsafe_files(&world));
 }
 
 #[test]
