@@ -12,7 +12,7 @@ use crate::error::ClientError;
 use crate::pause::SnapshotFlush;
 use crate::rate::Rate;
 use crate::sink::Sink;
-use holdfast_types::size::MIB;
+use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{InodeId, Instant, check};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -26,10 +26,12 @@ const RETAINED_BYTES_MAX: u64 = 4 * RETAINED_BYTES_HIGH;
 
 /// The rate that a new mount assumes, in bytes per second.
 const RATE_FIRST: u64 = 32 * MIB;
-/// The buffer may hold this much however slow storage is. It takes a link of 50 Mbit/s little more than a second.
-const BYTES_MIN: u64 = 8 * MIB;
+/// The buffer may hold this much however slow storage is. It takes a link of 32 Mbit/s a second.
+const BYTES_MIN: u64 = 4 * MIB;
 /// With fewer bytes in flight, flushes show the latency of storage and not its rate.
 const LOADED_BYTES: u64 = MIB;
+/// A file with no more than this in the buffer does not wait behind a stream. By eye: a transaction of a database.
+const LIGHT_BYTES: u64 = 64 * KIB;
 
 #[derive(Default)]
 struct Load {
@@ -58,6 +60,8 @@ pub(crate) struct Buffer {
     /// Files that wait for those limits, and the one that flushed last.
     throttled: BTreeSet<InodeId>,
     cursor: Option<InodeId>,
+    /// The file that may use the room which the last answer has made.
+    turn: Option<InodeId>,
     /// Calls that wait for memory, or for space in the cluster.
     queue: VecDeque<(CallId, Call)>,
     dirty: BTreeSet<InodeId>,
@@ -84,6 +88,7 @@ impl Buffer {
             requests_max: config.flush_requests_in_flight,
             throttled: BTreeSet::new(),
             cursor: None,
+            turn: None,
             queue: VecDeque::new(),
             dirty: BTreeSet::new(),
             is_pressure_known: false,
@@ -103,6 +108,18 @@ impl Buffer {
 
     pub fn has_memory_for(&self, call: &Call) -> bool {
         !matches!(call, Call::Write { data, .. } if self.bytes + data.len() as u64 > self.bytes_max)
+    }
+
+    /// Whether a write may pass those that wait for the limit in time, because its file adds little to their wait.
+    pub fn lets_pass(&self, file: &File, call: &Call) -> bool {
+        let Call::Write { handle, data, .. } = call else { return false };
+        let length = data.len() as u64;
+        let is_own = |(_, other): &(CallId, Call)| matches!(other, Call::Write { handle: of, .. } if of == handle);
+        // A call that waits for space needs an empty buffer.
+        !self.has_memory_for(self.next_waiting().unwrap_or(call))
+            && file.data.cost() + length <= LIGHT_BYTES
+            && self.bytes + length <= self.capacity
+            && !self.queue.iter().any(is_own)
     }
 
     /// To be called after a file's buffered bytes have changed.
@@ -187,13 +204,18 @@ impl Buffer {
     // ---- flushes in flight ----
 
     fn may_flush(&self) -> bool {
-        self.in_flight.bytes < self.window.bytes() && self.in_flight.requests < self.requests_max
+        self.in_flight.bytes < self.window.bytes(&self.rate) && self.in_flight.requests < self.requests_max
     }
 
     /// Returns false if the file must wait for its turn.
-    pub fn begin_flush(&mut self, inode: InodeId, bytes: u64, may_wait: bool, now: Instant) -> bool {
-        if may_wait && !self.may_flush() {
-            self.throttled.insert(inode);
+    pub fn begin_flush(&mut self, file: &File, bytes: u64, may_wait: bool, now: Instant) -> bool {
+        if !file.syncs().is_empty() {
+            self.window.on_sync(bytes, now);
+        }
+        // A stream's own answers bring it here first, so it would take all the room for ever.
+        let is_ahead = self.turn != Some(file.inode()) && self.throttled.iter().any(|other| *other != file.inode());
+        if may_wait && (!self.may_flush() || is_ahead) {
+            self.throttled.insert(file.inode());
             return false;
         }
         self.in_flight.bytes += bytes;
@@ -207,6 +229,7 @@ impl Buffer {
     pub fn end_flush(&mut self, bytes: u64) {
         self.in_flight.bytes -= bytes;
         self.in_flight.requests -= 1;
+        self.turn = None;
         self.loaded_since.take_if(|_| self.in_flight.bytes < LOADED_BYTES);
     }
 
@@ -225,6 +248,7 @@ impl Buffer {
         let after = (self.cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         let inode = *self.throttled.range(after).next().unwrap_or(first);
         self.cursor = self.throttled.take(&inode);
+        self.turn = self.cursor;
         self.cursor
     }
 

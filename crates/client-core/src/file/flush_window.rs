@@ -3,7 +3,11 @@
 //! A fixed limit bounds the throughput by the latency: 16 MiB in 20 ms are 0.8 GB/s. A high one would only lengthen the
 //! queues of slow disks, where every `fsync` waits. So the window grows while large flushes take about as long as the
 //! fastest has, and shrinks when they queue, as in TCP Vegas.
+//!
+//! Even the least window is a queue of seconds on a slow link, and a database would wait behind it at each sync. So while
+//! a stream and small syncs share the mount, the window holds only what storage takes in [`SHARED_QUEUE`].
 
+use crate::rate::Rate;
 use holdfast_types::Instant;
 use std::time::Duration;
 
@@ -11,6 +15,8 @@ use std::time::Duration;
 const GROWTH_MAX: u64 = 8;
 /// After this long without a large flush, the measurements count as outdated.
 const MEMORY: Duration = Duration::from_secs(10);
+/// Several times the latency of a flush, so that the stream still fills its link.
+const SHARED_QUEUE: Duration = Duration::from_millis(125);
 
 #[derive(Default)]
 pub(super) struct FlushWindow {
@@ -21,6 +27,8 @@ pub(super) struct FlushWindow {
     large_bytes: u64,
     fastest: Option<Duration>,
     measured_at: Instant,
+    /// When a sync last waited for a small flush.
+    synced_at: Option<Instant>,
 }
 
 impl FlushWindow {
@@ -29,8 +37,17 @@ impl FlushWindow {
         Self { bytes: bytes_min, bytes_min, bytes_max, large_bytes: request_bytes / 2, ..Self::default() }
     }
 
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    /// The bytes in flight from which on no flush begins. It is above 0, so that one always can.
+    pub fn bytes(&self, rate: &Rate) -> u64 {
+        let is_shared = self.fastest.is_some() && self.synced_at.is_some_and(|at| self.measured_at.since(at) <= MEMORY);
+        if is_shared { rate.amount_in(SHARED_QUEUE).max(self.large_bytes + 1).min(self.bytes) } else { self.bytes }
+    }
+
+    /// A sync waits for a flush.
+    pub fn on_sync(&mut self, bytes: u64, now: Instant) {
+        if bytes <= self.large_bytes {
+            self.synced_at = Some(now);
+        }
     }
 
     /// Takes a stored flush. In each round trip, the window changes by at most a half. It grows only if it `is_limiting`.
@@ -68,7 +85,7 @@ mod tests {
         let mut busy_until = now;
         let mut in_flight = VecDeque::new();
         for _ in 0..4096 {
-            while in_flight.len() as u64 * MIB < window.bytes() {
+            while in_flight.len() as u64 * MIB < window.bytes {
                 busy_until = busy_until.max(now) + each;
                 in_flight.push_back((now, busy_until + Duration::from_millis(delay_ms)));
             }
@@ -76,7 +93,7 @@ mod tests {
             now = answered;
             window.measure(MIB, sent, now, true);
         }
-        ((each * 4096).div_duration_f64(now.since(begun)), window.bytes() / MIB)
+        ((each * 4096).div_duration_f64(now.since(begun)), window.bytes / MIB)
     }
 
     #[test]

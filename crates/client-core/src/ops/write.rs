@@ -34,7 +34,9 @@ pub(super) fn start(
 ) {
     let Call::Write { handle, .. } = call else { return };
     let Some((inode, mode)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
-    let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, data, space, &call);
+    let passes = || data.files.get(inode).is_some_and(|file| data.buffer.lets_pass(file, &call));
+    let may_go = (data.buffer.next_waiting().is_none() && fits(&cx.leases, data, space, &call))
+        || (passes() && has_space(&cx.leases, &data.files, space, &call));
     let file = data.files.get_mut(inode).expect("a handle keeps its file");
     if let Some(error) = file.losses.refuse_write()
         && check!("a write fails after a lost one")
@@ -65,8 +67,11 @@ fn reaches_lost_tail(file: &File, mode: OpenMode, call: &Call) -> bool {
 
 /// Whether there is memory and space for a call beside what is buffered.
 pub(super) fn fits(leases: &Leases, data: &FileData, space: &Space, call: &Call) -> bool {
-    let is_covered = |need: Need| space.covers(need, data.files.get(need.inode), leases);
-    data.buffer.bytes() == 0 || (data.buffer.has_memory_for(call) && Need::of(call, &data.files).is_none_or(is_covered))
+    data.buffer.bytes() == 0 || (data.buffer.has_memory_for(call) && has_space(leases, &data.files, space, call))
+}
+
+fn has_space(leases: &Leases, files: &Files, space: &Space, call: &Call) -> bool {
+    Need::of(call, files).is_none_or(|need| space.covers(need, files.get(need.inode), leases))
 }
 
 /// Returns whether a grant covered the need.
@@ -245,15 +250,12 @@ pub(super) fn flush_due(
         {
             return flush_patch(cx, data, inode, &ranges);
         }
+        let begun = range.filter(|(start, end)| data.buffer.begin_flush(file, end - start, may_wait, cx.now()));
         if awaited.trim {
             await_trim(cx, &mut data.files, inode);
         }
-        match range {
-            Some((start, end)) if data.buffer.begin_flush(inode, end - start, may_wait, cx.now()) => {
-                flush(cx, data, inode, start, end, policy);
-            }
-            _ => return,
-        }
+        let Some((start, end)) = begun else { return };
+        flush(cx, data, inode, start, end, policy);
     }
 }
 
@@ -288,7 +290,7 @@ fn flush_patch(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, rang
     let mut flushes = Vec::new();
     for range in ranges {
         // Only the first range waits for the limit on flushes.
-        if !data.buffer.begin_flush(inode, range.bytes(), flushes.is_empty(), cx.now()) {
+        if !data.buffer.begin_flush(file, range.bytes(), flushes.is_empty(), cx.now()) {
             return;
         }
         flushes.push(file.take_flush(range.start, range.end, cx.leases.cache_epoch(), false));

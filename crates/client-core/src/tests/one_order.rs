@@ -260,7 +260,7 @@ fn closes_wait_once_those_before_them_take_the_write_back_delay() {
 fn the_buffer_holds_what_storage_takes_in_the_write_back_delay() {
     let block = bytes::Bytes::from(vec![7; MIB as usize]);
     // The time of each message, and the bounds of what is buffered at the end. One MiB is in flight.
-    for (delay_ms, least, most) in [(0, 40, 48), (100, 4, 9)] {
+    for (delay_ms, least, most) in [(0, 40, 48), (100, 3, 6)] {
         let mut world = World::with(1, Config { flush_requests_in_flight: 1, ..config() }, Service::new());
         world.mount();
         let (_, handle) = world.create("copy");
@@ -271,4 +271,43 @@ fn the_buffer_holds_what_storage_takes_in_the_write_back_delay() {
         let buffered = world.core.buffered_bytes() / MIB;
         assert!((least..=most).contains(&buffered), "{buffered} MiB at {delay_ms} ms");
     }
+}
+
+#[test]
+fn a_stream_keeps_its_queue_short_while_another_file_is_synced() {
+    let block = bytes::Bytes::from(vec![7; MIB as usize]);
+    for (syncs, least, most) in [(false, 4, 64), (true, 1, 2)] {
+        let mut world = World::new(1);
+        world.mount();
+        let (_, stream) = world.create("copy");
+        let (inode, handle) = world.create("database");
+        world.delay = Duration::from_millis(300);
+        for at in 0..80 {
+            if at == 70 {
+                world.in_flight_max = 0;
+            }
+            world.write(stream, at * MIB, block.clone()).expect("written");
+            if syncs && at % 10 == 0 {
+                world.write(handle, 0, "page").expect("written");
+                world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("synced");
+            }
+        }
+        assert!((least..=most).contains(&(world.in_flight_max / MIB)), "{}", world.in_flight_max);
+    }
+}
+
+#[test]
+fn a_small_write_and_its_sync_do_not_wait_for_a_stream() {
+    let block = bytes::Bytes::from(vec![7; MIB as usize]);
+    let mut world = World::with(1, Config { flush_requests_in_flight: 1, ..config() }, Service::new());
+    world.mount();
+    let (copy, stream) = world.create("copy");
+    let (inode, handle) = world.create("database");
+    world.delay = Duration::from_millis(100);
+    let writes: Vec<_> = (0..48).map(|at| world.start(write_at(stream, at * MIB, block.clone()))).collect();
+    assert!(!world.completed.contains_key(&writes[47]));
+    world.at_once(write_at(handle, 0, "page")).expect("written");
+    world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("synced");
+    let stored = world.service.chunks.iter().filter(|(key, _)| key.inode == copy).map(|(_, bytes)| bytes.len() as u64);
+    assert!(stored.sum::<u64>() <= 4 * MIB);
 }
