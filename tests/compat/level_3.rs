@@ -194,7 +194,7 @@ fn copies(fixtures: &mut Fixtures) {
         snapshot: SnapshotNumber(0),
         group: GroupId(8),
         epoch: Epoch(9),
-        contended: false,
+        tracking: holdfast_wire::chunk::Tracking::Untracked,
         ends: false,
         repeated: false,
         op: ChunkOp::Read { chunk: source, offset: 6, length: 7 },

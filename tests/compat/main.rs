@@ -12,6 +12,7 @@ mod level_3;
 mod level_4;
 mod losses;
 mod moves;
+mod overwrites;
 mod releases;
 mod revalidation;
 mod samples;

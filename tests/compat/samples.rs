@@ -12,7 +12,7 @@ use holdfast_wire::admin::{
     SessionStatus, ShardStatus, SlowIn, Slowness, StoragePlace, StorageStatus, TableCheck, WholeFile,
 };
 use holdfast_wire::async_ops::AsyncOp;
-use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::group::{
     CheckedChunk, ChunkDigest, Contender, CopyRun, Difference, GroupBody, GroupChange, GroupMessage, KeyRange, Origin,
@@ -577,7 +577,7 @@ pub fn chunk_request(op: ChunkOp) -> ChunkRequest {
         snapshot: SnapshotNumber(0),
         group: GroupId(1),
         epoch: Epoch(9),
-        contended: false,
+        tracking: Tracking::Untracked,
         ends: false,
         repeated: false,
         op,
@@ -667,7 +667,7 @@ pub fn group_bodies() -> Named<GroupBody> {
         stream,
         position: 1,
         number: number(),
-        origin: Origin { session: SessionId(10), sequence: Sequence(20), contended: true, ends: false },
+        origin: Origin { session: SessionId(10), sequence: Sequence(20), tracking: Tracking::Contended, ends: false },
         change,
     };
     all.extend(group_changes().into_iter().map(|(name, change)| (name, operation(change))));

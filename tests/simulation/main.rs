@@ -3,10 +3,10 @@
 
 use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
-    Failure, HANDOVERS, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, Unreachable, failover_time, run,
-    run_busy_hosts, run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_publishing,
-    run_replay, run_restore, run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow,
-    run_write_after_purge, takeover_time,
+    Failure, HANDOVERS, LostServer, OUTAGES, OVERWRITES, REPLAYS, SlowIn, TakeoverBy, Totals, Unreachable,
+    failover_time, run, run_busy_hosts, run_copies, run_crossing, run_exchange, run_handover, run_host_death,
+    run_outage, run_overwrite, run_publishing, run_replay, run_restore, run_rushes, run_small_files, run_turns,
+    run_upgrade, run_with_one_slow, run_write_after_purge, takeover_time,
 };
 use holdfast_types::InjectedBug;
 use std::ops::RangeInclusive;
@@ -271,6 +271,13 @@ fn a_fenced_host_resumes_only_after_readers() {
     let failed = |seed| Some(format!("seed {seed}: {}", run_outage(seed, None).err()?.reason));
     // Each run of `OUTAGES` seeds has one timing. The short run has every timing of the seeds that resume.
     let seeds = (0..6 * OUTAGES).filter(|seed| is_long() || *seed < OUTAGES || seed % OUTAGES < 4);
+    assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+#[test]
+fn an_unanswered_overwrite_gets_a_time_and_is_never_made_twice() {
+    let failed = |seed| Some(format!("seed {seed}: {}", run_overwrite(seed).err()?.reason));
+    let seeds = 0..OVERWRITES * if is_long() { 4 } else { 1 };
     assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 

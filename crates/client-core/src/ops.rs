@@ -21,6 +21,7 @@ mod close;
 mod confirm;
 mod context;
 mod copy;
+mod declare;
 pub(crate) mod dispatch;
 pub(crate) mod end;
 mod footprint;

@@ -6,7 +6,7 @@ mod lock_names;
 mod previous;
 mod replay;
 
-pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile, Overwrite, Regrant};
+pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile, Regrant};
 pub(crate) use footprint::{Notes, STATEMENT, Statement, Tail};
 pub(crate) use previous::{ChunkChange, Recovery, Stage, Unanswered};
 pub(crate) use replay::{PlacedAppend, REPLAY, Replay, SentBatch};

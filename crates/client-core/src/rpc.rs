@@ -3,6 +3,7 @@
 //! Each request carries a tag of the caller's, and comes back with it once the answer is final.
 
 mod cluster;
+mod declarations;
 mod metadata;
 mod refusal;
 mod retry;

@@ -1,8 +1,10 @@
 //! Collects the effects of a step. Owns the time, the random numbers, the timers and the tickets.
 
 mod calls;
+mod sent;
 
-pub(crate) use calls::{Calls, OpenWait, WaitFor};
+pub(crate) use calls::{Calls, Doubt, OpenWait, WaitFor};
+pub(crate) use sent::{Fate, Sent, SentChange};
 
 use crate::call::{Call, CallId, Caller, Reply};
 use crate::config::Config;

@@ -27,6 +27,7 @@ mod modes;
 mod one_order;
 mod opens;
 mod order;
+mod overwrites;
 mod pause;
 mod prefetch;
 mod races;

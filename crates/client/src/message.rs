@@ -87,6 +87,7 @@ impl Message {
             ChunkOp::Delete { inode, .. }
             | ChunkOp::Highest { inode, .. }
             | ChunkOp::Allocated { inode, .. }
+            | ChunkOp::LastChange { inode, .. }
             | ChunkOp::End { inode, .. } => Some(*inode),
             _ => op.chunk().map(|chunk| chunk.inode),
         };

@@ -120,6 +120,16 @@ pub(crate) enum VolumesCommand {
     /// Ends sessions as `End` does, and then records takings. So a mount that is fenced for a taking cannot resume ahead
     /// of it. `last_heard` has the index at which the leader last heard those of them that have `strict_fence`.
     Take { ended: Vec<(SessionId, EndReason)>, takings: Vec<Taking>, last_heard: Vec<(SessionId, LogIndex)> },
+    /// Records completed time recoveries. Then applies `rest`.
+    Timed { files: Vec<Timed>, rest: Box<VolumesCommand> },
+}
+
+/// What the storage nodes have said of a file in time recovery. Feature level 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Timed {
+    pub(crate) file: crate::tables::overwrites::Untimed,
+    /// A chunk has a change that the file's times do not cover.
+    pub(crate) is_changed: bool,
 }
 
 /// A session's change of a file, which the leader has allowed or is about to allow. Feature level 5.

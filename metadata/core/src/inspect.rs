@@ -117,6 +117,8 @@ pub enum VolumesEntry {
         sessions: Vec<SessionId>,
         /// Those that were silent while another session waited.
         displaced: Vec<SessionId>,
+        /// Those whose mounts have unmounted.
+        detached: Vec<SessionId>,
     },
     /// Releases some rows of an ended session whose fence the storage nodes now enforce.
     EndStep {
@@ -125,12 +127,14 @@ pub enum VolumesEntry {
         /// The maximum number of rows.
         rows: u32,
     },
-    /// Records completed trims and length recoveries.
+    /// Records completed trims, and recoveries of lengths and times.
     Cleaned {
         /// The inode, generation and range of each trim.
         trimmed: Vec<(InodeId, Generation, u64, u64)>,
         /// The inode, generation and length of each measured file.
         measured: Vec<(InodeId, Generation, u64)>,
+        /// The files whose time recovery has ended, each with the ended session, and whether its times advance.
+        timed: Vec<(InodeId, SessionId, bool)>,
     },
     /// Cancels a mutation unless it is already applied.
     Abort {
@@ -223,7 +227,13 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         VolumesCommand::End { sessions } | VolumesCommand::Take { ended: sessions, .. } => {
             let displaced = sessions.iter().filter(|(_, reason)| matches!(reason, EndReason::Displaced(_)));
             let displaced = displaced.map(|(session, _)| *session).collect();
-            VolumesEntry::End { displaced, sessions: sessions.into_iter().map(|(session, _)| session).collect() }
+            let detached = sessions.iter().filter(|(_, reason)| *reason == EndReason::Detached);
+            let detached = detached.map(|(session, _)| *session).collect();
+            VolumesEntry::End {
+                displaced,
+                detached,
+                sessions: sessions.into_iter().map(|(session, _)| session).collect(),
+            }
         }
         VolumesCommand::EndStep { session, rows } => VolumesEntry::EndStep { session, rows },
         VolumesCommand::Cleaned { trimmed, measured, .. } => VolumesEntry::Cleaned {
@@ -233,7 +243,16 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
                 .map(|t| (t.inode, t.generation, t.from, t.to))
                 .collect(),
             measured: measured.iter().filter(|m| counts(m.volume)).map(|m| (m.inode, m.generation, m.length)).collect(),
+            timed: Vec::new(),
         },
+        VolumesCommand::Timed { files, rest } => {
+            let mut entry = entry_of(*rest, only)?;
+            if let VolumesEntry::Cleaned { timed, .. } = &mut entry {
+                let files = files.iter().filter(|done| counts(done.file.volume));
+                timed.extend(files.map(|done| (done.file.inode, done.file.session, done.is_changed)));
+            }
+            entry
+        }
         VolumesCommand::Resume { session, resume } => VolumesEntry::Resume { session, resume, footprint: None },
         VolumesCommand::ResumeV2 { session, resume, footprint } => {
             VolumesEntry::Resume { session, resume, footprint: Some(footprint) }

@@ -62,6 +62,7 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         | ChunkOp::Made { .. }
         | ChunkOp::Highest { .. }
         | ChunkOp::Allocated { .. }
+        | ChunkOp::LastChange { .. }
         | ChunkOp::End { .. } => return Err(Refusal::Malformed),
     };
     if payload.is_empty() { Ok(change) } else { Err(Refusal::Malformed) }

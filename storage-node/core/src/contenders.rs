@@ -1,7 +1,7 @@
-//! The last contended change that each session made to a chunk.
+//! The last [tracked](Tracking) change that each session made to a chunk.
 //!
 //! The list is part of the chunk: it is written in the same record as the data and travels with every copy. It answers
-//! three questions:
+//! four questions:
 //!
 //! * Was a retried change already applied? A session that shares a file has one change per chunk in flight. If the
 //!   reply is lost and the view changes, applying the retry again would undo other sessions' later writes.
@@ -9,12 +9,16 @@
 //!   in flight, so those sessions must find out whether their bytes survived.
 //! * How long is a file whose sole writer ended before it committed the size? A file has one sole writer at a time, so
 //!   at most one entry records this.
+//! * Has an ended session changed bytes whose time it has not committed? A sole writer's overwrites are recorded only
+//!   for this. Each replaces the record of the previous sole writer, so the list does not grow with every mount.
 //!
 //! No session is listed twice. Beyond `CONTENDERS_MAX` entries, the session with the oldest last change is dropped.
 
 use holdfast_types::limits::CONTENDERS_MAX;
 use holdfast_types::{Sequence, SessionId};
+use holdfast_wire::chunk::Tracking;
 use holdfast_wire::group::{Contender, Origin};
+use holdfast_wire::overwrites::LastChange;
 
 /// A chunk's contender list. See the [module documentation](self).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,16 +62,36 @@ impl Contenders {
         if origin.ends {
             self.came_to(origin.session, end);
         }
-        if !origin.contended {
-            return;
+        let Origin { session, sequence, .. } = origin;
+        match origin.tracking {
+            Tracking::Untracked => {}
+            Tracking::Contended => {
+                let known = self.take(session);
+                let before = Sequence(sequence.0.saturating_sub(1));
+                self.push(Contender { last: known.last.max(sequence), cut: known.cut.min(before), ..known });
+            }
+            Tracking::Overwrite => {
+                let known = self.take(session);
+                // The new writer commits a time of its own, or the leader finds this record.
+                self.forget_overwrites();
+                let cut = if known.last.0 == 0 { Contender::UNCONTENDED } else { known.cut };
+                self.push(Contender { last: known.last.max(sequence), cut, ..known });
+            }
         }
-        let mut contender = Contender { session: origin.session, last: origin.sequence, cut: Sequence(0), end: 0 };
-        if let Some(at) = self.0.iter().position(|known| known.session == origin.session) {
-            let known = self.0.remove(at);
-            let before = Sequence(origin.sequence.0.saturating_sub(1));
-            contender = Contender { last: known.last.max(origin.sequence), cut: known.cut.min(before), ..known };
+    }
+
+    /// Removes a session's entry, or makes an empty one.
+    fn take(&mut self, session: SessionId) -> Contender {
+        let at = self.0.iter().position(|known| known.session == session);
+        at.map_or(Contender { session, last: Sequence(0), cut: Sequence(0), end: 0 }, |at| self.0.remove(at))
+    }
+
+    /// Drops the sequences of the sessions that have made no contended change.
+    fn forget_overwrites(&mut self) {
+        for known in self.0.iter_mut().filter(|known| known.cut == Contender::UNCONTENDED) {
+            *known = Contender { last: Sequence(0), cut: Sequence(0), ..*known };
         }
-        self.push(contender);
+        self.0.retain(|known| known.last.0 > 0 || known.end > 0);
     }
 
     /// Records that the sole writer made the file durable up to `end`. Any earlier sole writer has ended or has
@@ -77,8 +101,7 @@ impl Contenders {
             known.end = 0;
         }
         self.0.retain(|known| known.last.0 > 0 || known.session == session);
-        let at = self.0.iter().position(|known| known.session == session);
-        let known = at.map_or(Contender { session, last: Sequence(0), cut: Sequence(0), end }, |at| self.0.remove(at));
+        let known = self.take(session);
         self.push(Contender { end: known.end.max(end), ..known });
     }
 
@@ -91,8 +114,14 @@ impl Contenders {
 
     /// Records that the chunk was cut to `length`.
     pub fn cut(&mut self, length: u32) {
+        if length == 0 {
+            // None of the overwritten bytes is left, so the chunk need not stay for their record.
+            self.forget_overwrites();
+        }
         for contender in &mut self.0 {
-            contender.cut = contender.last;
+            if contender.cut != Contender::UNCONTENDED {
+                contender.cut = contender.last;
+            }
             contender.end = contender.end.min(length);
         }
         self.0.retain(|known| known.last.0 > 0 || known.end > 0);
@@ -103,7 +132,16 @@ impl Contenders {
         self.0.iter().find(|known| known.session == session).map_or(0, |known| known.end)
     }
 
-    /// Whether a change was applied.
+    /// The session's last tracked change.
+    pub fn last_change(&self, session: SessionId) -> LastChange {
+        let known = self.0.iter().find(|known| known.session == session);
+        LastChange {
+            sequence: known.map_or(Sequence(0), |known| known.last),
+            may_be_dropped: known.is_none() && self.0.len() == CONTENDERS_MAX,
+        }
+    }
+
+    /// Whether a contended change was applied.
     pub fn made(&self, session: SessionId, sequence: Sequence) -> Made {
         match self.0.iter().find(|known| known.session == session) {
             Some(known) if known.last < sequence => Made::No,
@@ -128,7 +166,7 @@ mod tests {
     use super::*;
 
     fn origin(session: u64, sequence: u64) -> Origin {
-        Origin { session: SessionId(session), sequence: Sequence(sequence), contended: true, ends: false }
+        Origin { session: SessionId(session), sequence: Sequence(sequence), tracking: Tracking::Contended, ends: false }
     }
 
     #[test]
@@ -136,7 +174,7 @@ mod tests {
         let mut contenders = Contenders::default();
         contenders.note(origin(1, 5), 0);
         contenders.note(origin(2, 1), 0);
-        contenders.note(Origin { contended: false, ..origin(3, 1) }, 0);
+        contenders.note(Origin { tracking: Tracking::Untracked, ..origin(3, 1) }, 0);
         contenders.note(origin(1, 7), 0);
         let entry =
             |session, last| Contender { session: SessionId(session), last: Sequence(last), cut: Sequence(0), end: 0 };
@@ -174,7 +212,8 @@ mod tests {
 
     #[test]
     fn a_chunk_tracks_a_sessions_uncontended_progress() {
-        let uncontended = |session, sequence| Origin { contended: false, ends: true, ..origin(session, sequence) };
+        let uncontended =
+            |session, sequence| Origin { tracking: Tracking::Untracked, ends: true, ..origin(session, sequence) };
         let all: [&dyn Fn(&mut Contenders); 8] = [
             &|chunk| chunk.note(origin(1, 4), 950),
             &|chunk| chunk.note(uncontended(1, 5), 900),
@@ -205,6 +244,65 @@ mod tests {
         assert!(chunk.list().iter().all(|known| known.last.0 > 0), "nor of what was cut");
     }
 
+    fn overwrite(session: u64, sequence: u64) -> Origin {
+        Origin { tracking: Tracking::Overwrite, ..origin(session, sequence) }
+    }
+
+    #[test]
+    fn a_sole_writers_overwrites_replace_the_record_of_the_previous_sole_writer_only() {
+        let last = |chunk: &Contenders| [1, 2, 3].map(|session| chunk.last_change(SessionId(session)).sequence.0);
+        let mut chunk = Contenders::default();
+        chunk.note(origin(1, 4), 0);
+        chunk.note(overwrite(1, 5), 0);
+        chunk.note(overwrite(2, 9), 0);
+        chunk.note(overwrite(2, 8), 0);
+        assert_eq!(last(&chunk), [5, 9, 0]);
+        assert_eq!(chunk.made(SessionId(1), Sequence(4)), Made::Stands);
+        chunk.cut(100);
+        assert_eq!(last(&chunk), [5, 9, 0], "the leader trims a file while it asks about the time");
+        chunk.note(overwrite(3, 2), 0);
+        assert_eq!((last(&chunk), chunk.list().len()), ([5, 0, 2], 2));
+        chunk.cut(0);
+        assert_eq!((last(&chunk), chunk.list().len()), ([5, 0, 0], 1));
+    }
+
+    #[test]
+    fn a_contended_change_after_an_overwrite_stands_and_outlasts_the_next_sole_writer() {
+        let mut chunk = Contenders::default();
+        chunk.note(overwrite(1, 5), 0);
+        assert_eq!(chunk.made(SessionId(1), Sequence(6)), Made::No);
+        chunk.note(origin(1, 6), 0);
+        chunk.note(overwrite(2, 1), 0);
+        assert_eq!(chunk.made(SessionId(1), Sequence(6)), Made::Stands);
+    }
+
+    #[test]
+    fn members_that_apply_overwrites_again_keep_the_same_digest() {
+        for seed in 0..2000 {
+            let mut prng = holdfast_types::prng::Prng::new(seed);
+            let mut draw = |sequence| {
+                let tracking = [Tracking::Contended, Tracking::Overwrite][prng.below(2) as usize];
+                let change = Origin { tracking, ..origin(1 + prng.below(3), sequence) };
+                if prng.chance(1, 4) { Err(prng.below(2) as u32) } else { Ok(change) }
+            };
+            let all: Vec<Result<Origin, u32>> = (1..8).map(&mut draw).collect();
+            let apply = |mut chunk: Contenders, from: usize| {
+                for change in &all[from..] {
+                    match *change {
+                        Ok(origin) => chunk.note(origin, 0),
+                        Err(length) => chunk.cut(length),
+                    }
+                }
+                chunk
+            };
+            let once = apply(Contenders::default(), 0);
+            for from in 0..all.len() {
+                let again = apply(once.clone(), from);
+                assert!(again.summed().eq(once.summed()), "{all:?} from {from}: {again:?} and {once:?}");
+            }
+        }
+    }
+
     #[test]
     fn a_truncate_supersedes_earlier_changes() {
         let mut contenders = Contenders::default();
@@ -225,6 +323,7 @@ mod tests {
         }
         assert_eq!(contenders.list().len(), CONTENDERS_MAX);
         assert_eq!(contenders.made(SessionId(1), Sequence(1)), Made::Unknown);
+        assert_eq!([1, 2].map(|session| contenders.last_change(SessionId(session)).may_be_dropped), [true, false]);
         assert_eq!(contenders.made(SessionId(2), Sequence(1)), Made::Stands);
     }
 

@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{GroupId, Instant, MemberId, NodeId, OpNumber, Sequence, Term};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::copy::SourceMessage;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::group::{GroupBody, GroupMessage};
@@ -104,7 +104,7 @@ impl Copier {
             term: Term(0),
             group,
             epoch: view.epoch,
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op: ChunkOp::Read { chunk: source, offset: source_offset, length },

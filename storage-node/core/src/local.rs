@@ -67,7 +67,7 @@ pub struct LocalOp {
     pub number: OpNumber,
     /// As far as this member knows, all in-sync members durably hold every operation up to this number.
     pub settled: OpNumber,
-    /// Where it came from. The chunk remembers a contended change: see [`crate::contenders`].
+    /// Where it came from. The chunk remembers a tracked change: see [`crate::contenders`].
     pub origin: Origin,
     /// What changes.
     pub change: Change,
@@ -395,6 +395,15 @@ pub enum LocalCommand {
         /// The writing session.
         session: SessionId,
     },
+    /// A session's last tracked change of the chunks in a range. Outcome: `LastChange`.
+    LastChange {
+        /// Which group.
+        group: GroupId,
+        /// Which keys, of one generation of one file.
+        range: KeyRange,
+        /// The writing session.
+        session: SessionId,
+    },
     /// The highest chunk of a generation at or above an index. Outcome: `Highest`.
     Highest {
         /// Which group.
@@ -453,8 +462,8 @@ pub enum LocalCommand {
         /// Which group.
         group: GroupId,
     },
-    /// A `Read`, `Contended`, `Cover`, `End`, `Highest` or `Allocated` of the versions that a member of a family reads.
-    /// Outcome: that command's, or `Damaged` in place of the error `BadBlock`.
+    /// A `Read`, `Contended`, `Cover`, `End`, `LastChange`, `Highest` or `Allocated` of the versions that a member of a
+    /// family reads. Outcome: that command's, or `Damaged` in place of the error `BadBlock`.
     Through {
         /// The member's path.
         path: Ancestry,
@@ -535,6 +544,8 @@ pub enum LocalOutcome {
         /// Offset within the file, or 0 if unknown.
         end: u64,
     },
+    /// What the chunks have recorded of a session.
+    LastChange(holdfast_wire::overwrites::LastChange),
     /// The highest chunk and its length.
     Highest {
         /// If any.

@@ -5,7 +5,7 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId, SnapshotNumber, check};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::level::Feature;
@@ -43,7 +43,9 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     if !request.session.is_service() && ctx.map.unmarked.contains(&(request.op.volume().shard(), request.group)) {
         return Err(Refusal::NotServing { reason: "the data that the group has lost is being marked".into() });
     }
-    if matches!(request.op, ChunkOp::Patch { .. }) && !ctx.has(Feature::Patches) {
+    let lacks_level = (matches!(request.op, ChunkOp::Patch { .. }) && !ctx.has(Feature::Patches))
+        || (request.tracking == Tracking::Overwrite && !ctx.has(Feature::TrackedOverwrites));
+    if lacks_level {
         // The client may have learned of the level first. A final refusal would lose its acknowledged writes.
         ctx.want_map(have.next());
         return Err(Refusal::OldMap { have });
@@ -75,7 +77,9 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         }
         ChunkOp::Made { chunk, .. } => here(*chunk) && payload.is_empty(),
         ChunkOp::Highest { .. } | ChunkOp::End { .. } => payload.is_empty(),
-        ChunkOp::Allocated { from, upto, .. } => from <= upto && payload.is_empty(),
+        ChunkOp::Allocated { from, upto, .. } | ChunkOp::LastChange { from, upto, .. } => {
+            from <= upto && payload.is_empty()
+        }
     };
     if !sound {
         return Err(Refusal::Malformed);

@@ -248,7 +248,7 @@ mod tests {
     use holdfast_types::{
         DiskId, Epoch, Incarnation, MapVersion, MemberId, OpNumber, Sequence, SessionId, SnapshotNumber, Term, VolumeId,
     };
-    use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
+    use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Tracking};
     use holdfast_wire::group::GroupChange;
 
     const GROUP: GroupId = GroupId(1);
@@ -278,7 +278,8 @@ mod tests {
         let mut timings = RequestTimings::new(NodeId(1));
         let volume = VolumeId(1);
         let number = OpNumber::default();
-        let origin = Origin { session: SessionId(1), sequence: Sequence(6), contended: false, ends: false };
+        let origin =
+            Origin { session: SessionId(1), sequence: Sequence(6), tracking: Tracking::Untracked, ends: false };
         let request = ChunkRequest {
             session: origin.session,
             sequence: origin.sequence,
@@ -288,7 +289,7 @@ mod tests {
             snapshot: SnapshotNumber(0),
             group: GROUP,
             epoch: Epoch(1),
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op: ChunkOp::DeleteVolume { volume },

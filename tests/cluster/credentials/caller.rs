@@ -8,7 +8,7 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, Generation, GroupId, InodeId, MapVersion, Sequence, SessionId, ShardId, SnapshotNumber, Term,
     VolumeId,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
@@ -104,7 +104,7 @@ impl<'a> Caller<'a> {
             snapshot: SnapshotNumber(0),
             group,
             epoch: self.map.view(group).expect("a view").epoch,
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op: op.clone(),

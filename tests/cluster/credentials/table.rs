@@ -260,6 +260,7 @@ pub fn to_chunks(chunk: ChunkKey, data: &[u8]) -> Vec<ChunkOp> {
         ChunkOp::Highest { volume, inode, generation, from },
         ChunkOp::Allocated { volume, inode, generation, from, upto: from },
         ChunkOp::End { volume, inode, generation, from, session: SessionId(1) },
+        ChunkOp::LastChange { volume, inode, generation, from, upto: from, session: SessionId(1) },
         ChunkOp::Allocate { chunk, offset: 0, length: 4096 },
         ChunkOp::Survey { range: KeyRange::versions(chunk) },
         ChunkOp::Collect { range: KeyRange::versions(chunk) },

@@ -76,6 +76,7 @@ pub use run::lost_block::{run_lost_block, run_with_losses};
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
 pub use run::overfull::{run_lowered_limit, run_overfull};
+pub use run::overwrite::{OVERWRITES, run_overwrite};
 pub use run::pauses::{run_pauses, run_successors};
 pub use run::power_cut::{Survivors, run_power_cut};
 pub use run::publishing::{Unreachable, run_publishing};

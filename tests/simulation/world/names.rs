@@ -17,6 +17,7 @@ use holdfast_wire::namespace::{
     SetAttributes, XattrMode,
 };
 use holdfast_wire::open::{Access, OPEN_XATTR, OpenRule};
+use holdfast_wire::overwrites::Declaration;
 use holdfast_wire::replay::{Regain, Regained};
 use holdfast_wire::resume::Resume;
 use std::collections::{BTreeMap, BTreeSet};
@@ -336,6 +337,12 @@ pub(super) struct Names {
     generation_floor: u64,
     /// The numbers of the files that a grace period keeps.
     grace: Range<u64>,
+    /// The files that sessions may overwrite, each with the sequence of the newest mutation that says so.
+    declared: BTreeMap<(SessionId, InodeId), Sequence>,
+    /// Those of ended sessions, until their times are recovered.
+    untimed: BTreeSet<(InodeId, SessionId)>,
+    /// The sessions that have ended by unmounting.
+    detached: BTreeSet<SessionId>,
     level_2: bool,
     level_3: bool,
     level_4: bool,
@@ -392,7 +399,9 @@ impl Names {
             VolumesEntry::ReleaseKept(session) => self.release_kept(*session),
             VolumesEntry::BeginGrace => self.grace = 0..self.next,
             VolumesEntry::EndGrace(rows) => self.end_grace(*rows as usize),
-            VolumesEntry::End { sessions, displaced } => {
+            VolumesEntry::End { sessions, displaced, detached } => {
+                let is_live = |session: &&SessionId| self.sessions.get(session).is_some_and(|row| !row.ending);
+                self.detached.extend(detached.iter().filter(is_live));
                 for session in displaced {
                     self.keep_open_files(*session);
                 }
@@ -407,7 +416,11 @@ impl Names {
                 }
             }
             VolumesEntry::EndStep { session, rows } => self.end_step(*session, *rows as usize),
-            VolumesEntry::Cleaned { trimmed, measured } => {
+            VolumesEntry::Cleaned { trimmed, measured, timed } => {
+                for (inode, session, _) in timed {
+                    self.untimed.remove(&(*inode, *session));
+                    self.touched.insert(*inode);
+                }
                 for (inode, generation, length) in measured {
                     if let Some(file) = self.inodes.get_mut(inode)
                         && file.generation == generation.0
@@ -550,10 +563,33 @@ impl Names {
         row.event += 1;
     }
 
-    /// Releases an ended session's state in inode order: locks first, then open files, then size reservations.
+    fn declare(&mut self, session: SessionId, sequence: Sequence, declaration: &Declaration) -> Outcome {
+        self.declared
+            .retain(|(of, inode), by| *of != session || *by > sequence || !declaration.withdrawn.contains(inode));
+        for (inode, _) in declaration.added.iter().filter(|(inode, _)| self.inodes.contains_key(inode)) {
+            let by = self.declared.entry((session, *inode)).or_default();
+            *by = sequence.max(*by);
+        }
+        Outcome::Done
+    }
+
+    /// Whether the service is recovering a file's length or times.
+    fn is_in_recovery(&self, inode: InodeId) -> bool {
+        self.inodes.get(&inode).is_some_and(|file| file.bounds.contains_key(&SessionId::SERVICE))
+            || self.untimed.iter().any(|(untimed, _)| *untimed == inode)
+    }
+
+    /// Releases an ended session's state in inode order: declarations first, then locks, open files and size reservations.
     fn end_step(&mut self, session: SessionId, rows: usize) {
         let Some(holds_volume) = self.sessions.get(&session).map(|row| row.holds_volume) else { return };
         let mut left = rows.max(1);
+        let declared = self.declared.keys().filter(|(of, _)| *of == session).take(left);
+        for (_, inode) in declared.copied().collect::<Vec<_>>() {
+            self.declared.remove(&(session, inode));
+            self.untimed.extend((!self.detached.contains(&session)).then_some((inode, session)));
+            self.touched.insert(inode);
+            left -= 1;
+        }
         let ids: Vec<InodeId> = self.inodes.keys().copied().collect();
         for inode in self.inodes.values_mut() {
             // Locks are sorted by key.
@@ -636,6 +672,7 @@ impl Names {
             Mutation::AsyncOps { changes, .. } if holds_volume || self.level_2 => {
                 Ok(self.early((session, holds_volume), changes, between))
             }
+            Mutation::Declare(declaration) => Ok(self.declare(session, sequence, declaration)),
             Mutation::Regain(regain) => self.regain(index, session, regain, &[]).map(Outcome::Regained),
             Mutation::RegainShared(regain, footprint) => self.regain_shared(index, session, regain, footprint),
             _ => self.change(session, holds_volume, mutation),
@@ -1000,7 +1037,7 @@ impl Names {
             Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(self.lease(session, mutation)),
             Mutation::TakeTurn { inode, end } => self.take_turn(session, holds_volume, *inode, *end),
             // Times are not compared.
-            Mutation::SetAccessTimes { .. } | Mutation::FenceStrictly => Ok(Outcome::Done),
+            Mutation::SetAccessTimes { .. } | Mutation::FenceStrictly | Mutation::Declare(_) => Ok(Outcome::Done),
             Mutation::ReserveAppend { .. } => unreachable!("the leader logs it as a plain reservation"),
             Mutation::ReturnDelegation { inode, since } => {
                 if let Some(file) = self.inodes.get_mut(inode) {
@@ -1501,7 +1538,7 @@ impl Names {
                     return Err(NamespaceError::NotDirectory);
                 }
                 let inode = self.entry(*parent, name).ok_or(NamespaceError::NotFound)?;
-                if self.inodes.get(&inode).is_some_and(|file| file.bounds.contains_key(&SessionId::SERVICE)) {
+                if self.is_in_recovery(inode) {
                     return Err(NamespaceError::Busy);
                 }
                 let attributes = self.attributes(session, inode).ok_or(NamespaceError::Stale)?;
@@ -1536,10 +1573,8 @@ impl Names {
                         inode: *inode,
                         kind: self.inodes[inode].kind,
                         cookie: *cookie,
-                        attributes: (*plus
-                            && !self.inodes[inode].bounds.contains_key(&SessionId::SERVICE)
-                            && !self.is_elsewhere(session, *inode))
-                        .then(|| describe(session, *inode, &self.inodes[inode])),
+                        attributes: (*plus && !self.is_in_recovery(*inode) && !self.is_elsewhere(session, *inode))
+                            .then(|| describe(session, *inode, &self.inodes[inode])),
                     })
                     .collect();
                 entries.sort_by_key(|entry| entry.cookie);

@@ -23,6 +23,7 @@ pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod outage;
 pub(super) mod overfull;
+pub(super) mod overwrite;
 pub(super) mod pauses;
 pub(super) mod power_cut;
 pub(super) mod publishing;

@@ -88,7 +88,7 @@ impl Sim {
                 Some(VolumesEntry::Mutate { session, sequence, mutation, .. }) if concerns(&mutation, inode) => {
                     format!("{session} {sequence} {mutation:?}")
                 }
-                Some(VolumesEntry::Cleaned { trimmed, measured })
+                Some(VolumesEntry::Cleaned { trimmed, measured, .. })
                     if trimmed.iter().any(|range| range.0 == inode) || measured.iter().any(|file| file.0 == inode) =>
                 {
                     format!("trimmed {trimmed:?}, measured {measured:?}")

@@ -160,6 +160,18 @@ impl Policy {
         if check!("a truncate waits for flushes", change.touches_data() && file.data.is_flushing()) {
             return None;
         }
+        // The service would replace this time if it had to recover the length.
+        if matches!(change, Change::Set { set: SetAttributes { size: None, mtime: Some(_), .. }, .. })
+            && !file.mode().is_through()
+        {
+            if file.data.is_flushing() {
+                return None;
+            }
+            let has_grown = !file.data.has_race() && self.committable(file) > file.base().size;
+            if check!("a modification time waits for the size", has_grown) {
+                return Some(Step::Commit);
+            }
+        }
         // The service compares the new size with the committed one.
         let grows = matches!(change, Change::Set { set: SetAttributes { size: Some(size), .. }, .. }
             if *size >= file.length() || file.would_mark_sparse(*size));
@@ -289,11 +301,13 @@ impl Policy {
     // ---- flushes ----
 
     /// Whether a flush tells storage where the file ends, so that the service can recover the size. Under a delegation,
-    /// the service does that only for an empty file.
+    /// the service does that only for an empty file. It also advances the modification time then, which it must not do if
+    /// a program has set that since the last write.
     pub fn marks_end(&self, file: &File, range: ByteRange) -> bool {
         let is_first_content = file.stored_end() == 0 && range == ByteRange::new(0, file.length());
         let is_closing = || file.syncs().iter().any(|sync| file.open.is_first_close(sync.caller));
-        self.defers_size || (self.is_delegation && is_first_content && is_closing())
+        let is_recoverable = self.defers_size || (self.is_delegation && is_first_content && is_closing());
+        is_recoverable && !check!("no end is marked after a time is set", file.size.attributes().mtime.is_none())
     }
 
     /// The next range to flush, and what others wait for. `is_urgent`: the write-back delay does not apply.

@@ -14,7 +14,7 @@ use super::retained::Retained;
 use super::size::{Commit, SizeState, WriteAttributes};
 use super::streak::WriteStreak;
 use super::writeback::{Flush, WriteBack};
-use crate::call::{CallId, Caller, HandleId};
+use crate::call::{CallId, Caller, HandleId, Reply};
 use crate::error::ClientError;
 use crate::lease::Cover;
 use bytes::Bytes;
@@ -204,6 +204,17 @@ impl File {
     pub fn would_mark_sparse(&self, size: u64) -> bool {
         let has_holes = self.base.sparse || self.size.attributes().sparse;
         !has_holes && self.base.size < size && size <= self.length()
+    }
+
+    /// Whether a change of the size or the modification time must wait until the writes so far are stored. An overwrite
+    /// must not follow the commit of its time. And in a file that counts as sparse, `fsck` and a metadata restore take
+    /// missing bytes for holes.
+    pub fn holds_back(&self, set: &SetAttributes) -> bool {
+        let unstored =
+            self.data.dirty().start_above(0).into_iter().chain(self.data.in_flight().map(|flush| flush.start));
+        let Some(lowest) = unstored.min().filter(|_| set.size.is_some() || set.mtime.is_some()) else { return false };
+        lowest < self.stored_end().min(set.size.unwrap_or(u64::MAX))
+            || set.size.is_some_and(|size| self.would_mark_sparse(size))
     }
 
     /// How far bytes may be sent. An answer may show a reservation that was released since.
@@ -526,6 +537,16 @@ impl File {
         &self.syncs
     }
 
+    /// The writes that wait for bytes of a range.
+    pub fn writers_of(&self, range: ByteRange) -> impl Iterator<Item = CallId> + '_ {
+        self.syncs.iter().filter_map(move |sync| match sync.then {
+            Then::Reply(Reply::Written { offset, length }) => {
+                sync.caller.call().filter(|_| offset < range.end && range.start < offset + u64::from(length))
+            }
+            _ => None,
+        })
+    }
+
     /// Makes a call wait for all writes so far.
     pub fn await_writes(&mut self, caller: impl Into<Caller>, data_only: bool, then: Then) {
         self.await_sync(caller, self.data.last_number(), data_only, None, then);
@@ -626,7 +647,14 @@ impl File {
         let end = self.size.uncommitted_end();
         let WriteAttributes { clear_set_ids, sparse, .. } = self.size.attributes();
         let size = end.min(within).max(least);
-        let mtime = self.mtime();
+        let mtime = match self.size.attributes().mtime {
+            // The time of a write is committed only after its bytes. A host that sees the file before them, perhaps
+            // after a fence, must see another time once they are there.
+            Some(newest) if holdfast_types::check!("a time is committed after its bytes", !self.data.is_clean()) => {
+                Timestamp::from_nanos(newest.as_nanos() - 1)
+            }
+            _ => self.mtime(),
+        };
         let generation = self.base.generation;
         self.queue.begin(Op::Commit { release });
         // The service has only a commit of overwrites take the file as the writes that wait for fresh attributes must.

@@ -350,7 +350,7 @@ impl WriteBack {
     }
 
     /// Whether storage may have such writes already.
-    pub fn was_sent(&self, start: u64, end: u64) -> bool {
+    fn was_sent(&self, start: u64, end: u64) -> bool {
         self.overlaps_in_flight(start, end) || self.undecided().any(|flush| flush.overlaps(start, end))
     }
 

@@ -12,6 +12,9 @@ use serde::Serialize;
 const RUN: u64 = 4096;
 
 /// A series of numbers. The order is that of the record.
+///
+/// Mutations and chunk changes draw from one series, so that the leader can tell which changes a commit follows
+/// ([`holdfast_wire::overwrites`]). The record has two numbers for it, because earlier releases count them apart.
 #[derive(Clone, Copy)]
 pub(crate) enum Counter {
     Mutation,
@@ -97,6 +100,7 @@ impl Journal {
 
     pub fn issue(&mut self, counter: Counter) -> u64 {
         self.next[counter as usize] += 1;
+        self.join_requests();
         self.reserve_numbers();
         self.peek(counter) - 1
     }
@@ -114,6 +118,13 @@ impl Journal {
     /// Skips the numbers that the previous worker had reserved.
     pub fn restore_numbers(&mut self, reserved: [u64; 4]) {
         self.next = reserved.map(|number| number.max(1));
+        self.join_requests();
         self.reserved = reserved;
+    }
+
+    fn join_requests(&mut self) {
+        let [mutation, change, ..] = &mut self.next;
+        *mutation = (*mutation).max(*change);
+        *change = *mutation;
     }
 }

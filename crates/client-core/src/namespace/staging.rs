@@ -156,6 +156,10 @@ impl Staging {
         }
     }
 
+    pub fn has_set_mtime(&self, inode: InodeId) -> bool {
+        self.files.get(&inode).is_some_and(|file| file.has_set_mtime)
+    }
+
     /// A rename is about to replace another file with this one.
     pub fn require(&mut self, inode: InodeId) {
         self.files.entry(inode).and_modify(|file| file.is_required = true);

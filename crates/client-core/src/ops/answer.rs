@@ -4,9 +4,9 @@ use super::context::{Context, FileData, PendingWrites};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
-    acquire, append, async_ops, atime, beside_readers, blocks, cache, chunks, close, confirm, copy, dispatch, given_up,
-    growth, guards, lease, leased_outcome, lock, lookup, open, overwrites, pause, prefetch, read, recover, remove,
-    resume, revalidate, seek, session, setattr, size, stage, turns, write, zero,
+    acquire, append, async_ops, atime, beside_readers, blocks, cache, chunks, close, confirm, copy, declare, dispatch,
+    given_up, growth, guards, lease, leased_outcome, lock, lookup, open, overwrites, pause, prefetch, read, recover,
+    remove, resume, revalidate, seek, session, setattr, size, stage, turns, write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -55,7 +55,11 @@ fn of_session(
             session::on_attached(cx, &mut writes.space, sent_at, answer)?;
             confirm::ahead_of_reads(&mut cx.requester(), &data.files);
         }
-        SessionPurpose::Renew { .. } => session::on_renewed(cx, data, writes, sharing, throttle, sent_at, answer)?,
+        SessionPurpose::Renew { .. } => {
+            session::on_renewed(cx, data, writes, sharing, throttle, sent_at, answer)?;
+            declare::withdraw(&mut cx.requester(), data);
+        }
+        SessionPurpose::Declare => declare::on_answer(&mut cx.requester(), data, &request),
         SessionPurpose::PollRecalls => session::on_polled(cx, data, sharing, answer),
         SessionPurpose::Detach => return Err(End::other("unmounted")),
         SessionPurpose::Map { is_subscription, seen } => {
@@ -241,12 +245,8 @@ fn continue_with(
             guards::on_answer(&mut cx.requester(), &mut data.files, sharing, inode, guard, caller, result);
             acknowledge_recall(cx, &mut data.files, &mut writes.space, &writes.staging, &mut sharing.guards, inode);
         }
-        (Purpose::Reopen(inode), result) => {
-            data.files.end_open(inode);
-            if let Ok(Outcome::Attributes { attributes }) = result {
-                overwrites::on_reopened(cx, &attributes);
-            }
-        }
+        (Purpose::Reopen(inode), _) => data.files.end_open(inode),
+        (Purpose::Inquiry(id), result) => overwrites::on_attributes(&mut cx.requester(), data, id, result),
         (Purpose::RenameSource(id, call), result) => {
             remove::on_source(&mut cx.requester(), data, writes, id, *call, inode_of(&result))
         }
@@ -417,6 +417,7 @@ pub(crate) fn storage(
         StoragePurpose::Purge(inode, sequence) => {
             size::on_checked(&mut cx.sink, data, losses, inode, sequence, Ok(false))
         }
+        StoragePurpose::Inquiry(id) => overwrites::on_answer(&mut cx.requester(), data, id, result),
         StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.err().filter(|_| !was_stored)),
     }
     Ok(())

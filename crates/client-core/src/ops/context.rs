@@ -16,6 +16,7 @@
 
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
+use crate::call::CallId;
 use crate::config::Config;
 use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
 use crate::lease::{LeaseDemand, Leases, Session, SuspendedPages, Turns};
@@ -27,6 +28,7 @@ use crate::recovery::{Attempt, Notes, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
 use crate::sink::Sink;
 use holdfast_types::Instant;
+use std::collections::BTreeMap;
 
 /// The mount's side of its session with the metadata service.
 pub(crate) struct Context {
@@ -90,6 +92,8 @@ pub(crate) struct FileData {
     pub buffer: Buffer,
     pub atimes: AccessTimes,
     pub storage: StorageRpc<StoragePurpose>,
+    /// For each call that asks about an ended session's changes: which of them were applied, as far as it knows.
+    pub inquiries: BTreeMap<CallId, Vec<bool>>,
 }
 
 impl FileData {
@@ -100,6 +104,7 @@ impl FileData {
             buffer: Buffer::new(config),
             atimes: AccessTimes::default(),
             storage: StorageRpc::new(config),
+            inquiries: BTreeMap::new(),
         }
     }
 }

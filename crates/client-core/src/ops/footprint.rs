@@ -9,6 +9,7 @@ use crate::call::{Call, CallId, Reopened, Reply};
 use crate::file::{File, Files, Guards, Then, retained};
 use crate::journal::LostFile;
 use crate::recovery::{PlacedAppend, Statement, Tail};
+use crate::sink::Doubt;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, check};
 use holdfast_wire::footprint::{Footprint, LockName, ResumeRule, SharedDirectory, SharedLog};
 use holdfast_wire::lease::Rights;
@@ -203,14 +204,14 @@ pub(super) fn placed_appends(cx: &Context, files: &Files) -> Vec<PlacedAppend> {
     placed
 }
 
-/// The mutation with which such an append may have taken effect: 0 if that is unknown, and `None` if it has not. Only a
-/// size commit puts it into a shared log or a contended file, and a replay leaves it out of those.
+/// Whether such an append may have taken effect. Only a size commit puts it into a shared log or a contended file, and a
+/// replay leaves it out of those.
 pub(super) fn doubt_of_append(
     cx: &Context,
     left: &Left<'_>,
     statement: &Statement,
     append: PlacedAppend,
-) -> Option<Sequence> {
+) -> Option<Doubt> {
     let PlacedAppend { inode, offset, .. } = append;
     let is_uncommitted = |file: &File| {
         let knows_size = !file.mode().is_recovering() && !file.queue.has_data_change();
@@ -222,9 +223,9 @@ pub(super) fn doubt_of_append(
         None => left.files.get(inode).is_some_and(is_uncommitted),
     };
     if !is_left_out {
-        return Some(Sequence(0));
+        return Some(Doubt::Final);
     }
-    sent_commit(cx, inode).filter(|(_, size)| offset < *size).map(|(sequence, _)| sequence)
+    sent_commit(cx, inode).filter(|(_, size)| offset < *size).map(|(sequence, _)| Doubt::IfApplied(sequence))
 }
 
 /// A file's unanswered size commit, with its size.

@@ -1,59 +1,106 @@
 //! Keeps a resumed mount from repeating a change of bytes over another host's later change.
 //!
 //! Without a lease, other hosts see a write as soon as storage has it, while its call still waits for the size commit.
-//! One of them may read those bytes and replace them. If it does so after the fence, the mount stays out. If it does so
-//! before, the mount resumes, and must not make the write a second time. So such a call begins again only if the file's
-//! mtime is still one that the mount knew or has sent. Otherwise it fails, like any call whose outcome is unknown.
+//! One of them may read those bytes and replace them before the fence, and the mount then resumes. So a call that has
+//! sent a change does not simply begin again:
+//! ```text
+//! ask each chunk for the old session's last change ──▶ read the attributes ──▶ unseen: the call begins again
+//!                                                                           ├─▶ stored: it succeeds with the next commit
+//!                                                                           └─▶ unknown: it fails
+//! ```
+//! The chunks' answers are final, because a mount resumes only once its old session is fenced. Only that call waits.
 
-use super::context::Context;
-use super::footprint;
-use crate::call::{Call, CallId};
-use crate::file::{File, Files};
-use crate::recovery::Overwrite;
-use holdfast_types::{Sequence, Timestamp, check};
-use holdfast_wire::namespace::{Attributes, Mutation};
+use super::chunks;
+use super::context::FileData;
+use super::purpose::{Purpose, StoragePurpose};
+use super::requester::Requester;
+use crate::call::{Call, CallId, Reply};
+use crate::error::ClientError;
+use crate::file::Then;
+use crate::payload::ChunkReply;
+use crate::sink::{Fate, Sent, SentChange};
+use holdfast_types::{ChunkKey, check};
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::Outcome;
 
-/// The unanswered calls that may have changed bytes which other hosts can read.
-pub(super) fn collect(cx: &Context, files: &Files) -> Vec<Overwrite> {
-    let overwrite = |(id, call): (CallId, Call)| {
-        let file = changed_file(files, &call).filter(|file| file.mode().is_through())?;
-        Some(Overwrite { id, inode: file.inode(), mtimes: known_mtimes(cx, file) })
-    };
-    cx.sink.calls.all().into_iter().filter_map(overwrite).collect()
+/// Returns whether a call has sent a change under an ended session. It is then answered or under way.
+pub(super) fn inquire(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, appends: bool) -> bool {
+    // An append has rules of its own, in `footprint.rs`. No other host writes to an exclusive volume.
+    let may_be_replaced = !appends && !cx.config.client.exclusive && cx.sink.calls.sent_before_end(id).is_some();
+    if !check!("a write of an ended session is not simply repeated", may_be_replaced) {
+        return false;
+    }
+    data.inquiries.insert(id, Vec::new());
+    ask_next(cx, data, id);
+    true
 }
 
-/// The file whose bytes a call may have changed below the committed size.
-fn changed_file<'a>(files: &'a Files, call: &Call) -> Option<&'a File> {
-    let (Call::Write { handle, offset, .. } | Call::Zero { handle, offset, .. } | Call::Copy { handle, offset, .. }) =
-        call
-    else {
-        return None;
+/// Asks about the next change, and after the last for the attributes.
+fn ask_next(cx: &mut Requester<'_>, data: &mut FileData, id: CallId) {
+    let can_ask = cx.metadata.cluster.has(Feature::TrackedOverwrites);
+    let Some(Sent::Changes(changes)) = cx.sink.calls.sent_before_end(id).filter(|_| can_ask) else {
+        return fail(cx, data, id);
     };
-    let (inode, mode) = files.handle(*handle)?;
-    let file = files.get(inode).filter(|file| *offset < file.base().size)?;
-    match call {
-        // An append has rules of its own, in `footprint.rs`.
-        Call::Write { data, .. } => {
-            (!mode.append && file.data.was_sent(*offset, offset.saturating_add(data.len() as u64))).then_some(file)
+    let Some(&SentChange { session, chunk, .. }) = changes.get(data.inquiries[&id].len()) else {
+        let inode = changes[0].chunk.inode;
+        return cx.attributes(inode, Purpose::Inquiry(id));
+    };
+    let ChunkKey { volume, inode, generation, index, .. } = chunk;
+    let op = ChunkOp::LastChange { volume, inode, generation, from: index, upto: index, session };
+    chunks::request(cx, data, inode, index, op, Vec::new(), StoragePurpose::Inquiry(id));
+}
+
+fn fail(cx: &mut Requester<'_>, data: &mut FileData, id: CallId) {
+    data.inquiries.remove(&id);
+    cx.sink.fail(id, ClientError::OutcomeUnknown);
+}
+
+/// A chunk has answered. It takes a session's contended changes one at a time and in order.
+pub(super) fn on_answer(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    id: CallId,
+    result: Result<ChunkReply, ClientError>,
+) {
+    let sent = cx.sink.calls.sent_before_end(id).zip(data.inquiries.get_mut(&id));
+    match (sent, result.map(|reply| reply.answer)) {
+        (Some((Sent::Changes(changes), applied)), Ok(ChunkAnswer::LastChange(last))) if !last.may_be_dropped => {
+            applied.push(last.sequence >= changes[applied.len()].sequence);
+            ask_next(cx, data, id);
         }
-        _ => Some(file),
+        _ => fail(cx, data, id),
     }
 }
 
-fn known_mtimes(cx: &Context, file: &File) -> Vec<Timestamp> {
-    let sent = footprint::sent(cx).filter_map(|(_, mutation)| match mutation {
-        Mutation::CommitSize { inode, mtime, .. } if *inode == file.inode() => Some(*mtime),
+/// The service has given the file's attributes.
+pub(super) fn on_attributes(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    id: CallId,
+    result: Result<Outcome, ClientError>,
+) {
+    let applied = data.inquiries.remove(&id).unwrap_or_default();
+    let call = cx.sink.calls.get(id).cloned();
+    let (Some(call), Some(Sent::Changes(changes)), Ok(Outcome::Attributes { attributes })) =
+        (call, cx.sink.calls.sent_before_end(id), result)
+    else {
+        return fail(cx, data, id);
+    };
+    let written = match &call {
+        Call::Write { offset, data, .. } => Some(ByteRange::new(*offset, offset + data.len() as u64)),
         _ => None,
-    });
-    sent.chain(file.size.attributes().mtime).chain([file.base().mtime]).collect()
-}
-
-/// The service has answered the open of a file. During a resume, its attributes decide about that file's calls.
-pub(super) fn on_reopened(cx: &mut Context, file: &Attributes) {
-    let of_file = cx.resume.iter().flat_map(|attempt| attempt.overwrites()).filter(|call| call.inode == file.inode);
-    for call in of_file
-        .filter(|call| check!("another host may have replaced an unanswered write", !call.mtimes.contains(&file.mtime)))
-    {
-        cx.sink.calls.doubt(call.id, Sequence(0));
+    };
+    match (Fate::of(changes, &applied, &attributes, written), written.zip(data.files.touch(attributes.inode))) {
+        (Fate::Unseen, _) => {
+            cx.sink.calls.forget_sent(id, &mut cx.sink.journal);
+            cx.sink.calls.restart(id, call);
+        }
+        (Fate::Stored, Some((range, file))) => {
+            // The file may still have to lose its set-id bits.
+            let reply = Reply::Written { offset: range.start, length: range.bytes() as u32 };
+            file.await_writes(id, false, Then::Reply(reply));
+        }
+        (Fate::Stored | Fate::Unknown, _) => fail(cx, data, id),
     }
 }

@@ -109,6 +109,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         | Purpose::Guard { .. }
         | Purpose::Reopen(_)
         | Purpose::Size(..)
+        | Purpose::Inquiry(_)
         | Purpose::ReadCheck(_)
         | Purpose::SeekCheck(_)
         | Purpose::LockTarget(..)

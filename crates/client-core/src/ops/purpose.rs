@@ -92,6 +92,8 @@ pub(crate) enum Purpose {
     Truncate(CallId, Box<SetAttributes>),
     /// The size, before a read or a search without a lease.
     Size(CallId, Box<Call>),
+    /// The attributes that decide about a call which has sent changes under an ended session.
+    Inquiry(CallId),
     /// Whether a truncate has raced with a read or a search.
     ReadCheck(u64),
     SeekCheck(u64),
@@ -126,6 +128,8 @@ pub(crate) enum SessionPurpose {
     },
     ReportUses,
     Acquire,
+    /// A change of the files that the session may overwrite.
+    Declare,
     /// The request for the write leases of a replay.
     Regain,
     /// The open of a file that another host may have leased while the mount was absent.
@@ -161,6 +165,7 @@ impl SessionPurpose {
             Self::Attach => Reason::Attach,
             Self::AwaitGrowth | Self::Paused => Reason::AwaitEvent,
             Self::Acquire
+            | Self::Declare
             | Self::Regain
             | Self::Rejoin(_)
             | Self::ListLeases
@@ -241,6 +246,7 @@ impl Purpose {
             self,
             Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReportUses | Release(_))
                 | Self::Session(SessionPurpose::AwaitGrowth | SessionPurpose::Spent | Flushed | Paused)
+                | Self::Session(SessionPurpose::Declare)
                 | Self::RecordOpen(_)
                 | Self::Guard { .. }
                 | Self::AsyncBatch
@@ -324,6 +330,8 @@ pub(crate) enum StoragePurpose {
     Check(InodeId, Sequence),
     /// The deletion of a write whose generation a concurrent truncate has ended.
     Purge(InodeId, Sequence),
+    /// Whether a change that this call has sent under an ended session was applied.
+    Inquiry(CallId),
     Fetch(u64),
     Seek(u64, Question),
     /// A change of the previous worker's.
@@ -346,7 +354,7 @@ impl StoragePurpose {
             | Self::Survey(inode, _)
             | Self::Check(inode, _)
             | Self::Purge(inode, _) => Some(inode),
-            Self::Fetch(_) | Self::Seek(..) | Self::Replay => None,
+            Self::Inquiry(_) | Self::Fetch(_) | Self::Seek(..) | Self::Replay => None,
         }
     }
 }

@@ -149,9 +149,11 @@ fn replay(cx: &mut Context, data: &mut FileData) {
     };
     let requests = requests.into_iter().map(tag).collect();
     cx.metadata.replay(&mut cx.sink, requests);
-    for ChunkChange { sequence, op, is_contended, payload } in changes {
+    for ChunkChange { sequence, op, is_contended, is_overwrite, payload } in changes {
         let Some(group) = op.chunk().map(|chunk| cx.session.group(chunk.inode, chunk.index)) else { continue };
-        data.storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
+        let mut request = StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay);
+        request.is_overwrite = is_overwrite;
+        data.storage.replay(sequence, request);
     }
     chunks::send_due(&mut cx.requester(), data);
 }

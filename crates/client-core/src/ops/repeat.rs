@@ -1,7 +1,7 @@
 //! Answers calls from what a previous worker or session has left: cached replies, unknown outcomes, dropped changes.
 
 use super::context::{Context, FileData};
-use super::{lookup, open, remove};
+use super::{lookup, open, overwrites, remove};
 use crate::call::{Call, CallId, Durability, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Space, Then};
@@ -35,7 +35,8 @@ pub(super) fn answer(
     {
         cx.sink.calls.park(WaitFor::File(inode), id, call.clone());
     } else {
-        return answer_again(cx, data, space, id, call).is_some()
+        return overwrites::inquire(&mut cx.requester(), data, id, mode.append)
+            || answer_again(cx, data, space, id, call).is_some()
             || write_again(cx, &mut data.files, id, call).is_some();
     }
     true

@@ -106,10 +106,12 @@ pub(super) fn begin(
     let is_replayed = |file: &LostFile| replay.written.contains(&file.inode) && !remains.gone.contains(&file.inode);
     let lost: BTreeMap<InodeId, LostFile> =
         remains.lost.into_iter().filter(is_replayed).map(|file| (file.inode, file)).collect();
+    let mtimes: BTreeMap<_, _> = remains.kept.iter().map(|file| (file.base.inode, file.uncommitted.mtime)).collect();
     for inode in replay.changes(regained).filter_map(AsyncOp::empties) {
         if let Some(pieces) = lost.get(&inode).and_then(whole_content) {
-            // The file's time is committed with its bytes, which are written again all the same.
-            records.push((Key(Kind::Staged, inode.0, 0), Value::of(&None::<Timestamp>, pieces)));
+            // The bytes are written again all the same.
+            let mtime: Option<Timestamp> = mtimes.get(&inode).copied().flatten();
+            records.push((Key(Kind::Staged, inode.0, 0), Value::of(&mtime, pieces)));
         }
     }
     for KeptFile { base, uncommitted } in remains.kept {

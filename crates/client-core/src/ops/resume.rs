@@ -16,7 +16,7 @@ use super::context::{Context, FileData, Sharing};
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, Tagged};
 use super::requester::Requester;
-use super::{cache, dispatch, footprint, lock, open, overwrites, recover, replay, session, sync};
+use super::{cache, dispatch, footprint, lock, open, recover, replay, session, sync};
 use crate::call::{Call, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
@@ -27,7 +27,7 @@ use crate::namespace::{AsyncLog, Changed, Changes, NameCache, Staging};
 use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, PlacedAppend, REPLAY, STATEMENT};
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{MetadataRpc, Tag};
-use crate::sink::{Sink, WaitFor};
+use crate::sink::{Doubt, Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::{Rights, Scope};
@@ -89,7 +89,7 @@ fn suspend(
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx, data, sharing);
     let mut changed = uncommitted(&cx.metadata, &mut cx.names, &cx.log);
-    // A write-through has not been acknowledged. Its call begins again or fails: see `overwrites.rs`.
+    // A write-through has not been acknowledged. `overwrites.rs` decides about its call.
     let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !file.mode().is_through());
     let written: BTreeSet<InodeId> = data.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
     changed.extend(sharing.unlocks.directories().filter(|_| !written.is_empty()));
@@ -121,10 +121,10 @@ fn suspend(
     mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes);
     let mut appends = footprint::placed_appends(cx, &data.files);
     for append in &appends {
-        if let Some(sequence) = footprint::doubt_of_append(cx, &left, &statement, *append)
+        if let Some(doubt) = footprint::doubt_of_append(cx, &left, &statement, *append)
             && check!("a placed append is in doubt")
         {
-            cx.sink.calls.doubt(append.id, sequence);
+            cx.sink.calls.doubt(append.id, doubt);
         }
     }
     // A replay writes these, or its grant tells their fate.
@@ -156,7 +156,6 @@ fn suspend(
     let held = Held { claim, reason, nonce: nonce(&mut cx.sink), files, dropped, lost_bytes, lost_changes };
     let mut attempt = Attempt::new(held, replay, Some(statement), handles, lost);
     attempt.set_appends(appends);
-    attempt.set_overwrites(overwrites::collect(cx, &data.files));
     attempt
 }
 
@@ -176,13 +175,15 @@ fn mark_doubts(sink: &mut Sink, metadata: &MetadataRpc<Tagged>, changes: &Change
     let calls = &mut sink.calls;
     for pending in metadata.requests() {
         match (&pending.tag.purpose, pending.tag.caller(), pending.sequence) {
-            (Purpose::OpenCreated(id, _), ..) => calls.doubt(*id, Sequence(0)),
-            (_, Some(id), Some(sequence)) if check!("an unanswered mutation is in doubt") => calls.doubt(id, sequence),
+            (Purpose::OpenCreated(id, _), ..) => calls.doubt(*id, Doubt::Final),
+            (_, Some(id), Some(sequence)) if check!("an unanswered mutation is in doubt") => {
+                calls.doubt(id, Doubt::IfApplied(sequence))
+            }
             _ => {}
         }
     }
     for id in changes.deferred_replies() {
-        calls.doubt(id, Sequence(0));
+        calls.doubt(id, Doubt::Final);
     }
 }
 
@@ -259,11 +260,9 @@ pub(super) fn advance(
     regain(cx, losses);
     let Some(attempt) = &mut cx.resume else { return };
     let mut reopened = attempt.begin_reopening();
-    // Readers may have leased these files' data meanwhile. Only an open recalls that. It also brings the attributes.
-    let is_overwritten = |inode: InodeId| attempt.overwrites().iter().any(|call| call.inode == inode);
+    // Readers may have leased these files' data meanwhile. Only an open recalls that.
     reopened.retain(|inode| {
         check!("a resume waits for the recall of readers", !cx.leases.covers(*inode, Rights::EXCLUDE_SESSIONS))
-            || is_overwritten(*inode)
     });
     for inode in reopened {
         open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Write, Purpose::Reopen(inode));

@@ -6,7 +6,7 @@ use super::requester::Requester;
 use super::{async_ops, cache, lookup, open_wait, write};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Change, Space, Then, counting};
+use crate::file::{Change, File, Space, Then, counting};
 use crate::namespace::{Predictor, Staging};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
@@ -68,15 +68,16 @@ fn enqueue(
     // The file's queue waits for its uncommitted asynchronous operations. Another one need not.
     let now = cx.now();
     let delay = cx.config.writeback_delay;
-    let is_idle = data.files.get(inode).is_some_and(|file| file.queue.is_idle() && file.is_at_rest(true, delay, now));
+    let follows_writes =
+        |file: &File| file.holds_back(&set) || (set.mtime.is_some() && (file.has_grown() || file.data.is_flushing()));
+    let is_idle = |file: &File| file.queue.is_idle() && file.is_at_rest(true, delay, now) && !follows_writes(file);
+    let is_idle = data.files.get(inode).is_some_and(is_idle);
     if set.size.is_none() && is_idle && cx.config.async_ops_max > 0 && cx.leases.may(inode, Rights::CHANGE, now) {
         return run(cx, data, writes, id, inode, set, false);
     }
     let call = Call::SetAttributes { inode, set: set.clone() };
-    // The writes go first. In a file that counts as sparse, `fsck` and a metadata restore take missing bytes for holes.
     if let Some(file) = data.files.touch(inode)
-        && set.size.is_some_and(|size| file.would_mark_sparse(size))
-        && !file.data.is_clean()
+        && holdfast_types::check!("a change of size or time waits for the file's writes", file.holds_back(&set))
     {
         return file.await_writes(id, true, Then::Restart(Box::new(call)));
     }

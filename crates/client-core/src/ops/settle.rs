@@ -6,8 +6,8 @@ use super::mount::Mount;
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{
-    async_ops, barriers, beside_readers, close, copy, growth, guards, lease, lock, mappings, open, order, pause,
-    prefetch, recover, remove, resume, revalidate, session, size, stage, throttle, write,
+    async_ops, barriers, beside_readers, close, copy, declare, growth, guards, lease, lock, mappings, open, order,
+    pause, prefetch, recover, remove, resume, revalidate, session, size, stage, throttle, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
@@ -86,6 +86,8 @@ fn send_background(mount: &mut Mount) {
 fn finish(mount: &mut Mount) {
     throttle::report(mount);
     let Mount { cx, data, writes, sharing, growth, .. } = mount;
+    // One declaration serves all overwrites of the step.
+    declare::add(&mut cx.requester(), data);
     // A snapshot counts on the report that everything is committed.
     pause::settle(&mut cx.requester(), &data.files, &mut data.buffer.snapshot_flush, &mut writes.pause);
     // Only now is it known which files stay in use.

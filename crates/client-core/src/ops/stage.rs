@@ -51,6 +51,9 @@ pub(super) fn on_close(cx: &mut Requester<'_>, file: &mut File, space: &Space, s
     let has_space = space.is_granted(file, size) && staging.accepts(inode, size, cx.config.flush_bytes_in_flight);
     // Only a size commit clears the set-id bits.
     let may_stage = is_one_write && has_space && !file.size.attributes().clear_set_ids;
+    // The operation that sets the time would be applied after the content, and replace the time of the later write.
+    let follows_set_time = file.size.attributes().mtime.is_some() && staging.has_set_mtime(inode);
+    let may_stage = may_stage && !check!("a write after a set time is not staged", follows_set_time);
     if !may_stage || !join_span(cx, staging, inode, Some(cx.waiters.last_write(inode).last_operation())) {
         return false;
     }

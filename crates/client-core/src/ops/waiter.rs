@@ -34,6 +34,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         | Purpose::Remove(id, _)
         | Purpose::Truncate(id, _)
         | Purpose::Size(id, _)
+        | Purpose::Inquiry(id)
         | Purpose::LockTarget(id, _)
         | Purpose::File(_, FilePurpose::Set { id, .. }) => Some(id),
         Purpose::Lock(LockCall { caller, .. }) | Purpose::AwaitLock(LockCall { caller, .. }) => caller.call(),
@@ -51,6 +52,9 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         Purpose::Session(SessionPurpose::Acquire) => parked(mount, &WaitFor::Leases),
         Purpose::Session(SessionPurpose::Spent) => parked(mount, &WaitFor::Allowance),
         Purpose::Session(SessionPurpose::Revalidate) => parked(mount, &WaitFor::Revalidation),
+        Purpose::Session(SessionPurpose::Declare) => {
+            mount.data.storage.declarations.awaited().find_map(|inode| of_file(mount, inode))
+        }
         Purpose::Space => newest(mount, mount.data.buffer.waiting()),
         Purpose::AccessTimes => unmount(mount),
         Purpose::Session(_)
@@ -77,6 +81,7 @@ fn of_storage(mount: &Mount, purpose: StoragePurpose) -> Option<CallId> {
         | StoragePurpose::Survey(inode, _)
         | StoragePurpose::Check(inode, _)
         | StoragePurpose::Purge(inode, _) => of_file(mount, inode),
+        StoragePurpose::Inquiry(id) => Some(id),
         StoragePurpose::Replay => None,
     }
 }

@@ -6,7 +6,7 @@
 use super::context::FileData;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
-use super::{beside_readers, chunks, open, order, sync};
+use super::{beside_readers, chunks, declare, open, order, sync};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
@@ -198,6 +198,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         beside_readers::on_write_through(cx, file);
     }
     let asks_for_lease = is_through && file.open.is_recorded_writer() && file.poll.take_due(now);
+    declare::on_write(cx, data, inode, offset);
     data.files.on_written(inode, offset, bytes, is_through.then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.

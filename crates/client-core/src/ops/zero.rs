@@ -179,7 +179,11 @@ fn run(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zer
     cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size });
     for part in parts {
         let op = ChunkOp::Zero { chunk: cx.session.chunk(&base, part.index), offset: part.offset, length: part.length };
-        chunks::request(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::Zero(inode));
+        let sequence = chunks::request(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::Zero(inode));
+        if let Some((sequence, file)) = sequence.zip(data.files.get(inode)) {
+            let start = part.index.0 * CHUNK_BYTES + u64::from(part.offset);
+            chunks::note_sent(cx, file, id, sequence, ByteRange::new(start, start + u64::from(part.length)));
+        }
     }
 }
 

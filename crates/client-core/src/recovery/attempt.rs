@@ -2,7 +2,7 @@
 
 use super::footprint::{STATEMENT, Statement};
 use super::replay::{PlacedAppend, REPLAY, Replay};
-use crate::call::{CallId, Reopened};
+use crate::call::Reopened;
 use crate::file::WriteAttributes;
 use crate::journal::{Journal, LostFile};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
@@ -24,14 +24,6 @@ pub(crate) const HELD: Key = Key(Kind::Session, 4, 0);
 pub(crate) struct KeptFile {
     pub base: Attributes,
     pub uncommitted: WriteAttributes,
-}
-
-/// An unanswered call that may have changed bytes of a file without a lease.
-pub(crate) struct Overwrite {
-    pub id: CallId,
-    pub inode: InodeId,
-    /// The file has one of these times unless another host has changed it since.
-    pub mtimes: Vec<Timestamp>,
 }
 
 /// What the mount held when its session ended.
@@ -100,8 +92,6 @@ pub(crate) struct Attempt {
     logs: Vec<LogEnd>,
     /// The unanswered appends to replayed files and shared logs. A new worker knows none, and fails their calls.
     appends: Vec<PlacedAppend>,
-    /// A new worker knows none, and repeats their calls.
-    overwrites: Vec<Overwrite>,
     handles: Vec<Reopened>,
     lost: Vec<LostFile>,
     /// The claimed inodes that do not exist, sorted.
@@ -121,7 +111,6 @@ impl Attempt {
             statement,
             logs: Vec::new(),
             appends: Vec::new(),
-            overwrites: Vec::new(),
             held,
             replay,
             grant: None,
@@ -178,14 +167,6 @@ impl Attempt {
 
     pub fn set_appends(&mut self, appends: Vec<PlacedAppend>) {
         self.appends = appends;
-    }
-
-    pub fn set_overwrites(&mut self, overwrites: Vec<Overwrite>) {
-        self.overwrites = overwrites;
-    }
-
-    pub fn overwrites(&self) -> &[Overwrite] {
-        &self.overwrites
     }
 
     pub fn footprint(&self) -> Option<&Footprint> {

@@ -65,6 +65,7 @@ pub(crate) struct ChunkChange {
     pub sequence: Sequence,
     pub op: ChunkOp,
     pub is_contended: bool,
+    pub is_overwrite: bool,
     pub payload: Vec<Bytes>,
 }
 
@@ -194,6 +195,7 @@ impl Recovery {
             } else {
                 changes.push(ChunkChange {
                     sequence: Sequence(sequence),
+                    is_overwrite: is_overwrite(&journaled, &op),
                     op,
                     is_contended,
                     payload: value.data.clone(),
@@ -350,6 +352,13 @@ impl Recovery {
 /// The maps are nearly always empty, so the key is computed only if needed.
 fn take<K: Ord, V>(map: &mut BTreeMap<K, V>, key: impl FnOnce() -> Option<K>) -> Option<V> {
     if map.is_empty() { None } else { map.remove(&key()?) }
+}
+
+/// Whether a change of the previous worker's reaches below the stored end of a file whose time is uncommitted.
+fn is_overwrite(journaled: &JournalRecords, op: &ChunkOp) -> bool {
+    let record = |kind| journaled.get(Key(kind, op.chunk()?.inode.0, 0));
+    let file = record(Kind::Written).and(record(Kind::File)).and_then(|value| value.read::<FileRecord>().ok());
+    file.is_some_and(|file| op.overwrites(file.state.size.max(file.state.uncommitted_end)))
 }
 
 /// The chunk of a write or a copy, and its offset in the file.

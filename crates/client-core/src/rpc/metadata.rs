@@ -21,7 +21,7 @@ use holdfast_types::{
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NamespaceError, Outcome, Query};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// The timeout of an attempt.
@@ -79,7 +79,9 @@ pub(crate) struct MetadataRpc<T> {
     requests: BTreeMap<u64, MetadataRequest<T>>,
     by_ticket: BTreeMap<Ticket, u64>,
     last_number: u64,
-    unanswered: BTreeSet<Sequence>,
+    /// Each with the number of mutations before it. Sequences cannot tell that, because chunk changes take some too.
+    unanswered: BTreeMap<Sequence, u64>,
+    mutations: u64,
     /// Mutations that wait for [`Self::has_capacity`].
     queue: VecDeque<u64>,
     mutations_max: usize,
@@ -101,7 +103,8 @@ impl<T: Tag> MetadataRpc<T> {
             requests: BTreeMap::new(),
             by_ticket: BTreeMap::new(),
             last_number: 0,
-            unanswered: BTreeSet::new(),
+            unanswered: BTreeMap::new(),
+            mutations: 0,
             queue: VecDeque::new(),
             mutations_max: config.mutations_in_flight,
             retries: Retries::default(),
@@ -160,7 +163,7 @@ impl<T: Tag> MetadataRpc<T> {
     /// Sends a request, or queues it behind the mutations in flight.
     pub fn start(&mut self, sink: &mut Sink, number: u64, is_urgent: impl Fn(&T) -> bool) {
         let Some(pending) = self.requests.get(&number) else { return };
-        if matches!(pending.request, Request::Mutate(_)) && !self.has_capacity(sink) && !is_urgent(&pending.tag) {
+        if matches!(pending.request, Request::Mutate(_)) && !self.has_capacity() && !is_urgent(&pending.tag) {
             self.queue.push_back(number);
         } else {
             self.send(sink, number);
@@ -170,7 +173,10 @@ impl<T: Tag> MetadataRpc<T> {
     /// Resends the previous worker's requests. Their sequences count as unanswered until [`Self::settle`], because yet
     /// another worker may need the cached replies.
     pub fn replay(&mut self, sink: &mut Sink, requests: Vec<(Option<Sequence>, Request, T)>) {
-        self.unanswered.extend(requests.iter().filter_map(|(sequence, ..)| *sequence));
+        self.unanswered.extend(requests.iter().filter_map(|(sequence, ..)| Some(((*sequence)?, 0))));
+        // The previous worker may have sent as many mutations as it had sequences.
+        let next = sink.journal.peek(Counter::Mutation);
+        self.mutations += self.unanswered.keys().next().map_or(0, |oldest| next.saturating_sub(oldest.0));
         for (sequence, request, tag) in requests {
             let number = self.add(request, tag, None);
             if let Some(pending) = self.requests.get_mut(&number) {
@@ -215,14 +221,13 @@ impl<T: Tag> MetadataRpc<T> {
         }
     }
 
-    fn has_capacity(&self, sink: &Sink) -> bool {
-        let next = sink.journal.peek(Counter::Mutation);
-        let ahead = self.unanswered.first().map_or(0, |oldest| next.saturating_sub(oldest.0));
+    fn has_capacity(&self) -> bool {
+        let ahead = self.unanswered.values().next().map_or(0, |before| self.mutations - before);
         self.unanswered.len() < self.mutations_max && ahead < WINDOW
     }
 
     fn send_queued(&mut self, sink: &mut Sink) {
-        while self.has_capacity(sink)
+        while self.has_capacity()
             && let Some(next) = self.queue.pop_front()
         {
             self.send(sink, next);
@@ -244,7 +249,8 @@ impl<T: Tag> MetadataRpc<T> {
         let Some(pending) = self.requests.get_mut(&number) else { return };
         if pending.sequence.is_none() && matches!(pending.request, Request::Mutate(_)) {
             pending.sequence = Some(Sequence(sink.journal.issue(Counter::Mutation)));
-            self.unanswered.extend(pending.sequence);
+            self.unanswered.extend(pending.sequence.zip(Some(self.mutations)));
+            self.mutations += 1;
         }
         if is_first && !pending.is_replay && !self.bugs.has(InjectedBug::SequenceNotJournaled) {
             journal(sink, pending);
@@ -271,7 +277,12 @@ impl<T: Tag> MetadataRpc<T> {
             shard,
             session: if shard == ShardId::CLUSTER { SessionId::NONE } else { self.session },
             sequence: pending.sequence.unwrap_or_default(),
-            answered_below: self.unanswered.first().copied().unwrap_or(Sequence(sink.journal.peek(Counter::Mutation))),
+            answered_below: self
+                .unanswered
+                .keys()
+                .next()
+                .copied()
+                .unwrap_or(Sequence(sink.journal.peek(Counter::Mutation))),
             term,
             bypassed,
             request: pending.request.clone(),
@@ -431,7 +442,7 @@ impl<T: Tag> MetadataRpc<T> {
     /// See [`crate::invariants`].
     pub fn check(&self) {
         for (number, pending) in &self.requests {
-            let is_kept = pending.sequence.is_none_or(|sequence| self.unanswered.contains(&sequence));
+            let is_kept = pending.sequence.is_none_or(|sequence| self.unanswered.contains_key(&sequence));
             assert!(is_kept, "the service may forget its reply to {:?}", pending.request);
             assert!(pending.sent.is_none_or(|(ticket, _)| self.by_ticket.get(&ticket) == Some(number)));
         }

@@ -5,9 +5,11 @@
 //!   so the group refuses late duplicates, and a stuck group holds back no other.
 //! * A change is *contended* if other sessions may change the same bytes. A chunk remembers only each session's last
 //!   change to detect a resend, so it has one contended change in flight at a time.
+//! * An *overwrite* changes bytes that other hosts would see. It waits until the session has declared its file.
 //! * The lease that a read names may change between attempts. So every method only marks requests as due, and the
 //!   caller then sends them with [`StorageRpc::next_due`] and [`StorageRpc::send`].
 
+use super::declarations::Declarations;
 use super::retry::{Retries, backoff};
 use super::routing::Routing;
 use crate::config::Config;
@@ -20,8 +22,10 @@ use crate::sink::{Service, Sink, Timer};
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, Epoch, GroupId, Instant, NodeId, Sequence, Term, check};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
+use holdfast_wire::overwrites::Declaration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -50,6 +54,7 @@ pub(crate) struct StorageRequest<T> {
     pub tag: T,
     pub sequence: Option<Sequence>,
     pub is_contended: bool,
+    pub is_overwrite: bool,
     /// It is a read that no call had asked for when it began.
     pub is_prefetch: bool,
     /// The view of the last attempt.
@@ -98,6 +103,7 @@ impl<T> StorageRequest<T> {
             tag,
             sequence: None,
             is_contended,
+            is_overwrite: false,
             is_prefetch: false,
             epoch: Epoch(0),
             was_sent: false,
@@ -117,6 +123,23 @@ impl<T> StorageRequest<T> {
 
     fn is_journaled_at_start(&self) -> bool {
         self.is_contended || self.is_zeroing()
+    }
+
+    /// The ranges of the file that its payload replaces.
+    pub fn written(&self) -> Vec<ByteRange> {
+        let range = |chunk: &ChunkKey, offset: u32, length: u64| {
+            let start = chunk.index.0 * CHUNK_BYTES + u64::from(offset);
+            ByteRange::new(start, start + length)
+        };
+        match &self.op {
+            ChunkOp::Write { chunk, offset, .. } => {
+                vec![range(chunk, *offset, self.payload.iter().map(|piece| piece.len() as u64).sum())]
+            }
+            ChunkOp::Patch { chunk, runs } => {
+                runs.iter().map(|run| range(chunk, run.offset, run.length.into())).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 
     pub fn is_zeroing(&self) -> bool {
@@ -139,6 +162,7 @@ pub(crate) struct Due<T> {
     pub view: Option<(GroupId, Epoch)>,
     number: u64,
     target: Target,
+    tracking: Tracking,
 }
 
 /// Where an attempt goes.
@@ -172,6 +196,7 @@ pub(crate) struct StorageRpc<T> {
     unrouted: BTreeSet<u64>,
     /// Each chunk's contended changes. The first is in flight.
     chunk_queues: BTreeMap<ChunkKey, VecDeque<u64>>,
+    pub declarations: Declarations,
     retries: Retries,
     routing: Routing,
     suspects_map: bool,
@@ -188,6 +213,7 @@ impl<T: Copy> StorageRpc<T> {
             due: VecDeque::new(),
             unrouted: BTreeSet::new(),
             chunk_queues: BTreeMap::new(),
+            declarations: Declarations::default(),
             retries: Retries::default(),
             routing: Routing::new(config),
             suspects_map: false,
@@ -197,6 +223,9 @@ impl<T: Copy> StorageRpc<T> {
     /// Starts a request. Returns its sequence if it is a contended change.
     pub fn start(&mut self, journal: &mut Journal, mut request: StorageRequest<T>) -> Option<Sequence> {
         request.sequence = request.op.is_change().then(|| Sequence(journal.issue(Counter::ChunkChange)));
+        // The chunk's record of a later overwrite would make a contended change look applied, and drop its resend.
+        let is_behind = request.op.chunk().is_some_and(|chunk| self.chunk_queues.contains_key(&chunk));
+        assert!(request.is_contended || !request.is_overwrite || !is_behind, "a write mode has begun too early");
         // Even if it must wait for its turn. A new worker does not repeat a zeroing, and would send a contended write to
         // the file as it is then, which another host may have truncated.
         if request.is_journaled_at_start() {
@@ -246,17 +275,37 @@ impl<T: Copy> StorageRpc<T> {
             let number = self.due.pop_front()?;
             let Some(request) = self.requests.get(&number) else { continue };
             if let Some(target) = target(&self.routing, now, map, request) {
+                let level = Level::from_stored(map.feature_level);
+                let overwritten =
+                    request.op.chunk().filter(|_| request.is_overwrite && level.has(Feature::TrackedOverwrites));
+                let sequence = request.sequence.unwrap_or_default();
+                if let Some(chunk) = overwritten
+                    && check!("an overwrite waits for its declaration", !self.declarations.has(chunk.inode))
+                {
+                    self.declarations.want(chunk.inode, sequence, Some(number));
+                    continue;
+                }
+                let tracking = match overwritten {
+                    _ if request.is_contended => Tracking::Contended,
+                    Some(_) => Tracking::Overwrite,
+                    None => Tracking::Untracked,
+                };
                 let view = (request.choice != Choice::RoundRobin).then_some((request.group, target.epoch));
-                return Some(Due { tag: request.tag, view, number, target });
+                return Some(Due { tag: request.tag, view, number, target, tracking });
             }
             self.unrouted.insert(number);
             self.suspects_map = true;
         }
     }
 
+    /// The leader has answered a declaration.
+    pub fn on_declared(&mut self, declaration: &Declaration) {
+        self.due.extend(self.declarations.on_answer(declaration));
+    }
+
     /// Makes an attempt. For `term` and `ends`, see [`ChunkRequest`].
     pub fn send(&mut self, sink: &mut Sink, session: &SessionRecord, due: Due<T>, term: Term, ends: bool) {
-        let Due { number, target: Target { node, address, epoch, replica }, .. } = due;
+        let Due { number, target: Target { node, address, epoch, replica }, tracking, .. } = due;
         let Some(pending) = self.requests.get_mut(&number) else { return };
         let ticket = sink.ticket();
         let repeated = std::mem::replace(&mut pending.was_sent, true);
@@ -281,7 +330,7 @@ impl<T: Copy> StorageRpc<T> {
             snapshot: session.volume.snapshot,
             group: pending.group,
             epoch,
-            contended: pending.is_contended,
+            tracking,
             ends,
             repeated: check!("a resent request says so", repeated),
             op: pending.op.clone(),
@@ -491,6 +540,7 @@ fn judge<T>(
         (op, ChunkAnswer::Done { .. }) if op.is_change() => return Ok(Verdict::Done(Ok(reply))),
         (ChunkOp::Read { .. }, ChunkAnswer::Data { .. })
         | (ChunkOp::Made { .. }, ChunkAnswer::Made { .. })
+        | (ChunkOp::LastChange { .. }, ChunkAnswer::LastChange(_))
         | (ChunkOp::Allocated { .. }, ChunkAnswer::Allocated { .. }) => return Ok(Verdict::Done(Ok(reply))),
         (_, ChunkAnswer::Refused(refusal)) => refusal,
         _ => return violation("unexpected reply from a storage node"),

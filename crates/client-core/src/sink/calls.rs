@@ -4,14 +4,18 @@
 //! * A woken call starts again from the top within the same step, in the order in which it was parked.
 //! * A call that may have taken effect, or consumed an error, under an ended session never starts again.
 
+use super::sent::{Sent, SentChange};
 use crate::call::{Call, CallId, Caller};
-use crate::journal::{Journal, Origin};
+use crate::journal::{CachedReply, Journal, Origin};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::{FileName, InodeId, Instant, Sequence};
 use holdfast_wire::codec::CodecError;
 use std::collections::BTreeMap;
 
 const ENDED_AT: Key = Key(Kind::Session, 5, 0);
+/// With a kernel request as the second number: what its call has sent under an ended session. Releases before 0.5.0
+/// neither write nor read it.
+const SENT: u64 = 50;
 
 /// Why a call is parked. The kernel bounds the number of calls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,12 +61,22 @@ pub(crate) struct OpenWait {
     pub request: u64,
 }
 
+/// Why a call of an ended session may not begin again. The greater of two doubts is the weaker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Doubt {
+    /// It may have taken effect.
+    Final,
+    /// It has taken effect only if the ended session got as far as the mutation with this sequence.
+    IfApplied(Sequence),
+}
+
 struct Pending {
     call: Call,
     /// The kernel's request; 0 if there is none.
     request: u64,
-    /// It may have taken effect, unless the ended session never got as far as this sequence.
-    doubt: Option<Sequence>,
+    doubt: Option<Doubt>,
+    /// What it has sent without a lease, and whether that session has ended.
+    sent: Option<(Sent, bool)>,
     open_wait: Option<OpenWait>,
     /// A snapshot or a rate limit has delayed it.
     was_held: bool,
@@ -82,15 +96,21 @@ pub(crate) struct Calls {
     replayed_to: u64,
     /// An ended session, whose journal records are gone, may have begun the requests up to this one.
     ended_at: u64,
+    /// [`Pending::sent`] of the previous worker's requests, until they arrive again.
+    inherited: BTreeMap<u64, (Sent, bool)>,
 }
 
 impl Calls {
     pub fn begin(&mut self, id: CallId, request: u64, call: &Call) {
         self.newest_request = self.newest_request.max(request);
+        // A request may begin with other calls.
+        let changes_bytes = matches!(call, Call::Write { .. } | Call::Zero { .. });
+        let sent = changes_bytes.then(|| self.inherited.remove(&request)).flatten();
         let pending = Pending {
             call: call.clone(),
             request,
             doubt: None,
+            sent,
             open_wait: None,
             was_held: false,
             has_begun: false,
@@ -216,14 +236,23 @@ impl Calls {
     /// The state of a new worker, which is about to be given the previous worker's requests.
     pub fn recover(journaled: &JournalRecords) -> Result<Self, CodecError> {
         let ended_at = journaled.get(ENDED_AT).map_or(Ok(0), |value| value.read())?;
-        Ok(Self { replayed_to: u64::MAX, ended_at, ..Self::default() })
+        let mut inherited = BTreeMap::new();
+        for (&Key(_, request, _), value) in journaled.of(Kind::Request).filter(|(key, _)| key.2 > 0) {
+            if matches!(value.read(), Ok(CachedReply::Wrote { .. } | CachedReply::Zeroed { .. })) {
+                inherited.insert(request, (Sent::Unknown, false));
+            }
+        }
+        for (&Key(_, _, request), value) in journaled.all_of(Kind::Session, SENT) {
+            inherited.insert(request, (value.read()?, true));
+        }
+        Ok(Self { replayed_to: u64::MAX, ended_at, inherited, ..Self::default() })
     }
 
     /// Every request of the previous worker has arrived again.
     pub fn all_replayed(&mut self, journal: &mut Journal) {
         self.replayed_to = self.replayed_to.min(self.newest_request);
         if self.ended_at == u64::MAX {
-            self.session_ended(journal);
+            self.record_end(journal);
         }
     }
 
@@ -234,23 +263,55 @@ impl Calls {
 
     /// Records that the requests so far belong to an ended session.
     pub fn session_ended(&mut self, journal: &mut Journal) {
+        let pending = self.pending.values_mut().filter_map(|pending| Some((pending.request, pending.sent.as_mut()?)));
+        for (request, (sent, has_ended)) in pending.chain(self.inherited.iter_mut().map(|(key, sent)| (*key, sent))) {
+            *has_ended = true;
+            if request > 0 {
+                journal.put(Key(Kind::Session, SENT, request), sent);
+            }
+        }
+        self.record_end(journal);
+    }
+
+    fn record_end(&mut self, journal: &mut Journal) {
         self.ended_at = self.newest_request.max(self.replayed_to);
         journal.put(ENDED_AT, &self.ended_at);
     }
 
-    /// Notes that a call took effect if the mutation with this sequence was applied.
-    pub fn doubt(&mut self, id: CallId, sequence: Sequence) {
+    /// Notes a change that a call has caused without a lease.
+    pub fn note_sent(&mut self, id: CallId, change: SentChange) {
+        if let Some(pending) = self.pending.get_mut(&id)
+            && let (Sent::Changes(changes), _) = pending.sent.get_or_insert((Sent::Changes(Vec::new()), false))
+        {
+            changes.push(change);
+        }
+    }
+
+    /// What a call has sent under an ended session.
+    pub fn sent_before_end(&self, id: CallId) -> Option<&Sent> {
+        self.pending.get(&id)?.sent.as_ref().and_then(|(sent, has_ended)| has_ended.then_some(sent))
+    }
+
+    /// Lets such a call begin again.
+    pub fn forget_sent(&mut self, id: CallId, journal: &mut Journal) {
         if let Some(pending) = self.pending.get_mut(&id) {
-            pending.doubt = Some(pending.doubt.map_or(sequence, |before| before.min(sequence)));
+            pending.sent = None;
+            journal.remove(Key(Kind::Session, SENT, pending.request));
+        }
+    }
+
+    /// Notes that a call may have taken effect.
+    pub fn doubt(&mut self, id: CallId, doubt: Doubt) {
+        if let Some(pending) = self.pending.get_mut(&id) {
+            pending.doubt = Some(pending.doubt.map_or(doubt, |before| before.min(doubt)));
         }
     }
 
     /// The ended session has applied no mutation from this sequence on. Other doubts are final.
     pub fn resolve(&mut self, unapplied_from: Sequence) {
-        // Sequences begin at 1, and 0 marks a final doubt. The leader also says 0, if it has applied no mutation at all.
-        let unapplied_from = unapplied_from.max(Sequence(1));
+        let is_cleared = |doubt: &Doubt| matches!(doubt, Doubt::IfApplied(sequence) if *sequence >= unapplied_from);
         for pending in self.pending.values_mut() {
-            pending.doubt = pending.doubt.filter(|sequence| *sequence < unapplied_from).map(|_| Sequence(0));
+            pending.doubt = pending.doubt.filter(|doubt| !is_cleared(doubt)).map(|_| Doubt::Final);
         }
     }
 

@@ -49,6 +49,8 @@ fn close_commits_the_writes_and_ends_the_turn_whenever_the_worker_is_killed() {
 #[test]
 fn a_refused_writer_does_not_ask_again_at_once() {
     let (mut world, _, handle) = after_a_streak(false);
+    // The first overwrite declares the file.
+    world.write(handle, 0, vec![2]).expect("written");
     let mutations = world.service.mutations;
     for _ in 0..50 {
         world.write(handle, 0, vec![2]).expect("written");

@@ -276,7 +276,8 @@ fn the_last_of_a_write_and_a_set_time_decides_the_mtime() {
         if writes_last {
             write(&mut world, handle, 3, b"two");
         }
-        assert!(!close(&mut world, handle));
+        // Staged content would be committed before the time that it replaces.
+        assert_eq!(close(&mut world, handle), writes_last);
         let shown = world.stat(inode).mtime;
         assert_eq!(shown.seconds != 5, writes_last);
         world.run_for(Duration::from_secs(3));

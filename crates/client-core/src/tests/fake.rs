@@ -8,7 +8,7 @@ use holdfast_types::{
     MemberId, NodeId, OpNumber, Sequence, ServerId, SessionId, ShardId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
-use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::{Leased, ReadRecall, Reservation};
@@ -20,6 +20,7 @@ use holdfast_wire::namespace::{
     SetTime, SizeCommit, Staged, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
+use holdfast_wire::overwrites::LastChange;
 use holdfast_wire::rates::{Allowance, Spent};
 use holdfast_wire::replay::Regained;
 use holdfast_wire::resume::{Claim, Resumed, UseReport};
@@ -142,6 +143,12 @@ pub struct Service {
     pub mutations: u64,
     /// The requests that only a service at feature level 5 can decode, by their names.
     pub of_level_5: Vec<&'static str>,
+    /// The files that the session may overwrite, each with the newest mutation that says so.
+    pub declared: BTreeMap<InodeId, Sequence>,
+    /// Of the request that is being answered.
+    sequence: Sequence,
+    /// Each session's last tracked change of each chunk.
+    pub tracked: BTreeMap<(ChunkKey, SessionId), Sequence>,
     /// Those that set access times.
     pub access_times: u64,
     /// Another session holds a lock that excludes every other.
@@ -222,6 +229,9 @@ impl Service {
             map: ClusterMap::default(),
             data_seen: BTreeSet::new(),
             of_level_5: Vec::new(),
+            declared: BTreeMap::new(),
+            sequence: Sequence(0),
+            tracked: BTreeMap::new(),
             refused: None,
             stuck: None,
             uninformed: false,
@@ -395,6 +405,7 @@ impl Service {
         // Release 0.1.0 refuses what it cannot decode like a server that is stopping.
         let is_new = matches!(envelope.request, Request::Query(Query::ListLeases) | Request::Resume(_));
         let is_map = matches!(envelope.request, Request::GetMap { .. });
+        self.sequence = envelope.sequence;
         match &envelope.request {
             Request::Query(query @ Query::Take { .. }) => self.of_level_5.push(query.into()),
             Request::Mutate(mutation @ (Mutation::ReserveAppend { .. } | Mutation::FenceStrictly)) => {
@@ -415,6 +426,7 @@ impl Service {
             self.answers = Default::default();
             self.floor = Default::default();
             self.data_seen = Default::default();
+            self.declared = Default::default();
             self.floors = Default::default();
         }
         let Request::Mutate(mutation) = &envelope.request else {
@@ -962,6 +974,12 @@ impl Service {
             }
             Mutation::ReserveAppend { inode, end } => self.mutate(&Mutation::reserve(*inode, *end)),
             Mutation::FenceStrictly => Ok(Outcome::Done),
+            Mutation::Declare(declaration) => {
+                assert!(self.map.feature_level >= 5);
+                self.declared.retain(|inode, by| *by > self.sequence || !declaration.withdrawn.contains(inode));
+                self.declared.extend(declaration.added.iter().map(|(inode, _)| (*inode, self.sequence)));
+                Ok(Outcome::Done)
+            }
             Mutation::TakeTurn { inode, end } => {
                 let without_turn = match *end {
                     Some(Reservation { generation, bound, least }) => {
@@ -1099,6 +1117,13 @@ impl Service {
         if self.stuck == Some(request.group) {
             return (ChunkAnswer::Refused(Refusal::NotServing { reason: "stuck".into() }), Bytes::new());
         }
+        if let Some(chunk) = request.op.chunk().filter(|_| request.tracking != Tracking::Untracked) {
+            let last = self.tracked.entry((chunk, request.session)).or_default();
+            // A late duplicate may follow the withdrawal.
+            let is_allowed = request.tracking == Tracking::Contended || request.sequence <= *last;
+            assert!(is_allowed || self.declared.contains_key(&chunk.inode), "undeclared");
+            *last = request.sequence.max(*last);
+        }
         let done = ChunkAnswer::Done { number: OpNumber::default() };
         match &request.op {
             ChunkOp::Write { .. } | ChunkOp::Patch { .. } if self.data_seen.contains(&request.sequence) => {
@@ -1112,7 +1137,7 @@ impl Service {
                     return (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new());
                 }
                 self.check_bound(chunk, u64::from(*offset) + payload.len() as u64);
-                self.data_seen.extend(request.contended.then_some(request.sequence));
+                self.data_seen.extend((request.tracking == Tracking::Contended).then_some(request.sequence));
                 let bytes = self.chunks.entry(*chunk).or_default();
                 let end = *offset as usize + payload.len();
                 bytes.resize(bytes.len().max(end), 0);
@@ -1129,9 +1154,13 @@ impl Service {
                 let mut answer = (done, Bytes::new());
                 for (run, bytes) in holdfast_wire::patch::parts(runs, Bytes::copy_from_slice(payload)) {
                     let op = ChunkOp::Write { chunk: *chunk, offset: run.offset, sums: run.sums.clone() };
-                    answer = self.chunk(node, &ChunkRequest { op, contended: false, ..request.clone() }, &bytes);
+                    answer = self.chunk(
+                        node,
+                        &ChunkRequest { op, tracking: Tracking::Untracked, ..request.clone() },
+                        &bytes,
+                    );
                 }
-                self.data_seen.extend(request.contended.then_some(request.sequence));
+                self.data_seen.extend((request.tracking == Tracking::Contended).then_some(request.sequence));
                 answer
             }
             &ChunkOp::Copy { chunk, offset, source, source_offset, length } => {
@@ -1183,6 +1212,11 @@ impl Service {
             }
             ChunkOp::Allocated { inode, generation, from, upto, .. } => {
                 (self.allocated(request.group, (*inode, *generation), *from..=*upto), Bytes::new())
+            }
+            &ChunkOp::LastChange { volume, inode, generation, from, session, .. } => {
+                let chunk = ChunkKey { volume, inode, generation, index: from, born: Default::default() };
+                let sequence = self.tracked.get(&(chunk, session)).copied().unwrap_or_default();
+                (ChunkAnswer::LastChange(LastChange { sequence, may_be_dropped: false }), Bytes::new())
             }
             // Cuts are made at once here, so what was made before is gone, and what came after them stands.
             ChunkOp::Made { chunk, .. } => (

@@ -199,6 +199,8 @@ fn appends_and_overwrites_in_a_file_with_holes_need_no_commit() {
     let mut image = Image::new(5, Kind::Sole, u64::MAX);
     image.write(1 << 30, 100).expect("written");
     image.fsync().expect("synced");
+    image.write(1 << 30, 10).expect("the first overwrite declares the file");
+    image.fsync().expect("synced");
     let before = image.world.service.mutations;
     for number in 1..=20 {
         image.write((1 << 30) + number * 1000, 1000).expect("appended");

@@ -1,10 +1,9 @@
 //! A mount that resumes under a new session without its write leases reports every acknowledged change that it has dropped.
 
 use super::async_ops::{ROOT, WRITE, create, early, made, make, rename};
-use super::sharing::uncached;
-use super::world::{World, write_at};
+use super::world::World;
 use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
-use holdfast_types::{InodeId, Sequence, Timestamp};
+use holdfast_types::{InodeId, Sequence};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::NewNode;
@@ -93,39 +92,6 @@ fn a_call_in_flight_begins_again_only_if_it_was_not_applied() {
         let id = world.start(create(ROOT, "d", NewNode::Directory, None));
         end(&mut world, unapplied_from);
         assert_eq!(world.wait(id).err(), (!is_repeated).then_some(ClientError::OutcomeUnknown));
-    }
-}
-
-#[test]
-fn a_write_through_begins_again_only_if_no_other_host_has_written_since_it_was_stored() {
-    for moment in ["stored", "committed"] {
-        for (is_replaced, is_alone) in [(false, false), (true, false), (false, true), (true, true)] {
-            let what = format!("{moment}, replaced: {is_replaced}, alone: {is_alone}");
-            let mut world = uncached(3);
-            let (inode, handle) = world.create("a");
-            world.write(handle, 0, &b"old"[..]).expect("written");
-            world.run_for(Duration::from_secs(3));
-            let mtime = |world: &World| world.service.inodes[&inode].attributes.mtime;
-            let before = mtime(&world);
-            let id = world.start(write_at(handle, 0, &b"new"[..]));
-            world.run_until(moment, |world| {
-                world.service.content(inode) == b"new" && (moment == "stored" || mtime(world) != before)
-            });
-            world.lose_answers();
-            world.cut = true;
-            world.run_for(Duration::from_secs(1));
-            if is_replaced {
-                world.service.index += 1;
-                let row = world.service.inodes.get_mut(&inode).expect("there");
-                row.attributes.mtime = Timestamp::from_nanos(row.attributes.mtime.as_nanos() + 1);
-                world.service.chunks.values_mut().next().expect("stored").copy_from_slice(b"ack");
-            }
-            world.service.holds_volume = is_alone;
-            end(&mut world, Sequence(u64::MAX));
-            assert_eq!(world.wait(id).err(), is_replaced.then_some(ClientError::OutcomeUnknown), "{what}");
-            assert_eq!(world.ask(fsync(inode, Some(handle))), DONE, "{what}");
-            assert_eq!(world.service.content(inode), if is_replaced { b"ack" } else { b"new" }, "{what}");
-        }
     }
 }
 

@@ -10,7 +10,7 @@ use holdfast_wire::replay::Regained;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-fn shared_at(level: u32, config: Config) -> World {
+pub(super) fn shared_at(level: u32, config: Config) -> World {
     let mut service = Service::new();
     service.holds_volume = false;
     service.map.feature_level = level;

@@ -11,7 +11,7 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, Sequence, SessionId, SnapshotNumber, Term,
     VolumeId,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::codec;
 use holdfast_wire::envelope::{self, Enclosed, EnvelopeAnswer};
 use holdfast_wire::kind::Kind;
@@ -184,7 +184,7 @@ fn write(number: u64) -> ChunkRequest {
         snapshot: SnapshotNumber(0),
         group: GroupId(0),
         epoch: Epoch(1),
-        contended: false,
+        tracking: Tracking::Untracked,
         ends: false,
         repeated: false,
         op: ChunkOp::Write { chunk, offset: 0, sums: vec![0] },

@@ -218,6 +218,8 @@ pub enum Feature {
     Takings,
     /// A silent mount is fenced for good once another host changes anything.
     StrictFences,
+    /// Storage nodes say what an ended session has overwritten.
+    TrackedOverwrites,
 }
 
 impl Feature {
@@ -305,6 +307,7 @@ impl Feature {
             Self::InheritedRecounts => (Level::V4, "recounting the files of a clone"),
             Self::Takings => (Level::V5, "taking a file from its holders"),
             Self::StrictFences => (Level::V5, "the mount option strict_fence"),
+            Self::TrackedOverwrites => (Level::V5, "tracking overwrites"),
         }
     }
 }

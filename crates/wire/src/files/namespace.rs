@@ -716,6 +716,8 @@ pub enum Mutation {
     },
     /// Has the leader fence the session for good if it is silent while another session changes the volume. Answer: `Done`.
     FenceStrictly,
+    /// Says which files the session may overwrite. It waits for no lease. Answer: `Done`.
+    Declare(crate::overwrites::Declaration),
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -831,6 +833,7 @@ impl Mutation {
             Self::ReserveAppend { .. } => Some(Feature::Takings),
             Self::RegainShared(_, footprint) if footprint.rule().is_some() => Some(Feature::Takings),
             Self::FenceStrictly => Some(Feature::StrictFences),
+            Self::Declare(_) => Some(Feature::TrackedOverwrites),
             _ => None,
         }
     }

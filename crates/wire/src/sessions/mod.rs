@@ -8,4 +8,5 @@ pub mod guard;
 pub mod lease;
 pub mod lock;
 pub mod open;
+pub mod overwrites;
 pub mod replay;

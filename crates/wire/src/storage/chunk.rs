@@ -4,6 +4,7 @@
 
 use crate::storage::key_range::KeyRange;
 use crate::storage::patch::CopyRun;
+use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, OpNumber, Sequence, SessionId,
     SnapshotNumber, Term, VolumeId,
@@ -36,9 +37,8 @@ pub struct ChunkRequest {
     pub group: GroupId,
     /// Epoch of the view that the client knows.
     pub epoch: Epoch,
-    /// Other sessions may change the same chunk. The chunk then records the sequence number, so that a retry never
-    /// undoes another session's later write. A session has at most one such change in flight per chunk.
-    pub contended: bool,
+    /// Whether the chunk records the change's sequence number, and why.
+    pub tracking: Tracking,
     /// For a write under the volume lease: once this write is durable, so is the file up to the write's end. The chunk
     /// records that position until the session commits the size or ends (docs/design/overview.md, "File sizes").
     pub ends: bool,
@@ -46,6 +46,21 @@ pub struct ChunkRequest {
     pub repeated: bool,
     /// The operation.
     pub op: ChunkOp,
+}
+
+/// Why a chunk records the sequence number of a change. Up to release 0.4.0 this was a `bool`, whose two values have the
+/// encoding of the first two variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Tracking {
+    /// It does not.
+    Untracked,
+    /// Other sessions may change the same chunk, and a retry must never undo their later writes. A session has at most
+    /// one such change in flight per chunk.
+    Contended,
+    // ---- feature level 5 ----
+    /// The file's only writer replaces stored bytes, and may end before it commits their time. See
+    /// [`crate::overwrites`].
+    Overwrite,
 }
 
 /// An operation on a group's chunks.
@@ -202,6 +217,23 @@ pub enum ChunkOp {
         /// The ranges, in the order of their bytes in the payload.
         runs: Vec<CopyRun>,
     },
+    // ---- feature level 5 ----
+    /// Asks for a session's last [tracked](Tracking) change of this group's chunks of a file. The answer is final once the
+    /// session is fenced. Answer: `LastChange`.
+    LastChange {
+        /// Volume.
+        volume: VolumeId,
+        /// Inode.
+        inode: InodeId,
+        /// Generation.
+        generation: Generation,
+        /// The first chunk index to consider.
+        from: ChunkIndex,
+        /// The last chunk index to consider.
+        upto: ChunkIndex,
+        /// The session that wrote.
+        session: SessionId,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -235,6 +267,7 @@ impl ChunkOp {
             | Self::Highest { .. }
             | Self::Allocated { .. }
             | Self::End { .. }
+            | Self::LastChange { .. }
             | Self::Survey { .. }
             | Self::List { .. }
             | Self::Collect { .. } => None,
@@ -259,9 +292,22 @@ impl ChunkOp {
             | Self::Highest { .. }
             | Self::Allocated { .. }
             | Self::End { .. }
+            | Self::LastChange { .. }
             | Self::List { .. }
             | Self::Survey { .. } => false,
         }
+    }
+
+    /// Whether it writes or zeroes bytes of a file below the offset `end`.
+    pub fn overwrites(&self, end: u64) -> bool {
+        let first = match self {
+            Self::Write { chunk, offset, .. } | Self::Zero { chunk, offset, .. } => Some((chunk, *offset)),
+            Self::Patch { chunk, runs } => runs.first().map(|run| (chunk, run.offset)),
+            _ => None,
+        };
+        first.is_some_and(|(chunk, offset)| {
+            chunk.index.0.saturating_mul(CHUNK_BYTES).saturating_add(offset.into()) < end
+        })
     }
 
     /// The volume it touches.
@@ -280,6 +326,7 @@ impl ChunkOp {
             | Self::DeleteVolume { volume }
             | Self::Highest { volume, .. }
             | Self::Allocated { volume, .. }
+            | Self::LastChange { volume, .. }
             | Self::End { volume, .. } => *volume,
             Self::Survey { range } | Self::Collect { range } | Self::List { range } => range.first.volume,
         }
@@ -337,6 +384,9 @@ pub enum ChunkAnswer {
     // ---- feature level 3 ----
     /// The answer to `List`.
     Listed(crate::inventory::Listing),
+    // ---- feature level 5 ----
+    /// The answer to `LastChange`.
+    LastChange(crate::overwrites::LastChange),
 }
 
 /// Why a request was refused. A refused message will have no further effect. Only a large write that is not

@@ -16,6 +16,7 @@
 //! operation, which places it in the primary's order. Messages may be lost when a connection breaks; the protocol
 //! assumes nothing else.
 
+use crate::storage::chunk::Tracking;
 pub use crate::storage::key_range::KeyRange;
 pub use crate::storage::patch::CopyRun;
 use holdfast_types::{
@@ -50,15 +51,16 @@ pub struct Origin {
     pub session: SessionId,
     /// The change's sequence number in the session.
     pub sequence: Sequence,
-    /// The chunk must record the sequence number; see [`crate::chunk::ChunkRequest::contended`].
-    pub contended: bool,
+    /// Whether the chunk must record the sequence number.
+    pub tracking: Tracking,
     /// The chunk must record where the write ends; see [`crate::chunk::ChunkRequest::ends`].
     pub ends: bool,
 }
 
 impl Origin {
     /// The origin of changes that the members make themselves.
-    pub const MEMBERS: Self = Self { session: SessionId::NONE, sequence: Sequence(0), contended: false, ends: false };
+    pub const MEMBERS: Self =
+        Self { session: SessionId::NONE, sequence: Sequence(0), tracking: Tracking::Untracked, ends: false };
 
     /// The key that identifies a change and its retries.
     pub fn key(self) -> (SessionId, Sequence) {
@@ -285,18 +287,23 @@ pub struct Difference {
     pub contenders: Vec<Contender>,
 }
 
-/// A chunk's record of one session: its last contended change, or the file end that it wrote under the volume lease.
+/// A chunk's record of one session: its last [tracked](Tracking) change, or the file end that it wrote under the volume lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contender {
     /// The session.
     pub session: SessionId,
-    /// Its last contended change; 0 if it has made none.
+    /// Its last tracked change; 0 if it has made none.
     pub last: Sequence,
-    /// Its last contended change before the chunk's latest cut.
+    /// Its last tracked change before the chunk's latest cut, or [`Self::UNCONTENDED`].
     pub cut: Sequence,
     /// The offset in the chunk up to which the session made the file durable under the volume lease. 0 if it never did,
     /// or if another session has recorded an end since.
     pub end: u32,
+}
+
+impl Contender {
+    /// The `cut` of a session that has made no contended change, and so never asks about cuts. Feature level 5.
+    pub const UNCONTENDED: Sequence = Sequence(u64::MAX);
 }
 
 /// The blocks that a version of a chunk shares with an older one.

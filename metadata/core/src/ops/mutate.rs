@@ -74,7 +74,7 @@ impl Op<'_, '_> {
             Mutation::Rewrite { inode, set, content } => self.rewrite(*inode, set, content),
             Mutation::TakeNumbers { count } => self.allocate_numbers(*count),
             // These concern sessions, so `volumes` applies them.
-            Mutation::Regain(_) | Mutation::RegainShared(..) | Mutation::FenceStrictly => {
+            Mutation::Regain(_) | Mutation::RegainShared(..) | Mutation::FenceStrictly | Mutation::Declare(_) => {
                 Err(NamespaceError::Invalid.into())
             }
             // The leader logs it as a `Reserve`.

@@ -82,6 +82,17 @@ impl Row for InodeRow {
 }
 
 impl InodeRow {
+    /// Gives the file the times of a write that was made at an unknown time before `now`. Both change, whatever a program or
+    /// another clock had set them to.
+    pub(crate) fn advance_times(&mut self, now: Timestamp) {
+        let after = |time: Timestamp| match time.is_far_ahead_of(now) {
+            true => now,
+            false => now.max(Timestamp::from_nanos(time.as_nanos() + 1)),
+        };
+        self.mtime = after(self.mtime);
+        self.ctime = after(self.ctime);
+    }
+
     /// A session's bound; 0 without one.
     pub(crate) fn bound_of(&self, session: SessionId) -> u64 {
         self.bounds.iter().find(|(holder, _)| *holder == session).map_or(0, |(_, bound)| *bound)

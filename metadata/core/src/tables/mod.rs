@@ -73,6 +73,8 @@
 //! | 0x68 | 1 | 0, volume and inode; 1 and session; or 2 and volume | the rows of [`kept`] (hot) |
 //! | 0x70 | 0 | | [`hosts::RosterRow`] |
 //! | 0x71 | 0 | host | [`holdfast_wire::hosts::Host`] |
+//! | 0x7a | 1 | session, inode | [`overwrites::DeclaredRow`] (hot) |
+//! | 0x7b | 1 | volume, inode, session | the same, of an ended session |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -95,6 +97,7 @@ pub(crate) mod loss;
 pub(crate) mod mark;
 pub(crate) mod members;
 pub(crate) mod moves;
+pub(crate) mod overwrites;
 pub(crate) mod purge;
 pub(crate) mod schedule;
 pub(crate) mod session;

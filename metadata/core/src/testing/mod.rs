@@ -63,6 +63,7 @@ mod storage;
 mod subscribers;
 mod takings;
 mod targets;
+mod times;
 mod views;
 
 use self::disk::ShardDisk;
@@ -129,6 +130,8 @@ pub(crate) struct World {
     pub(crate) allocated: Vec<holdfast_wire::chunk::ByteRange>,
     /// How far ended sessions have written files durably.
     pub(crate) end: u64,
+    /// The sequence of an ended session's last change of any file.
+    pub(crate) last_change: Sequence,
     config: Config,
     sequences: BTreeMap<SessionId, u64>,
     /// The shards of the sessions that are not in shard 1.
@@ -178,6 +181,7 @@ impl World {
             chunks_stuck: false,
             allocated: Vec::new(),
             end: 0,
+            last_change: Sequence(0),
             config,
             sequences: BTreeMap::new(),
             session_shards: BTreeMap::new(),
@@ -299,7 +303,7 @@ impl World {
                 disk.entries.retain(|entry| entry.at.index > base.index);
             }
             Effect::Chunk { job, request, .. } => {
-                let answer = storage::answer(&request.op, self.end, &self.allocated);
+                let answer = storage::answer(&request.op, self.end, self.last_change, &self.allocated);
                 self.chunks.push(request);
                 if !self.chunks_stuck {
                     self.step(id, Input::ChunkDone { job, result: Ok(answer) });

@@ -49,7 +49,7 @@ fn sent(world: &mut World) -> Vec<ChunkRequest> {
 
 fn succeed(world: &mut World, requests: &[ChunkRequest]) {
     for request in requests.iter().rev() {
-        let result = Ok(storage::answer(&request.op, 0, &[]));
+        let result = Ok(storage::answer(&request.op, 0, Default::default(), &[]));
         world.step(1, Input::ChunkDone { job: request.sequence.0, result });
     }
 }

@@ -484,6 +484,20 @@ fn the_command_and_rows_of_takings_keep_their_bytes() {
 }
 
 #[test]
+fn the_command_and_rows_of_time_recovery_keep_their_bytes() {
+    use crate::tables::overwrites::{self, DeclaredRow, Untimed};
+    let mut lines = Lines::default();
+    let file = Untimed { volume: VOLUME, inode: INODE, session: SESSION };
+    let rest = Box::new(VolumesCommand::Cleaned { purged: Vec::new(), trimmed: Vec::new(), measured: Vec::new() });
+    let files = vec![crate::command::Timed { file, is_changed: true }];
+    lines.command(Command::Volumes(VolumesCommand::Timed { files, rest }));
+    let row = DeclaredRow { covered_below: Sequence(5), declared_by: Sequence(6) };
+    lines.row("declared", overwrites::declared(SESSION, INODE), row);
+    lines.row("untimed", file.key(), row);
+    lines.assert_are(include_str!("fixtures/0.5.0-times.txt"));
+}
+
+#[test]
 fn rows_of_a_replay_keep_their_bytes() {
     let mut lines = Lines::default();
     let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)], held_writable: true };

@@ -1,16 +1,19 @@
 //! The storage nodes of the test cluster.
 
-use holdfast_types::{MapVersion, OpNumber, VolumeId};
+use holdfast_types::{MapVersion, OpNumber, Sequence, VolumeId};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
 use holdfast_wire::history::Watermark;
 use holdfast_wire::inventory::Listing;
+use holdfast_wire::overwrites::LastChange;
 use holdfast_wire::reach::PathTimes;
 
-/// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`.
-pub(super) fn answer(op: &ChunkOp, end: u64, allocated: &[ByteRange]) -> ChunkAnswer {
+/// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`, and have made
+/// their last change with `sequence`.
+pub(super) fn answer(op: &ChunkOp, end: u64, sequence: Sequence, allocated: &[ByteRange]) -> ChunkAnswer {
     match op {
         ChunkOp::Allocated { upto, .. } => ChunkAnswer::Allocated { ranges: allocated.to_vec(), through: *upto },
         ChunkOp::End { .. } => ChunkAnswer::End { end },
+        ChunkOp::LastChange { .. } => ChunkAnswer::LastChange(LastChange { sequence, may_be_dropped: false }),
         ChunkOp::Survey { range } => ChunkAnswer::Surveyed { through: range.last, held: [].into(), has_garbage: false },
         ChunkOp::List { range } => ChunkAnswer::Listed(Listing { versions: Vec::new(), through: range.last }),
         _ => ChunkAnswer::Done { number: OpNumber::default() },

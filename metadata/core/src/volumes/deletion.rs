@@ -9,7 +9,7 @@
 use crate::error::{Applied, Fail};
 use crate::tables::session;
 use crate::tables::volume::{self, DroppedRow};
-use crate::tables::{Key, absence, blocks, lock, mark, purge, taking, versions};
+use crate::tables::{Key, absence, blocks, lock, mark, overwrites, purge, taking, versions};
 use crate::txn::Txn;
 use holdfast_types::{SessionId, VolumeId, check};
 use holdfast_wire::metadata::Response;
@@ -18,6 +18,7 @@ use holdfast_wire::metadata::Response;
 const OWN: &[u8] = &[
     absence::USES,
     taking::SLOT,
+    overwrites::UNTIMED,
     blocks::RECOUNT,
     blocks::SEARCH,
     mark::OPENER,

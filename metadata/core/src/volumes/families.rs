@@ -14,7 +14,7 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow, VERSIONED};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, absence, blocks, mark, number_at, purge, taking};
+use crate::tables::{Key, absence, blocks, mark, number_at, overwrites, purge, taking};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair};
@@ -98,6 +98,7 @@ fn stop(txn: &mut Txn<'_>, member: VolumeId) -> Applied<()> {
     }
     remove_all(txn, Key::of(purge::TRIM).number(member.0).done())?;
     remove_all(txn, mark::bounds_in(SessionId::SERVICE, member))?;
+    remove_all(txn, overwrites::untimed_in(member))?;
     remove_all(txn, blocks::recounts(member))?;
     txn.remove(blocks::search(member));
     // No mount may resume with what it knew.
@@ -113,9 +114,10 @@ fn remove_all(txn: &mut Txn<'_>, prefix: Vec<u8>) -> Applied<()> {
     Ok(())
 }
 
-/// Whether storage holds no bytes of a volume that the service has yet to remove or to count.
+/// Whether storage holds no bytes of a volume that the service has yet to remove, to count or to give a time.
 pub(super) fn is_storage_settled(txn: &Txn<'_>, volume: VolumeId, writers: &[SessionId]) -> Applied<bool> {
-    for prefix in [Key::of(purge::TRIM).number(volume.0).done(), mark::bounds_in(SessionId::SERVICE, volume)] {
+    let trims = Key::of(purge::TRIM).number(volume.0).done();
+    for prefix in [trims, mark::bounds_in(SessionId::SERVICE, volume), overwrites::untimed_in(volume)] {
         if check!("a snapshot waits for storage to settle", !txn.prefix(prefix, 1)?.is_empty()) {
             return Ok(false);
         }

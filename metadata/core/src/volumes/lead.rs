@@ -328,6 +328,7 @@ impl VolumesLead {
                 self.snapshotting.look_again();
                 if changed.queues {
                     self.cleaner.rescan();
+                    self.follow_times(cx);
                 }
                 let families = changed.families.iter().filter_map(|id| cx.volumes.machine.families().get(id));
                 self.limits.look_at(families.flat_map(|row| row.family.volumes().keys().copied()));
@@ -364,6 +365,13 @@ impl VolumesLead {
             self.waiting.session_changed(cx, *session, *volume);
         }
         self.limits.look_at(changed.values().copied());
+    }
+
+    /// Lets the recovery of those times go on that no mount has cached.
+    fn follow_times(&mut self, cx: &mut VolumesContext<'_>) {
+        if cx.liveness.is_leading() {
+            self.cleaner.allow_times(self.measuring.recall_times(cx, &mut self.leasing));
+        }
     }
 
     /// Notes whose writes or trims a command may have ended.
@@ -658,6 +666,7 @@ impl VolumesLead {
         self.leasing.tick_waiting_queries(cx);
         self.answer_inspections(cx);
         self.measuring.tick(cx);
+        self.follow_times(cx);
         self.snapshotting.tick(cx);
         self.following.tick(cx);
         self.limits.tick(cx, &mut self.leasing);

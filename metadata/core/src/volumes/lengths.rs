@@ -8,6 +8,8 @@
 //! ```
 //! * Until a file's length is known, no session sees its attributes or changes it. A new session waits a while for that
 //!   before it attaches. After that only the file is busy, so the rest of the volume is usable even if a group is down.
+//! * A mount commits the size before a modification time that a program sets, and marks no end until the next write. So
+//!   a file that grows here was written after its committed time.
 
 use crate::command::Measured;
 use crate::error::Applied;
@@ -88,8 +90,12 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
         if length > row.size {
             block_map::grow(&mut op, inode, &mut row, length)?;
             // The time of the write is unknown, but no later than now.
-            row.mtime = row.mtime.max(stamp);
-            row.ctime = row.ctime.max(stamp);
+            if op.txn.level()?.has(Feature::TrackedOverwrites) {
+                row.advance_times(stamp);
+            } else {
+                row.mtime = row.mtime.max(stamp);
+                row.ctime = row.ctime.max(stamp);
+            }
             note_recovered(op.txn, volume, inode, length)?;
         }
         op.release(inode, &mut row);

@@ -1,8 +1,12 @@
-//! Keeps the files in length recovery (`lengths.rs`) out of the leader's answers.
+//! Keeps the files in length recovery (`lengths.rs`) and time recovery (`times.rs`) out of the leader's answers, and out of
+//! the mounts' caches.
 
 use super::context::VolumesContext;
+use super::leases::{OwnChange, Place};
+use super::leasing::{Leasing, view};
 use crate::api::ticks;
 use crate::error::{Applied, Fail};
+use crate::tables::overwrites::Untimed;
 use holdfast_types::{InodeId, VolumeId, check};
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 use std::collections::BTreeMap;
@@ -11,19 +15,42 @@ use std::time::Duration;
 /// How long a new session waits for length recovery. Shorter than the time for which the leader may hold its request.
 pub(super) const PATIENCE_TICKS: u64 = ticks(Duration::from_secs(5));
 
-/// The length recoveries in progress.
+/// The recoveries in progress.
 #[derive(Debug, Default)]
 pub(super) struct Measuring {
     /// The tick at which each was first seen.
     since: BTreeMap<(VolumeId, InodeId), u64>,
+    /// Other hosts may have read leases on a file that was written without a lease.
+    recalls: BTreeMap<Untimed, OwnChange>,
 }
 
 impl Measuring {
-    /// Notes since when each file is in length recovery.
+    /// Notes since when each file is in recovery.
     pub(super) fn tick(&mut self, cx: &VolumesContext<'_>) {
         let before = std::mem::take(&mut self.since);
-        let since = |place: &(VolumeId, InodeId)| (*place, before.get(place).copied().unwrap_or(cx.ticks));
-        self.since = cx.volumes.machine.unmeasured().keys().map(since).collect();
+        let since = |place: (VolumeId, InodeId)| (place, before.get(&place).copied().unwrap_or(cx.ticks));
+        let untimed = cx.volumes.machine.untimed().keys().map(|file| (file.volume, file.inode));
+        self.since = cx.volumes.machine.unmeasured().keys().copied().chain(untimed).map(since).collect();
+    }
+
+    /// Recalls the read leases on the files in time recovery. Returns the files whose times no mount has cached any more.
+    pub(super) fn recall_times(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing) -> Vec<Untimed> {
+        if self.recalls.is_empty() && cx.volumes.machine.untimed().is_empty() {
+            return Vec::new();
+        }
+        leasing.with_leases(cx, |leases, view, out| {
+            let untimed = view.replica.machine.untimed();
+            for (_, own) in self.recalls.extract_if(.., |file, _| !untimed.contains_key(file)) {
+                leases.end_change(&own.change);
+            }
+            for file in untimed.keys() {
+                let place = Place { volume: file.volume, inode: file.inode };
+                self.recalls.entry(*file).or_insert_with(|| leases.begin_own_change(view, place, out));
+            }
+        });
+        let view = view(cx);
+        let uncached = |(file, own): (&Untimed, _)| leasing.manager().may_propose(&view, own).then_some(*file);
+        self.recalls.iter_mut().filter_map(uncached).collect()
     }
 
     /// Keeps unknown lengths out of an answer. A listing omits those attributes. After a while a lookup fails with `Busy`, because

@@ -51,6 +51,7 @@ mod surveys;
 mod take_queries;
 mod takeovers;
 mod takings;
+mod times;
 mod traces;
 mod unflushed;
 mod waiting;
@@ -73,6 +74,7 @@ use crate::tables::lock;
 use crate::tables::loss;
 use crate::tables::mark;
 use crate::tables::number_at;
+use crate::tables::overwrites::{self, DeclaredRow, Untimed};
 use crate::tables::purge::{self as queue, TrimRow};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::taking;
@@ -80,7 +82,7 @@ use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
-use holdfast_types::{InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::{Grant, Rights, Scope};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -101,6 +103,8 @@ pub(crate) struct Volumes {
     level: Option<Level>,
     /// Files in length recovery, with the session that was writing each.
     unmeasured: BTreeMap<(VolumeId, InodeId), SessionId>,
+    /// Files in time recovery, each with the lowest sequence that its times do not cover.
+    untimed: BTreeMap<Untimed, Sequence>,
     leases: LoggedLeases,
     /// Opens for writing.
     writers: BTreeSet<(VolumeId, InodeId, SessionId)>,
@@ -121,7 +125,7 @@ pub(crate) struct Changed {
     pub(crate) sessions: BTreeMap<SessionId, VolumeId>,
     /// The families whose rows were written or removed.
     pub(crate) families: BTreeSet<VolumeId>,
-    /// The purge, trim or length recovery queues.
+    /// The purge, trim or recovery queues.
     pub(crate) queues: bool,
     /// Open records or write leases.
     pub(crate) openers: bool,
@@ -176,19 +180,35 @@ impl Volumes {
         &self.unmeasured
     }
 
-    /// Whether any of a volume's files is in length recovery.
-    pub(crate) fn is_measuring(&self, volume: VolumeId) -> bool {
-        self.unmeasured.range((volume, InodeId(0))..).next().is_some_and(|((of, _), _)| *of == volume)
+    /// Files in time recovery, each with the lowest sequence that its times do not cover.
+    pub(crate) fn untimed(&self) -> &BTreeMap<Untimed, Sequence> {
+        &self.untimed
     }
 
-    /// Fails while a file is in length recovery.
+    /// The first of a volume's files from `inode` on that is in time recovery.
+    fn next_untimed(&self, volume: VolumeId, inode: InodeId) -> Option<InodeId> {
+        let (file, _) = self.untimed.range(Untimed { volume, inode, session: SessionId(0) }..).next()?;
+        (file.volume == volume).then_some(file.inode)
+    }
+
+    /// Whether any of a volume's files is in length or time recovery.
+    pub(crate) fn is_measuring(&self, volume: VolumeId) -> bool {
+        self.unmeasured.range((volume, InodeId(0))..).next().is_some_and(|((of, _), _)| *of == volume)
+            || self.next_untimed(volume, InodeId(0)).is_some()
+    }
+
+    /// Fails while a file is in length or time recovery.
     pub(crate) fn require_length(&self, volume: VolumeId, inode: InodeId) -> Result<(), MetadataError> {
-        if !self.unmeasured.contains_key(&(volume, inode)) {
+        let unknown = if self.unmeasured.contains_key(&(volume, inode)) {
+            "size"
+        } else if self.next_untimed(volume, inode) == Some(inode) {
+            "modification time"
+        } else {
             return Ok(());
-        }
+        };
         let reason = format!(
-            "the size of inode {} is not known yet: its writer's session has ended, and the storage nodes have \
-             not reported the size; try again",
+            "the {unknown} of inode {} is not known yet: its writer's session has ended, and the storage nodes have \
+             not reported the {unknown}; try again",
             inode.0
         );
         Err(MetadataError::Unavailable { reason })
@@ -330,6 +350,15 @@ impl Volumes {
             (taking::CONDUCT, value) if key.starts_with(&taking::all_strict()) => {
                 set_member(&mut self.strict, SessionId(number_at(key, 1)), value.is_some());
             }
+            (overwrites::UNTIMED, value) => {
+                self.changed.queues = true;
+                match value {
+                    Some(value) => {
+                        self.untimed.insert(Untimed::of_key(key), decode::<DeclaredRow>(key, value)?.covered_below)
+                    }
+                    None => self.untimed.remove(&Untimed::of_key(key)),
+                };
+            }
             (mark::OPENER, value) => self.follow_opener(key, value),
             (mark::BOUND, value) if number_at(key, 0) == SessionId::SERVICE.0 => {
                 let file = mark::volume_and_inode(key);
@@ -357,6 +386,7 @@ impl Machine for Volumes {
             lease::LEASE,
             lock::LOCK_BY_SESSION,
             versions::FAMILY,
+            overwrites::UNTIMED,
         ]
         .map(|table| vec![table]);
         let parts = [mark::bounds_of(SessionId::SERVICE), kept::sessions(), kept::graces(), taking::all_strict()];
@@ -466,6 +496,10 @@ impl Machine for Volumes {
             VolumesCommand::Cleaned { purged, trimmed, measured } => {
                 lengths::measured(txn, context.stamp, measured)?;
                 cleaned(txn, purged, trimmed)?
+            }
+            VolumesCommand::Timed { files, rest } => {
+                times::timed(txn, context.stamp, files)?;
+                return self.apply(txn, context, &Command::Volumes((**rest).clone()));
             }
             VolumesCommand::DropVolume { volume } => deletion::drop_volume(txn, *volume)?,
             VolumesCommand::DropStep { volume, rows } => deletion::drop_step(txn, *volume, *rows as usize)?,

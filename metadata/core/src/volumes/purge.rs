@@ -1,5 +1,6 @@
 //! Removes the chunks of deleted inodes, truncated tails and deleted volumes. Also asks for the length of an ended
-//! session's files (`lengths.rs`) before their tails are trimmed, and marks given-up data (`marker.rs`).
+//! session's files (`lengths.rs`) before their tails are trimmed, and for its last changes of them (`times.rs`). It marks
+//! given-up data too (`marker.rs`).
 //!
 //! The queues are replicated. The leader works through them, and a later leader repeats whatever was not committed as
 //! done.
@@ -29,16 +30,17 @@ use self::marker::Marker;
 use self::marks::Requests;
 use super::context::VolumesContext;
 use super::leases::{MutationId, MutationRequest};
-use super::lengths;
 use super::pending::{ReadFor, Work};
 use super::queues::first_rows;
 use super::surveys::{Survey, Surveys};
 use super::takeovers::Claim;
+use super::{lengths, times};
 use crate::api::ChunkFailure;
-use crate::command::{FamilyCommand, Measured, Trimmed, VolumesCommand};
+use crate::command::{FamilyCommand, Measured, Timed, Trimmed, VolumesCommand};
 use crate::ops::{in_the_way, reserve_waits};
 use crate::replies::Waiter;
 use crate::tables::inode::{self, InodeRow};
+use crate::tables::overwrites::Untimed;
 use crate::tables::purge::{self, PurgeRow, TrimRow};
 use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
@@ -79,6 +81,8 @@ pub(super) struct Cleaner {
     done: BTreeMap<Target, Job>,
     surveys: Surveys,
     marker: Marker,
+    /// The files in time recovery on which no session has a read lease.
+    uncached: Vec<Untimed>,
     /// The targets of the `Cleaned` command in flight.
     reported: BTreeSet<Target>,
     /// Whether a tick has passed, so that the next burst of purges may go.
@@ -119,6 +123,14 @@ impl Cleaner {
         }
         self.rescan();
         self.surveys.ask(family, cx.now, age_max)
+    }
+
+    /// Names the files whose times may be recovered now.
+    pub(super) fn allow_times(&mut self, uncached: Vec<Untimed>) {
+        if self.uncached != uncached {
+            self.uncached = uncached;
+            self.rescan();
+        }
     }
 
     /// Lets the next burst of purges go.
@@ -312,7 +324,7 @@ impl Cleaner {
         room + self.jobs.len() + self.done.len() + self.reported.len()
     }
 
-    /// Starts length queries and trims. Returns whether more may be queued.
+    /// Starts trims, and the queries of lengths and times. Returns whether more may be queued.
     fn find_waited_for(&mut self, cx: &VolumesContext<'_>, room: usize) -> bool {
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
@@ -324,6 +336,18 @@ impl Cleaner {
             let file = Measured { volume: *volume, inode: *inode, generation: row.generation, length: row.size };
             Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &[op], Finding::Measured(file)) }))
         });
+        let times = self.uncached.iter().filter_map(|file| {
+            let unchanged = Finding::Unchanged(*cx.volumes.machine.untimed().get(file)?);
+            let (family, layer) = txn.place_of(file.volume).ok()?;
+            let job = match txn.get::<InodeRow>(&inode::key(file.volume, file.inode)).ok()? {
+                Some(row) => {
+                    let (asked, op) = times::question(family, *file, &row, groups);
+                    ask_each(asked, &[op], unchanged)
+                }
+                None => ask_each([], &[], unchanged),
+            };
+            Some((Target::Time(*file), Job { layer, ..job }))
+        });
         // A table that cannot be read halts the replica at its next command.
         let trims = first_rows(&txn, purge::TRIM, self.rows_for(room)).unwrap_or_default();
         let trims = trims.iter().filter_map(|(key, value)| {
@@ -334,7 +358,8 @@ impl Cleaner {
                 Job { layer, ..trim_job(family, inode, decode(key, value).ok()?, groups) },
             ))
         });
-        self.start_jobs(lengths.chain(trims), room)
+        let found = self.choose_jobs(lengths.chain(times).chain(trims), room);
+        self.start_jobs(found, room)
     }
 
     /// Starts purges of files and volumes, and surveys. Returns whether more may be queued.
@@ -357,24 +382,36 @@ impl Cleaner {
             (Target::Family(row.family.id), ask_each(all, &ops, Finding::Surveyed(survey)))
         });
         let surveys: Vec<_> = surveys.collect();
-        self.start_jobs(purges.chain(volumes).chain(surveys), room)
+        let found = self.choose_jobs(purges.chain(volumes).chain(surveys), room);
+        self.start_jobs(found, room)
     }
 
-    /// Starts the queued jobs that are new, as far as they fit. Returns whether they have filled the room.
-    fn start_jobs(&mut self, queued: impl Iterator<Item = (Target, Job)>, mut room: usize) -> bool {
+    /// The queued jobs that are new, as far as they fit.
+    fn choose_jobs(&self, queued: impl Iterator<Item = (Target, Job)>, mut room: usize) -> Vec<(Target, Job)> {
         let is_new = |target: &Target| {
             !self.jobs.contains_key(target) && !self.done.contains_key(target) && !self.reported.contains(target)
         };
         // One stuck job is enough to keep retrying an unresponsive group.
-        let is_due = |(target, job): &(Target, Job)| is_new(target) && !self.dispatcher.is_stuck(job);
+        let is_due = |(target, job): &(Target, Job)| {
+            is_new(target)
+                && ((job.left.is_empty() && matches!(target, Target::Time(_))) || !self.dispatcher.is_stuck(job))
+        };
         let fits = |(_, job): &(Target, Job)| {
             let fits = room > 0;
             room = room.saturating_sub(job.weight());
             fits
         };
-        let found: Vec<_> = queued.filter(is_due).take_while(fits).collect();
-        self.jobs.extend(found);
-        room == 0
+        queued.filter(is_due).take_while(fits).collect()
+    }
+
+    /// Starts jobs. Returns whether they have filled the room.
+    fn start_jobs(&mut self, found: Vec<(Target, Job)>, room: usize) -> bool {
+        let weight: usize = found.iter().map(|(_, job)| job.weight()).sum();
+        for (target, job) in found {
+            // A file that is empty or gone has no group to ask for its time.
+            if job.left.is_empty() { &mut self.done } else { &mut self.jobs }.insert(target, job);
+        }
+        weight >= room
     }
 
     /// Handles a storage node's answer, or the request's failure.
@@ -387,6 +424,8 @@ impl Cleaner {
         let end = match result {
             Ok(ChunkAnswer::Done { .. } | ChunkAnswer::Surveyed { .. } | ChunkAnswer::Listed(_)) => Some(0),
             Ok(ChunkAnswer::End { end }) => Some(end),
+            // Sessions that have displaced the record from a chunk's list have committed times of their own.
+            Ok(ChunkAnswer::LastChange(last)) => Some(last.sequence.0),
             _ => None,
         };
         let concerns_job = |refusal: &Refusal| *refusal == Refusal::BadBlock || *refusal == Refusal::unfinished();
@@ -422,6 +461,10 @@ impl Cleaner {
                 cx.counters.lengths_found += 1;
                 file.length = end;
             }
+            if matches!(work.result, Finding::Unchanged(covered_below) if end >= covered_below.0.max(1)) {
+                work.result = Finding::Changed;
+                work.left.clear();
+            }
         }
         if work.left.is_empty()
             && let Some(work) = self.jobs.remove(&target)
@@ -443,6 +486,7 @@ impl Cleaner {
         let mut purged = Vec::new();
         let mut trimmed = Vec::new();
         let mut measured = Vec::new();
+        let mut timed = Vec::new();
         let mut dropped = Vec::new();
         let mut layered = Vec::new();
         let mut swept = Vec::new();
@@ -456,6 +500,9 @@ impl Cleaner {
                 (Target::Trim(volume, _) | Target::Length(volume, _), _) if is_moved(volume) => {}
                 (Target::Trim(volume, inode), Finding::Trimmed(TrimRow { generation, from, to })) => {
                     trimmed.push(Trimmed { volume, inode, generation, from, to });
+                }
+                (Target::Time(file), found) => {
+                    timed.push(Timed { file, is_changed: matches!(found, Finding::Changed) })
                 }
                 (_, Finding::Measured(file)) => measured.push(file),
                 (Target::Family(id), Finding::Surveyed(survey)) => {
@@ -480,6 +527,9 @@ impl Cleaner {
         }
         if !leftovers.is_empty() {
             command = VolumesCommand::Family(Box::new(FamilyCommand::Reclaim { leftovers, rest: command }));
+        }
+        if !timed.is_empty() {
+            command = VolumesCommand::Timed { files: timed, rest: Box::new(command) };
         }
         cx.propose_own(Work::Cleaned, command);
     }

@@ -20,7 +20,7 @@ use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkIndex, Generation, GroupId, InodeId, Sequence, SnapshotNumber, VolumeId};
 use holdfast_wire::blocks::RangeSet;
-use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::family::branch;
 use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
@@ -145,7 +145,7 @@ impl Recounter {
                 snapshot,
                 group,
                 epoch: view.epoch,
-                contended: false,
+                tracking: Tracking::Untracked,
                 ends: false,
                 repeated: false,
                 op: ChunkOp::Allocated { volume, inode: *inode, generation: *generation, from, upto },

@@ -5,7 +5,7 @@
 //! * A session that acknowledges nothing gets backpressure, so that its cache stays bounded.
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
-use super::{absences, possible_writes, replays, sparing, strict, takings};
+use super::{absences, possible_writes, replays, sparing, strict, takings, times};
 use crate::compat::leases::any_release;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
@@ -77,7 +77,7 @@ pub(crate) fn mutate(
     }
     txn.settle();
     let result = match mutation {
-        Some(mutation) => apply(txn, context, session, &row, mutation)?,
+        Some(mutation) => apply(txn, context, session, &row, sequence, mutation)?,
         None => Ok(Outcome::Aborted),
     };
     let first = AnswerRow { applied: context.index, result };
@@ -106,6 +106,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::Close { .. }
             | Mutation::Guard { .. }
             | Mutation::Stage { .. }
+            | Mutation::Declare(_)
             | Mutation::AsyncOps { .. }
             | any_release!(),
         ) => 2 * ANSWERS_PER_SESSION_MAX,
@@ -121,6 +122,7 @@ fn apply(
     context: &Context<'_>,
     session: SessionId,
     row: &SessionRow,
+    sequence: Sequence,
     mutation: &Mutation,
 ) -> Applied<Result<Outcome, NamespaceError>> {
     if check!("a read-only session cannot mutate", row.read_only && !mutation.is_harmless()) {
@@ -134,6 +136,7 @@ fn apply(
         Mutation::Regain(regain) => replays::regain(&mut op, context.index, regain, None),
         Mutation::RegainShared(regain, footprint) => replays::regain(&mut op, context.index, regain, Some(footprint)),
         Mutation::FenceStrictly => strict::begin(op.txn, volume, session).map(|()| Outcome::Done),
+        Mutation::Declare(declaration) => times::declare(&mut op, sequence, declaration),
         _ => op.mutate(mutation, context.index),
     };
     match result {
@@ -145,6 +148,7 @@ fn apply(
                 possible_writes::mutated(txn, context.index, volume, mutation, &outcome)?;
             }
             absences::mutated(txn, context, session, volume, mutation, &outcome)?;
+            times::cover(txn, session, sequence, mutation)?;
             strict::mutated(txn, context.index, session, volume, mutation)?;
             Ok(Ok(outcome))
         }

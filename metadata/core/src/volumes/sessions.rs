@@ -2,7 +2,7 @@
 
 use super::reply_cache::live;
 use super::rows::others;
-use super::{absences, generations, lengths, possible_writes, sparing};
+use super::{absences, generations, lengths, possible_writes, sparing, times};
 use crate::command::LeaseStep;
 use crate::compat;
 use crate::error::{Applied, Fail, ensure};
@@ -248,6 +248,7 @@ pub(super) fn end_step(
         false => Ok(()),
     };
     let mut left = limit.max(1);
+    left -= times::hand_over(txn, row.volume, session, &reason, left)?;
     // Release locks before openers, so that a file deleted with its last opener has no locks left.
     while left > 0 {
         let Some((key, _)) = txn.prefix(lock::all_by_session(session), 1)?.into_iter().next() else { break };

@@ -62,6 +62,8 @@ pub(crate) struct NewOp {
     pub(crate) request: Option<u64>,
     /// It may create or delete a version of a chunk.
     pub(crate) reshapes: bool,
+    /// It is a leading piece of a write, so it neither completes the request nor stands in for a retry.
+    pub(crate) is_piece: bool,
 }
 
 /// A numbered operation that is not committed yet.
@@ -74,6 +76,7 @@ struct PendingOp {
     /// The request to answer, if one is still waiting.
     request: Option<u64>,
     reshapes: bool,
+    is_piece: bool,
     /// Durable on this disk.
     local_done: bool,
     /// A counted member lacked it when this disk had finished.
@@ -192,7 +195,7 @@ impl Pipeline {
         let too_few = self.too_few(base, ctx);
         for mut op in std::mem::take(&mut self.ops).into_values() {
             let refusal = op.failed.take().or_else(|| too_few.clone());
-            if refusal.is_none() {
+            if refusal.is_none() && !op.is_piece {
                 acknowledged(op.origin);
             }
             self.finish_op(ctx, op, refusal);
@@ -215,8 +218,8 @@ impl Pipeline {
         if self.too_few(base, ctx).is_some() {
             self.mark_era(base, ctx);
         }
-        for PendingOp { origin, change, request, .. } in open.into_values() {
-            self.append(base, ctx, NewOp { origin, change, request, reshapes: true });
+        for PendingOp { origin, change, request, is_piece, .. } in open.into_values() {
+            self.append(base, ctx, NewOp { origin, change, request, reshapes: true, is_piece });
         }
         for op in self.ops.values_mut() {
             op.is_renumbered = true;
@@ -301,7 +304,7 @@ impl Pipeline {
 impl Pipeline {
     /// Numbers a change, and submits it to the disk and to every stream.
     pub(crate) fn append(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, new: NewOp) {
-        let NewOp { origin, change, request, reshapes } = new;
+        let NewOp { origin, change, request, reshapes, is_piece } = new;
         let count = self.next_count;
         self.next_count = count.next();
         let number = base.number(count);
@@ -317,7 +320,7 @@ impl Pipeline {
             stream.push_operation(base, ctx, number, origin, &change, request);
         }
         self.window_bytes += change.bytes();
-        if origin.sequence != Sequence(0) {
+        if origin.sequence != Sequence(0) && !is_piece {
             self.index.insert(origin.key(), count);
         }
         let span = Span::of(&change);
@@ -328,6 +331,7 @@ impl Pipeline {
             span,
             request,
             reshapes,
+            is_piece,
             local_done: false,
             awaits_members: false,
             is_renumbered: false,
@@ -340,7 +344,8 @@ impl Pipeline {
     /// assigned.
     pub(crate) fn mark(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) -> OpCount {
         if self.next_count > OpCount(1) || self.too_few(base, ctx).is_some() {
-            let mark = NewOp { origin: Origin::MEMBERS, change: Change::Mark, request: None, reshapes: true };
+            let mark =
+                NewOp { origin: Origin::MEMBERS, change: Change::Mark, request: None, reshapes: true, is_piece: false };
             self.append(base, ctx, mark);
         }
         self.last_count()
@@ -422,7 +427,7 @@ impl Pipeline {
             let refusal = too_few
                 .clone()
                 .filter(|_| check!("a small view acknowledges no change", needs_writable_view(base, ctx, &op.change)));
-            if refusal.is_none() {
+            if refusal.is_none() && !op.is_piece {
                 acknowledged(op.origin);
             }
             self.finish_op(ctx, op, refusal);

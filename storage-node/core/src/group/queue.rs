@@ -28,7 +28,7 @@ use crate::plan::is_read;
 use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, OpCount, Sequence, SessionId, check};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::level::Feature;
 use holdfast_wire::loss::Marks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -88,8 +88,8 @@ impl RequestQueue {
         payload: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Waiting>, Refusal> {
-        let ChunkRequest { session, sequence, contended, ends, .. } = request;
-        let origin = Origin { session, sequence, contended, ends };
+        let ChunkRequest { session, sequence, tracking, ends, .. } = request;
+        let origin = Origin { session, sequence, tracking, ends };
         let asker =
             Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_admission: false };
         let history = self.sessions.entry(request.session).or_default();
@@ -133,7 +133,10 @@ impl RequestQueue {
             // A retry after a lost reply, or a delayed duplicate. Other sessions may have written since.
             change = Change::Mark;
             span = Span::Nothing;
-        } else if check!("a contended retry is looked up on the disk", origin.contended && (request.repeated || seen)) {
+        } else if check!(
+            "a contended retry is looked up on the disk",
+            origin.tracking == Tracking::Contended && (request.repeated || seen)
+        ) {
             lookup = Lookup::Due;
         }
         Ok(Some(Waiting { lookup, ..Waiting::new(ctx, asker, tenant, Wanted::Change(change, span), deadline) }))
@@ -424,7 +427,7 @@ impl RequestQueue {
     /// The operations of a step. With the last piece of its change, the request leaves the queue.
     fn take_step(&mut self, pipeline: &Pipeline, ctx: &mut Ctx<'_>, at: usize, step: Step, pass: &Pass) -> Vec<NewOp> {
         let Step { leading, last, reshapes } = step;
-        let unanswered = |origin, change| NewOp { origin, change, request: None, reshapes };
+        let unanswered = |origin, change| NewOp { origin, change, request: None, reshapes, is_piece: false };
         let mut ops: Vec<_> = leading.into_iter().map(|change| unanswered(Origin::MEMBERS, change)).collect();
         let Some(last) = last else { return ops };
         self.lost.doubt_replaced(&last);
@@ -435,12 +438,23 @@ impl RequestQueue {
                 let count = OpCount(pipeline.last_count().0 + ops.len() as u64 + 1);
                 waiting.on_piece_numbered(ctx, piece.bytes(), count);
                 ctx.node_state.shared.reserve_bytes(piece.bytes(), usize::MAX);
-                // It names its session, so that a fence waits for it.
-                ops.push(unanswered(Origin { session: origin.session, ..Origin::MEMBERS }, piece));
+                // It names its session, so that a fence waits for it. A piece of an overwrite is recorded too, because
+                // the session may end before the rest is stored.
+                let origin = match origin.tracking {
+                    Tracking::Overwrite => Origin { ends: false, ..origin },
+                    Tracking::Untracked | Tracking::Contended => Origin { session: origin.session, ..Origin::MEMBERS },
+                };
+                ops.push(NewOp { is_piece: true, ..unanswered(origin, piece) });
             }
             Cut::Rest(rest) => {
                 ctx.node_state.shared.release_bytes(waiting.bytes() - rest.bytes());
-                ops.push(NewOp { origin, change: waiting.edges.adapt(rest), request: Some(id), reshapes });
+                ops.push(NewOp {
+                    origin,
+                    change: waiting.edges.adapt(rest),
+                    request: Some(id),
+                    reshapes,
+                    is_piece: false,
+                });
                 self.waiting.remove(at);
             }
         }

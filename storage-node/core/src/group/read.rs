@@ -98,6 +98,11 @@ impl Reads {
                     Span::Keys(KeyRange { last, ..tail }),
                 )
             }
+            ChunkOp::LastChange { volume, inode, generation, from, upto, session } => {
+                let tail = KeyRange::tail(volume, inode, generation, from);
+                let range = KeyRange { last: ChunkKey { index: upto, ..tail.last }, ..tail };
+                (LocalCommand::LastChange { group, range, session }, Span::Keys(range))
+            }
             // Its answer is only advice, so it waits for no operation.
             ChunkOp::Survey { range } => {
                 (LocalCommand::Versions { group, range, limit: SURVEYED_MAX, measures: true }, Span::Nothing)
@@ -213,6 +218,7 @@ impl Reads {
             }
             Ok(LocalOutcome::Data { bytes, sums }) => (ChunkAnswer::Data { sums }, bytes),
             Ok(LocalOutcome::End { end }) => (ChunkAnswer::End { end }, Bytes::new()),
+            Ok(LocalOutcome::LastChange(last)) => (ChunkAnswer::LastChange(last), Bytes::new()),
             Ok(LocalOutcome::Highest { found }) => (ChunkAnswer::Highest { found }, Bytes::new()),
             Ok(LocalOutcome::Allocated { ranges, through }) => {
                 (ChunkAnswer::Allocated { ranges, through }, Bytes::new())

@@ -9,7 +9,7 @@ use crate::local::Change;
 use crate::node_state::Ctx;
 use crate::span::Span;
 use holdfast_types::{Instant, OpCount, Sequence, SessionId};
-use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::chunk::{ChunkOp, Tracking};
 use holdfast_wire::disk_use::Tenant;
 
 /// A request without a number.
@@ -90,7 +90,7 @@ impl Waiting {
 
     /// The next operation of its planned change.
     pub(super) fn cut(&self, ctx: &Ctx<'_>, planned: Change, room_bytes: Option<usize>) -> Cut {
-        let room_bytes = room_bytes.filter(|_| !self.asker.origin.contended);
+        let room_bytes = room_bytes.filter(|_| self.asker.origin.tracking != Tracking::Contended);
         self.pieces.cut(planned, room_bytes, &ctx.config.limits)
     }
 

@@ -14,7 +14,7 @@ use holdfast_types::{
     MemberId, NodeId, Sequence, SessionId, SnapshotNumber, Term, VolumeId,
 };
 use holdfast_wire::admin::AdminRequest;
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::credential::{Caller, CredentialId, MapAccess, Operators};
 use holdfast_wire::map::{ClusterMap, MapDelta, MapUpdate, SessionGrant, View};
 use std::time::Duration;
@@ -105,7 +105,7 @@ pub(super) fn request(op: ChunkOp) -> ChunkRequest {
         snapshot: SnapshotNumber(0),
         group: GroupId(0),
         epoch: Epoch(2),
-        contended: false,
+        tracking: Tracking::Untracked,
         ends: false,
         repeated: false,
         op,

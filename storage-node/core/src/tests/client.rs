@@ -11,7 +11,7 @@ use holdfast_types::prng::Prng;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Generation, GroupId, InodeId, MapVersion, NodeId, Sequence, SessionId, SnapshotNumber, Term,
 };
-use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::map::ClusterMap;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -244,7 +244,7 @@ impl Client {
             snapshot: SnapshotNumber(0),
             group: open.group,
             epoch: view.epoch,
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op: open.op.clone(),
@@ -284,6 +284,7 @@ impl Client {
             }
             ChunkAnswer::Made { .. }
             | ChunkAnswer::End { .. }
+            | ChunkAnswer::LastChange(_)
             | ChunkAnswer::Surveyed { .. }
             | ChunkAnswer::Listed(_) => {
                 unreachable!("not requested")
@@ -447,6 +448,7 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
         | ChunkOp::Collect { .. }
         | ChunkOp::MarkLost { .. }
         | ChunkOp::Patch { .. }
+        | ChunkOp::LastChange { .. }
         | ChunkOp::List { .. } => {
             unreachable!("not requested")
         }

@@ -9,7 +9,7 @@ use crate::local::{Change, Origin};
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::{GroupId, NodeId, OpCount, Sequence, VolumeId};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::disk_use::{DiskUse, Tenant};
 
 const OFFSET: u32 = 100;
@@ -73,7 +73,7 @@ fn only_the_last_piece_has_the_sequence_and_the_sessions_next_write_follows_it()
 #[test]
 fn a_contended_write_is_not_cut() {
     let (mut rig, request) = beside_neighbour();
-    let id = rig.ask_with(ChunkRequest { contended: true, ..request }, content());
+    let id = rig.ask_with(ChunkRequest { tracking: Tracking::Contended, ..request }, content());
     finish(&mut rig, id);
     assert_eq!(rig.changes(), 1);
 }
@@ -113,6 +113,20 @@ fn a_fence_waits_for_the_piece_in_flight_and_no_other_follows() {
     assert!(rig.core.acknowledged() < rig.map.version);
     commit(&mut rig);
     assert_eq!((rig.core.acknowledged(), rig.changes()), (rig.map.version, 1));
+}
+
+#[test]
+fn the_first_piece_of_an_overwrite_is_recorded_and_does_not_pass_for_the_whole() {
+    let (mut rig, request) = beside_neighbour();
+    rig.map.feature_level = holdfast_wire::level::Level::V5.0;
+    rig.publish();
+    let request = ChunkRequest { tracking: Tracking::Overwrite, ..request };
+    rig.ask_with(request.clone(), content());
+    commit(&mut rig);
+    assert!(rig.store.content(G, CHUNK).len() < content().len());
+    assert_eq!(rig.store.contenders(G, CHUNK).last_change(SESSION).sequence, Sequence(1));
+    let retry = rig.ask_with(ChunkRequest { repeated: true, ..request }, content());
+    finish(&mut rig, retry);
 }
 
 #[test]

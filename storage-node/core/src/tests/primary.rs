@@ -10,7 +10,7 @@ use holdfast_types::checksum::crc32;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, GroupId, Incarnation, MemberId, NodeId, OpCount, OpNumber, SessionId, Term,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::group::{COMPARE_CHUNKS_MAX, Difference, GroupBody, GroupMessage};
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::Request;
@@ -94,7 +94,7 @@ fn an_answer_says_whether_the_disk_or_a_member_was_last() {
 
 #[test]
 fn a_lookup_names_no_request_that_waits_for_its_turn() {
-    let retry = |rig: &Rig| ChunkRequest { contended: true, repeated: true, ..rig.writing(1) };
+    let retry = |rig: &Rig| ChunkRequest { tracking: Tracking::Contended, repeated: true, ..rig.writing(1) };
     let mut rig = Rig::serving(&ALL, &[]);
     let write = rig.ask(retry(&rig));
     assert_eq!(rig.served, [write]);
@@ -173,7 +173,7 @@ fn a_duplicate_of_an_acknowledged_change_is_not_applied_again() {
 #[test]
 fn a_contended_change_that_may_have_been_applied_is_looked_up_and_refused_if_unknown() {
     let mut rig = Rig::serving(&ALL, &[]);
-    let first = ChunkRequest { contended: true, ..rig.writing(1) };
+    let first = ChunkRequest { tracking: Tracking::Contended, ..rig.writing(1) };
     for request in [ChunkRequest { repeated: true, ..first.clone() }, first] {
         let write = rig.ask(request);
         assert!(matches!(rig.pending[..], [(_, LocalCommand::Contended { .. })]), "{:?}", rig.pending);

@@ -14,7 +14,7 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, DiskId, Epoch, Generation, Incarnation, InjectedBugs, InodeId, MapVersion, MemberId, NodeId,
     OpNumber, Sequence, SessionId, SnapshotNumber, Term,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::group::{Difference, GroupBody, GroupMessage};
 use holdfast_wire::map::{ClusterMap, MapUpdate, SessionGrant, View};
 use holdfast_wire::metadata::Request;
@@ -222,7 +222,7 @@ impl Rig {
             snapshot: SnapshotNumber(0),
             group: G,
             epoch: self.map.views[0].epoch,
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op,

@@ -7,7 +7,7 @@ use crate::local::KeyRange;
 use crate::low_mark::Leeway;
 use holdfast_types::{ChunkIndex, ChunkKey, Epoch, Generation, GroupId, MapVersion, Sequence, SnapshotNumber, Term};
 use holdfast_types::{InjectedBug, InjectedBugs};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 
 pub(super) const G: GroupId = GroupId(0);
 
@@ -67,7 +67,7 @@ pub(super) fn raw(world: &World, epoch: Epoch, op: ChunkOp) -> ChunkRequest {
         snapshot: SnapshotNumber(0),
         group: G,
         epoch,
-        contended: false,
+        tracking: Tracking::Untracked,
         ends: false,
         repeated: false,
         op,
@@ -613,7 +613,12 @@ fn a_retried_contended_change_does_not_overwrite_later_writes() {
         let bytes = bytes::Bytes::from(vec![byte; 6000]);
         let op = ChunkOp::Write { chunk, offset: 100, sums: holdfast_types::checksum::piece_sums(100, &bytes) };
         let epoch = world.authority.map.views[0].epoch;
-        let request = ChunkRequest { contended: true, repeated, session: sessions[session], ..raw(world, epoch, op) };
+        let request = ChunkRequest {
+            tracking: Tracking::Contended,
+            repeated,
+            session: sessions[session],
+            ..raw(world, epoch, op)
+        };
         let probe = world.probe(primary(world), request, bytes);
         world.until("the write is answered", 10_000, |w| w.probes.contains_key(&probe));
         world.probes[&probe].clone()

@@ -19,7 +19,7 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, GroupId, Incarnation, InjectedBugs, MapVersion, MemberId, NodeId, OpCount, OpNumber,
     Sequence, SnapshotNumber, Term,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::credential::Caller;
 use holdfast_wire::evidence::IncarnationRecord;
 use holdfast_wire::fences::OpenFences;
@@ -172,7 +172,7 @@ impl Node {
             snapshot: SnapshotNumber(0),
             group,
             epoch: Epoch(2),
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op: ChunkOp::Write { chunk, offset: 0, sums: piece_sums(0, BYTE) },

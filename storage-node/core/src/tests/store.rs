@@ -11,6 +11,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, OpNumber};
 use holdfast_wire::chunk::ByteRange;
+use holdfast_wire::overwrites::LastChange;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 pub(crate) const BLOCK: usize = 4096;
@@ -368,6 +369,12 @@ impl FakeStore {
             }
             LocalCommand::Contended { group, chunk, session, sequence } => {
                 LocalOutcome::Contended { made: self.contenders(*group, *chunk).made(*session, *sequence) }
+            }
+            LocalCommand::LastChange { group, range, session } => {
+                let lists = self.groups.get(group).into_iter().flat_map(|stored| &stored.contenders);
+                let found =
+                    lists.filter(|(chunk, _)| range.contains(**chunk)).map(|(_, list)| list.last_change(*session));
+                LocalOutcome::LastChange(found.fold(LastChange::default(), LastChange::merge))
             }
             LocalCommand::End { .. }
             | LocalCommand::Through { .. }

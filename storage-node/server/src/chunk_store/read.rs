@@ -24,6 +24,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, OpNumber, Sequence, SessionId};
 use holdfast_wire::chunk::{ALLOCATED_RANGES_MAX, ByteRange};
 use holdfast_wire::family::Ancestry;
+use holdfast_wire::overwrites::LastChange;
 use std::sync::Arc;
 
 /// A version that was found: the snapshot of the index to read it in, if it needs one, and its key and row.
@@ -195,6 +196,9 @@ impl<D: Disk> Reader<D> {
             LocalCommand::End { group, volume, inode, generation, from, session } => {
                 let range = keys::of_content(b'c', group, volume, inode, generation, from);
                 self.or_fail(self.end(range, path, session))
+            }
+            LocalCommand::LastChange { group, range, session } => {
+                self.or_fail(self.last_change(versions::index_range(group, range), path, session))
             }
             LocalCommand::Highest { group, volume, inode, generation, from } => {
                 let range = keys::of_content(b'c', group, volume, inode, generation, from);
@@ -402,6 +406,19 @@ impl<D: Disk> Reader<D> {
             }
         }
         Ok(LocalOutcome::End { end: 0 })
+    }
+
+    fn last_change(
+        &self,
+        range: holdfast_store::KeyRange,
+        path: Option<&Ancestry>,
+        session: SessionId,
+    ) -> Result<LocalOutcome, Miss> {
+        let mut last = LastChange::default();
+        for found in versions::nearest_backwards(versions::rows(self.shared.table.as_ref(), range, path)) {
+            last = last.merge(found?.1.contenders.last_change(session));
+        }
+        Ok(LocalOutcome::LastChange(last))
     }
 
     /// The checksums reported to other members. Those of damaged blocks are inverted, so that they differ.

@@ -22,6 +22,7 @@ use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, InjectedBugs, OpNumber, SnapshotNumber};
+use holdfast_wire::chunk::Tracking;
 use holdfast_wire::group::SharedBlocks;
 use holdfast_wire::loss::Marks;
 use std::collections::BTreeMap;
@@ -502,7 +503,7 @@ impl<D: Disk> Writer<D> {
         let mut row = match self.chunk_row(op.group, &chunk)? {
             Some(row) => row,
             // There is nothing to clear, but the contender must be recorded.
-            None if op.origin.contended => ChunkRow::default(),
+            None if op.origin.tracking == Tracking::Contended => ChunkRow::default(),
             None => return Ok(()),
         };
         row.contenders.note(op.origin, 0);

@@ -25,7 +25,7 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, ClusterId, DiskId, Epoch, Generation, GroupId, InodeId, NodeId, OpCount, OpNumber, Sequence,
     SessionId, SnapshotNumber, VolumeId,
 };
-use holdfast_wire::chunk::ByteRange;
+use holdfast_wire::chunk::{ByteRange, Tracking};
 use std::sync::Arc;
 
 type Store = ChunkStore<MemoryDisk>;
@@ -62,7 +62,7 @@ fn op(group: u32, count: u64, change: Change) -> LocalOp {
         group: GroupId(group),
         number: number(count),
         settled: number(count.saturating_sub(3)),
-        origin: Origin { session: SessionId(1), sequence: Sequence(count), contended: false, ends: false },
+        origin: Origin { session: SessionId(1), sequence: Sequence(count), tracking: Tracking::Untracked, ends: false },
         change,
     }
 }

@@ -15,6 +15,7 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, ClusterId, Epoch, Generation, GroupId, InodeId, NodeId, OpCount, OpNumber, Sequence,
     SessionId, SnapshotNumber, VolumeId,
 };
+use holdfast_wire::chunk::Tracking;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,7 +35,8 @@ fn chunk(inode: u64) -> ChunkKey {
 
 pub(super) fn write(count: u64, bytes: Vec<u8>) -> LocalCommand {
     let number = OpNumber { epoch: Epoch(1), count: OpCount(count) };
-    let origin = Origin { session: SessionId(1), sequence: Sequence(count), contended: false, ends: false };
+    let origin =
+        Origin { session: SessionId(1), sequence: Sequence(count), tracking: Tracking::Untracked, ends: false };
     let sums = piece_sums(0, &bytes);
     let bytes = Bytes::from(bytes);
     let change = Change::Write { chunk: chunk(count), offset: 0, sums, bytes };

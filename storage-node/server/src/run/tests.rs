@@ -13,7 +13,7 @@ use holdfast_types::checksum::piece_sums;
 use holdfast_types::{
     ChunkIndex, ChunkKey, ClusterId, Generation, GroupId, InodeId, Sequence, SessionId, SnapshotNumber, Term, VolumeId,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
 use std::path::Path;
@@ -92,7 +92,7 @@ impl Cluster {
                 snapshot: SnapshotNumber(0),
                 group: GroupId(group),
                 epoch: view.epoch,
-                contended: false,
+                tracking: Tracking::Untracked,
                 ends: false,
                 repeated: false,
                 op: op.clone(),
@@ -240,7 +240,7 @@ async fn a_node_refuses_foreign_callers_sessions_and_disks() {
             snapshot: SnapshotNumber(0),
             group: GroupId(0),
             epoch: view.epoch,
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op: ChunkOp::DeleteVolume { volume: VolumeId(1) },

@@ -13,7 +13,7 @@ use holdfast_client_core::{Call, HandleId, OpenMode};
 use holdfast_sim::{Actor, WorldTime};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, InodeId};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::namespace::{SetAttributes, XattrMode};
 use holdfast_wire::open::OPEN_XATTR;
 use std::time::Duration;
@@ -193,7 +193,7 @@ impl Sim {
     pub(super) fn writing_alone(&mut self, client: usize, primary: Actor, request: &ChunkRequest, bytes: usize) {
         let waits = self.setup.flavour == Flavour::Zombies && self.may_waylay() && client != AUDITOR;
         let writes = matches!(request.op, ChunkOp::Write { .. });
-        if !waits || !writes || request.contended || !self.prng.chance(1, 2) {
+        if !waits || !writes || request.tracking == Tracking::Contended || !self.prng.chance(1, 2) {
             return;
         }
         let Some((inode, slot)) = first_slot_of(request, bytes) else { return };

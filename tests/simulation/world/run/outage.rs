@@ -40,12 +40,12 @@ pub(super) fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).expect("a valid name")
 }
 
-fn set_lock(inode: InodeId, byte: u64, kind: Option<LockKind>) -> Call {
+pub(super) fn set_lock(inode: InodeId, byte: u64, kind: Option<LockKind>) -> Call {
     let lock = Lock { space: LockSpace::Range, owner: 1, pid: 1, start: byte, end: byte, kind };
     Call::SetLock { inode, lock, wait: false }
 }
 
-fn create(text: &str, node: NewNode) -> Call {
+pub(super) fn create(text: &str, node: NewNode) -> Call {
     let open = (node == NewNode::File).then(|| OpenMode { write: true, ..OpenMode::default() });
     let (parent, name) = (InodeId::ROOT, name(text));
     Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open }
@@ -206,7 +206,7 @@ impl Sim {
     }
 
     /// Restarts the absent host's worker before it learns of its end, or `late`: once it has opened a new session.
-    fn restart_while_resuming(&mut self, ended: SessionId, late: bool) -> Result<(), String> {
+    pub(super) fn restart_while_resuming(&mut self, ended: SessionId, late: bool) -> Result<(), String> {
         let end = self.world.now() + ANSWERED_WITHIN;
         let is_ended = |sim: &Self| {
             sim.clients[ABSENT].mount.as_ref().is_some_and(|mount| mount.core.session().is_none_or(|now| now == ended))

@@ -11,7 +11,7 @@ use holdfast_client_core::HandleId;
 use holdfast_journal::memory::Loss;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, Sequence, ShardId, SnapshotNumber, Term};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::volume::Limits;
@@ -65,7 +65,7 @@ impl Intruder {
                 snapshot: SnapshotNumber(0),
                 group,
                 epoch: view.epoch,
-                contended: false,
+                tracking: Tracking::Untracked,
                 ends: false,
                 repeated: false,
                 op,

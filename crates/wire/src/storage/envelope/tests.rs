@@ -1,6 +1,6 @@
 //! What a sender packs, a node opens; and a node opens nothing else.
 
-use crate::chunk::{ChunkOp, Refusal};
+use crate::chunk::{ChunkOp, Refusal, Tracking};
 use crate::envelope::*;
 use holdfast_types::prng::Prng;
 use holdfast_types::{
@@ -27,7 +27,7 @@ fn write(group: u32, number: u64, bytes: usize) -> (Enclosed, Bytes) {
         snapshot: SnapshotNumber(u64::MAX),
         group: GroupId(group),
         epoch: Epoch(1),
-        contended: false,
+        tracking: Tracking::Untracked,
         ends: true,
         repeated: false,
         op: ChunkOp::Write { chunk: CHUNK, offset: 4095, sums: vec![u32::MAX; 17] },

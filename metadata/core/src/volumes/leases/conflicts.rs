@@ -87,7 +87,7 @@ impl FromWriter {
 pub(super) struct Conflict<'a> {
     pub(super) readers: FromReaders<'a>,
     pub(super) writer: FromWriter,
-    /// The mutation changes the file or its answer describes it, so the file must not be in length recovery.
+    /// The mutation changes the file or its answer describes it, so the file must not be in length or time recovery.
     pub(super) needs_length: bool,
 }
 
@@ -164,6 +164,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::AsyncOps { .. }
         | Mutation::Stage { .. }
         | Mutation::FenceStrictly
+        | Mutation::Declare(_)
         | Mutation::TakeNumbers { .. } => Vec::new(),
     }
 }

@@ -55,6 +55,14 @@ pub(crate) struct RenewalRequest {
     pub(crate) unused: Vec<InodeId>,
 }
 
+/// A change that the leader makes for no session.
+#[derive(Debug)]
+pub(crate) struct OwnChange {
+    pub(crate) change: Change,
+    /// The sessions whose read leases are recalled, each with the number of its recall.
+    awaited: BTreeMap<SessionId, u64>,
+}
+
 /// The leader's state of all leases, and of the requests that wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseManager {
@@ -166,12 +174,7 @@ impl LeaseManager {
             waiting.recalled_at = view.now;
             waiting.change = Some(change);
         }
-        let rows = view.machine().sessions();
-        let volume = waiting.change.as_ref().map(|change| change.volume);
-        waiting.awaited.retain(|session, number| {
-            let lives = rows.get(session).is_some_and(|row| row.phase == Phase::Attached && Some(row.volume) == volume);
-            lives && self.table.is_unacknowledged(*session, *number)
-        });
+        self.keep_unacknowledged(view, waiting.change.as_ref().map(|change| change.volume), &mut waiting.awaited);
         if check!("a mutation waits for read leases", !waiting.awaited.is_empty())
             && !view.config.bugs.has(InjectedBug::RecallNotAwaited)
         {
@@ -451,6 +454,28 @@ impl LeaseManager {
         });
         awaited.extend(unrenewed.map(|session| (session, 0)));
         awaited
+    }
+
+    /// Leaves in `awaited` the sessions of a volume that may still use a recalled read lease.
+    fn keep_unacknowledged(&self, view: &View<'_>, volume: Option<VolumeId>, awaited: &mut BTreeMap<SessionId, u64>) {
+        let rows = view.machine().sessions();
+        awaited.retain(|session, number| {
+            let lives = rows.get(session).is_some_and(|row| row.phase == Phase::Attached && Some(row.volume) == volume);
+            lives && self.table.is_unacknowledged(*session, *number)
+        });
+    }
+
+    /// Begins the leader's own change of an inode's attributes, and recalls the read leases on it.
+    pub(crate) fn begin_own_change(&mut self, view: &View<'_>, place: Place, out: &mut Decisions<'_>) -> OwnChange {
+        let mut change = self.changes.new_change(SessionId::NONE, place.volume, Vec::new());
+        change.inodes.insert(place.inode);
+        OwnChange { awaited: self.recall_readers(view, &change, out), change }
+    }
+
+    /// Whether no session can use a read lease that such a change has recalled.
+    pub(crate) fn may_propose(&self, view: &View<'_>, own: &mut OwnChange) -> bool {
+        self.keep_unacknowledged(view, Some(own.change.volume), &mut own.awaited);
+        !check!("a recovered time waits for read leases", !own.awaited.is_empty())
     }
 
     /// Ends a change whose mutation is applied or lost.
@@ -779,7 +804,7 @@ fn is_refused_anyway(view: &View<'_>, session: SessionId, place: Place, mutation
         .is_ok_and(|held| !held.is_empty())
 }
 
-/// Refuses a mutation that involves a file in length recovery.
+/// Refuses a mutation that involves a file in length or time recovery.
 fn require_lengths(view: &View<'_>, request: &MutationRequest) -> Result<(), MetadataError> {
     let volume = view.volume_of(request.session).filter(|volume| view.machine().is_measuring(*volume));
     let Some(volume) = volume else { return Ok(()) };

@@ -35,7 +35,7 @@ pub(super) use changes::Change;
 pub(super) use decision::{Decision, Decisions, Visibility};
 #[cfg(test)]
 pub(crate) use lapses::GRACE;
-pub(super) use manager::{LeaseManager, RenewalRequest};
+pub(super) use manager::{LeaseManager, OwnChange, RenewalRequest};
 pub(super) use queue::{MutationId, MutationRequest, Sender, WaitingQuery};
 pub(super) use table::{LeaseTable, Lifetime};
 pub(super) use taking_gate::Permit;

@@ -12,7 +12,7 @@ use super::jobs::{JOB_WEIGHT_MAX, Job, Target, nothing_of};
 use crate::api::{Effect, ticks};
 use crate::volumes::context::VolumesContext;
 use holdfast_types::{GroupId, InjectedBug, Sequence, SetId};
-use holdfast_wire::chunk::ChunkRequest;
+use holdfast_wire::chunk::{ChunkRequest, Tracking};
 use holdfast_wire::envelope::REQUESTS_MAX;
 use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
@@ -176,7 +176,7 @@ impl Dispatcher {
                 snapshot: job.layer,
                 group,
                 epoch,
-                contended: false,
+                tracking: Tracking::Untracked,
                 ends: false,
                 repeated: false,
                 op,

@@ -1,11 +1,14 @@
 //! The jobs of chunk removal, and the requests that each consists of.
 
 use crate::command::Measured;
+use crate::tables::overwrites::Untimed;
 use crate::tables::purge::{Content, PurgeRow, TrimRow};
 use crate::volumes::lengths::groups_of;
 use crate::volumes::surveys::Survey;
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InodeId, SetId, SnapshotNumber, VolumeId};
+use holdfast_types::{
+    ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InodeId, Sequence, SetId, SnapshotNumber, VolumeId,
+};
 use holdfast_wire::chunk::ChunkOp;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,6 +23,7 @@ pub(super) enum Target {
     /// The marks of given-up blocks, which must precede the trims and purges of their files.
     Marks(SetId),
     Length(VolumeId, InodeId),
+    Time(Untimed),
     Trim(VolumeId, InodeId),
     /// With the layer in which the file was deleted.
     Purge(Content, SnapshotNumber),
@@ -30,7 +34,7 @@ pub(super) enum Target {
 impl Target {
     /// Whether a client may be waiting for the job.
     pub(super) fn is_waited_for(self) -> bool {
-        matches!(self, Self::Marks(_) | Self::Length(..) | Self::Trim(..))
+        matches!(self, Self::Marks(_) | Self::Length(..) | Self::Time(_) | Self::Trim(..))
     }
 }
 
@@ -55,6 +59,10 @@ pub(super) enum Finding {
     Nothing,
     Trimmed(TrimRow),
     Measured(Measured),
+    /// No group has reported a change from this sequence on.
+    Unchanged(Sequence),
+    /// A group has.
+    Changed,
     Surveyed(Survey),
 }
 

@@ -8,7 +8,7 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, Generation, GroupId, InodeId, Instant, MapVersion, Sequence, SessionId, SnapshotNumber, Term,
     VolumeId,
 };
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::map::{ClusterMap, SessionGrant};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -109,7 +109,7 @@ impl Load {
             snapshot: SnapshotNumber(0),
             group,
             epoch: map.view(group)?.epoch,
-            contended: false,
+            tracking: Tracking::Untracked,
             ends: false,
             repeated: false,
             op,

@@ -7,6 +7,7 @@ use holdfast_storage_core::local::{BlockSet, Contenders, Run};
 use holdfast_types::checksum::crc32;
 use holdfast_types::prng::Prng;
 use holdfast_types::{Sequence, SessionId};
+use holdfast_wire::chunk::Tracking;
 use holdfast_wire::group::{Contender, SharedBlocks};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -78,7 +79,7 @@ impl Model {
         let mut it = self.get(group, keys.last);
         let exists = self.0.contains_key(&key);
         match &op.change {
-            Change::Zero { .. } | Change::Cut { .. } if !exists && !op.origin.contended => return,
+            Change::Zero { .. } | Change::Cut { .. } if !exists && op.origin.tracking != Tracking::Contended => return,
             Change::Reserve { blocks, .. } if !exists && blocks.is_empty() => return,
             Change::RepairBlocks { .. } | Change::Mark => return,
             Change::MarkLost { .. } => unreachable!("the model has no unreadable blocks"),
@@ -224,7 +225,8 @@ impl Workload {
             _ => Change::Mark,
         };
         let mut op = op(group, self.count, change);
-        op.origin.contended = self.prng.chance(1, 3);
+        op.origin.tracking =
+            [Tracking::Contended, Tracking::Overwrite, Tracking::Untracked][self.prng.below(3) as usize];
         model.apply(&op);
         op
     }

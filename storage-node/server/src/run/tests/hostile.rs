@@ -2,6 +2,7 @@
 
 use super::*;
 use holdfast_types::prng::Prng;
+use holdfast_wire::chunk::Tracking;
 use holdfast_wire::group::KeyRange;
 
 const EXTREMES: [u64; 12] =
@@ -62,7 +63,7 @@ async fn extreme_requests_are_answered_and_leave_other_files_alone() {
             snapshot: SnapshotNumber(*prng.pick(&[0, 0, u64::MAX])),
             group: GroupId(0),
             epoch: view.epoch,
-            contended: prng.chance(1, 2),
+            tracking: [Tracking::Contended, Tracking::Overwrite, Tracking::Untracked][prng.below(3) as usize],
             ends: prng.chance(1, 2),
             repeated: prng.chance(1, 4),
             op,
