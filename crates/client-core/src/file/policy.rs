@@ -182,6 +182,7 @@ impl Policy {
 
     fn is_commit_due(&self, file: &File) -> bool {
         self.is_commit_awaited(file)
+            || file.overwrites_privileged()
             || self.is_growth_overdue(file)
             || self.commit_frees_buffer(file)
             || (file.data.is_clean() && self.is_last_commit_due(file))
@@ -307,12 +308,17 @@ impl Policy {
         let is_first_content = file.stored_end() == 0 && range == ByteRange::new(0, file.length());
         let is_closing = || file.syncs().iter().any(|sync| file.open.is_first_close(sync.caller));
         let is_recoverable = self.defers_size || (self.is_delegation && is_first_content && is_closing());
-        is_recoverable && !check!("no end is marked after a time is set", file.size.attributes().mtime.is_none())
+        // A recovery would not clear the set-id bits.
+        is_recoverable
+            && !file.size.attributes().clear_set_ids
+            && !check!("no end is marked after a time is set", file.size.attributes().mtime.is_none())
     }
 
     /// The next range to flush, and what others wait for. `is_urgent`: the write-back delay does not apply.
     pub fn next_flush(&self, file: &File, request_bytes: u64, is_urgent: bool) -> (Option<(u64, u64)>, Awaited) {
-        if file.holds_back_flushes() {
+        if file.holds_back_flushes()
+            || check!("an overwrite waits until set-id bits are cleared", file.overwrites_privileged())
+        {
             return (None, Awaited::default());
         }
         let dirty = file.data.dirty();

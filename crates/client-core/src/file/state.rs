@@ -852,4 +852,11 @@ impl File {
         let is_changing = self.queue.is_changing_data() || self.queue.next_change().is_some_and(Change::touches_data);
         is_changing || self.is_gone || self.mode.is_recovering() || self.fresh.needs_refresh()
     }
+
+    /// Whether dirty bytes overwrite a file whose set-id bits they clear. A crash must not leave them with those bits,
+    /// so a size commit goes first.
+    pub(super) fn overwrites_privileged(&self) -> bool {
+        self.size.attributes().clear_set_ids
+            && self.data.dirty().start_above(0).is_some_and(|at| at < self.stored_end())
+    }
 }

@@ -311,3 +311,21 @@ fn a_small_write_and_its_sync_do_not_wait_for_a_stream() {
     let stored = world.service.chunks.iter().filter(|(key, _)| key.inode == copy).map(|(_, bytes)| bytes.len() as u64);
     assert!(stored.sum::<u64>() <= 4 * MIB);
 }
+
+#[test]
+fn a_write_never_shows_with_the_set_id_bits_that_it_clears() {
+    for (offset, content) in [(0, &b"new"[..]), (3, b"oldnew")] {
+        let mut world = early(1, false);
+        let inode = old_files(&mut world, 1)[0];
+        let set = SetAttributes { mode: Some(0o4755), ..SetAttributes::default() };
+        world.ask(Call::SetAttributes { inode, set }).expect("changed");
+        let handle = open(&mut world, inode);
+        let write = Call::Write { handle, offset, data: "new".into(), clear_set_ids: true, from_cache: false };
+        world.at_once(write).expect("written");
+        close(&mut world, handle);
+        assert_always(&mut world, |world| {
+            !has(world, inode, content) || world.service.inodes[&inode].attributes.mode == 0o755
+        });
+        assert!(has(&world, inode, content));
+    }
+}
