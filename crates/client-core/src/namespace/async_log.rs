@@ -210,6 +210,11 @@ impl AsyncLog {
         self.hurried_to = self.hurried_to.max(number);
     }
 
+    /// The number of the newest operation that something waits for.
+    pub fn hurried_to(&self) -> u64 {
+        self.hurried_to
+    }
+
     /// Whether something waits for an operation.
     pub fn is_hurried(&self, number: u64) -> bool {
         number <= self.hurried_to

@@ -252,7 +252,7 @@ pub(super) fn on_committed(
         }
         cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error });
     }
-    order::settle(&mut cx.requester(), data);
+    order::release(&mut cx.requester(), data);
     while let Some((id, call)) = cx.log.release_sync() {
         // An interrupted call must not consume the report of a lost write.
         if cx.sink.calls.is_pending(id) {

@@ -14,7 +14,7 @@ use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::overwrites::Declaration;
 
-/// A write has entered the buffer. Declaring its file now spares its flush the wait.
+/// A write has entered the buffer. The next declaration takes its file along, which spares its flush the wait.
 pub(super) fn on_write(cx: &Requester<'_>, data: &mut FileData, inode: InodeId, offset: u64) {
     if data.files.get(inode).is_some_and(|file| offset < file.stored_end())
         && !data.storage.declarations.has(inode)

@@ -3,12 +3,13 @@
 //! Invariant: nothing here waits for anything but changes that were buffered under leases. Like the drain of a lease, it
 //! therefore waits for no other session, and two mounts cannot wait for each other.
 
-use super::barriers;
 use super::context::{Context, FileData};
 use super::requester::Requester;
+use super::{barriers, stage};
 use crate::call::{Call, CallId, Caller, HandleId};
 use crate::file::{File, Files, Then};
 use crate::order::{Position, Waiter};
+use crate::pause::Pause;
 use crate::sink::WaitFor;
 use holdfast_types::{InodeId, check};
 
@@ -146,7 +147,7 @@ pub(super) fn on_close(cx: &mut Requester<'_>, file: &File, id: CallId, handle: 
         let overflow = cx.closes.overflow(cx.config.writeback_delay).filter(|_| !has_place);
         if overflow.is_none() {
             if check!("later changes wait for a closed file") {
-                cx.closes.push([inode], cx.log.newest());
+                cx.closes.push([inode], cx.log.newest(), cx.sink.now());
             }
             return Closing::Queued;
         }
@@ -185,8 +186,8 @@ pub(super) fn forget(cx: &mut Context, inode: InodeId) {
 
 // ---- progress ----
 
-/// Lets go on what has waited long enough, and touches the closed files whose turn has come.
-pub(super) fn settle(cx: &mut Requester<'_>, data: &mut FileData) {
+/// Lets go on what has waited long enough.
+pub(super) fn release(cx: &mut Requester<'_>, data: &mut FileData) {
     while let Some(waiter) = cx.waiters.pop(cx.oldest_change()) {
         match waiter {
             Waiter::Flush(inode) => {
@@ -198,7 +199,17 @@ pub(super) fn settle(cx: &mut Requester<'_>, data: &mut FileData) {
             Waiter::Call(id) => cx.sink.calls.wake(&WaitFor::Order(id)),
         }
     }
-    for inode in cx.closes.take_due(cx.log.newest(), cx.sink.now()) {
+}
+
+/// Also touches the closed files whose turn has come.
+pub(super) fn settle(cx: &mut Requester<'_>, data: &mut FileData, pause: &Pause) {
+    release(cx, data);
+    if cx.closes.is_empty() {
+        return;
+    }
+    let awaited = if stage::is_log_awaited(cx, &data.buffer, pause) { cx.log.newest() } else { cx.log.hurried_to() };
+    cx.closes.hurry(Position::of_operation(awaited));
+    for inode in cx.closes.take_due(cx.log.newest(), cx.sink) {
         data.files.touch(inode);
     }
 }
@@ -208,7 +219,7 @@ pub(super) fn settle(cx: &mut Requester<'_>, data: &mut FileData) {
 pub(super) fn on_restored(cx: &mut Context, files: &Files) {
     let buffered = || files.iter().filter(|file| file.has_unsafe_data() && !file.mode().is_through());
     let inodes: Vec<InodeId> = buffered().map(File::inode).collect();
-    cx.closes.push(inodes.iter().copied(), cx.log.newest());
+    cx.closes.push(inodes.iter().copied(), cx.log.newest(), cx.sink.now());
     cx.closes.hurry(cx.closes.end(cx.log.newest()));
     barriers::on_restored(cx, &inodes);
 }

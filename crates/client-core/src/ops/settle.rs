@@ -42,7 +42,7 @@ pub(crate) fn run(mount: &mut Mount) {
         mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now(), holds_up_log);
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);
-        order::settle(&mut mount.cx.requester(), &mut mount.data);
+        order::settle(&mut mount.cx.requester(), &mut mount.data, &mount.writes.pause);
         barriers::settle(&mut mount.cx, &mut mount.data, &mut mount.writes, &mut mount.sharing);
         lease::settle(&mut mount.cx, &mut mount.data.files, &mount.sharing);
         // That has restarted the reads of released files, and woken the calls that waited for leases. It may also have
@@ -68,7 +68,7 @@ fn advance_recovery(mount: &mut Mount) {
 fn send_background(mount: &mut Mount) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     // The last calls of the round may have sealed closes, or issued barriers.
-    order::settle(&mut cx.requester(), data);
+    order::settle(&mut cx.requester(), data, &writes.pause);
     barriers::settle(cx, data, writes, sharing);
     // A batch takes every change of the round, and lingers unless a call is still pending.
     async_ops::send_batch(&mut cx.requester(), data, writes);

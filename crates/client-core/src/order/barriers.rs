@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// Barriers that nothing waits for are due once no other has followed for this long. As long as a batch lingers.
-const QUIET: Duration = Duration::from_millis(10);
+pub(super) const QUIET: Duration = Duration::from_millis(10);
 /// They are due after this long in any case. By eye: a program that locks in a loop then flushes four times a second.
-const LINGER_MAX: Duration = Duration::from_millis(250);
+pub(super) const LINGER_MAX: Duration = Duration::from_millis(250);
 
 /// A point in the order of the mount's calls. The default one precedes them all.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,7 +1,7 @@
 //! The files whose `close` has returned before their content was safe, in the order of those calls.
 //!
 //! ```text
-//! closed ──a later change, or a waiter──▶ sealed ──it is the oldest──▶ due ──its content is safe──▶ forgotten
+//! closed ──a later change, or a waiter──▶ sealed ──oldest, and has lingered──▶ due ──its content is safe──▶ forgotten
 //! ```
 //! Until a close is sealed, its file may be written and closed again in the same place, so a loop of appends to one
 //! file shares its flushes. Staged content is not listed, because its operation commits it.
@@ -12,10 +12,12 @@
 //!   itself.
 //! * Only the files that a recovery has restored share a place.
 
+use super::barriers::{LINGER_MAX, QUIET};
 use super::position::Position;
 use crate::rate::Rate;
+use crate::sink::{Sink, Timer};
 use holdfast_types::{InodeId, Instant};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The files that a mount assumes it can store in a second, one after another, until it has measured that.
@@ -26,7 +28,8 @@ const FILES_MIN: u64 = 128;
 pub(crate) struct Closes {
     /// The number of the newest close.
     issued: u64,
-    queue: BTreeSet<(Position, InodeId)>,
+    /// With the time of each close.
+    queue: BTreeMap<(Position, InodeId), Instant>,
     positions: BTreeMap<InodeId, Position>,
     /// Something waits for the closes before this place.
     awaited: Position,
@@ -35,18 +38,20 @@ pub(crate) struct Closes {
     /// The place whose files are being stored, and since when.
     due: Option<(Position, Instant)>,
     rate: Rate,
+    timer: Instant,
 }
 
 impl Default for Closes {
     fn default() -> Self {
         Self {
             issued: 0,
-            queue: BTreeSet::new(),
+            queue: BTreeMap::new(),
             positions: BTreeMap::new(),
             awaited: Position::default(),
             written: Position::default(),
             due: None,
             rate: Rate::new(FILES_PER_SECOND_FIRST),
+            timer: Instant(0),
         }
     }
 }
@@ -63,29 +68,29 @@ impl Closes {
 
     /// The place of the oldest close. Nothing behind it may take effect.
     pub fn oldest(&self) -> Position {
-        self.queue.first().map_or(Position::END, |(position, _)| *position)
+        self.iter().next().map_or(Position::END, |(position, _)| position)
     }
 
     pub fn newest(&self) -> Option<Position> {
-        self.queue.last().map(|(position, _)| *position)
+        self.iter().next_back().map(|(position, _)| position)
     }
 
     pub fn position_of(&self, inode: InodeId) -> Option<Position> {
         self.positions.get(&inode).copied()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (Position, InodeId)> {
-        self.queue.iter().copied()
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (Position, InodeId)> {
+        self.queue.keys().copied()
     }
 
     /// Gives files one place behind all changes so far. A file that has a place keeps it.
-    pub fn push(&mut self, inodes: impl IntoIterator<Item = InodeId>, newest_operation: u64) {
+    pub fn push(&mut self, inodes: impl IntoIterator<Item = InodeId>, newest_operation: u64, now: Instant) {
         let position = self.end(newest_operation);
         let new: Vec<InodeId> = inodes.into_iter().filter(|inode| !self.positions.contains_key(inode)).collect();
         self.issued += u64::from(!new.is_empty());
         for inode in new {
             self.positions.insert(inode, position);
-            self.queue.insert((position, inode));
+            self.queue.insert((position, inode), now);
         }
     }
 
@@ -93,7 +98,7 @@ impl Closes {
     pub fn overflow(&self, delay: Duration) -> Option<Position> {
         let files_max = self.rate.amount_in(delay).max(FILES_MIN);
         let excess = (self.queue.len() as u64).checked_sub(files_max)?;
-        self.queue.iter().nth(excess as usize).map(|(position, _)| position.next())
+        self.iter().nth(excess as usize).map(|(position, _)| position.next())
     }
 
     /// Notes that something waits for the changes before a place.
@@ -116,18 +121,30 @@ impl Closes {
         self.position_of(inode).is_none_or(|own| !self.is_sealed(own, newest_operation) && self.written <= own)
     }
 
-    /// Returns, once, the files that must be stored now.
-    pub fn take_due(&mut self, newest_operation: u64, now: Instant) -> Vec<InodeId> {
+    /// Returns, once, the files that must be stored now. While nothing waits for them they linger as barriers do, so that
+    /// a burst of calls does not compete with its own flushes. A timer then causes another look.
+    pub fn take_due(&mut self, newest_operation: u64, sink: &mut Sink) -> Vec<InodeId> {
         let oldest = self.oldest();
-        if self.is_empty() || self.due.is_some() || !self.is_sealed(oldest, newest_operation) {
+        let (Some(first), Some(last)) = (self.queue.values().next(), self.queue.values().next_back()) else {
+            return Vec::new();
+        };
+        if self.due.is_some() || !self.is_sealed(oldest, newest_operation) {
             return Vec::new();
         }
-        self.due = Some((oldest, now));
+        let until = (*last + QUIET).min(*first + LINGER_MAX);
+        if self.awaited <= oldest && sink.now() < until {
+            if self.timer <= sink.now() {
+                self.timer = until;
+                sink.timer_at(until, Timer::Batch);
+            }
+            return Vec::new();
+        }
+        self.due = Some((oldest, sink.now()));
         self.iter().take_while(|(position, _)| *position == oldest).map(|(_, inode)| inode).collect()
     }
 
     pub fn is_due(&self, inode: InodeId) -> bool {
-        self.due.is_some_and(|(position, _)| self.queue.contains(&(position, inode)))
+        self.due.is_some_and(|(position, _)| self.queue.contains_key(&(position, inode)))
     }
 
     /// A file's content is safe, or will never be.

@@ -19,6 +19,8 @@ struct Waiting {
 pub(crate) struct Declarations {
     declared: BTreeSet<InodeId>,
     waiting: BTreeMap<InodeId, Waiting>,
+    /// A request waits.
+    is_awaited: bool,
     is_in_flight: bool,
 }
 
@@ -32,6 +34,7 @@ impl Declarations {
         let waiting = self.waiting.entry(inode).or_insert(Waiting { first, requests: BTreeSet::new() });
         waiting.first = waiting.first.min(first);
         waiting.requests.extend(request);
+        self.is_awaited |= request.is_some();
     }
 
     /// The files whose overwrites wait.
@@ -39,9 +42,9 @@ impl Declarations {
         self.waiting.keys().copied()
     }
 
-    /// The declaration that the waiting overwrites need, if it may be sent now.
+    /// The declaration that a waiting overwrite needs, if it may be sent now. It has the other wanted files too.
     pub fn begin_adding(&mut self) -> Option<Declaration> {
-        if self.is_in_flight || self.waiting.is_empty() {
+        if self.is_in_flight || (!self.is_awaited && self.waiting.len() < DECLARED_MAX) {
             return None;
         }
         self.is_in_flight = true;
@@ -64,6 +67,8 @@ impl Declarations {
         self.is_in_flight &= declaration.added.is_empty();
         self.declared.extend(declaration.added.iter().map(|(inode, _)| *inode));
         let admitted = declaration.added.iter().filter_map(|(inode, _)| self.waiting.remove(inode));
-        admitted.flat_map(|waiting| waiting.requests).collect()
+        let requests = admitted.flat_map(|waiting| waiting.requests).collect();
+        self.is_awaited = self.waiting.values().any(|waiting| !waiting.requests.is_empty());
+        requests
     }
 }
