@@ -53,8 +53,9 @@ pub(super) struct Left<'a> {
     pub lost: &'a [LostFile],
     /// The inodes that its asynchronous operations change.
     pub changed: &'a BTreeSet<InodeId>,
-    /// Whether it was still taking over from a previous worker or session, or had yet to store the writes of one.
-    pub was_recovering: bool,
+    /// Whether its writes may be out of order: it was still taking over from a previous worker or session, or had
+    /// committed their removals and not yet stored their writes.
+    pub is_unordered: bool,
 }
 
 pub(super) fn state(cx: &Context, left: &Left<'_>) -> Statement {
@@ -93,7 +94,7 @@ pub(super) fn state(cx: &Context, left: &Left<'_>) -> Statement {
         return Statement { footprint, tails };
     }
     footprint.extensions.set(&ResumeRule { is_strict, mutated_at: cx.notes.mutated_at() });
-    if left.was_recovering {
+    if left.is_unordered {
         return Statement { footprint, tails };
     }
     for (log, tail) in left.files.iter().filter_map(|file| shared_log(cx, left, file)) {
@@ -219,7 +220,7 @@ pub(super) fn doubt_of_append(
     };
     let is_left_out = match statement.tails.get(&inode) {
         Some(tail) => offset >= tail.end,
-        None if left.was_recovering || !cx.metadata.cluster.has(Feature::Footprints) => false,
+        None if left.is_unordered || !cx.metadata.cluster.has(Feature::Footprints) => false,
         None => left.files.get(inode).is_some_and(is_uncommitted),
     };
     if !is_left_out {

@@ -109,13 +109,14 @@ fn suspend(
     }
 
     let guards = &sharing.guards;
+    let has_early_removals = !written.is_empty() && sharing.unlocks.directories().next().is_some();
     let left = footprint::Left {
         files: &data.files,
         guards,
         handles: &handles,
         lost: &lost,
         changed: &changed,
-        was_recovering: was_recovering || (!written.is_empty() && sharing.unlocks.directories().next().is_some()),
+        is_unordered: was_recovering || has_early_removals,
     };
     let statement = footprint::state(cx, &left);
     mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes);
