@@ -67,7 +67,7 @@ fn a_metadata_restore_that_loses_files_waits_for_the_operator_and_a_failback_fin
     first.run(&format!("schedule set main --backups daily=1 --to {url}"));
     assert_eq!(obey(&first, "backup_held")["accepted"], json!([last]));
     first.run("schedule clear main");
-    first.run(&format!("backup prune {url} --keep-last 1"));
+    first.run(&format!("backup prune {url} --keep-last 1 --owner manual,schedule"));
     assert_eq!(first.column(&format!("backup list {url}"), "branch_cause"), ["metadata_restore"]);
 
     second.run("standby wait copy");

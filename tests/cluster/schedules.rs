@@ -132,6 +132,14 @@ fn scheduled_backups_are_pruned_and_a_failure_is_a_finding_that_prunes_nothing()
     assert!(has_failed(3.0).contains("holdfast_cluster_findings{code=\"backup_failed\"} 1"));
     assert!(lab.status().expect("a status")["findings"].to_string().contains(&*key.to_string_lossy()));
     assert_eq!(lab.column(&format!("backup list {url} --key-file {}", moved.display()), "id"), kept);
+    let prune = format!("backup prune {url} --key-file {} --keep-last 1", moved.display());
+    assert_eq!(lab.json(&prune)["removed"], json!([]), "the schedule's backups neither expire nor displace others");
+    let preview = lab.json(&format!("{prune} --owner schedule --dry-run"));
+    assert_eq!(preview["would_remove"], json!(kept[1..kept.len() - 1]));
+    assert_eq!(
+        (&preview["backups"][0]["volume"], &preview["backups"][0]["owner"]),
+        (&json!("main"), &json!("schedule"))
+    );
     std::fs::rename(&moved, &key).expect("renamed");
     lab.run("schedule set main --backups daily=2");
     wait("a success that leaves no snapshot and no session", || {

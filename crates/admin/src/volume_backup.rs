@@ -7,7 +7,7 @@ use crate::copy::{control, print_extracted};
 use crate::output::Output;
 use crate::{holds, last_backup, own_mount};
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_args::{BackupCommand, KeepArguments, RepositoryArguments};
+use holdfast_args::{BackupCommand, BackupOwner, KeepArguments, RepositoryArguments};
 use holdfast_backup::{
     Affected, Backup, BackupId, Control, Copied, Extract, Hold, Keep, Listing, Live, NewBackup, Options, Prune,
     Repository, Restore, UNREAD_CAUSE, VolumeKey,
@@ -16,7 +16,7 @@ use holdfast_client::{Cluster, ClusterFile, Snapshots};
 use holdfast_terminal::error::format_chain;
 use holdfast_types::{escape, readable};
 use holdfast_wire::branches::FIRST_BRANCH;
-use holdfast_wire::scheduler::Target;
+use holdfast_wire::scheduler::{Target, began};
 use holdfast_wire::snapshot::split_name;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -84,28 +84,32 @@ pub async fn run(
             let backup = choose(&repository.list().await?, Some(&backup), &live_if_known(cluster).await, &at)?;
             extract(&repository, backup, &Extract { path: what.path, to: what.to }, salvage, output).await
         }
-        BackupCommand::Prune { repository: at, ids, keep, volume, dry_run, abandon_after } => {
+        BackupCommand::Prune { repository: at, ids, keep, volume, owner, dry_run, abandon_after } => {
             let repository = open(&at).await?;
             let mut listing = repository.list().await?;
             if let Some(name) = volume {
                 let key = volume_to_change(&listing, &name, &live_if_known(cluster).await, "--volume ")?;
                 listing.backups.retain(|backup| backup.origin.key() == key);
             }
-            let expired = rules(keep)?.map(|keep| keep.expired(&listing.backups)).unwrap_or_default();
+            let expired = rules(keep)?.map(|keep| expired(&keep, &listing, &owner)).unwrap_or_default();
             let expired = listing.without_held(&expired);
             let wanted = Prune { remove: by_ids(&listing, &ids)?, expired, abandon_after: abandon_after.0 };
             let remove = [&wanted.remove[..], &wanted.expired[..]].concat();
             let mut held = listing.holds();
             held.retain(|hold| !remove.contains(&hold.kept.backup));
             warn_of(&held, &at);
+            let doomed: Vec<&Backup> = listing.backups.iter().filter(|backup| remove.contains(&backup.id)).collect();
+            let described = |id: &BackupId| describe(*id, doomed.iter().copied().find(|backup| backup.id == *id));
+            let lines: Vec<String> = remove.iter().map(|id| format!("would remove backup {}", described(id))).collect();
             if dry_run {
-                let lines: Vec<String> = remove.iter().map(|id| format!("would remove backup {id}")).collect();
                 let text = if lines.is_empty() { "would remove no backup".into() } else { lines.join("\n") };
-                let value = json!({ "would_remove": texts(&remove), "held": held_ids(&held) });
+                let backups: Vec<Value> = doomed.into_iter().map(report).collect();
+                let value = json!({ "would_remove": texts(&remove), "backups": backups, "held": held_ids(&held) });
                 return output.print(&value, text).map(|()| ExitCode::SUCCESS);
             }
             if !remove.is_empty() {
-                prompt.ask(&format!("This removes {} permanently.", counted(remove.len(), "backup")))?;
+                let count = counted(remove.len(), "backup");
+                prompt.ask(&format!("This removes {count} permanently; --dry-run lists them."))?;
             }
             prune(&repository, &wanted, &held, output).await
         }
@@ -207,6 +211,36 @@ fn source(backup: &Backup) -> String {
     backup.origin.name.as_ref().map_or_else(|| volume.clone(), |name| format!("{volume}@{name}"))
 }
 
+fn owner_of(backup: &Backup) -> BackupOwner {
+    if began(&backup.labels, backup.origin.taken).is_some() { BackupOwner::Schedule } else { BackupOwner::Manual }
+}
+
+fn name_of(owner: BackupOwner) -> &'static str {
+    match owner {
+        BackupOwner::Manual => "manual",
+        BackupOwner::Schedule => "schedule",
+    }
+}
+
+/// The backups that the rules do not keep. Those of other owners neither expire, nor fill a place that the rules keep:
+/// their own rules may remove them tomorrow.
+fn expired(keep: &Keep, listing: &Listing, owners: &[BackupOwner]) -> Vec<BackupId> {
+    let (owned, others): (Vec<Backup>, Vec<Backup>) =
+        listing.backups.iter().cloned().partition(|backup| owners.contains(&owner_of(backup)));
+    if let Some(other) = others.first().map(owner_of).map(name_of) {
+        let count = counted(others.len(), "backup");
+        eprintln!("holdfast: the rules leave out {count} of the owner {other}; see --owner");
+    }
+    keep.expired(&owned)
+}
+
+/// A backup's id, with its volume, time and owner unless its manifest is unreadable.
+fn describe(id: BackupId, backup: Option<&Backup>) -> String {
+    let Some(backup) = backup else { return id.to_string() };
+    let (taken, owner) = (date(backup.origin.taken), name_of(owner_of(backup)));
+    format!("{id} of {}, taken {taken}, owner {owner}", escape::line(&source(backup)))
+}
+
 /// A backup in JSON. Fields may only be added.
 fn report(backup: &Backup) -> Value {
     let branch = backup.branch();
@@ -217,6 +251,7 @@ fn report(backup: &Backup) -> Value {
         "branch": backup.has_history().then(|| format!("{:x}", branch.map_or(FIRST_BRANCH, |branch| branch.id))),
         "branch_cause": branch.map(|branch| branch.cause.to_string()),
         "partial": backup.is_partial(),
+        "owner": name_of(owner_of(backup)),
         "snapshot": backup.origin.name,
         "cluster": backup.origin.cluster.to_string(),
         "taken_at": date(backup.origin.taken),

@@ -1,8 +1,17 @@
 //! The arguments of `holdfast admin backup`.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use holdfast_config::{Size, Span};
 use std::path::PathBuf;
+
+/// Whose rules expire a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum BackupOwner {
+    /// It was made with `backup create`.
+    Manual,
+    /// A cluster's schedule has made it, of a volume or of the metadata.
+    Schedule,
+}
 
 /// Where backups are, and how to open them.
 #[derive(Clone, Debug, Args)]
@@ -141,7 +150,8 @@ pub enum BackupCommand {
     },
     /// Remove backups by id or by rules, and delete the data that no backup needs. Needs no cluster.
     ///
-    /// It is safe beside any other command. Without ids and rules, it removes no backup.
+    /// It is safe beside any other command. Without ids and rules, it removes no backup. The rules leave the backups
+    /// of schedules alone, unless you pass `--owner schedule`.
     Prune {
         /// Where the backups are.
         #[command(flatten)]
@@ -155,6 +165,9 @@ pub enum BackupCommand {
         /// Apply the rules only to this volume: its name, or its VOLUME ID in `list`.
         #[arg(long, value_name = "NAME", requires = "keep")]
         volume: Option<String>,
+        /// Apply the rules to the backups of these owners.
+        #[arg(long, value_name = "OWNER", value_delimiter = ',', default_value = "manual", requires = "keep")]
+        owner: Vec<BackupOwner>,
         /// Only show which backups would be removed.
         #[arg(long)]
         dry_run: bool,
