@@ -59,7 +59,7 @@ fn check_file(mount: &Mount, file: &File) {
 fn check_order(Mount { cx, data, .. }: &Mount) {
     let changed_from = |inode| Position::of_operation(cx.log.last_change_of(inode));
     for (position, inode) in cx.closes.iter() {
-        let file = data.files.get(inode).expect("a file with unsafe content is in use");
+        let file = data.files.get(inode).expect("a file that waits for its turn is in use");
         assert!(!file.mode().is_through(), "{inode} was closed early without a lease");
         assert!(changed_from(inode) < position, "an operation behind the close of {inode} changes it");
         assert!(cx.log.sent_to() <= position.last_operation(), "a batch has overtaken the close of {inode}");

@@ -330,13 +330,15 @@ impl Policy {
         let blocks = file.block_view();
         let is_unclaimed = |start, end| blocks.holds_back(ByteRange::new(start, end));
         let full = full.filter(|(start, end)| file.fresh.covers_all() && (*end <= limit || is_unclaimed(*start, *end)));
-        let due = dirty.by_age().take(SEARCH_MAX).take_while(|(number, since, _)| {
-            let is_due = is_urgent || *number <= target || self.due(*since) <= self.now;
-            is_due && file.fresh.covers(*number, *number)
-        });
-        let due = due.filter_map(|(.., at)| dirty.run_around(at, |oldest, newest| file.fresh.covers(oldest, newest)));
+        let is_due = |(number, since, _): &(u64, Instant, u64)| *number <= target || self.due(*since) <= self.now;
+        let oldest = || dirty.by_age().take(SEARCH_MAX).take_while(|(number, ..)| file.fresh.covers(*number, *number));
+        let run =
+            |(.., at): (u64, Instant, u64)| dirty.run_around(at, |oldest, newest| file.fresh.covers(oldest, newest));
+        // A stream always has full blocks, which must not keep an older part of a block from its sync.
+        let due = oldest().take_while(is_due).filter_map(run);
+        let early = oldest().take_while(|_| is_urgent).skip_while(is_due).filter_map(run);
         let mut awaited = Awaited::default();
-        let claimed = full.chain(due).filter(|(start, end)| {
+        let claimed = due.chain(full).chain(early).filter(|(start, end)| {
             let waits = is_unclaimed(*start, *end);
             awaited.claim |= waits;
             !waits

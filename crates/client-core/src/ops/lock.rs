@@ -174,7 +174,7 @@ pub(super) fn claim(cx: &Context, sharing: &mut Sharing, has_changes: bool) -> V
     let released = unlocking.into_iter().chain(sharing.unlocks.locks());
     sharing.locks.claim(
         released
-            .filter(|lock| check!("a resume claims the locks of unsafe changes", has_changes && !late.contains(lock)))
+            .filter(|lock| check!("a resume claims the locks of buffered changes", has_changes && !late.contains(lock)))
             .chain(late.iter().copied()),
     )
 }

@@ -107,10 +107,19 @@ pub(super) fn begin(
     let lost: BTreeMap<InodeId, LostFile> =
         remains.lost.into_iter().filter(is_replayed).map(|file| (file.inode, file)).collect();
     let mtimes: BTreeMap<_, _> = remains.kept.iter().map(|file| (file.base.inode, file.uncommitted.mtime)).collect();
+    let sets_time = |change: &AsyncOp| match &change.mutation {
+        Mutation::SetAttributes { inode, set } if set.size.is_none() => set.mtime.map(|_| *inode),
+        _ => None,
+    };
+    let timed: BTreeSet<InodeId> = replay.changes(regained).filter_map(sets_time).collect();
     for inode in replay.changes(regained).filter_map(AsyncOp::empties) {
-        if let Some(pieces) = lost.get(&inode).and_then(whole_content) {
+        let mtime: Option<Timestamp> = mtimes.get(&inode).copied().flatten();
+        // The operation that sets a time would replace the time of the later write. The file is open, because its `close` would wait.
+        let follows_set_time = mtime.is_some() && timed.contains(&inode);
+        if let Some(pieces) = lost.get(&inode).and_then(whole_content)
+            && !check!("a replay stages no write that follows a set time", follows_set_time)
+        {
             // The bytes are written again all the same.
-            let mtime: Option<Timestamp> = mtimes.get(&inode).copied().flatten();
             records.push((Key(Kind::Staged, inode.0, 0), Value::of(&mtime, pieces)));
         }
     }

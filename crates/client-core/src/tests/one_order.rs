@@ -2,6 +2,7 @@
 
 use super::async_ops::{ROOT, WRITE, create, early, made, make};
 use super::fake::Service;
+use super::replay::{GRANTED, fence};
 use super::world::{World, config, name, write_at};
 use crate::{Call, Config, HandleId, Reply};
 use holdfast_types::size::MIB;
@@ -328,4 +329,39 @@ fn a_write_never_shows_with_the_set_id_bits_that_it_clears() {
         });
         assert!(has(&world, inode, content));
     }
+}
+
+#[test]
+fn a_sync_does_not_wait_for_the_full_blocks_of_later_writes() {
+    let block = bytes::Bytes::from(vec![7; MIB as usize]);
+    let mut world = World::with(1, Config { flush_requests_in_flight: 1, ..config() }, Service::new());
+    world.mount();
+    let (inode, handle) = world.create("copy");
+    world.hold_chunks = true;
+    world.write(handle, 0, block.slice(..100)).expect("written");
+    world.run_until("the first flush", World::are_reads_held);
+    world.write(handle, 100, block.slice(100..)).expect("written");
+    let sync = world.start(Call::Fsync { inode, handle: None, data_only: true });
+    for at in 1..10 {
+        world.write(handle, at * MIB, block.clone()).expect("written");
+    }
+    world.release_reads();
+    world.wait(sync).expect("synced");
+    assert!(world.sent_chunks <= 4, "{}", world.sent_chunks);
+}
+
+#[test]
+fn a_replay_leaves_no_write_with_a_time_that_was_set_before_it() {
+    let time = Timestamp { seconds: 5, nanos: 0 };
+    let mut world = early(1, true);
+    world.cut = true;
+    let (inode, handle) = new_file(&mut world, "f");
+    let set = SetAttributes { mtime: Some(SetTime::At(time)), ..SetAttributes::default() };
+    world.at_once(Call::SetAttributes { inode, set }).expect("set");
+    world.write(handle, 0, "later").expect("written");
+    fence(&mut world, GRANTED);
+    assert_always(&mut world, |world| {
+        world.service.inodes.get(&inode).is_none_or(|row| row.attributes.size == 0 || row.attributes.mtime != time)
+    });
+    assert!(has(&world, inode, b"later"));
 }
