@@ -74,6 +74,26 @@ fn a_file_is_declared_from_before_its_overwrite_until_the_time_is_committed() {
 }
 
 #[test]
+fn an_overwrite_that_is_synced_at_once_leaves_only_after_its_declaration() {
+    let (mut world, inode, handle) = with_file(alone());
+    let sent = world.sent_chunks;
+    world.write(handle, 0, &b"new"[..]).expect("buffered");
+    let sync = world.start(fsync(inode, Some(handle)));
+    assert_eq!((world.sent_chunks, world.service.declared.len()), (sent, 0));
+    assert_eq!(world.wait(sync), DONE);
+    assert_eq!(world.service.content(inode), b"new");
+}
+
+#[test]
+fn a_truncation_is_committed_after_the_overwrites_that_it_keeps() {
+    let (mut world, inode, handle) = with_file(alone());
+    world.write(handle, 0, &b"n"[..]).expect("buffered");
+    world.start(Call::SetAttributes { inode, set: SetAttributes { size: Some(2), ..Default::default() } });
+    world.run_until("truncated", |world| world.service.inodes[&inode].attributes.size == 2);
+    assert_eq!(world.service.content(inode), b"nl");
+}
+
+#[test]
 fn a_time_that_a_program_sets_is_committed_after_the_bytes_and_the_size() {
     for (offset, content) in [(0, &b"new"[..]), (3, b"oldnew")] {
         let (mut world, inode, handle) = with_file(alone());
