@@ -8,10 +8,11 @@
 //!
 //! | kind | each seed |
 //! | --- | --- |
-//! | none | is one of the next three kinds |
+//! | none | is one of the next four kinds |
 //! | `--calls` | makes random calls under random faults |
 //! | `--pauses` | runs small applications while their hosts pause or are cut off |
 //! | `--successors` | lets another host take over the files of a host that pauses or is cut off |
+//! | `--crashes` | has another host check the files of a host that crashes, pauses or is cut off |
 //! | `--upgrade` | starts with the previous release, and upgrades it during the faults |
 //! | `--snapshots` | takes snapshots |
 //! | `--losses` | lets all replicas of some blocks rot |
@@ -64,6 +65,7 @@ const PLAIN: Kind = ("", run_any);
 const CALLS: Kind = ("--calls", run);
 const PAUSES: Kind = ("--pauses", run_pauses);
 const SUCCESSORS: Kind = ("--successors", holdfast_simulation::run_successors);
+const CRASHES: Kind = ("--crashes", holdfast_simulation::run_crashes);
 const UPGRADE: Kind = ("--upgrade", run_upgrade);
 const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
 const LOSSES: Kind = ("--losses", run_with_losses);
@@ -122,10 +124,12 @@ fn options() -> Result<Options, String> {
             "--probes" => options.probes = true,
             "--notes" => options.notes = true,
             other => {
-                let kind =
-                    [CALLS, PAUSES, SUCCESSORS, UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE, POOLS]
-                        .into_iter()
-                        .find(|(flag, _)| *flag == other);
+                let kind = [
+                    CALLS, PAUSES, SUCCESSORS, CRASHES, UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE,
+                    POOLS,
+                ]
+                .into_iter()
+                .find(|(flag, _)| *flag == other);
                 options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
             }
         }
@@ -263,6 +267,9 @@ fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
     if options.is(SUCCESSORS) {
         return never(&totals.succession_coverage());
     }
+    if options.is(CRASHES) {
+        return never(&totals.crash_coverage());
+    }
     if options.is(LIFE) || options.is(POOLS) {
         return totals.issued.missing();
     }
@@ -276,6 +283,7 @@ fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
     if options.is(PLAIN) {
         missing.extend(never(&totals.pause_coverage()));
         missing.extend(never(&totals.succession_coverage()));
+        missing.extend(never(&totals.crash_coverage()));
     }
     missing
 }

@@ -5,6 +5,7 @@
 //! its programs, waits for the end of the round, and checks the result. `run/pauses.rs` directs the rounds.
 
 mod churn;
+mod crash;
 mod log;
 pub(crate) mod process;
 mod relay;
@@ -30,10 +31,11 @@ pub(crate) enum Job {
     Relay,
     Churn,
     Succession,
+    Crash,
 }
 
 impl Job {
-    /// The kinds to draw from. Those with many variants appear more often. Successions have seeds of their own.
+    /// The kinds to draw from. Those with many variants appear more often. Successions and crashes have seeds of their own.
     pub(crate) const WEIGHTED: &[Self] = &[
         Self::Sections,
         Self::Sections,
@@ -56,7 +58,7 @@ impl Job {
     /// succession says itself when that ends, in [`round::Round::is_contested`].
     pub(crate) fn is_harmless(self) -> bool {
         match self {
-            Self::Log | Self::Spool | Self::Scratch | Self::Succession => true,
+            Self::Log | Self::Spool | Self::Scratch | Self::Succession | Self::Crash => true,
             Self::Sections | Self::Takeover | Self::Relay | Self::Churn => false,
         }
     }
@@ -74,6 +76,7 @@ impl Job {
             Self::Relay => relay::run(process, directory).await,
             Self::Churn => churn::run(process, directory).await,
             Self::Succession => succession::run(process, directory).await,
+            Self::Crash => crash::run(process, directory).await,
         }
     }
 }

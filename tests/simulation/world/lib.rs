@@ -77,7 +77,7 @@ pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
 pub use run::overfull::{run_lowered_limit, run_overfull};
 pub use run::overwrite::{OVERWRITES, run_overwrite};
-pub use run::pauses::{run_pauses, run_successors};
+pub use run::pauses::{run_crashes, run_pauses, run_successors};
 pub use run::power_cut::{Survivors, run_power_cut};
 pub use run::publishing::{Unreachable, run_publishing};
 pub use run::rates::{run_limited_hosts, run_with_rates};

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
+use holdfast_wire::acl::{ACCESS, Acl};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::guard::{Guard, Intent};
@@ -791,6 +792,7 @@ impl Names {
             | Mutation::CommitSize { inode, .. }
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
+            | Mutation::SetAcl { inode, .. }
             | Mutation::Reserve { inode, .. }
             | Mutation::TakeTurn { inode, .. }
             | Mutation::SetLock { inode, .. } => vec![Some(*inode)],
@@ -1074,8 +1076,15 @@ impl Names {
                 Some(_) => Ok(Outcome::Done),
                 None => Err(NamespaceError::NoAttribute),
             },
+            Mutation::SetAcl { inode, default: false, value: Some(value), .. } => {
+                let found = self.inode(*inode)?;
+                found.mode = found.mode & !0o777 | Acl::parse(value).ok_or(NamespaceError::Invalid)?.mode();
+                found.xattrs.insert(Bytes::from_static(ACCESS), value.clone());
+                found.had_xattrs = true;
+                self.answer(session, *inode)
+            }
             Mutation::CreateUnnamed { .. } | Mutation::SetAcl { .. } => {
-                unreachable!("scripts make no unnamed files and no access lists")
+                unreachable!("scripts make no unnamed files, and only set extended access lists")
             }
             Mutation::Guard { inode, guard: Some(guard), is_running } => {
                 Ok(self.file(*inode)?.set_guard(*inode, session, *guard, *is_running))
@@ -1487,6 +1496,9 @@ impl Names {
             found.mode = without_set_ids(found.mode);
         }
         found.mode = if set.only_clears_set_ids() { found.mode & !0o6000 } else { set.mode.unwrap_or(found.mode) };
+        if let Some(acl) = found.xattrs.get_mut(ACCESS) {
+            *acl = Acl::parse(acl).expect("it was parsed when it was set").with_mode(found.mode).bytes();
+        }
         found.uid = set.uid.unwrap_or(found.uid);
         found.gid = set.gid.unwrap_or(found.gid);
         self.answer(session, inode)

@@ -77,10 +77,12 @@ const SNAPSHOTS_ONE_IN: u64 = 7;
 const SWARMS_ONE_IN: u64 = 13;
 /// Likewise for rate limits.
 const RATES_ONE_IN: u64 = 17;
-/// Likewise, five seeds in nineteen have pauses in place of random calls and faults. Two of those have successors.
+/// Likewise, seven seeds in nineteen have pauses in place of random calls and faults. Two of those have successors, and
+/// two check what a crash leaves.
 const PAUSES_PERIOD: u64 = 19;
 const PAUSES_AT: [u64; 3] = [1, 9, 17];
 const SUCCESSORS_AT: [u64; 2] = [5, 13];
+const CRASHES_AT: [u64; 2] = [7, 15];
 
 /// A run that passed.
 #[derive(Clone, Debug)]
@@ -130,14 +132,17 @@ fn catch_panics() {
     });
 }
 
-/// Runs a seed as [`run`], [`pauses::run_pauses`] or [`pauses::run_successors`]. An injected bug gets the kind that
-/// catches it.
+/// Runs a seed as [`run`], [`pauses::run_pauses`], [`pauses::run_successors`] or [`pauses::run_crashes`]. An injected
+/// bug gets the kind that catches it.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_any(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
     if bug.map_or(SUCCESSORS_AT.contains(&(seed % PAUSES_PERIOD)), |bug| bug == InjectedBug::TakenWithoutAsking) {
         return pauses::run_successors(seed, bug, keep);
+    }
+    if bug.is_none() && CRASHES_AT.contains(&(seed % PAUSES_PERIOD)) {
+        return pauses::run_crashes(seed, bug, keep);
     }
     let has_pauses = bug.map_or(PAUSES_AT.contains(&(seed % PAUSES_PERIOD)), needs_jobs);
     if has_pauses { pauses::run_pauses(seed, bug, keep) } else { run(seed, bug, keep) }

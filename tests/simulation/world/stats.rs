@@ -66,6 +66,8 @@ pub struct Stats {
     pub sections: u64,
     /// Successors that have replaced a silent host.
     pub successions: u64,
+    /// Trees that were checked after a crash or pause, and lacked some of their host's calls.
+    pub trees_behind: u64,
     /// Unflushed bytes of fenced sessions.
     pub lost_bytes: u64,
     /// Calls answered.
@@ -241,6 +243,7 @@ impl Totals {
             (&mut mine.replays, theirs.replays),
             (&mut mine.sections, theirs.sections),
             (&mut mine.successions, theirs.successions),
+            (&mut mine.trees_behind, theirs.trees_behind),
             (&mut mine.lost_bytes, theirs.lost_bytes),
             (&mut mine.calls, theirs.calls),
             (&mut mine.entries, theirs.entries),
@@ -314,6 +317,11 @@ impl Totals {
     /// The events that seeds with successors must produce, beside resumes.
     pub fn succession_coverage(&self) -> [(&'static str, u64); 1] {
         [("silent hosts replaced", self.stats.successions)]
+    }
+
+    /// The events that seeds with crashes must produce.
+    pub fn crash_coverage(&self) -> [(&'static str, u64); 1] {
+        [("trees checked that lacked buffered changes", self.stats.trees_behind)]
     }
 
     /// The events that rushes must produce.
@@ -434,6 +442,7 @@ impl fmt::Display for Totals {
             .chain(self.rush_coverage())
             .chain(self.pause_coverage())
             .chain(self.succession_coverage())
+            .chain(self.crash_coverage())
             .chain(self.issued.counts().filter(|(_, count)| *count > 0))
             .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
         writeln!(f, "{:>12}  runs in which an administrator restarted a group", self.stats.consents)?;

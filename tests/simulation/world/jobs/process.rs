@@ -7,7 +7,7 @@ use holdfast_client_core::{Call, ClientError, Durability, HandleId, OpenMode, Re
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
-use holdfast_wire::namespace::{DirectoryEntry, NamespaceError, NewNode, RenameMode, SetAttributes};
+use holdfast_wire::namespace::{Attributes, DirectoryEntry, NamespaceError, NewNode, RenameMode, SetAttributes};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -259,10 +259,22 @@ impl Process {
         }
     }
 
+    /// Looks up a name that may not exist.
+    pub(super) async fn find(&self, parent: InodeId, text: &str) -> Exit<Option<InodeId>> {
+        unless(NamespaceError::NotFound, self.lookup(parent, text).await)
+    }
+
+    pub(super) async fn stat(&self, inode: InodeId) -> Exit<Attributes> {
+        match self.call(Call::GetAttributes { inode }).await? {
+            Reply::Attributes(attributes) => Ok(attributes),
+            other => unreachable!("a stat returned {other:?}"),
+        }
+    }
+
     /// Creates a new name. The kernel first checks the directory's permissions, and looks the name up.
-    async fn make(&self, parent: InodeId, text: &str, node: NewNode, open: Option<OpenMode>) -> Exit<Reply> {
+    pub(super) async fn make(&self, parent: InodeId, text: &str, node: NewNode, open: Option<OpenMode>) -> Exit<Reply> {
         self.call(Call::GetAttributes { inode: parent }).await?;
-        if unless(NamespaceError::NotFound, self.lookup(parent, text).await)?.is_some() {
+        if self.find(parent, text).await?.is_some() {
             return Err(Stop::Failed { call: "create", error: NamespaceError::Exists.into() });
         }
         let name = name(text);
@@ -284,7 +296,7 @@ impl Process {
 
     pub(super) async fn rename(&self, parent: InodeId, from: &str, to: &str) -> Exit<()> {
         self.lookup(parent, from).await?;
-        unless(NamespaceError::NotFound, self.lookup(parent, to).await)?;
+        self.find(parent, to).await?;
         let (from_name, to_name, mode) = (name(from), name(to), RenameMode::Replace);
         self.call(Call::Rename { from_parent: parent, from_name, to_parent: parent, to_name, mode }).await.map(drop)
     }

@@ -83,6 +83,10 @@ pub(crate) struct Round {
     pub(crate) taking: Cell<Option<Taking>>,
     /// The successors that have replaced a silent host.
     pub(crate) successions: Cell<u64>,
+    /// The outage lasts until another host has checked what the first one has left.
+    pub(crate) awaits_inspection: Cell<bool>,
+    /// The checked trees that lacked some of the first host's calls.
+    pub(crate) trees_behind: Cell<u64>,
     /// The volume is about to reach its size limit.
     pub(crate) is_limited: bool,
     /// The programs run at full speed. They idle through most of an outage, which keeps a seed cheap.

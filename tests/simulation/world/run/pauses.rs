@@ -9,6 +9,7 @@
 mod plan;
 
 use super::{Failure, Outcome, judged};
+use crate::jobs::Job;
 use crate::jobs::round::{Round, Stage};
 use crate::jobs::runner::Runner;
 use crate::script::State;
@@ -18,8 +19,8 @@ use holdfast_client_core::{Call, Config, Reply};
 use holdfast_journal::memory::Loss;
 use holdfast_sim::Actor;
 use holdfast_types::prng::Prng;
-use holdfast_types::size::KIB;
-use holdfast_types::{InjectedBug, ShardId};
+use holdfast_types::size::{KIB, MIB};
+use holdfast_types::{InjectedBug, SessionId, ShardId};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::volume::Limits;
 use plan::{Absence, Plan, Twist};
@@ -30,6 +31,8 @@ use std::time::Duration;
 const ROUNDS: u64 = 5;
 /// The longest time between the returns of two hosts from one outage.
 const LAG_MS_MAX: u64 = 1_500;
+/// Longer than any wait of a mount for storage that has a limit.
+const STORAGE_AWAY: Duration = Duration::from_secs(12);
 /// A busy stretch ends after this many calls at most.
 const BUSY_CALLS_MAX: u64 = 300;
 
@@ -51,6 +54,20 @@ pub fn run_successors(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Resul
     let mut setup = setup(seed, bug);
     setup.metadata_limits.leases_refused_percent = *Prng::new(seed).fork(0x1ea5).pick(&[0, 20, 50, 100]);
     run_rounds(Sim::new(seed, setup, keep), Plan::draw_succession, |_| None)
+}
+
+/// As [`run_pauses`], with a host in each round whose files another checks after a crash or during a pause.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_crashes(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    let mut setup = setup(seed, bug);
+    let (limits, mut prng) = (&mut setup.metadata_limits, Prng::new(seed).fork(0x1ea5));
+    limits.leases_refused_percent = *prng.pick(&[0, 0, 0, 0, 20, 100]);
+    if prng.chance(3, 4) {
+        (limits.leases_per_session, limits.leases) = (1_000, 4_000);
+    }
+    run_rounds(Sim::new(seed, setup, keep), Plan::draw_crash, |_| None)
 }
 
 fn setup(seed: u64, bug: Option<InjectedBug>) -> Setup {
@@ -76,6 +93,15 @@ fn buffering(config: Config) -> Config {
 
 fn strict(config: Config) -> Config {
     Config { strict_fence: true, ..buffering(config) }
+}
+
+fn large(config: Config) -> Config {
+    Config { write_buffer_bytes: 8 * MIB, flush_bytes_in_flight: 2 * MIB, request_bytes: MIB, ..buffering(config) }
+}
+
+fn exclusive(mut config: Config) -> Config {
+    config.client.exclusive = true;
+    large(config)
 }
 
 /// `draw_last` may add a round after the checks, for what the namespace model does not know, such as a size limit.
@@ -116,11 +142,15 @@ fn play(sim: &mut Sim, plan: &Plan) -> Result<(), String> {
         number: (sim.record.calls.len() as u64).into(),
         ..Round::default()
     });
-    for (host, client) in sim.clients.iter_mut().enumerate() {
-        client.tune = if plan.is_strict && host == plan.cast[0] { strict } else { buffering };
-    }
+    sim.clients.iter_mut().for_each(|client| client.tune = buffering);
+    sim.clients[plan.cast[0]].tune = match plan {
+        Plan { is_strict: true, .. } => strict,
+        Plan { is_exclusive: true, .. } => exclusive,
+        Plan { has_large_buffer: true, .. } => large,
+        _ => buffering,
+    };
     let runner = Runner::new(round.clone());
-    Director { sim, plan, round, runner }.direct().map_err(|reason| format!("{reason}; in {plan:?}"))
+    Director { sim, plan, round, runner, crashed: None }.direct().map_err(|reason| format!("{reason}; in {plan:?}"))
 }
 
 /// Leads one round through its stages. All mounts are new, and none is left in the end.
@@ -129,6 +159,8 @@ struct Director<'a> {
     plan: &'a Plan,
     round: Rc<Round>,
     runner: Runner,
+    /// The session of a host that has crashed.
+    crashed: Option<SessionId>,
 }
 
 impl Director<'_> {
@@ -211,18 +243,51 @@ impl Director<'_> {
 
     // ---- the outage ----
 
-    fn disturb(&mut self) -> Result<(), String> {
-        let Plan { cast, absences, length, twist, .. } = self.plan;
-        let first = cast[0];
-        if *twist == Some(Twist::StorageGoesFirst) {
+    /// Runs until the outage is to begin.
+    fn await_moment(&mut self) -> Result<(), String> {
+        let (first, twist) = (self.plan.cast[0], self.plan.twist);
+        if matches!(twist, Some(Twist::StorageGoesFirst | Twist::StorageStaysAway)) {
             let nodes: Vec<Actor> = self.sim.nodes.iter().map(|node| node.actor).collect();
             self.sim.world.network().part(&[self.sim.clients[first].actor], &nodes);
             self.keep_busy(200)?;
         }
-        if self.sim.prng.chance(2, 3) {
+        if twist == Some(Twist::StorageStaysAway) {
+            self.idle(STORAGE_AWAY)?;
+        }
+        if twist == Some(Twist::WorkerDiesFirst) {
+            self.sim.forget_what_was_read(first);
+            self.keep_busy(50)?;
+        }
+        if self.plan.jobs == [Job::Crash] && self.sim.prng.chance(1, 2) {
+            // What a mount has buffered leaves in bursts, and a wrong order shows only within one.
+            let sent = self.sim.record.mutations.len();
+            self.runner.run(self.sim, Duration::from_secs(1), |sim, _| sim.record.mutations.len() > sent)?;
+            self.keep_busy(5)?;
+        } else if self.sim.prng.chance(2, 3) {
             // Most moments fall within a call that waits, but a host has the most to lose once its work has returned.
             self.runner.run(self.sim, Duration::from_millis(100), |_, _| self.round.hosts[first].resting.get() > 0)?;
         }
+        Ok(())
+    }
+
+    /// Lets an outage pass. It lasts longer if another host is still checking the first one's files.
+    fn sit_out(&mut self) -> Result<(), String> {
+        self.round.awaits_inspection.set(self.plan.jobs == [Job::Crash]);
+        if self.crashed.is_some() && self.sim.prng.chance(1, 2) {
+            self.idle(Duration::from_millis(100))?;
+            self.fence_crashed();
+        }
+        self.idle(self.plan.length)?;
+        self.runner.set_busy(self.sim, !self.round.awaits_inspection.get());
+        self.runner.run_until(self.sim, |_, _| !self.round.awaits_inspection.get())?;
+        self.runner.set_busy(self.sim, true);
+        Ok(())
+    }
+
+    fn disturb(&mut self) -> Result<(), String> {
+        let Plan { cast, absences, twist, .. } = self.plan;
+        let first = cast[0];
+        self.await_moment()?;
         self.leave(first, absences[0]);
         self.round.stage.set(Stage::Disturbed);
         if let Some(delay) = self.plan.delay {
@@ -231,10 +296,14 @@ impl Director<'_> {
         for (host, absence) in cast.iter().zip(absences).skip(1) {
             self.leave(*host, *absence);
         }
+        if self.plan.is_exclusive {
+            self.idle(Duration::from_millis(100))?;
+            self.fence(first)?;
+        }
         if self.plan.starts_alone && !self.plan.others_join {
             cast[1..].iter().for_each(|host| self.sim.come(*host));
         }
-        self.idle(*length)?;
+        self.sit_out()?;
         if self.plan.takes_all_away() && self.round.has_fence() {
             return Err("a host was fenced while all hosts were silent".into());
         }
@@ -258,7 +327,7 @@ impl Director<'_> {
         let first = self.plan.cast[0];
         let ended = self.sim.session_of(first);
         self.come_back(first);
-        if self.round.hosts[first].was_fenced.get() {
+        if self.round.hosts[first].was_fenced.get() && ended.is_some() {
             let has_answer = |sim: &Sim, _: &Runner| sim.session_of(first) != ended;
             self.runner.run(self.sim, Duration::from_millis(50), has_answer)?;
             self.runner.set_busy(self.sim, false);
@@ -268,12 +337,13 @@ impl Director<'_> {
         self.keep_busy(10)?;
         match self.plan.twist {
             Some(Twist::WorkerDies) => self.sim.forget_what_was_read(first),
-            Some(Twist::Relapse) => {
-                self.leave(first, self.plan.absences[0]);
-                self.idle(self.plan.length)?;
+            Some(twist @ (Twist::Relapse | Twist::CrashesInReplay)) => {
+                self.leave(first, if twist == Twist::Relapse { self.plan.absences[0] } else { Absence::Crashed });
+                self.sit_out()?;
                 self.come_back(first);
             }
-            Some(Twist::StorageGoesFirst | Twist::LeaderCrashes | Twist::Fenced) | None => {}
+            Some(Twist::StorageGoesFirst | Twist::StorageStaysAway | Twist::WorkerDiesFirst) => {}
+            Some(Twist::LeaderCrashes | Twist::Fenced) | None => {}
         }
         self.keep_busy(200)
     }
@@ -285,6 +355,11 @@ impl Director<'_> {
         sim.stats.faults += 1;
         self.round.hosts[host].fall_silent(self.round.now.get());
         let lost: Vec<Actor> = match absence {
+            Absence::Crashed => {
+                self.crashed = sim.session_of(host);
+                self.round.hosts[host].was_fenced.set(true);
+                return sim.crash_actor(actor, Loss::Power);
+            }
             Absence::Frozen => return sim.world.stop(actor),
             Absence::CutOff => servers.chain(sim.nodes.iter().map(|node| node.actor)).collect(),
             Absence::CutFromMetadata => servers.collect(),
@@ -299,15 +374,30 @@ impl Director<'_> {
             self.sim.world.network().unblock(actor, other);
             self.sim.world.network().unblock(other, actor);
         }
-        if !self.sim.world.is_running(actor) {
+        if !self.sim.world.is_up(actor) {
+            self.fence_crashed();
+            self.sim.restart_actor(actor);
+        } else if !self.sim.world.is_running(actor) {
             self.sim.world.go_on(actor);
         }
     }
 
-    fn fence(&mut self, host: usize) -> Result<(), String> {
-        let session = self.sim.session_of(host).ok_or("no session to fence")?;
-        self.sim.fence_client(host);
+    /// Ends the session of a host that has crashed, as an administrator does. It would keep an exclusive mount out.
+    fn fence_crashed(&mut self) {
+        let Some(session) = self.crashed.take() else { return };
+        self.sim.record.forced.insert(session);
+        self.sim.ask_as_admin(ShardId::CLUSTER, Request::FenceSession { session });
         self.sim.ask_as_admin(self.sim.setup.main_shard, Request::EndSession { session });
+    }
+
+    fn fence(&mut self, host: usize) -> Result<(), String> {
+        if self.crashed.is_some() {
+            self.fence_crashed();
+        } else {
+            let session = self.sim.session_of(host).ok_or("no session to fence")?;
+            self.sim.fence_client(host);
+            self.sim.ask_as_admin(self.sim.setup.main_shard, Request::EndSession { session });
+        }
         self.idle(Duration::from_millis(500))
     }
 
@@ -360,6 +450,7 @@ impl Director<'_> {
         }
         self.sim.stats.sections += self.round.sections.get();
         self.sim.stats.successions += self.round.successions.get();
+        self.sim.stats.trees_behind += self.round.trees_behind.get();
         self.unmount(AUDITOR)
     }
 }

@@ -17,6 +17,8 @@ pub(super) enum Absence {
     CutOff,
     /// It still reaches the storage nodes.
     CutFromMetadata,
+    /// It loses power, and returns without its mount.
+    Crashed,
 }
 
 /// What else happens to the first host.
@@ -32,6 +34,12 @@ pub(super) enum Twist {
     WorkerDies,
     /// It is away once more while it resumes.
     Relapse,
+    /// It crashes while it resumes.
+    CrashesInReplay,
+    /// It loses the storage nodes more than 10 s before the outage.
+    StorageStaysAway,
+    /// Its worker is replaced shortly before the outage.
+    WorkerDiesFirst,
 }
 
 #[derive(Debug)]
@@ -42,6 +50,10 @@ pub(super) struct Plan {
     /// The other hosts of such a round mount before the outage.
     pub(super) others_join: bool,
     pub(super) is_strict: bool,
+    /// The first host mounts with `exclusive`. An administrator fences it, so that the second can mount.
+    pub(super) is_exclusive: bool,
+    /// The first host's write buffer holds files of some MiB.
+    pub(super) has_large_buffer: bool,
     pub(super) is_limited: bool,
     /// How long the programs idle before the outage, so that leases end.
     pub(super) rest: Option<Duration>,
@@ -74,6 +86,8 @@ impl Plan {
             starts_alone,
             others_join: false,
             is_strict: false,
+            is_exclusive: false,
+            has_large_buffer: false,
             is_limited: false,
             rest: None,
             absences,
@@ -93,6 +107,28 @@ impl Plan {
         if prng.chance(1, 5) {
             plan.length = Duration::from_millis(prng.between(500, 9_000));
         }
+        plan
+    }
+
+    /// A round in which only the first host is away, and the second checks what it has left.
+    pub(super) fn draw_crash(prng: &mut Prng) -> Self {
+        let mut plan = Self { jobs: vec![Job::Crash], delay: None, ..Self::draw(prng) };
+        plan.cast.truncate(2);
+        plan.starts_alone = prng.chance(1, 3);
+        plan.is_exclusive = plan.starts_alone && prng.chance(1, 2);
+        plan.has_large_buffer = prng.chance(2, 3);
+        plan.rest = prng.chance(1, 6).then(|| Duration::from_millis(prng.below(1_500)));
+        let mut twists = vec![Twist::StorageGoesFirst, Twist::StorageStaysAway, Twist::WorkerDiesFirst];
+        if prng.chance(2, 5) {
+            (plan.absences, plan.length) = (vec![Absence::Crashed], HARMLESS_SILENCE);
+        } else {
+            plan.absences.truncate(1);
+        }
+        if plan.absences != [Absence::Crashed] && !plan.is_exclusive {
+            twists.extend([Twist::LeaderCrashes, Twist::Fenced, Twist::WorkerDies, Twist::Relapse]);
+            twists.extend([Twist::CrashesInReplay; 3]);
+        }
+        plan.twist = prng.chance(1, 2).then(|| *prng.pick(&twists));
         plan
     }
 
@@ -116,11 +152,13 @@ impl Plan {
     /// Whether a host's calls may fail once it has been fenced. These are the exceptions of P4.
     pub(super) fn allows_failure(&self, host: usize, round: &Round) -> bool {
         // A new worker lacks the bytes that its predecessor had stored without a size commit.
-        let is_struck = matches!(self.twist, Some(Twist::Fenced | Twist::WorkerDies));
+        let is_struck = matches!(self.twist, Some(Twist::Fenced | Twist::WorkerDies | Twist::WorkerDiesFirst));
+        let has_crashed =
+            self.absences.first() == Some(&Absence::Crashed) || self.twist == Some(Twist::CrashesInReplay);
         let is_first = host == self.cast[0];
         // Any change takes something from a host that has the volume to itself. A succession knows if it makes one.
         let has_lost_volume = self.starts_alone && self.jobs != [Job::Succession];
-        (is_first && (has_lost_volume || is_struck || round.is_contested.get()))
+        (is_first && (has_lost_volume || is_struck || has_crashed || round.is_contested.get()))
             || !self.jobs.iter().all(|job| job.is_harmless())
     }
 }

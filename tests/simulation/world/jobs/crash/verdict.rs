@@ -1,0 +1,316 @@
+//! Decides whether a tree is one that a mount's crash or pause may leave (P2).
+//!
+//! A call *precedes* another if it returned before that one began, in any thread. A *change* is one of names or
+//! attributes, which includes a truncation.
+//!
+//! * If a change shows, so do all changes and the contents of all closes that precede it.
+//! * If any part of a write shows, so do all changes that precede it.
+//! * If a close's content shows, so do the contents of all closes that precede its first write.
+//! * A closed file is as it was after one of its steps, with the content of a close. An open one may have any part of
+//!   its writes.
+//! * A file has the time of the last step that shows and gives it one. After a write or a truncation that no sync of the
+//!   mount has followed, the time may be later.
+//! * An `fsync` makes its file and the changes that precede it show.
+//!
+//! A file's state may fit several of its steps: an absent file may be not yet created, or removed. So the search begins
+//! with each file's earliest fit, and moves on only where something that shows demands it.
+
+use super::content::Content;
+use super::history::{History, Kind, Object, State, Step};
+use super::scan::{Found, Tree};
+use holdfast_types::Timestamp;
+use holdfast_wire::namespace::FileKind;
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+/// Whether the mount may have lost unsynced changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Loss {
+    Possible,
+    None,
+}
+
+/// Returns the number of files that lack some of their steps, or an example of each kind of fault. Calls that have
+/// returned after the number `since` count as in flight.
+pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss) -> Result<usize, String> {
+    let (objects, mut faults) = (history.objects.borrow(), Faults::default());
+    let syncs = history.syncs.borrow();
+    let synced = syncs.iter().filter(|(_, returned)| *returned < since).map(|(began, _)| *began).max().unwrap_or(0);
+    let mut unclaimed: BTreeMap<_, _> = tree.iter().collect();
+    let mut files = Vec::new();
+    for object in objects.iter() {
+        let has_first_name = |found: &Found| found.state.look.names == object.steps[0].after.look.names;
+        let by_name = || tree.iter().find(|(_, found)| has_first_name(found)).map(|(inode, _)| *inode);
+        let found = object.inode.or_else(by_name).and_then(|inode| unclaimed.remove(&inode));
+        let file = File { object, found, since, synced };
+        files.push((file, file.fits(&mut faults)));
+    }
+    for (inode, found) in unclaimed {
+        faults.add("a file was never created", || format!("{inode}: {found:?}"));
+    }
+    let floor = Demand { before: if loss == Loss::None { since } else { synced }, by: None };
+    let mut demands = Demands { changes: floor, closes: floor };
+    for step in objects.iter().flat_map(|object| &object.steps) {
+        if step.kind == Kind::Fsync && step.precedes(since) {
+            demands.changes.raise(step);
+        }
+    }
+    settle(&mut files, demands, &mut faults);
+    check_replacements(&files, &mut faults);
+    let is_behind = |(file, fits): &&(File<'_>, Vec<Fit>)| {
+        fits.last().is_some_and(|fit| file.steps()[fit.changes.min(fit.writes)..].iter().any(is_lasting))
+    };
+    faults.or(files.iter().filter(is_behind).count())
+}
+
+fn is_lasting(step: &Step) -> bool {
+    step.returned.is_some() && (step.kind.is_change() || step.kind == Kind::Write)
+}
+
+/// Drops each file's fits that lack a demanded step, until the earliest fits of all files agree.
+fn settle<'a>(files: &mut [(File<'a>, Vec<Fit>)], mut demands: Demands<'a>, faults: &mut Faults) {
+    loop {
+        let before = (demands.changes.before, demands.closes.before);
+        for (file, fits) in files.iter_mut() {
+            let lack = fits.last().and_then(|fit| file.lack(*fit, &demands));
+            fits.retain(|fit| file.lack(*fit, &demands).is_none());
+            if let Some(fit) = fits.first() {
+                file.demand(*fit, &mut demands);
+            } else if let Some((step, by)) = lack {
+                let kind = match (by.map(|by| by.kind), step.kind) {
+                    (None | Some(Kind::Fsync), _) => "a synced step is lost",
+                    (Some(Kind::Write), Kind::Close) => "a closed file is ahead of one that was closed before",
+                    (Some(Kind::Write), _) => "a write is ahead of an earlier change",
+                    (Some(_), Kind::Close) => "a change is ahead of a file that was closed before",
+                    (Some(_), _) => "a change is ahead of an earlier one",
+                };
+                let by = by.map_or("a sync".into(), describe);
+                faults.add(kind, || format!("{by} shows, but not {} of {file}", describe(step)));
+            }
+        }
+        if before == (demands.changes.before, demands.closes.before) {
+            return;
+        }
+    }
+}
+
+/// A rename over another file shows in both files or in neither.
+fn check_replacements(files: &[(File<'_>, Vec<Fit>)], faults: &mut Faults) {
+    let mut seen: BTreeMap<u64, (bool, bool)> = BTreeMap::new();
+    for (file, fits) in files {
+        let (Some(first), Some(last)) = (fits.first(), fits.last()) else { continue };
+        for (at, step) in file.steps().iter().enumerate() {
+            let (shows, may_show) = (at < first.changes, at < last.changes);
+            if let Some((other_shows, other_may_show)) = seen.insert(step.began, (shows, may_show))
+                && ((shows && !other_may_show) || (other_shows && !may_show))
+            {
+                faults.add("half of a rename shows", || format!("{} of {file}", describe(step)));
+            }
+        }
+    }
+}
+
+/// The steps that returned before a number must show, because of a later step or a sync of the mount.
+#[derive(Clone, Copy)]
+struct Demand<'a> {
+    before: u64,
+    by: Option<&'a Step>,
+}
+
+impl<'a> Demand<'a> {
+    fn raise(&mut self, by: &'a Step) {
+        if by.began > self.before {
+            *self = Self { before: by.began, by: Some(by) };
+        }
+    }
+}
+
+struct Demands<'a> {
+    changes: Demand<'a>,
+    closes: Demand<'a>,
+}
+
+/// A way to explain what was found of a file, in numbers of its first steps. In a closed file the three are equal.
+#[derive(Clone, Copy)]
+struct Fit {
+    /// The changes among these show, and no others.
+    changes: usize,
+    /// The writes among these show whole.
+    writes: usize,
+    /// No later write shows even in part.
+    parts: usize,
+}
+
+/// An object, and what was found of it.
+#[derive(Clone, Copy)]
+struct File<'a> {
+    object: &'a Object,
+    found: Option<&'a Found>,
+    since: u64,
+    /// When the last sync of the mount began.
+    synced: u64,
+}
+
+impl<'a> File<'a> {
+    fn steps(&self) -> &'a [Step] {
+        &self.object.steps
+    }
+
+    /// Whether its content has changed since its last close.
+    fn is_open(&self) -> bool {
+        let is_closed = |step: &&Step| step.kind == Kind::Close && step.precedes(self.since);
+        self.steps().iter().rev().take_while(|step| !is_closed(step)).any(|step| step.kind.alters_content())
+    }
+
+    /// Whether the content after `count` steps is that of a close.
+    fn is_whole(&self, count: usize) -> bool {
+        let matters = |step: &&Step| step.kind.alters_content() || step.kind == Kind::Close;
+        let (earlier, later) = self.steps().split_at(count);
+        let nearest = [earlier.iter().rfind(matters), later.iter().find(matters)];
+        self.object.kind != FileKind::File || nearest.into_iter().flatten().any(|step| step.kind == Kind::Close)
+    }
+
+    /// The fits from the earliest to the latest. Reports why there is none.
+    fn fits(&self, faults: &mut Faults) -> Vec<Fit> {
+        let exact = |count| Fit { changes: count, writes: count, parts: count };
+        let counts = |suits: &dyn Fn(&State) -> bool| -> Vec<usize> {
+            (1..).zip(self.steps()).filter(|(_, step)| suits(&step.after)).map(|(count, _)| count).collect()
+        };
+        let Some(Found { state, mtime }) = self.found else {
+            return [0].into_iter().chain(counts(&|after| after.look.names.is_empty())).map(exact).collect();
+        };
+        let looks = counts(&|after| after.look == state.look);
+        let fits: Option<Vec<Fit>> = if self.is_open() {
+            self.mixture(&state.content).map(|(writes, parts)| {
+                // A truncation shows in the content exactly if it shows as a change.
+                let cuts = |from: usize, to: usize| (from..to).any(|at| self.steps()[at].kind == Kind::Truncate);
+                let fits = looks.iter().filter(|count| !cuts(writes, **count) && !cuts(**count, parts));
+                fits.map(|count| Fit { changes: *count, writes, parts }).collect()
+            })
+        } else {
+            let mut whole = counts(&|after| after.content == state.content);
+            whole.retain(|count| self.is_whole(*count));
+            let fits = whole.iter().copied().filter(|count| looks.contains(count));
+            Some(fits.map(exact).collect()).filter(|_| !whole.is_empty())
+        };
+        let kind = match &fits {
+            _ if looks.is_empty() => "a file has names or attributes that it never had together",
+            None if self.is_open() => "an open file has bytes that it never had",
+            None if state.content.cells() == 0 => "a closed file is empty",
+            None => "a closed file is neither old nor new",
+            Some(fits) if fits.is_empty() => "a file has its content with the attributes of another moment",
+            Some(fits) => return self.fits_with_time(fits, *mtime, faults),
+        };
+        faults.add(kind, || self.to_string());
+        Vec::new()
+    }
+
+    /// For an open file: the most steps whose writes all show, and the fewest that explain every cell.
+    fn mixture(&self, content: &Content) -> Option<(usize, usize)> {
+        let versions: Vec<&Content> = self.steps().iter().map(|step| &step.after.content).collect();
+        let writes = (1..=versions.len()).rfind(|count| content.is_mixture_of(&versions[count - 1..]))?;
+        let parts = (1..=versions.len()).find(|count| content.is_mixture_of(&versions[..*count]))?;
+        Some((writes, parts))
+    }
+
+    /// After a wrong time it keeps all fits, so that the order is checked too.
+    fn fits_with_time(&self, fits: &[Fit], mtime: Timestamp, faults: &mut Faults) -> Vec<Fit> {
+        let timely: Vec<Fit> = fits.iter().copied().filter(|fit| self.time_fault(*fit, mtime).is_none()).collect();
+        if !timely.is_empty() {
+            return timely;
+        }
+        faults.add(self.time_fault(fits[0], mtime).expect("no fit is timely"), || self.to_string());
+        fits.into()
+    }
+
+    fn time_fault(&self, fit: Fit, mtime: Timestamp) -> Option<&'static str> {
+        let shows = |at: usize, step: &Step| at < if step.kind == Kind::Write { fit.parts } else { fit.changes };
+        let mut steps = self.steps().iter().enumerate();
+        let (last, step) = steps.rfind(|(at, step)| step.kind.alters_time() && shows(*at, step))?;
+        if step.mtime == Some(mtime) {
+            return None;
+        }
+        if step.kind == Kind::SetTime {
+            return Some("a time that a program has set is not kept");
+        }
+        if step.mtime.is_some() && (step.kind == Kind::Create || step.precedes(self.synced)) {
+            return Some("a file has its old bytes and another time");
+        }
+        let gave_it = |other: &Step| other.mtime == Some(mtime);
+        if self.steps()[last..].iter().any(|later| later.kind == Kind::SetTime && gave_it(later)) {
+            return Some("a time that a program has set is ahead of its writes");
+        }
+        let is_old = self.steps()[..last].iter().any(gave_it) || step.mtime.is_some_and(|own| mtime < own);
+        is_old.then_some(match (self.is_open(), step.precedes(self.since)) {
+            (false, _) => "a closed file has new bytes and an old time",
+            (true, true) => "an open file has new bytes and an old time",
+            (true, false) => "a write in flight has left new bytes and an old time",
+        })
+    }
+
+    /// A demanded step that a fit lacks, and the step that demands it.
+    fn lack(&self, fit: Fit, demands: &Demands<'a>) -> Option<(&'a Step, Option<&'a Step>)> {
+        let Demands { changes, closes } = demands;
+        let mut later = self.steps()[fit.changes..].iter();
+        if let Some(step) = later.find(|step| step.kind.is_change() && step.precedes(changes.before)) {
+            return Some((step, changes.by));
+        }
+        let mut later = self.steps()[fit.writes..].iter().skip_while(|step| !step.kind.alters_content());
+        later.find_map(|step| match step.kind {
+            Kind::Close if step.precedes(closes.before) => Some((step, closes.by)),
+            Kind::Fsync if step.precedes(self.since) => Some((step, None)),
+            _ => None,
+        })
+    }
+
+    /// Adds what the steps that show in a fit demand.
+    fn demand(&self, fit: Fit, demands: &mut Demands<'a>) {
+        if let Some(step) = self.steps()[..fit.changes].iter().rfind(|step| step.kind.is_change()) {
+            demands.changes.raise(step);
+            demands.closes.raise(step);
+        }
+        if let Some(step) = self.steps()[..fit.parts].iter().rfind(|step| step.kind == Kind::Write) {
+            demands.changes.raise(step);
+        }
+        let mut start = 0;
+        for version in self.steps().split_inclusive(|step| step.kind == Kind::Close) {
+            let is_closed = version.last().is_some_and(|step| step.kind == Kind::Close && step.precedes(self.since));
+            let last = version.iter().rposition(|step| step.kind == Kind::Write);
+            if is_closed && last.is_some_and(|last| start + last < fit.writes.min(fit.parts)) {
+                demands.closes.raise(version.iter().find(|step| step.kind == Kind::Write).expect("it has a last one"));
+            }
+            start += version.len();
+        }
+    }
+}
+
+fn describe(step: &Step) -> String {
+    let returned = step.returned.map(|returned| returned.to_string()).unwrap_or_default();
+    let time = step.mtime.map(|time| format!(", mtime {}.{:09}", time.seconds, time.nanos)).unwrap_or_default();
+    format!("`{}` ({}..{returned}{time})", step.text, step.began)
+}
+
+impl std::fmt::Display for File<'_> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let steps: Vec<String> = self.steps().iter().map(describe).collect();
+        write!(formatter, "{:?}\n      found: {:?}\n      steps: {}", self.object.inode, self.found, steps.join(", "))
+    }
+}
+
+/// The number of faults of each kind, with the first as an example.
+#[derive(Default)]
+struct Faults(BTreeMap<&'static str, (usize, String)>);
+
+impl Faults {
+    fn add(&mut self, kind: &'static str, example: impl FnOnce() -> String) {
+        self.0.entry(kind).or_insert_with(|| (0, example())).0 += 1;
+    }
+
+    fn or<T>(self, good: T) -> Result<T, String> {
+        let mut text = String::new();
+        for (kind, (count, example)) in &self.0 {
+            _ = write!(text, "\n  - {kind} ({count}): {example}");
+        }
+        if text.is_empty() { Ok(good) } else { Err(text) }
+    }
+}
