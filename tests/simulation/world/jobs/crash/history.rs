@@ -7,7 +7,7 @@ use super::content::Content;
 use bytes::Bytes;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::FileKind;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A directory and a name in it.
@@ -89,6 +89,8 @@ pub(super) struct Object {
 #[derive(Default)]
 pub(super) struct History {
     pub(super) objects: RefCell<Vec<Object>>,
+    /// The times of the steps before this number were committed long before any outage.
+    pub(super) settled: Cell<u64>,
     /// When each successful sync of the whole mount began and returned.
     pub(super) syncs: RefCell<Vec<(u64, u64)>>,
 }

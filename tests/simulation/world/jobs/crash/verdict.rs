@@ -4,12 +4,12 @@
 //! attributes, which includes a truncation.
 //!
 //! * If a change shows, so do all changes and the contents of all closes that precede it.
-//! * If any part of a write shows, so do all changes that precede it.
-//! * If a close's content shows, so do the contents of all closes that precede its first write.
-//! * A closed file is as it was after one of its steps, with the content of a close. An open one may have any part of
-//!   its writes.
-//! * A file has the time of the last step that shows and gives it one. After a write or a truncation that no sync of the
-//!   mount has followed, the time may be later.
+//! * A closed file is as it was after one of its steps, with the content of a close. If that content shows, so do the
+//!   file's changes before that close, and all changes and closes that precede its last write.
+//! * An open file may have any part of its writes. If a write shows, so do the file's earlier changes, and all changes
+//!   and closes that precede the first write since the file was opened or synced.
+//! * A file has the time of the last step that shows and gives it one. After a recent write or truncation, the time may
+//!   be later, because a recovery sets it.
 //! * An `fsync` makes its file and the changes that precede it show.
 //!
 //! A file's state may fit several of its steps: an absent file may be not yet created, or removed. So the search begins
@@ -22,6 +22,9 @@ use holdfast_types::Timestamp;
 use holdfast_wire::namespace::FileKind;
 use std::collections::BTreeMap;
 use std::fmt::Write;
+
+const CONTENT_AHEAD: &str = "a file's content is ahead of its attributes";
+const TIME_LOST: &str = "a time that a program has set is lost";
 
 /// Whether the mount may have lost unsynced changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,7 +45,7 @@ pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss) -> R
         let has_first_name = |found: &Found| found.state.look.names == object.steps[0].after.look.names;
         let by_name = || tree.iter().find(|(_, found)| has_first_name(found)).map(|(inode, _)| *inode);
         let found = object.inode.or_else(by_name).and_then(|inode| unclaimed.remove(&inode));
-        let file = File { object, found, since, synced };
+        let file = File { object, found, since, settled: history.settled.get() };
         files.push((file, file.fits(&mut faults)));
     }
     for (inode, found) in unclaimed {
@@ -78,8 +81,9 @@ fn settle<'a>(files: &mut [(File<'a>, Vec<Fit>)], mut demands: Demands<'a>, faul
                 file.demand(*fit, &mut demands);
             } else if let Some((step, by)) = lack {
                 let kind = match (by.map(|by| by.kind), step.kind) {
+                    (_, Kind::SetTime) => TIME_LOST,
                     (None | Some(Kind::Fsync), _) => "a synced step is lost",
-                    (Some(Kind::Write), Kind::Close) => "a closed file is ahead of one that was closed before",
+                    (Some(Kind::Write), Kind::Close) => "a write is ahead of a file that was closed before",
                     (Some(Kind::Write), _) => "a write is ahead of an earlier change",
                     (Some(_), Kind::Close) => "a change is ahead of a file that was closed before",
                     (Some(_), _) => "a change is ahead of an earlier one",
@@ -147,8 +151,8 @@ struct File<'a> {
     object: &'a Object,
     found: Option<&'a Found>,
     since: u64,
-    /// When the last sync of the mount began.
-    synced: u64,
+    /// See [`History::settled`].
+    settled: u64,
 }
 
 impl<'a> File<'a> {
@@ -167,7 +171,8 @@ impl<'a> File<'a> {
         let matters = |step: &&Step| step.kind.alters_content() || step.kind == Kind::Close;
         let (earlier, later) = self.steps().split_at(count);
         let nearest = [earlier.iter().rfind(matters), later.iter().find(matters)];
-        self.object.kind != FileKind::File || nearest.into_iter().flatten().any(|step| step.kind == Kind::Close)
+        nearest.into_iter().any(|step| step.is_some_and(|step| step.kind == Kind::Close))
+            || self.object.kind != FileKind::File
     }
 
     /// The fits from the earliest to the latest. Reports why there is none.
@@ -180,6 +185,8 @@ impl<'a> File<'a> {
             return [0].into_iter().chain(counts(&|after| after.look.names.is_empty())).map(exact).collect();
         };
         let looks = counts(&|after| after.look == state.look);
+        let mut whole = counts(&|after| after.content == state.content);
+        whole.retain(|count| self.is_whole(*count));
         let fits: Option<Vec<Fit>> = if self.is_open() {
             self.mixture(&state.content).map(|(writes, parts)| {
                 // A truncation shows in the content exactly if it shows as a change.
@@ -188,8 +195,6 @@ impl<'a> File<'a> {
                 fits.map(|count| Fit { changes: *count, writes, parts }).collect()
             })
         } else {
-            let mut whole = counts(&|after| after.content == state.content);
-            whole.retain(|count| self.is_whole(*count));
             let fits = whole.iter().copied().filter(|count| looks.contains(count));
             Some(fits.map(exact).collect()).filter(|_| !whole.is_empty())
         };
@@ -198,8 +203,9 @@ impl<'a> File<'a> {
             None if self.is_open() => "an open file has bytes that it never had",
             None if state.content.cells() == 0 => "a closed file is empty",
             None => "a closed file is neither old nor new",
-            Some(fits) if fits.is_empty() => "a file has its content with the attributes of another moment",
-            Some(fits) => return self.fits_with_time(fits, *mtime, faults),
+            Some(fits) if fits.is_empty() && whole.first() > looks.last() => CONTENT_AHEAD,
+            Some(fits) if fits.is_empty() => "a file's attributes are ahead of its content",
+            Some(fits) => return self.in_own_order(self.fits_with_time(fits, *mtime, faults), faults),
         };
         faults.add(kind, || self.to_string());
         Vec::new()
@@ -211,6 +217,20 @@ impl<'a> File<'a> {
         let writes = (1..=versions.len()).rfind(|count| content.is_mixture_of(&versions[count - 1..]))?;
         let parts = (1..=versions.len()).find(|count| content.is_mixture_of(&versions[..*count]))?;
         Some((writes, parts))
+    }
+
+    /// Drops the fits in which a write is ahead of a change of the same file.
+    fn in_own_order(&self, mut fits: Vec<Fit>, faults: &mut Faults) -> Vec<Fit> {
+        let lack = |fit: &Fit| {
+            let mut due = self.steps().iter().take(self.reach(fit.parts).1).skip(fit.changes);
+            due.find(|step| step.kind.is_change())
+        };
+        if let Some(step) = fits.last().and_then(lack) {
+            let kind = if step.kind == Kind::SetTime { TIME_LOST } else { CONTENT_AHEAD };
+            faults.add(kind, || format!("{} is missing in {self}", describe(step)));
+        }
+        fits.retain(|fit| lack(fit).is_none());
+        fits
     }
 
     /// After a wrong time it keeps all fits, so that the order is checked too.
@@ -231,9 +251,9 @@ impl<'a> File<'a> {
             return None;
         }
         if step.kind == Kind::SetTime {
-            return Some("a time that a program has set is not kept");
+            return Some(TIME_LOST);
         }
-        if step.mtime.is_some() && (step.kind == Kind::Create || step.precedes(self.synced)) {
+        if step.mtime.is_some() && (step.kind == Kind::Create || step.precedes(self.settled)) {
             return Some("a file has its old bytes and another time");
         }
         let gave_it = |other: &Step| other.mtime == Some(mtime);
@@ -269,18 +289,24 @@ impl<'a> File<'a> {
             demands.changes.raise(step);
             demands.closes.raise(step);
         }
-        if let Some(step) = self.steps()[..fit.parts].iter().rfind(|step| step.kind == Kind::Write) {
+        if let (Some(step), _) = self.reach(fit.parts) {
             demands.changes.raise(step);
+            demands.closes.raise(step);
         }
-        let mut start = 0;
-        for version in self.steps().split_inclusive(|step| step.kind == Kind::Close) {
-            let is_closed = version.last().is_some_and(|step| step.kind == Kind::Close && step.precedes(self.since));
-            let last = version.iter().rposition(|step| step.kind == Kind::Write);
-            if is_closed && last.is_some_and(|last| start + last < fit.writes.min(fit.parts)) {
-                demands.closes.raise(version.iter().find(|step| step.kind == Kind::Write).expect("it has a last one"));
-            }
-            start += version.len();
+    }
+
+    /// What follows if the writes among the first `parts` steps show: all that precedes the returned write must show,
+    /// and so must the changes among the returned number of this file's steps.
+    fn reach(&self, parts: usize) -> (Option<&'a Step>, usize) {
+        let steps = self.steps();
+        let Some(last) = steps[..parts].iter().rposition(|step| step.kind == Kind::Write) else { return (None, 0) };
+        let next =
+            (last + 1..steps.len()).find(|at| steps[*at].kind.alters_content() || steps[*at].kind == Kind::Close);
+        if let Some(close) = next.filter(|at| steps[*at].kind == Kind::Close && steps[*at].precedes(self.since)) {
+            return (Some(&steps[last]), close);
         }
+        let run = steps[..=last].iter().rev().take_while(|step| !matches!(step.kind, Kind::Close | Kind::Fsync));
+        (run.filter(|step| step.kind == Kind::Write).last(), last)
     }
 }
 

@@ -20,6 +20,8 @@ use std::time::Duration;
 const PIECE_CELLS: u64 = MIB / CELL_BYTES;
 /// The large files of one job. Each costs as much to write and read as all its small ones.
 const LARGE_FILES_MAX: u32 = 2;
+/// A sync may leave a file's time to the write-back, which has a delay of 1 s.
+const TIMES_COMMITTED_WITHIN: Duration = Duration::from_millis(1_200);
 /// Programs set times in 2001 or 2096, which no clock of the simulator shows.
 const EPOCHS: [i64; 3] = [1_000_000_000, 1_000_000_000, 4_000_000_000];
 
@@ -104,7 +106,10 @@ impl Work {
         for _ in 0..process.prng.between(4, 12) {
             self.act(process, Act::Save).await?;
         }
-        self.sync(process).await
+        self.sync(process).await?;
+        process.sleep(TIMES_COMMITTED_WITHIN).await;
+        self.history.settled.set(process.round.next_number());
+        Ok(())
     }
 
     /// The program of one thread.
