@@ -10,6 +10,7 @@ import random
 from dataclasses import dataclass, replace
 
 from draw import DIRECTORY_NAMES, FEATURES, NAMES, Drawer, Style
+from draw_interruptions import InterruptionDrawer
 from draw_jobs import JobDrawer
 from draw_successors import SuccessorDrawer
 from program import call, event
@@ -34,10 +35,11 @@ EVENTS = {
     "records": 0.08,
     "sections": 0.08,
     "successors": 0.08,
+    "interruptions": 0.15,
 }
 # The share of programs whose processes differ from plain ones in each way.
 CALLERS = {"signals": 0.2, "rings": 0.2, "containers": 0.1, "sidecars": 0.1}
-_ENDINGS = ("crashes", "kills", "takeovers", "records", "sections", "successors")
+_ENDINGS = ("crashes", "kills", "takeovers", "records", "sections", "successors", "interruptions")
 # Jobs are there to be disturbed, so programs with jobs have these more often.
 _WITH_JOBS = {"freezes": 0.4, "cuts": 0.4, "rates": 0.15, "quotas": 0.2, "signals": 0.2}
 # Just past each timeout: cached names, write-back, idle leases, read leases and access times, and silent sessions.
@@ -123,8 +125,8 @@ class _Generator:
         self._random, self._reference, self._limits = source, reference, limits
         allowed = [name for name in FEATURES if name not in limits.excluded]
         features = source.sample(allowed, min(len(allowed), source.choice([1, 2, 2, 3, 3, 4, 6, len(allowed)])))
-        # Tests name seeds for their programs, so this feature has a source of its own and shifts no other draw.
-        sources = {"successors": random.Random(f"successors {seed}")}
+        # Tests name seeds for their programs, so these features have their own sources and shift no other draw.
+        sources = {name: random.Random(f"{name} {seed}") for name in ("successors", "interruptions")}
         events = [name for name, share in (EVENTS | CALLERS).items() if sources.get(name, source).random() < share]
         if {"records", "sections"} & {*events, *limits.required}:
             events += [name for name, share in _WITH_JOBS.items() if source.random() < share]
@@ -183,7 +185,8 @@ class _Generator:
         rates |= {"waits": 5} if self._has("locks") else {}
         rates |= {"relays": 4} if self._has("transfers", "handles") else {}
         # One outage is slow enough, and jobs have their own.
-        has_outage = self._has("freezes", "cuts") and not self._has("records", "sections", "successors")
+        has_own = self._has("records", "sections", "successors", "interruptions")
+        has_outage = self._has("freezes", "cuts") and not has_own
         freeze_at = self._random.randrange(length) if has_outage else None
         for number in range(length):
             if number == freeze_at:
@@ -397,6 +400,10 @@ class _Generator:
     def _successors(self):
         if len(self._mounted) > 1:
             self._drawer.steps.append(SuccessorDrawer(self._random, self._mounted).successors(self._silence()))
+
+    def _interruptions(self):
+        ways = [how for how in ("freeze", "cut") if self._has(how + "s")]
+        self._drawer.steps.append(InterruptionDrawer(self._random, self._mounted).interruption(ways))
 
     def _waits(self):
         wanted, release = self._drawer.contend(*self._rivals(2))

@@ -50,6 +50,17 @@ class Section(NamedTuple):
     error: Errno | None
 
 
+class Worked(NamedTuple):
+    """One call of a thread that an outage may interrupt."""
+
+    # Its error, or the attributes of a file that it has made or has given a time.
+    result: object
+    # When it began and returned, and when its thread knew the result, on the monotonic clock.
+    began: float
+    ended: float
+    learned: float
+
+
 def cell_path(cell):
     return f"{TOP}/cells/{cell}"
 
@@ -116,6 +127,22 @@ class JobProcess(Process):
             except OSError as error:
                 errors[path] = Errno.of(error)
         return errors, contents
+
+    def work(self, calls):
+        """Makes calls until one fails."""
+        done = []
+        for step in calls:
+            began, ended, result = time.monotonic(), None, None
+            try:
+                getattr(self, step.name)(**step.arguments)
+                ended = time.monotonic()
+                if step.name in ("open", "write", "truncate", "mkdir", "symlink"):
+                    result = self.stat(step.get("fd"), step.get("path"))
+            except OSError as error:
+                now = time.monotonic()
+                return [*done, Worked(None if ended else Errno.of(error), began, ended or now, now)]
+            done.append(Worked(result, began, ended, time.monotonic()))
+        return done
 
     # ---- records ----
 

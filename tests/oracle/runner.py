@@ -4,6 +4,7 @@ import contextlib
 import time
 
 import failures
+import interruptions
 import races
 import records
 import sections
@@ -13,7 +14,7 @@ from lockstep import Lockstep
 from results import Finding
 
 # After these the mounts are in one of several allowed states, which ext4 cannot follow.
-_FINAL = ("crash", "kill", "take_over", "records", "sections", "successors")
+_FINAL = ("crash", "kill", "take_over", "records", "sections", "successors", "interruption")
 # How long a result that may be late gets to agree. The documented second is no bound on a loaded machine.
 _LAG_SECONDS = 10
 
@@ -64,6 +65,8 @@ def _apply(lockstep, step):
             sections.run(lockstep, step.lanes, **step.arguments)
         case "successors":
             successors.run(lockstep, step.lanes, **step.arguments)
+        case "interruption":
+            interruptions.run(lockstep, step.lanes, **step.arguments)
         case "race":
             races.race(lockstep, step.lanes, **step.arguments)
         case "hand_over":

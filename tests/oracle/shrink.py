@@ -28,8 +28,8 @@ def shrink(runner, steps, finding, seconds):
     if steps[-1].name == "race":
         accept(steps[:-1] + [event("audit", host=lane[0].host) for lane in steps[-1].lanes if lane], any_signature=True)
 
-    # Jobs and successors have their own files.
-    if steps[-1].name in ("records", "sections", "successors"):
+    # Jobs, successors and interruptions have their own files.
+    if steps[-1].name in ("records", "sections", "successors", "interruption"):
         accept([step for step in steps[:-1] if step.name in ("mount", "unmount", "limit")] + steps[-1:])
 
     # Whole kinds of steps first, which removes most of a program in a few runs. Pauses make every run slow.

@@ -24,7 +24,7 @@ pub(super) async fn run(process: &mut Process, directory: InodeId) -> Exit<()> {
     let history = Rc::new(History::default());
     let work = Rc::new(Work::draw(&mut process.prng, directory, history.clone()));
     work.prepare(process).await?;
-    for _ in 0..process.prng.between(1, 4) {
+    for _ in 0..*process.prng.pick(&[1, 2, 4, 4, 6]) {
         let work = work.clone();
         process.spawn(writer, Start::Early, async move |process| work.run(process).await).await;
     }

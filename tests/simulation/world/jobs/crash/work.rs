@@ -75,6 +75,8 @@ pub(super) struct Work {
     history: Rc<History>,
     /// Most jobs draw only a few kinds, because a call that waits for earlier changes hides those that should.
     acts: Vec<Act>,
+    /// A mount does not buffer the change of an ACL.
+    sets_acls: bool,
     /// How often in 100 a thread changes an attribute of an open file, or syncs one.
     attributes_percent: u64,
     syncs_percent: u64,
@@ -89,8 +91,13 @@ impl Work {
         let some = (0..prng.between(2, 5)).map(|_| *prng.pick(&ACTS)).collect();
         Self {
             history,
-            acts: if prng.chance(1, 4) { ACTS.into() } else { some },
-            attributes_percent: *prng.pick(&[0, 20, 60]),
+            acts: match prng.below(6) {
+                0 => vec![Act::Save],
+                1 => ACTS.into(),
+                _ => some,
+            },
+            sets_acls: prng.chance(1, 3),
+            attributes_percent: *prng.pick(&[0, 20, 60, 60]),
             syncs_percent: *prng.pick(&[0, 0, 0, 5]),
             large_files_left: Cell::new(if prng.chance(1, 4) { LARGE_FILES_MAX } else { 0 }),
             directories: RefCell::new(vec![root]),
@@ -314,7 +321,7 @@ impl Thread<'_> {
                 let call = Call::SetAttributes { inode, set };
                 self.change(format!("chown {number}"), call, |look| look.owner = (number, number)).await
             }
-            3 => {
+            3 if self.work.sets_acls => {
                 let acl = Acl::of_mode(mode).granting(number, 4);
                 let call = Call::SetAcl { inode, default: false, value: Some(acl.bytes()), clear_set_group_id: false };
                 let set = |look: &mut Look| {
@@ -323,7 +330,7 @@ impl Thread<'_> {
                 };
                 self.change(format!("set an ACL for {number}"), call, set).await
             }
-            4 | 5 => {
+            3..=5 => {
                 let (name, value) = (Bytes::from_static(b"user.tag"), Bytes::from(number.to_string()));
                 let call = Call::SetXattr { inode, name: name.clone(), value: value.clone(), mode: XattrMode::Set };
                 self.change(format!("setxattr {number}"), call, |look| _ = look.xattrs.insert(name, value)).await
