@@ -80,6 +80,13 @@ fn only_a_replaced_host_stays_out() {
 }
 
 #[test]
+fn a_crash_leaves_a_state_that_the_host_really_had() {
+    let arguments = ["--without=events,transfers,handles,rings,sidecars", "--steps=1", "--with=interruptions"];
+    let extent = Extent { programs: 2, first_seed: 4, minutes: 3 };
+    compare("oracle::a_crash_leaves_a_state_that_the_host_really_had", &extent, &arguments);
+}
+
+#[test]
 fn races_that_once_failed_match_ext4() {
     if !can_mount("oracle::races_that_once_failed_match_ext4", &NEEDS) {
         return;

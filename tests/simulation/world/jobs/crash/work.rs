@@ -89,15 +89,16 @@ pub(super) struct Work {
 impl Work {
     pub(super) fn draw(prng: &mut Prng, root: InodeId, history: Rc<History>) -> Self {
         let some = (0..prng.between(2, 5)).map(|_| *prng.pick(&ACTS)).collect();
+        let (acts, attributes_percent) = match prng.below(5) {
+            0 => (vec![Act::Save], 60),
+            1 => (ACTS.into(), 20),
+            _ => (some, *prng.pick(&[0, 0, 20, 60])),
+        };
         Self {
             history,
-            acts: match prng.below(6) {
-                0 => vec![Act::Save],
-                1 => ACTS.into(),
-                _ => some,
-            },
+            acts,
             sets_acls: prng.chance(1, 3),
-            attributes_percent: *prng.pick(&[0, 20, 60, 60]),
+            attributes_percent,
             syncs_percent: *prng.pick(&[0, 0, 0, 5]),
             large_files_left: Cell::new(if prng.chance(1, 4) { LARGE_FILES_MAX } else { 0 }),
             directories: RefCell::new(vec![root]),
