@@ -51,23 +51,23 @@ impl Site {
         self.reader.join(&writer.name)
     }
 
-    /// Crashes a writer while its threads work, once they have counted `enough` steps. A thread ends at its first error.
+    /// Crashes a writer while a job runs, once that has counted `enough` steps. The job ends at its first error.
     fn crash_amid(
         &mut self,
         writer: &Writer,
-        (threads, enough): (usize, usize),
-        work: impl Fn(usize, &AtomicUsize) -> io::Result<()> + Sync,
+        enough: usize,
+        job: impl FnOnce(&AtomicUsize) -> io::Result<()> + Send,
     ) -> PathBuf {
-        let (steps, work) = (&AtomicUsize::new(0), &work);
+        let steps = AtomicUsize::new(0);
         std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..threads).map(|thread| scope.spawn(move || work(thread, steps))).collect();
-            // A pause between two looks would let the threads run out of work.
-            while steps.load(Ordering::Relaxed) < enough && !threads.iter().any(|thread| thread.is_finished()) {
+            let job = scope.spawn(|| job(&steps));
+            // The longer pauses of `until` would let the job end.
+            while steps.load(Ordering::Relaxed) < enough && !job.is_finished() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             let (done, seen) = (steps.load(Ordering::Relaxed), self.crash(writer));
-            let results: Vec<_> = threads.into_iter().map(|thread| thread.join().expect("no panic")).collect();
-            assert!(done >= enough, "a thread has ended after {done} steps: {results:?}");
+            let result = job.join().expect("no panic");
+            assert!(done >= enough, "the job has ended after {done} steps: {result:?}");
             seen
         })
     }
@@ -95,52 +95,55 @@ fn xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
     getxattr(path, name, &mut value[..]).ok().map(|length| value[..length].to_vec())
 }
 
-/// Makes each file private, and only then writes it. The next file is created first, so that another file's create
-/// always lies between a file's create and its attributes.
-fn issue_tokens(at: &Path, how: &str, thread: usize, steps: &AtomicUsize) -> io::Result<()> {
-    let create = |number: usize| File::create_new(at.join(format!("token-{thread}-{number}")));
-    let mut next = create(0)?;
-    for number in 1.. {
-        let mut file = std::mem::replace(&mut next, create(number)?);
-        fchown(&file, Some(1000), Some(100))?;
-        if how != "plain" {
-            fsetxattr(&file, "user.issued", b"today", XattrFlags::empty())?;
-        }
-        match how {
-            "acl" => fsetxattr(&file, ACL_NAME, &acl(), XattrFlags::empty())?,
-            _ => file.set_permissions(Permissions::from_mode(0o600))?,
-        }
-        file.write_all(b"secret")?;
-        if number == 1 {
-            file.sync_all()?;
-        }
-        steps.fetch_add(1, Ordering::Relaxed);
+/// Makes a new file private, and only then writes it.
+fn issue_token(mut file: File, how: &str) -> io::Result<File> {
+    fchown(&file, Some(1000), Some(100))?;
+    if how != "plain" {
+        fsetxattr(&file, "user.issued", b"today", XattrFlags::empty())?;
     }
-    Ok(())
+    match how {
+        "acl" => fsetxattr(&file, ACL_NAME, &acl(), XattrFlags::empty())?,
+        _ => file.set_permissions(Permissions::from_mode(0o600))?,
+    }
+    file.write_all(b"secret")?;
+    Ok(file)
 }
 
+/// Another thread's create comes between a token's create and its attributes, and that file is still open at the crash.
 #[test]
 fn a_secret_never_shows_without_the_attributes_that_were_set_before_it() {
+    /// Long enough for a mount to store a closed file, and shorter than a create waits for its file's close.
+    const BEFORE_CRASH: Duration = Duration::from_millis(200);
     if !can_mount("crash_order::a_secret_never_shows_without_the_attributes_that_were_set_before_it", &[]) {
         return;
     }
-    let mut site = Site::start();
-    for (how, threads) in [("plain", 1), ("chmod", 4), ("acl", 4)] {
+    let (mut site, mut exposed) = (Site::start(), Vec::new());
+    for how in ["plain", "chmod", "acl"] {
         let writer = site.writer(how, "writeback_delay=1s");
-        let seen =
-            site.crash_amid(&writer, (threads, 200), |thread, steps| issue_tokens(&writer.at, how, thread, steps));
+        let create = |name: &str| File::create_new(writer.at.join(name)).expect("created");
+        for name in ["first", "second"] {
+            issue_token(create(name), how).and_then(|file| file.sync_all()).expect("synced");
+        }
+        let (token, other) = (create("token"), create("other"));
+        issue_token(token, how).expect("written");
+        std::thread::sleep(BEFORE_CRASH);
+        let seen = site.crash(&writer);
+        drop(other);
+
         let paths = fs::read_dir(seen).expect("listed").map(|entry| entry.expect("listed").path());
         let secrets: Vec<PathBuf> = paths.filter(|path| !fs::read(path).expect("read").is_empty()).collect();
-        assert!(!secrets.is_empty(), "{how}: the first files were synced");
+        assert!(secrets.len() >= 2, "{how}: the first files were synced");
         let (mode, acl) = if how == "acl" { (0o640, Some(acl())) } else { (0o600, None) };
         let expected = (mode, 1000, 100, (how != "plain").then(|| b"today".to_vec()), acl);
         for path in secrets {
-            let file = fs::metadata(&path).expect("there");
-            let found =
-                (file.mode() & 0o777, file.uid(), file.gid(), xattr(&path, "user.issued"), xattr(&path, ACL_NAME));
-            assert_eq!(found, expected, "{}", path.display());
+            let (file, tag) = (fs::metadata(&path).expect("there"), xattr(&path, "user.issued"));
+            let found = (file.mode() & 0o777, file.uid(), file.gid(), tag, xattr(&path, ACL_NAME));
+            if found != expected {
+                exposed.push(format!("{}: {found:?}", path.display()));
+            }
         }
     }
+    assert!(exposed.is_empty(), "{exposed:#?}");
 }
 
 // ---- a marker ----
@@ -246,16 +249,16 @@ fn a_paused_hosts_marker_shows_only_with_its_closed_files() {
 
 #[test]
 fn a_crash_moves_the_time_of_exactly_the_files_whose_bytes_have_changed() {
-    /// The crash comes after a third of the files, so some are certainly untouched.
-    const FILES: usize = 300;
+    /// The crash comes after two thirds of them, and the job never touches the last.
+    const FILES: usize = 120;
     if !can_mount("crash_order::a_crash_moves_the_time_of_exactly_the_files_whose_bytes_have_changed", &[]) {
         return;
     }
     let mut site = Site::start();
-    for (name, sync_every, option) in [("synced", 1, NO_TIMER), ("buffered", 50, "writeback_delay=50ms")] {
+    for (name, sync_every, option) in [("synced", 1, NO_TIMER), ("buffered", FILES, "writeback_delay=50ms")] {
         let writer = site.writer(name, option);
         make_tables(&writer.at, FILES);
-        let seen = site.crash_amid(&writer, (1, FILES / 3 + 40), |_, steps| {
+        let seen = site.crash_amid(&writer, FILES * 2 / 3, |steps| {
             for number in 0..FILES - 1 {
                 let file = update(&table(&writer.at, number), PATCH)?;
                 if number % sync_every == 0 {

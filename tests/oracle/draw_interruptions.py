@@ -9,6 +9,7 @@ TOP = "/interrupted"
 _MIB = 1 << 20
 _EDITS = ("overwrite", "patch", "patch", "patch", "append", "overwrite_and_append", "rewrite", "resize")
 _ACTS = ("save", "save", "mark", "mark", "mkdir", "symlink", "set_attribute", "rename", "replace", "link", "unlink", *_EDITS)
+_ATTRIBUTES = ("chmod", "chown", "setxattr", "set_acl", "utimens")
 # The large files of one program.
 _LARGE_FILES_MAX = 2
 
@@ -21,7 +22,6 @@ class InterruptionDrawer:
         # Most programs have only a few kinds, because a call that waits for earlier changes hides those that should.
         some = random.sample(_ACTS, random.randint(1, 4))
         self._acts = self._pick(["save"], _ACTS, some, some, [*some, "mark"], [self._pick(*_EDITS), "mark"])
-        self._attributes = ["chmod", "chown", "setxattr", "utimens", *self._pick([], ["set_acl"])]
         self._attribute_share, self._sync_share = self._pick(0, 0.2, 0.6, 0.6), self._pick(0, 0, 0, 0.05)
         self._large_files_left = self._pick(0, 0, 0, _LARGE_FILES_MAX)
         # With the longest, the threads work for longer than the mount buffers a write.
@@ -94,7 +94,7 @@ class InterruptionDrawer:
             self._files = [other for other in self._files if other["names"]]
 
     def _set_attribute(self, name=None, **where):
-        name, number = name or self._pick(*self._attributes), next(self._numbers)
+        name, number = name or self._pick(*_ATTRIBUTES), next(self._numbers)
         arguments = {
             "chmod": {"mode": self._random.randrange(0o1000)},
             "chown": {"owner": number, "group": number},

@@ -75,8 +75,6 @@ pub(super) struct Work {
     history: Rc<History>,
     /// Most jobs draw only a few kinds, because a call that waits for earlier changes hides those that should.
     acts: Vec<Act>,
-    /// A mount does not buffer the change of an ACL.
-    sets_acls: bool,
     /// How often in 100 a thread changes an attribute of an open file, or syncs one.
     attributes_percent: u64,
     syncs_percent: u64,
@@ -97,7 +95,6 @@ impl Work {
         Self {
             history,
             acts,
-            sets_acls: prng.chance(1, 3),
             attributes_percent,
             syncs_percent: *prng.pick(&[0, 0, 0, 5]),
             large_files_left: Cell::new(if prng.chance(1, 4) { LARGE_FILES_MAX } else { 0 }),
@@ -322,7 +319,7 @@ impl Thread<'_> {
                 let call = Call::SetAttributes { inode, set };
                 self.change(format!("chown {number}"), call, |look| look.owner = (number, number)).await
             }
-            3 if self.work.sets_acls => {
+            3 => {
                 let acl = Acl::of_mode(mode).granting(number, 4);
                 let call = Call::SetAcl { inode, default: false, value: Some(acl.bytes()), clear_set_group_id: false };
                 let set = |look: &mut Look| {
@@ -331,7 +328,7 @@ impl Thread<'_> {
                 };
                 self.change(format!("set an ACL for {number}"), call, set).await
             }
-            3..=5 => {
+            4 | 5 => {
                 let (name, value) = (Bytes::from_static(b"user.tag"), Bytes::from(number.to_string()));
                 let call = Call::SetXattr { inode, name: name.clone(), value: value.clone(), mode: XattrMode::Set };
                 self.change(format!("setxattr {number}"), call, |look| _ = look.xattrs.insert(name, value)).await
