@@ -8,7 +8,20 @@ from program import call, event
 TOP = "/interrupted"
 _MIB = 1 << 20
 _EDITS = ("overwrite", "patch", "patch", "patch", "append", "overwrite_and_append", "rewrite", "resize")
-_ACTS = ("save", "save", "mark", "mark", "mkdir", "symlink", "set_attribute", "rename", "replace", "link", "unlink", *_EDITS)
+_ACTS = (
+    "save",
+    "save",
+    "mark",
+    "mark",
+    "mkdir",
+    "symlink",
+    "set_attribute",
+    "rename",
+    "replace",
+    "link",
+    "unlink",
+    *_EDITS,
+)
 _ATTRIBUTES = ("chmod", "chown", "setxattr", "set_acl", "utimens")
 # The large files of one program.
 _LARGE_FILES_MAX = 2
@@ -21,8 +34,10 @@ class InterruptionDrawer:
         self._numbers = itertools.count(1)
         # Most programs have only a few kinds, because a call that waits for earlier changes hides those that should.
         some = random.sample(_ACTS, random.randint(1, 4))
-        self._acts = self._pick(["save"], _ACTS, some, some, [*some, "mark"], [self._pick(*_EDITS), "mark"])
-        self._attribute_share, self._sync_share = self._pick(0, 0.2, 0.6, 0.6), self._pick(0, 0, 0, 0.05)
+        self._acts = self._pick(_ACTS, some, [*some, "mark"], [self._pick(*_EDITS), "mark"])
+        self._attribute_share, self._sync_share = self._pick(0, 0, 0.2, 0.6), self._pick(0, 0, 0, 0.05)
+        if self._chance(0.25):
+            self._acts, self._attribute_share = ["save"], 0.6
         self._large_files_left = self._pick(0, 0, 0, _LARGE_FILES_MAX)
         # With the longest, the threads work for longer than the mount buffers a write.
         self._rest = self._pick(0, 0.005, 0.06)

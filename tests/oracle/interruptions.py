@@ -43,7 +43,9 @@ def _read_tree(lockstep, host):
             nodes.setdefault(node["stat"].inode, (node, []))[1].append(path)
     return {
         inode: order.Found(
-            _look(names, node), order.cells_of(node.get("content", b"")), node["stat"].mtime if "content" in node else None
+            _look(names, node),
+            order.cells_of(node.get("content", b"")),
+            node["stat"].mtime if "content" in node else None,
         )
         for inode, (node, names) in nodes.items()
     }
@@ -187,7 +189,9 @@ def run(lockstep, lanes, host, how, delay, fence, stalled=None):
             reader = others[0] if others else _NEWCOMER
             tree, reading = _read_steady_tree(lockstep, reader)
         results = [thread.wait()[0].result for thread in threads]
-        timings = {id(step): timed for pair in zip(lanes, results, strict=True) for step, timed in zip(*pair, strict=False)}
+        timings = {
+            id(step): timed for pair in zip(lanes, results, strict=True) for step, timed in zip(*pair, strict=False)
+        }
         lockstep.calls_compared += len(timings)
         rehearsal.judge(timings, tree, reading)
         if how != "crash" and others:
