@@ -1,6 +1,8 @@
 """What a host's death may leave of the calls that it made since everything was durable (docs/reference/semantics.md, P1 and P2).
 
-* The names are those after some prefix of the calls, which includes each call before an `fsync`.
+* The names, modes, owners, ACLs and extended attributes are those after some prefix of the calls, which includes each
+  call before an `fsync`.
+* No file is older than its last `close` before the end of that prefix, unless the host has mapped it.
 * No file is older than its last `fsync`.
 * A file that the host had closed has the content that it had at some `close`.
 * In a file that was still open for writing, each byte is one that the file had at that offset.
@@ -19,6 +21,8 @@ class _Version(NamedTuple):
     content: bytes
     # Whether a close saw it, or no descriptor could have been in the middle of writing it.
     is_complete: bool
+    # The number of the last call after which the file had this content.
+    until: int
 
 
 class _File:
@@ -27,8 +31,11 @@ class _File:
         self.fd = os.open(path, os.O_PATH | os.O_NOFOLLOW)
         self.versions = []
         self.permissions = set()
+        # The numbers of the calls after which it was not open for writing.
+        self.closed = []
+        self.was_mapped = False
 
-    def record(self, is_complete):
+    def record(self, number, is_complete):
         seen = os.fstat(self.fd)
         self.permissions.add((seen.st_mode, seen.st_uid, seen.st_gid))
         if stat.S_ISREG(seen.st_mode):
@@ -36,7 +43,7 @@ class _File:
                 content = file.read()
             if self.versions and self.versions[-1].content == content:
                 is_complete |= self.versions.pop().is_complete
-            self.versions.append(_Version(content, is_complete))
+            self.versions.append(_Version(content, is_complete, number))
 
     def make_durable(self):
         self.versions = [version._replace(is_complete=True) for version in self.versions[-1:]]
@@ -48,7 +55,7 @@ class History:
     def __init__(self, lockstep, host):
         self._lockstep, self._host = lockstep, host
         self._files = {}
-        self._trees = []
+        self._trees, self._number = [], 0
         self._record(None)
         for file in self._files.values():
             file.make_durable()
@@ -69,7 +76,7 @@ class History:
         if isinstance(result, Errno) or inode is None:
             return
         if step.name == "put" and inode in self._files:
-            self._files[inode].versions.insert(-1, _Version(b"", is_complete=False))
+            self._files[inode].versions.insert(-1, _Version(b"", is_complete=False, until=self._number))
         is_fsync = step.get("how", "fsync") != "sync_file_range" if step.name == "sync" else step.get("sync")
         if is_fsync:
             del self._trees[:-1]
@@ -80,13 +87,18 @@ class History:
     def _record(self, closed):
         reference = self._lockstep.reference
         tree = reference.query(auditor(self._host), "audit")
-        self._trees.append((_names(tree), {path: node["stat"].inode for path, node in tree.items()}))
+        self._number += 1
+        self._trees.append((_names(tree), {path: node["stat"].inode for path, node in tree.items()}, self._number))
         for path, node in tree.items():
             if node["stat"].inode not in self._files:
                 self._files[node["stat"].inode] = _File(reference.root + path)
         self._open = self._lockstep.open_for_writing(self._host)
+        views = (reference.slots(process)["views"] for process in reference.processes(self._host))
+        mapped = {file.inode for of_process in views for file, _ in of_process.values()}
         for inode, file in self._files.items():
-            file.record(inode == closed or inode not in self._open)
+            file.record(self._number, inode == closed or inode not in self._open)
+            file.closed += [self._number] * (inode not in self._open)
+            file.was_mapped |= inode in mapped
 
     def check(self, tree, what):
         """Raises a Finding unless the promises allow this tree."""
@@ -94,15 +106,18 @@ class History:
             for error in (value for value in node.values() if isinstance(value, Errno)):
                 raise Finding(f"{what}: a file gives {error}", ascii(path))
         names = _names(tree)
-        faults = [self._fault(tree, inodes) for known, inodes in self._trees if known == names]
+        faults = [self._fault(tree, inodes, number) for known, inodes, number in self._trees if known == names]
         if not faults:
             wrong = difference(names, self._trees[-1][0])
-            raise Finding(f"{what}: the names are those of no allowed moment", f"compared with the last, {wrong.text}")
+            raise Finding(
+                f"{what}: the names and attributes are those of no allowed moment",
+                f"compared with the last, {wrong.text}",
+            )
         if all(faults):
-            problem, detail = faults[-1]
+            problem, detail = faults[0]
             raise Finding(f"{what}: {problem}", detail)
 
-    def _fault(self, tree, inodes):
+    def _fault(self, tree, inodes, number):
         for path, node in tree.items():
             file, found = self._files[inodes[path]], node["stat"]
             if (found.mode, found.owner, found.group) not in file.permissions:
@@ -115,8 +130,12 @@ class History:
             if inodes[path] in self._open:
                 if not _is_mixture(content, [version.content for version in file.versions]):
                     return "an open file has lost durable bytes, or has foreign ones", detail
-            elif (content, True) not in file.versions:
+                continue
+            fits = [version.until for version in file.versions if version.is_complete and version.content == content]
+            if not fits:
                 return f"a closed file is {'neither old nor new' if content else 'empty'}", detail
+            if not file.was_mapped and any(fits[-1] < closed < number for closed in file.closed):
+                return "a change is ahead of a file that was closed before", detail
         return None
 
 
@@ -124,6 +143,10 @@ def _names(tree):
     return {
         path: {
             "type": stat.S_IFMT(node["stat"].mode),
+            # A write clears the set-id bits and the capabilities, so those follow the content.
+            "mode": node["stat"].mode & 0o1777,
+            "owner": (node["stat"].owner, node["stat"].group),
+            "xattrs": {key: value for key, value in node["xattrs"].items() if key != "security.capability"},
             "target": node.get("target"),
             "same file as": node["same file as"],
         }

@@ -1,6 +1,6 @@
 //! Runs the oracle in `tests/oracle`, which compares random programs on real mounts with ext4.
 //!
-//! The default run has fixed seeds and takes about a minute in all. `--long` takes 30 minutes, on fresh seeds.
+//! The default run has fixed seeds and takes about a minute in all. `--long` takes 36 minutes, on fresh seeds.
 
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -100,6 +100,19 @@ fn a_replaced_host_changes_nothing_and_an_innocent_one_returns() {
     panic!("{} hosts were replaced, and {} resumed", totals.stats.successions, totals.stats.resumes);
 }
 
+/// The seeds must reach trees that lack buffered changes, and mounts that replay theirs.
+#[test]
+fn a_crash_or_a_pause_leaves_a_state_that_the_mount_really_had() {
+    let mut totals = Totals::default();
+    for seed in seeds(6, 1000) {
+        let outcome = holdfast_simulation::run_crashes(seed, None, 0)
+            .unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+        totals.add(&outcome.totals);
+    }
+    let stats = totals.stats;
+    assert!(stats.trees_behind > 0 && stats.replays > 0, "{} trees, {} replays", stats.trees_behind, stats.replays);
+}
+
 /// In this seed, a file's write lease arrives while its close is in flight, and a program then appends to it again.
 #[test]
 fn a_mount_does_not_write_into_a_reservation_that_its_close_has_released() {

@@ -35,8 +35,12 @@ pub(super) async fn run(process: &mut Process, directory: InodeId) -> Exit<()> {
     process.spawn(inspector, Start::Late, async move |process| inspect(process, directory, &shared).await).await;
 
     process.await_audit().await?;
-    let loss = if process.round.keeps_changes(writer) { Loss::None } else { Loss::Possible };
+    let loss = if process.round.keeps_changes(writer) { Loss::None } else { possible_loss(&process.round) };
     check(process, directory, &history, loss, "in the end").await
+}
+
+fn possible_loss(round: &Round) -> Loss {
+    if round.is_struck_twice.get() { Loss::Contents } else { Loss::Tail }
 }
 
 /// Checks the tree in each outage, which lasts until that is done.
@@ -46,7 +50,7 @@ async fn inspect(process: &mut Process, directory: InodeId, history: &History) -
         if !process.round.awaits_inspection.get() {
             return Ok(());
         }
-        check(process, directory, history, Loss::Possible, "during the outage").await?;
+        check(process, directory, history, possible_loss(&process.round), "during the outage").await?;
         process.round.awaits_inspection.set(false);
     }
 }

@@ -85,6 +85,8 @@ pub(crate) struct Round {
     pub(crate) successions: Cell<u64>,
     /// The outage lasts until another host has checked what the first one has left.
     pub(crate) awaits_inspection: Cell<bool>,
+    /// The first host may have failed again before it had recovered from a fence or the loss of its worker.
+    pub(crate) is_struck_twice: Cell<bool>,
     /// The checked trees that lacked some of the first host's calls.
     pub(crate) trees_behind: Cell<u64>,
     /// The volume is about to reach its size limit.

@@ -255,6 +255,7 @@ impl Director<'_> {
             self.idle(STORAGE_AWAY)?;
         }
         if twist == Some(Twist::WorkerDiesFirst) {
+            self.round.is_struck_twice.set(self.sim.is_remembered(first));
             self.sim.forget_what_was_read(first);
             self.keep_busy(50)?;
         }
@@ -338,6 +339,7 @@ impl Director<'_> {
         match self.plan.twist {
             Some(Twist::WorkerDies) => self.sim.forget_what_was_read(first),
             Some(twist @ (Twist::Relapse | Twist::CrashesInReplay)) => {
+                self.round.is_struck_twice.set(true);
                 self.leave(first, if twist == Twist::Relapse { self.plan.absences[0] } else { Absence::Crashed });
                 self.sit_out()?;
                 self.come_back(first);

@@ -1,6 +1,7 @@
 //! A file's content as cells, each of which names the write that filled it.
 
 use bytes::Bytes;
+use holdfast_types::size::MIB;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -35,6 +36,11 @@ impl Content {
 
     pub(super) fn cells(&self) -> u64 {
         self.0.len() as u64
+    }
+
+    /// Whether a mount could store it before the file's create.
+    pub(super) fn can_be_staged(&self) -> bool {
+        self.cells() * CELL_BYTES <= MIB && !self.0.contains(&HOLE)
     }
 
     pub(super) fn resize(&mut self, cells: u64) {

@@ -26,11 +26,15 @@ use std::fmt::Write;
 const CONTENT_AHEAD: &str = "a file's content is ahead of its attributes";
 const TIME_LOST: &str = "a time that a program has set is lost";
 
-/// Whether the mount may have lost unsynced changes.
+/// What the mount may have lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Loss {
-    Possible,
     None,
+    /// Its last unsynced calls.
+    Tail,
+    /// Also contents that precede a change which shows, because it has failed again while it recovered. A new worker and
+    /// a resumed mount commit their changes first. A file that is sparse or larger than 1 MiB may then be empty.
+    Contents,
 }
 
 /// Returns the number of files that lack some of their steps, or an example of each kind of fault. Calls that have
@@ -45,7 +49,7 @@ pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss) -> R
         let has_first_name = |found: &Found| found.state.look.names == object.steps[0].after.look.names;
         let by_name = || tree.iter().find(|(_, found)| has_first_name(found)).map(|(inode, _)| *inode);
         let found = object.inode.or_else(by_name).and_then(|inode| unclaimed.remove(&inode));
-        let file = File { object, found, since, settled: history.settled.get() };
+        let file = File { object, found, since, settled: history.settled.get(), loss };
         files.push((file, file.fits(&mut faults)));
     }
     for (inode, found) in unclaimed {
@@ -134,7 +138,7 @@ struct Demands<'a> {
     closes: Demand<'a>,
 }
 
-/// A way to explain what was found of a file, in numbers of its first steps. In a closed file the three are equal.
+/// A way to explain what was found of a file, in numbers of its first steps.
 #[derive(Clone, Copy)]
 struct Fit {
     /// The changes among these show, and no others.
@@ -153,6 +157,7 @@ struct File<'a> {
     since: u64,
     /// See [`History::settled`].
     settled: u64,
+    loss: Loss,
 }
 
 impl<'a> File<'a> {
@@ -171,7 +176,10 @@ impl<'a> File<'a> {
         let matters = |step: &&Step| step.kind.alters_content() || step.kind == Kind::Close;
         let (earlier, later) = self.steps().split_at(count);
         let nearest = [earlier.iter().rfind(matters), later.iter().find(matters)];
+        let may_be_empty = |close: &Step| self.loss == Loss::Contents && !close.after.content.can_be_staged();
+        let is_empty = self.steps()[count - 1].after.content.cells() == 0;
         nearest.into_iter().any(|step| step.is_some_and(|step| step.kind == Kind::Close))
+            || (is_empty && later.iter().find(|step| step.kind == Kind::Close).is_some_and(may_be_empty))
             || self.object.kind != FileKind::File
     }
 
@@ -187,28 +195,32 @@ impl<'a> File<'a> {
         let looks = counts(&|after| after.look == state.look);
         let mut whole = counts(&|after| after.content == state.content);
         whole.retain(|count| self.is_whole(*count));
-        let fits: Option<Vec<Fit>> = if self.is_open() {
-            self.mixture(&state.content).map(|(writes, parts)| {
-                // A truncation shows in the content exactly if it shows as a change.
-                let cuts = |from: usize, to: usize| (from..to).any(|at| self.steps()[at].kind == Kind::Truncate);
-                let fits = looks.iter().filter(|count| !cuts(writes, **count) && !cuts(**count, parts));
-                fits.map(|count| Fit { changes: *count, writes, parts }).collect()
-            })
-        } else {
-            let fits = whole.iter().copied().filter(|count| looks.contains(count));
-            Some(fits.map(exact).collect()).filter(|_| !whole.is_empty())
+        // The numbers of steps whose writes may show whole, and in part.
+        let contents: Vec<(usize, usize)> = match self.is_open() {
+            true => self.mixture(&state.content).into_iter().collect(),
+            false => whole.iter().map(|count| (*count, *count)).collect(),
         };
-        let kind = match &fits {
+        let with_contents = |&changes| contents.iter().map(move |&(writes, parts)| Fit { changes, writes, parts });
+        let fits: Vec<Fit> = looks.iter().flat_map(with_contents).filter(|fit| self.hangs_together(*fit)).collect();
+        let kind = match contents[..] {
+            _ if !fits.is_empty() => return self.in_own_order(self.fits_with_time(&fits, *mtime, faults), faults),
             _ if looks.is_empty() => "a file has names or attributes that it never had together",
-            None if self.is_open() => "an open file has bytes that it never had",
-            None if state.content.cells() == 0 => "a closed file is empty",
-            None => "a closed file is neither old nor new",
-            Some(fits) if fits.is_empty() && whole.first() > looks.last() => CONTENT_AHEAD,
-            Some(fits) if fits.is_empty() => "a file's attributes are ahead of its content",
-            Some(fits) => return self.in_own_order(self.fits_with_time(fits, *mtime, faults), faults),
+            [] if self.is_open() => "an open file has bytes that it never had",
+            [] if state.content.cells() == 0 => "a closed file is empty",
+            [] => "a closed file is neither old nor new",
+            _ if whole.first() > looks.last() => CONTENT_AHEAD,
+            _ => "a file's attributes are ahead of its content",
         };
         faults.add(kind, || self.to_string());
         Vec::new()
+    }
+
+    /// A closed file's changes and writes end at the same step. In any file, a truncation shows in the content exactly if
+    /// it shows as a change.
+    fn hangs_together(&self, Fit { changes, writes, parts }: Fit) -> bool {
+        let cuts = |from: usize, to: usize| (from..to).any(|at| self.steps()[at].kind == Kind::Truncate);
+        let may_differ = self.is_open() || self.loss == Loss::Contents;
+        (may_differ || changes == writes) && !cuts(writes, changes) && !cuts(changes, parts)
     }
 
     /// For an open file: the most steps whose writes all show, and the fewest that explain every cell.
@@ -287,7 +299,9 @@ impl<'a> File<'a> {
     fn demand(&self, fit: Fit, demands: &mut Demands<'a>) {
         if let Some(step) = self.steps()[..fit.changes].iter().rfind(|step| step.kind.is_change()) {
             demands.changes.raise(step);
-            demands.closes.raise(step);
+            if self.loss != Loss::Contents {
+                demands.closes.raise(step);
+            }
         }
         if let (Some(step), _) = self.reach(fit.parts) {
             demands.changes.raise(step);
