@@ -88,7 +88,10 @@ class History:
         reference = self._lockstep.reference
         tree = reference.query(auditor(self._host), "audit")
         self._number += 1
-        self._trees.append((_names(tree), {path: node["stat"].inode for path, node in tree.items()}, self._number))
+        state = (_names(tree), {path: node["stat"].inode for path, node in tree.items()})
+        # Each state has the number of the call that brought it about.
+        if not self._trees or self._trees[-1][:2] != state:
+            self._trees.append((*state, self._number))
         for path, node in tree.items():
             if node["stat"].inode not in self._files:
                 self._files[node["stat"].inode] = _File(reference.root + path)
