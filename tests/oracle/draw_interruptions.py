@@ -10,7 +10,7 @@ _MIB = 1 << 20
 _EDITS = ("overwrite", "patch", "patch", "patch", "append", "overwrite_and_append", "rewrite", "resize")
 _ACTS = (
     "save",
-    "save",
+    "save_private",
     "mark",
     "mark",
     "mkdir",
@@ -37,7 +37,7 @@ class InterruptionDrawer:
         self._acts = self._pick(_ACTS, some, [*some, "mark"], [self._pick(*_EDITS), "mark"])
         self._attribute_share, self._sync_share = self._pick(0, 0, 0.2, 0.6), self._pick(0, 0, 0, 0.05)
         if self._chance(0.25):
-            self._acts, self._attribute_share = ["save"], 0.6
+            self._acts, self._attribute_share = ["save_private"], 0
         self._large_files_left = self._pick(0, 0, 0, _LARGE_FILES_MAX)
         # With the longest, the threads work for longer than the mount buffers a write.
         self._rest = self._pick(0, 0.005, 0.06)
@@ -84,6 +84,8 @@ class InterruptionDrawer:
         match act if file else "save":
             case "save":
                 self._save()
+            case "save_private":
+                self._save(attributes=3)
             case "mark":
                 self._save(has_content=False)
             case "mkdir":
@@ -119,10 +121,13 @@ class InterruptionDrawer:
         }
         self._emit(name, **where, **arguments[name])
 
-    def _save(self, has_content=True):
+    def _save(self, has_content=True, attributes=0):
+        """Makes a file, and sets that many attributes before it writes."""
         file = {"names": [self._new_path()], "cells": 0}
         self._files.append(file)
         self._emit("open", fd=0, path=file["names"][0], flags="WRONLY|CREAT|EXCL")
+        for _ in range(attributes):
+            self._set_attribute(fd=0)
         if has_content:
             self._linger()
             self._write_whole(file)

@@ -25,9 +25,11 @@ const TIMES_COMMITTED_WITHIN: Duration = Duration::from_millis(1_200);
 /// Programs set times in 2001 or 2096, which no clock of the simulator shows.
 const EPOCHS: [i64; 3] = [1_000_000_000, 1_000_000_000, 4_000_000_000];
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Act {
     Save,
+    /// Sets a new file's attributes first, and then only writes and closes it.
+    SavePrivate,
     Mark,
     Mkdir,
     Symlink,
@@ -52,7 +54,7 @@ enum Edit {
 
 const ACTS: [Act; 17] = [
     Act::Save,
-    Act::Save,
+    Act::SavePrivate,
     Act::Mark,
     Act::Mkdir,
     Act::Symlink,
@@ -87,8 +89,8 @@ pub(super) struct Work {
 impl Work {
     pub(super) fn draw(prng: &mut Prng, root: InodeId, history: Rc<History>) -> Self {
         let some = (0..prng.between(2, 5)).map(|_| *prng.pick(&ACTS)).collect();
-        let (acts, attributes_percent) = match prng.below(5) {
-            0 => (vec![Act::Save], 60),
+        let (acts, attributes_percent) = match prng.below(6) {
+            0 => (vec![Act::SavePrivate], 0),
             1 => (ACTS.into(), 20),
             _ => (some, *prng.pick(&[0, 0, 20, 60])),
         };
@@ -139,22 +141,22 @@ impl Work {
     /// An object whose call has failed stays taken, because its state is unknown.
     async fn act(&self, process: &mut Process, act: Act) -> Exit<()> {
         let taken = match act {
-            Act::Save | Act::Mark | Act::Mkdir | Act::Symlink => None,
+            Act::Save | Act::SavePrivate | Act::Mark | Act::Mkdir | Act::Symlink => None,
             Act::SetAttribute | Act::Rename => self.take(&mut process.prng, |kind| kind != FileKind::Symlink),
             Act::Edit(_) | Act::Replace | Act::Link => self.take(&mut process.prng, |kind| kind == FileKind::File),
             Act::Unlink => self.take(&mut process.prng, |kind| kind != FileKind::Directory),
         };
         let mut thread = Thread { work: self, process, object: taken.unwrap_or_default() };
         match (act, taken) {
-            (Act::Mark, _) => thread.save(false).await?,
+            (Act::Mark | Act::SavePrivate, _) => thread.save(act).await?,
             (Act::Mkdir, _) => thread.make(NewNode::Directory).await?,
             (Act::Symlink, _) => thread.make(NewNode::Symlink(Bytes::from_static(b"target"))).await?,
-            (Act::Save, _) | (_, None) => thread.save(true).await?,
+            (Act::Save, _) | (_, None) => thread.save(Act::Save).await?,
             (Act::Edit(edit), Some(_)) => thread.edit(edit).await?,
             (Act::SetAttribute, Some(_)) => thread.set_attribute().await?,
             (Act::Rename, Some(_)) => thread.rename(None).await?,
             (Act::Replace, Some(old)) => {
-                thread.save(true).await?;
+                thread.save(Act::Save).await?;
                 thread.rename(Some(old)).await?;
                 self.give_back(old);
             }
@@ -350,7 +352,7 @@ impl Thread<'_> {
 
     // ---- contents ----
 
-    async fn save(&mut self, has_content: bool) -> Exit<()> {
+    async fn save(&mut self, act: Act) -> Exit<()> {
         let place = self.new_place();
         self.object = self.work.history.add(FileKind::File);
         let look = Look { names: [place.clone()].into(), mode: 0o755, ..Look::default() };
@@ -358,7 +360,10 @@ impl Thread<'_> {
         let file = self.process.create(place.0, &place.1).await?;
         self.work.history.objects.borrow_mut()[self.object].inode = Some(file.inode);
         self.end_and_stat().await?;
-        if has_content {
+        for _ in 0..if act == Act::SavePrivate { 3 } else { 0 } {
+            self.set_attribute().await?;
+        }
+        if act != Act::Mark {
             self.linger(file).await?;
             self.write_whole(file).await?;
         }
