@@ -4,11 +4,10 @@
 
 use anyhow::ensure;
 use holdfast_tests::command::{quote, shell};
-use holdfast_tests::{Cluster, Ended, Options, can_mount, note, until};
+use holdfast_tests::{Cluster, Options, Told, can_mount, note, until};
 use holdfast_types::size::MIB;
-use std::fs::{self, File};
-use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -38,24 +37,24 @@ fn goes_on_during_a_copy(name: &str, before: &str, job: &str) {
         let shown: serde_json::Value = serde_json::from_str(&run(&format!("{tc} -s -j qdisc show dev eth0"))?)?;
         shown[0]["bytes"].as_u64().map(|bytes| bytes / MIB).ok_or_else(|| anyhow::anyhow!("no count in {shown}"))
     };
-    let is_over = AtomicBool::new(false);
-    let waited = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let (mut file, block) = (File::create(a.join("copy/image"))?, vec![1; MIB as usize]);
-            (0..COPY_MIB).take_while(|_| !is_over.load(Ordering::Relaxed)).try_for_each(|_| file.write_all(&block))
-        });
-        let _ended = Ended(&is_over);
-        let start = until("the copy to begin", LIMIT, || {
-            let sent = sent_mib()?;
-            ensure!(sent >= HEAD_START_MIB, "{sent} MiB are sent");
-            Ok(sent)
-        });
-        let start = start.expect("it has");
-        run(job).expect("the job succeeds");
-        let end = sent_mib().expect("counted");
-        cluster.mounted(slow).kill().expect("killed");
-        end - start
+    let image = format!("of={}", a.join("copy/image").display());
+    // The test's own process must not hold the file, because each child would inherit and close it.
+    let _copy = Told::start(Command::new("dd").args([
+        "if=/dev/zero",
+        &image,
+        "bs=1M",
+        "status=none",
+        &format!("count={COPY_MIB}"),
+    ]));
+    let start = until("the copy to begin", LIMIT, || {
+        let sent = sent_mib()?;
+        ensure!(sent >= HEAD_START_MIB, "{sent} MiB are sent");
+        Ok(sent)
     });
+    let start = start.expect("it has");
+    run(job).expect("the job succeeds");
+    let waited = sent_mib().expect("counted") - start;
+    cluster.mounted(slow).kill().expect("killed");
     note(&format!("{name}: the link carried {waited} MiB during the job"));
     assert!(waited < COPY_MIB / 2, "the job has waited for {waited} of the copy's {COPY_MIB} MiB");
 }
