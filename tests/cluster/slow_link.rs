@@ -38,7 +38,6 @@ fn goes_on_during_a_copy(name: &str, before: &str, job: &str) {
         shown[0]["bytes"].as_u64().map(|bytes| bytes / MIB).ok_or_else(|| anyhow::anyhow!("no count in {shown}"))
     };
     let image = format!("of={}", a.join("copy/image").display());
-    // The test's own process must not hold the file, because each child would inherit and close it.
     let _copy = Told::start(Command::new("dd").args([
         "if=/dev/zero",
         &image,

@@ -3,6 +3,7 @@
 The rule and the search are those of the simulator, which `tests/simulation/world/jobs/crash/verdict.rs` describes.
 """
 
+import itertools
 import math
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -175,12 +176,17 @@ class _File:
             return None
         last, step = shown[-1]
         if step.kind == "set time":
-            return _TIME_LOST
+            # An open file that is new or emptied may get its attributes first. Its bytes then move the time.
+            recent = itertools.takewhile(lambda step: step.kind not in ("close", "fsync"), reversed(self.steps[:last]))
+            is_new = any(earlier.kind in _ALTERS_CONTENT and not earlier.cells for earlier in recent)
+            has_moved = all(other.mtime != mtime for other in self.steps)
+            return None if self._is_open and is_new and self._found.cells and has_moved else _TIME_LOST
         if step.kind in ("old", "create") and step.mtime is not None:
             return "a file has its old bytes and another time"
         if any(later.kind == "set time" and later.mtime == mtime for later in self.steps[last:]):
             return "a time that a program has set is ahead of its writes"
-        if any(earlier.mtime == mtime for earlier in self.steps[:last]) or mtime < (step.mtime or 0):
+        # A size commit that leaves before the newest write is stored carries that write's time less 1 ns.
+        if any(earlier.mtime == mtime for earlier in self.steps[:last]) or mtime < (step.mtime or 0) - 1:
             if step.ended == math.inf:
                 return "a write in flight has left new bytes and an old time"
             return f"{'an open' if self._is_open else 'a closed'} file has new bytes and an old time"

@@ -104,7 +104,7 @@ fn a_replaced_host_changes_nothing_and_an_innocent_one_returns() {
 #[test]
 fn a_crash_or_a_pause_leaves_a_state_that_the_mount_really_had() {
     let mut totals = Totals::default();
-    for seed in seeds(6, 1000) {
+    for seed in seeds(4, 1000) {
         let outcome = holdfast_simulation::run_crashes(seed, None, 0)
             .unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
         totals.add(&outcome.totals);

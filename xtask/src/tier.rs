@@ -34,6 +34,8 @@ const ONLY_LONG: &[&str] = &[
     "slow::a_disk_with_slow_reads_keeps_its_replicas",
     "slow::a_failed_write_fails_only_its_disk",
     "slow::a_slow_node_does_not_stall_clients",
+    "slow_link::an_unused_lock_passes_to_another_host_during_a_copy",
+    "slow_link::another_host_sees_removals_during_a_copy",
     "survival::a_database_and_checked_files_survive_worker_kills",
     "tools::no_tool_waits_for_each_file_on_a_sole_mount",
     // They repeat under PostgreSQL what `snapshots` and `standby` check with plain files.

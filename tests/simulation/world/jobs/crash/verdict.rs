@@ -263,7 +263,13 @@ impl<'a> File<'a> {
             return None;
         }
         if step.kind == Kind::SetTime {
-            return Some(TIME_LOST);
+            // An open file that is new or emptied may get its attributes first. Its bytes then move the time.
+            let is_recent = |step: &&Step| !matches!(step.kind, Kind::Close | Kind::Fsync);
+            let mut earlier = self.steps()[..last].iter().rev().take_while(is_recent);
+            let is_new = earlier.any(|step| step.kind.alters_content() && step.after.content.cells() == 0);
+            let has_moved = self.steps().iter().all(|step| step.mtime != Some(mtime));
+            let has_bytes = self.found.is_some_and(|found| found.state.content.cells() > 0);
+            return (!(self.is_open() && is_new && has_bytes && has_moved)).then_some(TIME_LOST);
         }
         if step.mtime.is_some() && (step.kind == Kind::Create || step.precedes(self.settled)) {
             return Some("a file has its old bytes and another time");
@@ -272,7 +278,9 @@ impl<'a> File<'a> {
         if self.steps()[last..].iter().any(|later| later.kind == Kind::SetTime && gave_it(later)) {
             return Some("a time that a program has set is ahead of its writes");
         }
-        let is_old = self.steps()[..last].iter().any(gave_it) || step.mtime.is_some_and(|own| mtime < own);
+        // A size commit that leaves before the newest write is stored carries that write's time less 1 ns.
+        let is_earlier = step.mtime.is_some_and(|own| mtime.as_nanos() < own.as_nanos() - 1);
+        let is_old = is_earlier || self.steps()[..last].iter().any(gave_it);
         is_old.then_some(match (self.is_open(), step.precedes(self.since)) {
             (false, _) => "a closed file has new bytes and an old time",
             (true, true) => "an open file has new bytes and an old time",
