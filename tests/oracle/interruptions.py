@@ -134,7 +134,7 @@ class _Rehearsal:
             file.record(kind, step)
         return True
 
-    def judge(self, timings, tree, reading, is_complete=False):
+    def judge(self, timings, tree, reading, is_over, is_complete=False):
         """`timings` has the `Worked` record of each call on the mount, by its `id`. `reading` says when the tree was read."""
         tree, files = dict(tree), []
         for file in self._files.values():
@@ -155,7 +155,7 @@ class _Rehearsal:
                 files.append((steps, tree.pop(inode or next(by_name, None), None)))
         for found in tree.values():
             raise Finding("a file was never created", str(found.look))
-        order.judge(files, is_complete)
+        order.judge(files, is_complete, is_over)
 
 
 def run(lockstep, lanes, host, how, delay, fence, stalled=None):
@@ -182,7 +182,8 @@ def run(lockstep, lanes, host, how, delay, fence, stalled=None):
                     mount.kill()
                 else:
                     outage.enter_context(silence(lockstep, [host], how))
-            if not others or (fence and how == "crash"):
+            is_fenced = not others or (fence and how == "crash")
+            if is_fenced:
                 mount.fence()
             if not others:
                 lockstep.volume.mount(_NEWCOMER, "")
@@ -193,13 +194,13 @@ def run(lockstep, lanes, host, how, delay, fence, stalled=None):
             id(step): timed for pair in zip(lanes, results, strict=True) for step, timed in zip(*pair, strict=False)
         }
         lockstep.calls_compared += len(timings)
-        rehearsal.judge(timings, tree, reading)
+        rehearsal.judge(timings, tree, reading, is_over=is_fenced)
         if how != "crash" and others:
             with findings_of("afterwards"):
                 if error := error_of_mount(lockstep, host):
                     raise Finding(f"a mount gives {error}", mount.why_it_is_out())
                 is_complete = has_kept_everything(lockstep, host)
-                rehearsal.judge(timings, *_read_steady_tree(lockstep, reader), is_complete)
+                rehearsal.judge(timings, *_read_steady_tree(lockstep, reader), is_over=True, is_complete=is_complete)
 
 
 def _start(lockstep, lanes):

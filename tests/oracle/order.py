@@ -70,10 +70,13 @@ class _Fit(NamedTuple):
     parts: int
 
 
-def judge(files, is_complete):
-    """`files` has the steps of each file, and what was found of it or None. With `is_complete`, no step may be missing."""
+def judge(files, is_complete, is_over):
+    """`files` has the steps of each file, and what was found of it or None. With `is_complete`, no step may be missing.
+
+    With `is_over`, the mount has returned or is fenced.
+    """
     faults = {}
-    files = [_File(steps, found, faults) for steps, found in files]
+    files = [_File(steps, found, faults, is_over) for steps, found in files]
     # The changes, and the closes, that ended before these steps began must show.
     floor = Step("fsync", "a sync", None, (), math.inf if is_complete else -math.inf)
     syncs = [step for file in files for step in file.steps if step.kind == "fsync" and step.ended < math.inf]
@@ -109,8 +112,8 @@ def _is_mixture(cells, versions):
 
 
 class _File:
-    def __init__(self, steps, found, faults):
-        self.steps, self._found, self._faults = steps, found, faults
+    def __init__(self, steps, found, faults, is_over):
+        self.steps, self._found, self._faults, self._is_over = steps, found, faults, is_over
         # The steps that alter its content or end a version of it, with their positions.
         self._marks = [(at, step) for at, step in enumerate(steps) if step.kind in (*_ALTERS_CONTENT, "close")]
         closed = max((at for at, step in self._marks if step.kind == "close" and step.ended < math.inf), default=-1)
@@ -188,7 +191,8 @@ class _File:
         # A size commit that leaves before the newest write is stored carries that write's time less 1 ns.
         if any(earlier.mtime == mtime for earlier in self.steps[:last]) or mtime < (step.mtime or 0) - 1:
             if step.ended == math.inf:
-                return "a write in flight has left new bytes and an old time"
+                # A write without a lease lands before its time is committed, and no reader of that file fences its host.
+                return "a write in flight has left new bytes and an old time" if self._is_over else None
             return f"{'an open' if self._is_open else 'a closed'} file has new bytes and an old time"
         return None
 

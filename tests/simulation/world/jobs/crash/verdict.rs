@@ -38,8 +38,8 @@ pub(super) enum Loss {
 }
 
 /// Returns the number of files that lack some of their steps, or an example of each kind of fault. Calls that have
-/// returned after the number `since` count as in flight.
-pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss) -> Result<usize, String> {
+/// returned after the number `since` count as in flight. With `is_over`, the mount has returned or is fenced.
+pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss, is_over: bool) -> Result<usize, String> {
     let (objects, mut faults) = (history.objects.borrow(), Faults::default());
     let syncs = history.syncs.borrow();
     let synced = syncs.iter().filter(|(_, returned)| *returned < since).map(|(began, _)| *began).max().unwrap_or(0);
@@ -49,7 +49,7 @@ pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss) -> R
         let has_first_name = |found: &Found| found.state.look.names == object.steps[0].after.look.names;
         let by_name = || tree.iter().find(|(_, found)| has_first_name(found)).map(|(inode, _)| *inode);
         let found = object.inode.or_else(by_name).and_then(|inode| unclaimed.remove(&inode));
-        let file = File { object, found, since, settled: history.settled.get(), loss };
+        let file = File { object, found, since, settled: history.settled.get(), loss, is_over };
         files.push((file, file.fits(&mut faults)));
     }
     for (inode, found) in unclaimed {
@@ -158,6 +158,7 @@ struct File<'a> {
     /// See [`History::settled`].
     settled: u64,
     loss: Loss,
+    is_over: bool,
 }
 
 impl<'a> File<'a> {
@@ -281,7 +282,9 @@ impl<'a> File<'a> {
         // A size commit that leaves before the newest write is stored carries that write's time less 1 ns.
         let is_earlier = step.mtime.is_some_and(|own| mtime.as_nanos() < own.as_nanos() - 1);
         let is_old = is_earlier || self.steps()[..last].iter().any(gave_it);
-        is_old.then_some(match (self.is_open(), step.precedes(self.since)) {
+        // A write without a lease lands before its time is committed, and no reader of that file fences its host.
+        let is_pending = !self.is_over && !step.precedes(self.since);
+        (is_old && !is_pending).then_some(match (self.is_open(), step.precedes(self.since)) {
             (false, _) => "a closed file has new bytes and an old time",
             (true, true) => "an open file has new bytes and an old time",
             (true, false) => "a write in flight has left new bytes and an old time",
