@@ -2,7 +2,12 @@
 //!
 //! `--bugs` checks that each injected bug is caught, or only the one that `--bug` names.
 //!
-//! `--probes` lists the code probes with the number of seeds in which each has fired.
+//! `--probes` lists the probed checks with the number of seeds in which each has fired.
+//!
+//! `--removals` switches off each of those checks, or those that `--check NAME` names, and looks for one of 100 seeds that
+//! notices. `--tries N` tries only the likeliest seeds.
+//!
+//! `--no-tail` does not run a failed seed again for the end of its trace.
 //!
 //! `--notes` marks the result lines for the test runner, which prints only those.
 //!
@@ -22,6 +27,8 @@
 //! | `--rates` | sets, changes and removes rate limits, and takes snapshots |
 //! | `--life` | has an operator that gives every administrative command |
 //! | `--pools` | is such a life with storage pools |
+
+mod removals;
 
 use holdfast_simulation::{
     BUGS, DISKS_RESTORED, Failure, Outcome, Probes, Totals, run, run_any, run_life, run_pauses, run_rushes, run_swarm,
@@ -55,6 +62,10 @@ struct Options {
     keep_going: bool,
     notes: bool,
     probes: bool,
+    removals: bool,
+    checks: Vec<String>,
+    tries: usize,
+    prints_tail: bool,
     kind: Kind,
 }
 
@@ -104,6 +115,10 @@ fn options() -> Result<Options, String> {
         keep_going: false,
         notes: false,
         probes: false,
+        removals: false,
+        checks: Vec::new(),
+        tries: usize::MAX,
+        prints_tail: true,
         kind: PLAIN,
     };
     let mut words = std::env::args().skip(1);
@@ -122,6 +137,10 @@ fn options() -> Result<Options, String> {
             "--trace" => options.trace = number(value()?)? as usize,
             "--keep-going" => options.keep_going = true,
             "--probes" => options.probes = true,
+            "--removals" => options.removals = true,
+            "--check" => options.checks.push(value()?),
+            "--tries" => options.tries = number(value()?)? as usize,
+            "--no-tail" => options.prints_tail = false,
             "--notes" => options.notes = true,
             other => {
                 let kind = [
@@ -150,7 +169,13 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let good = if options.bugs { bugs(&options) } else { seeds(&options) };
+    let good = if options.removals {
+        removals::run(&options).inspect_err(|error| eprintln!("sim: {error}")).unwrap_or(false)
+    } else if options.bugs {
+        bugs(&options)
+    } else {
+        seeds(&options)
+    };
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -234,7 +259,7 @@ fn seeds(options: &Options) -> bool {
         options.say(&probes.to_string());
     }
     if let Some((seed, failure)) = failures.front() {
-        let tail = if options.trace > 0 {
+        let tail = if options.trace > 0 || !options.prints_tail {
             failure.tail.clone()
         } else {
             options.run(*seed, options.bug, TAIL_LINES * 10).err().unwrap_or_else(|| failure.clone()).tail

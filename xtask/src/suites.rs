@@ -204,6 +204,7 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
     if context.tier == Tier::Long {
         steps.push(Step::exits("lives with three shards", &[&program, "--shards", "--seeds", "1000", "--from", "1"]));
         steps.push(Step::exits("rolling upgrades", &[&program, "--upgrade", "--seeds", "1000", "--from", "1"]));
+        steps.push(Step::exits("removed checks are noticed", &[&program, "--notes", "--removals"]));
     }
     Ok(steps)
 }

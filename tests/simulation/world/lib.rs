@@ -57,6 +57,7 @@ mod stats;
 mod story;
 mod task;
 mod truth;
+mod unit_tests;
 mod upgrade;
 
 pub use bugs::{BUGS, Scenario, scenario_for};
@@ -94,6 +95,7 @@ pub use run::turns::run_turns;
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run, run_any};
 pub use stats::{DISKS_RESTORED, Stats, Totals};
+pub use unit_tests::UNIT_TESTS;
 
 use client::Client;
 use faults::{Ambush, DRIFT_PPM_MAX, Waylaid};

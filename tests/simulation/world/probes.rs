@@ -4,7 +4,7 @@
 
 use holdfast_types::probes::Fired;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 const CORES: [&str; 3] = ["crates/client-core", "metadata/core", "storage-node/core"];
@@ -24,10 +24,15 @@ impl Probes {
     /// # Errors
     /// The source cannot be read, or two probes have one name.
     pub fn find() -> io::Result<Self> {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let root = Self::root();
         let mut probes = Self(BTreeMap::new());
         CORES.iter().try_for_each(|core| probes.search(&root, &Path::new(core).join("src")))?;
         Ok(probes)
+    }
+
+    /// The source tree from which the simulator was built.
+    pub fn root() -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
     }
 
     fn search(&mut self, root: &Path, directory: &Path) -> io::Result<()> {
@@ -52,6 +57,19 @@ impl Probes {
             }
         }
         Ok(())
+    }
+
+    /// The names of all probed checks.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// The folder of the crate that has a check.
+    ///
+    /// # Panics
+    /// There is no such check.
+    pub fn core_of(&self, name: &str) -> &'static str {
+        CORES.into_iter().find(|core| self.0[name].place.starts_with(core)).expect("only the cores are searched")
     }
 
     /// Counts the probes of one seed.
