@@ -1,12 +1,13 @@
 //! A simulated client: the real core, and a stand-in for the shell in `crates/client`. Its script chooses the calls.
 
+use super::check_requests::{MountWitness, Sent};
 use super::kernel::Kernel;
 use super::net::Body;
 use super::pages::Pages;
 use super::script::{Script, State};
 use super::slots::slot_of;
 use super::{Local, Phase, Sim, VOLUME};
-use holdfast_client_core::recovery_journal::{Change, JournalRecords, Kind};
+use holdfast_client_core::recovery_journal::{Change, JournalRecords, Key, Kind};
 use holdfast_client_core::{
     Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Expired, Failure, GrownFile, HandleId, Input,
     LostFile, Notice, OpenMode, Reopened, Reply, Ticket,
@@ -59,6 +60,7 @@ pub(super) struct Mount {
     raised: BTreeMap<InodeId, u64>,
     /// How many notices have raised sizes.
     pub(super) raises: u64,
+    pub(super) witness: MountWitness,
 }
 
 /// A worker with a recovery journal is killed in one of this many steps, partway through its effects. That happens a
@@ -84,6 +86,24 @@ impl Mount {
             self.open.remove(handle);
         }
         self.memory.apply(Change::Forget(Kind::Request, id.0));
+        self.witness.on_return(call, result.as_ref().ok());
+    }
+
+    /// Whether it keeps a recovery journal, and that lacks a record.
+    pub(super) fn lacks_record(&self, key: Key) -> bool {
+        self.config.keeps_journal && self.memory.get(key).is_none()
+    }
+
+    /// The files that have a write in flight.
+    pub(super) fn written_files(&self) -> impl Iterator<Item = InodeId> {
+        self.asked.values().filter_map(|asked| match &asked.what {
+            What::Chunk(request, 1..) => request.op.chunk().map(|chunk| chunk.inode),
+            _ => None,
+        })
+    }
+
+    pub(super) fn is_releasing_volume(&self) -> bool {
+        self.asked.values().any(|asked| matches!(asked.what, What::VolumeRelease))
     }
 
     /// Whether an orchestrator created this mount for an instance.
@@ -110,6 +130,7 @@ struct Asked {
     ticket: Ticket,
     to: Actor,
     what: What,
+    sent: Sent,
 }
 
 enum What {
@@ -117,6 +138,7 @@ enum What {
     Query(usize),
     /// A lease renewal, with the time at which it was sent.
     Renewal(WorldTime),
+    VolumeRelease,
     Other,
     /// A chunk request, with its payload size.
     Chunk(Box<ChunkRequest>, usize),
@@ -175,6 +197,7 @@ impl Sim {
             pages: Pages::default(),
             raised: BTreeMap::new(),
             raises: 0,
+            witness: MountWitness::default(),
         });
         self.call(at, super::script::LIFE, Call::Mount);
     }
@@ -204,6 +227,9 @@ impl Sim {
             early: mount.core.async_ops().0,
             returned: None,
         });
+        let written =
+            if let Call::Write { handle, .. } = call { mount.open.get(&handle).map(|open| open.0) } else { None };
+        mount.witness.on_call(self.record.calls.len() - 1, &call, written);
         mount.kernel.used(&mount.open, &call);
         if let Some(result) = mount.kernel.answer(local, &call) {
             self.stats.believed += 1;
@@ -229,8 +255,11 @@ impl Sim {
         let now = self.world.local_now(actor);
         let Some(mount) = &mut self.clients[at].mount else { return true };
         let mut effects = std::mem::take(&mut self.room.client);
-        let before = mount.core.served_under_leases();
+        let (before, session) = (mount.core.served_under_leases(), mount.core.session());
         mount.core.step(now, input, &mut effects);
+        if session.is_some() && mount.core.session() != session {
+            mount.witness = MountWitness::of_heir();
+        }
         holdfast_client_core::invariants::check(&mount.core);
         let served = mount.core.served_under_leases();
         (self.stats.served, self.stats.read) =
@@ -282,7 +311,7 @@ impl Sim {
                 Err(error) => return self.fail(format!("cannot read the recovery journal: {error}")),
             }
             (mount.asked, mount.tickets, mount.timer) = (BTreeMap::new(), BTreeMap::new(), None);
-            (mount.steps, mount.restarts) = (0, mount.restarts + 1);
+            (mount.steps, mount.restarts, mount.witness) = (0, mount.restarts + 1, MountWitness::of_heir());
             let again = |(id, (record, _)): (&CallId, &(usize, usize))| Input::Request {
                 request: id.0,
                 id: *id,
@@ -303,16 +332,18 @@ impl Sim {
             Effect::Journal(changes) => changes.into_iter().for_each(|change| mount.memory.apply(change)),
             Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                 let to = self.servers[slot_of(server)].actor;
-                let what = match self.metadata_asked(&envelope) {
+                let is_first = !self.record.mutations.contains_key(&(envelope.session, envelope.sequence));
+                let checked = self.check_request(at, &envelope, is_first);
+                let what = match checked.and_then(|()| self.metadata_asked(&envelope)) {
                     Ok(what) => what,
                     Err(reason) => return self.fail(reason),
                 };
                 if matches!(envelope.request, Request::Query(Query::Paused { .. })) {
                     self.pausing(at);
                 }
-                let call = self.enter(at, Asked { ticket, to, what });
+                let call = self.enter(at, Asked { ticket, to, what, sent: Sent::of(&envelope, self.world.now()) });
                 let patience = deadline.since(now);
-                if !self.loses(&envelope.request) {
+                if !self.loses(&envelope.request, is_first) {
                     self.send(actor, to, Body::Ask { call, envelope: Box::new(envelope), patience });
                 }
                 self.after_local(actor, patience, Local::CallTimeout { call });
@@ -323,7 +354,9 @@ impl Sim {
                 self.stats.patches += u64::from(matches!(request.op, ChunkOp::Patch { .. }));
                 let payload = holdfast_client_core::Data { pieces }.into_bytes();
                 let request = Box::new(request);
-                let name = self.enter(at, Asked { ticket, to, what: What::Chunk(request.clone(), payload.len()) });
+                self.check_chunk_request(at, &request);
+                let what = What::Chunk(request.clone(), payload.len());
+                let name = self.enter(at, Asked { ticket, to, what, sent: Sent::default() });
                 let patience = deadline.since(now);
                 self.changing(at, to, &request, payload.len());
                 self.send(actor, to, Body::Chunk { call: name, request, payload, patience });
@@ -373,8 +406,12 @@ impl Sim {
         }
     }
 
-    /// In the home workload, loses some commits of asynchronous operations, so that recalls meet uncommitted ones.
-    fn loses(&mut self, request: &Request) -> bool {
+    /// In the home workload, loses some commits of asynchronous operations, so that recalls meet uncommitted ones. Some
+    /// runs lose each first request for the leases of a replay, so that other hosts write between a resume and its replay.
+    fn loses(&mut self, request: &Request, is_first: bool) -> bool {
+        if matches!(request, Request::Mutate(Mutation::Regain(_) | Mutation::RegainShared(..))) {
+            return is_first && self.setup.delays_replays;
+        }
         let is_hostile = self.setup.visit_one_in.is_some() && !self.setup.directed && self.phase == Phase::Hostile;
         is_hostile && matches!(request, Request::Mutate(Mutation::AsyncOps { .. })) && self.prng.chance(1, 10)
     }
@@ -416,6 +453,7 @@ impl Sim {
                 self.stats.given_back += unused.len() as u64;
                 What::Renewal(now)
             }
+            Request::ReleaseVolume { .. } => What::VolumeRelease,
             _ => What::Other,
         })
     }
@@ -552,9 +590,9 @@ impl Sim {
                 self.record.queried(query, &answer);
                 Ok(())
             }
-            What::Renewal(_) | What::Other | What::Chunk(..) => Ok(()),
+            What::Renewal(_) | What::VolumeRelease | What::Other | What::Chunk(..) => Ok(()),
         };
-        if let Err(reason) = noted {
+        if let Err(reason) = noted.and_then(|()| self.check_metadata_answer(at, asked.sent, &answer)) {
             return self.fail(reason);
         }
         let exclusive = self.clients[at].mount.as_ref().is_some_and(Mount::is_exclusive);
@@ -583,7 +621,7 @@ impl Sim {
         let ticket = asked.ticket;
         let input = match asked.what {
             What::Chunk(..) => Input::ChunkAnswer { ticket, result: Err(failure) },
-            What::Mutation(..) | What::Query(_) | What::Renewal(_) | What::Other => {
+            What::Mutation(..) | What::Query(_) | What::Renewal(_) | What::VolumeRelease | What::Other => {
                 Input::MetadataAnswer { ticket, result: Err(failure) }
             }
         };

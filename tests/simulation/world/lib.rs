@@ -19,6 +19,8 @@ mod check_calls;
 mod check_data;
 mod check_locks;
 mod check_names;
+mod check_node_steps;
+mod check_requests;
 mod check_resumes;
 mod check_snapshots;
 mod client;

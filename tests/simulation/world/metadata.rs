@@ -575,6 +575,11 @@ impl Sim {
         for slot in [0, 1].into_iter().filter(|slot| leads[*slot]) {
             self.leading(self.servers[at].actor, slot, status[slot].term);
         }
+        if let Err(reason) =
+            std::mem::take(&mut self.truth[1].released).into_iter().try_for_each(|session| self.check_fence(session))
+        {
+            self.fail(reason);
+        }
     }
 
     pub(super) fn server_counters(&self) -> Vec<Counters> {

@@ -1,6 +1,7 @@
 //! A simulated storage node: the real core and chunk store on a simulated disk, and a stand-in for the shell in
 //! `storage-node/server`.
 
+use super::check_node_steps::NodeWitness;
 use super::control::Control;
 use super::faults::Restores;
 use super::losses::Extent;
@@ -18,7 +19,8 @@ use holdfast_storage_server::chunk_store::{CheckpointJob, ChunkStore, DiskIdenti
 use holdfast_store::MemoryTable;
 use holdfast_types::prng::{Prng, mix};
 use holdfast_types::{
-    ChunkKey, ClusterId, DiskId, GroupId, Incarnation, InjectedBug, InjectedBugs, MapVersion, NodeId, SessionId,
+    ChunkKey, ClusterId, DiskId, GroupId, Incarnation, InjectedBug, InjectedBugs, MapVersion, NodeId, OpNumber,
+    SessionId,
 };
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::credential::Caller;
@@ -54,6 +56,8 @@ pub(super) struct Node {
     pub(super) watermark: Option<Watermark>,
     /// The newest families, kept across restarts.
     pub(super) families: KnownFamilies,
+    /// The highest operation of each group that its disk has ever finished.
+    pub(super) stored: BTreeMap<GroupId, OpNumber>,
 }
 
 /// The state that a crash loses.
@@ -78,6 +82,7 @@ pub(super) struct Process {
     pub(super) acknowledged: MapVersion,
     pub(super) failed: bool,
     pub(super) gauges: Gauges,
+    pub(super) witness: NodeWitness,
 }
 
 struct Unanswered {
@@ -112,6 +117,7 @@ impl Node {
             restores: None,
             watermark: None,
             families: KnownFamilies::default(),
+            stored: BTreeMap::new(),
         }
     }
 }
@@ -186,6 +192,7 @@ impl Sim {
             acknowledged: MapVersion(0),
             failed: false,
             gauges: Gauges::default(),
+            witness: NodeWitness::default(),
         });
         for (delay, what) in [(TICK, Local::NodeTick), (Duration::ZERO, Local::Beat), (CHORES, Local::Chores)] {
             self.after_local(actor, delay, what);
@@ -254,10 +261,12 @@ impl Sim {
             && let Some(input) = process.cores.take(slice)
         {
             let (mut effects, mut relayed) = (std::mem::take(&mut self.room.node), Vec::new());
+            let stray = process.witness.on_input(&process.cores.all[slice], &input);
             process.cores.all[slice].step(self.world.local_now(actor), input, &mut effects);
             let restarts = effects.iter().any(|effect| matches!(effect, Effect::Restart { .. }));
             for effect in effects.drain(..) {
                 self.note_effect(actor, &effect);
+                self.check_node_effect(at, slice, &effect, stray.as_ref());
                 self.node_effect(at, slice, effect, &mut relayed);
             }
             self.room.node = effects;
@@ -412,6 +421,13 @@ impl Sim {
         let results = process.store.apply(&ops);
         process.touched.extend(ops.iter().filter_map(|op| op.change.keys().map(|keys| (op.group, keys.first))));
         process.gauges.wrote(now, ops.iter().map(|op| op.change.bytes()).sum());
+        for (op, _) in ops.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
+            process.witness.on_stored(op);
+        }
+        for op in &ops {
+            let stored = self.nodes[at].stored.entry(op.group).or_default();
+            *stored = op.number.max(*stored);
+        }
         self.start_disk(at);
         for (ticket, result) in tickets.into_iter().zip(results) {
             let result = result.map(|()| LocalOutcome::Applied);

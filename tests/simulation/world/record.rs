@@ -170,7 +170,7 @@ impl Record {
 }
 
 /// The namespace result in a reply, if it has one.
-fn outcome(answer: &Answer) -> Option<Result<Outcome, NamespaceError>> {
+pub(super) fn outcome(answer: &Answer) -> Option<Result<Outcome, NamespaceError>> {
     match &answer.result {
         Ok(Response::Outcome(outcome)) => Some(Ok(outcome.clone())),
         Ok(Response::LeasedOutcome(whole)) => Some(Ok(whole.outcome.clone())),

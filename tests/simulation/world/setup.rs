@@ -94,6 +94,8 @@ pub(super) struct Setup {
     pub(super) directed: bool,
     /// Each client works in its own directories, and visits another's in one of this many calls. `None`: all share.
     pub(super) visit_one_in: Option<u64>,
+    /// A replay begins a second after its resume.
+    pub(super) delays_replays: bool,
     /// Workers are killed at random steps.
     pub(super) kills_workers: bool,
     /// Concurrent calls per client.
@@ -188,6 +190,7 @@ impl Setup {
             clients: if prng.fork(12).chance(1, 5) { 1 } else { 3 },
             directed: false,
             visit_one_in: seed.is_multiple_of(3).then(|| prng.fork(15).between(8, 40)),
+            delays_replays: false,
             kills_workers: true,
             slots: slots as usize,
             leave_one_in: prng.between(60, 300),

@@ -27,6 +27,10 @@ pub(super) struct Truth {
     fenced: BTreeMap<SessionId, WorldTime>,
     /// Ended sessions, with the time at which the end was first applied.
     pub(super) ended: BTreeMap<SessionId, WorldTime>,
+    /// The index of the entry that has ended each session.
+    pub(super) ended_at: BTreeMap<SessionId, u64>,
+    /// Sessions whose fence has settled since this list was last drained.
+    pub(super) released: Vec<SessionId>,
     /// The indexes of the opens that have brought a delegation.
     pub(super) delegations: BTreeSet<u64>,
     /// File lengths measured by storage since this list was last drained.
@@ -45,6 +49,8 @@ impl Truth {
             leaders: BTreeMap::new(),
             fenced: BTreeMap::new(),
             ended: BTreeMap::new(),
+            ended_at: BTreeMap::new(),
+            released: Vec::new(),
             delegations: BTreeSet::new(),
             measured: Vec::new(),
             snapshots: Vec::new(),
@@ -67,6 +73,7 @@ impl Truth {
         if self.shard != ShardId::CLUSTER {
             match volumes_entry(&entry.data) {
                 Some(VolumesEntry::EndStep { session, .. }) => {
+                    self.released.extend((!self.fenced.contains_key(&session)).then_some(session));
                     self.fenced.entry(session).or_insert(at);
                 }
                 Some(VolumesEntry::Attach { session, instance, .. }) if !instance.0.is_empty() => {
@@ -87,6 +94,7 @@ impl Truth {
                 Some(VolumesEntry::End { sessions, .. }) => {
                     for session in sessions {
                         self.ended.entry(session).or_insert(at);
+                        self.ended_at.entry(session).or_insert(index);
                     }
                 }
                 Some(VolumesEntry::Snapshot { snapshot, .. }) => self.snapshots.push(snapshot),
