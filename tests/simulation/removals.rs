@@ -4,7 +4,7 @@
 //! notice its removal. Each trial is a process of its own, because a core without a check may loop or exhaust its stack.
 
 use crate::{CALLS, Kind, LIFE, LOSSES, Options, PAUSES, RUSH, SNAPSHOTS, SUCCESSORS, SWARM, UPGRADE};
-use holdfast_simulation::{Probes, UNIT_TESTS};
+use holdfast_simulation::{Failure, Probes, UNIT_TESTS};
 use holdfast_types::probes::{Fired, OFF_VARIABLE};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
@@ -43,6 +43,9 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let mut unnoticed: BTreeMap<&str, Vec<Seed>> =
         probes.names().filter(is_chosen).map(|name| (name, likeliest_first(name, &fired))).collect();
     let all = unnoticed.len();
+    for (name, seeds) in &unnoticed {
+        println!("fires      {name}: in {} seeds", seeds.len());
+    }
 
     // Each round tries one more seed for each check, so the share of a run that is cut short is a lower bound.
     for round in 0..options.tries.min(fired.len()) {
@@ -58,14 +61,14 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let noticed = all - unnoticed.len();
     options.say(&format!("the seeds notice {noticed} of {all} removals ({}%)", 100 * noticed / all));
 
-    let mut is_complete = true;
-    for (name, seeds) in unnoticed {
+    let mut is_complete = fired.len() as u64 == MIX.iter().map(|(_, count)| count).sum();
+    for name in unnoticed.into_keys() {
         let (verdict, is_noticed) = match UNIT_TESTS.iter().find(|(check, _)| *check == name) {
             Some((_, test)) if try_unit_test(name, probes.core_of(name), test)? => (format!("{test} notices"), true),
             Some((_, test)) => (format!("MISSED: {test} passes without it"), false),
             None => ("MISSED: name a test in tests/simulation/world/unit_tests.rs".into(), false),
         };
-        let line = format!("unnoticed  {name}: fires in {} seeds; {verdict}", seeds.len());
+        let line = format!("unnoticed  {name}: {verdict}");
         if is_noticed {
             println!("{line}")
         } else {
@@ -76,16 +79,15 @@ pub fn run(options: &Options) -> io::Result<bool> {
     Ok(is_complete)
 }
 
-/// Runs the seeds with all checks.
+/// Runs the seeds with all checks. Leaves out those that fail even so.
 fn count_firings(options: &Options) -> io::Result<Vec<(Seed, Fired)>> {
     let of_kind = |(kind, count): (Kind, u64)| (options.from..options.from + count).map(move |seed| (kind, seed));
     let seeds: Vec<_> = MIX.into_iter().flat_map(of_kind).collect();
-    in_parallel(options, &seeds, |&((flag, run), seed)| match run(seed, None, 0) {
-        Ok(outcome) => Ok(((flag, seed), outcome.probes)),
-        Err(failure) => {
-            Err(io::Error::other(format!("seed {seed} of {flag} fails with all checks: {}", failure.reason)))
-        }
-    })
+    let passed = in_parallel(options, &seeds, |&((flag, run), seed)| {
+        let report = |failure: &Failure| options.say(&format!("seed {seed} of {flag} FAILED: {}", failure.reason));
+        Ok(run(seed, None, 0).inspect_err(report).ok().map(|outcome| ((flag, seed), outcome.probes)))
+    })?;
+    Ok(passed.into_iter().flatten().collect())
 }
 
 /// The seeds in which a check fires. The kinds take turns, because each has its own checkers. Each begins with the seed
