@@ -85,6 +85,24 @@ fn paused_hosts_resume_and_replay_in_random_seeds() {
     panic!("the seeds reach only {:?} and these probes:\n{probes}", totals.pause_coverage());
 }
 
+#[test]
+fn each_check_with_a_unit_test_exists() {
+    let probes = holdfast_simulation::Probes::find().unwrap();
+    let stale: Vec<_> =
+        holdfast_simulation::Probes::unit_tests().filter(|(name, _)| probes.seeds(name).is_none()).collect();
+    assert_eq!(stale, [], "rename or remove these lines of noticed_by.txt");
+}
+
+#[test]
+fn a_seed_fails_only_without_a_check_that_it_needs() {
+    let passes = |off: &str| {
+        let mut sim = std::process::Command::new(env!("CARGO_BIN_EXE_sim"));
+        sim.args(["--pauses", "--seeds", "1", "--no-tail"]).env(holdfast_types::probes::OFF_VARIABLE, off);
+        sim.output().unwrap().status.success()
+    };
+    assert_eq!(["", "a primary's read waits for its round"].map(passes), [true, false]);
+}
+
 /// The seeds must show both outcomes: a silent host that is replaced, and one that is fenced and comes back.
 #[test]
 fn a_replaced_host_changes_nothing_and_an_innocent_one_returns() {

@@ -4,14 +4,14 @@
 //! notice its removal. Each trial is a process of its own, because a core without a check may loop or exhaust its stack.
 
 use crate::{CALLS, Kind, LIFE, LOSSES, Options, PAUSES, RUSH, SNAPSHOTS, SUCCESSORS, SWARM, UPGRADE};
-use holdfast_simulation::{Failure, Probes, UNIT_TESTS};
+use holdfast_simulation::{Failure, Probes};
 use holdfast_types::probes::{Fired, OFF_VARIABLE};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 
 /// The 100 seeds: so many of each kind. The kinds with jobs get more than their usual share, because they cost least.
 const MIX: [(Kind, u64); 9] = [
@@ -61,12 +61,12 @@ pub fn run(options: &Options) -> io::Result<bool> {
     let noticed = all - unnoticed.len();
     options.say(&format!("the seeds notice {noticed} of {all} removals ({}%)", 100 * noticed / all));
 
-    let mut is_complete = fired.len() as u64 == MIX.iter().map(|(_, count)| count).sum();
+    let mut is_complete = fired.len() as u64 == MIX.iter().map(|(_, count)| count).sum::<u64>();
     for name in unnoticed.into_keys() {
-        let (verdict, is_noticed) = match UNIT_TESTS.iter().find(|(check, _)| *check == name) {
+        let (verdict, is_noticed) = match Probes::unit_tests().find(|(check, _)| *check == name) {
             Some((_, test)) if try_unit_test(name, probes.core_of(name), test)? => (format!("{test} notices"), true),
             Some((_, test)) => (format!("MISSED: {test} passes without it"), false),
-            None => ("MISSED: name a test in tests/simulation/world/unit_tests.rs".into(), false),
+            None => ("MISSED: name a test in tests/simulation/noticed_by.txt".into(), false),
         };
         let line = format!("unnoticed  {name}: {verdict}");
         if is_noticed {
@@ -117,21 +117,24 @@ fn try_seed(name: &str, (kind, seed): Seed) -> io::Result<Option<String>> {
     })
 }
 
-/// Whether a unit test of a core fails without a check. It must pass with it.
+/// Whether a unit test of a core fails or hangs without a check. It must pass with it.
 fn try_unit_test(name: &str, core: &str, test: &str) -> io::Result<bool> {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".into());
-    let command = || {
-        let mut command = Command::new(&cargo);
-        command.current_dir(Probes::root().join(core)).args(["test", "--release", "--lib", "--", "--exact", test]);
+    let run = |mut command: Command| {
         command
+            .current_dir(Probes::root().join(core))
+            .args(["test", "--release", "--lib", "--", "--exact", test])
+            .output()
     };
-    let has = |output: &Output, text| String::from_utf8_lossy(&output.stdout).contains(text);
-    let with_check = command().output()?;
-    if !has(&with_check, " 1 passed;") {
+    let with_check = run(Command::new(&cargo))?;
+    if !String::from_utf8_lossy(&with_check.stdout).contains(" 1 passed;") {
         let said = String::from_utf8_lossy(&[with_check.stderr, with_check.stdout].concat()).into_owned();
         return Err(io::Error::other(format!("{test} of {core} is missing, or fails with all checks:\n{said}")));
     }
-    Ok(has(&command().env(OFF_VARIABLE, name).output()?, " 1 failed;"))
+    // The test is built by now, so only a test that hangs reaches the bound.
+    let mut without_check = bounded(Path::new(&cargo));
+    without_check.env(OFF_VARIABLE, name);
+    Ok(!run(without_check)?.status.success())
 }
 
 /// A command with a limit on its processor time, which does not depend on the machine's load.

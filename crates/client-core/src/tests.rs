@@ -27,6 +27,7 @@ mod modes;
 mod one_order;
 mod opens;
 mod order;
+mod overtaking;
 mod overwrites;
 mod pause;
 mod prefetch;

@@ -132,9 +132,7 @@ impl Sim {
             },
             _ => Ok(()),
         };
-        if let Err(reason) = checked {
-            self.fail(format!("{} {reason}", self.nodes[at].id));
-        }
+        self.require_rule(checked.map_err(|reason| format!("{} {reason}", self.nodes[at].id)));
     }
 
     fn check_served(&self, at: usize, slice: usize, arrival: &Arrival, answer: &ChunkAnswer) -> Result<(), String> {

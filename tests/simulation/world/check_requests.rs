@@ -149,17 +149,19 @@ fn check_not_writing(mount: &Mount, inode: InodeId) -> Result<(), String> {
 
 impl Sim {
     /// Checks a change of a chunk that a client sends.
-    pub(super) fn check_chunk_request(&mut self, at: usize, request: &ChunkRequest) {
-        let Some(mount) = &mut self.clients[at].mount else { return };
-        let Some(chunk) = request.op.chunk().filter(|_| request.op.is_change()) else { return };
+    pub(super) fn check_chunk_request(&mut self, at: usize, request: &ChunkRequest) -> Result<(), String> {
+        let Some(mount) = &mut self.clients[at].mount else { return Ok(()) };
+        let Some(chunk) = request.op.chunk().filter(|_| request.op.is_change()) else { return Ok(()) };
         let sequence = request.sequence;
         if matches!(request.op, ChunkOp::Write { .. } | ChunkOp::Patch { .. }) {
             mount.witness.unsent.remove(&chunk.inode);
         }
         if !mount.witness.sent_changes.insert(sequence) && !request.repeated {
-            self.fail(format!("client {at} sends its change {sequence} again, and not as a retry"));
+            Err(format!("client {at} sends its change {sequence} again, and not as a retry"))
         } else if mount.lacks_record(Key(Kind::Change, sequence.0, 0)) {
-            self.fail(format!("client {at} sends its change {sequence} before its recovery journal has it"));
+            Err(format!("client {at} sends its change {sequence} before its recovery journal has it"))
+        } else {
+            Ok(())
         }
     }
 

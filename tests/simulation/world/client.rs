@@ -334,7 +334,8 @@ impl Sim {
                 let to = self.servers[slot_of(server)].actor;
                 let is_first = !self.record.mutations.contains_key(&(envelope.session, envelope.sequence));
                 let checked = self.check_request(at, &envelope, is_first);
-                let what = match checked.and_then(|()| self.metadata_asked(&envelope)) {
+                self.require_rule(checked);
+                let what = match self.metadata_asked(&envelope) {
                     Ok(what) => what,
                     Err(reason) => return self.fail(reason),
                 };
@@ -354,7 +355,8 @@ impl Sim {
                 self.stats.patches += u64::from(matches!(request.op, ChunkOp::Patch { .. }));
                 let payload = holdfast_client_core::Data { pieces }.into_bytes();
                 let request = Box::new(request);
-                self.check_chunk_request(at, &request);
+                let checked = self.check_chunk_request(at, &request);
+                self.require_rule(checked);
                 let what = What::Chunk(request.clone(), payload.len());
                 let name = self.enter(at, Asked { ticket, to, what, sent: Sent::default() });
                 let patience = deadline.since(now);
@@ -592,9 +594,11 @@ impl Sim {
             }
             What::Renewal(_) | What::VolumeRelease | What::Other | What::Chunk(..) => Ok(()),
         };
-        if let Err(reason) = noted.and_then(|()| self.check_metadata_answer(at, asked.sent, &answer)) {
+        if let Err(reason) = noted {
             return self.fail(reason);
         }
+        let checked = self.check_metadata_answer(at, asked.sent, &answer);
+        self.require_rule(checked);
         let exclusive = self.clients[at].mount.as_ref().is_some_and(Mount::is_exclusive);
         match answer.result {
             Ok(Response::Attached { holds_volume: false, .. }) if exclusive => {

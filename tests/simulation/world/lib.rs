@@ -59,7 +59,7 @@ mod stats;
 mod story;
 mod task;
 mod truth;
-mod unit_tests;
+
 mod upgrade;
 
 pub use bugs::{BUGS, Scenario, scenario_for};
@@ -97,7 +97,6 @@ pub use run::turns::run_turns;
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run, run_any};
 pub use stats::{DISKS_RESTORED, Stats, Totals};
-pub use unit_tests::UNIT_TESTS;
 
 use client::Client;
 use faults::{Ambush, DRIFT_PPM_MAX, Waylaid};
@@ -393,6 +392,14 @@ impl Sim {
     /// Fails the run. Only the first reason is kept.
     fn fail(&mut self, reason: String) {
         self.failure.get_or_insert(reason);
+    }
+
+    /// Fails the run if a rule of a protocol is broken. An injected bug must get past these rules, because it is there to
+    /// test the checks of the histories.
+    fn require_rule(&mut self, checked: Result<(), String>) {
+        if let (Err(reason), None) = (checked, self.setup.bug) {
+            self.fail(reason);
+        }
     }
 
     fn next_call(&mut self) -> u64 {

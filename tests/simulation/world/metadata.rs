@@ -575,10 +575,8 @@ impl Sim {
         for slot in [0, 1].into_iter().filter(|slot| leads[*slot]) {
             self.leading(self.servers[at].actor, slot, status[slot].term);
         }
-        if let Err(reason) =
-            std::mem::take(&mut self.truth[1].released).into_iter().try_for_each(|session| self.check_fence(session))
-        {
-            self.fail(reason);
+        for session in std::mem::take(&mut self.truth[1].released) {
+            self.require_rule(self.check_fence(session));
         }
     }
 

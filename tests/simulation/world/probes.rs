@@ -1,4 +1,4 @@
-//! Counts the seeds in which each [code probe](holdfast_types::probes) fires.
+//! Counts the seeds in which each [probed check](holdfast_types::probes) fires.
 //!
 //! A probe that never fires leaves no trace in a run, so the list of all probes comes from the cores' source.
 
@@ -57,6 +57,14 @@ impl Probes {
             }
         }
         Ok(())
+    }
+
+    /// Each check that `noticed_by.txt` lists, with the unit test that notices its removal.
+    pub fn unit_tests() -> impl Iterator<Item = (&'static str, &'static str)> {
+        include_str!("../noticed_by.txt")
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| line.split_once(" = "))
     }
 
     /// The names of all probed checks.

@@ -224,6 +224,11 @@ impl<M: Machine> Replica<M> {
         &self.hot
     }
 
+    #[cfg(test)]
+    pub(crate) fn hot_mut(&mut self) -> &mut Hot {
+        &mut self.hot
+    }
+
     pub(crate) fn halted(&self) -> Option<&(LogIndex, String)> {
         self.halted.as_ref()
     }

@@ -3,12 +3,17 @@
 use super::World;
 use super::sessions::two_sessions;
 use crate::api::{Caller, Input};
-use crate::command::{ClusterCommand, Command, Move, NodeChange, ViewChange, ViewStep, VolumesCommand, home};
+use crate::command::{
+    ClusterCommand, Command, FamilyChange, FamilyCommand, Move, NodeChange, TakeSnapshot, ViewChange, ViewStep,
+    VolumesCommand, home,
+};
 use crate::tables::session::{Phase, SessionRow};
+use holdfast_store::View;
 use holdfast_types::{DiskId, GroupId, Incarnation, InodeId, MemberId, NodeId, SessionId, ShardId, Term};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::family::Family;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{NamespaceError, NewNode};
@@ -230,4 +235,17 @@ fn a_read_only_session_changes_nothing() {
     world.command(1, VolumesCommand::Attach { session, volume, client: ClientRecord::default(), read_only: true });
     let create = super::create(InodeId::ROOT, "f", NewNode::File, false);
     assert_eq!(world.mutate(session, create), Err(NamespaceError::ReadOnly.into()));
+}
+
+#[test]
+fn a_snapshot_whose_writers_were_paused_in_another_term_is_not_committed() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let (_, volume) = world.open(ClientRecord::default());
+    let snapshot = VolumeRecord { id: volume.id.next(), ..volume.clone() };
+    let key = crate::tables::volume::key(snapshot.id);
+    let change = FamilyChange { family: Family::of(volume.id), records: Vec::new() };
+    let take = TakeSnapshot { term: Term(0), change, volume, snapshot, writers: vec![session] };
+    world.command(1, VolumesCommand::Family(Box::new(FamilyCommand::Take(take))));
+    assert!(world.table(1, ShardId::VOLUMES).get(&key).unwrap().is_none());
 }

@@ -6,7 +6,7 @@ use crate::api::Caller;
 use holdfast_types::{InodeId, SessionId, ShardId, Term};
 use holdfast_wire::leased_query::{LeasedOutcome, SMALL_DIRECTORY_ENTRIES};
 use holdfast_wire::metadata::{Answer, Envelope, Request, Response};
-use holdfast_wire::namespace::{NewNode, Query};
+use holdfast_wire::namespace::{Mutation, NewNode, Query};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -78,4 +78,27 @@ fn a_volume_stays_quiet_for_the_session_that_changes_it() {
     world.create(first, own, "g", NewNode::File);
     let after = [first, second].map(|session| find(&mut world, session, "f").quiet_since);
     assert!(after[0] == before[0] && after[1] > before[1], "{before:?}, then {after:?}");
+}
+
+#[test]
+fn a_query_of_an_orphan_gets_the_round_because_no_recall_announces_its_end() {
+    let mut world = World::formed(3, 3);
+    let (session, _) = world.attach();
+    let inode = world.create(session, ROOT, "f", NewNode::File).inode;
+    let term = world.term();
+    assert!(at_once(&mut world, session, term, Query::GetAttributes { inode }).is_some());
+    world.mutate(session, Mutation::Unlink { parent: ROOT, name: name("f"), open: Some(inode) }).unwrap();
+    assert_eq!(at_once(&mut world, session, term, Query::GetAttributes { inode }), None);
+}
+
+#[test]
+fn only_the_first_reply_to_a_mutation_grants_leases() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = two_holders(&mut world);
+    let inode = world.create(session, ROOT, "f", NewNode::File).inode;
+    renew(&mut world, session, u64::MAX);
+    let request =
+        Envelope { term: world.term(), bypassed: vec![inode], ..world.mutation(session, chmod(inode, 0o600)) };
+    let is_leased = [request.clone(), request].map(|request| world.call_as(Caller::Client, request).leased.is_some());
+    assert_eq!(is_leased, [true, false]);
 }

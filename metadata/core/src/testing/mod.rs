@@ -65,6 +65,7 @@ mod takings;
 mod targets;
 mod times;
 mod views;
+mod waits;
 
 use self::disk::ShardDisk;
 pub(crate) use self::storage::Storage;
@@ -494,6 +495,17 @@ impl World {
         let core = self.servers.get_mut(&id).and_then(|server| server.core.as_mut()).expect("the server runs");
         core.volumes.propose(u64::MAX, crate::command::Command::Volumes(command));
         self.tick();
+    }
+
+    /// Writes a row of shard 1 in a cluster with one server, for a state that thousands of commands would lead to.
+    fn put_row(&mut self, key: Vec<u8>, row: &impl crate::tables::Row) {
+        let replica = &mut self.servers.get_mut(&1).unwrap().core.as_mut().unwrap().volumes;
+        let nothing = holdfast_store::Batch::new();
+        let mut txn = crate::txn::Txn::new(&**replica.table(), replica.hot(), &nothing);
+        txn.put(key, row);
+        let batch = txn.into_batch().unwrap();
+        replica.hot_mut().follow(&batch);
+        replica.table().commit(batch).unwrap();
     }
 
     pub(crate) fn answer(&self, request: u64) -> Option<&Answer> {

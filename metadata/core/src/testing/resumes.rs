@@ -4,6 +4,8 @@ use super::sessions::{begin_attach_as, renew, two_sessions};
 use super::{World, envelope, name};
 use crate::api::Caller;
 use crate::command::VolumesCommand;
+use crate::tables::absence;
+use crate::txn::decode;
 use holdfast_types::{InodeId, InstanceGeneration, Sequence, SessionId, ShardId};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
@@ -359,4 +361,35 @@ fn a_sole_mount_that_falls_silent_again_before_its_replay_still_replays() {
     let (if_volume_held, entries, written) = Default::default();
     let regain = Regain { origin, batch: None, inodes: vec![ROOT], if_volume_held, entries, written };
     assert!(outage.regain(outage.claim.previous, &regain).is_ok());
+}
+
+#[test]
+fn a_mount_stays_out_while_a_claimed_lock_is_held_since_before_its_fence() {
+    let mut world = World::formed(1, 3);
+    let (previous, other) = two_sessions(&mut world);
+    let f = world.create(previous, ROOT, "f", NewNode::File).inode;
+    let held = lock(0, Some(LockKind::Exclusive));
+    world.mutate(other, Mutation::SetLock { inode: f, lock: held }).unwrap();
+    let claim = Claim { previous, locks: vec![(f, held)], ..Claim::default() };
+    let mut outage = Outage { world, other, f, claim, client: ClientRecord::default() };
+    outage.silence(previous);
+    outage.stays_out("has locked inode 2");
+}
+
+#[test]
+fn a_mount_learns_nothing_about_the_batches_of_another_mounts_session() {
+    let (mut outage, session, regain) = resumed_with_changes();
+    outage.regain(session, &regain).unwrap();
+    outage.silence(outage.other);
+    assert_eq!(outage.regain(session, &Regain { origin: outage.other, ..regain }), Err(NamespaceError::Stale));
+}
+
+#[test]
+fn a_replay_that_names_no_inode_is_refused_after_uses_that_were_not_reported() {
+    let (mut outage, session, regain) = resumed_with_changes();
+    let volumes = &outage.world.core(1).volumes;
+    let (key, unknown) = (absence::watch(volumes.machine.sessions()[&session].volume), volumes.applied_index());
+    let watch: absence::WatchRow = decode(&key, &volumes.table().get(&key).unwrap().unwrap()).unwrap();
+    outage.world.put_row(key, &absence::WatchRow { unknown, ..watch });
+    assert_eq!(outage.regain(session, &Regain { inodes: Vec::new(), ..regain }), Err(NamespaceError::Stale));
 }

@@ -4,6 +4,7 @@ use super::sessions::{renew, two_sessions};
 use super::{World, create, envelope, name, outcome};
 use crate::api::{Caller, ticks};
 use crate::command::VolumesCommand;
+use crate::tables::taking;
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId, Timestamp};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::extensions::Extensions;
@@ -12,7 +13,7 @@ use holdfast_wire::lease::Reservation;
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Envelope, Request};
-use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, RenameMode, SetAttributes};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes};
 use holdfast_wire::open::Access;
 use holdfast_wire::replay::Regain;
 use holdfast_wire::resume::{Claim, Resume};
@@ -522,4 +523,34 @@ fn a_shared_outage_fences_no_strict_mount() {
         hosts.wait(3);
         assert!(hosts.is_attached(hosts.old));
     }
+}
+
+#[test]
+fn a_replay_does_not_move_a_log_to_which_its_partner_has_appended() {
+    let mut hosts = Hosts::new();
+    let (old, new) = (hosts.old, hosts.new);
+    hosts.append_in_turn(&[new, old]);
+    hosts.fence();
+    hosts.append(new, &[]);
+    hosts.claim.buffered.push(hosts.file);
+    let session = hosts.resume().unwrap();
+    hosts.world.answering.insert(new);
+    let mut replay = hosts.replay();
+    if let Mutation::RegainShared(regain, _) = &mut replay {
+        regain.entries.push((ROOT, super::name("file")));
+    }
+    assert_eq!(hosts.world.mutate(session, replay), Err(NamespaceError::Stale.into()));
+}
+
+#[test]
+fn a_log_is_not_replayed_if_the_record_of_recovered_lengths_has_overflowed() {
+    let mut hosts = Hosts::new();
+    hosts.append_in_turn(&[hosts.new, hosts.old]);
+    hosts.fence();
+    let recovered = taking::RecoveredRow { lengths: Vec::new(), is_incomplete: true };
+    hosts.world.put_row(taking::recovered(hosts.old), &recovered);
+    hosts.claim.buffered.push(hosts.file);
+    let session = hosts.resume().unwrap();
+    hosts.world.answering.insert(hosts.new);
+    assert_eq!(hosts.world.mutate(session, hosts.replay()), Err(NamespaceError::Stale.into()));
 }

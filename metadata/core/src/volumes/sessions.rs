@@ -57,11 +57,6 @@ pub(super) fn attach(
     }
     generations::admits(txn, record.id, client)?;
     let others = others(txn, record.id, session)?;
-    if let Some(by) = others.iter().filter_map(|(_, row)| superseding(&row.client, client)).max()
-        && check!("an older generation cannot attach")
-    {
-        return Err(Fail::Unkept(MetadataError::Superseded { by }));
-    }
     // An exclusive session holds the volume lease for as long as it is attached.
     let in_the_way = |row: &SessionRow| {
         client.exclusive

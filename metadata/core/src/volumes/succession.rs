@@ -168,6 +168,7 @@ mod tests {
             (Facts { is_volume_changed: true, ..owner() }, Ok(())),
             (Facts { had_volume: true, is_volume_changed: true, ..owner() }, Err(Replaced::Volume)),
             (Facts { has_unreported_uses: true, ..owner() }, Err(Replaced::Unreported)),
+            (Facts { had_volume: true, has_unreported_uses: true, ..Facts::default() }, Err(Replaced::Unreported)),
             (Facts { is_overtaken: true, ..Facts::default() }, Err(Replaced::Overtaken)),
             (Facts { lost_lock: Some(FILE), ..owner() }, Err(Replaced::Lock(FILE))),
             (Facts { lock_names: LockNames::Broken(FILE), ..owner() }, Err(Replaced::LockName(FILE))),

@@ -507,3 +507,22 @@ fn a_group_that_moves_to_another_disk_of_the_node_starts_afresh_there() {
     let held: Vec<_> = rig.core.held().groups.iter().map(|group| group.member).collect();
     assert_eq!(held, [member(1)], "the second disk must not claim the operations of the first");
 }
+
+#[test]
+fn a_primary_whose_block_stays_damaged_after_its_repairs_asks_for_its_own_eviction() {
+    let mut rig = Rig::serving(&[1, 2], &[]);
+    rig.fill();
+    let read = rig.ask(rig.reading());
+    // Each verification finds the block intact, and each read fails.
+    while let Some((_, command)) = rig.pending.first() {
+        match command {
+            LocalCommand::Read { .. } => rig.finish_with(Err(LocalError::BadBlock)),
+            _ => rig.finish(|command| !matches!(command, LocalCommand::Read { .. })),
+        }
+    }
+    let round = rig.last_to(2, |body| if let GroupBody::Confirm { round } = body { Some(*round) } else { None });
+    rig.hear(2, GroupBody::Confirmed { round: round.unwrap() });
+    rig.tick(50);
+    assert_eq!(refusal(&rig, read), &Refusal::BadBlock);
+    assert!(rig.asked.iter().any(|asked| matches!(asked, Request::Evict { member: gone, .. } if *gone == member(1))));
+}

@@ -77,7 +77,7 @@ fn setup(seed: u64, bug: Option<InjectedBug>) -> Setup {
         nodes: 4,
         groups: 2,
         directed: true,
-        delays_replays: seed.is_multiple_of(2),
+        delays_replays: seed.is_multiple_of(2) && bug.is_none(),
         kills_workers: false,
         rots: false,
         restores: false,
