@@ -13,7 +13,7 @@ use crate::Sim;
 use holdfast_storage_core::local::{Change, LocalCommand, LocalOp};
 use holdfast_storage_core::{Effect, Input, StorageCore, invariants};
 use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, OpNumber, Sequence, SessionId};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::group::GroupBody;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -164,7 +164,9 @@ impl Sim {
         let map = process.cores.all[slice].map();
         let is_clients_write =
             matches!(op.change, Change::Write { .. }) && !session.is_service() && sequence > Sequence(0);
-        if !is_clients_write || map.view(op.group).is_none_or(|view| view.primary.node != id) {
+        // Each piece of a large overwrite has the sequence of the whole, so it looks like a repeat.
+        let may_be_piece = op.origin.tracking == Tracking::Overwrite;
+        if !is_clients_write || may_be_piece || map.view(op.group).is_none_or(|view| view.primary.node != id) {
             return Ok(());
         }
         // The retry of a write that a disk has refused is applied again.
