@@ -3,7 +3,7 @@
 //! A seed notices if it fails in any way, or hangs. Runs are deterministic, so only a seed in which a check fires can
 //! notice its removal. Each trial is a process of its own, because a core without a check may loop or exhaust its stack.
 
-use crate::{CALLS, Kind, LIFE, LOSSES, Options, PAUSES, RUSH, SNAPSHOTS, SUCCESSORS, SWARM, UPGRADE};
+use crate::{CALLS, CRASHES, Kind, LIFE, LOSSES, Options, PAUSES, RUSH, SNAPSHOTS, SUCCESSORS, SWARM, UPGRADE};
 use holdfast_simulation::{Failure, Probes};
 use holdfast_types::probes::{Fired, OFF_VARIABLE};
 use parking_lot::Mutex;
@@ -14,10 +14,11 @@ use std::path::Path;
 use std::process::Command;
 
 /// The 100 seeds: so many of each kind. The kinds with jobs get more than their usual share, because they cost least.
-const MIX: [(Kind, u64); 9] = [
+const MIX: [(Kind, u64); 10] = [
     (CALLS, 26),
-    (PAUSES, 30),
-    (SUCCESSORS, 15),
+    (PAUSES, 26),
+    (SUCCESSORS, 11),
+    (CRASHES, 8),
     (SWARM, 10),
     (LIFE, 6),
     (RUSH, 4),
