@@ -325,8 +325,6 @@ pub(super) struct Names {
     pub(super) delegations: BTreeSet<u64>,
     /// The sessions that held the volume lease at their end.
     ended_alone: BTreeSet<SessionId>,
-    /// The sessions that have resumed with buffered changes.
-    replayers: BTreeSet<SessionId>,
     /// The inodes that each session's replay touches.
     pub(super) regained: BTreeMap<SessionId, BTreeSet<InodeId>>,
     /// Inodes that the last entry may have changed.
@@ -487,7 +485,6 @@ impl Names {
     /// Attaches a session with the open files and locks that its mount held.
     fn resume(&mut self, session: SessionId, resume: &Resume, has_footprint: bool) {
         self.attach(session, resume.read_only, &(resume.client.instance.clone(), resume.client.instance_generation));
-        self.replayers.extend((!resume.claim.buffered.is_empty()).then_some(session));
         let mut has_all_opens = true;
         for (inode, access) in &resume.claim.open {
             if has_footprint && self.inodes.get(inode).is_some_and(|file| file.exclusive().is_some()) {
@@ -823,7 +820,7 @@ impl Names {
             }
         }
         if let Mutation::Release { inodes } = mutation {
-            let has_replayed = self.level_5 && self.replayers.contains(&session);
+            let has_replayed = self.level_5 && self.regained.contains_key(&session);
             for (id, open) in inodes {
                 if let Some(inode) = self.inodes.get_mut(id).filter(|inode| inode.exclusive() == Some(session)) {
                     (inode.leased, inode.delegated) = (None, None);

@@ -355,6 +355,8 @@ impl File {
     /// The file is as a previous worker or session has left it, and the mount has its leases back.
     pub fn on_restored(&mut self, cover: Cover) {
         self.mode = Mode::restored(cover);
+        // What was restored takes a number, so that a sync waits for its commit and not for that of every later write.
+        self.data.next_number();
         if check!("a new worker distrusts a file's attributes") {
             self.distrust();
         }

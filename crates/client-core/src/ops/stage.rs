@@ -54,15 +54,12 @@ pub(super) fn on_close(cx: &mut Requester<'_>, file: &mut File, space: &Space, s
     // The operation that sets the time would be applied after the content, and replace the time of the later write.
     let follows_set_time = file.size.attributes().mtime.is_some() && staging.has_set_mtime(inode);
     let may_stage = may_stage && !check!("a write after a set time is not staged", follows_set_time);
-    if !may_stage || !join_span(cx, staging, inode, Some(cx.waiters.last_write(inode).last_operation())) {
+    // The leader raises the ctime to the content's mtime, and the kernel also passes on times that a program has chosen.
+    let is_ahead = cx.config.kernel_write_back && file.size.attributes().mtime > Some(cx.stamp());
+    if !may_stage || is_ahead || !join_span(cx, staging, inode, Some(cx.waiters.last_write(inode).last_operation())) {
         return false;
     }
-    let mut content = ClosedContent::of(file);
-    if cx.config.kernel_write_back {
-        // The kernel's time need not lie between the operation and now, which the leader assumes for the ctime.
-        content.mtime = None;
-    }
-    staging.on_closed(inode, content, &mut cx.sink.journal);
+    staging.on_closed(inode, ClosedContent::of(file), &mut cx.sink.journal);
     true
 }
 

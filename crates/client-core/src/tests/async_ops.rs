@@ -13,10 +13,14 @@ pub(super) const WRITE: OpenMode =
     OpenMode { write: true, append: false, durable: crate::Durability::Buffered, keep_atime: false, may_exist: false };
 
 pub(super) fn early(seed: u64, keeps_journal: bool) -> World {
+    early_with(seed, Config { keeps_journal, ..config() })
+}
+
+pub(super) fn early_with(seed: u64, config: Config) -> World {
     let mut service = Service::new();
     service.xattrs_unknown = false;
     service.inodes.get_mut(&ROOT).expect("the root").attributes.xattrs = false;
-    let mut world = World::with(seed, Config { async_ops_max: 100, keeps_journal, ..config() }, service);
+    let mut world = World::with(seed, Config { async_ops_max: 100, ..config }, service);
     world.mount();
     world.ask(Call::ReadDirectory { inode: ROOT, after: 0, limit: 10, plus: true }).expect("known to be empty");
     // The first one is asked for, and numbers with it.

@@ -1,6 +1,6 @@
 //! A crash leaves a state that the mount really had: no change takes effect before those that precede it.
 
-use super::async_ops::{ROOT, WRITE, create, early, made, make};
+use super::async_ops::{ROOT, WRITE, create, early, early_with, made, make};
 use super::fake::Service;
 use super::replay::{GRANTED, fence};
 use super::world::{World, config, name, write_at};
@@ -364,4 +364,20 @@ fn a_replay_leaves_no_write_with_a_time_that_was_set_before_it() {
         world.service.inodes.get(&inode).is_none_or(|row| row.attributes.size == 0 || row.attributes.mtime != time)
     });
     assert!(has(&world, inode, b"later"));
+}
+
+#[test]
+fn a_closed_file_has_the_time_that_the_kernels_write_back_cache_gave_it() {
+    for (seconds, waits) in [(-5, false), (i64::from(i32::MAX) * 2, true)] {
+        let time = Timestamp { seconds, nanos: 0 };
+        let mut world = early_with(1, Config { kernel_write_back: true, ..config() });
+        let (inode, handle) = new_file(&mut world, "f");
+        world.write(handle, 0, "new").expect("written");
+        world.ask(Call::SetWriteTime { inode, mtime: time }).expect("set");
+        assert_eq!(close(&mut world, handle), waits);
+        assert_always(&mut world, |world| {
+            world.service.inodes.get(&inode).is_none_or(|row| row.attributes.mtime == time && has(world, inode, b"new"))
+        });
+        assert!(exists(&world, "f"));
+    }
 }

@@ -8,6 +8,7 @@
 use super::lease_rows::{holder, is_turn, remove};
 use super::{InodeRow, Op, policy, writers};
 use crate::error::Applied;
+use crate::tables::absence::ReplayRow;
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::{absence, inode, lock, mark};
@@ -158,7 +159,8 @@ impl Op<'_, '_> {
     /// Whether the session may have leased a file for a replay, and another has it open for writing. Its mount would take
     /// a read lease for one on the data.
     fn has_replayed_beside_writer(&self, inode: InodeId) -> Applied<bool> {
-        if self.txn.get_raw(&absence::replay(self.session))?.is_none() || !self.txn.level()?.has(Feature::Takings) {
+        let has_replayed = matches!(self.txn.get(&absence::replay(self.session))?, Some(ReplayRow::Granted { .. }));
+        if !has_replayed || !self.txn.level()?.has(Feature::Takings) {
             return Ok(false);
         }
         Ok(writers(self.txn, self.volume, inode)?.iter().any(|writer| *writer != self.session))

@@ -6,12 +6,12 @@ use crate::appends::{WORD, record, writer_of};
 use bytes::Bytes;
 use holdfast_types::InodeId;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 pub(super) const LOG: &str = "log";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Progress {
     Begun,
     Accepted,
@@ -61,15 +61,35 @@ impl Appends {
         let words_max = if process.round.is_limited { 500 } else { *process.prng.pick(&[4, 200]) };
         let syncs = process.prng.chance(1, 4);
         let mut file = process.open(directory, LOG, APPEND).await?;
+        let (round, host) = (process.round.clone(), process.host);
+        let has_left = &round.hosts[host].has_left_log;
+        let mut opened = round.number.get();
         while self.step(process).await {
             let (words, is_synced) = (process.prng.between(1, words_max), syncs && process.prng.chance(1, 4));
+            let (before, partners) = (round.number.get(), self.others(host, opened, Progress::Accepted));
+            let is_beside_another = self.is_another_waiting(host);
             self.append(process, file, words, is_synced).await?;
             if reopens {
+                // P4: it shares the log again once it has appended after each other writer since its open.
+                let had_left = has_left.replace(true) && partners + 1 < self.writers.count();
                 process.close(file).await?;
                 file = process.open(directory, LOG, APPEND).await?;
+                has_left.set(had_left || is_beside_another || self.others(host, before, Progress::Begun) > 0);
+                opened = round.number.get();
             }
         }
         Ok(())
+    }
+
+    /// The number of other hosts with an append above `number` that has come as far as `progress`.
+    fn others(&self, host: usize, number: u64, progress: Progress) -> usize {
+        let appends = self.by_number.borrow();
+        let later = appends.range(number + 1..).map(|(_, append)| append).filter(|append| append.progress >= progress);
+        later.map(|append| append.host).filter(|other| *other != host).collect::<BTreeSet<_>>().len()
+    }
+
+    fn is_another_waiting(&self, host: usize) -> bool {
+        self.by_number.borrow().values().any(|append| append.host != host && append.progress == Progress::Begun)
     }
 
     /// Checks the log's final content.

@@ -81,6 +81,10 @@ impl Writers {
     pub(super) fn new(count: usize) -> Self {
         Self { count, last: Rc::default() }
     }
+
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
 }
 
 /// An open file.

@@ -35,6 +35,8 @@ pub(crate) struct Host {
     pub(crate) is_fenced: Cell<bool>,
     /// The first call that has failed.
     pub(crate) failure: RefCell<Option<String>>,
+    /// Another host may have appended to their log while this one had it closed, so that it no longer shares the log.
+    pub(crate) has_left_log: Cell<bool>,
     /// The times in which the leader could not hear it. The present one has no end yet.
     silences: RefCell<Vec<Range<Duration>>>,
 }

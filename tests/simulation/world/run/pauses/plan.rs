@@ -159,6 +159,7 @@ impl Plan {
         // Any change takes something from a host that has the volume to itself. A succession knows if it makes one.
         let has_lost_volume = self.starts_alone && self.jobs != [Job::Succession];
         (is_first && (has_lost_volume || is_struck || has_crashed || round.is_contested.get()))
+            || round.hosts[host].has_left_log.get()
             || !self.jobs.iter().all(|job| job.is_harmless())
     }
 }
