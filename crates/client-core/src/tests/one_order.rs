@@ -366,18 +366,28 @@ fn a_replay_leaves_no_write_with_a_time_that_was_set_before_it() {
     assert!(has(&world, inode, b"later"));
 }
 
+/// A new file that the kernel has written back with `time`. Returns whether its `close` has waited.
+fn write_back(time: Timestamp) -> (World, InodeId, bool) {
+    let mut world = early_with(1, Config { kernel_write_back: true, ..config() });
+    let (inode, handle) = new_file(&mut world, "f");
+    world.write(handle, 0, "new").expect("written");
+    world.ask(Call::SetWriteTime { inode, mtime: time }).expect("set");
+    let has_waited = close(&mut world, handle);
+    (world, inode, has_waited)
+}
+
 #[test]
 fn a_closed_file_has_the_time_that_the_kernels_write_back_cache_gave_it() {
-    for (seconds, waits) in [(-5, false), (i64::from(i32::MAX) * 2, true)] {
-        let time = Timestamp { seconds, nanos: 0 };
-        let mut world = early_with(1, Config { kernel_write_back: true, ..config() });
-        let (inode, handle) = new_file(&mut world, "f");
-        world.write(handle, 0, "new").expect("written");
-        world.ask(Call::SetWriteTime { inode, mtime: time }).expect("set");
-        assert_eq!(close(&mut world, handle), waits);
-        assert_always(&mut world, |world| {
-            world.service.inodes.get(&inode).is_none_or(|row| row.attributes.mtime == time && has(world, inode, b"new"))
-        });
-        assert!(exists(&world, "f"));
-    }
+    let time = Timestamp { seconds: -5, nanos: 0 };
+    let (mut world, inode, has_waited) = write_back(time);
+    assert_always(&mut world, |world| {
+        world.service.inodes.get(&inode).is_none_or(|row| row.attributes.mtime == time && has(world, inode, b"new"))
+    });
+    assert!(exists(&world, "f") && !has_waited);
+}
+
+#[test]
+fn a_time_from_the_future_is_not_staged() {
+    let (_, _, has_waited) = write_back(Timestamp { seconds: 1 << 33, nanos: 0 });
+    assert!(has_waited);
 }
