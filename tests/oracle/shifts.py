@@ -4,6 +4,7 @@ import time
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from jobs import TOP
 from outages import in_outage, silence
 from program import Step, call
 from results import Errno
@@ -53,6 +54,9 @@ class Shift:
         self.nameless = {}
 
     def _adapt(self, step):
+        # P4: a host that is caught between reopening a shared log and its next append may look like a standby.
+        if step.host in self.silent and self.plan.idle is None and step.get("path") == f"{TOP}/all/append":
+            step = step.with_arguments(keep=True) if step.name == "record" else step
         return in_outage(self._lockstep, step) if self.silent else step
 
     @property

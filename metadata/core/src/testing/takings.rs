@@ -368,6 +368,24 @@ fn a_replay_takes_its_log_from_a_silent_standby() {
 }
 
 #[test]
+fn a_partner_that_resumes_with_the_log_closed_is_still_a_partner() {
+    let mut hosts = Hosts::new();
+    let (old, new) = (hosts.old, hosts.new);
+    hosts.append_in_turn(&[old, new, old]);
+    hosts.world.mutate(new, Mutation::Close { inode: hosts.file, keep_reading: false }).unwrap();
+    let own = (hosts.claim.clone(), std::mem::take(&mut hosts.footprint));
+    hosts.fence();
+    hosts.old = new;
+    hosts.fence();
+    hosts.claim = Claim { previous: new, ..Claim::default() };
+    let partner = hosts.resume().unwrap();
+    hosts.world.mutate(partner, open(hosts.file)).unwrap();
+    hosts.append(partner, &[]);
+    (hosts.claim, hosts.footprint) = own;
+    hosts.resume().unwrap();
+}
+
+#[test]
 fn only_a_partners_append_leaves_a_shared_log_to_its_holder() {
     let acts: [fn(&mut Hosts) -> u64; 2] = [
         |hosts| hosts.send(hosts.new, Query::Take { inode: hosts.file }, &[]),

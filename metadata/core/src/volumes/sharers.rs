@@ -8,6 +8,7 @@
 //! * An absent session loses its partners at any change other than a partner's append.
 //! * Whatever does not fit is forgotten, which can only keep a mount out.
 
+use super::absences::latest;
 use crate::command::Act;
 use crate::error::Applied;
 use crate::ops::writers;
@@ -116,15 +117,29 @@ impl Sharers {
     ) -> Applied<Self> {
         let mut next = self.clone();
         if act == Act::Append || !self.is_empty() {
-            next.on_change(by, act, &writers(txn, volume, inode)?, &self.absent(txn)?);
+            let absent = self.absent(txn)?;
+            next.follow_resumes(txn, &absent)?;
+            next.on_change(by, act, &writers(txn, volume, inode)?, &absent);
         }
         Ok(next)
+    }
+
+    /// Names the partners of the `absent` sessions by their latest sessions. [`Self::on_resume`] misses a partner that
+    /// had the file closed when it resumed.
+    fn follow_resumes(&mut self, txn: &Txn<'_>, absent: &[SessionId]) -> Applied<()> {
+        let sharing = self.0.iter_mut().filter(|appender| absent.contains(&appender.session));
+        for partner in sharing.flat_map(|appender| &mut appender.partners) {
+            *partner = latest(txn, *partner)?;
+        }
+        Ok(())
     }
 
     /// Whether an append of this session would keep an absent one out that its partners' appends have not.
     pub(super) fn is_stranger(&self, txn: &Txn<'_>, session: SessionId) -> Applied<bool> {
         let absent = self.absent(txn)?;
-        let mut sharing = self.0.iter().filter(|other| absent.contains(&other.session) && !other.partners.is_empty());
+        let mut now = self.clone();
+        now.follow_resumes(txn, &absent)?;
+        let mut sharing = now.0.iter().filter(|other| absent.contains(&other.session) && !other.partners.is_empty());
         Ok(sharing.any(|other| !other.partners.contains(&session)))
     }
 }
