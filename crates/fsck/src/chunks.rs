@@ -3,12 +3,13 @@
 use crate::end_sums::EndSums;
 use crate::observation::{File, Observation, Replicas};
 use crate::retry::retry;
+use futures_util::future::try_join_all;
 use holdfast_client::{Cluster, RequestError};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, GroupId, InodeId, MemberId, NodeId, ShardId, SnapshotNumber, VolumeId,
 };
-use holdfast_wire::admin::{AdminAnswer, AdminRequest, InodeVersions, WholeFile};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, InodeVersions, WholeFile};
 use holdfast_wire::family::Readers;
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::level::{Feature, Level};
@@ -19,9 +20,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Chunks per request. With verification, one request makes a node read at most 64 MiB.
+/// The most chunks per request.
 const LIST: u32 = 256;
-const LIST_VERIFIED: u32 = 16;
+/// What one request makes a node read for verification, at most.
+const VERIFIED_BYTES_MAX: u64 = 64 << 20;
+/// So many chunks fit into that, whatever their lengths.
+const LIST_VERIFIED: u32 = (VERIFIED_BYTES_MAX / CHUNK_BYTES) as u32;
 /// How long a node may take to list them.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a leader may take to answer, including an election.
@@ -128,15 +132,12 @@ impl Chunks {
     ) -> Result<Option<KeyRange>, String> {
         let mut found = Vec::new();
         let mut through = range.last;
-        let limit = if verify { LIST_VERIFIED } else { LIST };
-        for (member, address) in &members.addresses {
-            let request = AdminRequest::ListChunks { member: *member, group: self.group, range, limit, verify };
-            let list = match self.cluster.ask_storage(member.node, address, request, LIST_TIMEOUT).await {
-                Some(AdminAnswer::Chunks(list)) => list,
-                Some(AdminAnswer::Refused(reason)) => return Err(reason),
-                Some(other) => return Err(format!("{member} sent an unexpected response: {other:?}")),
-                None => return Err(format!("{member} at {address} does not answer")),
-            };
+        let limit = match members.addresses.first_key_value() {
+            Some(first) if verify => verified_limit(&self.page(first, range, LIST, false).await?),
+            Some(_) | None => LIST,
+        };
+        let pages = members.addresses.iter().map(|member| self.page(member, range, limit, verify));
+        for (member, list) in members.addresses.keys().zip(try_join_all(pages).await?) {
             if let Some(last) = list.last().filter(|_| list.len() >= limit as usize) {
                 through = through.min(last.chunk);
             }
@@ -148,6 +149,23 @@ impl Chunks {
             versions.entry(facts.chunk.born).or_insert_with(none).insert(member, Some(facts));
         }
         Ok(range.after(through))
+    }
+
+    /// One member's first versions in a range.
+    async fn page(
+        &self,
+        (member, address): (&MemberId, &String),
+        range: KeyRange,
+        limit: u32,
+        verify: bool,
+    ) -> Result<Vec<ChunkFacts>, String> {
+        let request = AdminRequest::ListChunks { member: *member, group: self.group, range, limit, verify };
+        match self.cluster.ask_storage(member.node, address, request, LIST_TIMEOUT).await {
+            Some(AdminAnswer::Chunks(list)) => Ok(list),
+            Some(AdminAnswer::Refused(reason)) => Err(reason),
+            Some(other) => Err(format!("{member} sent an unexpected response: {other:?}")),
+            None => Err(format!("{member} at {address} does not answer")),
+        }
     }
 
     async fn files(
@@ -249,6 +267,17 @@ impl Suspect {
     }
 }
 
+/// How many chunks to verify at once, given the next ones. One more than all that are left lets a short answer show the end.
+fn verified_limit(next: &[ChunkFacts]) -> u32 {
+    let mut bytes = 0;
+    let fitting = next.iter().take_while(|facts| {
+        bytes += u64::from(facts.length);
+        bytes <= VERIFIED_BYTES_MAX
+    });
+    let count = fitting.count();
+    (count as u32 + u32::from(count == next.len())).clamp(LIST_VERIFIED, LIST)
+}
+
 /// Why a request to a leader has failed.
 fn explain(error: &RequestError) -> String {
     if matches!(error, RequestError::Unavailable { .. }) {
@@ -260,4 +289,19 @@ fn explain(error: &RequestError) -> String {
 /// The address of a node.
 fn address(map: &ClusterMap, node: NodeId) -> Option<&str> {
     map.nodes.get(&node).map(|record| record.address.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_verifies_many_small_chunks_or_few_large_ones() {
+        let limit = |count, length| {
+            let chunk = KeyRange::ALL.first;
+            verified_limit(&vec![ChunkFacts { chunk, length, digest: 0, damaged: false }; count])
+        };
+        assert_eq!([limit(256, 1000), limit(100, 1000), limit(0, 0)], [256, 101, 16]);
+        assert_eq!([limit(256, 1 << 20), limit(256, 4 << 20)], [64, 16]);
+    }
 }

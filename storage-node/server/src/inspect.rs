@@ -14,7 +14,7 @@ use crate::medium::Medium;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
 use holdfast_rpc::Responder;
-use holdfast_storage_core::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Version};
+use holdfast_storage_core::local::{ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome, Version};
 use holdfast_storage_core::{Input, NotPermitted};
 use holdfast_types::{ChunkKey, DiskId, GroupId, Incarnation, MemberId, NodeId, OpNumber};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
@@ -242,12 +242,11 @@ fn list(
 ) -> Result<Vec<(ChunkFacts, OpNumber)>, LocalError> {
     let LocalOutcome::Chunks { chunks } = reader.serve(command)? else { unreachable!("a listing lists") };
     let LocalCommand::List { group, .. } = *command else { unreachable!("called with a listing") };
+    let damage = if verify { reader.are_damaged(group, &chunks)? } else { vec![false; chunks.len()] };
     let mut facts = Vec::with_capacity(chunks.len());
-    for summary in chunks {
-        let chunk = summary.chunk;
-        let length = summary.length;
-        let damaged = verify && reader.is_damaged(group, chunk, length)?;
-        facts.push((ChunkFacts { chunk, length, digest: summary.digest, damaged }, summary.number));
+    for (summary, damaged) in chunks.into_iter().zip(damage) {
+        let ChunkSummary { chunk, length, digest, number } = summary;
+        facts.push((ChunkFacts { chunk, length, digest, damaged }, number));
     }
     Ok(facts)
 }

@@ -18,6 +18,55 @@ use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+/// What is looked up once for all inodes of a volume. A range scan costs several times a point read once the table has
+/// outgrown its caches, so each inode gets only the scans that can find something.
+struct VolumeFacts {
+    id: VolumeId,
+    /// Its chunks are being removed.
+    is_gone: bool,
+    /// Only the rows of a family have versions.
+    has_versions: bool,
+    has_purges: bool,
+}
+
+impl VolumeFacts {
+    fn load(view: &dyn View, id: VolumeId, family: Option<&FamilyRow>) -> Applied<Self> {
+        let dropped: Option<DroppedRow> = get(view, &volume::dropped(id))?;
+        let is_in_sweep = family.is_some_and(|row| row.chunks_swept < row.family.releases());
+        let purges = KeyRange::prefix(Key::of(purge::PURGE).number(id.0).done());
+        Ok(Self {
+            id,
+            is_gone: dropped.is_some_and(|row| row != DroppedRow::Done) || is_in_sweep,
+            has_versions: family.is_some(),
+            has_purges: view.range(purges).next().transpose()?.is_some(),
+        })
+    }
+
+    fn rows(&self, table: u8, number: InodeId) -> KeyRange {
+        KeyRange::prefix(Key::of(table).number(self.id.0).number(number.0).done())
+    }
+
+    /// The generations of an inode that are queued for removal.
+    fn purges(&self, view: &dyn View, number: InodeId) -> Applied<Vec<Generation>> {
+        if !self.has_purges {
+            return Ok(Vec::new());
+        }
+        view.range(self.rows(purge::PURGE, number)).map(|pair| Ok(purge::purge_of(&pair?.0).generation)).collect()
+    }
+
+    fn versions(&self, view: &dyn View, number: InodeId) -> Applied<BTreeMap<Layer, Option<InodeRow>>> {
+        if !self.has_versions {
+            return Ok(BTreeMap::from([(Layer(0), get(view, &inode::key(self.id, number))?)]));
+        }
+        let mut rows = BTreeMap::from([(Layer(0), None)]);
+        for pair in view.range(self.rows(inode::INODE, number)) {
+            let (key, value) = pair?;
+            rows.extend([version(&key, &value)?]);
+        }
+        Ok(rows)
+    }
+}
+
 /// The facts that a chunk check needs about the given inodes, in layer 0.
 ///
 /// # Errors
@@ -34,39 +83,30 @@ pub fn inodes(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<Vec<Ino
 pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<InodeVersions, String> {
     let run = || -> Applied<_> {
         let mut found = InodeVersions::default();
-        let mut in_sweep = BTreeSet::new();
-        for volume in wanted.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
-            if let Some(row) = get::<FamilyRow>(view, &versions::family(volume))? {
-                in_sweep.extend((row.chunks_swept < row.family.releases()).then_some(volume));
-                found.families.push(row.family);
-            }
-        }
         let mut staged = BTreeSet::new();
         for pair in view.range(KeyRange::prefix(vec![mark::STAGED])) {
             staged.insert(mark::staged_content(&pair?.0));
         }
+        let mut volumes = BTreeMap::new();
+        for volume in wanted.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
+            let family = get::<FamilyRow>(view, &versions::family(volume))?;
+            volumes.insert(volume, VolumeFacts::load(view, volume, family.as_ref())?);
+            found.families.extend(family.map(|row| row.family));
+        }
         for &(volume, number) in wanted {
-            let of_inode = |table| KeyRange::prefix(Key::of(table).number(volume.0).number(number.0).done());
-            let dropped: Option<DroppedRow> = get(view, &volume::dropped(volume))?;
-            let volume_gone = dropped.is_some_and(|row| row != DroppedRow::Done) || in_sweep.contains(&volume);
+            let of_volume = &volumes[&volume];
             // Staged content is purged unless its session commits it.
             let content = |generation| purge::Content { family: volume, inode: number, generation };
             let of_file = staged.range(content(Generation(0))..=content(Generation(u64::MAX)));
             let mut purging: Vec<Generation> = of_file.map(|content| content.generation).collect();
-            for pair in view.range(of_inode(purge::PURGE)) {
-                purging.push(purge::purge_of(&pair?.0).generation);
-            }
-            let mut rows = BTreeMap::from([(Layer(0), None)]);
-            for pair in view.range(of_inode(inode::INODE)) {
-                let (key, value) = pair?;
-                rows.extend([version(&key, &value)?]);
-            }
+            purging.extend(of_volume.purges(view, number)?);
             let facts = |row: Option<InodeRow>| InodeFacts {
                 content: row.as_ref().map(|row| (row.generation, row.extent())),
                 purging: purging.clone(),
-                volume_gone,
+                volume_gone: of_volume.is_gone,
                 whole: row.as_ref().map_or(0, whole),
             };
+            let rows = of_volume.versions(view, number)?;
             found.inodes.push(rows.into_iter().map(|(layer, row)| (layer, facts(row))).collect());
         }
         Ok(found)

@@ -14,7 +14,7 @@ use super::versions;
 use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile};
 use holdfast_storage_core::blocks::{BlockSet, GIVEN_UP_SUM};
-use holdfast_storage_core::local::{Checked, KeyRange, LocalCommand, LocalError, LocalOutcome};
+use holdfast_storage_core::local::{Checked, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::BLOCK_BYTES;
@@ -22,6 +22,16 @@ use holdfast_types::{ChunkKey, GroupId};
 
 /// Blocks per read (256 KiB), which bounds how long other readers of the disk wait.
 const RUN_BLOCKS: u32 = 64;
+
+/// Whether a read or a check has met a damaged block.
+fn is_damaged(outcome: Result<LocalOutcome, LocalError>) -> Result<bool, LocalError> {
+    match outcome {
+        Ok(LocalOutcome::Checked { found: Some(found) }) => Ok(found.bad.iter().any(|(_, sum)| *sum != GIVEN_UP_SUM)),
+        Ok(_) => Ok(false),
+        Err(LocalError::BadBlock) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
 
 /// A block-aligned buffer.
 struct Buffer(Vec<u8>);
@@ -168,21 +178,32 @@ impl<D: Disk> Reader<D> {
         self.shared.damage.lock().given_up().page(after, limit)
     }
 
-    /// Reads a version, and returns whether a block fails its checksum. Given-up blocks do not count.
+    /// Reads versions, and returns for each whether a block fails its checksum. Given-up blocks do not count. The small
+    /// ones are read concurrently, because a disk serves one read at a time far more slowly.
     ///
     /// # Errors
     /// [`LocalError::Failed`]
-    pub fn is_damaged(&self, group: GroupId, chunk: ChunkKey, length: u32) -> Result<bool, LocalError> {
-        let has_marks = self.shared.damage.lock().given_up().of(group, chunk).is_some();
-        let read = LocalCommand::Read { group, chunk, offset: 0, length };
-        match self.serve(&if has_marks { LocalCommand::Check { group, chunk } } else { read }) {
-            Ok(LocalOutcome::Checked { found: Some(found) }) => {
-                Ok(found.bad.iter().any(|(_, sum)| *sum != GIVEN_UP_SUM))
+    pub fn are_damaged(&self, group: GroupId, chunks: &[ChunkSummary]) -> Result<Vec<bool>, LocalError> {
+        self.shared.wait_until_placed(u64::MAX)?;
+        let mut outcomes = Vec::with_capacity(chunks.len());
+        let (mut places, mut reads) = (Vec::new(), Vec::new());
+        for &ChunkSummary { chunk, length, .. } in chunks {
+            let has_marks = self.shared.damage.lock().given_up().of(group, chunk).is_some();
+            if has_marks {
+                outcomes.push(is_damaged(self.serve(&LocalCommand::Check { group, chunk })));
+                continue;
             }
-            Ok(_) => Ok(false),
-            Err(LocalError::BadBlock) => Ok(true),
-            Err(error) => Err(error),
+            match self.later(group, chunk, None, 0, length) {
+                Ok(read) => {
+                    places.push(outcomes.len());
+                    reads.push(read);
+                    outcomes.push(Ok(false));
+                }
+                Err(error) => outcomes.push(is_damaged(Err(error))),
+            }
         }
+        Self::serve_later(reads, &mut |index, outcome| outcomes[places[index]] = is_damaged(outcome));
+        outcomes.into_iter().collect()
     }
 
     /// See [`LocalCommand::Blocks`].
