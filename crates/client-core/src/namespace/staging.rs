@@ -89,9 +89,21 @@ pub(crate) struct Staging {
     retry_at: Option<Instant>,
     /// The files whose content was forgotten in this step.
     given_up: Vec<InodeId>,
+    /// The content that an ended session had not committed, until its replay begins.
+    left_over: BTreeMap<InodeId, ClosedContent>,
 }
 
 impl Staging {
+    /// Keeps only the content. A replay has no other copy of a file that was closed and then removed or replaced.
+    pub fn after_session(self) -> Self {
+        let contents = self.files.into_iter().filter_map(|(inode, file)| Some((inode, file.content?.0)));
+        Self { left_over: self.left_over.into_iter().chain(contents).collect(), ..Self::default() }
+    }
+
+    pub fn take_left_over(&mut self) -> BTreeMap<InodeId, ClosedContent> {
+        std::mem::take(&mut self.left_over)
+    }
+
     /// Takes over the content that the previous worker had not committed. It is written again.
     pub fn restore(journaled: &JournalRecords, now: Instant) -> Result<Self, CodecError> {
         let mut staging = Self::default();

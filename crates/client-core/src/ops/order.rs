@@ -74,6 +74,12 @@ pub(super) fn admit(cx: &mut Requester<'_>, files: &mut Files, id: CallId, call:
     {
         files.touch(inode).expect("just seen").await_writes(id, true, Then::Restart(Box::new(call)));
     } else {
+        if target == Target::Attributes
+            && let Some(file) = files.get_mut(inode).filter(|file| !file.data.is_clean())
+        {
+            // This overtakes the writes to an empty file, so they no longer take effect in one step with it.
+            file.open.expose();
+        }
         return Some(call);
     }
     None

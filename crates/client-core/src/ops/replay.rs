@@ -10,7 +10,7 @@
 use super::context::Context;
 use super::recover;
 use crate::call::Reopened;
-use crate::file::{File, Files, copied, retained};
+use crate::file::{ClosedContent, File, Files, copied, retained};
 use crate::journal::{Counter, FileRecord, FileState, LostFile};
 use crate::namespace::{AsyncLog, Staging};
 use crate::recovery::{KeptFile, Recovery, Regrant, Replay, SentBatch};
@@ -79,6 +79,8 @@ pub(super) struct Remains {
     pub handles: Vec<Reopened>,
     /// The unsafe bytes. Those of the replay's written files are written again.
     pub lost: Vec<LostFile>,
+    /// The content with which new and emptied files were last closed.
+    pub closed: BTreeMap<InodeId, ClosedContent>,
     /// The inodes that do not exist, and that the replay does not create.
     pub gone: BTreeSet<InodeId>,
     /// The files whose lease is a turn.
@@ -121,6 +123,9 @@ pub(super) fn begin(
         {
             // The bytes are written again all the same.
             records.push((Key(Kind::Staged, inode.0, 0), Value::of(&mtime, pieces)));
+        } else if let Some(content) = remains.closed.get(&inode).filter(|_| !lost.contains_key(&inode)) {
+            // A later operation removes the file. Until then it may stand in the place of another.
+            records.push((Key(Kind::Staged, inode.0, 0), Value::of(&content.mtime, content.pieces.clone())));
         }
     }
     for KeptFile { base, uncommitted } in remains.kept {

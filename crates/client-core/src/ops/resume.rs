@@ -228,6 +228,7 @@ fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) 
         attempt.record(&mut cx.sink.journal);
         cx.sink.journal.reserve_numbers();
         writes.losses.record(&mut cx.sink.journal);
+        writes.staging = old.writes.staging.after_session();
         writes.pause = old.writes.pause.after_session();
         writes.pause.record(&mut cx.sink.journal);
         cx.sink.calls.session_ended(&mut cx.sink.journal);
@@ -363,10 +364,11 @@ fn finish(
     for file in rest.iter() {
         cx.sink.journal.remove(Key(Kind::Lost, file.inode.0, 0));
     }
+    let closed = staging.take_left_over();
     match replay {
         Some((replay, grant)) => {
             mark_lost_writes(losses, &dropped, &handles);
-            let remains = replay::Remains { kept: held.files, handles, lost: rest, gone, turns };
+            let remains = replay::Remains { kept: held.files, handles, lost: rest, closed, gone, turns };
             replay::begin(&mut cx.sink, &mut cx.recovery, &mut cx.log, staging, &replay, grant, remains);
             appends.retain(|append| !dropped.contains(&append.inode));
             cx.recovery.set_appends(appends);

@@ -290,7 +290,9 @@ impl Attempt {
             }
             if let Some(kept) = self.held.files.iter_mut().find(|kept| kept.base.inode == inode) {
                 kept.base = log.attributes.clone();
-                kept.uncommitted.mtime = kept.uncommitted.mtime.map(|_| stamp.max(log.attributes.mtime));
+                // A time that a program has set into the future is replaced, as by any write.
+                let last = Some(log.attributes.mtime).filter(|mtime| !mtime.is_far_ahead_of(stamp));
+                kept.uncommitted.mtime = kept.uncommitted.mtime.and(last.max(Some(stamp)));
             }
         }
         let turns = self.logs.iter().map(|log| log.attributes.inode).collect();

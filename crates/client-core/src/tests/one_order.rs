@@ -1,6 +1,6 @@
 //! A crash leaves a state that the mount really had: no change takes effect before those that precede it.
 
-use super::async_ops::{ROOT, WRITE, create, early, early_with, made, make};
+use super::async_ops::{ROOT, WRITE, create, early, early_with, made, make, rename};
 use super::fake::Service;
 use super::replay::{GRANTED, fence};
 use super::world::{World, config, name, write_at};
@@ -390,4 +390,37 @@ fn a_closed_file_has_the_time_that_the_kernels_write_back_cache_gave_it() {
 fn a_time_from_the_future_is_not_staged() {
     let (_, _, has_waited) = write_back(Timestamp { seconds: 1 << 33, nanos: 0 });
     assert!(has_waited);
+}
+
+#[test]
+fn a_close_waits_if_an_attribute_has_overtaken_the_writes_to_an_empty_file() {
+    let mut world = World::with(1, config(), Service::new());
+    world.mount();
+    let (inode, handle) = world.create("f");
+    close(&mut world, handle);
+    let handle = open(&mut world, inode);
+    world.write(handle, 0, "new").expect("written");
+    world.ask(chmod(inode)).expect("private");
+    assert!(close(&mut world, handle));
+}
+
+#[test]
+fn a_replay_commits_a_file_that_is_removed_later_with_its_content() {
+    let mut world = World::with(1, Config { async_ops_max: 4096, keeps_journal: true, ..config() }, Service::new());
+    world.service.inodes.get_mut(&ROOT).expect("the root").attributes.xattrs = false;
+    world.mount();
+    world.ask(Call::ReadDirectory { inode: ROOT, after: 0, limit: 10, plus: true }).expect("listed");
+    make(&mut world, "a", NewNode::File, None);
+    world.run_for(Duration::from_millis(100));
+    world.cut = true;
+    let (inode, handle) = new_file(&mut world, "f");
+    world.write(handle, 0, "new").expect("written");
+    close(&mut world, handle);
+    // The removal is in a later batch than the create.
+    for (from, to) in [("a", "b"), ("b", "a")].repeat(150).into_iter().chain([("a", "f")]) {
+        world.at_once(rename((ROOT, from), (ROOT, to))).expect("renamed");
+    }
+    fence(&mut world, GRANTED);
+    assert_always(&mut world, |world| !world.service.inodes.contains_key(&inode) || has(world, inode, b"new"));
+    assert!(exists(&world, "f") && !exists(&world, "a"));
 }

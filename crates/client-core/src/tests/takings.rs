@@ -96,3 +96,14 @@ fn a_file_is_no_log_while_storage_may_record_a_length_within_an_append() {
         assert_eq!(replays_as_log(&mut world, inode), is_log, "{length} bytes");
     }
 }
+
+#[test]
+fn a_replayed_append_replaces_a_time_in_the_future() {
+    let future = holdfast_types::Timestamp { seconds: 1 << 33, nanos: 0 };
+    let (mut world, inode, handle) = appender();
+    world.cut = true;
+    world.service.inodes.get_mut(&inode).expect("there").attributes.mtime = future;
+    world.write(handle, 0, "line").expect("buffered");
+    assert!(replays_as_log(&mut world, inode));
+    assert!(world.service.inodes[&inode].attributes.mtime < future);
+}

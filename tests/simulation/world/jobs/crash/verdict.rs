@@ -23,6 +23,8 @@ use holdfast_wire::namespace::FileKind;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+/// How far a mount lets its clock differ from the leader's.
+const CLOCKS_DIFFER_NANOS: i128 = 250_000_000;
 const CONTENT_AHEAD: &str = "a file's content is ahead of its attributes";
 const TIME_LOST: &str = "a time that a program has set is lost";
 
@@ -279,9 +281,11 @@ impl<'a> File<'a> {
         if self.steps()[last..].iter().any(|later| later.kind == Kind::SetTime && gave_it(later)) {
             return Some("a time that a program has set is ahead of its writes");
         }
+        // A recovery reads the leader's clock, which the mount's may be ahead of.
+        let is_earlier = step.mtime.is_some_and(|own| mtime.as_nanos() < own.as_nanos() - CLOCKS_DIFFER_NANOS);
         // A size commit that leaves before the newest write is stored carries that write's time less 1 ns.
-        let is_earlier = step.mtime.is_some_and(|own| mtime.as_nanos() < own.as_nanos() - 1);
-        let is_old = is_earlier || self.steps()[..last].iter().any(gave_it);
+        let is_from = |other: &Step| other.mtime.is_some_and(|own| matches!(own.as_nanos() - mtime.as_nanos(), 0 | 1));
+        let is_old = is_earlier || (self.steps()[..last].iter().any(is_from) && !is_from(step));
         // A write without a lease lands before its time is committed, and no reader of that file fences its host.
         let is_pending = !self.is_over && !step.precedes(self.since);
         (is_old && !is_pending).then_some(match (self.is_open(), step.precedes(self.since)) {
