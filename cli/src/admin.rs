@@ -42,18 +42,16 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         return backup::verify(file, output);
     }
     let prompt = Prompt::new(admin.yes);
+    let path = admin.cluster.or(Some(PathBuf::from(CLUSTER_DEFAULT)).filter(|path| path.exists()));
     match admin.command {
         AdminCommand::Backup(command) if !volume_backup::needs_cluster(&command) => {
-            let file =
-                admin.cluster.filter(|_| volume_backup::names_volume(&command)).and_then(|path| load(&path).ok());
+            let file = path.filter(|_| volume_backup::uses_cluster(&command)).and_then(|path| load(&path).ok());
             let cluster = file.as_ref().and_then(|file| Cluster::connect(file).ok());
             return volume_backup::run(file.as_ref().zip(cluster.as_ref()), command, prompt, output).await;
         }
         _ => {}
     }
-    let default = Some(PathBuf::from(CLUSTER_DEFAULT)).filter(|path| path.exists());
-    let path =
-        admin.cluster.or(default).context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
+    let path = path.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
     let file = load(&path)?;
     in_pods::refuse(&file, &admin.command)?;
     let cluster = Cluster::connect(&file)?;
@@ -79,7 +77,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         }
         AdminCommand::Schedule(command) => schedule::run(&cluster, command, output).await.map(|()| ExitCode::SUCCESS),
         AdminCommand::Standby(command) => {
-            standby::run(&cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
+            standby::run(&file, &cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
         }
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Backup(command) => volume_backup::run(Some((&file, &cluster)), command, prompt, output).await,

@@ -16,7 +16,7 @@ fn wait<T>(what: &str, condition: impl FnMut() -> Result<T>) -> T {
     until(what, LIMIT, condition).expect("in time")
 }
 
-fn read(lab: &mut Lab, volume: &str, script: &str) -> String {
+pub fn read(lab: &mut Lab, volume: &str, script: &str) -> String {
     let (mount, _) = lab.attach(volume, "ro");
     let said = lab.script(mount, script);
     lab.detach(mount);
@@ -24,7 +24,7 @@ fn read(lab: &mut Lab, volume: &str, script: &str) -> String {
 }
 
 /// Runs the command with which a finding's action ends.
-fn obey(lab: &Lab, code: &str) -> Value {
+pub fn obey(lab: &Lab, code: &str) -> Value {
     let command = wait(code, || {
         let status = lab.status()?;
         let finding = status["findings"].as_array().into_iter().flatten().find(|finding| finding["code"] == code);

@@ -19,10 +19,13 @@ const READY: &str = "ready to finish";
 
 /// Starts `volume move` with these words. `number` names its log.
 fn start_move(lab: &Lab, number: u32, words: &str) -> Process {
+    start(lab, &format!("move-{number}"), &format!("volume move {words}"))
+}
+
+fn start(lab: &Lab, name: &str, words: &str) -> Process {
     let (binary, file) = (holdfast().expect("built").display().to_string(), lab.file().display().to_string());
-    let line = format!("{binary} admin --cluster {file} volume move {words}");
-    let (name, command) = (format!("move-{number}"), line.split(' ').map(str::to_owned).collect());
-    let mut process = Process::new(&name, command, &lab.folder().join(format!("{name}.log")), lab.janitor());
+    let command = format!("{binary} admin --cluster {file} {words}").split(' ').map(str::to_owned).collect();
+    let mut process = Process::new(name, command, &lab.folder().join(format!("{name}.log")), lab.janitor());
     process.start().expect("started");
     process
 }
@@ -189,6 +192,38 @@ fn an_interrupted_move_changes_nothing_and_a_cancelled_one_leaves_nothing() {
     let listed = lab.json("snapshot list main");
     let own_bytes: Vec<_> = listed.as_array().expect("a list").iter().map(|one| &one["bytes_exclusive"]).collect();
     assert_eq!(own_bytes, [&json!(4096), &json!(0), &json!(0)], "{listed}");
+}
+
+#[test]
+fn a_backup_does_not_hold_up_a_move_and_goes_on_after_it() {
+    if !can_mount("moves::a_backup_does_not_hold_up_a_move_and_goes_on_after_it", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 2);
+    let url = lab.folder().join("backups").display().to_string();
+    let (mount, _) = lab.attach("main", "");
+    let sum = lab.script(mount, "head -c 6M /dev/urandom > table; sync table; md5sum table");
+    let mover = start_move(&lab, 1, "main --replicas 1");
+    await_text(&mover, READY);
+    // The limit keeps the backup reading until it is held still.
+    lab.run("volume limit main --read-rate 1MiB/s");
+    let backup = start(&lab, "backup", &format!("backup create main {url}"));
+    until("the backup's session", LIMIT, || {
+        ensure!(lab.json("sessions").to_string().contains("(backup)"));
+        Ok(())
+    })
+    .expect("in time");
+    backup.suspend().expect("stopped");
+    lab.run("volume limit main --read-rate none");
+    lab.detach(mount);
+    await_success(mover);
+    assert_eq!(lab.column("snapshot list --quick", "volume"), ["main"], "the backup has not ended");
+
+    backup.signal(Signal::CONT).expect("continued");
+    await_success(backup);
+    assert_eq!(lab.json("snapshot list --quick"), json!([]));
+    lab.run(&format!("backup restore {url} main --as restored"));
+    assert_eq!(lab.within("restored", "md5sum table"), sum);
 }
 
 #[test]

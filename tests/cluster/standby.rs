@@ -188,6 +188,42 @@ fn a_standby_takes_an_older_backup_while_the_newest_is_damaged() {
     wait_for_backup(&lab, &damaged);
 }
 
+#[test]
+fn a_standby_fetches_a_rotten_block_again() {
+    if !can_mount("standby::a_standby_fetches_a_rotten_block_again", &[]) {
+        return;
+    }
+    let (mut first, mut second) = (Lab::start(1, 1), Lab::start(1, 1));
+    let url = first.folder().join("backups").display().to_string();
+    // One block in the middle of a large file, and one that is a whole file.
+    let fill = "{ seq 300000; echo ROT-HERE; seq 300000; } > large; echo ROT-HERE > small; md5sum *";
+    let sums = first.within("main", fill);
+    let id = first.json(&format!("backup create main {url}"))["id"].clone();
+    second.run(&format!("standby create copy --from {url} --source main --every 1s"));
+    second.run("standby wait copy");
+
+    // Without the repository, the damage lasts until the test has seen it.
+    shell(&format!("mv {url} {url}.away"), LIMIT).expect("moved");
+    second.server("storage-1").and_then(|server| server.stop()).expect("stopped");
+    let rot = format!(
+        "cd {}; grep -Hoba ROT-HERE */extent-* | while IFS=: read -r file at _; do \
+         printf x | dd of=$file bs=1 seek=$at conv=notrunc,fsync status=none; done",
+        quote(second.folder().join("cluster/storage-1"))
+    );
+    shell(&rot, LIMIT).expect("damaged");
+    second.start_all().expect("started");
+    wait("a scrub that finds both", || {
+        let _ = second.admin(&["scrub", "--now"]);
+        let findings = second.status()?["findings"].to_string();
+        ensure!(findings.contains("/large") && findings.contains("/small"), "{findings}");
+        Ok(())
+    });
+    shell(&format!("mv {url}.away {url}"), LIMIT).expect("moved");
+    assert_eq!(second.json("standby wait copy")["backup"], id);
+    assert_eq!(crate::history::read(&mut second, "copy", "md5sum *"), sums);
+    second.wait_healthy(LIMIT).expect("no damaged block is left");
+}
+
 /// PostgreSQL on a mount of `db`.
 struct Database {
     server: Postgres,

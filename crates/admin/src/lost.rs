@@ -150,8 +150,8 @@ fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
     match cause {
         _ if volume.ends_with(DELETED) => "Wait until the cluster has purged the volume.".into(),
         Cause::Damaged => {
-            "Start any storage node that is down. If the blocks stay lost, restore or remove the files, and \
-             delete the snapshots that have them. To list all: holdfast admin fsck"
+            "Start any storage node that is down. A standby fetches lost blocks again by itself. Otherwise restore or \
+             remove the files, and delete the snapshots that have them. To list all: holdfast admin fsck"
                 .into()
         }
         Cause::GivenUp => format!(

@@ -1,20 +1,25 @@
 //! `holdfast admin standby`: creates, lists and promotes volumes that follow the backups of others.
 
 use crate::clock::date;
-use crate::common::{LEADER_TIMEOUT, ask_map, print_table, unexpected_response};
+use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
 use crate::confirm::Prompt;
-use crate::holds;
 use crate::output::Output;
 use crate::schedule::{describe, relabel, require_target};
+use crate::{holds, lost, rivals};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{NewStandby, StandbyCommand};
-use holdfast_backup::{BackupId, VolumeKey, keep_contents};
-use holdfast_client::{Cluster, RequestError, Schedules};
+use holdfast_backup::{BackupId, VolumeKey, course_of, keep_contents};
+use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules};
 use holdfast_config::Span;
+use holdfast_metadata_server::health::Code;
+use holdfast_terminal::error::format_chain;
 use holdfast_types::{ShardId, escape, readable};
+use holdfast_wire::health::Health;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response, create_volume};
+use holdfast_wire::rival::{FORK_LABEL, NEWER_LABEL, Rival};
 use holdfast_wire::scheduler::StandbyStatus;
+use holdfast_wire::snapshot::split_name;
 use holdfast_wire::standby::{Following, RELEASED_LABEL};
 use holdfast_wire::volume::Labels;
 use serde::Serialize;
@@ -25,6 +30,8 @@ const EVERY_SECONDS_DEFAULT: u64 = 10;
 const LAG_SECONDS_MAX_DEFAULT: u64 = 3600;
 /// The time between two looks of `standby wait`.
 const POLL: Duration = Duration::from_millis(200);
+/// How long the search for lost blocks waits for the storage nodes.
+const DAMAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A standby in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
@@ -89,7 +96,13 @@ pub(crate) async fn list(cluster: &Cluster, timeout: Duration) -> Result<Vec<Sta
 }
 
 /// Runs a standby subcommand.
-pub async fn run(cluster: &Cluster, command: StandbyCommand, prompt: Prompt, output: Output) -> Result<()> {
+pub async fn run(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    command: StandbyCommand,
+    prompt: Prompt,
+    output: Output,
+) -> Result<()> {
     match command {
         StandbyCommand::Create(new) => match create(cluster, &new, prompt, output).await {
             Err(error) => Err(crate::mounted::explain(cluster, error, &format!("make {:?} a standby", new.name)).await),
@@ -103,9 +116,9 @@ pub async fn run(cluster: &Cluster, command: StandbyCommand, prompt: Prompt, out
             let head = ["VOLUME", "SOURCE", "TARGET", "BACKUP", "TAKEN", "LAG", "STATE"].map(str::to_owned);
             print_table(&std::iter::once(head).chain(reports.into_iter().map(StandbyReport::row)).collect::<Vec<_>>())
         }
-        StandbyCommand::Wait { name } => wait(cluster, &name, output).await,
+        StandbyCommand::Wait { name } => wait(file, cluster, &name, output).await,
         StandbyCommand::Accept { name } => accept(cluster, &name, prompt, output).await,
-        StandbyCommand::Promote { name } => promote(cluster, &name, prompt, output).await,
+        StandbyCommand::Promote { name } => promote(file, cluster, &name, prompt, output).await,
         StandbyCommand::Cancel { name } => cancel(cluster, &name, output).await,
     }
 }
@@ -151,7 +164,7 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
     require_target(schedules, &new.from).await?;
     let is_new = !new.replace && create_empty(cluster, new).await?;
     // First, because a promotion after this makes the request fail.
-    let facts = describe(cluster, name).await?;
+    let mut facts = describe(cluster, name).await?;
     let old = schedules.standby(facts.record.id).await?;
     if old.is_none() && !is_new {
         ensure!(new.replace, "a volume {name:?} exists. Choose another name, or pass --replace to make it the standby");
@@ -160,7 +173,21 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
         ))?;
     }
     let following = settings(new, old.as_ref().map(|old| &old.standby.following))?;
+    let source_changes =
+        |old: &&StandbyStatus| old.point().is_some() && old.standby.following.source != following.source;
+    if let Some(old) = old.as_ref().filter(source_changes).filter(|_| new.replace) {
+        prompt.ask(&format!(
+            "This replaces the files of {name:?} with those of {:?}. A snapshot keeps the present ones.",
+            following.source
+        ))?;
+        // The point becomes the volume's own contents, which the new standby keeps as any others.
+        keep_contents(cluster, old).await?;
+        schedules.promote(old).await?;
+        rivals::record(cluster, name, old.volume, NEWER_LABEL, None).await?;
+        facts = describe(cluster, name).await?;
+    }
     schedules.follow(facts.record.id, facts.labels_version, following).await?;
+    rivals::record(cluster, name, facts.record.id, FORK_LABEL, None).await?;
     let status = get(cluster, name).await?;
     let kept = if is_new { None } else { keep_contents(cluster, &status).await?.map(|kept| kept.full_name()) };
     let report = StandbyReport::new(&status);
@@ -176,7 +203,7 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
 }
 
 /// Waits for the end of a run that begins after now.
-async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
+async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     let mut before = None;
     let mut ends_left = 1;
     loop {
@@ -190,7 +217,10 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
         }
         if ends_left == 0 {
             if let Some(error) = status.error() {
-                bail!("{name:?} cannot follow its source: {error}");
+                let advice = noted_rival(cluster, name).await?.filter(|_| status.held().is_none());
+                let advice =
+                    advice.map(|rival| format!(". To follow {} instead: {}", rival.id, rival.follow_command(name)));
+                bail!("{name:?} cannot follow its source: {error}{}", advice.unwrap_or_default());
             }
             let point = status.point().with_context(|| format!("{name:?} holds no complete backup"))?;
             ensure!(
@@ -200,10 +230,88 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
             let backup = BackupId(point.backup);
             let taken = date(point.taken);
             let text = format!("standby {} holds backup {backup} from {taken}", escape::name(name));
-            return output.print(&StandbyReport::new(&status), text);
+            let mut value = json!(StandbyReport::new(&status));
+            value["newer_backup"] = json!(warn_of_newer(file, cluster, &status, Occasion::Wait).await);
+            return output.print(&value, text);
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Whether a standby's point has blocks that are damaged on every replica.
+pub async fn is_damaged(cluster: &Cluster, status: &StandbyStatus) -> Result<bool> {
+    let Some(point) = status.point() else { return Ok(false) };
+    // First, because the search asks every storage node.
+    let health: Health = ask_status_v2(cluster).await?.extensions.get()?.unwrap_or_default();
+    if !health.findings.iter().any(|finding| Code::BlocksDamaged.matches(finding)) {
+        return Ok(false);
+    }
+    // Both snapshots keep their names if the standby is undeleted under another.
+    let inventory = &point.inventory.1;
+    let volume = split_name(inventory).map_or("", |(volume, _)| volume);
+    let snapshots = [inventory, &format!("{volume}@standby-{}", point.attempt)];
+    let found = lost::find(cluster, &ask_map(cluster).await?, DAMAGE_TIMEOUT).await?;
+    Ok(found.files.iter().any(|file| file.cause == lost::Cause::Damaged && snapshots.contains(&&file.volume)))
+}
+
+/// What the follower's last run has found.
+async fn noted_rival(cluster: &Cluster, name: &str) -> Result<Option<Rival>> {
+    Ok(Rival::of(&describe(cluster, name).await?.labels, NEWER_LABEL))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    /// The follower has just looked at its source.
+    Wait,
+    Promotion,
+}
+
+/// Warns of the backups that are newer than a standby's point, and returns the id of one. It never fails, because a
+/// promotion must work without the repository.
+async fn warn_of_newer(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    status: &StandbyStatus,
+    occasion: Occasion,
+) -> Option<String> {
+    let warn = |text: String| eprintln!("holdfast: warning: {}", escape::line(&text));
+    let name = &status.name;
+    let target = &status.standby.following.target;
+    let advice = |rival: &Rival| format!("To follow that volume: {}", rival.follow_command(name));
+    let looked = async {
+        let listing = rivals::list_target(cluster, target).await?;
+        anyhow::Ok((course_of(file, cluster, status).await?, listing))
+    };
+    let (course, listing) = match looked.await {
+        Ok(looked) => looked,
+        Err(error) => {
+            if occasion == Occasion::Promotion {
+                eprintln!("holdfast: cannot look for newer backups from here: {}", format_chain(&error));
+            }
+            if let Ok(Some(rival)) = noted_rival(cluster, name).await {
+                warn(format!(
+                    "volume {} ({:?}) has a newer backup than the source. {}",
+                    rival.id,
+                    rival.name,
+                    advice(&rival)
+                ));
+            }
+            return None;
+        }
+    };
+    let other = course.newer(&listing, None);
+    if let Some(newer) = &other {
+        warn(format!("{}. {}", rivals::words(newer, "the source"), advice(&rivals::of(&newer.backup, target))));
+    }
+    let unapplied = course.unapplied(&listing).filter(|_| occasion == Occasion::Promotion);
+    if let Some(backup) = unapplied {
+        warn(format!(
+            "the source has the newer backup {} from {}, which {name:?} lacks",
+            backup.id,
+            date(backup.origin.taken)
+        ));
+    }
+    other.map(|newer| newer.backup.id).or(unapplied.map(|backup| backup.id)).map(|id| id.to_string())
 }
 
 async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
@@ -236,27 +344,32 @@ async fn cancel(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     output.print(&json!({ "volume": name }), text)
 }
 
-async fn promote(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
+async fn promote(file: &ClusterFile, cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
     let mut point = None;
+    let mut newer = None;
     let shown = escape::name(name);
     if let Some(status) = find(cluster, name).await? {
         if let Some(point) = status.point() {
             let taken = date(point.taken);
             let lag = readable::seconds(status.lag_ms / 1000);
-            if point.may_lack_data() {
+            if point.may_lack_data() || is_damaged(cluster, &status).await.unwrap_or(false) {
                 eprintln!(
                     "holdfast: warning: {shown} has not fetched its lost data again; `holdfast admin fsck` lists the files"
                 );
             }
+            newer = warn_of_newer(file, cluster, &status, Occasion::Promotion).await;
             prompt.ask(&format!("This makes {name:?} writable as its source was at {taken}, {lag} ago."))?;
             keep_contents(cluster, &status).await?;
         }
         point = Schedules::of(cluster, LEADER_TIMEOUT).promote(&status).await?;
+        for label in [NEWER_LABEL, FORK_LABEL] {
+            rivals::record(cluster, name, status.volume, label, None).await?;
+        }
     }
     let (backup, taken) = point.map(|point| (BackupId(point.backup).to_string(), date(point.taken))).unzip();
     let text = match backup.as_ref().zip(taken.as_ref()) {
         Some((backup, taken)) => format!("promoted volume {shown} with backup {backup} from {taken}"),
         None => format!("volume {shown} is not a standby, or no longer one; it can be written"),
     };
-    output.print(&json!({ "volume": name, "backup": backup, "taken_at": taken }), text)
+    output.print(&json!({ "volume": name, "backup": backup, "taken_at": taken, "newer_backup": newer }), text)
 }

@@ -1,24 +1,28 @@
 //! `holdfast admin backup`: backups of volumes, in an S3 bucket or a directory.
 
 use crate::clock::date;
-use crate::common::{LEADER_TIMEOUT, labelled_volumes, print_table, volumes};
+use crate::common::{LEADER_TIMEOUT, ask_map, labelled_volumes, print_table, volumes};
 use crate::confirm::Prompt;
 use crate::copy::{control, print_extracted};
 use crate::output::Output;
-use crate::{holds, last_backup, own_mount};
+use crate::owners::{self, Owner};
+use crate::{holds, last_backup, own_mount, rivals};
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_args::{BackupCommand, BackupOwner, KeepArguments, RepositoryArguments};
+use holdfast_args::{BackupCommand, BackupOwners, KeepArguments, RepositoryArguments};
 use holdfast_backup::{
-    Affected, Backup, BackupId, Control, Copied, Extract, Hold, Keep, Listing, Live, NewBackup, Options, Prune,
-    Repository, Restore, UNREAD_CAUSE, VolumeKey,
+    Affected, Backup, BackupId, Control, Copied, Created, Extract, Hold, Keep, Listing, Live, NewBackup, Options,
+    Prune, Relation, Repository, Restore, UNREAD_CAUSE, VolumeKey, directory_of,
 };
-use holdfast_client::{Cluster, ClusterFile, Snapshots};
+use holdfast_client::{Cluster, ClusterFile, Schedules, Snapshots};
 use holdfast_terminal::error::format_chain;
-use holdfast_types::{escape, readable};
+use holdfast_types::{ClusterId, escape, readable};
 use holdfast_wire::branches::FIRST_BRANCH;
-use holdfast_wire::scheduler::{Target, began};
+use holdfast_wire::level::Feature;
+use holdfast_wire::rival::{FORK_LABEL, Rival};
+use holdfast_wire::scheduler::Target;
 use holdfast_wire::snapshot::split_name;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -31,18 +35,18 @@ pub fn needs_cluster(command: &BackupCommand) -> bool {
     matches!(command, BackupCommand::Create { .. } | BackupCommand::Restore { .. })
 }
 
-/// Whether a command that needs no cluster has a volume's name, which a cluster can resolve.
-pub fn names_volume(command: &BackupCommand) -> bool {
+/// Whether a command that needs no cluster has a volume's name or an owner, which a cluster can resolve.
+pub fn uses_cluster(command: &BackupCommand) -> bool {
     matches!(
         command,
         BackupCommand::Extract { .. }
             | BackupCommand::Accept { .. }
             | BackupCommand::List { volume: Some(_), .. }
-            | BackupCommand::Prune { volume: Some(_), .. }
+            | BackupCommand::Prune { .. }
     )
 }
 
-/// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`names_volume`].
+/// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`uses_cluster`].
 pub async fn run(
     cluster: Option<(&ClusterFile, &Cluster)>,
     command: BackupCommand,
@@ -58,6 +62,9 @@ pub async fn run(
             let made = create(file, cluster, volume, &repository.url, options, |at| control(Some(at))).await?;
             output.print(&made.value, made.text)?;
             warn_of(&made.held, &repository);
+            if let Some(fork) = &made.fork {
+                eprintln!("holdfast: warning: {}", escape::line(fork));
+            }
             made.warning.map_or(Ok(ExitCode::SUCCESS), |warning| bail!(warning))
         }
         BackupCommand::List { repository, volume } => {
@@ -75,43 +82,41 @@ pub async fn run(
         BackupCommand::Restore { repository: at, backup, new_name, replicas, pool, salvage } => {
             let repository = open(&at).await?;
             let (file, cluster) = needed()?;
-            let backup = choose(&repository.list().await?, backup.as_deref(), &live(file, cluster).await?, &at)?;
+            let names = names_to_restore(file, cluster).await?;
+            let backup = choose(&repository.list().await?, backup.as_deref(), &names, &at)?;
             let placement = holdfast_wire::pools::Placement { pool, replicas };
             restore(file, &repository, &Restore { backup, volume: new_name, placement, salvage }, output).await
         }
         BackupCommand::Extract { repository: at, backup, what, salvage } => {
             let repository = open(&at).await?;
-            let backup = choose(&repository.list().await?, Some(&backup), &live_if_known(cluster).await, &at)?;
+            let names = if_known(cluster, names_to_restore).await;
+            let backup = choose(&repository.list().await?, Some(&backup), &names, &at)?;
             extract(&repository, backup, &Extract { path: what.path, to: what.to }, salvage, output).await
         }
         BackupCommand::Prune { repository: at, ids, keep, volume, owner, dry_run, abandon_after } => {
             let repository = open(&at).await?;
             let mut listing = repository.list().await?;
+            let mut own = cluster.map(|(file, _)| file.cluster);
             if let Some(name) = volume {
                 let key = volume_to_change(&listing, &name, &live_if_known(cluster).await, "--volume ")?;
+                own = Some(key.cluster);
                 listing.backups.retain(|backup| backup.origin.key() == key);
             }
-            let expired = rules(keep)?.map(|keep| expired(&keep, &listing, &owner)).unwrap_or_default();
+            let expired = rules(keep)?.map_or(Ok(Vec::new()), |keep| expired(&keep, &listing, &owner, own))?;
             let expired = listing.without_held(&expired);
             let wanted = Prune { remove: by_ids(&listing, &ids)?, expired, abandon_after: abandon_after.0 };
             let remove = [&wanted.remove[..], &wanted.expired[..]].concat();
             let mut held = listing.holds();
             held.retain(|hold| !remove.contains(&hold.kept.backup));
             warn_of(&held, &at);
-            let doomed: Vec<&Backup> = listing.backups.iter().filter(|backup| remove.contains(&backup.id)).collect();
-            let described = |id: &BackupId| describe(*id, doomed.iter().copied().find(|backup| backup.id == *id));
-            let lines: Vec<String> = remove.iter().map(|id| format!("would remove backup {}", described(id))).collect();
             if dry_run {
-                let text = if lines.is_empty() { "would remove no backup".into() } else { lines.join("\n") };
-                let backups: Vec<Value> = doomed.into_iter().map(report).collect();
-                let value = json!({ "would_remove": texts(&remove), "backups": backups, "held": held_ids(&held) });
-                return output.print(&value, text).map(|()| ExitCode::SUCCESS);
+                return preview(&listing, &remove, &held, output);
             }
             if !remove.is_empty() {
                 let count = counted(remove.len(), "backup");
                 prompt.ask(&format!("This removes {count} permanently; --dry-run lists them."))?;
             }
-            prune(&repository, &wanted, &held, output).await
+            prune(&repository, &listing, &wanted, &held, output).await
         }
         BackupCommand::Accept { repository, volume } => {
             accept(&open(&repository).await?, &volume, &live_if_known(cluster).await, prompt, output).await
@@ -120,9 +125,22 @@ pub async fn run(
     }
 }
 
-/// The backup that a text means. If that is the newest after a break, the operator learns of those from before.
+/// The backup that a text means. The operator learns of a newer one of its descent, and of those from before a break.
 fn choose(listing: &Listing, text: Option<&str>, live: &Live, at: &RepositoryArguments) -> Result<BackupId> {
     let id = listing.to_restore(text, live)?;
+    if let Some((own, newer)) = listing.newer_than_chosen(text, id) {
+        let other = newer.backup.origin.key();
+        let words = rivals::words(&newer, &own.to_string());
+        let is_id = text == Some(&own.to_string());
+        // Within one cluster, the live volume has the name by the operator's own choice.
+        ensure!(
+            is_id || newer.relation != Relation::Successor || other.cluster == own.cluster,
+            "the name means volume {own}, but {words}. In place of the name, give {other} for the newer files, or {own}"
+        );
+        if !is_id || newer.relation != Relation::Namesake {
+            eprintln!("holdfast: warning: {}", escape::line(&words));
+        }
+    }
     let mut held = listing.holds();
     held.retain(|hold| hold.newest.backup == id);
     warn_of(&held, at);
@@ -211,34 +229,23 @@ fn source(backup: &Backup) -> String {
     backup.origin.name.as_ref().map_or_else(|| volume.clone(), |name| format!("{volume}@{name}"))
 }
 
-fn owner_of(backup: &Backup) -> BackupOwner {
-    if began(&backup.labels, backup.origin.taken).is_some() { BackupOwner::Schedule } else { BackupOwner::Manual }
-}
-
-fn name_of(owner: BackupOwner) -> &'static str {
-    match owner {
-        BackupOwner::Manual => "manual",
-        BackupOwner::Schedule => "schedule",
+/// The backups of the named owners that the rules do not keep.
+fn expired(keep: &Keep, listing: &Listing, given: &[BackupOwners], own: Option<ClusterId>) -> Result<Vec<BackupId>> {
+    let present: BTreeSet<Owner> = listing.backups.iter().map(Owner::of).collect();
+    let named = owners::named(&present, given, own)?;
+    let owned: Vec<Backup> = listing.backups.iter().filter(|one| named.contains(&Owner::of(one))).cloned().collect();
+    if named != present {
+        let count = counted(listing.backups.len() - owned.len(), "backup");
+        eprintln!("holdfast: the rules leave out {count} of {}; see --owner", owners::list(present.difference(&named)));
     }
-}
-
-/// The backups that the rules do not keep. Those of other owners neither expire, nor fill a place that the rules keep:
-/// their own rules may remove them tomorrow.
-fn expired(keep: &Keep, listing: &Listing, owners: &[BackupOwner]) -> Vec<BackupId> {
-    let (owned, others): (Vec<Backup>, Vec<Backup>) =
-        listing.backups.iter().cloned().partition(|backup| owners.contains(&owner_of(backup)));
-    if let Some(other) = others.first().map(owner_of).map(name_of) {
-        let count = counted(others.len(), "backup");
-        eprintln!("holdfast: the rules leave out {count} of the owner {other}; see --owner");
-    }
-    keep.expired(&owned)
+    Ok(keep.expired(&owned))
 }
 
 /// A backup's id, with its volume, time and owner unless its manifest is unreadable.
-fn describe(id: BackupId, backup: Option<&Backup>) -> String {
-    let Some(backup) = backup else { return id.to_string() };
-    let (taken, owner) = (date(backup.origin.taken), name_of(owner_of(backup)));
-    format!("{id} of {}, taken {taken}, owner {owner}", escape::line(&source(backup)))
+fn describe(listing: &Listing, id: BackupId) -> String {
+    let Some(backup) = listing.backups.iter().find(|backup| backup.id == id) else { return id.to_string() };
+    let taken = date(backup.origin.taken);
+    format!("{id} of {}, taken {taken}, owner {}", escape::line(&source(backup)), Owner::of(backup))
 }
 
 /// A backup in JSON. Fields may only be added.
@@ -251,7 +258,8 @@ fn report(backup: &Backup) -> Value {
         "branch": backup.has_history().then(|| format!("{:x}", branch.map_or(FIRST_BRANCH, |branch| branch.id))),
         "branch_cause": branch.map(|branch| branch.cause.to_string()),
         "partial": backup.is_partial(),
-        "owner": name_of(owner_of(backup)),
+        "owner": Owner::of(backup).maker.name(),
+        "restored_from": backup.restored_from(),
         "snapshot": backup.origin.name,
         "cluster": backup.origin.cluster.to_string(),
         "taken_at": date(backup.origin.taken),
@@ -274,11 +282,31 @@ async fn live(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
     Ok(volumes.iter().map(|facts| (facts.record.name.clone(), key(facts.first_id()))).collect())
 }
 
-/// The volumes of a cluster that the command can do without, such as one that is lost.
+/// The same, but a standby's name means its source. Its own backups are from before it began to follow.
+async fn names_to_restore(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
+    let mut names = live(file, cluster).await?;
+    if ask_map(cluster).await?.level().has(Feature::Standbys) {
+        for status in Schedules::of(cluster, LEADER_TIMEOUT).standbys().await? {
+            if let Some((cluster, id)) = status.point().filter(|_| !status.is_deleted).map(|point| point.source) {
+                names.insert(status.name, VolumeKey { cluster, id });
+            }
+        }
+    }
+    Ok(names)
+}
+
 async fn live_if_known(cluster: Option<(&ClusterFile, &Cluster)>) -> Live {
+    if_known(cluster, live).await
+}
+
+/// The names in a cluster that the command can do without, such as one that is lost.
+async fn if_known(
+    cluster: Option<(&ClusterFile, &Cluster)>,
+    names: impl AsyncFn(&ClusterFile, &Cluster) -> Result<Live>,
+) -> Live {
     let Some((file, cluster)) = cluster else { return Live::new() };
     cluster.until_looked_up().await;
-    tokio::time::timeout(NAMES_TIMEOUT, live(file, cluster)).await.ok().and_then(Result::ok).unwrap_or_default()
+    tokio::time::timeout(NAMES_TIMEOUT, names(file, cluster)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// The rules, if any is given.
@@ -313,6 +341,8 @@ pub struct Made {
     pub warning: Option<String>,
     /// The older backups of its volume that wait for the operator.
     pub held: Vec<Hold>,
+    /// A warning, if another site goes on with its volume's history.
+    pub fork: Option<String>,
 }
 
 /// Backs up `VOLUME` or `VOLUME@NAME`. It starts a repository at `url` unless `options` require one.
@@ -334,6 +364,7 @@ pub async fn create(
         eprintln!("holdfast: the backup is complete, but the console will not show it: {}", format_chain(&error));
     }
     let backup = &created.backup;
+    let fork = note_fork(cluster, &created, url).await;
     let traffic = repository.traffic();
     let mut value = report(&created.backup);
     value["bytes_sent"] = json!(traffic.sent);
@@ -358,7 +389,24 @@ pub async fn create(
     // The backup is durable, so a failure to list must not fail the command.
     let listing = if backup.branch().is_some() { repository.list().await.ok() } else { None };
     let held = listing.map(|listing| listing.holds_of(backup.origin.key())).unwrap_or_default();
-    Ok(Made { value, text, warning: created.warning(), held })
+    Ok(Made { value, text, warning: created.warning(), held, fork })
+}
+
+/// Starts or ends the finding about a fork, and returns the same as a warning.
+async fn note_fork(cluster: &Cluster, created: &Created, url: &str) -> Option<String> {
+    let origin = &created.backup.origin;
+    // The finding's command may be run in any directory.
+    let directory = directory_of(url).ok().flatten().and_then(|directory| std::path::absolute(directory).ok());
+    let place = directory.map_or_else(|| url.into(), |directory| directory.display().to_string());
+    let rival = created.fork.as_ref().map(|fork| rivals::of(fork, &place));
+    if let Err(error) = rivals::record(cluster, &origin.volume, origin.source, FORK_LABEL, rival.as_ref()).await
+        && rival.is_some()
+    {
+        eprintln!("holdfast: the status will not show the following: {}", format_chain(&error));
+    }
+    rival.map(|Rival { id, name, .. }| {
+        format!("volume {id} ({name:?}) of another cluster has the same history, and goes on too; see `holdfast admin status`")
+    })
 }
 
 fn list(listing: Listing, output: Output) -> Result<ExitCode> {
@@ -388,9 +436,11 @@ fn list(listing: Listing, output: Output) -> Result<ExitCode> {
                 key.to_string(),
                 if is_held(backup) { format!("{state},held") } else { state.into() },
                 branch.unwrap_or_else(|| "-".into()),
+                Owner::of(backup).to_string(),
             ]
         };
-        let head = ["ID", "VOLUME", "TAKEN", "SIZE", "INODES", "VOLUME ID", "STATE", "BRANCH"].map(str::to_owned);
+        let head =
+            ["ID", "VOLUME", "TAKEN", "SIZE", "INODES", "VOLUME ID", "STATE", "BRANCH", "OWNER"].map(str::to_owned);
         print_table(&std::iter::once(head).chain(backups.iter().map(row)).collect::<Vec<_>>())?;
     }
     for id in &unreadable {
@@ -490,10 +540,26 @@ async fn extract(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn prune(repository: &Repository, wanted: &Prune, held: &[Hold], output: Output) -> Result<ExitCode> {
+fn preview(listing: &Listing, remove: &[BackupId], held: &[Hold], output: Output) -> Result<ExitCode> {
+    let lines: Vec<String> =
+        remove.iter().map(|id| format!("would remove backup {}", describe(listing, *id))).collect();
+    let text = if lines.is_empty() { "would remove no backup".into() } else { lines.join("\n") };
+    let backups: Vec<Value> = listing.backups.iter().filter(|one| remove.contains(&one.id)).map(report).collect();
+    let value = json!({ "would_remove": texts(remove), "backups": backups, "held": held_ids(held) });
+    output.print(&value, text).map(|()| ExitCode::SUCCESS)
+}
+
+async fn prune(
+    repository: &Repository,
+    listing: &Listing,
+    wanted: &Prune,
+    held: &[Hold],
+    output: Output,
+) -> Result<ExitCode> {
     let pruned = repository.prune(wanted, &control(Some(repository))?).await?;
     let freed = pruned.bytes_deleted.saturating_sub(pruned.bytes_copied);
-    let mut lines: Vec<String> = pruned.removed.iter().map(|id| format!("removed backup {id}")).collect();
+    let mut lines: Vec<String> =
+        pruned.removed.iter().map(|id| format!("removed backup {}", describe(listing, *id))).collect();
     lines.extend(pruned.replaced.iter().map(|marker| format!("replaced the lost marker {marker}")));
     lines.push(format!("freed {}; compaction copied {}", readable::bytes(freed), readable::bytes(pruned.bytes_copied)));
     if pruned.running > 0 {

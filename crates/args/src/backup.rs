@@ -1,16 +1,56 @@
 //! The arguments of `holdfast admin backup`.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 use holdfast_config::{Size, Span};
 use std::path::PathBuf;
+use std::str::FromStr;
 
-/// Whose rules expire a backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum BackupOwner {
-    /// It was made with `backup create`.
+/// What has made a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackupMaker {
+    /// `backup create`, or the console.
     Manual,
-    /// A cluster's schedule has made it, of a volume or of the metadata.
+    /// A cluster's schedule, of a volume or of the metadata.
     Schedule,
+}
+
+impl BackupMaker {
+    /// Its word in `--owner` and in reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Manual => "manual",
+            Self::Schedule => "schedule",
+        }
+    }
+}
+
+/// One value of `--owner`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupOwners {
+    /// Every owner in the repository.
+    All,
+    /// One owner.
+    Of {
+        /// What makes its backups.
+        maker: BackupMaker,
+        /// The first eight digits of its cluster's id. `None` is the cluster of the command.
+        cluster: Option<u32>,
+    },
+}
+
+impl FromStr for BackupOwners {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const EXPECTED: &str = "give manual, schedule, all, or an OWNER from `backup list`, such as manual:3fa9c2d1";
+        let (name, digits) = text.split_once(':').map_or((text, None), |(name, digits)| (name, Some(digits)));
+        let cluster = |digits: &str| u32::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 8).ok_or(EXPECTED);
+        match [BackupMaker::Manual, BackupMaker::Schedule].into_iter().find(|maker| maker.name() == name) {
+            Some(maker) => Ok(Self::Of { maker, cluster: digits.map(cluster).transpose()? }),
+            None if text == "all" => Ok(Self::All),
+            None => Err(EXPECTED),
+        }
+    }
 }
 
 /// Where backups are, and how to open them.
@@ -150,8 +190,8 @@ pub enum BackupCommand {
     },
     /// Remove backups by id or by rules, and delete the data that no backup needs. Needs no cluster.
     ///
-    /// It is safe beside any other command. Without ids and rules, it removes no backup. The rules leave the backups
-    /// of schedules alone, unless you pass `--owner schedule`.
+    /// It is safe beside any other command. Without ids and rules, it removes no backup. The rules apply only to
+    /// this cluster's manual backups, unless you name another owner.
     Prune {
         /// Where the backups are.
         #[command(flatten)]
@@ -165,9 +205,10 @@ pub enum BackupCommand {
         /// Apply the rules only to this volume: its name, or its VOLUME ID in `list`.
         #[arg(long, value_name = "NAME", requires = "keep")]
         volume: Option<String>,
-        /// Apply the rules to the backups of these owners.
+        /// Apply the rules to the backups of these owners: `manual` or `schedule` for this cluster's, an OWNER in `list`,
+        /// or `all`.
         #[arg(long, value_name = "OWNER", value_delimiter = ',', default_value = "manual", requires = "keep")]
-        owner: Vec<BackupOwner>,
+        owner: Vec<BackupOwners>,
         /// Only show which backups would be removed.
         #[arg(long)]
         dry_run: bool,

@@ -16,7 +16,7 @@ mod standby;
 mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
-pub use backup::{BackupCommand, BackupOwner, ExtractArguments, KeepArguments, RepositoryArguments};
+pub use backup::{BackupCommand, BackupMaker, BackupOwners, ExtractArguments, KeepArguments, RepositoryArguments};
 pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
 pub use console::{ConsoleAddress, ConsoleChanges, Loopback};

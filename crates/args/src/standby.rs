@@ -27,7 +27,8 @@ pub enum StandbyCommand {
     },
     /// Make a standby an ordinary volume with its last complete backup. Needs neither the source nor the repository.
     ///
-    /// It cannot stop the writers at the other site. It is safe to repeat.
+    /// It warns of newer backups if it can reach the repository. It cannot stop the writers at the other site. It is safe
+    /// to repeat.
     Promote {
         /// The standby.
         name: String,
@@ -56,7 +57,8 @@ pub struct NewStandby {
     /// A greater lag is a finding. By default 1h.
     #[arg(long, value_name = "DURATION")]
     pub max_lag: Option<Span>,
-    /// Turn an existing, unmounted volume into the standby, to fail back. A snapshot keeps its present contents.
+    /// Turn an existing, unmounted volume into the standby, to fail back, or give a standby another source. A snapshot
+    /// keeps its present contents.
     #[arg(long)]
     pub replace: bool,
     /// Copies of each chunk. By default the cluster's number.

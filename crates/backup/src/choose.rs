@@ -6,6 +6,7 @@ use crate::bucket::Listing;
 use crate::error::{Error, Result};
 use crate::format::{Backup, BackupId, VolumeKey};
 use crate::history::{History, Hold};
+use crate::kinship::Newer;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The shortest beginning of an id that selects a backup.
@@ -75,6 +76,21 @@ impl Listing {
             backup.origin.name == newest.origin.name && history.position(backup) == history.position(newest)
         };
         Ok(self.of(volume).rfind(|backup| backup.is_faithful() && is_same(backup)).unwrap_or(newest).id)
+    }
+
+    /// The volume of the backup that [`Self::to_restore`] has chosen, and a newer backup of its name or descent. `None`
+    /// also if the text names that very backup or its snapshot.
+    pub fn newer_than_chosen(&self, text: Option<&str>, chosen: BackupId) -> Option<(VolumeKey, Newer)> {
+        let backup = self.backups.iter().find(|backup| backup.id == chosen)?;
+        let is_exact = |text: &str| {
+            let is_snapshot =
+                text.rsplit_once('@').is_some_and(|(_, name)| backup.origin.name.as_deref() == Some(name));
+            text != backup.origin.volume && (is_snapshot || self.by_id(text).is_ok_and(|id| id == chosen))
+        };
+        if text.is_some_and(is_exact) {
+            return None;
+        }
+        Some((backup.origin.key(), self.newer_than(backup, None)?))
     }
 
     /// The backups that no rule removes until the operator decides, by volume.

@@ -2,7 +2,7 @@
 
 use crate::builder::{Builder, Change};
 use crate::changes::{IfDamaged, changes};
-use crate::cluster::{Reading, Staging};
+use crate::cluster::{Purpose, Reading, Staging};
 use crate::control::{Control, Phase, Progress};
 use crate::error::Result;
 use crate::local::{Destination, DirectorySource};
@@ -53,7 +53,7 @@ pub fn import<'a>(
         control
             .guard(Staging::begin(cluster, volume))
             .await?
-            .fill(placement, Default::default(), Default::default(), control, work)
+            .fill(placement, Default::default(), Default::default(), Default::default(), control, work)
             .await
     }
     .boxed()
@@ -75,7 +75,7 @@ pub fn extract<'a>(
         let destination = Destination::prepare(&wanted.to)?;
         let mut reading = Reading::begin(cluster, volume, Some(snapshot)).await?;
         let work = async {
-            let (source, _) = reading.open(false).await?;
+            let (source, _) = reading.open(Purpose::Extraction).await?;
             let walk = Walk::of_path(Arc::clone(&source), &selection.path, selection.name.clone()).await?;
             let walk = walk.ok_or_else(|| selection.not_found("the snapshot"))?;
             copy(source, walk, destination.sink(), control).await

@@ -7,6 +7,7 @@ use crate::bucket::Listing;
 use crate::error::{Error, Result};
 use crate::format::{Backup, VolumeKey};
 use crate::history::Hold;
+use crate::kinship::{Newer, Relation};
 use holdfast_wire::branches::Descent;
 use std::collections::BTreeSet;
 
@@ -15,6 +16,8 @@ use std::collections::BTreeSet;
 pub enum Obstacle {
     /// It keeps its point until the operator decides.
     Held(Hold),
+    /// Another volume has taken its source's place.
+    Replaced(Box<Newer>),
     /// Any other reason.
     Other(String),
 }
@@ -31,7 +34,7 @@ pub struct Course<'a> {
     pub followed: Option<VolumeKey>,
     /// The backup that it holds, which may no longer be in the repository.
     pub point: Option<Backup>,
-    /// Its own cluster has given up data since, so it needs that state again unless it can go on.
+    /// Its own cluster has lost or given up data since, so it needs that state again unless it can go on.
     pub may_lack_data: bool,
     /// The operator has given that point up.
     pub is_released: bool,
@@ -54,7 +57,8 @@ impl Course<'_> {
         };
         let reached = next.or(self.point.as_ref()).map(|backup| history.position(backup));
         let is_ahead = |backup: &Backup| reached.is_none_or(|reached| !reached.covers(history.position(backup)));
-        let trouble = match (history.backups().next_back(), self.successor(listing, followed)) {
+        let successor = self.newer(listing, next).filter(|newer| newer.relation == Relation::Successor);
+        let trouble = match (history.backups().next_back(), successor) {
             _ if lacking.is_some() && next.is_none() => {
                 Some("its point may have lost data, and that backup is gone; make a new backup of its source".into())
             }
@@ -65,11 +69,7 @@ impl Course<'_> {
                 "backup {} is of a snapshot that may have lost data; make a new backup of its volume",
                 newest.id
             )),
-            (_, Some(successor)) => Some(format!(
-                "it follows {followed}, but {:?} is now the volume {successor}. To follow that, create a standby with \
-                 --source {successor}",
-                self.source
-            )),
+            (_, Some(successor)) => return Ok((next, Some(Obstacle::Replaced(Box::new(successor))))),
             (None, None) => Some(format!("there is no backup of {followed} any more")),
             (Some(_), None) => listing.check_newest_is_known().err().map(|error| error.to_string()),
         };
@@ -113,22 +113,19 @@ impl Course<'_> {
         Ok(found)
     }
 
-    /// The volume that has taken the source's name in its cluster, or its place by a promotion.
-    fn successor(&self, listing: &Listing, followed: VolumeKey) -> Option<VolumeKey> {
-        let last = last_sequence(listing, followed);
-        let taken = listing.of(followed).chain(&self.point).map(|backup| backup.origin.taken).max();
-        let succeeds = |backup: &&Backup| {
-            let key = backup.origin.key();
-            if backup.origin.volume != self.source || key == followed || key == self.own {
-                return false;
-            }
-            if key.cluster == followed.cluster {
-                return Some(backup.origin.taken) > taken;
-            }
-            // A source that has gone on beside a promoted copy was not replaced by it.
-            descends(backup, followed) && listing.of(key).all(|one| Some(one.sequence) > last)
-        };
-        listing.backups.iter().rfind(succeeds).map(|backup| backup.origin.key())
+    /// Its source's newest complete backup, unless the point has that state or a later one.
+    pub fn unapplied<'a>(&self, listing: &'a Listing) -> Option<&'a Backup> {
+        let history = listing.history(self.followed?);
+        let reached = history.position(self.point.as_ref()?);
+        history.newest_complete().filter(|backup| !reached.covers(history.position(backup)))
+    }
+
+    /// A newer backup of another volume with its source's name or descent, once it has applied `next`.
+    pub fn newer(&self, listing: &Listing, next: Option<&Backup>) -> Option<Newer> {
+        let mut known = next.or(self.point.as_ref()).or_else(|| listing.of(self.followed?).next_back())?.clone();
+        // A point does not record its source's name.
+        known.origin.volume = self.source.into();
+        listing.newer_than(&known, Some(self.own))
     }
 }
 

@@ -16,6 +16,7 @@ use crate::format::{
 };
 use crate::index::Index;
 use crate::inode::{self, Unread};
+use crate::keep;
 use crate::markers;
 use crate::outline::Outline;
 use crate::presence::Presence;
@@ -55,6 +56,8 @@ pub struct Created {
     pub bytes_read: u64,
     /// The files with data that is damaged in the volume. If there are any, the backup is partial.
     pub unread: Affected,
+    /// The last backup of a volume in another cluster that goes on with the same history.
+    pub fork: Option<Backup>,
 }
 
 impl Created {
@@ -121,7 +124,7 @@ pub async fn create(
     let reader = Reader::open(bucket).await?;
     let mut bytes_read = 0;
     for _ in 0..ATTEMPTS {
-        let listing = bucket.listing().await?;
+        let mut listing = bucket.listing().await?;
         let backups = &listing.backups;
         let previous = Arc::new(load_previous(bucket, &reader, backups, origin).await?);
         let source = Arc::clone(&source);
@@ -156,7 +159,10 @@ pub async fn create(
                 }
                 Err(error) => tracing::warn!(%error, "cannot check the markers of the other backups"),
             }
-            return Ok(Created { backup: manifest.backup, bytes_read, unread });
+            listing.backups.push(manifest.backup.clone());
+            keep::sort(&mut listing.backups);
+            let fork = listing.fork_of(origin.key()).cloned();
+            return Ok(Created { backup: manifest.backup, bytes_read, unread, fork });
         }
         tracing::info!("some of the backup's data was pruned or found damaged meanwhile; sending it again");
         // Once it is listed, rules may have removed older backups in its favour.

@@ -8,6 +8,7 @@ use crate::bucket::{Bucket, Listing};
 use crate::cursor::scan;
 use crate::error::{Error, Result};
 use crate::format::{BRANCH_LABEL, Backup, Manifest, Origin, PAST_LABEL, Record};
+use crate::kinship::RESTORED_LABEL;
 use crate::outline::Outline;
 use crate::reader::Reader;
 use crate::scratch::Map;
@@ -38,7 +39,15 @@ pub fn of_snapshot(volume: &Labels, origin: &Origin) -> Labels {
         }
     }
     descent.write(&mut labels);
+    if own.iter().all(|branch| branch.cause != Cause::Replacement) {
+        labels.extend(restoration(volume));
+    }
     labels
+}
+
+/// The label of a restored volume, which its backups inherit until a follower replaces its files.
+pub fn restoration(volume: &Labels) -> Labels {
+    volume.get(RESTORED_LABEL).map(|value| (RESTORED_LABEL.into(), value.clone())).into_iter().collect()
 }
 
 /// The labels of a backup on a branch. `None` is the first branch.

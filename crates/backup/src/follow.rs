@@ -9,6 +9,7 @@ use crate::control::{Control, Phase, Progress};
 use crate::course::Obstacle;
 use crate::error::{Error, Result};
 use crate::format::BackupId;
+use crate::kinship::Newer;
 use crate::presence::Presence;
 use crate::reader::Reader;
 use crate::{descent, markers};
@@ -21,11 +22,24 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// The passes in a row that may lose their backup without getting nearer to its end. One or two may be bad luck.
 const STALLS_MAX: u32 = 3;
 
+/// What a run of the follower has found.
+#[derive(Clone, Debug)]
+pub struct Followed {
+    /// Why the standby still lacks its source's newest data, if that is known.
+    pub obstacle: Option<Obstacle>,
+    /// It has reached a new point.
+    pub has_advanced: bool,
+    /// A backup of another volume that is newer than the source's last.
+    pub newer: Option<Newer>,
+}
+
 pub struct Follower<'a> {
     bucket: &'a Arc<Bucket>,
     file: &'a ClusterFile,
     cluster: &'a Cluster,
     status: &'a StandbyStatus,
+    /// The point has blocks that no replica can read.
+    is_damaged: bool,
     control: Control,
     /// The fewest bytes that any pass had left.
     bytes_left: Arc<AtomicU64>,
@@ -38,6 +52,7 @@ impl<'a> Follower<'a> {
         file: &'a ClusterFile,
         cluster: &'a Cluster,
         status: &'a StandbyStatus,
+        is_damaged: bool,
         control: &Control,
     ) -> Self {
         let bytes_left = Arc::new(AtomicU64::new(u64::MAX));
@@ -50,12 +65,12 @@ impl<'a> Follower<'a> {
             outer.report(progress);
         };
         let control = Control { progress: Some(Arc::new(report)), ..control.clone() };
-        Self { bucket, file, cluster, status, control, bytes_left, attempt: None }
+        Self { bucket, file, cluster, status, is_damaged, control, bytes_left, attempt: None }
     }
 
-    /// Returns why the standby still lacks its source's newest data, if that is known.
-    pub async fn run(mut self) -> Result<Option<Obstacle>> {
-        let course = course_of(self.file, self.cluster, self.status).await?;
+    pub async fn run(mut self) -> Result<Followed> {
+        let mut course = course_of(self.file, self.cluster, self.status).await?;
+        course.may_lack_data |= self.is_damaged;
         let mut has_own_contents = self.status.standby.attempt == 0;
         let mut damaged = Vec::new();
         let mut damage = None;
@@ -68,7 +83,8 @@ impl<'a> Follower<'a> {
                 return Err(damage);
             }
             let (next, obstacle) = chosen?;
-            let Some(backup) = next else { return Ok(obstacle) };
+            let newer = course.newer(&listing, next);
+            let Some(backup) = next else { return Ok(Followed { obstacle, has_advanced: false, newer }) };
             if std::mem::take(&mut has_own_contents) {
                 keep_contents(self.cluster, self.status).await?;
             }
@@ -76,7 +92,10 @@ impl<'a> Follower<'a> {
             let labels = descent::of_point(backup, listing.history(backup.origin.key()).position(backup));
             let bytes_left = self.bytes_left.load(Relaxed);
             match self.apply(id, labels).await {
-                Ok(()) => return Ok(damage.map(|damage| Obstacle::Other(damage.to_string())).or(obstacle)),
+                Ok(()) => {
+                    let obstacle = damage.map(|damage| Obstacle::Other(damage.to_string())).or(obstacle);
+                    return Ok(Followed { obstacle, has_advanced: true, newer });
+                }
                 Err(Error::NoBackup(_) | Error::Damaged(_)) if !self.bucket.is_complete(id).await? => {
                     tracing::info!(volume = self.status.name, backup = %id, "the standby's backup was pruned meanwhile");
                     stalls = if self.bytes_left.load(Relaxed) < bytes_left { 0 } else { stalls + 1 };
@@ -107,7 +126,7 @@ impl<'a> Follower<'a> {
             let reader = Reader::open(self.bucket).await?;
             let attempt = match self.attempt.take() {
                 Some(attempt) => attempt,
-                None => Attempt::begin(self.file, self.cluster, self.status).await?,
+                None => Attempt::begin(self.file, self.cluster, self.status, self.is_damaged).await?,
             };
             self.attempt.insert(attempt).reach(&reader, &manifest, labels, &self.control).await
         };

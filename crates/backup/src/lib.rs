@@ -7,7 +7,7 @@
 //! | blobs | `reader`, `writer`, `cursor`, `select` |
 //! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http`, `retry`, `failure` |
 //! | temporary files | `scratch`, and in them `catalog`, `index`, `outline`, `previous` |
-//! | no I/O | `choose`, `course`, `format`, `history`, `keep` |
+//! | no I/O | `choose`, `course`, `format`, `history`, `keep`, `kinship` |
 //!
 //! Invariants:
 //! * A backup is listed only once all its blobs are durable in packs that no prune may delete (see `prune`).
@@ -36,6 +36,7 @@ mod http;
 mod index;
 mod inode;
 mod keep;
+mod kinship;
 mod local;
 mod location;
 mod markers;
@@ -58,16 +59,18 @@ mod writer;
 
 pub use bucket::{Listing, Traffic};
 pub use choose::Live;
-pub use cluster::{MoveStep, finish_move, keep_contents, remove_abandoned_snapshots};
+pub use cluster::{MoveStep, course_of, finish_move, keep_contents, remove_abandoned_snapshots};
 pub use control::{Control, Phase, Progress};
 pub use copy::{Copied, Extract, extract, import};
-pub use course::Obstacle;
+pub use course::{Course, Obstacle};
 pub use create::Created;
 pub use descent::branch_labels;
 pub use error::{Error, FileError, Result};
+pub use follow::Followed;
 pub use format::{Backup, BackupId, Origin, VolumeKey};
 pub use history::{Hold, Side};
 pub use keep::{Keep, unkept};
+pub use kinship::{Newer, Relation};
 pub use location::{Options, directory_of};
 pub use prune::{ABANDON_AFTER, Prune, Pruned};
 pub use repository::{NewBackup, Repository, Restore};

@@ -1,14 +1,14 @@
 //! A repository: all backups at one URL. Joins the commands to a cluster.
 
 use crate::bucket::{Bucket, Listing, Traffic, change_key};
-use crate::cluster::{Reading, Staging};
+use crate::cluster::{Purpose, Reading, Staging};
 use crate::control::Control;
 use crate::copy::Extract;
-use crate::course::Obstacle;
 use crate::create::{Created, create};
 use crate::error::{Error, Result};
-use crate::follow::Follower;
+use crate::follow::{Followed, Follower};
 use crate::format::{BackupId, CONFIGS, Folder, Origin, VolumeKey};
+use crate::kinship::Restoration;
 use crate::local::{Destination, FileSource};
 use crate::location::{Location, Options, directory_of};
 use crate::markers;
@@ -19,13 +19,14 @@ use crate::verify::{UNREAD_CAUSE, Verified, verify};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_types::FileName;
+use holdfast_types::{FileName, Timestamp};
 use holdfast_wire::pools::Placement;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::volume::{Labels, check_labels};
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 /// The label of a backup whose volume is outside the default pool. Its value is the pool's name.
 const POOL_LABEL: &str = "holdfast.io/pool";
@@ -128,22 +129,32 @@ impl Repository {
             check_labels(&new.labels).map_err(Error::Invalid)?;
             let mut reading = Reading::begin(cluster, &new.volume, new.snapshot.as_deref()).await?;
             let work = async {
-                let (source, origin) = reading.open(true).await?;
-                if let Some(directory) = &self.directory
-                    && reading.has_file(directory.join(CONFIGS[0])).await
-                {
-                    return Err(Error::InsideVolume(new.volume.clone()));
+                loop {
+                    let created = self.create_from(&mut reading, new, control).await;
+                    if created.is_ok() || !reading.follow_move().await {
+                        return created;
+                    }
+                    tracing::info!(volume = new.volume, "the volume has moved, so its backup goes on in the new place");
                 }
-                let mut labels = new.labels.clone();
-                labels.extend(reading.history(&origin).await?);
-                labels.extend(reading.pool().await?.map(|pool| (POOL_LABEL.into(), pool)));
-                create(&self.bucket, source, &origin, &labels, control).await
             };
             let created = control.guard(work).await;
             reading.end().await;
             created
         }
         .boxed()
+    }
+
+    async fn create_from(&self, reading: &mut Reading<'_>, new: &NewBackup, control: &Control) -> Result<Created> {
+        let (source, origin) = reading.open(Purpose::Backup).await?;
+        if let Some(directory) = &self.directory
+            && reading.has_file(directory.join(CONFIGS[0])).await
+        {
+            return Err(Error::InsideVolume(new.volume.clone()));
+        }
+        let mut labels = new.labels.clone();
+        labels.extend(reading.history(&origin).await?);
+        labels.extend(reading.pool().await?.map(|pool| (POOL_LABEL.into(), pool)));
+        create(&self.bucket, source, &origin, &labels, control).await
     }
 
     /// Backs up an open file, like a volume that has only that file under this name.
@@ -189,21 +200,24 @@ impl Repository {
                 (given, _) => given.clone(),
             };
             let work = |sink| restore(&self.bucket, &manifest, None, sink, wanted.salvage, control).boxed();
-            staging.fill(&Placement { pool, replicas }, origin.limits, origin.open, control, work).await
+            let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let labels = Restoration::labels(&manifest.backup, Timestamp::from_nanos(now.as_nanos() as i128));
+            staging.fill(&Placement { pool, replicas }, origin.limits, origin.open, labels, control, work).await
         }
         .boxed()
     }
 
     /// Applies the newest complete backup of a standby's source that it may go on to. Only the scheduler may call it.
-    /// Returns why the standby still lacks its source's newest data, if that is known.
+    /// If its point `is_damaged`, it reads all the standby's files, and fetches again what it cannot read.
     pub fn follow<'a>(
         &'a self,
         file: &'a ClusterFile,
         cluster: &'a Cluster,
         status: &'a StandbyStatus,
+        is_damaged: bool,
         control: &'a Control,
-    ) -> BoxFuture<'a, Result<Option<Obstacle>>> {
-        Follower::new(&self.bucket, file, cluster, status, control).run().boxed()
+    ) -> BoxFuture<'a, Result<Followed>> {
+        Follower::new(&self.bucket, file, cluster, status, is_damaged, control).run().boxed()
     }
 
     /// Copies one path out of a backup. Also returns how many owners and extended attributes could not be set.

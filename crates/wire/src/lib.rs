@@ -27,7 +27,7 @@ pub use cluster::{family, history, pools, reach};
 pub use encoding::{build, codec, extensions, frame, kind, level};
 pub use files::{acl, allocation, async_ops, blocks, leased_query, lost_tail, namespace, rate_cap, resume, squash};
 pub use operations::{admin, events, health, hosts, launch, shards, traffic, upgrade};
-pub use schedules::{run_error, schedule, scheduler, standby};
+pub use schedules::{rival, run_error, schedule, scheduler, standby};
 pub use service::{compat, control, metadata, outside_writer, peer, permission, referral};
 pub use sessions::{end_reason, footprint, growth, guard, lease, lock, open, overwrites, replay};
 pub use storage::{

@@ -1,20 +1,20 @@
 //! Makes scheduled backups, and removes those that their rules no longer keep.
 //!
-//! Invariant: a run removes only backups that this cluster has scheduled for its volume, and that newer ones displace.
+//! Invariant: a run removes only backups that its own schedule has made, and that newer ones displace.
 
 use crate::snapshots::{name_of, take};
-use crate::{metadata, verification};
+use crate::{follower, metadata, verification};
 use anyhow::{Context, Result, bail};
-use holdfast_admin::{holds, own_mount};
-use holdfast_backup::{
-    Backup, Control, Error, Listing, NewBackup, Obstacle, Options, Prune, Repository, VolumeKey, unkept,
-};
+use holdfast_admin::{holds, own_mount, rivals};
+use holdfast_backup::{Backup, Control, Error, Listing, NewBackup, Options, Prune, Repository, VolumeKey, unkept};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
 use holdfast_terminal::error::format_chain;
-use holdfast_types::escape;
+use holdfast_wire::rival::FORK_LABEL;
 use holdfast_wire::run_error::RunError;
 use holdfast_wire::schedule::{Began, Rules};
-use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began};
+use holdfast_wire::scheduler::{
+    BEGAN_LABEL, Job, OWNER_LABEL, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began,
+};
 use holdfast_wire::volume::Labels;
 use std::path::Path;
 use std::time::Duration;
@@ -38,16 +38,7 @@ pub async fn make(
         return Ok(verification::run(&repository, control).await);
     }
     if job.task == Task::Follow {
-        let Some(status) = Schedules::of(cluster, timeout).standby(job.volume).await? else { return Ok(Outcome::Done) };
-        return Ok(match repository.follow(file, cluster, &status, control).await {
-            Ok(None) => Outcome::Done,
-            Ok(Some(Obstacle::Held(hold))) => {
-                let command = format!("holdfast admin standby accept {}", escape::argument(&status.name));
-                Outcome::Failed(RunError::Held { sides: &holds::sides(&hold), command: &command }.encode())
-            }
-            Ok(Some(Obstacle::Other(reason))) => Outcome::Failed(reason),
-            Err(error) => Outcome::Failed(error.to_string()),
-        });
+        return follower::run(&repository, file, cluster, timeout, job, control).await;
     }
     if job.task == Task::Backup {
         let taken = take(Snapshots::of(cluster, timeout), job).await?;
@@ -110,16 +101,28 @@ async fn back_up(
     let labels = [(SCHEDULED_LABEL, job.run.offset_ms), (RUN_LABEL, job.run.number)];
     let mut labels: Labels = labels.into_iter().map(|(name, number)| (name.to_owned(), number.to_string())).collect();
     labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
+    if job.task == Task::MetadataBackup {
+        labels.insert(OWNER_LABEL.into(), target_of(job).into());
+    }
     // A partial backup has a further label, and is made again.
     let is_of_run = |of: &Labels| labels.iter().all(|(name, value)| of.get(name) == Some(value));
-    if scheduled(&repository.list().await?, volume).iter().any(|backup| is_of_run(&backup.labels)) {
+    if scheduled(&repository.list().await?, volume, target_of(job)).iter().any(|backup| is_of_run(&backup.labels)) {
         return Ok(None);
     }
     if job.task == Task::MetadataBackup {
         return metadata::back_up(repository, file, cluster, job.run.began, &labels, control).await.map(|()| None);
     }
     let new = NewBackup { volume: job.name.clone(), snapshot: Some(name_of(job.task, &job.run)), labels };
-    Ok(repository.create(file, &new, control).await?.warning())
+    let created = repository.create(file, &new, control).await?;
+    let rival = created.fork.as_ref().map(|fork| rivals::of(fork, target_of(job)));
+    if let Err(error) = rivals::record(cluster, &job.name, volume.id, FORK_LABEL, rival.as_ref()).await {
+        tracing::warn!(volume = job.name, %error, "cannot record whether another site has the volume's history");
+    }
+    Ok(created.warning())
+}
+
+fn target_of(job: &Job) -> &str {
+    crate::target_of(job).unwrap_or_default()
 }
 
 fn began_of(backup: &Backup) -> Option<Began> {
@@ -140,9 +143,15 @@ async fn volume_of(
     Ok(VolumeKey { cluster: file.cluster, id: snapshot.first_source() })
 }
 
-/// The backups that this cluster has scheduled for a volume, oldest first.
-fn scheduled(listing: &Listing, volume: VolumeKey) -> Vec<&Backup> {
-    listing.backups.iter().filter(|backup| backup.origin.key() == volume && began_of(backup).is_some()).collect()
+/// The backups that a schedule owns, oldest first. A volume has one schedule. The metadata has one for each target, and
+/// two targets may be the same repository. Earlier releases did not record which it was.
+fn scheduled<'a>(listing: &'a Listing, volume: VolumeKey, target: &str) -> Vec<&'a Backup> {
+    let is_scheduled = |backup: &&Backup| backup.origin.key() == volume && began_of(backup).is_some();
+    let mut all: Vec<&Backup> = listing.backups.iter().filter(is_scheduled).collect();
+    if all.iter().any(|backup| backup.labels.get(OWNER_LABEL).is_some_and(|owner| owner != target)) {
+        all.retain(|backup| backup.labels.get(OWNER_LABEL).is_some_and(|owner| owner == target));
+    }
+    all
 }
 
 /// Prunes if a backup has expired, or the target `is_full`. Fails afterwards if a backup waits for the operator.
@@ -150,7 +159,7 @@ async fn prune(repository: &Repository, volume: VolumeKey, job: &Job, is_full: b
     let rules: Rules = job.rules.parse().map_err(anyhow::Error::msg)?;
     let keeps = |some: &[&Backup]| rules.keeps(&Vec::from_iter(some.iter().filter_map(|backup| began_of(backup))));
     let listing = repository.list().await?;
-    let expired = listing.without_held(&unkept(&scheduled(&listing, volume), keeps));
+    let expired = listing.without_held(&unkept(&scheduled(&listing, volume, target_of(job)), keeps));
     if is_full || !expired.is_empty() {
         let pruned = repository.prune(&Prune { expired, ..Prune::default() }, control).await?;
         let backups = pruned.removed.len();
@@ -167,4 +176,31 @@ async fn prune(repository: &Repository, volume: VolumeKey, job: &Job, is_full: b
         bail!(RunError::Held { sides: &summary, command: &holds::accept_command(target, volume) }.encode());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_backup::{BackupId, Origin};
+    use holdfast_types::ClusterId;
+
+    fn backup(id: u64, cluster: u128, labels: &[(&str, &str)]) -> Backup {
+        let origin = Origin { cluster: ClusterId(cluster), ..Origin::default() };
+        let labels = labels.iter().map(|&(name, value)| (name.into(), value.into())).collect();
+        Backup { id: BackupId(id), sequence: id, origin, labels, bytes: 0, inodes: 0, is_unconfirmed: false }
+    }
+
+    #[test]
+    fn a_schedule_owns_no_backup_of_another_schedule_cluster_or_operator() {
+        let by = |target| [(SCHEDULED_LABEL, "0"), (OWNER_LABEL, target)];
+        let of_earlier_release = backup(1, 1, &[(SCHEDULED_LABEL, "0")]);
+        let volume = of_earlier_release.origin.key();
+        let backups = vec![of_earlier_release, backup(2, 1, &[]), backup(3, 2, &by("b")), backup(4, 1, &by("a"))];
+        let mut listing = Listing { backups, ..Listing::default() };
+        let ids =
+            |listing: &Listing, target| Vec::from_iter(scheduled(listing, volume, target).iter().map(|one| one.id.0));
+        assert_eq!(ids(&listing, "a"), [1, 4]);
+        listing.backups.push(backup(5, 1, &by("b")));
+        assert_eq!([ids(&listing, "a"), ids(&listing, "b")], [[4], [5]]);
+    }
 }

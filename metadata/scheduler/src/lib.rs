@@ -10,6 +10,7 @@
 
 mod backups;
 mod child;
+mod follower;
 mod memory;
 mod metadata;
 mod slots;

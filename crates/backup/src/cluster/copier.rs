@@ -35,28 +35,37 @@ impl<'a> Copier<'a> {
         self.held.as_ref().map(|(snapshot, _)| *snapshot)
     }
 
-    /// Copies a snapshot. Returns false if it was deleted before it could be opened.
+    /// Copies a snapshot. Returns false if it was deleted meanwhile, as a backup deletes its own when it ends.
     pub async fn copy(&mut self, snapshot: &Snapshot, control: &Control) -> Result<bool> {
-        let reading = match self.open(&snapshot.full_name(), snapshot.id, true).await {
-            Ok(session) => session,
-            Err(error) => {
-                let now = Snapshots::of(self.cluster, LEADER_TIMEOUT).find(&snapshot.volume, &snapshot.name).await?;
-                return if now.is_some_and(|now| now.id == snapshot.id) { Err(error) } else { Ok(false) };
-            }
-        };
+        let Err(error) = self.try_to_copy(snapshot, control).await else { return Ok(true) };
+        let now = Snapshots::of(self.cluster, LEADER_TIMEOUT).find(&snapshot.volume, &snapshot.name).await?;
+        if now.is_some_and(|now| now.id == snapshot.id) { Err(error) } else { Ok(false) }
+    }
+
+    async fn try_to_copy(&mut self, snapshot: &Snapshot, control: &Control) -> Result<()> {
+        let reading = self.open(&snapshot.full_name(), snapshot.id, true).await?;
         let source = versioned_source(self.cluster, &reading, &origin_of(self.file, snapshot)).await;
         let writing = self.open(&self.own.copy.name, self.own.copy.id, false).await?;
         let tree = Arc::new(SnapshotSource::new(&writing, &Origin::default(), None));
-        let mirror = match self.held.take() {
-            Some((_, mirror)) => mirror,
-            None => Mirror::survey(tree.clone(), control).await?,
+        let updated = async {
+            let mirror = match self.held.take() {
+                Some((_, mirror)) => mirror,
+                None => Mirror::survey(tree.clone(), control).await?,
+            };
+            let sink = VolumeSink::with_preallocations(&writing, Preallocations::of(&reading, Arc::clone(&source)));
+            mirror.update(source, snapshot.bytes, tree, Arc::new(sink), control).await
         };
-        let sink = VolumeSink::with_preallocations(&writing, Preallocations::of(&reading, Arc::clone(&source)));
-        let mirror = mirror.update(source, snapshot.bytes, tree, Arc::new(sink), control).await?;
+        let mirror = match updated.await {
+            Ok(mirror) => mirror,
+            Err(error) => {
+                writing.close().await;
+                return Err(error);
+            }
+        };
         writing.commit().await?;
         reading.close().await;
         self.held = Some((snapshot.id, mirror));
-        Ok(true)
+        Ok(())
     }
 
     async fn open(&self, name: &str, id: VolumeId, read_only: bool) -> Result<Session> {

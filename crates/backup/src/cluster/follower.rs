@@ -67,6 +67,9 @@ async fn try_to_keep(cluster: &Cluster, status: &StandbyStatus) -> Result<Option
 }
 
 /// What the cluster knows that a standby's next backup depends on.
+///
+/// # Errors
+/// If the cluster does not answer, or the point has changed since `status`.
 pub async fn course_of<'a>(file: &ClusterFile, cluster: &Cluster, status: &'a StandbyStatus) -> Result<Course<'a>> {
     let volume = describe(cluster, &status.name).await?;
     let last = status.standby.point.as_ref();
@@ -108,11 +111,17 @@ pub struct Attempt<'a> {
 }
 
 impl<'a> Attempt<'a> {
-    pub async fn begin(file: &'a ClusterFile, cluster: &'a Cluster, status: &'a StandbyStatus) -> Result<Self> {
+    /// If the point `is_damaged`, its inventory no longer says what the volume holds.
+    pub async fn begin(
+        file: &'a ClusterFile,
+        cluster: &'a Cluster,
+        status: &'a StandbyStatus,
+        is_damaged: bool,
+    ) -> Result<Self> {
         let attempt = Schedules::of(cluster, LEADER_TIMEOUT).begin_attempt(status).await?;
         let inventory = match &attempt.base {
-            Some(base) => read_inventory(file, base).await?,
-            None => None,
+            Some(base) if !is_damaged => read_inventory(file, base).await?,
+            Some(_) | None => None,
         };
         Ok(Self { file, cluster, status, number: attempt.number, inventory })
     }

@@ -1,7 +1,7 @@
 //! The snapshot that a backup reads, and the temporary snapshots that killed backups have left.
 
 use super::checksums::Checksums;
-use super::session::{BACKUP_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, ask_map, delete, describe, unexpected};
+use super::session::{EXTRACT_MOUNT_POINT, LEADER_TIMEOUT, Session, ask, ask_map, delete, describe, unexpected};
 use super::source::SnapshotSource;
 use crate::descent;
 use crate::error::{Error, Result};
@@ -13,6 +13,7 @@ use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::branches::BRANCHES_LABEL;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::moves::BACKUP_MOUNT_POINT;
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
 use holdfast_wire::volume::Labels;
 use std::os::unix::fs::MetadataExt;
@@ -24,6 +25,14 @@ use std::time::SystemTime;
 const TEMPORARY_LABEL: &str = "holdfast.io/temporary";
 /// How long a backup's session may be absent or silent before the backup counts as killed. If it is alive, it fails.
 const SILENT_SECONDS_MAX: i64 = 120;
+
+/// What a snapshot is read for.
+#[derive(Clone, Copy)]
+pub enum Purpose {
+    /// Its source can tell which files are unchanged. That costs a listing of all chunks.
+    Backup,
+    Extraction,
+}
 
 pub struct Reading<'a> {
     file: &'a ClusterFile,
@@ -63,8 +72,8 @@ impl<'a> Reading<'a> {
         Ok(holdfast_client::list_pools(&self.cluster, LEADER_TIMEOUT).await?.name_of(pool).map(str::to_owned))
     }
 
-    /// The labels that place the snapshot in its volume's history. There are none if the volume is deleted, or if an
-    /// earlier release may have left a break unrecorded.
+    /// The labels that place the snapshot in its volume's history. There are none if the volume is deleted, and
+    /// none of its branch if an earlier release may have left a break unrecorded.
     pub async fn history(&self, origin: &Origin) -> Result<Labels> {
         let volume = match describe(&self.cluster, &self.snapshot.volume).await {
             Ok(volume) if volume.first_id() == origin.source => volume,
@@ -73,7 +82,11 @@ impl<'a> Reading<'a> {
         };
         let is_recorded =
             volume.labels.contains_key(BRANCHES_LABEL) || ask_map(&self.cluster).await?.level().has(Feature::Branches);
-        Ok(if is_recorded { descent::of_snapshot(&volume.labels, origin) } else { Labels::new() })
+        Ok(if is_recorded {
+            descent::of_snapshot(&volume.labels, origin)
+        } else {
+            descent::restoration(&volume.labels)
+        })
     }
 
     /// Whether a local file is one of the open snapshot's, by its number, its size and its time to the nanosecond.
@@ -85,30 +98,54 @@ impl<'a> Reading<'a> {
         })
     }
 
-    /// Only `with_versions` can the source tell which files are unchanged. That costs a listing of all chunks.
-    pub async fn open(&mut self, with_versions: bool) -> Result<(Arc<dyn Source>, Origin)> {
+    pub async fn open(&mut self, purpose: Purpose) -> Result<(Arc<dyn Source>, Origin)> {
         let snapshot = &self.snapshot;
-        let session = self.session.insert(Session::open(self.file, &snapshot.full_name(), snapshot.id, true).await?);
         let origin =
             Origin { name: (!self.is_temporary).then(|| snapshot.name.clone()), ..origin_of(self.file, snapshot) };
-        let source = match with_versions {
-            true => versioned_source(&self.cluster, session, &origin).await,
-            false => Arc::new(SnapshotSource::new(session, &origin, None)),
+        let name = snapshot.full_name();
+        let source = match purpose {
+            Purpose::Backup => {
+                let session = self.session.insert(Session::open(self.file, &name, snapshot.id, true).await?);
+                versioned_source(&self.cluster, session, &origin).await
+            }
+            Purpose::Extraction => {
+                let session = self.session.insert(Session::to_extract(self.file, &name, snapshot.id).await?);
+                Arc::new(SnapshotSource::new(session, &origin, None))
+            }
         };
         Ok((source, origin))
     }
 
+    /// Whether a move has ended the session, and replaced the snapshot with a copy. It can then be opened again.
+    pub async fn follow_move(&mut self) -> bool {
+        let old = &self.snapshot;
+        let now = Snapshots::of(&self.cluster, LEADER_TIMEOUT).find(&old.volume, &old.name).await.unwrap_or_default();
+        let Some(copy) = now.filter(|now| now.id != old.id && now.first_id() == old.first_id()) else { return false };
+        self.snapshot = copy;
+        self.session = None;
+        true
+    }
+
     /// Ends the session, and deletes a temporary snapshot.
-    pub async fn end(self) {
-        if let Some(session) = self.session {
+    pub async fn end(mut self) {
+        if let Some(session) = self.session.take() {
             session.close().await;
         }
         if self.is_temporary
-            && let Err(error) = delete_snapshot(&self.cluster, self.snapshot.id).await
+            && let Err(error) = self.delete().await
         {
             let snapshot = self.snapshot.full_name();
             tracing::warn!(%error, snapshot, "cannot delete the temporary snapshot; a later backup will");
         }
+    }
+
+    async fn delete(&mut self) -> Result<(), RequestError> {
+        delete_snapshot(&self.cluster, self.snapshot.id).await?;
+        // Afterwards, because a move that ends later drops the copy of a deleted snapshot.
+        if self.follow_move().await {
+            delete_snapshot(&self.cluster, self.snapshot.id).await?;
+        }
+        Ok(())
     }
 }
 
@@ -180,7 +217,7 @@ pub async fn remove_abandoned_snapshots(cluster: &Cluster) -> Result<usize> {
             .iter()
             .filter(|session| session.volume == snapshot.id)
             .cloned()
-            .partition(|session| session.mount_point == BACKUP_MOUNT_POINT);
+            .partition(|session| [BACKUP_MOUNT_POINT, EXTRACT_MOUNT_POINT].contains(&session.mount_point.as_str()));
         let is_abandoned = |owner: &String| has_exited(owner) || (is_old(snapshot.created) && own.iter().all(is_dead));
         if others.is_empty() && snapshot.labels.get(TEMPORARY_LABEL).is_some_and(is_abandoned) {
             delete_snapshot(cluster, snapshot.id).await?;

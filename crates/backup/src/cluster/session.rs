@@ -8,6 +8,7 @@ use holdfast_client::{
 use holdfast_types::{InstanceGeneration, MapVersion, SessionId, ShardId, VolumeId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
+use holdfast_wire::moves::BACKUP_MOUNT_POINT;
 use holdfast_wire::namespace::Attributes;
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
@@ -28,7 +29,7 @@ const CACHED_NAMES: usize = 8192;
 const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 
 /// What `admin sessions` shows as the mount point.
-pub const BACKUP_MOUNT_POINT: &str = "(backup)";
+pub const EXTRACT_MOUNT_POINT: &str = "(extract)";
 const RESTORE_MOUNT_POINT: &str = "(restore)";
 const FOLLOWER_MOUNT_POINT: &str = "(standby)";
 const MOVER_MOUNT_POINT: &str = "(move)";
@@ -46,6 +47,12 @@ impl Session {
     pub async fn open(file: &ClusterFile, name: &str, id: VolumeId, read_only: bool) -> Result<Self> {
         let mount_point = if read_only { BACKUP_MOUNT_POINT } else { RESTORE_MOUNT_POINT }.into();
         Self::open_as(file, name, id, read_only, ClientRecord { mount_point, ..ClientRecord::default() }).await
+    }
+
+    /// Opens a snapshot to copy files out of it. Unlike a backup, that cannot go on after a move.
+    pub async fn to_extract(file: &ClusterFile, name: &str, id: VolumeId) -> Result<Self> {
+        let record = ClientRecord { mount_point: EXTRACT_MOUNT_POINT.into(), ..ClientRecord::default() };
+        Self::open_as(file, name, id, true, record).await
     }
 
     /// Opens a volume or a snapshot for one attempt of an outside writer.

@@ -76,6 +76,7 @@ impl<'a> Staging<'a> {
         placement: &Placement,
         limits: Limits,
         open: OpenPolicy,
+        labels: Labels,
         control: &Control,
         work: impl FnOnce(Arc<dyn Sink>) -> BoxFuture<'a, Result<T>>,
     ) -> Result<T> {
@@ -84,7 +85,7 @@ impl<'a> Staging<'a> {
         let filled = async {
             let result = work(self.open(placement).await?).await?;
             self.sync().await?;
-            self.publish(limits, open).await.map(|()| result)
+            self.publish(limits, open, labels).await.map(|()| result)
         };
         let published = tokio::select! {
             published = control.guard(filled) => published,
@@ -130,10 +131,10 @@ impl<'a> Staging<'a> {
     }
 
     /// Creates the wanted volume.
-    async fn publish(&self, limits: Limits, open: OpenPolicy) -> Result<()> {
+    async fn publish(&self, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<()> {
         let snapshots = Snapshots::of(&self.cluster, LEADER_TIMEOUT);
         let snapshot = snapshots.create(&self.temporary, "restored", Labels::new()).await?;
-        match snapshots.clone_volume(snapshot.id, self.wanted, limits, open, Labels::new()).await {
+        match snapshots.clone_volume(snapshot.id, self.wanted, limits, open, labels).await {
             Ok(_) => Ok(()),
             Err(RequestError::Refused(MetadataError::VolumeExists { name })) => Err(Error::VolumeExists(name)),
             Err(error) => Err(error.into()),

@@ -1,5 +1,7 @@
 //! Backups across the breaks in a volume's history: their order, what a prune keeps, and what a standby follows.
 
+mod kinship;
+
 use super::model::{ROOT, Volume, name};
 use super::world::{Process, World};
 use crate::course::{Course, Obstacle};
@@ -123,6 +125,7 @@ impl Site {
         let state = match obstacle {
             None => "following",
             Some(Obstacle::Held(_)) => "held",
+            Some(Obstacle::Replaced(_)) => "replaced",
             Some(Obstacle::Other(_)) => "failed",
         };
         (next.map(|backup| backup.id), state)
@@ -333,7 +336,7 @@ async fn a_failback_follows_the_history_and_keeps_the_backup_of_stranded_writes(
         two.promote(&last).await;
         two.overwrite(b"at two");
         two.back_up().await;
-        assert_eq!(one.after(&last).await, (None, "failed"), "a third site learns of the failover");
+        assert_eq!(one.after(&last).await, (None, "replaced"), "a third site learns of the failover");
         if is_stranded {
             one.files.file("stranded", b"at one");
             last = one.back_up().await;
@@ -365,7 +368,7 @@ async fn a_standby_moves_only_forward_to_complete_backups_of_one_volume() {
     assert_eq!(site.after(&point).await, (None, "following"));
     site.origin.source = VolumeId(20);
     site.back_up().await;
-    assert_eq!(site.after(&point).await, (None, "failed"), "the name is another volume's");
+    assert_eq!(site.after(&point).await, (None, "replaced"), "the name is another volume's");
     site.process.prune(&site.process.ids().await).await.unwrap();
     assert_eq!(site.after(&point).await, (None, "failed"));
 }

@@ -220,6 +220,8 @@ pub enum Feature {
     StrictFences,
     /// Storage nodes say what an ended session has overwritten.
     TrackedOverwrites,
+    /// A backup does not count as a mount of a moving volume.
+    MovesBesideBackups,
 }
 
 impl Feature {
@@ -308,6 +310,7 @@ impl Feature {
             Self::Takings => (Level::V5, "taking a file from its holders"),
             Self::StrictFences => (Level::V5, "the mount option strict_fence"),
             Self::TrackedOverwrites => (Level::V5, "tracking overwrites"),
+            Self::MovesBesideBackups => (Level::V5, "finishing a move beside a backup"),
         }
     }
 }

@@ -25,6 +25,8 @@ pub const SCHEDULED_LABEL: &str = "holdfast.io/scheduled";
 pub const RUN_LABEL: &str = "holdfast.io/run";
 /// A further label of a scheduled snapshot or backup. Its value is [`Run::began`], in seconds.
 pub const BEGAN_LABEL: &str = "holdfast.io/began";
+/// A further label of a metadata backup, because each target has a schedule of its own. Its value is the target's name.
+pub const OWNER_LABEL: &str = "holdfast.io/scheduled-by";
 /// The most backup targets. All fit in one answer.
 pub const TARGETS_MAX: usize = 256;
 /// The most backups to one target that are made at once.

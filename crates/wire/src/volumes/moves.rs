@@ -21,6 +21,8 @@ use std::time::Duration;
 
 /// The instance of the mover's sessions. Their generation is the [`Move::attempt`].
 pub const MOVER_INSTANCE: &str = ".mover";
+/// The mount point of a backup's session. From feature level 5 a move ends that, and the backup goes on with the copy.
+pub const BACKUP_MOUNT_POINT: &str = "(backup)";
 /// The label of the mover's snapshots. Its value is the [`Move::attempt`].
 pub const ATTEMPT_LABEL: &str = "holdfast.io/move-turn";
 /// A further label of the copy's snapshots. Its value is the id of the volume's snapshot with the same contents.
@@ -102,7 +104,7 @@ pub struct Move {
     pub attempt: u64,
     /// `Stopped` too if the mover is silent.
     pub activity: Activity,
-    /// The sessions on the volume and its snapshots, except the mover's.
+    /// The sessions on the volume and its snapshots that it must wait for.
     pub mounts: u32,
     /// This snapshot of the volume and all later ones have the volume's present contents.
     pub unchanged_since: Option<VolumeId>,

@@ -314,6 +314,14 @@ groups:
           summary: "The standby {{ $labels.subject }} may have data that its source has lost"
           description: "See: holdfast admin status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-backup-or-a-standby-is-held
+      - alert: HoldfastVolumeForked
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_forked"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "Two sites go on with the history of {{ $labels.subject }}"
+          description: "See: holdfast admin status"
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-standby-fails-or-falls-behind
       - alert: HoldfastStandbyFailed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="standby_failed"})
         keep_firing_for: 6s

@@ -915,6 +915,7 @@ impl ClusterLead {
             hosts: self.hosts.list(machine, cx.clock.ticks()),
             tasks,
             standbys,
+            rivals: scheduling::rivals(machine),
             moves: move_rules::statuses(machine, now.wall).into_iter().map(with_outage).collect(),
             overfull: machine.overfull().map(|volume| machine.volumes[&volume].record.name.clone()).collect(),
             shards,

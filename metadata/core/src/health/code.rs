@@ -75,6 +75,8 @@ codes! {
     StandbyHeld "standby_held" Warning "The standby may have data that its source has lost. It lacks the source's later changes.";
     StandbyFailed "standby_failed" Warning "A promotion would lack the source's latest changes.";
     StandbyBehind "standby_behind" Warning "A promotion would lack the source's latest changes.";
+    StandbySourceInDoubt "standby_source_in_doubt" Notice "If the other volume has replaced the source, a promotion would lack its changes.";
+    VolumeForked "volume_forked" Warning "Each site lacks the other's changes, and they cannot be merged.";
     CertificateExpiring "certificate_expiring" Warning "Once it has expired, the other servers refuse its new connections.";
     CaRotationUnfinished "ca_rotation_unfinished" Notice "Certificates of the old authority are still accepted.";
     SharedCredential "shared_credential" Notice "A removed host can still mount with its copy of client-1.";

@@ -9,6 +9,7 @@
 
 mod certificates;
 mod code;
+mod forks;
 mod hosts;
 mod moves;
 mod observation;
@@ -51,6 +52,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     findings.extend(space::findings(seen));
     findings.extend(schedules::findings(seen));
     findings.extend(standbys::findings(seen));
+    findings.extend(forks::findings(seen));
     findings.extend(moves::findings(seen));
     findings.extend(certificates::findings(seen));
     findings.extend(hosts::findings(seen));

@@ -12,6 +12,7 @@ use holdfast_wire::level::Level;
 use holdfast_wire::moves::Move;
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::pools::Pools;
+use holdfast_wire::rival::Rival;
 use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
 use holdfast_wire::shards::ShardList;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,6 +79,8 @@ pub struct Observation {
     pub tasks: Vec<TaskStatus>,
     /// The standbys that are not deleted.
     pub standbys: Vec<StandbyStatus>,
+    /// By the name of a standby, what may have replaced its source. By that of another volume, its fork.
+    pub rivals: BTreeMap<String, Rival>,
     /// The moves of volumes, each with the reason for which its target takes no writes.
     pub moves: Vec<(Move, Option<String>)>,
     /// The names of the volumes that are above their size ceilings.
@@ -118,6 +121,7 @@ impl Observation {
             certificates: None,
             tasks: Vec::new(),
             standbys: Vec::new(),
+            rivals: BTreeMap::new(),
             moves: Vec::new(),
             overfull: Vec::new(),
             scheduler: None,

@@ -4,14 +4,41 @@ use super::code::Code;
 use super::observation::Observation;
 use holdfast_types::readable;
 use holdfast_wire::health::{Finding, volume_subject};
+use holdfast_wire::rival::Rival;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::standby::Point;
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
-    seen.standbys.iter().filter_map(|status| of_standby(status, seen.certificates.is_some())).collect()
+    let finding = |status: &StandbyStatus| {
+        let rival = seen.rivals.get(&status.name).filter(|_| status.held().is_none() && !status.standby.is_stopped);
+        let own = of_standby(status, seen.certificates.is_some(), rival.is_some());
+        match rival {
+            Some(rival) => Some(with_rival(own, &status.name, rival)),
+            None => own,
+        }
+    };
+    seen.standbys.iter().filter_map(finding).collect()
 }
 
-fn of_standby(status: &StandbyStatus, can_sign: bool) -> Option<Finding> {
+/// Adds to a standby's finding that another volume may have replaced its source.
+fn with_rival(own: Option<Finding>, name: &str, rival: &Rival) -> Finding {
+    let other = format!("volume {} ({:?})", rival.id, rival.name);
+    let advice = format!(
+        "If {other}, which has a newer backup, has replaced the source, follow it. A snapshot keeps the present point: {}",
+        rival.follow_command(name)
+    );
+    match own {
+        Some(own) => Finding { action: format!("{}. {advice}", own.action.trim_end_matches('.')), ..own },
+        None => {
+            let subject = volume_subject(name);
+            let summary =
+                format!("the source of the standby {subject} has made no backup since {other} was restored from it");
+            Code::StandbySourceInDoubt.finding(subject, summary, advice)
+        }
+    }
+}
+
+fn of_standby(status: &StandbyStatus, can_sign: bool, has_rival: bool) -> Option<Finding> {
     let subject = volume_subject(&status.name);
     if let Some((sides, command)) = status.held() {
         let summary = format!("the standby {subject} keeps its point: {sides}");
@@ -35,7 +62,10 @@ fn of_standby(status: &StandbyStatus, can_sign: bool) -> Option<Finding> {
         Some(error) => (
             Code::StandbyFailed,
             format!("the standby {subject} cannot follow, and {state}: {error}"),
-            "Remove the cause. The cluster tries again by itself; see: holdfast admin standby list",
+            match has_rival {
+                true => "The cluster tries again by itself.",
+                false => "Remove the cause. The cluster tries again by itself; see: holdfast admin standby list",
+            },
         ),
         None if !status.is_behind() => return None,
         None => (

@@ -15,7 +15,8 @@ use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::lineage::VOLUME_LABEL;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::moves::{
-    ATTEMPT_LABEL, Activity, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest, ORIGINAL_LABEL, SILENCE_MAX,
+    ATTEMPT_LABEL, Activity, BACKUP_MOUNT_POINT, Destination, MOVER_INSTANCE, Move, MoveChange, MoveRequest,
+    ORIGINAL_LABEL, SILENCE_MAX,
 };
 use holdfast_wire::namespace::NewNode;
 use holdfast_wire::places::FormerPlaces;
@@ -313,6 +314,25 @@ fn a_volume_is_closed_only_while_a_ready_mover_lives_and_nothing_has_it_mounted(
     world.run(ticks(SILENCE_MAX) + 10);
     assert_eq!(listed(&mut world)[0].activity, Activity::Stopped);
     assert!(!is_closed(&mut world));
+}
+
+#[test]
+fn from_level_5_a_backup_neither_keeps_the_volume_open_nor_holds_up_the_switch() {
+    for (release, is_ignored) in [(Build::THIS, true), (Build::RELEASE_0_4, false)] {
+        let mut world = formed_with(release);
+        let own = begin(&mut world, "main", replicas(2)).unwrap().unwrap();
+        let snapshot = take(&mut world, MAIN, &[]).unwrap();
+        copy_snapshot(&mut world, &own, snapshot.id);
+        let client = ClientRecord { mount_point: BACKUP_MOUNT_POINT.into(), ..ClientRecord::default() };
+        let request = Request::OpenSession { volume: snapshot.full_name(), client, read_only: true, nonce: 7 };
+        let opened = world.call_as(Caller::Client, envelope(ShardId::CLUSTER, SessionId::NONE, request));
+        let Ok(Response::SessionOpened { session, .. }) = opened.result else { panic!("{opened:?}") };
+        let last = pass(&mut world, &own);
+        assert_eq!(listed(&mut world)[0].mounts == 0, is_ignored);
+        assert_eq!(switch(&mut world, &own, last), is_ignored);
+        assert_eq!(cluster(&world).live.contains_key(&session), !is_ignored);
+        world.check();
+    }
 }
 
 #[test]

@@ -8,8 +8,9 @@ use crate::machine::Context;
 use crate::tables::moves::MoveRow;
 use crate::txn::Txn;
 use holdfast_types::{SessionId, Timestamp, VolumeId};
-use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::moves::{Activity, MOVER_INSTANCE, Move, SILENCE_MAX, attempt_of};
+use holdfast_wire::level::Feature;
+use holdfast_wire::metadata::{ClientRecord, MetadataError};
+use holdfast_wire::moves::{Activity, BACKUP_MOUNT_POINT, MOVER_INSTANCE, Move, SILENCE_MAX, attempt_of};
 use holdfast_wire::snapshot::Snapshot;
 
 /// What the mover is doing. A clock that has jumped either way makes it look silent until its next renewal.
@@ -18,10 +19,24 @@ fn activity(row: &MoveRow, now: Timestamp) -> Activity {
     if is_silent { Activity::Stopped } else { row.activity }
 }
 
-/// The sessions on a moving volume and its snapshots, except the mover's. The mover reads only the snapshots.
+/// The sessions on a moving volume and its snapshots, except the mover's and the backups'. Those read only snapshots.
 fn mounts(cluster: &Cluster, volume: VolumeId) -> usize {
-    let readers = cluster.snapshots_of(volume).flat_map(|row| cluster.live.of(row.snapshot.id));
-    readers.filter(|(_, row)| row.client.instance != MOVER_INSTANCE).count() + cluster.live.of(volume).count()
+    let is_mount = |client: &ClientRecord| client.instance != MOVER_INSTANCE && !is_backup(cluster, client);
+    readers(cluster, volume).filter(|(_, client)| is_mount(client)).count() + cluster.live.of(volume).count()
+}
+
+/// The sessions that the switch ends in place of waiting for them.
+pub(crate) fn backups(cluster: &Cluster, volume: VolumeId) -> Vec<SessionId> {
+    readers(cluster, volume).filter(|(_, client)| is_backup(cluster, client)).map(|(session, _)| session).collect()
+}
+
+fn readers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item = (SessionId, &ClientRecord)> {
+    let sessions = cluster.snapshots_of(volume).flat_map(|row| cluster.live.of(row.snapshot.id));
+    sessions.map(|(session, row)| (session, &row.client))
+}
+
+fn is_backup(cluster: &Cluster, client: &ClientRecord) -> bool {
+    client.mount_point == BACKUP_MOUNT_POINT && cluster.level().has(Feature::MovesBesideBackups)
 }
 
 /// A move as its callers see it.

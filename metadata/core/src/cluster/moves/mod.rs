@@ -234,6 +234,8 @@ fn switch(
     clock_ms: u64,
 ) -> Applied<Response> {
     ensure!(cluster.live.of(volume).next().is_none(), "a volume is mounted at the end of its move");
+    let backups = move_rules::backups(cluster, volume);
+    cluster.fence(txn, context, &backups);
     end_attempt(cluster, txn, context, volume);
     cluster.moves.remove(txn, volume);
     let keeps_old = cluster.level().has(Feature::RetiredVolumes);

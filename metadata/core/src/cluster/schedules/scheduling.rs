@@ -23,6 +23,7 @@ use holdfast_wire::codec;
 use holdfast_wire::credential::{CredentialId, Standing};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::rival::{FORK_LABEL, NEWER_LABEL, Rival};
 use holdfast_wire::schedule::{Rules, Schedule, TARGET_LABEL};
 use holdfast_wire::scheduler::{
     BACKUPS_PER_TARGET, CREDENTIAL, Job, ScheduleAnswer, ScheduleRequest, StandbyStatus, Task, TaskStatus,
@@ -270,6 +271,15 @@ pub(crate) fn standby_statuses(machine: &Cluster, after: VolumeId, now: Now) -> 
         })
     };
     machine.schedules.standbys().range(after..).filter(move |(id, _)| **id > after).filter_map(status)
+}
+
+/// What the last look at a repository has noted for each volume, by the volume's name.
+pub(crate) fn rivals(machine: &Cluster) -> BTreeMap<String, Rival> {
+    let rival = |entry: &VolumeEntryRow| {
+        let label = if machine.schedules.standbys().contains_key(&entry.record.id) { NEWER_LABEL } else { FORK_LABEL };
+        Rival::of(&entry.labels, label).map(|rival| (entry.record.name.clone(), rival))
+    };
+    machine.volumes.values().filter(|entry| !entry.deleting).filter_map(rival).collect()
 }
 
 fn statuses<'a>(machine: &Cluster, tasks: impl Iterator<Item = Wanted<'a>>, now: Now) -> Vec<TaskStatus> {

@@ -1,0 +1,77 @@
+//! Tells the operator of other volumes that may have replaced one, or that go on beside it.
+//!
+//! [`holdfast_wire::rival`] explains how that becomes a finding.
+
+use crate::clock::date;
+use crate::common::LEADER_TIMEOUT;
+use crate::schedule::{describe, relabel};
+use anyhow::{Context, Result};
+use holdfast_backup::{Backup, Listing, Newer, Options, Relation, Repository};
+use holdfast_client::{Cluster, Schedules};
+use holdfast_types::VolumeId;
+use holdfast_wire::rival::Rival;
+use holdfast_wire::scheduler::Target;
+use std::path::Path;
+use std::time::Duration;
+
+/// How long a command that does not need the repository waits for its list of backups.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The volume of a backup that is at this target or URL.
+pub fn of(backup: &Backup, target: &str) -> Rival {
+    Rival { id: backup.origin.key().to_string(), name: backup.origin.volume.clone(), target: target.into() }
+}
+
+/// Sets or clears a label of a volume, unless its name now means another. `id` is its present or its first one.
+pub async fn record(cluster: &Cluster, name: &str, id: VolumeId, label: &str, rival: Option<&Rival>) -> Result<()> {
+    let value = rival.map(Rival::encode);
+    let mut facts = describe(cluster, name).await?;
+    while [facts.record.id, facts.first_id()].contains(&id) && facts.labels.get(label) != value.as_ref() {
+        let mut labels = facts.labels.clone();
+        labels.remove(label);
+        labels.extend(value.clone().map(|value| (label.into(), value)));
+        facts = relabel(cluster, &facts, labels).await?;
+    }
+    Ok(())
+}
+
+/// A newer backup in words. `it` is the volume that it is newer than.
+pub fn words(Newer { backup, relation }: &Newer, it: &str) -> String {
+    let relation = match relation {
+        Relation::Namesake => format!("has the same name as {it}"),
+        Relation::Relative => format!("has a history in common with {it}"),
+        Relation::Heir => format!("was restored from {it}"),
+        Relation::Successor => format!("has taken the place of {it}"),
+    };
+    let origin = &backup.origin;
+    let taken = date(origin.taken);
+    format!(
+        "volume {} ({:?}) {relation}, and has the newer backup {} from {taken}",
+        origin.key(),
+        origin.volume,
+        backup.id
+    )
+}
+
+/// Lists a target's backups from this host, which may lack its directory, its key or its credentials.
+pub(crate) async fn list_target(cluster: &Cluster, name: &str) -> Result<Listing> {
+    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+    let target = schedules.targets().await?.remove(name).context("the target is not defined")?;
+    let expected = schedules.repositories().await?.and_then(|mut all| all.remove(name));
+    let list = async move {
+        // The instance's role is meant for the metadata servers.
+        let Target { url, key_file, endpoint, region, instance_credentials: _ } = target;
+        let mut options = Options { endpoint, region, expected, ..Options::from_environment()? };
+        if let Some(path) = key_file {
+            options.read_key(Path::new(&path))?;
+        }
+        anyhow::Ok(Repository::open(&url, &options).await?.list().await?)
+    };
+    // On a thread of its own, because a runtime does not end while it waits for a directory that hangs.
+    let (sender, listed) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let _ = sender.send(runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(list)));
+    });
+    tokio::time::timeout(LIST_TIMEOUT, listed).await.context("it does not answer")??
+}

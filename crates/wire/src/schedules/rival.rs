@@ -1,0 +1,65 @@
+//! Another volume whose backups cast doubt on one of this cluster.
+//!
+//! Only the repository shows that, and the leader never reads it. So whoever lists the backups leaves the result in a
+//! label of the volume, from which the leader makes a finding. Earlier releases keep these labels and ignore them.
+
+use crate::volume::Labels;
+use holdfast_types::escape::argument;
+
+/// The label of a standby whose source may have been replaced by the [`Rival`].
+pub const NEWER_LABEL: &str = "holdfast.io/standby-newer";
+/// The label of a volume that has the same history as the [`Rival`], while both are being backed up.
+pub const FORK_LABEL: &str = "holdfast.io/forked";
+
+/// A volume in a repository. It names no backup, so that the label seldom changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rival {
+    /// Its `VOLUME ID` in the list of backups.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// The name of the backup target, or the repository's URL.
+    pub target: String,
+}
+
+impl Rival {
+    /// The one in a label, if that is set and well-formed.
+    pub fn of(labels: &Labels, label: &str) -> Option<Self> {
+        let (id, rest) = labels.get(label)?.split_once(' ')?;
+        // No volume's name contains a slash.
+        let (name, target) = rest.split_once('/')?;
+        let is_id = id.chars().all(|c| c.is_ascii_hexdigit() || c == '/');
+        is_id.then(|| Self { id: id.into(), name: name.into(), target: target.into() })
+    }
+
+    /// The value of its label.
+    pub fn encode(&self) -> String {
+        format!("{} {}/{}", self.id, self.name, self.target)
+    }
+
+    /// The command that makes a volume its standby.
+    pub fn follow_command(&self, volume: &str) -> String {
+        let Self { id, target, .. } = self;
+        let is_plain = target.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
+        let target = if is_plain { target.clone() } else { format!("'{}'", target.replace('\'', r"'\''")) };
+        format!("holdfast admin standby create --from={target} --source {id} --replace {}", argument(volume))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_label_keeps_its_stored_form_and_gives_a_command_for_any_name() {
+        let read = |text: &str| Rival::of(&Labels::from([(FORK_LABEL.into(), text.into())]), FORK_LABEL);
+        let stored = "3fa9c2d1/17 my db//srv/Jo's backups";
+        let rival = read(stored).unwrap();
+        assert_eq!((&rival.name[..], &rival.encode()[..]), ("my db", stored));
+        assert_eq!(
+            rival.follow_command("-db"),
+            r"holdfast admin standby create --from='/srv/Jo'\''s backups' --source 3fa9c2d1/17 --replace -- -db"
+        );
+        assert_eq!(["", "1/2 db", "one db/offsite"].map(read), [None, None, None]);
+    }
+}
