@@ -76,19 +76,15 @@ fn a_standby_names_the_volume_that_has_replaced_its_source_and_a_fork_is_a_findi
     }
     assert!(!has_finding(&rebuilt, "volume_forked"));
 
-    // The follower has not looked yet.
-    second.run("standby wait db");
-    let point = second.json(&format!("standby create db --from {url} --every 1h"))["backup"].clone();
-    until("the follower's first run", LIMIT, || {
-        ensure!(second.json("standby list")[0]["state"] == "following");
-        Ok(())
-    })
-    .expect("in time");
-    let unapplied = back_up(&rebuilt, "db");
+    // The follower cannot apply a backup whose data is out of reach, but the list has it.
+    let point = second.json("standby wait db")["backup"].clone();
+    let away = format!("{url}.away");
+    shell(&format!("mv {url} {away}"), LIMIT).expect("moved");
+    rebuilt.within("db", "echo newer > file");
+    let unapplied = rebuilt.json(&format!("backup create db {away}"));
+    shell(&format!("rm {away}/packs/*; mv {away} {url}"), LIMIT).expect("moved");
     let promoted = second.json("standby promote db");
-    // A new setting starts a run, which may have found that backup.
-    let is_named = promoted["backup"] == point && promoted["newer_backup"] == unapplied["id"];
-    assert!(is_named || promoted["backup"] == unapplied["id"], "{promoted}");
+    assert_eq!([&promoted["backup"], &promoted["newer_backup"]], [&point, &unapplied["id"]]);
 }
 
 #[test]
@@ -120,7 +116,8 @@ fn rules_expire_only_the_backups_of_their_own_cluster_and_schedule() {
         production.run(&format!("schedule metadata {rules} --to {target}"));
         await_metadata_backups(&|all| !all.is_empty());
     }
-    let is_third_run = |backup: &Value| text(&backup["labels"]["holdfast.io/run"]).parse::<u64>().expect("a number") > 2;
+    let is_third_run =
+        |backup: &Value| text(&backup["labels"]["holdfast.io/run"]).parse::<u64>().expect("a number") > 2;
     let all = await_metadata_backups(&|all| all.iter().any(is_third_run));
     assert_eq!(all[0]["labels"]["holdfast.io/scheduled-by"], "yearly", "{all:?}");
     assert_eq!(production.json(&prune)["removed"], json!([precious["id"]]));

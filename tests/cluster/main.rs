@@ -16,6 +16,7 @@ mod copies;
 mod core_panic;
 mod crash_order;
 mod credentials;
+mod descent;
 mod disk_space;
 mod durable_sync;
 mod exclusive;

@@ -200,13 +200,15 @@ fn a_backup_does_not_hold_up_a_move_and_goes_on_after_it() {
         return;
     }
     let mut lab = Lab::start(1, 2);
-    let url = lab.folder().join("backups").display().to_string();
+    lab.run("volume create store");
+    let url = lab.attach("store", "").1.join("backups").display().to_string();
+    lab.run(&format!("backup create main {url}"));
+    // A backup then needs seconds for the marker that it writes between opening its snapshot and reading it.
+    lab.run("volume limit store --change-rate 1/s");
     let (mount, _) = lab.attach("main", "");
     let sum = lab.script(mount, "head -c 6M /dev/urandom > table; sync table; md5sum table");
     let mover = start_move(&lab, 1, "main --replicas 1");
     await_text(&mover, READY);
-    // The limit keeps the backup reading until it is held still.
-    lab.run("volume limit main --read-rate 1MiB/s");
     let backup = start(&lab, "backup", &format!("backup create main {url}"));
     until("the backup's session", LIMIT, || {
         ensure!(lab.json("sessions").to_string().contains("(backup)"));
@@ -214,7 +216,7 @@ fn a_backup_does_not_hold_up_a_move_and_goes_on_after_it() {
     })
     .expect("in time");
     backup.suspend().expect("stopped");
-    lab.run("volume limit main --read-rate none");
+    lab.run("volume limit store --change-rate none");
     lab.detach(mount);
     await_success(mover);
     assert_eq!(lab.column("snapshot list --quick", "volume"), ["main"], "the backup has not ended");

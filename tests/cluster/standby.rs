@@ -204,7 +204,7 @@ fn a_standby_fetches_a_rotten_block_again() {
 
     // Without the repository, the damage lasts until the test has seen it.
     shell(&format!("mv {url} {url}.away"), LIMIT).expect("moved");
-    second.server("storage-1").and_then(|server| server.stop()).expect("stopped");
+    second.server("storage-1").and_then(|server| server.terminate(LIMIT)).expect("stopped");
     let rot = format!(
         "cd {}; grep -Hoba ROT-HERE */extent-* | while IFS=: read -r file at _; do \
          printf x | dd of=$file bs=1 seek=$at conv=notrunc,fsync status=none; done",
