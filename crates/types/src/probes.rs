@@ -5,7 +5,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
 
 /// Whether this build probes its checks.
 pub const ENABLED: bool = cfg!(feature = "injected-bugs");
@@ -15,9 +14,6 @@ pub const OFF_VARIABLE: &str = "HOLDFAST_CHECK_OFF";
 
 /// How often each check has fired.
 pub type Fired = BTreeMap<&'static str, u64>;
-
-#[allow(clippy::disallowed_methods, reason = "constant in a process, and never read by the product")]
-static OFF: LazyLock<Option<String>> = LazyLock::new(|| std::env::var(OFF_VARIABLE).ok());
 
 thread_local! {
     /// A simulated cluster runs in one thread. The map is bounded by the number of checks in the source.
@@ -47,7 +43,20 @@ pub fn fire(name: &'static str) -> bool {
             *fired.entry(name).or_default() += 1;
         }
     });
-    OFF.as_deref() != Some(name)
+    switched_off() != Some(name)
+}
+
+#[cfg(feature = "injected-bugs")]
+#[expect(clippy::disallowed_methods, reason = "only a test build has this switch, which is constant in a process")]
+fn switched_off() -> Option<&'static str> {
+    static OFF: std::sync::LazyLock<Option<String>> = std::sync::LazyLock::new(|| std::env::var(OFF_VARIABLE).ok());
+    OFF.as_deref()
+}
+
+/// The product has no switch, and so reads no environment.
+#[cfg(not(feature = "injected-bugs"))]
+fn switched_off() -> Option<&'static str> {
+    None
 }
 
 /// Runs `work`, and counts the checks that fire in this thread meanwhile.
