@@ -159,9 +159,6 @@ fn open_or_ask(
     if check!("an open waits for a close", file.is_some_and(|file| file.open.is_closing())) {
         return cx.sink.calls.park(WaitFor::File(inode), id, Call::Open { inode, mode });
     }
-    if check!("a deleted file cannot be opened", file.is_some_and(|file| file.is_gone() && !file.open.is_open())) {
-        return cx.sink.fail(id, ClientError::Stale);
-    }
     if cx.leases.may(inode, Rights::OPEN, now)
         && let Some((attributes, at)) = cx.names.attributes_at(inode)
     {

@@ -164,13 +164,12 @@ pub(super) fn on_fetched(
     if data.files.get(inode).is_none() && cache::is_prefetch_current(cx, &fetch) {
         return data.files.cache_fetched(fetch);
     }
-    let is_current = data.files.get(inode).is_some_and(|file| file.base().generation == fetch.generation);
     let is_leased = cx.leases.has(inode, Rights::CACHE_ALL)
         || (lease.is_some() && cache::data_lease(cx, &mut data.files, inode) == lease);
     if fetch.view.is_cached
         && fetch.view.cache_epoch == cx.leases.cache_epoch()
         && !check!("no bytes are cached after their lease", !is_leased)
-        && !check!("no bytes are cached after a truncate", !is_current)
+        && data.files.get(inode).is_some()
     {
         data.files.cache_fetched(fetch);
     }
