@@ -86,11 +86,14 @@ fn paused_hosts_resume_and_replay_in_random_seeds() {
 }
 
 #[test]
-fn each_check_with_a_unit_test_exists() {
+fn each_check_has_one_line_that_names_its_unit_test() {
     let probes = holdfast_simulation::Probes::find().unwrap();
-    let stale: Vec<_> =
-        holdfast_simulation::Probes::unit_tests().filter(|(name, _)| probes.seeds(name).is_none()).collect();
-    assert_eq!(stale, [], "rename or remove these lines of noticed_by.txt");
+    let lines: Vec<_> = holdfast_simulation::Probes::unit_tests().map(|(name, _)| name).collect();
+    let stale: Vec<_> = lines.iter().filter(|name| probes.seeds(name).is_none()).collect();
+    assert!(stale.is_empty(), "rename or remove these lines of noticed_by.txt: {stale:?}");
+    let has_one_line = |name: &&str| lines.iter().filter(|line| *line == name).count() == 1;
+    let unnamed: Vec<_> = probes.names().filter(|name| !has_one_line(name)).collect();
+    assert!(unnamed.is_empty(), "give each of these checks one line in noticed_by.txt: {unnamed:?}");
 }
 
 #[test]

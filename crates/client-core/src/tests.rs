@@ -18,6 +18,7 @@ mod herd;
 mod holes;
 mod kept;
 mod late_leases;
+mod lease_gaps;
 mod lease_memory;
 mod leases;
 mod listings;

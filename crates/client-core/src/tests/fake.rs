@@ -60,6 +60,10 @@ pub struct Service {
     pub leases: bool,
     /// No other session writes to any file.
     pub leases_data: bool,
+    /// These get no read lease.
+    pub unleased: Vec<InodeId>,
+    /// Renewals time out, while all other requests are answered.
+    pub ignores_renewals: bool,
     /// The entries that listings have returned with their attributes.
     pub listed_attributes: std::cell::Cell<usize>,
     /// Files that are opened for writing are delegated.
@@ -129,6 +133,8 @@ pub struct Service {
     pub space_queries: u64,
     /// Bytes that storage has preallocated.
     pub preallocated: u64,
+    /// Requests to storage that were marked as retries.
+    pub retries: u64,
     /// Copy requests that have reached a primary.
     pub copies: u64,
     /// Size commits of files with a block map whose writes were not counted.
@@ -199,6 +205,8 @@ impl Service {
             use_report: None,
             leases: false,
             leases_data: true,
+            unleased: Vec::new(),
+            ignores_renewals: false,
             listed_attributes: 0.into(),
             delegates: false,
             delegated: BTreeMap::new(),
@@ -262,6 +270,7 @@ impl Service {
             stall_early: false,
             making: None,
             preallocated: 0,
+            retries: 0,
             copies: 0,
             recounts: 0,
         };
@@ -525,7 +534,7 @@ impl Service {
             | Request::Mutate(Mutation::Open { inode, .. }) => Some(*inode),
             _ => None,
         };
-        self.leases.then(|| Leased { but: Vec::new(), data: file.filter(|_| self.leases_data) })
+        self.leases.then(|| Leased { but: self.unleased.clone(), data: file.filter(|_| self.leases_data) })
     }
 
     /// The answer to a wait that cannot be held any longer.
@@ -624,6 +633,7 @@ impl Service {
                 self.detached = true;
                 Response::Done
             }
+            Request::Query(Query::AwaitGrowth { .. }) => return None,
             Request::Query(Query::AwaitLock { .. }) => {
                 self.lock_waits += 1;
                 if self.locked_elsewhere {
@@ -716,9 +726,8 @@ impl Service {
                 .get(&(*inode, name.clone()))
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
-            Query::AwaitGrowth { .. } => unreachable!("only a mount with a kernel asks"),
-            Query::Spent(_) => unreachable!("answered above"),
-            Query::Revalidate { .. } => unreachable!("these mounts have no kernel cache"),
+            Query::AwaitGrowth { .. } | Query::Spent(_) => unreachable!("answered above"),
+            Query::Revalidate { files } => Ok(Outcome::Leases(files.iter().map(|(inode, _)| *inode).collect())),
             Query::ListLeases => Ok(Outcome::Leases(self.regained_leases.clone())),
             Query::StatVolume => {
                 let bytes_max = self.bytes_max;
@@ -1089,6 +1098,7 @@ impl Service {
 
     pub fn chunk(&mut self, node: NodeId, request: &ChunkRequest, payload: &[u8]) -> (ChunkAnswer, Bytes) {
         self.map_min.1 = request.map_min;
+        self.retries += u64::from(request.repeated);
         let view = &self.map.views[request.group.0 as usize];
         if request.epoch != view.epoch {
             let refusal = Refusal::WrongEpoch { asked: request.epoch, current: view.epoch, version: self.map.version };

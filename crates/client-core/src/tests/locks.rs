@@ -369,3 +369,19 @@ fn a_wait_for_a_removed_file_is_not_granted_under_a_new_lease() {
     world.service.events.push((1, Event::GrantVolume));
     assert_eq!(world.wait(waiting), Err(NamespaceError::Stale.into()));
 }
+
+#[test]
+fn a_local_wait_ends_when_the_hand_over_finds_its_file_removed() {
+    let (mut world, inode) = locked_locally();
+    let waiting = world.start(ask(inode, 8, ALL, SHARED, true));
+    super::overtaking::stall_next_mutation(&mut world);
+    world.service.inspection.0 += 1;
+    world.run_until("the hand-over", |world| world.core.state().sharing.locks.hand_overs.contains(inode));
+    // The mount decides again, so the wait never moves to the service.
+    world.service.holds_volume = true;
+    world.service.events.push((9, Event::GrantVolume));
+    world.run_until("the grant", |world| world.notices.contains(&Notice::VolumeGranted));
+    world.service.inodes.remove(&inode);
+    world.service.refused = None;
+    assert_eq!(world.wait(waiting), Err(NamespaceError::Stale.into()));
+}

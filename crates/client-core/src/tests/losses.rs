@@ -165,3 +165,26 @@ fn staged_content_that_is_given_up_is_stored_again_before_its_file_is_created() 
         assert_eq!(world.service.content(inode), [1; 100]);
     }
 }
+
+/// The replay of a shared log writes only what lies beyond its committed size.
+#[test]
+fn a_file_whose_given_up_appends_are_not_stored_again_does_not_count_as_a_shared_log() {
+    let (mut world, inode, plain) = super::delegations::delegated(1);
+    let handle =
+        super::overtaking::open(&mut world, inode, OpenMode { write: true, append: true, ..OpenMode::default() });
+    world.ask(Call::Release { handle: plain }).expect("closed");
+    world.write(handle, 0, vec![1; 6000]).expect("buffered");
+    world.run_until("it is stored", |world| !world.service.chunks.is_empty());
+    world.delay = Duration::from_millis(400);
+    world.run_until("the commit", |world| world.service.inodes[&inode].attributes.size == 6000);
+    world.delay = Duration::ZERO;
+    world.hold_chunks = true;
+    give_up_all_chunks(&mut world);
+    world.run_until("it is sent again", World::are_reads_held);
+    world.run_for(Duration::from_secs(1));
+    world.cut = true;
+    super::reconnect::end(&mut world, holdfast_types::Sequence(0));
+    let logs = |world: &World| Some(world.core.state().cx.resume.as_ref()?.footprint()?.logs.len());
+    world.run_until("it asks", |world| logs(world).is_some());
+    assert_eq!(logs(&world), Some(0));
+}

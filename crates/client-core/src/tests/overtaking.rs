@@ -19,7 +19,7 @@ use holdfast_wire::namespace::{NamespaceError, NewNode, SetAttributes};
 use holdfast_wire::open::Access;
 use std::time::Duration;
 
-const MOMENT: Duration = Duration::from_millis(100);
+pub(super) const MOMENT: Duration = Duration::from_millis(100);
 const LOCK: Lock =
     Lock { space: LockSpace::Range, owner: 1, pid: 1, start: 0, end: 0, kind: Some(LockKind::Exclusive) };
 
@@ -27,18 +27,18 @@ fn set_lock(inode: InodeId, kind: Option<LockKind>) -> Call {
     Call::SetLock { inode, lock: Lock { kind, ..LOCK }, wait: false }
 }
 
-fn open(world: &mut World, inode: InodeId, mode: OpenMode) -> HandleId {
+pub(super) fn open(world: &mut World, inode: InodeId, mode: OpenMode) -> HandleId {
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("not opened") };
     handle
 }
 
 /// The service applies all mutations but the next one.
-fn stall_next_mutation(world: &mut World) {
+pub(super) fn stall_next_mutation(world: &mut World) {
     world.service.refused = Some(Sequence(world.core.mount().cx.sink.journal.peek(Counter::Mutation)));
 }
 
 /// A mount of a shared volume that has "old" in a closed file.
-fn with_closed_file(mut world: World) -> (World, InodeId) {
+pub(super) fn with_closed_file(mut world: World) -> (World, InodeId) {
     let (inode, handle) = world.create("a");
     world.write(handle, 0, "old").expect("written");
     world.ask(Call::Release { handle }).expect("closed");
@@ -46,7 +46,7 @@ fn with_closed_file(mut world: World) -> (World, InodeId) {
     (world, inode)
 }
 
-fn with_read_leases() -> World {
+pub(super) fn with_read_leases() -> World {
     let mut service = Service::new();
     service.holds_volume = false;
     service.leases = true;
@@ -56,14 +56,14 @@ fn with_read_leases() -> World {
     world
 }
 
-fn recall(world: &mut World, what: Recalled) {
+pub(super) fn recall(world: &mut World, what: Recalled) {
     let number = world.service.recalled + 1;
     world.service.recalls.push(ReadRecall { number, what });
     world.run_until("the acknowledgement", |world| world.service.recalled == number);
 }
 
 /// Another host replaces "old" by "new".
-fn overwrite(world: &mut World) {
+pub(super) fn overwrite(world: &mut World) {
     world.service.index += 1;
     world.service.chunks.values_mut().next().expect("stored").copy_from_slice(b"new");
 }
@@ -449,4 +449,114 @@ fn a_write_is_not_sent_until_the_trim_of_a_truncation_has_ended() {
     world.service.index += 1;
     world.service.inodes.get_mut(&inode).expect("there").attributes.trim_from = None;
     world.wait(id).expect("written");
+}
+
+#[test]
+fn a_write_does_not_overtake_its_files_new_mode_by_joining_an_earlier_write() {
+    let mut world = early(1, false);
+    let (inode, handle) = world.create("key");
+    world.ask(Call::SyncAll).expect("committed");
+    world.delay = Duration::from_millis(10);
+    world.at_once(create(ROOT, "earlier", NewNode::Fifo, None)).expect("created");
+    world.at_once(write_at(handle, 0, vec![0; MIB as usize])).expect("buffered");
+    world.run_until("the earlier change", |world| world.service.entries.contains_key(&(ROOT, name("earlier"))));
+    world.service.stall_early = true;
+    let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
+    world.at_once(Call::SetAttributes { inode, set }).expect("changed");
+    world.at_once(write_at(handle, 0, "secret")).expect("buffered");
+    world.run_for(Duration::from_secs(3));
+    assert!(!world.service.content(inode).starts_with(b"secret"));
+    world.service.stall_early = false;
+    world.run_until("it is stored", |world| world.service.content(inode).starts_with(b"secret"));
+}
+
+#[test]
+fn a_new_worker_repeats_a_flush_under_its_number_so_that_no_later_write_is_undone() {
+    let mut world = early(1, true);
+    let (inode, handle) = world.create("a");
+    world.hold_chunks = true;
+    world.write(handle, 0, "old").expect("buffered");
+    world.run_until("the flush", World::are_reads_held);
+    world.hold_chunks = false;
+    world.kill();
+    world.write(handle, 0, "new").expect("buffered");
+    world.ask(fsync(inode, Some(handle))).expect("stored");
+    world.release_reads();
+    assert_eq!(world.service.content(inode), b"new");
+}
+
+#[test]
+fn storage_learns_that_a_write_is_a_retry() {
+    let mut world = uncached(1);
+    let (inode, handle) = world.create("a");
+    world.hold_chunks = true;
+    let id = world.start(write_at(handle, 0, "new"));
+    world.run_until("the write", World::are_reads_held);
+    world.service.uninformed = true;
+    world.release_reads();
+    world.service.uninformed = false;
+    assert_eq!(world.service.retries, 0);
+    world.wait(id).expect("written");
+    assert_eq!((world.service.content(inode), world.service.retries), (b"new".to_vec(), 1));
+}
+
+#[test]
+fn a_removal_drops_no_closed_content_that_a_later_close_follows() {
+    let mut world = early(1, false);
+    let (first, handle) = make(&mut world, "a", NewNode::File, Some(WRITE));
+    let (second, other) = make(&mut world, "b", NewNode::File, Some(WRITE));
+    let handles = [handle, other].map(|handle| handle.expect("opened"));
+    for handle in handles {
+        world.write(handle, 0, "old").expect("buffered");
+        world.ask(Call::Flush { handle }).expect("closed");
+    }
+    world.ask(Call::SyncAll).expect("durable");
+    for handle in handles {
+        for call in [write_at(handle, 0, "new"), Call::Flush { handle }, Call::Release { handle }] {
+            world.at_once(call).expect("answered");
+        }
+    }
+    world.start(Call::Unlink { parent: ROOT, name: name("a") });
+    world.run_until("the removal", |world| {
+        let exists = world.service.entries.contains_key(&(ROOT, name("a")));
+        let is_behind = exists && world.service.content(first) == b"old";
+        assert!(!is_behind || world.service.content(second) == b"old", "the mount never had this state");
+        !exists
+    });
+}
+
+#[test]
+fn an_overwrite_waits_for_the_commit_that_clears_the_set_id_bits() {
+    let (mut world, inode) = with_closed_file(early(1, false));
+    let set = SetAttributes { mode: Some(0o4755), ..SetAttributes::default() };
+    world.ask(Call::SetAttributes { inode, set }).expect("changed");
+    let handle = open(&mut world, inode, WRITE);
+    world.run_for(Duration::from_secs(3));
+    stall_next_mutation(&mut world);
+    let write = Call::Write { handle, offset: 0, data: "new".into(), clear_set_ids: true, from_cache: false };
+    world.at_once(write).expect("buffered");
+    world.run_for(Duration::from_secs(3));
+    assert_eq!((world.service.content(inode), world.service.inodes[&inode].attributes.mode), (b"old".into(), 0o4755));
+    world.service.refused = None;
+    world.run_until("it is stored", |world| world.service.content(inode) == b"new");
+    assert_eq!(world.service.inodes[&inode].attributes.mode, 0o755);
+}
+
+#[test]
+fn a_hole_is_not_punched_while_the_release_of_its_files_lease_is_in_flight() {
+    let (mut world, inode) = with_closed_file(with_read_leases());
+    world.service.delegates = true;
+    let handle = open(&mut world, inode, WRITE);
+    world.run_for(MOMENT);
+    stall_next_mutation(&mut world);
+    world.service.delegates = false;
+    world.service.wants_back = true;
+    world.run_until("the release", |world| world.core.state().cx.leases.is_releasing(inode));
+    world.service.wants_back = false;
+    let id = world.start(Call::Zero { handle, offset: 0, length: 2, mode: crate::ZeroMode::KeepSize });
+    world.run_for(MOMENT);
+    assert_eq!(world.service.content(inode), b"old");
+    world.service.refused = None;
+    world.wait(id).expect("punched");
+    assert_eq!(world.service.content(inode), b"\0\0d");
 }

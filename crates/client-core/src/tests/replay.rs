@@ -219,3 +219,19 @@ fn a_synchronous_append_succeeds_with_its_replay_and_fails_without() {
         assert_eq!(world.service.content(inode), if is_granted { &b"oldnew"[..] } else { &b"old"[..] });
     }
 }
+
+#[test]
+fn the_bytes_that_are_kept_for_a_replay_are_bounded_while_no_size_is_committed() {
+    let mut world = World::new(1);
+    world.mount();
+    let handles = ["a", "b", "c"].map(|text| world.create(text).1);
+    world.dead = world.service.leader;
+    let data = bytes::Bytes::from(vec![7; MIB as usize]);
+    for (piece, handle) in (0..45).flat_map(|piece| handles.map(|handle| (piece, handle))) {
+        world.write(handle, piece * MIB, data.clone()).expect("buffered");
+    }
+    world.run_until("all is stored", |world| world.core.buffered_bytes() == 0);
+    let pieces = world.core.state().data.files.iter().flat_map(|file| file.retained.pieces());
+    let retained = pieces.map(|(_, piece)| piece.len() as u64).sum::<u64>() / MIB;
+    assert!((64..=128).contains(&retained), "{retained} MiB");
+}

@@ -264,3 +264,41 @@ fn a_turn_in_a_directory_answers_creates_and_sees_the_names_of_other_hosts() {
         world.run_for(Duration::from_millis(1));
     }
 }
+
+#[test]
+fn a_turn_in_a_directory_lasts_until_its_creates_are_committed() {
+    let mut world = contended(1);
+    for number in 0..8 {
+        world.ask(create(&number.to_string())).expect("created");
+    }
+    world.service.stall_early = true;
+    world.at_once(create("last")).expect("answered under the turn");
+    world.run_for(Duration::from_secs(3));
+    assert_eq!(world.service.turns.as_deref(), Some(&[InodeId::ROOT][..]));
+    world.service.stall_early = false;
+    world.run_until("the release", |world| world.service.turns.as_ref().is_some_and(Vec::is_empty));
+    assert!(world.service.entries.contains_key(&(InodeId::ROOT, name("last"))));
+}
+
+#[test]
+fn a_turn_in_a_directory_that_has_ended_before_its_grant_arrives_caches_nothing() {
+    let root = InodeId::ROOT;
+    let mut world = contended(1);
+    world.service.leases = false;
+    let asking = (0..8).find_map(|number| {
+        let id = world.start(create(&number.to_string()));
+        let asks = world.core.state().cx.turns.stage(root) == crate::lease::TurnStage::Asked;
+        (asks || world.wait(id).is_err()).then_some(id)
+    });
+    world.delay = Duration::from_millis(400);
+    world.run_until("the grant", |world| world.service.turns.as_deref() == Some(&[root]));
+    world.delay = Duration::ZERO;
+    world.service.delegated.insert(root, holdfast_types::LogIndex(world.service.index));
+    world.service.wants_back = true;
+    world.run_until("the release", |world| world.service.delegated.is_empty());
+    world.service.turns = None;
+    world.service.index += 1;
+    world.service.inodes.get_mut(&root).expect("the root").attributes.mode = 0o700;
+    assert_eq!(world.stat(root).mode, 0o700);
+    world.wait(asking.expect("a create asks for a turn")).expect("created");
+}

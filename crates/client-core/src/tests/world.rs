@@ -32,7 +32,12 @@ fn is_held(event: &Event, ticket: Ticket) -> bool {
     *of == ticket
         && matches!(
             envelope.request,
-            Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. } | Query::AwaitAccess { .. })
+            Request::Query(
+                Query::AwaitLock { .. }
+                    | Query::AwaitOpen { .. }
+                    | Query::AwaitAccess { .. }
+                    | Query::AwaitGrowth { .. }
+            )
         )
 }
 
@@ -69,6 +74,8 @@ pub struct World {
     pub dead: Option<ServerId>,
     pub completed: BTreeMap<CallId, Result<Reply, ClientError>>,
     pub notices: Vec<Notice>,
+    /// What a kernel would have had to drop.
+    pub expired: Vec<crate::Expired>,
     /// What is under way to storage: file and generation, first byte, end.
     writing: BTreeMap<Sequence, ((InodeId, Generation), u64, u64)>,
     outstanding: BTreeMap<Ticket, Sequence>,
@@ -151,6 +158,7 @@ impl World {
             dead: None,
             completed: BTreeMap::new(),
             notices: Vec::new(),
+            expired: Vec::new(),
             writing: BTreeMap::new(),
             outstanding: BTreeMap::new(),
             forgotten: 0,
@@ -211,7 +219,7 @@ impl World {
                     let old = self.completed.insert(id, result);
                     assert!(old.is_none(), "{id:?} completed twice");
                 }
-                Effect::Expire(_) => unreachable!("nothing is told above here"),
+                Effect::Expire(expired) => self.expired.push(expired),
                 Effect::Notify(notice) => self.notices.push(notice),
                 Effect::SetTimer { at } => self.timer = Some(at),
             }
@@ -357,7 +365,8 @@ impl World {
     fn arrive(&mut self, event: Event) {
         match event {
             Event::Metadata(ticket, server, envelope, deadline) => {
-                if self.lost() || self.dead == Some(server) {
+                let is_ignored = self.service.ignores_renewals && matches!(envelope.request, Request::Renew { .. });
+                if self.lost() || self.dead == Some(server) || is_ignored {
                     return self.post_at(deadline, Event::MetadataAnswer(ticket, Err(Failure::TimedOut)));
                 }
                 let answer = self.service.metadata(server, &envelope);

@@ -281,6 +281,14 @@ fn a_replay_gets_its_write_leases_although_a_reader_has_the_file_open() {
 }
 
 #[test]
+fn a_replay_makes_the_reads_of_other_hosts_start_again() {
+    let (mut outage, session, regain) = resumed_with_changes();
+    let before = outage.world.attributes(session, outage.f).cuts;
+    outage.regain(session, &Regain { written: vec![outage.f], ..regain }).unwrap();
+    assert_eq!(outage.world.attributes(session, outage.f).cuts, before + 1);
+}
+
+#[test]
 fn a_change_between_the_resume_and_the_replay_refuses_all_leases() {
     let (mut outage, session, mut regain) = resumed_with_changes();
     regain.inodes.push(ROOT);

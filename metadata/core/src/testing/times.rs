@@ -185,3 +185,33 @@ fn a_file_that_was_removed_since_its_declaration_ends_its_recovery() {
     hosts.world.until("nothing is hidden", |world| world.core(1).volumes.machine.untimed().is_empty());
     assert_eq!(hosts.questions(), 0);
 }
+
+#[test]
+fn a_recovered_time_waits_until_its_readers_have_dropped_the_old_one() {
+    let mut hosts = Hosts::new(1);
+    super::leases::renew(&mut hosts.world, hosts.other, 0);
+    let before = hosts.times(hosts.other);
+    hosts.end(EndReason::Fenced);
+    hosts.world.run(4);
+    assert_eq!(hosts.world.core(1).volumes.machine.untimed().len(), 1);
+    let recalls = super::leases::renew(&mut hosts.world, hosts.other, 0);
+    super::leases::renew(&mut hosts.world, hosts.other, recalls[0].0);
+    assert_ne!(hosts.recovered_times(), before);
+}
+
+#[test]
+fn a_snapshot_waits_until_the_times_are_known() {
+    use super::snapshots::{begin, new_snapshot, obey};
+    let mut hosts = Hosts::new(1);
+    hosts.world.chunks_stuck = true;
+    hosts.end(EndReason::Fenced);
+    let Hosts { mut world, other, .. } = hosts;
+    let volume = world.core(1).volumes.machine.sessions()[&other].volume;
+    let new = new_snapshot(&mut world, volume, "first");
+    let request = begin(&mut world, &new);
+    for _ in 0..ticks(Duration::from_secs(1)) {
+        obey(&mut world, other);
+        world.run(1);
+    }
+    assert_eq!(world.answer(request), None);
+}

@@ -112,3 +112,54 @@ fn a_held_renewal_is_refused_if_its_session_ends_meanwhile() {
     world.until("it is answered", |world| world.answer(asked).is_some());
     assert!(matches!(world.take(asked).unwrap().result, Err(MetadataError::SessionEnded { .. })));
 }
+
+#[test]
+fn a_new_leader_changes_nothing_before_it_has_applied_its_log() {
+    let mut world = World::formed(3, 3);
+    let (first, second) = two_holders(&mut world);
+    let _ = world.query(second, Query::Lookup { parent: ROOT, name: name("f") });
+    let old = world.leader(ShardId::VOLUMES).unwrap();
+    world.crash(old, 1);
+    let has_leader = |world: &mut World| world.leader(ShardId::VOLUMES).is_some();
+    while !has_leader(&mut world) {
+        world.tick_servers();
+        world.deliver_while(|world| !has_leader(world));
+    }
+    let made = begin(&mut world, first, create(ROOT, "f", NewNode::File, false), vec![ROOT]);
+    world.run(4);
+    assert_eq!(world.answer(made), None, "the second session still caches that there is no such name");
+    for session in [first, second] {
+        renew(&mut world, session, 0);
+    }
+    world.until("it is made", |world| world.answer(made).is_some());
+}
+
+#[test]
+fn a_change_waits_for_a_delegation_that_was_granted_during_its_recall_of_read_leases() {
+    let mut world = World::formed(1, 3);
+    let (first, second) = two_holders(&mut world);
+    let inode = world.create(second, ROOT, "f", NewNode::File).inode;
+    world.attributes(second, inode);
+    let changed = begin(&mut world, first, super::leases::chmod(inode, 0o600), vec![inode]);
+    let opened = begin(&mut world, second, Mutation::Open { inode, access: Access::Write }, vec![inode]);
+    world.run(2);
+    let since = world.take(opened).unwrap().delegated.unwrap();
+    renew(&mut world, second, u64::MAX);
+    world.run(4);
+    assert_eq!(world.answer(changed), None);
+    world.mutate(second, Mutation::ReturnDelegation { inode, since }).unwrap();
+    world.until("it is changed", |world| world.answer(changed).is_some());
+}
+
+#[test]
+fn a_lookup_of_an_absent_name_waits_for_the_write_lease_of_its_directory() {
+    let mut world = World::formed(1, 3);
+    let (first, second) = two_holders(&mut world);
+    assert_eq!(world.mutate(first, Mutation::Acquire { inodes: vec![ROOT] }), Ok(Outcome::Leases(vec![ROOT])));
+    let lookup = envelope(ShardId::VOLUMES, second, Request::Query(Query::Lookup { parent: ROOT, name: name("f") }));
+    let asked = world.ask_until(1, Caller::Client, lookup, PATIENCE);
+    world.run(4);
+    assert_eq!(world.answer(asked), None, "the holder may have created it");
+    world.mutate(first, Mutation::Release { inodes: vec![(ROOT, None)] }).unwrap();
+    world.until("it is answered", |world| world.answer(asked).is_some());
+}

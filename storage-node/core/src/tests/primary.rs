@@ -448,6 +448,23 @@ fn a_resync_compares_more_chunks_than_one_comparison_holds() {
 }
 
 #[test]
+fn a_resync_reads_a_chunk_only_after_its_changes_in_flight() {
+    let mut rig = Rig::serving(&[1, 2], &[3]);
+    rig.fill();
+    rig.hear(3, GroupBody::Here);
+    rig.tick(50);
+    rig.sync();
+    rig.ask(rig.writing(1));
+    let absent = Difference { chunk: CHUNK, length: 0, sums: Vec::new(), contenders: Vec::new() };
+    rig.hear(3, rig.differences(3, &[absent]));
+    rig.tick(50);
+    let reads = |rig: &Rig| rig.pending.iter().any(|(_, command)| is_read(command));
+    assert!(!reads(&rig), "the copy would follow the write on the stream, and undo it");
+    rig.finish(|command| !is_read(command));
+    assert!(reads(&rig));
+}
+
+#[test]
 fn a_syncing_member_is_dropped_once_its_backlog_exceeds_the_limit() {
     let mut rig = Rig::serving(&[1, 2], &[3]);
     // Each write has one byte.
