@@ -9,6 +9,7 @@ mod crash;
 mod log;
 pub(crate) mod process;
 mod relay;
+mod rival;
 pub(crate) mod round;
 pub(crate) mod runner;
 mod scratch;
@@ -16,6 +17,7 @@ mod sections;
 mod spool;
 mod succession;
 mod takeover;
+mod visit;
 
 use holdfast_types::InodeId;
 use process::{Exit, Process};
@@ -24,6 +26,8 @@ use process::{Exit, Process};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Job {
     Sections,
+    Visit,
+    Rival,
     Log,
     Spool,
     Scratch,
@@ -35,7 +39,7 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// The kinds to draw from. Those with many variants appear more often. Successions and crashes have seeds of their own.
+    /// The kinds to draw from. Those with many variants appear more often. The others have rounds of their own.
     pub(crate) const WEIGHTED: &[Self] = &[
         Self::Sections,
         Self::Sections,
@@ -59,7 +63,7 @@ impl Job {
     pub(crate) fn is_harmless(self) -> bool {
         match self {
             Self::Log | Self::Spool | Self::Scratch | Self::Succession | Self::Crash => true,
-            Self::Sections | Self::Takeover | Self::Relay | Self::Churn => false,
+            Self::Sections | Self::Visit | Self::Rival | Self::Takeover | Self::Relay | Self::Churn => false,
         }
     }
 
@@ -69,6 +73,8 @@ impl Job {
         let directory = process.mkdir(InodeId::ROOT, &name).await?;
         match self {
             Self::Sections => sections::run(process, directory).await,
+            Self::Visit => visit::run(process, directory).await,
+            Self::Rival => rival::run(process, directory).await,
             Self::Log => log::run(process, directory).await,
             Self::Spool => spool::run(process, directory).await,
             Self::Scratch => scratch::run(process, directory).await,

@@ -503,19 +503,24 @@ fn storage_learns_that_a_write_is_a_retry() {
 #[test]
 fn a_removal_drops_no_closed_content_that_a_later_close_follows() {
     let mut world = early(1, false);
-    let (first, handle) = make(&mut world, "a", NewNode::File, Some(WRITE));
-    let (second, other) = make(&mut world, "b", NewNode::File, Some(WRITE));
-    let handles = [handle, other].map(|handle| handle.expect("opened"));
-    for handle in handles {
-        world.write(handle, 0, "old").expect("buffered");
-        world.ask(Call::Flush { handle }).expect("closed");
-    }
-    world.ask(Call::SyncAll).expect("durable");
-    for handle in handles {
-        for call in [write_at(handle, 0, "new"), Call::Flush { handle }, Call::Release { handle }] {
-            world.at_once(call).expect("answered");
+    let [first, second] = ["a", "b"].map(|text| make(&mut world, text, NewNode::File, Some(WRITE)));
+    // The first file stays in use, so the mount knows that no other host has ever opened it.
+    let reader = open(&mut world, first.0, OpenMode::default());
+    let save = |world: &mut World, handle, text: &'static str| {
+        for call in [write_at(handle, 0, text), Call::Flush { handle }, Call::Release { handle }] {
+            world.ask(call).expect("answered");
         }
+    };
+    for (_, handle) in [first, second] {
+        save(&mut world, handle.expect("opened"), "old");
     }
+    world.run_for(Duration::from_secs(3));
+    let [(first, _), (second, _)] = [first, second];
+    for inode in [first, second] {
+        let handle = open(&mut world, inode, WRITE);
+        save(&mut world, handle, "new");
+    }
+    world.ask(Call::Release { handle: reader }).expect("closed");
     world.start(Call::Unlink { parent: ROOT, name: name("a") });
     world.run_until("the removal", |world| {
         let exists = world.service.entries.contains_key(&(ROOT, name("a")));
@@ -559,4 +564,14 @@ fn a_hole_is_not_punched_while_the_release_of_its_files_lease_is_in_flight() {
     world.service.refused = None;
     world.wait(id).expect("punched");
     assert_eq!(world.service.content(inode), b"\0\0d");
+}
+
+#[test]
+fn a_new_mode_does_not_overtake_the_overwrites_of_its_file() {
+    let (mut world, inode) = with_closed_file(early(1, false));
+    let handle = open(&mut world, inode, WRITE);
+    world.write(handle, 0, "new").expect("buffered");
+    world.start(Call::SetAttributes { inode, set: SetAttributes { mode: Some(0o644), ..SetAttributes::default() } });
+    world.run_until("the mode", |world| world.service.inodes[&inode].attributes.mode == 0o644);
+    assert_eq!(world.service.content(inode), b"new");
 }

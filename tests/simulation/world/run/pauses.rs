@@ -28,7 +28,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The rounds with an outage. Chosen so that a seed costs less than one of random calls and faults.
-const ROUNDS: u64 = 5;
+const ROUNDS: usize = 5;
 /// The longest time between the returns of two hosts from one outage.
 const LAG_MS_MAX: u64 = 1_500;
 /// Longer than any wait of a mount for storage that has a limit.
@@ -36,12 +36,16 @@ const STORAGE_AWAY: Duration = Duration::from_secs(12);
 /// A busy stretch ends after this many calls at most.
 const BUSY_CALLS_MAX: u64 = 300;
 
+/// Draws the plan of one round.
+type Draw = fn(&mut Prng) -> Plan;
+
 /// As [`super::run`], with jobs and silent hosts in place of random calls and faults.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_pauses(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    run_rounds(Sim::new(seed, setup(seed, bug), keep), Plan::draw, |prng| {
+    let rounds = [&[Plan::draw as Draw; ROUNDS][..], &[Plan::draw_visits, Plan::draw_rivals]].concat();
+    run_rounds(Sim::new(seed, setup(seed, bug), keep), &rounds, |prng| {
         prng.chance(1, 3).then(|| Plan::draw_limited(prng))
     })
 }
@@ -53,7 +57,7 @@ pub fn run_pauses(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Ou
 pub fn run_successors(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
     let mut setup = setup(seed, bug);
     setup.metadata_limits.leases_refused_percent = *Prng::new(seed).fork(0x1ea5).pick(&[0, 20, 50, 100]);
-    run_rounds(Sim::new(seed, setup, keep), Plan::draw_succession, |_| None)
+    run_rounds(Sim::new(seed, setup, keep), &[Plan::draw_succession as Draw; ROUNDS], |_| None)
 }
 
 /// As [`run_pauses`], with a host in each round whose files another checks after a crash or during a pause.
@@ -67,7 +71,7 @@ pub fn run_crashes(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<O
     if prng.chance(3, 4) {
         (limits.leases_per_session, limits.leases) = (1_000, 4_000);
     }
-    run_rounds(Sim::new(seed, setup, keep), Plan::draw_crash, |_| None)
+    run_rounds(Sim::new(seed, setup, keep), &[Plan::draw_crash as Draw; ROUNDS], |_| None)
 }
 
 fn setup(seed: u64, bug: Option<InjectedBug>) -> Setup {
@@ -106,11 +110,7 @@ fn exclusive(mut config: Config) -> Config {
 }
 
 /// `draw_last` may add a round after the checks, for what the namespace model does not know, such as a size limit.
-fn run_rounds(
-    sim: Sim,
-    draw: fn(&mut Prng) -> Plan,
-    draw_last: fn(&mut Prng) -> Option<Plan>,
-) -> Result<Outcome, Failure> {
+fn run_rounds(sim: Sim, rounds: &[Draw], draw_last: fn(&mut Prng) -> Option<Plan>) -> Result<Outcome, Failure> {
     judged(sim, |sim| {
         let mut prng = Prng::new(sim.seed).fork(0x9a05);
         // The jobs make their own audits.
@@ -118,7 +118,7 @@ fn run_rounds(
         sim.calm();
         sim.begin_servers();
         sim.advance(Duration::from_secs(5))?;
-        for _ in 0..ROUNDS {
+        for draw in rounds {
             play(sim, &draw(&mut prng))?;
         }
         sim.quiesce()?;
@@ -180,7 +180,7 @@ impl Director<'_> {
         if self.plan.is_limited {
             self.round.stage.set(Stage::Disturbed);
             self.runner.run_for(self.sim, Duration::from_millis(500))?;
-        } else {
+        } else if !self.plan.absences.is_empty() {
             self.disturb()?;
         }
         self.stop()?;

@@ -132,6 +132,20 @@ impl Plan {
         plan
     }
 
+    /// A round without an outage, in which hosts come for locks that another grants under its write leases.
+    pub(super) fn draw_visits(prng: &mut Prng) -> Self {
+        Self { jobs: vec![Job::Visit; 3], starts_alone: false, absences: Vec::new(), twist: None, ..Self::draw(prng) }
+    }
+
+    /// A round in which only the first host is away, and the second writes to its file as it resumes.
+    pub(super) fn draw_rivals(prng: &mut Prng) -> Self {
+        let mut plan = Self { jobs: vec![Job::Rival], starts_alone: false, delay: None, ..Self::draw(prng) };
+        plan.absences.truncate(1);
+        // A closed file would otherwise be stored within milliseconds.
+        plan.twist = plan.twist.or(Some(Twist::StorageGoesFirst));
+        plan
+    }
+
     /// A round without an outage, in which the programs fill the volume.
     pub(super) fn draw_limited(prng: &mut Prng) -> Self {
         let jobs = vec![*prng.pick(&[Job::Log, Job::Log, Job::Spool])];
