@@ -205,14 +205,6 @@ fn remove_if_present(txn: &mut Txn<'_>, key: Vec<u8>) -> Applied<()> {
     Ok(())
 }
 
-/// The latest session of the mount that once had this one.
-pub(super) fn latest(txn: &Txn<'_>, mut session: SessionId) -> Applied<SessionId> {
-    while let Some(AbsenceRow { resumed: Some((next, _)), .. }) = txn.get(&absence::key(session))? {
-        session = next;
-    }
-    Ok(session)
-}
-
 /// The ended sessions whose mounts may still resume.
 pub(super) fn resumable(txn: &Txn<'_>) -> Applied<Vec<Resumable>> {
     let mut found = Vec::new();

@@ -3,6 +3,7 @@
 use super::context::VolumesContext;
 use super::leasing::{Leasing, view};
 use super::pending::Work;
+use super::resumed::latest;
 use super::{absences, generations};
 use crate::api::ticks;
 use crate::command::VolumesCommand;
@@ -45,7 +46,7 @@ fn end_grace_periods(cx: &mut VolumesContext<'_>, leasing: &Leasing) {
 
 /// The newest session of a session's mount, or `None` if that mount has ended and will not resume.
 fn heir(txn: &Txn<'_>, session: SessionId) -> Applied<Option<SessionId>> {
-    let latest = absences::latest(txn, session)?;
+    let latest = latest(txn, session)?;
     let row: Option<SessionRow> = txn.get(&session::key(latest))?;
     let is_attached = row.is_some_and(|row| row.phase == Phase::Attached);
     Ok((is_attached || may_need_files(txn, latest)?).then_some(latest))

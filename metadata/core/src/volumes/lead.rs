@@ -26,6 +26,7 @@ use super::purge::Cleaner;
 use super::quiet::Quiet;
 use super::recount::Recounter;
 use super::reply_cache::live;
+use super::resumed::latest;
 use super::snapshotting::Snapshotting;
 use super::take_queries::TakeQueries;
 use super::waiting::Waiting;
@@ -249,7 +250,7 @@ impl VolumesLead {
             let reason = format!("session {} is live in another metadata shard", session.0);
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
-        let session = cx.look(|txn| absences::latest(txn, session)).unwrap_or(session);
+        let session = cx.look(|txn| latest(txn, session)).unwrap_or(session);
         self.waiting.request_end(cx, session);
         let command = VolumesCommand::End { sessions: vec![(session, EndReason::Fenced)] };
         cx.propose(Purpose::End(Leaving { waiter, session, forced: true }), command);

@@ -40,6 +40,7 @@ mod recount;
 mod recount_queue;
 mod replays;
 mod reply_cache;
+mod resumed;
 mod rows;
 mod sessions;
 mod sharers;

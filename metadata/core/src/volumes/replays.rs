@@ -8,6 +8,7 @@
 //! * A repeated request gets the same answer, because a new worker cannot know whether the first was applied.
 
 use super::absences;
+use super::resumed::latest;
 use crate::error::{Applied, Fail};
 use crate::ops::{Op, in_the_way, lease_rows, writers};
 use crate::tables::absence::{self, AbsenceRow, ReplayRow, UncommittedRow};
@@ -54,7 +55,7 @@ pub(super) fn regain(
     let replay: ReplayRow = op.txn.get(&absence::replay(op.session))?.ok_or(stale)?;
     let origin: AbsenceRow = op.txn.get(&absence::key(regain.origin))?.ok_or(stale)?;
     let UncommittedRow { batches, .. } = op.txn.get(&absence::uncommitted(regain.origin))?.ok_or(stale)?;
-    if check!("no replay of another mount's session", absences::latest(op.txn, regain.origin)? != op.session) {
+    if check!("no replay of another mount's session", latest(op.txn, regain.origin)? != op.session) {
         return Err(stale.into());
     }
     let recovered: RecoveredRow = op.txn.get(&taking::recovered(regain.origin))?.unwrap_or_default();

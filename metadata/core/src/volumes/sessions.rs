@@ -1,6 +1,7 @@
 //! Applies session commands: attaching, the steps of the lease on the volume, parking and ending.
 
 use super::reply_cache::live;
+use super::resumed::latest;
 use super::rows::others;
 use super::{absences, generations, lengths, possible_writes, sparing, times};
 use crate::command::LeaseStep;
@@ -188,7 +189,7 @@ pub(super) fn step_lease(
 pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(SessionId, EndReason)]) -> Applied<Response> {
     for (session, reason) in sessions {
         // An administrator fences the mount, whichever session it has by now.
-        let session = &if *reason == EndReason::Fenced { absences::latest(txn, *session)? } else { *session };
+        let session = &if *reason == EndReason::Fenced { latest(txn, *session)? } else { *session };
         if check!("a fence ends the absence of its mount", *reason == EndReason::Fenced) {
             absences::forget(txn, *session)?;
         }

@@ -8,7 +8,7 @@
 //! * An absent session loses its partners at any change other than a partner's append.
 //! * Whatever does not fit is forgotten, which can only keep a mount out.
 
-use super::absences::latest;
+use super::resumed::latest;
 use crate::command::Act;
 use crate::error::Applied;
 use crate::ops::writers;
