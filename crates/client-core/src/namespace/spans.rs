@@ -13,6 +13,7 @@
 use holdfast_types::Instant;
 use holdfast_wire::async_ops::ASYNC_BATCH_MAX;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The operations with the numbers from `first` to `last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,14 +59,20 @@ impl Spans {
     pub fn insert(&mut self, span: Span) {
         assert!(span.fits_batch(), "{span:?} cannot commit at once");
         if span.first < span.last {
-            self.by_first.extract_if(span.first..=span.last, |_, _| true).for_each(drop);
+            self.remove(span.first..span.last + 1);
             self.by_first.insert(span.first, span);
         }
     }
 
     /// The operations before a number are sent.
     pub fn on_sent(&mut self, number: u64) {
-        self.by_first.extract_if(..number, |_, _| true).for_each(drop);
+        self.remove(0..number);
+    }
+
+    fn remove(&mut self, firsts: Range<u64>) {
+        while let Some((&first, _)) = self.by_first.range(firsts.clone()).next() {
+            self.by_first.remove(&first);
+        }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Span> {

@@ -55,7 +55,8 @@ impl Declarations {
     /// The withdrawals of the files that are finished. They need no order, because each has a sequence that is lower than
     /// that of any later declaration.
     pub fn begin_withdrawing(&mut self, is_finished: impl Fn(InodeId) -> bool) -> Vec<Declaration> {
-        let finished: Vec<InodeId> = self.declared.extract_if(.., |inode| is_finished(*inode)).collect();
+        let finished: Vec<InodeId> = self.declared.iter().copied().filter(|inode| is_finished(*inode)).collect();
+        self.declared.retain(|inode| finished.binary_search(inode).is_err());
         finished
             .chunks(DECLARED_MAX)
             .map(|files| Declaration { added: Vec::new(), withdrawn: files.to_vec() })

@@ -40,9 +40,10 @@ impl Measuring {
         }
         leasing.with_leases(cx, |leases, view, out| {
             let untimed = view.replica.machine.untimed();
-            for (_, own) in self.recalls.extract_if(.., |file, _| !untimed.contains_key(file)) {
+            for (_, own) in self.recalls.iter().filter(|(file, _)| !untimed.contains_key(file)) {
                 leases.end_change(&own.change);
             }
+            self.recalls.retain(|file, _| untimed.contains_key(file));
             for file in untimed.keys() {
                 let place = Place { volume: file.volume, inode: file.inode };
                 self.recalls.entry(*file).or_insert_with(|| leases.begin_own_change(view, place, out));
