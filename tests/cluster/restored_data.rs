@@ -48,8 +48,21 @@ pub fn restore(lab: &mut Lab, backup: &str) -> Value {
     let words = ["metadata", "restore", backup, "--config", &config.to_string_lossy(), "--json"];
     let said = until("the storage node listens", LIMIT, || lab.admin(&words)).expect("restored");
     lab.restart("metadata-1").expect("the restored server leads");
-    lab.wait_healthy(LIMIT).expect("whole again");
+    await_findings(lab, |codes| codes.iter().all(|code| *code == "files_lost"));
     serde_json::from_str(&said).expect("JSON")
+}
+
+/// Waits until the codes of the findings that make the cluster unhealthy pass a test.
+fn await_findings(lab: &Lab, are_right: impl Fn(&[&str]) -> bool) {
+    let are_found = || {
+        let status = lab.status()?;
+        let findings = status["findings"].as_array().into_iter().flatten();
+        let serious = findings.filter(|found| found["severity"] == "degraded" || found["severity"] == "unavailable");
+        let codes: Vec<&str> = serious.filter_map(|found| found["code"].as_str()).collect();
+        ensure!(are_right(&codes), "{}", status["findings"]);
+        Ok(())
+    };
+    until("the findings", LIMIT, are_found).expect("in time");
 }
 
 /// The `chunks` that `fsck` counts.
@@ -119,11 +132,56 @@ fn after_a_restore_each_file_is_right_or_reported_as_lost() {
     expected.sort_by_key(|finding| finding.replace('"', ":"));
     assert_eq!(found, expected, "{report}");
 
+    assert!(lab.status().expect("a status")["findings"].to_string().contains("volume plain has 7 files whose data"));
     let healed =
         "cd in/deep; truncate -s 5000 cut; echo again > replaced; rm ha* ho* removed shrunk; cat cut replaced | wc -c";
     assert_eq!(lab.script(number, healed).trim(), "5006");
     lab.detach(number);
     await_stored(&lab, 100_000);
+    lab.wait_healthy(LIMIT).expect("healthy without the lost files");
+}
+
+#[test]
+fn the_groups_of_a_node_that_a_restore_has_left_out_are_compared_when_it_returns() {
+    let name = "restored_data::the_groups_of_a_node_that_a_restore_has_left_out_are_compared_when_it_returns";
+    if !can_mount(name, &["fallocate"]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    let whole = lab.within("main", &format!("echo today > day; {FILES}; cd ..; md5sum in/deep/removed"));
+    lab.run("snapshot create main before");
+    let backup = lab.folder().join("backup").to_string_lossy().into_owned();
+    lab.run(&format!("metadata backup {backup}"));
+    let before = chunks(&lab);
+    let sums = lab.within("main", &format!("({CHANGES}); {SUMS}"));
+    // Each of the ten changed chunks gets a version or a tombstone, and two are new.
+    until("the files are purged", LIMIT, || Ok(ensure!(chunks(&lab) >= before + 10))).expect("in time");
+
+    let directory = lab.folder().join("cluster/metadata-1");
+    let config = directory.join("config.toml");
+    lab.server("storage-1").expect("ours").terminate(LIMIT).expect("stopped");
+    lab.server("metadata-1").expect("ours").kill().expect("killed");
+    std::fs::remove_dir_all(directory.join("data")).expect("destroyed");
+    let said = lab.run(&format!("metadata restore {backup} --config {} --without-storage 1", config.display()));
+    assert!(said.contains("each is compared when it returns"), "{said}");
+    lab.restart("metadata-1").expect("the restored server leads");
+    await_findings(&lab, |codes| codes.contains(&"groups_need_recovery"));
+    lab.restart("storage-1").expect("ready");
+    await_findings(&lab, |codes| !codes.is_empty() && codes.iter().all(|code| *code == "blocks_damaged"));
+
+    assert_eq!(lab.within("main@before", "md5sum in/deep/removed"), whole);
+    let (number, path) = lab.attach("main", "");
+    assert_eq!(lab.script(number, SUMS), sums);
+    for name in ["cut", "halved", "holey", "holey-cut", "removed", "replaced", "shrunk"] {
+        let error = std::fs::read(path.join("in/deep").join(name)).expect_err(name);
+        assert_eq!(Errno::from_io_error(&error), Some(Errno::IO), "{name}");
+    }
+    lab.refuses(&format!("backup create main {}", lab.folder().join("backups").display()), "partial");
+    lab.script(number, "cd in/deep; rm cut ha* ho* removed replaced shrunk");
+    lab.detach(number);
+    lab.run("snapshot delete main before");
+    await_stored(&lab, 100_000);
+    lab.wait_healthy(LIMIT).expect("healthy without the lost files");
 }
 
 #[test]

@@ -6,22 +6,24 @@
 //! ```
 
 use crate::clock::{date, now};
-use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT};
-use crate::compat;
+use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT};
+use crate::copy::control;
 use crate::held_tables::HeldTables;
 use crate::output::Output;
 use crate::progress::Progress;
-use crate::stored_data::{self, Nodes};
+use crate::{compat, volume_backup};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use holdfast_args::MetadataCommand;
+use holdfast_args::{MetadataCommand, RepositoryArguments};
+use holdfast_backup::{Extract, Live, Repository};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::backup::{Head, Totals};
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::restore::Before;
 use holdfast_metadata_server::{format, restore};
-use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, Term};
-use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldByNode};
-use holdfast_wire::map::ClusterMap;
+use holdfast_setup::layout;
+use holdfast_setup::restore::{Backup, Nodes, report};
+use holdfast_types::{ClusterId, LogIndex, NodeId, ServerId, Term};
+use holdfast_wire::admin::AdminRequest;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use serde_json::json;
@@ -32,6 +34,18 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::SystemTime;
+
+/// The volume under which a repository lists metadata backups, and the only file of each.
+pub const VOLUME_NAME: &str = ".metadata";
+/// See [`VOLUME_NAME`].
+pub const FILE_NAME: &str = "metadata.bak";
+
+/// What the operator says about the storage nodes.
+struct Given {
+    addresses: BTreeMap<NodeId, String>,
+    lost: BTreeSet<NodeId>,
+    accept_unknown: bool,
+}
 
 /// Runs `backup` or `restore`, which can start without a leader. Returns `None` for any other command.
 pub(crate) async fn run(
@@ -44,9 +58,13 @@ pub(crate) async fn run(
         MetadataCommand::Backup { file: to, unconfirmed } => {
             backup(file, cluster, to, unconfirmed.map(ServerId), output).await
         }
-        MetadataCommand::Restore { file: from, config, without_storage, accept_unknown } => {
-            let lost = without_storage.iter().copied().map(NodeId).collect();
-            run_restore(file, cluster, from, config, &lost, *accept_unknown, output).await
+        MetadataCommand::Restore { file: from, config, storage, without_storage, accept_unknown } => {
+            let given = Given {
+                addresses: storage.iter().map(|(node, address)| (NodeId(*node), address.clone())).collect(),
+                lost: without_storage.iter().copied().map(NodeId).collect(),
+                accept_unknown: *accept_unknown,
+            };
+            run_restore(file, cluster, from, config, &given, output).await
         }
         MetadataCommand::Add { .. }
         | MetadataCommand::Proceed { .. }
@@ -165,8 +183,7 @@ async fn run_restore(
     cluster: &Cluster,
     from: &Path,
     at: &[PathBuf],
-    lost: &BTreeSet<NodeId>,
-    accept_unknown: bool,
+    given: &Given,
     output: Output,
 ) -> Result<ExitCode> {
     let configs = at.iter().map(|at| read_config(file, at)).collect::<Result<Vec<_>>>()?;
@@ -184,27 +201,19 @@ async fn run_restore(
     );
     eprintln!("{}", summary(&head, totals, from));
     let before = survey.before()?;
-    let (held, nodes) = ask_storage(cluster, &before, lost).await?;
-    let (families, can_list) = nodes.families().await?;
+    let nodes = ask_storage(file, cluster, &before, given).await?;
     // The backup and the storage nodes' maps may name servers that joined after the cluster file was written.
     let asked = cluster.servers();
-    let maps = held.values().map(|held| &held.map.servers);
-    for servers in std::iter::once(&before.servers).chain(maps) {
+    for servers in std::iter::once(&before.servers).chain(nodes.servers()) {
         cluster.learn(servers);
     }
     let more = cluster.servers().into_iter().filter(|id| !asked.contains(id)).collect();
     ensure_stopped(cluster, more).await?;
     let written = Progress::new("restoring, in KiB");
-    let plan = |plan: &mut holdfast_metadata_server::restore::Plan| {
-        plan.held = held;
-        plan.families = families;
-        plan.accept_unknown = accept_unknown;
-    };
     let (volumes, inodes) = survey.totals();
-    let list: restore::Lister<'_> = &mut |member, group, range| nodes.list(member, group, range);
-    let outcome = restore::restore(&configs, from, &head, survey, plan, can_list.then_some(list), &mut |bytes| {
-        written.at(0, bytes >> 10, length)
-    })?;
+    let backup = Backup { path: from, head: &head, survey };
+    let amend = |plan: &mut restore::Plan| plan.accept_unknown = given.accept_unknown;
+    let outcome = nodes.restore(&configs, backup, amend, &mut |bytes| written.at(0, bytes >> 10, length)).await?;
     written.end();
     let first = format!("restored: {inodes} files and directories in {volumes} volumes, as of {}", date(head.created));
     let result = json!({
@@ -217,6 +226,7 @@ async fn run_restore(
         "sessions_ended": outcome.sessions,
         "groups_compared": outcome.compared.len(),
         "groups_unknown": outcome.unknown.len(),
+        "groups_uncompared": outcome.uncompared.len(),
         "gone": outcome.gone,
         "shards_dropped": outcome.shards_dropped,
         "rolled_back": outcome.rolled_back,
@@ -226,7 +236,7 @@ async fn run_restore(
         "files_extended": outcome.files_extended,
         "files_dropped": outcome.files_dropped,
     });
-    output.print(&result, format!("{first}\n{}", next_steps(&outcome, &configs, at).join("\n")))?;
+    output.print(&result, format!("{first}\n{}", next_steps(file, &outcome, &configs, at).join("\n")))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -245,51 +255,27 @@ fn read_config(file: &ClusterFile, at: &Path) -> Result<Config> {
 }
 
 /// What a restore has decided, and what the operator does next. `at` has the paths of the `configs`.
-fn next_steps(outcome: &restore::Outcome, configs: &[Config], at: &[PathBuf]) -> Vec<String> {
-    let mut lines = Vec::new();
-    match outcome.learned_from {
-        Some(node) => lines.push(format!("group placement comes from the cluster map of storage node {}", node.0)),
-        None => lines.push("group placement comes from the backup: no storage node has a newer cluster map".into()),
+fn next_steps(file: &ClusterFile, outcome: &restore::Outcome, configs: &[Config], at: &[PathBuf]) -> Vec<String> {
+    let mut lines = report(outcome);
+    if outcome.files_dropped > 0 {
+        lines.push("if you have a newer backup, empty the data directory and restore that one instead".into());
     }
-    if !outcome.compared.is_empty() {
-        lines.push(format!(
-            "{} of {} groups had unknown membership changes after the backup: each restarts from its most recently written replica, and the other replicas resync from it",
-            outcome.compared.len(),
-            outcome.groups
-        ));
-    }
-    if !outcome.unknown.is_empty() {
-        lines.push(format!(
-            "in {} of these groups that replica may be incomplete: check with `holdfast admin fsck`",
-            outcome.unknown.len()
-        ));
-    }
-    lines.extend(stored_data::changes(outcome));
-    for shard in &outcome.shards_dropped {
-        lines.push(format!("metadata shard {} had no volumes and has got no server, so it is dropped", shard.0));
-    }
-    if outcome.deleted > 0 {
-        lines.push(format!(
-            "{} volumes are deleted, and their retention starts again: see `holdfast admin volume list --deleted`",
-            outcome.deleted
-        ));
-    }
-    lines.push(
-        "a backup holds no keys: once the server runs, run `holdfast admin ca import` where `init` was run".into(),
-    );
-    lines.push(format!("{} earlier sessions were ended: mount their volumes again", outcome.sessions));
+    let has_hosts = holdfast_host::Managed::at(&layout::directory_around(file)).is_some();
+    let place = if has_hosts { "on this host" } else { "where `init` was run" };
+    lines.push(format!("a backup holds no keys: once the server runs, run `holdfast admin ca import` {place}"));
+    let copy = if has_hosts { "" } else { "copy its directory to its host, then " };
     for (config, at) in configs.iter().zip(at) {
         let of = if configs.len() > 1 { format!(" of shard {}", config.shards()[1].0) } else { String::new() };
-        lines.push(format!(
-            "metadata server {} is now the only metadata server{of}; copy its directory to its host, then start it:",
-            config.id
-        ));
+        lines.push(format!("metadata server {} is now the only metadata server{of}; {copy}start it:", config.id));
         lines.push(format!("holdfast metadata --config {}", at.display()));
     }
     let shard = if configs.len() > 1 { " --shard N" } else { "" };
-    lines.push(format!(
-        "then add each further server with an id that was never used: holdfast admin metadata add ID HOST:PORT{shard}"
-    ));
+    lines.push(match has_hosts {
+        true => "the cluster hands out the other votes itself; remove each lost host with `holdfast host remove`".into(),
+        false => format!(
+            "then add each further server with an id that was never used: holdfast admin metadata add ID HOST:PORT{shard}"
+        ),
+    });
     lines.push("then check for data written or removed after the backup: holdfast admin fsck".into());
     lines
 }
@@ -310,52 +296,49 @@ async fn ensure_stopped(cluster: &Cluster, servers: Vec<ServerId>) -> Result<()>
     Ok(())
 }
 
-/// Fetches each storage node's map and replicas, including those of nodes that only another node's map names.
+/// Asks the storage nodes, and fails unless all that are not `lost` answer.
 async fn ask_storage<'a>(
+    file: &ClusterFile,
     cluster: &'a Cluster,
     before: &Before,
-    lost: &BTreeSet<NodeId>,
-) -> Result<(BTreeMap<NodeId, HeldByNode>, Nodes<'a>)> {
-    let mut held: BTreeMap<NodeId, HeldByNode> = BTreeMap::new();
-    let mut known = before.storage.clone();
-    let mut asked = lost.clone();
-    let mut unreachable_nodes = Vec::new();
-    while let Some((node, address)) = known.iter().find(|(node, _)| !asked.contains(node)) {
-        let node = *node;
-        let address = address.clone();
-        asked.insert(node);
-        match cluster.ask_storage(node, &address, AdminRequest::HeldMap, SERVER_TIMEOUT).await {
-            Some(AdminAnswer::Node(state)) => {
-                for (id, record) in &state.map.nodes {
-                    known.entry(*id).or_insert_with(|| record.address.clone());
-                }
-                held.insert(node, *state);
-            }
-            Some(AdminAnswer::Refused(reason)) => bail!("storage node {}: {reason}", node.0),
-            Some(other) => bail!("storage node {} sent an unexpected response: {other:?}", node.0),
-            None => unreachable_nodes.push((node, address)),
-        }
-    }
-    // A node that was removed after the backup is absent from the newest map, and need not answer.
-    let maps = held.values().map(|held| &held.map);
-    unreachable_nodes.retain(|(node, _)| !was_removed(*node, before.version, maps.clone()));
-    if !unreachable_nodes.is_empty() {
-        let names: Vec<String> =
-            unreachable_nodes.iter().map(|(node, address)| format!("{} ({address})", node.0)).collect();
-        bail!(
-            "no answer from storage nodes {}. The restore needs their cluster maps and replicas to place the groups. Start them (they wait for \
-             metadata servers), or pass --without-storage ID for each node that is permanently lost",
-            names.join(", ")
-        );
-    }
-    known.retain(|node, _| held.contains_key(node));
-    Ok((held, Nodes { cluster, addresses: known }))
+    given: &Given,
+) -> Result<Nodes<'a>> {
+    // If all nodes have moved since the backup, only their configurations may tell where to.
+    let paths = layout::servers(&layout::directory_around(file), "storage").unwrap_or_default();
+    let configs = paths.iter().filter_map(|path| holdfast_storage_server::config::Config::read(path).ok());
+    let configured = configs.map(|config| (config.node_id(), config.address));
+    let nodes = Nodes::ask(cluster, before, &configured.chain(given.addresses.clone()).collect(), &given.lost).await?;
+    let names: Vec<String> = nodes.silent.iter().map(|(node, address)| format!("{} ({address})", node.0)).collect();
+    ensure!(
+        names.is_empty(),
+        "no answer from storage nodes {}. The restore needs their cluster maps and replicas to place the groups. Start them \
+         (they wait for metadata servers), pass --storage ID=HOST:PORT for one that has moved, or pass --without-storage ID \
+         for each that cannot be started now",
+        names.join(", ")
+    );
+    Ok(nodes)
 }
 
-/// Whether an unreachable node was removed after the backup. An older map proves nothing: it may predate the node.
-fn was_removed<'a>(node: NodeId, backup: MapVersion, maps: impl Iterator<Item = &'a ClusterMap>) -> bool {
-    let newest = maps.max_by_key(|map| map.version);
-    newest.is_some_and(|map| map.version > backup && !map.nodes.contains_key(&node))
+/// Copies a metadata backup to a path that does not exist: a file, or a repository's newest one of `cluster`.
+pub async fn fetch(from: &RepositoryArguments, cluster: Option<ClusterId>, to: &Path) -> Result<()> {
+    let url = &from.url;
+    if Path::new(url).is_file() {
+        std::fs::copy(url, to).with_context(|| format!("cannot copy {url} to {}", to.display()))?;
+        return Ok(File::open(to)?.sync_all()?);
+    }
+    ensure!(url.contains("://") || Path::new(url).is_dir(), "there is no file or repository {url:?}");
+    let repository = Repository::open(url, &volume_backup::options(from)?).await?;
+    let mut listing = repository.list().await?;
+    let is_own = |backup: &holdfast_backup::Backup| cluster.is_none_or(|cluster| cluster == backup.origin.cluster);
+    listing.backups.retain(|backup| backup.origin.volume == VOLUME_NAME && is_own(backup));
+    ensure!(
+        !listing.backups.is_empty(),
+        "{url} has no metadata backup of the cluster that this host's disks belong to"
+    );
+    let id = listing.to_restore(Some(VOLUME_NAME), &Live::new())?;
+    let wanted = Extract { path: FILE_NAME.into(), to: to.into() };
+    repository.extract(id, &wanted, false, &control(Some(&repository))?).await?;
+    Ok(())
 }
 
 /// Reads and verifies a whole backup, and prints its summary.
@@ -417,13 +400,5 @@ mod tests {
         assert_eq!(refused.kind(), std::io::ErrorKind::AlreadyExists);
         assert_eq!(std::fs::read(&to).expect("read the backup"), b"one");
         assert!(!one.exists() && other.exists());
-    }
-
-    #[test]
-    fn only_a_map_newer_than_the_backup_shows_a_node_as_removed() {
-        let map = |version| ClusterMap { version: MapVersion(version), ..ClusterMap::default() };
-        let removed = |maps: &[ClusterMap]| was_removed(NodeId(4), MapVersion(9), maps.iter());
-        assert!(!removed(&[]) && !removed(&[map(0)]) && !removed(&[map(8), map(9)]));
-        assert!(removed(&[map(8), map(10)]));
     }
 }

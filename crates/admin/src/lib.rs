@@ -42,7 +42,6 @@ pub mod snapshot;
 pub mod standby;
 pub mod status;
 pub mod storage;
-mod stored_data;
 pub mod token;
 pub mod upgrade;
 pub mod volume;

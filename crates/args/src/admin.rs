@@ -268,14 +268,17 @@ pub enum MetadataCommand {
     /// Restore a backup after the metadata servers are lost.
     ///
     /// Writes the data directory of one server of each shard, which runs alone until you add others. The storage nodes keep their
-    /// data, and are queried for their cluster maps and replicas.
+    /// data, and are queried for their cluster maps and replicas. In a cluster of `holdfast host`, use `holdfast host restore`.
     Restore {
         /// The backup file.
         file: PathBuf,
         /// The config.toml of the server to restore. Its data directory must be empty. Give one for each shard.
         #[arg(long, value_name = "FILE", required = true)]
         config: Vec<PathBuf>,
-        /// A lost storage node that is not to be queried. Can be repeated.
+        /// The address of a storage node that has moved since the backup. Its map has the others. Can be repeated.
+        #[arg(long, value_name = "ID=HOST:PORT", value_parser = node_address)]
+        storage: Vec<(u64, String)>,
+        /// A storage node that is not to be queried. If it returns, its groups are compared first. Can be repeated.
         #[arg(long, value_name = "ID")]
         without_storage: Vec<u64>,
         /// If it is unknown which replicas of a group are complete, use the most recently written one. Also accept the
@@ -288,6 +291,12 @@ pub enum MetadataCommand {
         /// The backup file.
         file: PathBuf,
     },
+}
+
+fn node_address(text: &str) -> Result<(u64, String), String> {
+    let parsed = text.split_once('=').and_then(|(id, address)| Some((id.parse().ok()?, address.to_owned())));
+    let has_port = |address: &str| address.parse::<crate::hosts::Host>().is_ok_and(|host| host.first_port().is_some());
+    parsed.filter(|(_, address)| has_port(address)).ok_or_else(|| "use ID=HOST:PORT, such as 2=10.0.0.2:4200".into())
 }
 
 /// The subcommands of `holdfast admin upgrade`.

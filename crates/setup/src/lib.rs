@@ -6,5 +6,6 @@ pub mod layout;
 pub mod pods;
 mod ports;
 pub mod random;
+pub mod restore;
 pub mod secrets;
 pub mod signing;

@@ -122,6 +122,19 @@ pub(crate) enum VolumesCommand {
     Take { ended: Vec<(SessionId, EndReason)>, takings: Vec<Taking>, last_heard: Vec<(SessionId, LogIndex)> },
     /// Records completed time recoveries. Then applies `rest`.
     Timed { files: Vec<Timed>, rest: Box<VolumesCommand> },
+    /// Raises the sizes of files that had grown before the metadata was `restored`.
+    Adopt { files: Vec<Grown>, restored: holdfast_types::Timestamp },
+}
+
+/// A file of which a late comparison has found bytes above the size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Grown {
+    pub(crate) volume: VolumeId,
+    pub(crate) inode: InodeId,
+    /// The file is left alone if it has another by now.
+    pub(crate) ctime: holdfast_types::Timestamp,
+    /// The offset just past its last written byte.
+    pub(crate) length: u64,
 }
 
 /// What the storage nodes have said of a file in time recovery. Feature level 5.

@@ -269,6 +269,7 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         | VolumesCommand::SearchHoles { .. }
         | VolumesCommand::Recounted { .. }
         | VolumesCommand::WatchTails { .. }
+        | VolumesCommand::Adopt { .. }
         | VolumesCommand::DropVolume { .. }
         | VolumesCommand::DropStep { .. }
         | VolumesCommand::Dropped { .. } => VolumesEntry::Other,

@@ -26,6 +26,7 @@ mod clock;
 mod cluster;
 mod command;
 pub mod compat;
+mod contents;
 mod core;
 mod disk_space;
 mod error;

@@ -58,6 +58,12 @@ impl<'a> ShardFacts<'a> {
         Some((bytes, inodes))
     }
 
+    /// The number of a volume's files that a metadata restore has marked, if it has any.
+    pub(crate) fn lost_files(self, id: VolumeId) -> Option<u64> {
+        let Fact::Count(count) = self.get(id.shard(), Subject::LostFiles(id))? else { return None };
+        Some(count)
+    }
+
     /// Whether a purged volume's rows and chunks are known to be gone.
     pub(crate) fn is_dropped(self, id: VolumeId) -> bool {
         self.get(id.shard(), Subject::Dropped(id)).is_some()

@@ -5,6 +5,7 @@ use crate::api::{Effect, ticks};
 use crate::cluster::Cluster;
 use crate::replica::Replica;
 use crate::shard_facts::OwnShard;
+use crate::tables::loss::{self, LOST_COUNTED_MAX};
 use crate::tables::session::Phase;
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::Txn;
@@ -29,7 +30,7 @@ impl OwnShard for Replica<Volumes> {
         self.leader().filter(|_| self.halted().is_none())
     }
 
-    /// It touches no disk, because the rows are hot.
+    /// The rows are hot, except for the lost files of a restored volume.
     fn fact(&self, subject: Subject) -> Option<Fact> {
         let machine = &self.machine;
         match subject {
@@ -39,6 +40,13 @@ impl OwnShard for Replica<Volumes> {
                 // A volume has no row until it is first mounted.
                 let Some(row) = txn.get::<VolumeRow>(&volume::key(id)).ok()? else { return Some(Fact::Used(0, 0)) };
                 Some(Fact::Used(u64::try_from(row.bytes_used).unwrap_or(u64::MAX), row.inodes_used))
+            }
+            Subject::LostFiles(id) => {
+                let nothing = Batch::new();
+                let txn = Txn::new(&**self.table(), self.hot(), &nothing);
+                txn.get::<VolumeRow>(&volume::key(id)).ok()?.filter(VolumeRow::was_restored)?;
+                let count = txn.prefix(loss::lost_in(id), LOST_COUNTED_MAX).ok()?.len();
+                (count > 0).then_some(Fact::Count(count as u64))
             }
             Subject::Dropped(id) => (machine.dropped().get(&id) == Some(&DroppedRow::Done)).then_some(Fact::Yes),
             Subject::Family(id) => machine.families().get(&id).map(|row| Fact::Followed(row.family.version)),
@@ -127,6 +135,9 @@ fn other_subjects<'a>(machine: &'a Cluster, volumes: &'a Replica<Volumes>) -> im
     let listed = machine.volumes.values().map(|row| (row.record.id, row.deleting));
     let all = listed.chain(machine.deleted.rows().keys().map(|id| (*id, false)));
     let own = all.filter(|(id, _)| id.shard() == volumes.shard);
-    let of_volumes = own.map(|(id, is_purged)| if is_purged { Subject::Dropped(id) } else { Subject::Volume(id) });
+    let of_volumes = own.flat_map(|(id, is_purged)| match is_purged {
+        true => vec![Subject::Dropped(id)],
+        false => vec![Subject::Volume(id), Subject::LostFiles(id)],
+    });
     of_volumes.chain(volumes.machine.sessions().keys().copied().map(Subject::Session)).chain([Subject::ShortOfRoom])
 }

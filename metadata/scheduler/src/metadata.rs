@@ -1,16 +1,15 @@
 //! Stores a metadata backup in a repository, as the only file of a volume that no cluster has.
 
 use anyhow::{Context, Result};
+use holdfast_admin::backup::{FILE_NAME, VOLUME_NAME};
 use holdfast_backup::{Control, Origin, Repository, branch_labels, temporary_directory};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::{FileName, Timestamp, VolumeId};
 use holdfast_wire::branches::{Branch, Branches, Cause, FIRST_BRANCH, Moment};
 use holdfast_wire::volume::Labels;
 
-/// The id and the name that stand for the metadata.
+/// The id that stands for the metadata.
 pub const VOLUME: VolumeId = VolumeId(0);
-const NAME: &str = ".metadata";
-const FILE: &str = "metadata.bak";
 
 pub async fn back_up(
     repository: &Repository,
@@ -26,10 +25,10 @@ pub async fn back_up(
     })?;
     let bytes = holdfast_admin::backup::write_metadata(file, cluster, &temporary).await?.bytes;
     let origin =
-        Origin { cluster: file.cluster, volume: NAME.into(), source: VOLUME, taken, bytes, ..Origin::default() };
+        Origin { cluster: file.cluster, volume: VOLUME_NAME.into(), source: VOLUME, taken, bytes, ..Origin::default() };
     let mut labels = labels.clone();
     labels.extend(branch_labels(last_restore(cluster).await?.as_ref()));
-    repository.create_of_file(FileName::new(FILE.as_bytes())?, temporary, &origin, &labels, control).await?;
+    repository.create_of_file(FileName::new(FILE_NAME.as_bytes())?, temporary, &origin, &labels, control).await?;
     Ok(())
 }
 

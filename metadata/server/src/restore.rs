@@ -1,5 +1,5 @@
-//! Restores a backup into the data directory of one server of each shard, for `holdfast admin metadata restore`. No metadata server of the
-//! cluster may be running.
+//! Restores a backup into the data directory of one server of each shard. No metadata server of the cluster may be
+//! running.
 //!
 //! ```text
 //! verify backup ──▶ plan ──▶ write RESTORING ──▶ tables ──▶ create logs ──▶ IDENTITY ──▶ remove RESTORING
@@ -157,14 +157,7 @@ pub fn restore(
     progress: Progress<'_>,
 ) -> Result<Outcome, RestoreError> {
     let core = |source| RestoreError::Core { path: path.into(), source };
-    let mut decided = Plan {
-        servers: BTreeMap::new(),
-        created: head.created,
-        now: crate::node::wall(),
-        held: Default::default(),
-        families: Default::default(),
-        accept_unknown: false,
-    };
+    let mut decided = Plan { created: head.created, now: crate::node::wall(), ..Plan::default() };
     for config in configs {
         if head.cluster != config.cluster_id() {
             let expected = config.cluster_id();

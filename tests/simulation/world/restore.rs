@@ -99,7 +99,7 @@ impl Sim {
             now: self.world.civil_now(self.servers[0].actor),
             held: held.collect(),
             families: families.cloned().unwrap_or_default(),
-            accept_unknown: false,
+            ..Plan::default()
         }
     }
 

@@ -218,6 +218,10 @@ pub enum Feature {
     Takings,
     /// A silent mount is fenced for good once another host changes anything.
     StrictFences,
+    /// A file keeps what it has grown by in a group that is compared after a metadata restore.
+    LateComparisons,
+    /// The files that a metadata restore has marked are indexed, and count against the cluster's health.
+    LostFileIndex,
     /// Storage nodes say what an ended session has overwritten.
     TrackedOverwrites,
     /// A backup does not count as a mount of a moving volume.
@@ -309,6 +313,8 @@ impl Feature {
             Self::InheritedRecounts => (Level::V4, "recounting the files of a clone"),
             Self::Takings => (Level::V5, "taking a file from its holders"),
             Self::StrictFences => (Level::V5, "the mount option strict_fence"),
+            Self::LateComparisons => (Level::V5, "adopting bytes after a restore"),
+            Self::LostFileIndex => (Level::V5, "the index of lost files"),
             Self::TrackedOverwrites => (Level::V5, "tracking overwrites"),
             Self::MovesBesideBackups => (Level::V5, "finishing a move beside a backup"),
         }

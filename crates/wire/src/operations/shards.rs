@@ -31,6 +31,9 @@ pub enum Subject {
     Session(SessionId),
     /// Answered by [`Fact::Yes`] while too few of the shard's servers have disk space.
     ShortOfRoom,
+    // ---- feature level 5 ----
+    /// Answered by [`Fact::Count`] while a volume has files with a [lost tail](crate::lost_tail).
+    LostFiles(VolumeId),
 }
 
 /// What a shard's table says about a [`Subject`].
@@ -44,6 +47,9 @@ pub enum Fact {
     Followed(MapVersion),
     /// A session's volume and state.
     Session(VolumeId, SessionState),
+    // ---- feature level 5 ----
+    /// A number of files.
+    Count(u64),
 }
 
 /// The facts of a shard that have changed, sent by its leader to shard 0's.

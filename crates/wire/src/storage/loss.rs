@@ -5,7 +5,7 @@
 //! a block: missing ──marked──▶ given up ──overwritten, removed, or zeros accepted──▶ ordinary
 //! ```
 //! A storage node cannot tell a missing block from a hole, so the leader of each shard tells it which blocks its files
-//! use. `docs/design/storage.md` explains the design.
+//! use. A group that a metadata restore could not list is unmarked too. `docs/design/storage.md` explains the design.
 
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES};
 use holdfast_types::{ChunkKey, Epoch, GroupId, ShardId, Term, VolumeId};

@@ -258,6 +258,14 @@ groups:
           summary: "{{ $labels.subject }} stores more than twice its limit"
           description: "Its writes wait. See: holdfast admin status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-volume-is-full
+      - alert: HoldfastFilesLost
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="files_lost"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} has files that a metadata restore found lost"
+          description: "Reads of the lost bytes fail. To list the files: holdfast admin fsck"
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-restore-has-lost-files
       - alert: HoldfastSnapshotFailed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="snapshot_failed"})
         keep_firing_for: 6s

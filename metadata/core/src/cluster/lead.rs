@@ -911,6 +911,11 @@ impl ClusterLead {
             let outage = move_guard::outage(self.nodes.liveness(cx), cx.shards, moving.copy.id);
             (moving, outage)
         };
+        let waiting = machine.unmarked_groups().into_iter().map(|(_, group)| group);
+        let (uncompared, unmarked): (BTreeSet<_>, _) = waiting.partition(|group| machine.is_uncompared(*group));
+        let lost_files = |row: &crate::tables::cluster::VolumeEntryRow| {
+            cx.shards.lost_files(row.record.id).map(|count| (row.record.name.clone(), count))
+        };
         Observation {
             hosts: self.hosts.list(machine, cx.clock.ticks()),
             tasks,
@@ -919,7 +924,9 @@ impl ClusterLead {
             moves: move_rules::statuses(machine, now.wall).into_iter().map(with_outage).collect(),
             overfull: machine.overfull().map(|volume| machine.volumes[&volume].record.name.clone()).collect(),
             shards,
-            unmarked: machine.unmarked_groups().into_iter().map(|(_, group)| group).collect(),
+            unmarked,
+            uncompared: uncompared.len(),
+            lost_files: machine.volumes.values().filter(|row| !row.deleting).filter_map(lost_files).collect(),
             empty_shards: machine
                 .shards_in_use()
                 .filter(|id| *id != ShardId::VOLUMES && !machine.holds_data(*id))

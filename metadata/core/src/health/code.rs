@@ -54,6 +54,7 @@ codes! {
     DiskChangingPool "disk_changing_pool" Warning "The disk holds no data of the pool that it names.";
     PathSlow "path_slow" Notice "Writes are slow in the groups that have replicas on both nodes.";
     BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
+    FilesLost "files_lost" Degraded "Reads of the lost bytes fail with EIO. Backups that need them are partial, and a move stops at them.";
     GroupsDegraded "groups_degraded" Degraded "The data in these groups survives fewer further failures.";
     GroupsBlocked "groups_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up.";
     VolumeBlocked "volume_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up. Volumes with another pool or number of replicas are not affected.";

@@ -14,6 +14,7 @@ mod hosts;
 mod moves;
 mod observation;
 mod pools;
+mod restore;
 mod schedules;
 mod servers;
 mod space;
@@ -25,7 +26,7 @@ pub use code::Code;
 pub use hosts::{AWAITS_HOST, name_hosts};
 pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation, PoolChange};
 pub use observation::{disk_subject, node_subject, server_subject};
-pub use servers::{Probe, WITHOUT_MAJORITY, of_probes, shard_subject};
+pub use servers::{OR_RESTORE, Probe, WITHOUT_MAJORITY, of_probes, shard_subject};
 pub(crate) use servers::{halted, waiting};
 pub use storage::{of_blocked, rebuild_summary};
 
@@ -48,6 +49,7 @@ pub struct Overview {
 pub fn assess(seen: &Observation) -> Vec<Finding> {
     let mut findings = servers::findings(seen);
     findings.extend(storage::findings(seen));
+    findings.extend(restore::findings(seen));
     findings.extend(pools::findings(seen));
     findings.extend(space::findings(seen));
     findings.extend(schedules::findings(seen));

@@ -33,6 +33,10 @@ pub struct Observation {
     pub blocked_elsewhere: Vec<GroupId>,
     /// The groups whose given-up data is being marked.
     pub unmarked: BTreeSet<GroupId>,
+    /// The number of groups that a metadata restore could not list, and that are not compared yet.
+    pub uncompared: usize,
+    /// The names of the volumes with files that a metadata restore has marked, each with their number.
+    pub lost_files: Vec<(String, u64)>,
     /// The default pool's space.
     pub pool: Option<PoolSpace>,
     /// The pools.
@@ -98,6 +102,8 @@ impl Observation {
             groups: Vec::new(),
             blocked_elsewhere: Vec::new(),
             unmarked: BTreeSet::new(),
+            uncompared: 0,
+            lost_files: Vec::new(),
             pool: None,
             pools: Pools::default(),
             pool_changes: Vec::new(),

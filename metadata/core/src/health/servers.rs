@@ -15,6 +15,10 @@ const WITHOUT_QUORUM: &str = "Mounts wait until a majority of the metadata serve
 pub const WITHOUT_MAJORITY: &str =
     "Read the end of its log, and start it. Its shard needs a majority to replace a server.";
 
+/// Ends the action for a cluster that lacks a majority.
+pub const OR_RESTORE: &str =
+    "If a majority is lost for good, restore the metadata: see `holdfast admin metadata restore --help`.";
+
 /// A metadata server as a caller finds it.
 #[derive(Clone, Debug)]
 pub struct Probe {
@@ -121,7 +125,7 @@ fn without_leader(probes: &[&Probe], error: &str) -> Finding {
         _ if up < needed => format!("Start {}.", some_of(&down)),
         _ => "Follow the findings about single servers. If there are none, check the network between them.".into(),
     };
-    Code::NoQuorum.finding(CLUSTER, summary, action)
+    Code::NoQuorum.finding(CLUSTER, summary, if up < needed { format!("{action} {OR_RESTORE}") } else { action })
 }
 
 /// One of several shards that has no leader.

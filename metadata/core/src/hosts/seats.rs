@@ -209,7 +209,10 @@ fn metadata_step(roster: &Roster, shard: ShardId, view: &View) -> Option<Step> {
         let is_stuck = entry.stage == Stage::Leaving || (!view.present.contains(host) && !ready.is_empty());
         return (is_stuck && place != ServerPlace::Leaving).then_some(Step::RemoveServer { id });
     }
-    if let Some((id, _)) = view.servers_of(shard).find(|(id, _)| roster.dismissed.contains(id)) {
+    // A shard's only server, as after a restore, stays until another takes its place.
+    if let Some((id, _)) =
+        view.servers_of(shard).find(|(id, _)| roster.dismissed.contains(id) && view.voters(shard) > 1)
+    {
         return Some(Step::RemoveServer { id });
     }
     if let Some(id) = vacating(roster).find(|seat| view.servers_of(shard).any(|(voter, _)| voter == *seat)) {

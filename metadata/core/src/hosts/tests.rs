@@ -117,6 +117,23 @@ impl World {
 }
 
 #[test]
+fn a_shards_only_server_stays_after_its_dismissal_until_another_replaces_it() {
+    let mut world = World::with(&["b", "c"]);
+    world.roster.last_shard.0 = ShardId(2);
+    world.arrive(&NewServer { founds: true, ..server(2, 20, "a") });
+    world.roster.dismissed.insert(20);
+    for id in [4, 5, 6] {
+        let name = id.to_string();
+        world.roster.hosts.insert(id, entry(&name));
+        world.view.present.insert(id);
+    }
+    world.settle();
+    assert_eq!(world.servers(2), [20]);
+    [4, 5, 6].into_iter().for_each(|id| world.start(id));
+    assert_eq!(world.servers(2), [4, 5, 6]);
+}
+
+#[test]
 fn one_voter_stays_alone_until_two_more_run() {
     let mut world = World::with(&["b"]);
     let third = world.admit("c");

@@ -296,6 +296,9 @@ impl<'t, 'a> Op<'t, 'a> {
             self.forget_locks(inode)?;
             self.purge(inode, row)?;
         }
+        if row.lost_from().is_some() {
+            self.index_lost(inode, false)?;
+        }
         self.charge(row.charges(), Charges::default(), -1)
     }
 

@@ -2,6 +2,7 @@
 
 use super::{Op, block_map, settle_bounds};
 use crate::error::Applied;
+use crate::tables::{loss, mark};
 use holdfast_types::InodeId;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::level::Feature;
@@ -12,6 +13,30 @@ impl Op<'_, '_> {
     pub(crate) fn lose_tail(&mut self, inode: InodeId, from: u64) -> Applied<()> {
         let mut row = self.file(inode)?;
         row.rdev = lost_tail::encode(from.min(row.lost_from().unwrap_or(from)));
+        self.put_inode(inode, &row);
+        self.index_lost(inode, true)
+    }
+
+    /// Enters a file in the index of lost ones, or removes it.
+    pub(crate) fn index_lost(&mut self, inode: InodeId, is_lost: bool) -> Applied<()> {
+        let key = loss::lost(self.volume, inode);
+        match is_lost {
+            _ if !self.txn.level()?.has(Feature::LostFileIndex) => {}
+            true => self.txn.put_raw(key, bytes::Bytes::new()),
+            false => self.txn.remove(key),
+        }
+        Ok(())
+    }
+
+    /// Forgets a file's size reservations, and leaves what their sessions have stored.
+    pub(crate) fn forget_bounds(&mut self, inode: InodeId) -> Applied<()> {
+        let mut row = self.file(inode)?;
+        let before = row.charges();
+        for holder in row.bound_sessions() {
+            row.unbind(holder);
+            self.txn.remove(mark::bound(holder, self.volume, inode));
+        }
+        block_map::charge(self, before, &row, true)?;
         self.put_inode(inode, &row);
         Ok(())
     }

@@ -138,6 +138,7 @@ impl Op<'_, '_> {
         }
         if row.lost_from().is_some_and(|from| size <= from) {
             row.rdev = 0;
+            self.index_lost(inode, false)?;
         }
         row.size = size;
         block_map::unmap_if_full(self, inode, row)

@@ -48,8 +48,10 @@ impl History {
             // The snapshots have been through it too.
             Branches::start(&mut entry.labels, index, Cause::DataLoss, self.began, None);
         }
-        let looks_whole =
-            outcome.are_files_compared && outcome.unknown.is_empty() && !outcome.volumes_with_losses.contains(&id);
+        let looks_whole = outcome.are_files_compared
+            && outcome.unknown.is_empty()
+            && !outcome.volumes_with_losses.contains(&id)
+            && !outcome.volumes_uncompared.contains(&id);
         let is_intact = looks_whole && loss.is_none() && !self.is_replaced_since(id);
         let intact_until = saved.filter(|_| is_intact).map(|time| Moment { time, ..self.began });
         Branches::start(&mut entry.labels, self.index, Cause::MetadataRestore, self.began, intact_until);
@@ -59,7 +61,8 @@ impl History {
     /// The breaks of the restored cluster. The next restore will not find the bytes that this one drops.
     pub(super) fn breaks(&self, outcome: &Outcome) -> Breaks {
         let mut breaks = Breaks { restored: Some(self.began.time), ..self.newest.clone() };
-        breaks.replaced.extend(outcome.volumes_with_losses.iter().map(|volume| (*volume, self.index)));
+        let changed = outcome.volumes_with_losses.union(&outcome.volumes_uncompared);
+        breaks.replaced.extend(changed.map(|volume| (*volume, self.index)));
         breaks
     }
 }

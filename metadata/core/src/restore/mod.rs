@@ -11,17 +11,18 @@
 //! * Newer views on the storage nodes take precedence (`groups`): an old view's members may have missed writes, and a
 //!   disk outside that view may hold the only replica.
 //! * File data is not rolled back, so the rows follow what happened to it since (`families`, `namespace`).
+//! * A group that no storage node has listed serves only after the running cluster has compared it.
 //! * Each volume starts a new branch of its history, so that its backups do not displace those from before.
 //! * All other metadata servers are permanently removed, and their messages are ignored. The storage nodes' maps
 //!   identify those that joined after the backup.
 //!
 //! Like the rest of this crate, the module is pure: it works on the rows and the table that it is given.
 
-mod contents;
 mod error;
 mod families;
 mod groups;
 mod history;
+mod hosts;
 mod inventory;
 pub mod leap;
 mod namespace;
@@ -38,13 +39,13 @@ pub use plan::{Plan, Server};
 
 use crate::api::LogPosition;
 use crate::cluster::Cluster;
+use crate::command::home;
 use crate::machine::Machine;
 use crate::tables::absence;
 use crate::tables::applied::{self, AppliedRow};
 use crate::tables::cluster::{self as rows, NodeRow, SettingsRow, VolumeEntryRow};
 use crate::tables::deleted::{self, DeletedRow};
-use crate::tables::hosts;
-use crate::tables::loss::{self, UnmarkedRow};
+use crate::tables::loss::{self, UNCOMPARED, UnmarkedRow};
 use crate::tables::members;
 use crate::tables::schedule;
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
@@ -56,13 +57,15 @@ use groups::Known;
 use history::History;
 use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
 use holdfast_types::{
-    GroupId, GroupRange, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, ShardId, Term, Timestamp,
-    VolumeId,
+    Epoch, GroupId, GroupRange, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, ShardId, Term,
+    Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, StoragePlace};
 use holdfast_wire::branches::Moment;
+use holdfast_wire::credential::CredentialId;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
+use holdfast_wire::hosts::Host;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::standby::{Point, Standby};
@@ -113,6 +116,16 @@ pub struct Before {
     pub storage: BTreeMap<NodeId, String>,
     /// Metadata servers that had not left, and where each listens.
     pub servers: BTreeMap<ServerId, String>,
+    /// The shard of each metadata server, including those that had left.
+    pub shards: BTreeMap<ServerId, ShardId>,
+    /// The storage nodes that had left.
+    pub storage_gone: BTreeSet<NodeId>,
+    /// The hosts of `holdfast host`.
+    pub hosts: BTreeMap<u64, Host>,
+    /// The credentials that could administer.
+    pub administrators: Vec<CredentialId>,
+    /// The replicas and the groups that the cluster was formed with.
+    pub formed_with: (u32, u32),
 }
 
 impl Survey {
@@ -166,10 +179,16 @@ impl Survey {
     /// [`RestoreError::Rows`]
     pub fn before(&self) -> Result<Before, RestoreError> {
         let machine = Cluster::load(&self.cluster)?;
+        let gone = machine.nodes.iter().filter(|(_, row)| row.place == StoragePlace::Gone);
         Ok(Before {
             version: machine.version(),
             storage: machine.present().map(|(id, row)| (*id, row.record.address.clone())).collect(),
             servers: machine.addresses(),
+            shards: machine.servers.keys().map(|id| (*id, machine.shard_of(*id))).collect(),
+            storage_gone: gone.map(|(id, _)| *id).collect(),
+            hosts: machine.hosts.all().clone(),
+            administrators: machine.credentials.administrators(),
+            formed_with: (machine.settings.replicas, machine.settings.groups),
         })
     }
 
@@ -239,6 +258,8 @@ impl Survey {
             applied: self.applied.clone(),
             servers: plan.servers.iter().map(|(shard, server)| (*shard, server.id)).collect(),
             now: plan.now,
+            has_old_node: plan.has_old_node,
+            given_up: BTreeMap::new(),
             cluster: Batch::new(),
             entries: BTreeMap::new(),
             deleted: BTreeMap::new(),
@@ -266,6 +287,9 @@ pub struct Restoration {
     applied: BTreeMap<ShardId, AppliedRow>,
     servers: BTreeMap<ShardId, ServerId>,
     now: Timestamp,
+    has_old_node: bool,
+    /// The groups whose given-up data a shard has yet to mark.
+    given_up: BTreeMap<(ShardId, GroupId), Epoch>,
     /// Shard 0's rows, except for its settings and its volumes.
     cluster: Batch,
     entries: BTreeMap<VolumeId, VolumeEntryRow>,
@@ -296,6 +320,12 @@ impl Restoration {
         }
         for (id, row) in &self.deleted {
             batch.put(deleted::key(*id), DeletedRow { entry: self.on_new_branch(&row.entry), ..row.clone() }.encode());
+        }
+        let is_deferred = self.outcome.are_files_compared && self.level().has(Feature::GivenUpBlocks);
+        let uncompared = self.outcome.uncompared.iter().filter(|_| is_deferred);
+        let uncompared = uncompared.flat_map(|group| self.servers.keys().map(|shard| ((*shard, *group), UNCOMPARED)));
+        for ((shard, group), epoch) in uncompared.chain(self.given_up.clone()) {
+            batch.put(loss::key(shard, group), UnmarkedRow { epoch }.encode());
         }
         if self.level().has(Feature::Branches) {
             batch.put(loss::breaks(), self.history.breaks(&self.outcome).encode());
@@ -354,13 +384,18 @@ impl Restoration {
         let Some(list) = list else { return Ok(()) };
         namespace.compare(&self.decided, list, &mut self.outcome)?;
         self.outcome.are_files_compared = true;
-        // An older server would not clear the marks.
-        if self.outcome.files_lost > 0 && !self.level().has(Feature::LostTails) {
-            let level = Feature::LostTails.level();
+        // An older server would not clear the marks, or would serve a group that it has not compared.
+        let needs = [
+            (Feature::LostTails, self.outcome.files_lost > 0),
+            (Feature::GivenUpBlocks, !self.outcome.volumes_uncompared.is_empty() && !self.has_old_node),
+        ];
+        let needed = needs.into_iter().filter(|(_, is_needed)| *is_needed).map(|(feature, _)| feature.level()).max();
+        if let Some(level) = needed.filter(|level| *level > self.level()) {
             namespace.raise_level(level)?;
             self.settings.feature_level = level.0;
             self.outcome.raised_to = Some(level);
         }
+        self.outcome.can_compare_later = self.level().has(Feature::GivenUpBlocks);
         Ok(())
     }
 
@@ -394,12 +429,13 @@ impl Restoration {
             rows::VOLUME,
             rows::SERVER,
             rows::POOL_NAMES,
-            hosts::ROSTER,
+            crate::tables::hosts::ROSTER,
             deleted::DELETED,
             snapshot::TREE,
             snapshot::SNAPSHOT,
             schedule::STANDBY,
             loss::BREAKS,
+            loss::UNMARKED,
             // Left out: the move may have ended since, so the copy may have data that its volume lacks. Both stay.
             crate::tables::moves::MOVE,
             // Left out: the views that these rows belong to are replaced.
@@ -413,14 +449,8 @@ impl Restoration {
                 batch.put(key, value);
             }
         }
-        if let Some(row) = machine.hosts.restored(LogIndex(version.0)) {
-            batch.put(hosts::roster(), row.encode());
-        }
-        // The metadata may have been lost while it marked given-up data.
-        for &(shard, group) in newest.iter().flat_map(|map| &map.unmarked) {
-            let epoch = newest.and_then(|map| map.view(group)).map(|view| view.epoch).unwrap_or_default();
-            batch.put(loss::key(shard, group), UnmarkedRow { epoch }.encode());
-        }
+        hosts::write(&machine, &plan.hosts, LogIndex(version.0), &mut batch);
+        self.keep_unmarked(&machine, newest);
         let mut settings = machine.settings;
         settings.version = version;
         settings.session_newest = self.sessions;
@@ -435,7 +465,7 @@ impl Restoration {
         settings.volume_newest = VolumeId(self.leap.volume(newest_volume.0).ok_or(RestoreError::Exhausted("volume"))?);
         self.settings = settings;
         self.decided.groups = settings.groups;
-        let nodes = nodes(&machine, newest);
+        let nodes = nodes(&machine, newest, plan);
         for (id, row) in &nodes {
             batch.put(rows::node(*id), row.encode());
         }
@@ -460,6 +490,20 @@ impl Restoration {
         servers::write(&machine, plan, &mut batch);
         self.cluster = batch;
         Ok(())
+    }
+
+    /// The metadata may have been lost while it marked given-up data, or compared groups after an earlier restore.
+    fn keep_unmarked(&mut self, machine: &Cluster, newest: Option<&ClusterMap>) {
+        for shard in machine.shards_in_use() {
+            self.given_up.extend(machine.unmarked.given_up(shard).map(|(group, epoch)| ((shard, group), epoch)));
+            self.outcome.uncompared.extend(machine.unmarked.uncompared(shard));
+        }
+        for &(shard, group) in newest.iter().flat_map(|map| &map.unmarked) {
+            match newest.and_then(|map| map.view(group)).filter(|_| self.history.later_loss(group.set()).is_some()) {
+                Some(view) => _ = self.given_up.insert((shard, group), view.epoch),
+                None => _ = self.outcome.uncompared.insert(group),
+            }
+        }
     }
 
     /// Stops the standbys. One may have been promoted and written since the backup, so only the operator may let it
@@ -495,6 +539,7 @@ impl Restoration {
         let present = nodes.values().filter(|row| row.place != StoragePlace::Gone);
         let disks: Vec<MemberId> = present.filter_map(|row| crate::cluster::members(&row.record).next()).collect();
         self.outcome.groups = all.len();
+        let seen: BTreeSet<_> = known.holders.values().flatten().map(|(member, _)| home(*member)).collect();
         for group in all {
             let row = machine.groups.get(group).map(|row| (row.clone(), true)).or_else(|| known.added(group, &disks));
             let (row, is_known) = row.ok_or_else(|| RestoreError::Rows("no storage node has a disk".into()))?;
@@ -509,6 +554,10 @@ impl Restoration {
                 self.decided.sources.insert(group, sources);
             } else if has_answered && self.history.later_loss(group.set()).is_some() {
                 self.decided.emptied.insert(group);
+            } else if regrouped.row.view.is_dormant() {
+                self.outcome.uncompared.remove(&group);
+            } else if regrouped.row.view.in_sync.iter().any(|member| !seen.contains(&home(*member))) {
+                self.outcome.uncompared.insert(group);
             }
             self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));
             self.outcome.unknown.extend((regrouped.unknown || !is_known).then_some(group));
@@ -570,17 +619,20 @@ struct Sets {
 }
 
 /// The storage nodes according to the newest map: adds those that joined after the backup, and marks removed ones.
-fn nodes(machine: &Cluster, newest: Option<&ClusterMap>) -> BTreeMap<NodeId, NodeRow> {
+fn nodes(machine: &Cluster, newest: Option<&ClusterMap>, plan: &Plan) -> BTreeMap<NodeId, NodeRow> {
     let mut nodes = machine.nodes.clone();
-    let Some(map) = newest else { return nodes };
-    for (id, row) in &mut nodes {
-        if !map.nodes.contains_key(id) {
-            row.place = StoragePlace::Gone;
-        }
-    }
-    for (id, record) in &map.nodes {
+    for (id, record) in newest.iter().flat_map(|map| &map.nodes) {
         let place = nodes.get(id).map_or(StoragePlace::In, |row| row.place);
         nodes.insert(*id, NodeRow { record: record.clone(), place });
+    }
+    for (id, row) in &mut nodes {
+        if newest.is_some_and(|map| !map.nodes.contains_key(id)) {
+            row.place = StoragePlace::Gone;
+        }
+        // The first leader would take a node at another address for a copy.
+        if let Some(host) = plan.hosts.get(&id.0) {
+            row.record.address.clone_from(&host.storage_address);
+        }
     }
     nodes
 }

@@ -7,8 +7,9 @@
 //! | a file's holes were filled | has their blocks counted |
 //! | a file was emptied and written again | queues its new chunks for removal, which counts as a loss of its volume |
 //! | a file or a volume was made | queues its chunks for removal |
+//!
+//! What depends on a group that was not listed is left to the running cluster (`volumes/purge/comparer.rs`).
 
-use super::contents::Contents;
 use super::error::RestoreError;
 use super::inventory::{FileKey, Inventory, Lister};
 use super::leap::Leap;
@@ -16,17 +17,19 @@ use super::outcome::Outcome;
 use crate::api::{Counters, LogPosition};
 use crate::block_pages::BlockMap;
 use crate::command::{Command, FamilyChange, FamilyCommand, VolumesCommand};
+use crate::contents::{Contents, IsListed};
 use crate::error::Applied;
 use crate::leftovers::{self, InodeVersions};
 use crate::machine::{Context, Machine};
-use crate::ops::Op;
+use crate::ops::{Op, block_map};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::tables::{Key, number_at, versions};
 use crate::txn::{Hot, Txn, decode};
-use crate::volumes::{Volumes, make_root};
+use crate::volumes::{Volumes, groups_of, make_root};
 use holdfast_store::{Batch, KeyRange, Table};
+use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, InjectedBugs, InodeId, MemberId, SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::inventory::StoredVersion;
@@ -54,6 +57,12 @@ pub(super) struct Decided {
     pub(super) emptied: BTreeSet<GroupId>,
     /// The number of groups that the pool was formed with.
     pub(super) groups: u32,
+}
+
+impl Decided {
+    fn is_listed(&self, group: GroupId) -> bool {
+        self.sources.contains_key(&group) || self.emptied.contains(&group)
+    }
 }
 
 /// A shard's table, while only the restore uses it. It leaves the volumes and chunks of other shards alone.
@@ -194,6 +203,21 @@ fn drop_unknown(txn: &mut Txn<'_>, id: VolumeId, stored: &[StoredVersion], outco
     Ok(())
 }
 
+/// The end of a file's last used block. Of a file with holes, only the listed chunks count.
+fn listed_used_end(txn: &Txn<'_>, map: BlockMap, row: &InodeRow, is_listed: IsListed<'_>) -> Applied<u64> {
+    let mut end = row.untrimmed_end();
+    while row.sparse && !row.awaits_recount() {
+        if row.allocation().is_mapped() {
+            end = map.used_end(txn, end)?;
+        }
+        match end.checked_sub(1).map(|last| last / CHUNK_BYTES) {
+            Some(index) if !is_listed(index) => end = index * CHUNK_BYTES,
+            Some(_) | None => break,
+        }
+    }
+    Ok(end)
+}
+
 /// An inode of a family, with all versions of its chunks.
 struct File<'a> {
     readers: &'a Readers,
@@ -209,37 +233,27 @@ impl File<'_> {
         let family = self.readers.family();
         let inode = self.inode;
         let rows = InodeVersions::read(txn, family.id, inode)?;
-        let is_listed = |index| {
-            let group = GroupId::of(family.id, inode, ChunkIndex(index), self.decided.groups);
-            self.decided.sources.contains_key(&group) || self.decided.emptied.contains(&group)
-        };
+        let is_listed =
+            |index| self.decided.is_listed(GroupId::of(family.id, inode, ChunkIndex(index), self.decided.groups));
         let of = |member: &VolumeId| {
             let path = self.readers.path(*member)?;
             let row = rows.on(path).filter(|row| row.kind == FileKind::File)?;
-            Some((*member, row, Contents::new(self.stored, path, row.generation, &is_listed)))
+            Some((*member, row, Contents::new(self.stored, path, row.generation)))
         };
         for (volume, row, contents) in family.volumes().keys().filter_map(of).filter(|(_, row, _)| row.links > 0) {
             let mut op = Op::at(txn, volume, SessionId::SERVICE, self.stamp);
-            let end = row.untrimmed_end();
-            let used_end =
-                if row.allocation().is_mapped() { BlockMap(volume, inode).used_end(op.txn, end)? } else { end };
+            let used_end = listed_used_end(op.txn, BlockMap(volume, inode), row, &is_listed)?;
             // Preallocated space stays with one volume, so its clones may lack used blocks.
-            let is_unchanged = || {
-                // An earlier restore raises `emptied_end` in the volume's row alone.
-                let is_same = |other: &InodeRow| InodeRow { emptied_end: row.emptied_end, ..other.clone() } == *row;
-                family
-                    .snapshots()
-                    .keys()
-                    .filter_map(of)
-                    .any(|(_, same, other)| is_same(same) && other.is_same(&contents))
-            };
-            let lost_from = contents.lost_from(row, used_end).filter(|_| !is_unchanged());
+            let is_unchanged =
+                || family.snapshots().keys().filter_map(of).any(|(_, same, other)| contents.is_same(row, &other, same));
+            let lost_from = contents.lost_from(row, used_end, &is_listed).filter(|_| !is_unchanged());
+            let lost_from = self.defer(&mut op, row, lost_from, outcome)?;
             if let Some(from) = lost_from {
                 op.lose_tail(inode, from)?;
             }
             let is_lost = lost_from.or(row.lost_from()).is_some();
             outcome.files_lost += u64::from(is_lost);
-            let is_extended = self.fit_end(&mut op, row, &contents, is_lost)?;
+            let is_extended = self.fit_end(&mut op, row, &contents, is_lost, &is_listed)?;
             outcome.files_extended += u64::from(is_extended);
             // The trimmed bytes may be appends that a backup or a standby has.
             let is_trimmed = contents.written_end() > row.size && !is_extended;
@@ -258,15 +272,59 @@ impl File<'_> {
         if found.is_empty() { Ok(()) } else { leftovers::reclaim(txn, &found) }
     }
 
+    /// Leaves to a later comparison what depends on the groups that were not listed. Returns `lost_from` if it is certain.
+    fn defer(
+        &self,
+        op: &mut Op<'_, '_>,
+        row: &InodeRow,
+        lost_from: Option<u64>,
+        outcome: &mut Outcome,
+    ) -> Applied<Option<u64>> {
+        let groups = |start: u64, end: u64| {
+            let family = self.readers.family().id;
+            groups_of(family, self.inode, start / CHUNK_BYTES, end.div_ceil(CHUNK_BYTES), self.decided.groups)
+        };
+        let used = groups(0, row.untrimmed_end());
+        if !row.sparse {
+            // Even if all its members have answered, such a group cannot be one that never had a change.
+            outcome.uncompared.extend(used.iter().filter(|group| !self.decided.is_listed(**group)));
+        }
+        if !used.is_disjoint(&outcome.uncompared) {
+            outcome.volumes_uncompared.insert(op.volume);
+            if row.allocation().is_mapped() {
+                block_map::request_recount(op, self.inode)?;
+            }
+        }
+        // The end of their sessions would trim what the file has grown by there.
+        if !row.bounds.is_empty() && row.trim.is_none() && !groups(row.size, row.end()).is_disjoint(&outcome.uncompared)
+        {
+            op.forget_bounds(self.inode)?;
+        }
+        // A chunk may just have been punched, so the rest of a file with holes is marked block by block.
+        let rest = lost_from.filter(|_| row.sparse).map(|from| groups(from, row.untrimmed_end())).unwrap_or_default();
+        if rest.iter().any(|group| outcome.uncompared.contains(group) && !self.decided.is_listed(*group)) {
+            outcome.uncompared.extend(rest);
+            return Ok(None);
+        }
+        Ok(lost_from)
+    }
+
     /// Adopts or trims what is stored above a file's size. Returns whether the size has risen.
-    fn fit_end(&self, op: &mut Op<'_, '_>, row: &InodeRow, contents: &Contents<'_>, is_lost: bool) -> Applied<bool> {
+    fn fit_end(
+        &self,
+        op: &mut Op<'_, '_>,
+        row: &InodeRow,
+        contents: &Contents,
+        is_lost: bool,
+        is_listed: IsListed<'_>,
+    ) -> Applied<bool> {
         let written = contents.written_end();
         let extent = contents.extent(u64::MAX);
         // Such bytes may be from before a truncation.
         let may_be_stale = row.trim.is_some() || row.stale_bound > 0;
         let is_extended = written > row.size && !is_lost && !may_be_stale;
         if is_extended {
-            op.extend_over_stored(self.inode, written, contents.first_gap(row.size, written).is_some())?;
+            op.extend_over_stored(self.inode, written, contents.first_gap(row.size, written, is_listed).is_some())?;
         }
         let now = op.inode(self.inode)?;
         if written > now.size || extent > now.extent().max(now.tail()) {

@@ -27,6 +27,12 @@ pub struct Outcome {
     pub are_snapshots_unverified: bool,
     /// Whether the files were compared with the stored chunks.
     pub are_files_compared: bool,
+    /// The groups that could not be listed. Each is compared before it serves.
+    pub uncompared: BTreeSet<GroupId>,
+    /// False if the feature level does not allow that, so that such a group serves unchecked.
+    pub can_compare_later: bool,
+    /// The volumes with files in such groups.
+    pub volumes_uncompared: BTreeSet<VolumeId>,
     /// The files that lack bytes.
     pub files_lost: u64,
     /// The volumes that have such files or trimmed ones or ones whose newer content is dropped, or that were rolled back since the backup.
@@ -35,7 +41,7 @@ pub struct Outcome {
     pub files_extended: u64,
     /// The files with chunks that the backup does not know, and that the restored service will remove.
     pub files_dropped: u64,
-    /// The level to which the restore has raised the cluster, to mark lost files.
+    /// The level to which the restore has raised the cluster, to mark lost files or blocks.
     pub raised_to: Option<Level>,
     /// The shards without volumes that have got no server.
     pub shards_dropped: Vec<ShardId>,

@@ -2,6 +2,7 @@
 
 use holdfast_types::{NodeId, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::HeldByNode;
+use holdfast_wire::hosts::Host;
 use holdfast_wire::inventory::KnownFamilies;
 use std::collections::BTreeMap;
 
@@ -17,10 +18,14 @@ pub struct Server {
 }
 
 /// The parameters of a restore.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// For each shard of volumes, the server that continues as its only voter.
     pub servers: BTreeMap<ShardId, Server>,
+    /// Whether to accept those of them that the newest map does not list.
+    pub accept_servers: bool,
+    /// The hosts that have joined the restore, as the roster is to list them.
+    pub hosts: BTreeMap<u64, Host>,
     /// When the backup was made.
     pub created: Timestamp,
     /// The current time.
@@ -29,6 +34,8 @@ pub struct Plan {
     pub held: BTreeMap<NodeId, HeldByNode>,
     /// The newest families that any of them knows.
     pub families: KnownFamilies,
+    /// Whether one of them is too old to mark lost blocks, so that no group can be compared later.
+    pub has_old_node: bool,
     /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.
     pub accept_unknown: bool,
 }

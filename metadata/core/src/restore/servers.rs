@@ -28,7 +28,8 @@ pub(super) fn check(machine: &Cluster, shards: Vec<ShardId>, plan: &Plan) -> Res
     }
     // A server that was removed after the backup may have a successor at its address.
     let newest = plan.held.values().map(|held| &held.map).max_by_key(|map| map.version);
-    let later = newest.filter(|map| map.version > machine.version() && !map.servers.is_empty() && !plan.accept_unknown);
+    let is_checked = !plan.accept_unknown && !plan.accept_servers;
+    let later = newest.filter(|map| map.version > machine.version() && !map.servers.is_empty() && is_checked);
     for (shard, Server { id, .. }) in &plan.servers {
         match machine.servers.get(id) {
             Some(row) if row.place == ServerPlace::Gone => return Err(RestoreError::Gone { id: *id }),

@@ -1,8 +1,9 @@
-//! The rows about groups whose data an operator has given up, and about other breaks. Feature level 4.
+//! The rows about data that an operator has given up or a metadata restore has lost, and about other breaks. Feature
+//! level 4.
 
 use super::purge::Content;
 use super::{Key, Row};
-use holdfast_types::{Epoch, GroupId, SessionId, ShardId, SnapshotNumber, VolumeId};
+use holdfast_types::{Epoch, GroupId, InodeId, SessionId, ShardId, SnapshotNumber, VolumeId};
 use holdfast_wire::branches::Breaks;
 use holdfast_wire::chunk::ByteRange;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,23 @@ pub(crate) const BREAKS: u8 = 0x5d;
 pub(crate) const UNMARKED: u8 = 0x5e;
 /// Tails, in the shard of their volume.
 pub(crate) const TAIL: u8 = 0x5f;
+/// The index of the files with a [lost tail](holdfast_wire::lost_tail). Feature level 5.
+pub(crate) const LOST: u8 = 0x5c;
+/// The most lost files that are counted in a volume. Each assessment reads their rows.
+pub(crate) const LOST_COUNTED_MAX: usize = 100;
+/// The epoch in the row of a group that has not restarted, but that a metadata restore could not list. Release 0.4.0
+/// takes it for given up, and marks its preallocated blocks too.
+pub(crate) const UNCOMPARED: Epoch = Epoch(0);
+
+/// Key of a lost file.
+pub(crate) fn lost(volume: VolumeId, inode: InodeId) -> Vec<u8> {
+    Key::of(LOST).number(volume.0).number(inode.0).number(0).done()
+}
+
+/// Prefix of a volume's lost files.
+pub(crate) fn lost_in(volume: VolumeId) -> Vec<u8> {
+    Key::of(LOST).number(volume.0).done()
+}
 
 impl Row for Breaks {}
 
@@ -25,7 +43,7 @@ pub(crate) fn breaks() -> Vec<u8> {
 /// A group in which a shard has yet to mark what its files have lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UnmarkedRow {
-    /// The epoch in which it restarted. It tells one loss from the next.
+    /// The epoch in which it restarted. It tells one loss from the next. Or [`UNCOMPARED`].
     pub(crate) epoch: Epoch,
 }
 

@@ -67,6 +67,7 @@
 //! | 0x4d | 0 | volume | [`holdfast_wire::standby::Standby`] |
 //! | 0x5a | 0 | volume | [`ceiling::CeilingRow`] |
 //! | 0x5b | 0 | volume | [`moves::MoveRow`] |
+//! | 0x5c | 1 | volume, inode, layer | lost file: empty |
 //! | 0x5d | 0 | – | [`holdfast_wire::branches::Breaks`] |
 //! | 0x5e | 0 | shard, group | [`loss::UnmarkedRow`] |
 //! | 0x5f | 1 | volume, inode, generation | [`loss::TailRow`] |

@@ -29,6 +29,14 @@ pub(crate) struct VolumeRow {
 
 impl Row for VolumeRow {}
 
+impl VolumeRow {
+    /// Whether it, or the volume that it was cloned from, has been through a metadata restore. Only that skips so many
+    /// generations.
+    pub(crate) fn was_restored(&self) -> bool {
+        self.generation_floor.0 >= 1 << 32
+    }
+}
+
 /// The progress of a volume's deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DroppedRow {

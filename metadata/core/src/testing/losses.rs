@@ -43,7 +43,7 @@ fn marked(world: &mut World) -> Vec<(u64, Range<u32>)> {
 #[test]
 fn a_group_serves_only_once_a_leader_has_marked_every_chunk() {
     // The test world answers each chunk request from within the step that sent it, so its calls nest once per chunk.
-    let large_stack = std::thread::Builder::new().stack_size(64 << 20);
+    let large_stack = std::thread::Builder::new().stack_size(256 << 20);
     large_stack.spawn(mark_more_than_a_page_across_a_crash).unwrap().join().unwrap();
 }
 

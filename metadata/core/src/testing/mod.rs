@@ -3,6 +3,7 @@
 mod acls;
 mod async_ops;
 mod chaos;
+mod comparisons;
 mod credentials;
 mod delegations;
 mod deleted;
@@ -81,6 +82,7 @@ use holdfast_types::{
 use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::history::Trust;
+use holdfast_wire::inventory::Listing;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Answer, ClientRecord, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, NewNode, Outcome, Query};
@@ -129,6 +131,10 @@ pub(crate) struct World {
     pub(crate) chunks_stuck: bool,
     /// What every group lists as written, of any file.
     pub(crate) allocated: Vec<holdfast_wire::chunk::ByteRange>,
+    /// The chunks that the groups list.
+    pub(crate) stored: BTreeMap<holdfast_types::ChunkKey, holdfast_wire::inventory::StoredVersion>,
+    /// The groups whose requests fail.
+    pub(crate) absent: BTreeSet<holdfast_types::GroupId>,
     /// How far ended sessions have written files durably.
     pub(crate) end: u64,
     /// The sequence of an ended session's last change of any file.
@@ -181,6 +187,8 @@ impl World {
             chunks: Vec::new(),
             chunks_stuck: false,
             allocated: Vec::new(),
+            stored: BTreeMap::new(),
+            absent: BTreeSet::new(),
             end: 0,
             last_change: Sequence(0),
             config,
@@ -303,8 +311,16 @@ impl World {
                 disk.base = base;
                 disk.entries.retain(|entry| entry.at.index > base.index);
             }
+            Effect::Chunk { job, group, .. } if self.absent.contains(&group) => {
+                self.step(id, Input::ChunkDone { job, result: Err(crate::ChunkFailure { reason: "absent".into() }) });
+            }
             Effect::Chunk { job, request, .. } => {
-                let answer = storage::answer(&request.op, self.end, self.last_change, &self.allocated);
+                let answer = match request.op {
+                    holdfast_wire::chunk::ChunkOp::List { range } => {
+                        holdfast_wire::chunk::ChunkAnswer::Listed(self.listing(request.group, range))
+                    }
+                    _ => storage::answer(&request.op, self.end, self.last_change, &self.allocated),
+                };
                 self.chunks.push(request);
                 if !self.chunks_stuck {
                     self.step(id, Input::ChunkDone { job, result: Ok(answer) });
@@ -318,6 +334,22 @@ impl World {
                 server.writes.clear();
             }
             Effect::Halt { reason, .. } => self.servers.get_mut(&id).unwrap().halted = Some(reason),
+        }
+    }
+
+    /// The versions of a group's first chunk in a range. One chunk a page makes a caller use many.
+    fn listing(&self, group: holdfast_types::GroupId, range: holdfast_wire::group::KeyRange) -> Listing {
+        let is_own = |chunk: &holdfast_types::ChunkKey| {
+            range.contains(*chunk)
+                && holdfast_types::GroupId::of(chunk.volume, chunk.inode, chunk.index, self.config.groups) == group
+        };
+        let first = self.stored.keys().find(|chunk| is_own(chunk));
+        let Some(page) = first.copied().map(holdfast_wire::group::KeyRange::versions) else {
+            return Listing { versions: Vec::new(), through: range.last };
+        };
+        Listing {
+            versions: self.stored.range(page.first..=page.last).map(|(_, version)| *version).collect(),
+            through: page.last,
         }
     }
 

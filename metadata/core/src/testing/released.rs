@@ -498,6 +498,16 @@ fn the_command_and_rows_of_time_recovery_keep_their_bytes() {
 }
 
 #[test]
+fn the_command_and_row_of_a_restore_keep_their_bytes() {
+    let mut lines = Lines::default();
+    let restored = holdfast_types::Timestamp { seconds: 7, nanos: 8 };
+    let files = vec![crate::command::Grown { volume: VOLUME, inode: INODE, ctime: restored, length: 9 }];
+    lines.command(Command::Volumes(VolumesCommand::Adopt { files, restored }));
+    lines.raw("lost", &[&crate::tables::loss::lost(VOLUME, INODE)]);
+    lines.assert_are(include_str!("fixtures/0.5.0-restore.txt"));
+}
+
+#[test]
 fn rows_of_a_replay_keep_their_bytes() {
     let mut lines = Lines::default();
     let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)], held_writable: true };

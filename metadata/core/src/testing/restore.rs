@@ -17,7 +17,7 @@ use holdfast_wire::family::Family;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes};
 use holdfast_wire::volume::VolumeRecord;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 const ROOT: InodeId = InodeId::ROOT;
 const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
@@ -38,9 +38,7 @@ pub(super) fn plan() -> Plan {
         .into(),
         created: Timestamp { seconds: 1_700_000_000, nanos: 0 },
         now: Timestamp { seconds: 1_700_000_100, nanos: 0 },
-        held: BTreeMap::new(),
-        families: Default::default(),
-        accept_unknown: false,
+        ..Plan::default()
     }
 }
 
@@ -54,6 +52,11 @@ pub(super) fn survey(rows: &Rows) -> Survey {
 
 /// One server restored from the rows, with the original storage nodes.
 pub(super) fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
+    restored_with(rows, plan, before, false)
+}
+
+/// If it `compares`, the groups list what `before` has stored.
+pub(super) fn restored_with(rows: &Rows, plan: &Plan, before: &World, compares: bool) -> World {
     let mut restoration = survey(rows).plan(plan).unwrap();
     let [cluster, volumes] = [MemoryTable::new(), MemoryTable::new()];
     for (key, value) in &rows[1] {
@@ -61,7 +64,8 @@ pub(super) fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
         restoration.volumes_row(key, value, &mut batch).unwrap();
         volumes.commit(batch).unwrap();
     }
-    restoration.finish_volumes(ShardId::VOLUMES, &volumes, None).unwrap();
+    let list: crate::restore::Lister<'_> = &mut |_, group, range| Ok(before.listing(group, range));
+    restoration.finish_volumes(ShardId::VOLUMES, &volumes, compares.then_some(list)).unwrap();
     cluster.commit(restoration.cluster_rows()).unwrap();
     let mut tables = [cluster, volumes].into_iter();
     let disks = SHARDS.map(|shard| {
@@ -86,6 +90,7 @@ pub(super) fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
         writes,
     };
     world.servers.insert(1, server);
+    (world.stored, world.absent) = (before.stored.clone(), before.absent.clone());
     world.start(1);
     world.storage = before.storage.clone();
     // Their acknowledgements refer to maps from before the restore.

@@ -3,7 +3,6 @@
 use holdfast_types::{MapVersion, OpNumber, Sequence, VolumeId};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
 use holdfast_wire::history::Watermark;
-use holdfast_wire::inventory::Listing;
 use holdfast_wire::overwrites::LastChange;
 use holdfast_wire::reach::PathTimes;
 
@@ -15,7 +14,6 @@ pub(super) fn answer(op: &ChunkOp, end: u64, sequence: Sequence, allocated: &[By
         ChunkOp::End { .. } => ChunkAnswer::End { end },
         ChunkOp::LastChange { .. } => ChunkAnswer::LastChange(LastChange { sequence, may_be_dropped: false }),
         ChunkOp::Survey { range } => ChunkAnswer::Surveyed { through: range.last, held: [].into(), has_garbage: false },
-        ChunkOp::List { range } => ChunkAnswer::Listed(Listing { versions: Vec::new(), through: range.last }),
         _ => ChunkAnswer::Done { number: OpNumber::default() },
     }
 }

@@ -14,12 +14,13 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow, VERSIONED};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, absence, blocks, mark, number_at, overwrites, purge, taking};
+use crate::tables::{Key, absence, blocks, loss, mark, number_at, overwrites, purge, taking};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair};
 use holdfast_types::{InodeId, SessionId, SnapshotNumber as Layer, VolumeId, check};
 use holdfast_wire::family::{Family, MEMBERS_MAX, Readers, branch};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::volume::VolumeRecord;
 use std::ops::Bound;
@@ -207,7 +208,10 @@ fn leave_out(
 /// Removes the garbage among about `rows` stored rows of a family.
 pub(super) fn sweep(txn: &mut Txn<'_>, id: VolumeId, rows: usize) -> Applied<Response> {
     let Some(mut row) = txn.get::<FamilyRow>(&versions::family(id))? else { return Ok(Response::Done) };
-    let mut tables = VERSIONED.iter().map(|table| Bytes::from(Key::of(*table).number(id.0).done()));
+    // A server of release 0.4.0 takes no step for that table.
+    let has_index = txn.level()?.has(Feature::LostFileIndex);
+    let tables = VERSIONED.iter().filter(|table| **table != loss::LOST || has_index);
+    let mut tables = tables.map(|table| Bytes::from(Key::of(*table).number(id.0).done()));
     let (releases, from) =
         row.sweep.take().or_else(|| Some((row.family.releases(), tables.clone().next()?))).unwrap_or_default();
     let Some(table) = tables.find(|prefix| from.starts_with(prefix)) else {

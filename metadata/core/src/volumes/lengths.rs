@@ -45,7 +45,7 @@ pub(super) fn question(
 }
 
 /// Groups of the chunks `[first, end)` of a file, in a pool that was formed with `groups` groups.
-pub(super) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, groups: u32) -> BTreeSet<GroupId> {
+pub(crate) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, groups: u32) -> BTreeSet<GroupId> {
     let end = end.min(first.saturating_add(u64::from(GroupRange::of(volume, groups).groups)));
     (first..end).map(|index| GroupId::of(volume, inode, ChunkIndex(index), groups)).collect()
 }

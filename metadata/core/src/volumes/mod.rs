@@ -8,6 +8,7 @@
 //! * A mutation takes effect once per `(session, sequence)`. Its first reply is kept until the session acknowledges it.
 
 mod absences;
+mod adoption;
 pub(crate) mod context;
 mod deletion;
 mod families;
@@ -59,6 +60,7 @@ mod waiting;
 
 #[cfg(test)]
 pub(crate) use leases::GRACE;
+pub(crate) use lengths::groups_of;
 pub(crate) use sessions::make_root;
 
 use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};
@@ -502,6 +504,7 @@ impl Machine for Volumes {
                 times::timed(txn, context.stamp, files)?;
                 return self.apply(txn, context, &Command::Volumes((**rest).clone()));
             }
+            VolumesCommand::Adopt { files, restored } => adoption::adopt(txn, files, *restored)?,
             VolumesCommand::DropVolume { volume } => deletion::drop_volume(txn, *volume)?,
             VolumesCommand::DropStep { volume, rows } => deletion::drop_step(txn, *volume, *rows as usize)?,
             VolumesCommand::Dropped { volume } => deletion::dropped(txn, *volume)?,
@@ -526,7 +529,10 @@ fn raise_level(txn: &mut Txn<'_>, at: LogIndex, to: Level) -> Applied<Response> 
     let from = txn.level()?;
     let gains = |feature| !from.has(feature) && to.has(feature);
     if gains(Feature::BlockCounts) {
-        recount_queue::search_all(txn)?;
+        recount_queue::search_all(txn, |_| true)?;
+    }
+    if gains(Feature::LostFileIndex) {
+        recount_queue::search_all(txn, VolumeRow::was_restored)?;
     }
     if gains(Feature::LeftoverPurges) {
         families::sweep_chunks_again(txn)?;

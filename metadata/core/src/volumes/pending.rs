@@ -74,6 +74,7 @@ pub(crate) enum Work {
     Family(holdfast_types::VolumeId),
     Sweep,
     Tails,
+    Compared,
 }
 
 /// What a read is for.

@@ -1,6 +1,6 @@
 //! Removes the chunks of deleted inodes, truncated tails and deleted volumes. Also asks for the length of an ended
 //! session's files (`lengths.rs`) before their tails are trimmed, and for its last changes of them (`times.rs`). It marks
-//! given-up data too (`marker.rs`).
+//! given-up data too (`marker.rs`), and compares the groups that a metadata restore could not list (`comparer.rs`).
 //!
 //! The queues are replicated. The leader works through them, and a later leader repeats whatever was not committed as
 //! done.
@@ -18,12 +18,15 @@
 //!   and foreground requests are not delayed. With a backlog, each burst follows the answers to the last. Clients wait
 //!   for trims, so those are sent at once.
 
+mod comparer;
+mod comparison;
 mod dispatch;
 mod jobs;
 mod marker;
 mod marks;
 mod tails;
 
+use self::comparer::Comparer;
 use self::dispatch::{Answered, Dispatcher};
 use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
 use self::marker::Marker;
@@ -81,6 +84,7 @@ pub(super) struct Cleaner {
     done: BTreeMap<Target, Job>,
     surveys: Surveys,
     marker: Marker,
+    comparer: Comparer,
     /// The files in time recovery on which no session has a read lease.
     uncached: Vec<Untimed>,
     /// The targets of the `Cleaned` command in flight.
@@ -214,9 +218,10 @@ impl Cleaner {
                     self.skip_dormant_groups(cx);
                 }
                 // Marks leave nothing to commit in this shard.
-                self.done.retain(|target, _| !matches!(target, Target::Marks(_)));
+                self.done.retain(|target, _| !matches!(target, Target::Marks(_) | Target::Compare(_)));
                 let requests = self.marker.advance(cx, |set| self.jobs.contains_key(&Target::Marks(set)));
                 self.queue_marks(cx, requests);
+                self.comparer.advance(cx, &mut self.jobs, &self.dispatcher);
                 let is_behind = self.jobs.len() > BACKLOG_JOBS && self.dispatcher.is_idle();
                 self.dispatcher.send(cx, &self.jobs, ticked || is_behind);
             } else if said < term && (!self.jobs.is_empty() || self.marker.has_work(cx)) {
@@ -441,6 +446,9 @@ impl Cleaner {
         }
         let Some(end) = end else { return };
         let Some(work) = self.jobs.get_mut(&target) else { return };
+        if let (Target::Compare(_), Ok(ChunkAnswer::Listed(listing))) = (target, &result) {
+            self.comparer.on_listed(group, listing);
+        }
         if let Some(ops) = work.left.get_mut(&group) {
             if let Some(op) = ops.pop_front()
                 && let Finding::Surveyed(survey) = &mut work.result
@@ -511,7 +519,10 @@ impl Cleaner {
                         self.surveys.finish(id, survey, cx.volumes.machine.level(), |id| families.contains_key(id));
                     swept.extend(releases.map(|releases| (id, releases)));
                 }
-                (Target::Marks(_) | Target::Trim(..) | Target::Length(..) | Target::Family(_), _) => {}
+                (
+                    Target::Marks(_) | Target::Compare(_) | Target::Trim(..) | Target::Length(..) | Target::Family(_),
+                    _,
+                ) => {}
                 (Target::Purge(content, SnapshotNumber(0)), _) => purged.push(content),
                 (Target::Purge(content, layer), _) => layered.push((content, layer)),
                 (Target::Volume(volume), _) => dropped.push(volume),

@@ -128,7 +128,9 @@ impl Recounter {
             && let Some((group, from)) = job.unasked.pop()
         {
             let cluster = &cx.cluster.machine;
-            let view = cluster.groups.get(group).map(|row| &row.view);
+            // Until its lost blocks are marked, a group would report them as holes.
+            let is_marked = cluster.unmarked.get(cx.volumes.shard, group).is_none();
+            let view = cluster.groups.get(group).map(|row| &row.view).filter(|_| is_marked);
             let Some((view, node)) = view.and_then(|view| Some((view, cluster.nodes.get(&view.primary.node)?))) else {
                 return self.give_up();
             };

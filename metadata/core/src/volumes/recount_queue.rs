@@ -13,10 +13,12 @@ use holdfast_types::{InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Response;
 
-/// Starts a search of every volume.
-pub(super) fn search_all(txn: &mut Txn<'_>) -> Applied<()> {
+/// Starts a search of some volumes.
+pub(super) fn search_all(txn: &mut Txn<'_>, is_wanted: fn(&VolumeRow) -> bool) -> Applied<()> {
     for (_, row) in rows::<VolumeRow>(txn, Key::of(volume::VOLUME).done(), usize::MAX)? {
-        txn.put(table::search(row.record.id), &SearchRow { after: InodeId(0) });
+        if is_wanted(&row) {
+            txn.put(table::search(row.record.id), &SearchRow { after: InodeId(0) });
+        }
     }
     Ok(())
 }
@@ -29,7 +31,7 @@ pub(super) fn inherit(txn: &mut Txn<'_>, from: VolumeId, to: VolumeId) -> Applie
     Ok(())
 }
 
-/// Queues the files to recount among a volume's next `limit` inodes.
+/// Queues the files to recount among a volume's next `limit` inodes, and indexes the lost ones.
 pub(super) fn search(txn: &mut Txn<'_>, stamp: Timestamp, volume: VolumeId, limit: usize) -> Applied<Response> {
     let Some(SearchRow { after }) = txn.get(&table::search(volume))? else { return Ok(Response::Done) };
     let found = txn.prefix_after(Key::of(inode::INODE).number(volume.0).done(), inode::key(volume, after), limit)?;
@@ -37,6 +39,9 @@ pub(super) fn search(txn: &mut Txn<'_>, stamp: Timestamp, volume: VolumeId, limi
     let includes_mapped = txn.level()?.has(Feature::InheritedRecounts);
     for (key, value) in &found {
         let row: InodeRow = decode(key, value)?;
+        if row.lost_from().is_some() {
+            service(txn, volume, stamp).index_lost(InodeId(number_at(key, 1)), true)?;
+        }
         if row.awaits_recount() || (includes_mapped && row.allocation().is_mapped()) {
             block_map::request_recount(&mut service(txn, volume, stamp), InodeId(number_at(key, 1)))?;
         }

@@ -4,6 +4,7 @@
 //! * A snapshot that was deleted since is gone, or is as it was.
 //! * A volume that has moved since is back in its old place, with its snapshots.
 //! * A file is unreadable only if it has changed, and `fsck` reports it.
+//! * All that also holds if a storage node is off during the restore, and returns later.
 
 use super::desk::check_tables;
 use super::volumes;
@@ -12,6 +13,8 @@ use crate::restore::Backup;
 use crate::slots::SLOTS;
 use crate::snapshots::album::{Content, Member};
 use crate::snapshots::hands::{Hands, unexpected};
+use holdfast_metadata_core::restore::Outcome;
+use holdfast_sim::Actor;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::lost_tail::FINDING_PREFIX;
 use holdfast_wire::metadata::Response;
@@ -29,9 +32,16 @@ pub(crate) async fn lose_and_restore(mut hands: Hands) -> Result<(), String> {
     hands.album().retired = Some(BTreeSet::new());
     let mut hands = volumes::work_after_backup(hands).await?;
     hands.sleep(1, 2_000).await;
-    hands.with(move |sim| sim.restore_into_first_servers(&backup)).await?;
+    let left_out = hands.prng.chance(1, 3).then(|| hands.prng.next_u64() as usize);
+    let left_out = hands.with(move |sim| left_out.and_then(|draw| sim.switch_off_running_node(draw))).await;
+    let outcome = hands.with(move |sim| sim.restore_into_first_servers(&backup)).await?;
     // The server starts, and drops the volumes that were purged since the backup.
     hands.sleep(3_000, 3_000).await;
+    if let Some(node) = left_out {
+        hands.sleep(1, 10_000).await;
+        hands.with(move |sim| sim.switch_on(node)).await;
+        hands.sleep(10_000, 10_000).await;
+    }
     let reported = hands.with(|sim| sim.lost_files()).await?;
 
     let all = SnapshotRequest::List { volume: None, name: None, after: VolumeId(0) };
@@ -47,7 +57,11 @@ pub(crate) async fn lose_and_restore(mut hands: Hands) -> Result<(), String> {
         if kept.contains(&member.id) || listed.iter().any(|snapshot| snapshot.id == member.id) {
             let changed = album.changed.iter().filter(|(volume, _)| *volume == member.id).map(|(_, inode)| *inode);
             let changed: Vec<_> = changed.collect();
-            if reported.iter().any(|finding| finding.starts_with(&format!("{FINDING_PREFIX}{}:", member.name))) {
+            let prefix = format!("{FINDING_PREFIX}{}:", member.name);
+            // What a late comparison finds is given up block by block, which the check of the tables does not see.
+            if outcome.volumes_uncompared.contains(&member.id)
+                || reported.iter().any(|found| found.starts_with(&prefix))
+            {
                 album.excuses.reported_in_restore.insert(member.id);
                 album.excuses.lost_in_restore.extend(changed.iter().map(|inode| (member.id, *inode)));
             }
@@ -64,7 +78,16 @@ fn unsettled(member: &Member) -> Content {
 }
 
 impl Sim {
-    fn restore_into_first_servers(&mut self, backup: &Backup) -> Result<(), String> {
+    /// Loses the metadata first, so that no view changes.
+    fn switch_off_running_node(&mut self, draw: usize) -> Option<Actor> {
+        let node = &self.nodes[draw % self.nodes.len()];
+        let actor = node.process.as_ref().map(|_| node.actor)?;
+        self.lose_metadata();
+        self.switch_off(actor);
+        Some(actor)
+    }
+
+    fn restore_into_first_servers(&mut self, backup: &Backup) -> Result<Outcome, String> {
         self.lose_metadata();
         // The person may not have seen yet that the last replacement is complete.
         self.hosts.retired.clear();
@@ -72,7 +95,7 @@ impl Sim {
             self.hosts.retired.push(self.servers[at].id);
             self.switch_off(self.servers[at].actor);
         }
-        self.restore_metadata(backup).map(drop)
+        self.restore_metadata(backup)
     }
 
     /// The findings of the table check, which may only be lost files.

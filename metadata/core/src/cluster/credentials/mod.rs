@@ -169,6 +169,11 @@ impl Credentials {
         }
     }
 
+    /// The valid credentials that may administer, the built-in one first.
+    pub(crate) fn administrators(&self) -> Vec<CredentialId> {
+        self.valid().filter(|(_, row)| row.scope == Scope::Administrator).map(|(id, _)| id).collect()
+    }
+
     /// The recorded uptime.
     pub(super) fn uptime_ms(&self) -> u64 {
         self.uptime_ms

@@ -64,6 +64,8 @@ pub(crate) struct Candidates<'a, F> {
     pub(crate) row: &'a GroupRow,
     pub(crate) last_writable: Option<&'a LastWritableRow>,
     pub(crate) presence: F,
+    /// A metadata restore has taken the view from its backup, so the others may have gone on after a clean stop.
+    pub(crate) may_be_outdated: bool,
     /// Injected bug: every disk that descends from a member counts as complete.
     pub(crate) unchecked: bool,
 }
@@ -133,7 +135,11 @@ impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
         let served_since =
             self.last_writable.is_some_and(|row| row.members.contains(&listed) && last.epoch > row.epoch);
         let trust = match record {
-            Some(record) if is_listed && (record.closed || served_since || self.unchecked) => Trust::Complete,
+            Some(record)
+                if is_listed && ((record.closed && !self.may_be_outdated) || served_since || self.unchecked) =>
+            {
+                Trust::Complete
+            }
             Some(_) => Trust::Descends,
             None if incarnation == listed.incarnation => Trust::Descends,
             None if evidence.groups.iter().all(|(_, last)| *last == OpNumber::default()) => Trust::Empty,

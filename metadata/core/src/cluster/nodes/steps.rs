@@ -273,7 +273,8 @@ fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> Verdict {
         heard.and_then(|heard| heard.presence(disk)).unwrap_or(Presence::Absent)
     };
     let unchecked = live.config.bugs.has(InjectedBug::RestoredDiskTrusted);
-    Candidates { group, row, last_writable: machine.last_writable.get(&group), presence, unchecked }.verdict()
+    let (last_writable, may_be_outdated) = (machine.last_writable.get(&group), machine.is_uncompared(group));
+    Candidates { group, row, last_writable, presence, may_be_outdated, unchecked }.verdict()
 }
 
 /// Those of `groups` that wait for an operator, each with the view change that restarts it.

@@ -1,7 +1,7 @@
 //! The rows of the unmarked groups and of the breaks, in memory. `losses.rs` says what they mean.
 
 use crate::error::Applied;
-use crate::tables::loss::{self as rows, UnmarkedRow};
+use crate::tables::loss::{self as rows, UNCOMPARED, UnmarkedRow};
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
@@ -40,6 +40,16 @@ impl Unmarked {
     /// The groups that a shard has yet to mark, ascending, each with that epoch.
     pub(crate) fn of(&self, shard: ShardId) -> impl Iterator<Item = (GroupId, Epoch)> + '_ {
         self.0.range((shard, GroupId(0))..=(shard, GroupId(u32::MAX))).map(|((_, group), row)| (*group, row.epoch))
+    }
+
+    /// Those of them that an operator has given up.
+    pub(crate) fn given_up(&self, shard: ShardId) -> impl Iterator<Item = (GroupId, Epoch)> + '_ {
+        self.of(shard).filter(|(_, epoch)| *epoch != UNCOMPARED)
+    }
+
+    /// The others, which a metadata restore could not list.
+    pub(crate) fn uncompared(&self, shard: ShardId) -> impl Iterator<Item = GroupId> + '_ {
+        self.of(shard).filter(|(_, epoch)| *epoch == UNCOMPARED).map(|(group, _)| group)
     }
 
     pub(crate) fn put(&mut self, txn: &mut Txn<'_>, shard: ShardId, group: GroupId, epoch: Epoch) {

@@ -10,12 +10,28 @@ use crate::cluster::{Cluster, attempts};
 use crate::command::{LossCommand, ViewChange};
 use crate::error::Applied;
 use crate::machine::Context;
+use crate::tables::loss::UNCOMPARED;
 use crate::txn::Txn;
-use holdfast_types::{GroupId, SetId, ShardId};
+use holdfast_types::{GroupId, SetId, ShardId, VolumeId};
 use holdfast_wire::metadata::Response;
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::standby::{Point, Standby};
 use std::collections::BTreeSet;
+
+impl Cluster {
+    /// Whether a metadata restore could not list a group, and some shard has yet to compare it.
+    pub(crate) fn is_uncompared(&self, group: GroupId) -> bool {
+        self.shards_in_use().any(|shard| self.unmarked.get(shard, group) == Some(UNCOMPARED))
+    }
+
+    /// Whether such a group of a volume is up, so that its comparison should end soon.
+    pub(crate) fn is_being_compared(&self, volume: VolumeId) -> bool {
+        let set = self.volumes.get(&volume).map(|row| SetId::of(row.record.family()));
+        let own = self.unmarked.uncompared(volume.shard()).filter(|group| Some(group.set()) == set);
+        let mut primaries = own.filter_map(|group| self.nodes.get(&self.groups.get(group)?.view.primary.node));
+        primaries.any(|node| node.record.alive)
+    }
+}
 
 /// Applies a command.
 pub(crate) fn apply(

@@ -109,7 +109,7 @@ impl Dispatcher {
         for (target, job) in jobs.iter().take_while(|(target, _)| is_burst || target.is_waited_for()) {
             for group in job.left.keys().filter(|group| !self.deferred.contains_key(&(*target, **group))) {
                 // The group may take no other change yet, and one that waits would hold up the marks.
-                if !matches!(target, Target::Marks(_))
+                if !matches!(target, Target::Marks(_) | Target::Compare(_))
                     && cx.cluster.machine.unmarked.get(cx.volumes.shard, *group).is_some()
                 {
                     continue;

@@ -22,6 +22,8 @@ const NO_GENERATION: Generation = Generation(u64::MAX);
 pub(super) enum Target {
     /// The marks of given-up blocks, which must precede the trims and purges of their files.
     Marks(SetId),
+    /// One group's part of a late comparison, by a number that is not used again.
+    Compare(u64),
     Length(VolumeId, InodeId),
     Time(Untimed),
     Trim(VolumeId, InodeId),
@@ -34,7 +36,7 @@ pub(super) enum Target {
 impl Target {
     /// Whether a client may be waiting for the job.
     pub(super) fn is_waited_for(self) -> bool {
-        matches!(self, Self::Marks(_) | Self::Length(..) | Self::Time(_) | Self::Trim(..))
+        matches!(self, Self::Marks(_) | Self::Compare(_) | Self::Length(..) | Self::Time(_) | Self::Trim(..))
     }
 }
 

@@ -5,7 +5,7 @@
 //! * A page's requests go before those of any later trim or purge, so no mark outlives its bytes.
 //! * A walk also finds the files that may have lost uncommitted bytes (`tails.rs`).
 
-use super::marks::{Members, Requests, stored_end};
+use super::marks::{Members, PAGE_MAX, Requests, WINDOW_BYTES, first_inode, stored_end};
 use super::tails::Tails;
 use crate::api::ticks;
 use crate::error::Applied;
@@ -14,25 +14,19 @@ use crate::leftovers::InodeVersions;
 use crate::tables::loss::{TailId, TailRow};
 use crate::tables::purge::Content;
 use crate::tables::session::{self, SessionRow};
-use crate::tables::{Key, inode, mark, number_at};
+use crate::tables::{mark, number_at};
 use crate::txn::Txn;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::lengths::groups_of;
-use holdfast_store::KeyRange;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, Epoch, GroupId, InodeId, SessionId, SetId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::async_ops::STAGED_BYTES_MAX;
 use holdfast_wire::chunk::ByteRange;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::time::Duration;
 
-/// A page ends after this many inodes or requests. By eye: some milliseconds of the leader's time.
-const PAGE_MAX: usize = 1024;
 /// Where a walk begins.
 const START: (VolumeId, InodeId, u64) = (VolumeId(0), InodeId(0), 0);
-/// The part of a file that is planned at once.
-const WINDOW_BYTES: u64 = PAGE_MAX as u64 * CHUNK_BYTES;
 /// The time between two reports of a finished walk, while this server's replica of shard 0 does not show the first.
 const REPORT_TICKS: u64 = ticks(Duration::from_secs(1));
 
@@ -96,7 +90,7 @@ impl Marker {
     /// The requests that are due. `is_busy` says whether a set has unanswered ones. The map must have this leader's term.
     pub(super) fn advance(&mut self, cx: &mut VolumesContext<'_>, is_busy: impl Fn(SetId) -> bool) -> Requests {
         let mut unmarked: BTreeMap<SetId, BTreeMap<GroupId, Epoch>> = BTreeMap::new();
-        for (group, epoch) in cx.cluster.machine.unmarked.of(cx.volumes.shard) {
+        for (group, epoch) in cx.cluster.machine.unmarked.given_up(cx.volumes.shard) {
             unmarked.entry(group.set()).or_default().insert(group, epoch);
         }
         self.walks.retain(|set, walk| unmarked.get(set) == Some(&walk.lost.groups));
@@ -177,12 +171,4 @@ impl Walk {
         }
         Ok(())
     }
-}
-
-/// The first stored inode at or after a key.
-fn first_inode(txn: &Txn<'_>, family: VolumeId, inode: InodeId) -> Applied<Option<(VolumeId, InodeId)>> {
-    let mut range = KeyRange::prefix(vec![inode::INODE]);
-    range.start = Bound::Included(Key::of(inode::INODE).number(family.0).number(inode.0).done().into());
-    let found = txn.stored_range(range, 1)?;
-    Ok(found.first().map(|(key, _)| (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)))))
 }

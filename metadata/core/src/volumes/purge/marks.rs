@@ -6,10 +6,11 @@
 use crate::block_pages::BlockMap;
 use crate::error::Applied;
 use crate::leftovers::InodeVersions;
-use crate::tables::inode::InodeRow;
+use crate::tables::inode::{self, InodeRow};
 use crate::tables::versions::{self, FamilyRow};
-use crate::tables::volume;
+use crate::tables::{Key, number_at, volume};
 use crate::txn::Txn;
+use holdfast_store::KeyRange;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkIndex, ChunkKey, Generation, InodeId, VolumeId};
 use holdfast_wire::blocks::RangeSet;
@@ -18,12 +19,18 @@ use holdfast_wire::family::{Ancestry, Family};
 use holdfast_wire::loss::Marks;
 use holdfast_wire::namespace::FileKind;
 use std::collections::BTreeMap;
+use std::ops::Bound;
+
+/// A page ends after this many inodes or requests. By eye: some milliseconds of the leader's time.
+pub(super) const PAGE_MAX: usize = 1024;
+/// The part of a file that is planned at once.
+pub(super) const WINDOW_BYTES: u64 = PAGE_MAX as u64 * CHUNK_BYTES;
 
 /// The requests to send, in order.
 pub(super) type Requests = Vec<(ChunkKey, Marks)>;
 
 /// What one member's file uses of its chunks.
-type Uses = BTreeMap<(Generation, ChunkIndex), Marks>;
+pub(super) type Uses = BTreeMap<(Generation, ChunkIndex), Marks>;
 
 /// The members of a family, each after its ancestors.
 pub(super) struct Members {
@@ -118,7 +125,7 @@ fn end_within(row: &InodeRow, index: ChunkIndex) -> u32 {
 }
 
 /// The parts of a range that are not known to be holes, and the first such byte after it.
-fn used(txn: &Txn<'_>, map: BlockMap, row: &InodeRow, range: ByteRange) -> Applied<(RangeSet, Option<u64>)> {
+pub(super) fn used(txn: &Txn<'_>, map: BlockMap, row: &InodeRow, range: ByteRange) -> Applied<(RangeSet, Option<u64>)> {
     let end = stored_end(row);
     let wanted = range.within(ByteRange::new(0, end));
     let (used, next) = if row.allocation().is_mapped() {
@@ -129,7 +136,7 @@ fn used(txn: &Txn<'_>, map: BlockMap, row: &InodeRow, range: ByteRange) -> Appli
     Ok((used, next.filter(|next| *next < end)))
 }
 
-fn by_chunk(row: &InodeRow, used: &RangeSet, is_lost: &dyn Fn(ChunkIndex) -> bool) -> Uses {
+pub(super) fn by_chunk(row: &InodeRow, used: &RangeSet, is_lost: &dyn Fn(ChunkIndex) -> bool) -> Uses {
     let mut uses = Uses::new();
     for range in used.iter() {
         let indexes = (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).map(ChunkIndex);
@@ -142,4 +149,12 @@ fn by_chunk(row: &InodeRow, used: &RangeSet, is_lost: &dyn Fn(ChunkIndex) -> boo
         }
     }
     uses
+}
+
+/// The first stored inode at or after a key.
+pub(super) fn first_inode(txn: &Txn<'_>, family: VolumeId, inode: InodeId) -> Applied<Option<(VolumeId, InodeId)>> {
+    let mut range = KeyRange::prefix(vec![inode::INODE]);
+    range.start = Bound::Included(Key::of(inode::INODE).number(family.0).number(inode.0).done().into());
+    let found = txn.stored_range(range, 1)?;
+    Ok(found.first().map(|(key, _)| (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)))))
 }

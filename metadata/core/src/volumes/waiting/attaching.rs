@@ -276,8 +276,10 @@ impl Newcomers {
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         let now = cx.ticks;
-        // Wait only briefly for length recovery. After that, only users of the affected files wait.
-        let measuring = !is_attached && now < since + PATIENCE_TICKS && cx.volumes.machine.is_measuring(volume);
+        // Wait only briefly for length recovery and late comparisons. After that, only users of the affected files wait.
+        let measuring = !is_attached
+            && now < since + PATIENCE_TICKS
+            && (cx.volumes.machine.is_measuring(volume) || cx.cluster.machine.is_being_compared(volume));
         let Some(attaching) = self.attaching.get_mut(&session) else { return };
         if way == Way::Blocked {
             attaching.since = now;

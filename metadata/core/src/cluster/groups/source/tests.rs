@@ -42,6 +42,10 @@ fn evidence(disk: Disk) -> DiskEvidence {
 
 /// The verdict as text. `former` lists the other members of the last writable view, which had epoch 4.
 fn verdict(in_sync: &[u64], former: &[u64], disks: [Disk; 3]) -> String {
+    verdict_if(false, in_sync, former, disks)
+}
+
+fn verdict_if(may_be_outdated: bool, in_sync: &[u64], former: &[u64], disks: [Disk; 3]) -> String {
     let members = |nodes: &[u64]| nodes.iter().map(|node| member(*node, 10)).collect::<Vec<_>>();
     let syncing: Vec<u64> = (1..).zip(disks).filter(|(_, disk)| matches!(disk, Syncing(..))).map(|(n, _)| n).collect();
     let view = View {
@@ -64,11 +68,20 @@ fn verdict(in_sync: &[u64], former: &[u64], disks: [Disk; 3]) -> String {
         ViewStep::Replace { member } => format!("only {}", member.node.0),
         other => panic!("{other:?}"),
     };
-    match (Candidates { group: GROUP, row: &row, last_writable, presence, unchecked: false }).verdict() {
+    match (Candidates { group: GROUP, row: &row, last_writable, presence, may_be_outdated, unchecked: false }).verdict()
+    {
         Verdict::Undecided => "undecided".into(),
         Verdict::Restart { step, is_final } => format!("{} {}", if is_final { "now" } else { "soon" }, from(step)),
         Verdict::Blocked { step, why } => format!("{:?} {}", why.risk, from(step)),
     }
+}
+
+#[test]
+fn a_clean_stop_proves_nothing_in_a_view_that_a_restore_could_not_confirm() {
+    let verdict = |disks| verdict_if(true, &[1, 2, 3], &[], disks);
+    assert_eq!(verdict([Closed(6, 8), Absent, Absent]), "Unconfirmed [1]");
+    assert_eq!(verdict([Closed(6, 8), Crashed(7, 9), Crashed(7, 9)]), "now [2, 3]");
+    assert_eq!(verdict_if(true, &[1], &[], [Closed(6, 8), Absent, Absent]), "now [1]");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Compares one file of the backup with the chunks that its volume reads now.
+//! Compares one file of a metadata backup with the chunks that its volume reads now.
 //!
 //! A missing chunk reads as zeros, like a hole. So the restore must find what was removed since the backup:
 //! * A file without holes has every byte below its size.
@@ -13,77 +13,82 @@ use holdfast_wire::family::Ancestry;
 use holdfast_wire::inventory::StoredVersion;
 use std::collections::BTreeMap;
 
+/// Whether the group of the chunk with an index was listed.
+pub(crate) type IsListed<'a> = &'a dyn Fn(u64) -> bool;
+
 /// The chunks of one generation of a file that a member reads.
-pub(super) struct Contents<'a> {
+pub(crate) struct Contents {
     /// By index. None is empty.
     chunks: BTreeMap<u64, StoredVersion>,
     /// The end of the last chunk that holds nothing but a contender list.
     emptied_end: u64,
-    /// Whether the group of the chunk with an index was listed.
-    is_listed: &'a dyn Fn(u64) -> bool,
 }
 
-impl<'a> Contents<'a> {
-    pub(super) fn new(
-        versions: &[StoredVersion],
-        path: &Ancestry,
-        generation: Generation,
-        is_listed: &'a dyn Fn(u64) -> bool,
-    ) -> Self {
+impl Contents {
+    pub(crate) fn new(versions: &[StoredVersion], path: &Ancestry, generation: Generation) -> Self {
         let read = by_chunk(versions).filter_map(|chunk| resolve(path, chunk));
         let read = read.filter(|version| version.chunk.generation == generation && !version.is_tombstone());
         let (emptied, others): (Vec<&StoredVersion>, Vec<_>) = read.partition(|version| version.extent() == 0);
         Self {
             chunks: others.into_iter().map(|version| (version.chunk.index.0, *version)).collect(),
             emptied_end: emptied.last().map_or(0, |version| (version.chunk.index.0 + 1) * CHUNK_BYTES),
-            is_listed,
         }
     }
 
-    pub(super) fn emptied_end(&self) -> u64 {
+    pub(crate) fn emptied_end(&self) -> u64 {
         self.emptied_end
     }
 
-    pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.chunks == other.chunks
+    /// Whether two members have the same file, each with its row.
+    pub(crate) fn is_same(&self, row: &InodeRow, other: &Self, other_row: &InodeRow) -> bool {
+        // An earlier restore raises `emptied_end` in the volume's row alone.
+        InodeRow { emptied_end: row.emptied_end, ..other_row.clone() } == *row && self.chunks == other.chunks
+    }
+
+    /// The offset within a chunk from which it takes no space.
+    pub(crate) fn extent_of(&self, index: u64) -> u32 {
+        self.chunks.get(&index).map_or(0, StoredVersion::extent)
     }
 
     /// The offset just past the last written byte.
-    pub(super) fn written_end(&self) -> u64 {
+    pub(crate) fn written_end(&self) -> u64 {
         let last = self.chunks.iter().rfind(|(_, version)| version.length > 0);
         last.map_or(0, |(index, version)| index * CHUNK_BYTES + u64::from(version.length))
     }
 
     /// The offset just past the last byte that takes space, in the chunks that begin below `limit`.
-    pub(super) fn extent(&self, limit: u64) -> u64 {
+    pub(crate) fn extent(&self, limit: u64) -> u64 {
         let last = self.chunks.range(..limit.div_ceil(CHUNK_BYTES)).next_back();
         last.map_or(0, |(index, version)| index * CHUNK_BYTES + u64::from(version.extent()))
     }
 
     /// The first byte from `start` to `end` that lies beyond the end of its chunk.
-    pub(super) fn first_gap(&self, start: u64, end: u64) -> Option<u64> {
+    pub(crate) fn first_gap(&self, start: u64, end: u64, is_listed: IsListed<'_>) -> Option<u64> {
         let indexes = start / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
-        indexes.filter(|index| (self.is_listed)(*index)).find_map(|index| {
-            let stored = index * CHUNK_BYTES + self.chunks.get(&index).map_or(0, |version| u64::from(version.length));
-            let next = (index + 1) * CHUNK_BYTES;
-            // A later write may have skipped the rest of the chunk's last block.
-            let is_whole = if end > next { blocks(stored) == next } else { stored >= end };
-            (!is_whole).then_some(stored)
-        })
+        indexes.filter(|index| is_listed(*index)).find_map(|index| self.gap_in(index, end))
+    }
+
+    /// The end of a chunk, if it is too short for a file without holes that ends at `end`.
+    pub(crate) fn gap_in(&self, index: u64, end: u64) -> Option<u64> {
+        let stored = index * CHUNK_BYTES + self.chunks.get(&index).map_or(0, |version| u64::from(version.length));
+        let next = (index + 1) * CHUNK_BYTES;
+        // A later write may have skipped the rest of the chunk's last block.
+        let is_whole = if end > next { blocks(stored) == next } else { stored >= end };
+        (!is_whole).then_some(stored)
     }
 
     /// The offset from which a file's bytes are gone. It had used blocks up to `used_end`.
-    pub(super) fn lost_from(&self, row: &InodeRow, used_end: u64) -> Option<u64> {
+    pub(crate) fn lost_from(&self, row: &InodeRow, used_end: u64, is_listed: IsListed<'_>) -> Option<u64> {
         let last = used_end.checked_sub(1)? / CHUNK_BYTES;
         if !row.sparse {
-            return self.first_gap(0, used_end);
+            return self.first_gap(0, used_end, is_listed);
         }
         if row.awaits_recount() {
             // Its holes are unknown, so only the loss of everything shows.
-            return (self.chunks.is_empty() && (self.is_listed)(0) && (self.is_listed)(last)).then_some(0);
+            return (self.chunks.is_empty() && is_listed(0) && is_listed(last)).then_some(0);
         }
         let stored = self.extent(used_end);
-        ((self.is_listed)(last) && blocks(stored) < used_end).then_some(stored)
+        (is_listed(last) && blocks(stored) < used_end).then_some(stored)
     }
 }
 
@@ -108,7 +113,7 @@ mod tests {
         };
         let (versions, path): (Vec<_>, _) =
             (chunks.iter().map(version).collect(), Family::of(volume).ancestry(Layer(0)));
-        Contents::new(&versions, &path, generation, &|index| index != 9).lost_from(&row, used_end)
+        Contents::new(&versions, &path, generation).lost_from(&row, used_end, &|index| index != 9)
     }
 
     #[test]

@@ -1,0 +1,30 @@
+//! Findings about what a metadata restore has left to do.
+
+use super::code::Code;
+use super::observation::Observation;
+use crate::tables::loss::LOST_COUNTED_MAX;
+use holdfast_wire::health::{Finding, volume_subject};
+
+pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
+    let lost = seen.lost_files.iter().map(|(volume, count)| files_lost(volume, *count));
+    lost.chain((seen.uncompared > 0).then(|| uncompared(seen.uncompared))).collect()
+}
+
+fn files_lost(volume: &str, count: u64) -> Finding {
+    let subject = volume_subject(volume);
+    let files = match count {
+        1 => "1 file".into(),
+        _ if count >= LOST_COUNTED_MAX as u64 => format!("{count} or more files"),
+        _ => format!("{count} files"),
+    };
+    let summary = format!("{subject} has {files} whose data was gone when the metadata was restored");
+    let action = "Remove each file, replace it from a backup, or truncate it. To list them: holdfast admin fsck";
+    Code::FilesLost.finding(subject, summary, action)
+}
+
+fn uncompared(groups: usize) -> Finding {
+    let summary = format!("{groups} groups are not compared with the restored metadata yet");
+    let action =
+        "They serve by themselves once that is done. If this lasts, follow the findings about their storage nodes.";
+    Code::GroupsNeedRecovery.finding("uncompared groups", summary, action)
+}
