@@ -4,7 +4,7 @@
 //! candidate.
 
 use crate::protocol::{Applying, Enrolment, Failure, Grant, Joining, Returning, Welcome};
-use crate::registry::Registry;
+use crate::registry::{Registry, UNLISTED};
 use anyhow::{Context, Error, Result, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_metadata_server::hosts::{members, seats, tokens};
@@ -16,6 +16,7 @@ use holdfast_wire::authority::{Application, Certified};
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::{Host, Purpose, Stage};
 use holdfast_wire::metadata::Request;
+use std::collections::BTreeSet;
 
 fn check_token(registry: &Registry<'_>, from: PeerIdentity, has_servers: bool) -> Result<()> {
     let permit = registry.roster.tokens.get(&from.id).filter(|_| from.role == Role::Client);
@@ -39,7 +40,7 @@ pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Join
     let mut roster = registry.roster.clone();
     roster.never_shared &= registry.is_replicated();
     let mut new = Host { secret: registry.stored(&secret), profile, ..Host::default() };
-    let Some(Applying { secret, metadata_address, storage_address, application, found }) = server else {
+    let Some(Applying { secret, metadata_address, storage_address, application, found, found_disks }) = server else {
         let admitted = registry.is_replicated().then(|| members::admit_client(&mut roster, new, &registry.view));
         let id = admitted.transpose().map_err(Error::msg)?;
         registry.commit(roster).await?;
@@ -50,6 +51,8 @@ pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Join
     for node in registry.view.nodes_at(&storage_address).map(|(id, _)| id).chain(found.iter().copied()) {
         registry.runs(node).await?;
     }
+    let disks_of = |id| found_disks.iter().filter(|(node, _)| *node == id).map(|(_, disk)| *disk).collect();
+    let found: members::Found = found.into_iter().map(|id| (id, disks_of(id))).collect();
     new = Host { secret: registry.stored(&secret), metadata_address, storage_address, ..new };
     let id = members::admit(&mut roster, new, &found, &registry.view).map_err(Error::msg)?;
     if registry.view.nodes.get(&id).is_some_and(|node| matches!(node.place, StoragePlace::Leaving { .. })) {
@@ -58,7 +61,8 @@ pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Join
     registry.view.present.insert(id);
     registry.commit(roster).await?;
     tracing::info!(id, "a host has joined");
-    welcome(registry, Some(id), client, Some(application)).await
+    let lacking_disks = members::lacking_disks(id, &found, &registry.view);
+    Ok(Welcome { lacking_disks, ..welcome(registry, Some(id), client, Some(application)).await? })
 }
 
 /// Takes back a listed host that shows a token.
@@ -100,7 +104,13 @@ async fn welcome(
         let certified = registry.certify(PeerIdentity { role: Role::Storage, id }, application).await?;
         storage = Some(Grant { id, config, certified });
     }
-    Ok(Welcome { cluster_file: file.to_toml(), replicas: registry.record.replicas, client, storage })
+    Ok(Welcome {
+        cluster_file: file.to_toml(),
+        replicas: registry.record.replicas,
+        client,
+        storage,
+        lacking_disks: BTreeSet::new(),
+    })
 }
 
 /// Signs a certificate for a host's mounts. It gets a new credential unless it has a valid one.
@@ -130,6 +140,7 @@ pub async fn enrol(registry: &mut Registry<'_>, from: PeerIdentity, enrolment: E
         let new = Host { metadata_address, storage_address: node.address.clone(), ..new };
         members::enrol(&mut roster, from.id, new, &seats, view);
     } else {
+        ensure!(registry.is_replicated(), UNLISTED);
         ensure!(credential == Some(CredentialId::CLIENT) && !roster.never_shared, Failure::Unknown);
         members::admit_client(&mut roster, new, view).map_err(Error::msg)?;
     }

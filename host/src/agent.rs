@@ -7,7 +7,7 @@ use crate::caller::{self, Caller};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::Standing;
 use crate::services::{Service, Services};
-use crate::{contact, credential, office, registrar, seat, update};
+use crate::{contact, credential, office, registrar, renumber, roster_file, seat, update};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::{Cluster, MetadataAddress};
 use holdfast_setup::layout;
@@ -90,9 +90,14 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
         "the cluster lists this host at {}; {remedy}",
         standing.address
     );
+    let corrected = renumber::corrected(home, &standing.addresses).await?;
     let Some(_lock) = home.try_lock()? else { return Ok(standing) };
     // A command may have acted on a newer standing meanwhile.
     let Some(mut record) = member(home)?.filter(|record| record == before) else { return Ok(standing) };
+    if let Some(servers) = corrected {
+        tracing::warn!("this host had an outdated address of a metadata server; restarting its servers");
+        update::redirect(home, &mut record, &servers)?;
+    }
     if std::mem::take(&mut record.is_moving) {
         home.save(&record)?;
     }
@@ -110,7 +115,7 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
     let has_vote = record.metadata.is_some_and(|id| standing.servers.contains(&id));
     if record.administers && has_vote {
         office::appoint(home, standing.admin)?;
-    } else if record.administers && (standing.is_replicated || !record.is_first) {
+    } else if record.administers && (standing.is_replicated || !(record.is_first || roster_file::exists(home))) {
         office::resign(home)?;
         home.save(&Record { administers: false, ..record })?;
     }

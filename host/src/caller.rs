@@ -1,11 +1,12 @@
 //! A host's calls to the registrars. Every voter has one, and any that answers will do.
 
 use crate::home::{Home, Record};
-use crate::offer;
+use crate::offer::{self, with_machine};
 use crate::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use holdfast_client::ClusterFile;
+use holdfast_metadata_server::hosts::machine_of;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, Transport};
 use holdfast_setup::layout;
 use holdfast_wire::kind::Kind;
@@ -38,8 +39,9 @@ pub enum Unanswered {
     )]
     Distrusted(String),
     #[error(
-        "the first host does not answer, and it alone has the list of hosts until the upgrade is finalized. Start \
-         holdfast-host.service there, or run on a voter: holdfast admin upgrade finalize"
+        "the first host, or the voter that has removed it, does not answer, and it alone has the list of hosts until the \
+         upgrade is finalized. Start holdfast-host.service there. If that host is lost for good, remove it as `holdfast \
+         admin status` says"
     )]
     OnlyFirst,
     #[error("the first host runs an older release; upgrade it, and restart its holdfast-host.service")]
@@ -92,7 +94,10 @@ impl Caller {
     fn with_file(file: &ClusterFile, record: &Record) -> Result<Self> {
         let own = record.offer.iter().filter(|_| record.administers).map(|offer| offer.registrar_address.clone());
         let voters = offer::registrars_beside(&file.metadata);
-        Ok(Self::new(identity(file)?, own.chain([record.registrar.clone()]).chain(voters)))
+        // The voters may not have moved with this host after all.
+        let former = |at: &String| Some(with_machine(at, record.former_addresses.get(machine_of(at))?));
+        let former: Vec<String> = voters.iter().filter(|_| record.is_moving).filter_map(former).collect();
+        Ok(Self::new(identity(file)?, own.chain([record.registrar.clone()]).chain(voters).chain(former)))
     }
 
     /// The same registrars, with another certificate.
@@ -111,34 +116,42 @@ impl Caller {
 
     /// Repeats a request until a registrar answers it. The error is a `Failure` or [`Unanswered`].
     pub async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
-        let message = Bytes::from(serde_json::to_vec(request)?);
         let started = Instant::now();
         loop {
-            let mut problems = Vec::new();
-            let mut probes = self.probe()?;
-            while let Some(probed) = probes.join_next().await {
-                let called = match probed? {
-                    Ok(peer) => peer.call(KIND, message.clone(), Bytes::new(), ATTEMPT).await,
-                    Err(error) => Err(error),
-                };
-                problems.push(match called {
-                    Ok(response) => match serde_json::from_slice(&response.message)
-                        .context("cannot read a voter's answer; install the same release on both hosts")?
-                    {
-                        Ok(answer) => return Ok(answer),
-                        Err(Failure::Busy(reason)) => Unanswered::Busy(reason),
-                        Err(Failure::OnlyFirst) => Unanswered::OnlyFirst,
-                        Err(failure @ (Failure::Refused(_) | Failure::Unknown)) => bail!(failure),
-                    },
-                    Err(error) => self.explain(error),
-                });
-            }
-            let problem = problems.into_iter().max().context("no voter's address is known")?;
+            let problem = match self.ask_once(request).await? {
+                Ok(answer) => return Ok(answer),
+                Err(problem) => problem,
+            };
             if started.elapsed() >= problem.patience() {
                 bail!(problem);
             }
             tokio::time::sleep(PAUSE).await;
         }
+    }
+
+    /// Asks each registrar at most once.
+    pub async fn ask_once<T: DeserializeOwned>(&self, request: &Request) -> Result<Result<T, Unanswered>> {
+        let message = Bytes::from(serde_json::to_vec(request)?);
+        let mut problems = Vec::new();
+        let mut probes = self.probe()?;
+        while let Some(probed) = probes.join_next().await {
+            let called = match probed? {
+                Ok(peer) => peer.call(KIND, message.clone(), Bytes::new(), ATTEMPT).await,
+                Err(error) => Err(error),
+            };
+            problems.push(match called {
+                Ok(response) => match serde_json::from_slice(&response.message)
+                    .context("cannot read a voter's answer; install the same release on both hosts")?
+                {
+                    Ok(answer) => return Ok(Ok(answer)),
+                    Err(Failure::Busy(reason)) => Unanswered::Busy(reason),
+                    Err(Failure::OnlyFirst) => Unanswered::OnlyFirst,
+                    Err(failure @ (Failure::Refused(_) | Failure::Unknown)) => bail!(failure),
+                },
+                Err(error) => self.explain(error),
+            });
+        }
+        problems.into_iter().max().context("no voter's address is known").map(Err)
     }
 
     /// Connects to the registrars, so that a dead one does not delay the others.

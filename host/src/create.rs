@@ -16,6 +16,7 @@ use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::{layout, random, signing};
 use holdfast_types::{ClusterId, limits};
 use holdfast_wire::hosts::Host;
+use std::collections::BTreeSet;
 
 /// Runs `holdfast host create`.
 pub async fn run(home: &Home, new: &NewCluster) -> Result<()> {
@@ -115,7 +116,7 @@ fn found(home: &Home, attempt: Option<Record>, new: &NewCluster, services: &Serv
     servers::write_metadata(home, &offer, config, &issue(Role::Metadata)?, Start::Form)?;
     signing::seed(&home.server("metadata", 1), &authority)?;
     let config = layout::storage_config(cluster, 1, offer.storage_address.clone(), 0, &voters);
-    servers::write_storage(home, &record, config, &issue(Role::Storage)?)?;
+    servers::write_storage(home, &record, config, &issue(Role::Storage)?, &[], &BTreeSet::new())?;
     let Offer { metadata_address, storage_address, .. } = offer;
     let profile = contact::profile(home, &record);
     let first = Host { secret: record.secret.clone(), metadata_address, storage_address, profile, ..Host::default() };

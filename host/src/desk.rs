@@ -40,7 +40,7 @@ impl Desk {
             Request::Join(joining) => json!(admission::join(registry, from, joining).await?),
             Request::Return(returning) => json!(admission::readmit(registry, from, returning).await?),
             Request::Enrol(enrolment) => {
-                ensure!(registry.is_replicated() && self.strangers.contains(&enrolment.secret), Failure::Unknown);
+                ensure!(registry.takes_enrolments() && self.strangers.contains(&enrolment.secret), Failure::Unknown);
                 json!(admission::enrol(registry, from, enrolment).await?)
             }
             Request::Poll { secret, profile } => {
@@ -138,6 +138,9 @@ fn standing(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<Standin
         is_shared_revoked: view.revoked.contains(&CredentialId::CLIENT),
         never_shared: roster.never_shared,
         retired_disks: host.retired_disks.clone(),
+        addresses: view.addresses.clone(),
+        is_needed: view.nodes.get(&id).is_some_and(|node| node.is_awaited() && !node.last_replicas.is_empty()),
+        lacks_data: registry.lacks_data,
     })
 }
 
@@ -151,6 +154,15 @@ async fn update(registry: &mut Registry<'_>, id: u64, change: Change) -> Result<
                     !registry.runs(id).await?,
                     "this is a copy of host {id}, which runs at {at}; let it reach that port"
                 );
+            }
+            // Only another voter knows whether the others were given this address.
+            let is_own =
+                registry.record.storage == Some(id) && registry.is_replicated() && registry.view.addresses.len() > 1;
+            let is_news = |host: &Host| {
+                host.metadata_address != metadata && members::is_expected(host, &metadata, &registry.view)
+            };
+            if is_own && registry.roster.hosts.get(&id).is_some_and(is_news) {
+                bail!(Failure::Busy("no other voter has recorded this host's address yet".into()));
             }
             let mut roster = registry.roster.clone();
             members::relocate(&mut roster, id, &metadata, &storage, &registry.view).map_err(Error::msg)?;
@@ -177,7 +189,7 @@ async fn obey(registry: &mut Registry<'_>, order: Order) -> Result<Value> {
             Ok(json!(registry.commit(roster).await?))
         }
         Order::Describe { host } => {
-            let id = members::named(&roster, &host).map_err(Error::msg)?;
+            let id = members::named(&roster, &host, &registry.view).map_err(Error::msg)?;
             members::presume(&mut roster, id, &registry.view).map_err(Error::msg)?;
             let host = Host { secret: String::new(), ..roster.hosts[&id].clone() };
             Ok(json!(Described { id, host, standing: standing(registry, &roster, id)? }))

@@ -9,10 +9,11 @@
 
 use crate::caller::Caller;
 use crate::home::{Home, Record};
+use crate::leave::STRANDED;
 use crate::paths::{host_command, quote};
 use crate::protocol::{Change, Request, Standing};
 use crate::services::{Service, Services};
-use crate::{offer, servers};
+use crate::{offer, servers, stores};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::Resources;
 use holdfast_client::Cluster;
@@ -38,29 +39,43 @@ fn resolved(given: &Path) -> PathBuf {
 /// Whether the operator means this disk.
 fn is_named(record: &Record, disk: &DiskConfig, given: &Path) -> bool {
     let given = resolved(given);
-    disk.path == given || servers::as_given(record, &disk.path) == given
+    servers::as_given(record, &disk.path) == given || stores::places(&given).contains(&disk.path)
 }
 
 /// Puts the given disks into the configuration. Returns whether a known one is empty, and has been declared new.
-pub fn add(record: &mut Record, config: &mut Config, given: &Resources, has_systemd: bool) -> Result<bool> {
+pub async fn add(home: &Home, record: &mut Record, config: &mut Config, given: &Resources) -> Result<bool> {
+    let directories = offer::prepare_disks(given, Services::of(home).has_systemd())?;
+    let before = config.disks.clone();
+    stores::follow(home, config, &directories).await?;
+    let mut offered = record.offer.as_ref().context("this host has no servers")?.disks.clone();
+    let is_used = |disks: &[DiskConfig], directory: &Path| disks.iter().any(|disk| is_named(record, disk, directory));
+    offered.retain(|directory| is_used(&config.disks, directory) || !is_used(&before, directory));
     let mut is_replaced = false;
-    for (position, directory) in offer::prepare_disks(given, has_systemd)?.into_iter().enumerate() {
+    for (position, directory) in directories.into_iter().enumerate() {
         let pool = given.pools.get(position).or(given.pools.first()).cloned();
         if let Some(known) = config.disks.iter_mut().find(|disk| is_named(record, disk, &directory)) {
             known.pool = pool.or(known.pool.take());
             is_replaced |= servers::declare_new(&known.path)?;
-            continue;
+            if before.iter().any(|disk| disk.path == known.path) {
+                continue;
+            }
+        } else {
+            stores::refuse_needed(home, record, &directory).await?;
+            let path = directory.join(servers::folder_name(record, config.id));
+            ensure!(
+                !servers::has_store(&path),
+                "{} holds the data of another storage node; move it away",
+                quote(&path)
+            );
+            servers::declare_new(&path)?;
+            record.last_disk =
+                config.disks.iter().chain(&before).fold(record.last_disk, |most, disk| most.max(disk.id)) + 1;
+            config.disks.push(DiskConfig::new(record.last_disk, path, pool));
         }
-        let path = directory.join(servers::folder_name(record, config.id));
-        servers::declare_new(&path)?;
-        record.last_disk = config.disks.iter().fold(record.last_disk, |most, disk| most.max(disk.id)) + 1;
-        // A disk that was removed may still have its data.
-        let id = DiskIdentity::of_directory(&path).map_or(record.last_disk, |owner| owner.disk.0);
-        config.disks.push(DiskConfig::new(id, path, pool));
-        let offered = &mut record.offer.as_mut().context("this host has no servers")?.disks;
         offered.retain(|other| *other != directory);
         offered.push(directory);
     }
+    record.offer.iter_mut().for_each(|offer| offer.disks.clone_from(&offered));
     if let ([], [pool]) = (given.disks.as_slice(), given.pools.as_slice()) {
         config.disks.iter_mut().for_each(|disk| disk.pool = Some(pool.clone()));
     }
@@ -122,9 +137,14 @@ pub async fn remove(
         }
     }
     drain.wait(&BTreeSet::new()).await?;
-    for (given, _) in named {
+    for (given, id) in named {
+        let path = given.join(servers::folder_name(record, config.id));
+        if let Some(other) = DiskIdentity::of_directory(&path).filter(|owner| owner.disk != DiskId(id)) {
+            eprintln!("{} is disk {}, not the removed disk {id}, and was not deleted.", quote(&path), other.disk.0);
+            continue;
+        }
         // A failed disk cannot be cleared, and a directory that was added by hand may hold other files.
-        let is_cleared = servers::delete_store(&given.join(servers::folder_name(record, config.id))).unwrap_or(false);
+        let is_cleared = servers::delete_store(&path).unwrap_or(false);
         if !is_cleared || servers::has_store(&given) {
             eprintln!("The node's data in {} is no longer needed, but was not deleted.", given.display());
         }
@@ -164,11 +184,26 @@ impl Drain {
             if left.is_empty() || (is_stalled && can_spare && self.can_refill(heirs).await?) {
                 return Ok(());
             }
+            let mut views = left.iter().filter_map(|group| map.view(*group));
+            let has_last = views.any(|view| view.in_sync.iter().all(|member| is_leaving(&(member.node, member.disk))));
+            if has_last && progress.1.elapsed() > STALLED_AFTER {
+                ensure!(
+                    self.is_readable().await?,
+                    "the disk is not in use, and has the only replica of some groups. {STRANDED}"
+                );
+            }
             if reported.elapsed() >= REPORT_EVERY {
                 eprintln!("waiting for {} groups to move to other disks; see `holdfast admin status`", left.len());
                 reported = Instant::now();
             }
         }
+    }
+
+    /// Whether the node serves from any of the disks.
+    async fn is_readable(&self) -> Result<bool> {
+        let status = holdfast_volume::Cluster::status(&self.cluster).await?;
+        let running = status.storage.iter().filter(|node| node.id == self.node && node.alive);
+        Ok(running.flat_map(|node| &node.disks).any(|disk| self.leaving.contains(&disk.id) && !disk.failed))
     }
 
     /// Whether nothing is being copied, and the `heirs` have room. A disk takes no groups into its last eighth.

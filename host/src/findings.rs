@@ -1,6 +1,7 @@
 //! What this host adds to the findings of `admin status`: what a cluster that `holdfast host` set up still lacks, which
 //! the leader does not count, and how servers are run here.
 
+use crate::contact;
 use crate::home::{Home, Record};
 use crate::services::{Service, Services};
 use holdfast_client::ClusterFile;
@@ -9,8 +10,9 @@ use holdfast_setup::layout;
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
-use holdfast_wire::hosts::VOTERS;
+use holdfast_wire::hosts::{Stage, VOTERS};
 use holdfast_wire::launch::Launch;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -87,6 +89,8 @@ pub struct Managed {
     pub own_node: Option<u64>,
     /// The ids of the servers that `holdfast admin` has added from here, which no host of the roster runs.
     pub added_by_hand: BTreeSet<u64>,
+    /// Whether the machine has the address of its servers.
+    pub has_address: bool,
 }
 
 impl Managed {
@@ -95,7 +99,8 @@ impl Managed {
         let record = record_in(directory)?;
         let mut added_by_hand = layout::ids(directory).unwrap_or_default();
         added_by_hand.retain(|id| record.storage != Some(*id) && !record.seats.contains(id));
-        Some(Self { directory: directory.into(), own_node: record.storage, added_by_hand })
+        let has_address = contact::has_address(&Home::new(directory).ok()?, &record);
+        Some(Self { directory: directory.into(), own_node: record.storage, added_by_hand, has_address })
     }
 }
 
@@ -127,9 +132,12 @@ impl Habit {
 }
 
 /// Rewords the findings about a cluster that is still growing, if `holdfast host` wrote its cluster file.
-pub fn explain(findings: &mut [Finding], file: &ClusterFile, status: &ClusterStatus) {
+pub fn explain(findings: &mut [Finding], file: &ClusterFile, status: &ClusterStatusV2) {
     let Some(record) = record_in(&layout::directory_around(file)) else { return };
-    let growth = Growth::of(status, record.replicas);
+    let hosts = status.hosts();
+    let mut status = status.status.clone();
+    status.storage.retain(|node| hosts.of_node(node.id).is_none_or(|one| one.host.stage == Stage::Member));
+    let growth = Growth::of(&status, record.replicas);
     for finding in findings {
         let has_two_voters = Code::NoSpareMetadataServer.matches(finding) && finding.severity == Severity::Warning;
         if Code::PoolNotFormed.matches(finding) {

@@ -73,6 +73,9 @@ pub struct Record {
     /// Whether the cluster has yet to learn its new address.
     #[serde(default)]
     pub is_moving: bool,
+    /// The machines that `renumber` has last moved in this host's files: each one's former address, by its new one.
+    #[serde(default)]
+    pub former_addresses: BTreeMap<String, String>,
     /// Whether the machine was found to be a copy of another host, and is being cleared.
     #[serde(default)]
     pub is_copy: bool,

@@ -1,14 +1,13 @@
 //! `holdfast host join`: trades a token for this host's certificates, and starts its services. The keys are made here.
 
+use crate::application::{self, Admitted};
 use crate::caller::Caller;
 use crate::home::{self, Home, Progress, Record};
 use crate::offer::{self, Offer};
-use crate::protocol::{Applying, Joining, Request, Welcome};
 use crate::services::Services;
-use crate::{address, contact, rejoin, seat, servers, start};
+use crate::{address, rejoin, seat, servers, start, stores};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::HostJoin;
-use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
 use holdfast_setup::join::{REGISTRAR_TOKEN, read_token};
 use holdfast_setup::layout;
@@ -40,11 +39,13 @@ pub async fn run(home: &Home, mut join: HostJoin) -> Result<()> {
     if let Some(former) = home::read::<Offer>(&home.own(FORMER))? {
         former.fill_in(&mut join.resources);
     }
+    let mut lacks_disk = false;
     let record = match member {
         Some(record) => record,
         None => {
             let blank = Record { cluster, registrar: registrars[0].clone(), ..Record::default() };
-            let mut record = enrol(home, blank, &bearer, &join, &services).await?;
+            let (mut record, admitted) = enrol(home, blank, &bearer, &join, &services).await?;
+            lacks_disk = admitted.lacks_disk();
             start::services(home, &record, &services)?;
             // The agent tries again.
             if record.storage.is_some()
@@ -57,6 +58,10 @@ pub async fn run(home: &Home, mut join: HostJoin) -> Result<()> {
     };
     home::remove(&home.own(FORMER))?;
     drop(lock);
+    if lacks_disk {
+        start::describe(home, &record, &services).await;
+        return Ok(());
+    }
     start::report(home, &record, &services).await
 }
 
@@ -77,38 +82,24 @@ async fn enrol(
     bearer: &Caller,
     join: &HostJoin,
     services: &Services<'_>,
-) -> Result<Record> {
-    let found = servers::stores(home, &join.resources.disks, &blank.cluster);
-    let secret = servers::start_over(home, home.record()?, !found.is_empty())?;
+) -> Result<(Record, Admitted)> {
+    let is_reinstalled = !stores::of_cluster(home, &join.resources.disks, &blank.cluster).is_empty();
+    let secret = servers::start_over(home, home.record()?, is_reinstalled)?;
     let offer = || Offer::new(&join.resources, || address::towards(&blank.registrar), services.has_systemd());
     let offer = (!join.client).then(offer).transpose()?;
     let mut record = Record { secret, offer, registrar: blank.registrar, ..Record::default() };
     home.save(&record)?;
 
-    let client = Applicant::new()?;
-    let node = Applicant::new()?;
-    let server = record.offer.as_ref().map(|offer| Applying {
-        secret: record.secret.clone(),
-        metadata_address: offer.metadata_address.clone(),
-        storage_address: offer.storage_address.clone(),
-        application: node.application(),
-        found: found.iter().map(|(_, owner)| owner.node.0).collect(),
-    });
     record.cluster = blank.cluster;
-    let profile = contact::profile(home, &record);
-    let request =
-        Request::Join(Joining { client: client.application(), server, secret: record.secret.clone(), profile });
-    let welcome: Welcome = bearer.ask(&request).await?;
-    record.cluster_file = welcome.cluster_file;
-    record.replicas = welcome.replicas;
-    record.storage = welcome.storage.as_ref().map(|grant| grant.id);
+    let admitted = application::send(home, &record, bearer).await?;
+    record.cluster_file.clone_from(&admitted.cluster_file);
+    record.replicas = admitted.replicas;
+    record.storage = admitted.node();
     home.save(&record)?;
 
-    layout::write_certificate(&home.directory().join("client"), &client.complete(welcome.client))?;
-    if let Some(grant) = welcome.storage {
-        servers::write_storage(home, &record, toml::from_str(&grant.config)?, &node.complete(grant.certified))?;
-    }
+    layout::write_certificate(&home.directory().join("client"), &admitted.client)?;
+    admitted.write_storage(home, &record)?;
     record.progress = Progress::Member;
     home.save(&record)?;
-    Ok(record)
+    Ok((record, admitted))
 }

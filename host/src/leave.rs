@@ -16,19 +16,18 @@ use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::hosts::members;
 use holdfast_setup::layout;
-use holdfast_types::ShardId;
-use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::hosts::Stage;
-use holdfast_wire::metadata::{self, Response};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
-/// How long the only metadata server, which runs on this host, may take to answer.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a mount may take to exit after it was unmounted.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The least time between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
+/// The way on for groups whose only replica cannot be read.
+pub const STRANDED: &str = "Start its node with that disk, or run `holdfast host join TOKEN --disk DIR` on a machine that has \
+                            it. If it is lost for good, give up its data on a voter: holdfast admin storage recover \
+                            --accept-data-loss";
 
 /// States a consequence, and fails unless the user agrees.
 pub type Confirm<'a> = &'a dyn Fn(&str) -> Result<()>;
@@ -130,6 +129,12 @@ async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<
          start the original first. If it is that host, first run: {}",
         command("update")
     );
+    ensure!(
+        standing.stage != Stage::Left || standing.lacks_data != Some(true),
+        "this host was removed, but the cluster lacks data that its disks may have; nothing was changed. Follow `holdfast \
+         admin status` on a voter first. If you are sure that the data here is not needed, `{}` deletes it",
+        command("leave --force")
+    );
     confirm("This moves this host's data to the other hosts, and then deletes its servers and keys.")?;
     depart(home, record).await.map(|()| false)
 }
@@ -162,10 +167,9 @@ pub async fn refuse_needed_copy(home: &Home, record: &Record) -> Result<()> {
 /// Refuses a host whose metadata server a leader lists, because the quorum may need its log.
 pub async fn refuse_voter(home: &Home, record: &Record) -> Result<()> {
     let Some(offer) = record.offer.as_ref().filter(|_| contact::has_address(home, record)) else { return Ok(()) };
-    let Some(status) = leaders_status(home).await else { return Ok(()) };
-    let mut listed = status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
-    let own = listed.find(|server| record.seats.contains(&server.id.0) && server.address == offer.metadata_address);
-    let Some(id) = own.map(|server| server.id.0) else { return Ok(()) };
+    let Some(view) = contact::leaders_view(home).await else { return Ok(()) };
+    let own = view.addresses.iter().find(|(id, at)| record.seats.contains(id) && **at == offer.metadata_address);
+    let Some((id, _)) = own else { return Ok(()) };
     bail!("metadata server {id} still votes; on a voter, first run: holdfast admin metadata remove {id}")
 }
 
@@ -197,15 +201,7 @@ fn is_unused(home: &Home, record: &Record) -> Result<bool> {
 
 /// Whether a leader says that the pool has formed. The roster misses that if it was restored, or the registrar is down.
 async fn reports_pool(home: &Home) -> bool {
-    leaders_status(home).await.is_some_and(|status| status.groups_total > 0)
-}
-
-/// `None` unless a leader answers soon.
-async fn leaders_status(home: &Home) -> Option<ClusterStatus> {
-    let cluster = Cluster::connect(&home.cluster_file().ok()?).ok()?;
-    let answer = cluster.request(ShardId::CLUSTER, metadata::Request::Status, LEADER_TIMEOUT).await;
-    let Ok(Response::Status(status)) = answer else { return None };
-    Some(*status)
+    contact::leaders_view(home).await.is_some_and(|view| view.is_formed)
 }
 
 async fn servers_of_first(
@@ -257,6 +253,10 @@ async fn depart(home: &Home, record: &Record) -> Result<()> {
     let mut waiting = Waiting::new();
     let mut standing = registrar.poll(record).await?;
     while !waiting.is_over(&standing).await? {
+        ensure!(
+            !standing.is_needed,
+            "this host's storage node is down, and has the only replica of some groups. {STRANDED}"
+        );
         standing = registrar.poll(record).await?;
     }
     ensure!(standing.stage == Stage::Left, "the cluster has too few hosts without this one; let another join first");

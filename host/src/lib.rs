@@ -18,6 +18,7 @@
 mod address;
 mod admission;
 mod agent;
+mod application;
 mod caller;
 mod contact;
 mod create;
@@ -36,12 +37,15 @@ mod registrar;
 mod registry;
 mod rejoin;
 mod remove;
+mod renumber;
 mod roster_file;
 mod seat;
 mod servers;
 mod services;
 mod shards;
 mod start;
+mod stores;
+mod succession;
 mod tokens;
 mod update;
 

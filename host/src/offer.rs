@@ -5,6 +5,7 @@ use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::Resources;
 use holdfast_args::hosts::Host;
 use holdfast_client::MetadataAddress;
+use holdfast_metadata_server::hosts::machine_of;
 use holdfast_rpc::Role;
 use holdfast_setup::layout;
 use serde::{Deserialize, Serialize};
@@ -77,7 +78,7 @@ impl Offer {
         let mut new = self.clone();
         let former = [&self.metadata_address, &self.storage_address, &self.registrar_address];
         if let Some(host) = given.address.clone().map(Ok).or_else(|| (!has_former).then(host)).transpose()? {
-            let with_port = |old: &String| format!("{}:{}", host.name(), old.rsplit(':').next().unwrap_or_default());
+            let with_port = |old: &String| with_machine(old, host.name());
             [new.metadata_address, new.storage_address, new.registrar_address] =
                 if host.first_port().is_some() { addresses(&host)? } else { former.map(with_port) };
         }
@@ -155,6 +156,11 @@ pub fn registrars_beside(servers: &[MetadataAddress]) -> Vec<String> {
     let usual = hosts.iter().filter(|host| host.first_port() == Some(PORTS[0]));
     let in_a_row = hosts.iter().filter_map(|host| registrar_of(host).ok());
     usual.map(|host| format!("{}:{}", host.name(), PORTS[2])).chain(in_a_row).collect()
+}
+
+/// `HOST:PORT` on another machine.
+pub fn with_machine(address: &str, name: &str) -> String {
+    format!("{name}{}", &address[machine_of(address).len()..])
 }
 
 /// The registrar of a host with this `--address`.

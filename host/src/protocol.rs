@@ -8,7 +8,7 @@ use holdfast_wire::authority::{Application, Certified};
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::{Host, Profile, Stage};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The type of all its messages. No [`holdfast_wire::kind::Kind`] comes near it.
 pub const KIND: u16 = 0x4853;
@@ -139,6 +139,9 @@ pub struct Applying {
     /// The storage nodes whose data is on its disks.
     #[serde(default)]
     pub found: Vec<u64>,
+    /// Which of their disks it has.
+    #[serde(default)]
+    pub found_disks: Vec<(u64, DiskId)>,
 }
 
 /// What a new host gets.
@@ -148,6 +151,9 @@ pub struct Welcome {
     pub replicas: u32,
     pub client: Certified,
     pub storage: Option<Grant>,
+    /// The disks of that node which have the last replica of a group, and which the host lacks.
+    #[serde(default)]
+    pub lacking_disks: BTreeSet<DiskId>,
 }
 
 /// A new server.
@@ -190,6 +196,12 @@ pub struct Standing {
     /// Whether no host has joined with it.
     pub never_shared: bool,
     pub retired_disks: BTreeSet<DiskId>,
+    /// Where the metadata servers are.
+    pub addresses: BTreeMap<u64, String>,
+    /// Whether its storage node is down, and has the last replica of a group.
+    pub is_needed: bool,
+    /// Whether the cluster lacks blocks, which the disks of a removed host may have. `None` if that is unknown.
+    pub lacks_data: Option<bool>,
 }
 
 /// Why a request has no answer.

@@ -5,10 +5,10 @@
 
 use crate::caller::{self, PROBE_TIMEOUT};
 use crate::desk::Desk;
-use crate::home::{Home, Record};
-use crate::office;
+use crate::home::Home;
 use crate::protocol::{Failure, KIND, Request};
 use crate::registry::Registry;
+use crate::{office, roster_file};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use holdfast_client::RequestError;
@@ -21,7 +21,7 @@ use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, StoragePlace};
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::CredentialId;
-use holdfast_wire::hosts::Purpose;
+use holdfast_wire::hosts::{HostRequest, Purpose};
 use holdfast_wire::kind::Kind;
 use holdfast_wire::metadata::{self, MetadataError};
 use serde_json::json;
@@ -84,10 +84,10 @@ pub async fn run(home: &Home) -> Result<()> {
 fn outfit(home: &Home) -> impl PartialEq + use<> {
     let files =
         ["admin/key.pem", "client/ca.pem", "ca/ca.key"].map(|name| std::fs::read(home.directory().join(name)).ok());
-    (files, home.record().ok().flatten().as_ref().map(Record::own_registrar))
+    (files, home.record().ok().flatten().map(|record| (record.own_registrar(), record.storage)))
 }
 
-/// Returns when the outfit changes.
+/// Returns when the outfit changes, or the address of a metadata server.
 async fn serve(home: &Home, nonce: u64) -> Result<()> {
     let first_outfit = outfit(home);
     let record = home.record()?.filter(|record| record.administers || record.is_first);
@@ -101,7 +101,7 @@ async fn serve(home: &Home, nonce: u64) -> Result<()> {
     let registry = Registry::connect(home, record, nonce)?;
     let mut registrar =
         Registrar { registry, desk: Desk::default(), obstacle: None, denied: None, failures: Vec::new() };
-    while outfit(home) == first_outfit {
+    while outfit(home) == first_outfit && !registrar.registry.has_outdated_address() {
         registrar.tend().await;
         registrar.answer(&mut calls).await;
     }
@@ -187,6 +187,9 @@ impl Registrar<'_> {
             let until = started + if is_busy { PAUSE_BUSY } else { PAUSE_IDLE };
             let Ok(Some((from, request, respond))) = tokio::time::timeout_at(until, calls.recv()).await else { return };
             let answer = match &self.obstacle {
+                Some(Failure::OnlyFirst) if roster_file::exists(self.registry.home) => {
+                    Err(Failure::Busy("this host is taking over the list of hosts".into()))
+                }
                 Some(obstacle) => Err(obstacle.clone()),
                 None => self.desk.answer(&mut self.registry, from, request).await.map_err(|error| failure(&error)),
             };
@@ -205,6 +208,9 @@ fn request_for(step: Step) -> metadata::Request {
     match step {
         Step::AddServer { new, replaces } => new.request(replaces.map(ServerId)),
         Step::RemoveServer { id } => metadata::Request::RemoveServer { server: ServerId(id) },
+        Step::MoveServer { id, address } => {
+            metadata::Request::Hosts(HostRequest::MoveServer { server: ServerId(id), address })
+        }
         Step::RemoveNode { id } => {
             metadata::Request::PlaceStorage { node: NodeId(id), place: StoragePlace::Leaving { successor: None } }
         }

@@ -6,14 +6,16 @@
 
 use crate::home::{self, Home, Record};
 use crate::protocol::Failure;
-use crate::{caller, office, roster_file};
+use crate::{caller, office, roster_file, succession};
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
+use holdfast_metadata_server::health::Code;
 use holdfast_metadata_server::hosts::{ABSENT_AFTER, View, members, seats};
 use holdfast_rpc::{PeerIdentity, Role, ca};
 use holdfast_setup::layout;
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::authority::{Application, Certified, LIFETIME_DEFAULT, Validity};
+use holdfast_wire::health::{Finding, Health, Severity};
 use holdfast_wire::hosts::{Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
@@ -23,6 +25,8 @@ use std::time::{Duration, Instant};
 
 /// How long the leader may take to answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The refusal of a host that a roster in a file cannot list.
+pub const UNLISTED: &str = "the first host does not know this host; run on a voter: holdfast admin upgrade finalize";
 
 /// The roster and the cluster as they were last seen.
 pub struct Registry<'a> {
@@ -32,6 +36,8 @@ pub struct Registry<'a> {
     pub file: ClusterFile,
     pub roster: Roster,
     pub view: View,
+    /// Whether blocks are missing, if that is known.
+    pub lacks_data: Option<bool>,
     /// Whether this registrar is the one that adds and removes servers.
     pub has_duty: bool,
     /// The candidates that did not answer when it last had the duty, and since when.
@@ -39,6 +45,8 @@ pub struct Registry<'a> {
     /// When the roster or the cluster was last seen to change.
     pub changed: Instant,
     cluster: Cluster,
+    /// Where that connection looks for each metadata server. It never changes an address.
+    connected: BTreeMap<u64, String>,
     /// Tells this registrar from the others.
     nonce: u64,
     /// `None` while the roster is in the first host's file.
@@ -55,9 +63,11 @@ impl<'a> Registry<'a> {
             home,
             record,
             cluster: Cluster::connect(&file)?,
+            connected: file.metadata.iter().map(|at| (at.id, at.address.clone())).collect(),
             file,
             roster: Roster::default(),
             view: View::default(),
+            lacks_data: None,
             has_duty: false,
             silent: BTreeMap::new(),
             changed: Instant::now(),
@@ -67,8 +77,19 @@ impl<'a> Registry<'a> {
         })
     }
 
+    /// Whether the cluster file now has another address for a server that this registry knows.
+    pub fn has_outdated_address(&self) -> bool {
+        let differs = |at: &MetadataAddress| self.connected.get(&at.id).is_some_and(|known| *known != at.address);
+        self.home.cluster_file().is_ok_and(|file| file.metadata.iter().any(differs))
+    }
+
     pub fn is_replicated(&self) -> bool {
         self.version.is_some()
+    }
+
+    /// Whether the roster may lack hosts. The first host's own file has them all.
+    pub fn takes_enrolments(&self) -> bool {
+        self.is_replicated() || !self.record.is_first
     }
 
     /// A host's secret as the roster has it.
@@ -80,8 +101,8 @@ impl<'a> Registry<'a> {
     pub fn caller(&self, secret: &str) -> Result<(u64, Host)> {
         match members::find(&self.roster, &self.stored(secret)) {
             Some((id, host)) => Ok((id, host.clone())),
-            None if self.is_replicated() => bail!(Failure::Unknown),
-            None => bail!("the first host does not know this host; run on a voter: holdfast admin upgrade finalize"),
+            None if self.takes_enrolments() => bail!(Failure::Unknown),
+            None => bail!(UNLISTED),
         }
     }
 
@@ -116,13 +137,23 @@ impl<'a> Registry<'a> {
         let is_replicated = self.is_replicated() || self.has_level().await?;
         let reading = if is_replicated { self.take_over().await? } else { self.read_file()? };
         // The map comes first, or a shard that begins between the two requests would look lost.
-        let terms = self.cluster.map(LEADER_TIMEOUT).await?.service_terms;
+        let map = self.cluster.map(LEADER_TIMEOUT).await?;
         let status = self.status().await?;
         let mut view = View::of(&status.status);
+        view.note_replicas(&map);
+        view.dialled = self.home.cluster_file()?.metadata.into_iter().map(|at| (at.id, at.address)).collect();
+        view.note_moves(&reading.roster, status.level.has(Feature::MovedServers));
+        if !is_replicated {
+            self.check_file(&reading.roster, &view, &status).await?;
+        }
         self.cluster.learn(&view.addresses.iter().map(|(id, at)| (ServerId(*id), at.clone())).collect());
+        for (id, address) in &view.addresses {
+            self.connected.entry(*id).or_insert_with(|| address.clone());
+        }
         view.shards = status.extensions.get()?.unwrap_or_default();
         let in_use = view.shards.ids();
-        view.lost = terms.iter().map(|(shard, _)| shard).filter(|shard| !in_use.contains(shard)).collect();
+        view.lost = map.service_terms.iter().map(|(shard, _)| shard).filter(|shard| !in_use.contains(shard)).collect();
+        self.lacks_data = status.extensions.get::<Health>()?.and_then(|health| lacks_data(&health.findings));
         view.prepared = layout::ids(self.home.directory())?;
         if reading.roster != self.roster {
             self.changed = Instant::now();
@@ -150,6 +181,21 @@ impl<'a> Registry<'a> {
             Ok(_) | Err(RequestError::Refused(_)) => Ok(self.status().await?.level.has(Feature::Hosts)),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Gives up this host's file if a voter has begun another, as it does when it removes this host.
+    async fn check_file(&self, roster: &Roster, view: &View, status: &ClusterStatusV2) -> Result<()> {
+        let Some(record) = self.home.record()? else { return Ok(()) };
+        let upgraded = status.metadata_builds.iter().filter(|(_, build)| build.knows(Feature::Hosts));
+        let upgraded = upgraded.map(|(id, _)| id.0).collect();
+        // Once the upgrade is finalized, the others answer without any file, and this one must be handed over.
+        if succession::is_superseded(self.home, &record, roster, view, &upgraded).await? && !self.has_level().await? {
+            let _lock = self.home.lock_own()?;
+            roster_file::remove(self.home)?;
+            tracing::warn!("another voter has taken over the list of hosts");
+            bail!(Failure::OnlyFirst);
+        }
+        Ok(())
     }
 
     fn read_file(&mut self) -> Result<Reading> {
@@ -276,6 +322,14 @@ impl<'a> Registry<'a> {
         let validity = expires.then_some(Validity { issued: 0, lifetime: LIFETIME_DEFAULT, wall: application.wall });
         office::certify(self.home, who, &application, validity)
     }
+}
+
+/// Only a healthy cluster is known to have all its data, because a node that is down reports no damage.
+fn lacks_data(findings: &[Finding]) -> Option<bool> {
+    if findings.iter().any(|found| Code::BlocksDamaged.matches(found) || Code::GroupsNeedRecovery.matches(found)) {
+        return Some(true);
+    }
+    findings.iter().all(|found| found.severity < Severity::Degraded).then_some(false)
 }
 
 fn digest(secret: &str) -> String {

@@ -4,16 +4,17 @@
 //! | --- | --- |
 //! | a member | takes the given address, disks and labels, even with an expired token |
 //! | removed but not yet replaced, revoked, or has missed a rotation | shows the token, and keeps its id and data |
-//! | a copy of a running host, or removed and replaced | deletes its files, and joins as a new host |
+//! | a member without its node's disks, but with those of a node that is down | shows the token, and goes on as that node |
+//! | a copy of a running host, or removed and replaced | deletes its files, and joins as a new host. Data that the cluster may lack stays |
 //! | unknown to the cluster | keeps only its data, and joins like a reinstalled host |
 
 use crate::caller::{self, Caller, Unanswered};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::{Request, Returning, Welcome};
-use crate::services::Services;
-use crate::{contact, credential, leave, servers, start, update};
-use anyhow::{Result, bail, ensure};
-use holdfast_args::HostJoin;
+use crate::services::{Service, Services};
+use crate::{address, application, contact, credential, leave, offer, servers, start, stores, update};
+use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::ca::Applicant;
 use holdfast_setup::layout;
@@ -45,6 +46,9 @@ pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJo
     let is_left = standing.as_ref().is_ok_and(|listed| listed.stage == Stage::Left);
     // Until the upgrade is finalized, a first host without servers is needed for its roster.
     if is_left && !crate::roster_file::exists(home) {
+        if standing.is_ok_and(|listed| listed.lacks_data != Some(false)) {
+            return keep_only_data(home, record).map(|()| None);
+        }
         return leave::clear(home, record).map(|()| None);
     }
     if standing.as_ref().is_err_and(caller::is_unknown) {
@@ -69,8 +73,41 @@ pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJo
             standing = bearer.poll(&record).await;
         }
     }
+    if standing.is_ok() && !stores::in_place_of_own(home, &record, &join.resources.disks).await.is_empty() {
+        exchange_node(home, &mut record, bearer, &join.resources).await?;
+        standing = bearer.poll(&record).await;
+    }
     update::apply(home, &mut record, standing, &join.resources, &[]).await?;
     Ok(Some(record))
+}
+
+/// Gives up this host's storage node, which has no disk here, for the one whose disks it has. The metadata server stays.
+async fn exchange_node(home: &Home, record: &mut Record, bearer: &Caller, given: &Resources) -> Result<()> {
+    ensure!(
+        !credential::is_in_use(home),
+        "this host gets another id and key; unmount its volumes, and repeat this command"
+    );
+    let (former, before) = record.storage.zip(record.offer.as_ref()).context("this host has no servers")?;
+    let services = Services::of(home);
+    services.stop(Service::Storage(former))?;
+    let mut offer =
+        before.changed(given, contact::has_address(home, record), || address::towards(&record.registrar))?;
+    if !given.disks.is_empty() {
+        offer.disks = offer::prepare_disks(given, services.has_systemd())?;
+        offer.pools.clone_from(&given.pools);
+    }
+    let mut new = Record { offer: Some(offer), last_disk: 0, removed_disks: Default::default(), ..record.clone() };
+    let admitted = application::send(home, &new, bearer).await?;
+    new.storage = admitted.node();
+    admitted.write_storage(home, &new)?;
+    credential::replace(home, &admitted.client)?;
+    home.save(&new)?;
+    if new.storage != Some(former) {
+        layout::retire(home.directory(), "storage", former)?;
+        eprintln!("This host no longer runs storage node {former}. Keep any data of it until the cluster is healthy.");
+    }
+    *record = new;
+    Ok(())
 }
 
 async fn clear_copy(home: &Home, record: Record) -> Result<Option<Record>> {
@@ -109,6 +146,11 @@ async fn forget(home: &Home, mut record: Record, bearer: &Caller) -> Result<()> 
         Ok(()) => bail!("the cluster has just listed this host; repeat this command"),
     }
     leave::refuse_voter(home, &record).await?;
+    keep_only_data(home, record)
+}
+
+/// Stops the services. The attempt to join that follows deletes all files but the stores.
+fn keep_only_data(home: &Home, record: Record) -> Result<()> {
     leave::stop(&Services::of(home), &record, true)?;
     let is_running =
         servers::configured_disks(home, &record).unwrap_or_default().iter().any(|disk| servers::is_open(disk));

@@ -1,11 +1,11 @@
 //! `holdfast host remove`: takes another host out of the cluster, and says what that host still knows.
 
-use crate::caller::Caller;
+use crate::caller::{Caller, Unanswered};
 use crate::home::Home;
-use crate::leave::{Confirm, Waiting};
+use crate::leave::{Confirm, STRANDED, Waiting};
 use crate::paths::host_command;
 use crate::protocol::{Described, Order, Request};
-use crate::tokens;
+use crate::{succession, tokens};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::{HostRemoval, TOKEN_LIFETIME};
 use holdfast_client::Cluster;
@@ -24,15 +24,23 @@ pub async fn run(
     let record = home.member()?;
     let registrar = Caller::of_administrator(home, &record)?;
     let request = |order| Request::Order { secret: record.secret.clone(), order };
-    let Described { id, host, standing } =
-        registrar.ask(&request(Order::Describe { host: removal.id.clone() })).await?;
+    let describe = request(Order::Describe { host: removal.id.clone() });
+    let Described { id, host, standing } = match registrar.ask(&describe).await {
+        Err(error) if matches!(error.downcast_ref(), Some(Unanswered::OnlyFirst)) => {
+            let id = succession::inherit(home, &record, &removal.id, confirm).await?;
+            registrar.ask(&request(Order::Describe { host: id.to_string() })).await?
+        }
+        answer => answer?,
+    };
     ensure!(
         record.storage != Some(id),
         "host {id} is this host; run `holdfast host leave`, or remove it on another voter"
     );
     if host.stage == Stage::Member {
         let label = format!("{} {}", host.profile.name, standing.address);
-        confirm(&format!("This removes host {id} ({}) permanently, and ends its mounts.", escape::line(label.trim())))?;
+        let warning = if standing.is_needed { " It has the only replica of some groups." } else { "" };
+        let label = escape::line(label.trim());
+        confirm(&format!("This removes host {id} ({label}) permanently, and ends its mounts.{warning}"))?;
     }
     registrar.ask::<()>(&request(Order::Remove { id })).await?;
     if host.credential.is_some() {
@@ -42,8 +50,8 @@ pub async fn run(
     let Described { host, standing, .. } = loop {
         let now: Described = registrar.ask(&request(Order::Describe { host: id.to_string() })).await?;
         let is_cut_off = !now.standing.votes && !now.standing.is_up;
-        // A rotation does not wait for the rebuild.
-        if (removal.rotate_ca && is_cut_off) || waiting.is_over(&now.standing).await? {
+        // A rotation does not wait for the rebuild, and a last replica would hold that up for ever.
+        if ((removal.rotate_ca || now.standing.is_needed) && is_cut_off) || waiting.is_over(&now.standing).await? {
             break now;
         }
     };
@@ -55,6 +63,9 @@ pub async fn run(
             println!("host {id} was removed, and the other hosts are rebuilding its data")
         }
         Stage::Lost => println!("host {id} was removed; its data is rebuilt once another has joined, at any address"),
+    }
+    if standing.is_needed {
+        println!("Some groups wait, because it has their only replica. {STRANDED}");
     }
     if removal.rotate_ca {
         if standing.is_up {

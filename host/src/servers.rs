@@ -14,8 +14,10 @@ use holdfast_setup::layout;
 use holdfast_storage_server::CONSENT;
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config as storage;
+use holdfast_types::DiskId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
@@ -48,13 +50,6 @@ pub fn configured_disks(home: &Home, record: &Record) -> Result<Vec<PathBuf>> {
     Ok(config.disks.iter().map(|disk| home.server("storage", config.id).join(&disk.path)).collect())
 }
 
-/// The data that earlier nodes of a cluster have left on these disks, or in the default place.
-pub fn stores(home: &Home, disks: &[PathBuf], cluster: &str) -> Vec<(PathBuf, DiskIdentity)> {
-    let on_disks = disks.iter().flat_map(|disk| home::entries(disk, |name| name.starts_with("holdfast-")));
-    let owner = |path: &Path| DiskIdentity::of_directory(path).filter(|owner| owner.cluster.to_string() == cluster);
-    on_disks.chain(home.default_disks()).filter_map(|path| owner(&path).map(|owner| (path, owner))).collect()
-}
-
 pub fn has_store(path: &Path) -> bool {
     DiskIdentity::of_directory(path).is_some()
 }
@@ -79,31 +74,41 @@ pub fn declare_new(path: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Writes the directory of the storage node that the record names. It takes over the data that it finds of that node.
-pub fn write_storage(home: &Home, record: &Record, mut config: storage::Config, issued: &Issued) -> Result<()> {
+/// Writes the directory of the storage node that the record names. It takes over the stores of that node among `found`.
+/// An empty directory first stands for a `lacking` disk, which the node then waits for.
+pub fn write_storage(
+    home: &Home,
+    record: &Record,
+    mut config: storage::Config,
+    issued: &Issued,
+    found: &[(PathBuf, DiskIdentity)],
+    lacking: &BTreeSet<DiskId>,
+) -> Result<()> {
     let offer = record.offer.as_ref().context("this host has no servers")?;
     layout::write_certificate(&home.server("storage", config.id), issued)?;
-    let planned = disks(home, record);
-    let pool = |path: &PathBuf| offer.pool_of(planned.iter().position(|other| other == path)?);
+    // Of two disks that contain a path, the inner one has it.
+    let disk_of = |path: &Path| {
+        (0..offer.disks.len()).filter(|at| path.starts_with(&offer.disks[*at])).max_by_key(|at| &offer.disks[*at])
+    };
+    let pool = |path: &Path| offer.pool_of(if offer.disks.is_empty() { 0 } else { disk_of(path)? });
     config.disks.clear();
-    for (path, owner) in stores(home, &offer.disks, &record.cluster) {
-        if owner.node == config.node_id() {
-            config.disks.push(storage::DiskConfig::new(owner.disk.0, path.clone(), pool(&path)));
-        } else if !is_open(&path) {
-            eprintln!(
-                "holdfast: {path:?} is left from storage node {}; delete it once the cluster is healthy",
-                owner.node.0
-            );
+    for (path, owner) in found.iter().filter(|(_, owner)| owner.node.0 == config.id) {
+        if config.disks.iter().all(|disk| disk.disk_id() != owner.disk) {
+            config.disks.push(storage::DiskConfig::new(owner.disk.0, path.clone(), pool(path)));
         }
     }
-    let is_reinstalled = !config.disks.is_empty();
-    for path in planned.iter().filter(|path| !has_store(path)) {
-        layout::create_private(path)?;
-        if is_reinstalled {
-            declare_new(path)?;
+    let is_reinstalled = !config.disks.is_empty() || !lacking.is_empty();
+    for path in disks(home, record) {
+        if has_store(&path) || config.disks.iter().any(|disk| disk_of(&disk.path) == disk_of(&path)) {
+            continue;
         }
-        let id = (1..).find(|id| config.disks.iter().all(|disk| disk.id != *id)).expect("ids do not run out");
-        config.disks.push(storage::DiskConfig::new(id, path.clone(), pool(path)));
+        layout::create_private(&path)?;
+        let mut ids = lacking.iter().map(|disk| disk.0).chain(1..);
+        let id = ids.find(|id| config.disks.iter().all(|disk| disk.id != *id)).expect("ids do not run out");
+        if is_reinstalled && !lacking.contains(&DiskId(id)) {
+            declare_new(&path)?;
+        }
+        config.disks.push(storage::DiskConfig::new(id, path.clone(), pool(&path)));
     }
     config.labels.clone_from(&offer.labels);
     offer.place_metrics(&mut config.telemetry_address, Role::Storage)?;
@@ -141,6 +146,19 @@ pub fn point_at(home: &Home, record: &Record, servers: &[MetadataAddress]) -> Re
         rewrite_storage(home, &storage::Config { metadata: metadata.collect(), ..read_storage(home, record)? })?;
     }
     layout::rewrite(&home.cluster_path(), servers)
+}
+
+/// Gives this host's metadata server these addresses of itself and its peers.
+pub fn point_metadata(config: &mut metadata::Config, servers: &[MetadataAddress]) {
+    for MetadataAddress { id, address } in servers.iter().cloned() {
+        if id == config.id {
+            config.address.clone_from(&address);
+        }
+        match config.servers.iter_mut().find(|known| known.id == id) {
+            Some(known) => known.address = address,
+            None => config.servers.push(metadata::Server { id, address }),
+        }
+    }
 }
 
 /// Writes the directory of a metadata server that has never run.

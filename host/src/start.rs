@@ -4,7 +4,7 @@ use crate::findings::Growth;
 use crate::home::{Home, Record};
 use crate::paths::quote;
 use crate::services::{Service, Services};
-use crate::{contact, servers};
+use crate::{contact, servers, stores};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
 use holdfast_setup::layout;
@@ -50,8 +50,9 @@ pub fn services(home: &Home, record: &Record, services: &Services<'_>) -> Result
     Ok(())
 }
 
-/// With systemd, waits until the host serves, and says what the cluster still lacks. Otherwise prints its commands.
-pub async fn report(home: &Home, record: &Record, services: &Services<'_>) -> Result<()> {
+/// Says what this host is, and which data on its disks it does not use. Without systemd, prints its commands.
+pub async fn describe(home: &Home, record: &Record, services: &Services<'_>) {
+    stores::name_unused(home, record).await;
     let cluster = &record.cluster;
     match record.offer.as_ref().zip(record.storage) {
         Some((offer, id)) => {
@@ -65,9 +66,17 @@ pub async fn report(home: &Home, record: &Record, services: &Services<'_>) -> Re
     if let Some(obstacle) = services.obstacle() {
         eprintln!("Nothing was started: {obstacle}. Keep these commands running, and start them at each boot:");
         of(record).for_each(|service| eprintln!("    {}", services.command(service)));
+    }
+}
+
+/// Describes the host. With systemd, also waits until it serves, and says what the cluster still lacks.
+pub async fn report(home: &Home, record: &Record, services: &Services<'_>) -> Result<()> {
+    describe(home, record, services).await;
+    let Some(node) = record.storage.filter(|_| services.has_systemd()) else { return Ok(()) };
+    if record.is_moving && !record.former_addresses.is_empty() {
+        eprintln!("The cluster serves once most voters know the new addresses; see `holdfast admin status`.");
         return Ok(());
     }
-    let Some(node) = record.storage else { return Ok(()) };
     let status = wait(home, record, node).await?;
     let growth = Growth::of(&status, record.replicas);
     if growth.is_formed {

@@ -5,22 +5,42 @@
 use crate::caller::{Caller, Unanswered};
 use crate::home::{Home, Record};
 use crate::offer::Offer;
+use crate::paths::{host_command, quote};
 use crate::protocol::{Change, Request, Standing};
+use crate::renumber::{self, Moves};
 use crate::services::{Service, Services};
-use crate::{address, contact, credential, disks, roster_file, seat, servers, start};
-use anyhow::{Context, Result, ensure};
+use crate::{address, contact, credential, disks, roster_file, seat, servers, start, stores};
+use anyhow::{Context, Error, Result, bail, ensure};
 use holdfast_args::{HostUpdate, Resources};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::Role;
 use holdfast_terminal::error::format_chain;
 use std::path::PathBuf;
 
+const COPY: &str = "this machine is a copy of a host that runs. To make it a new host, make a token with `holdfast host \
+                    token` on a voter, and run here: holdfast host join TOKEN";
+
+/// What a host knows of its cluster while it changes.
+enum Contact {
+    /// A registrar has answered.
+    Listed(Box<Standing>),
+    /// None has.
+    Cut,
+    /// None can, until enough hosts know of these moves.
+    Moved(Moves),
+}
+
 /// Runs `holdfast host update`.
 pub async fn run(home: &Home, update: &HostUpdate) -> Result<()> {
     let lock = home.lock()?;
     let mut record = home.member()?;
-    ensure!(record.storage.is_some(), "this host only mounts, and has nothing to change");
-    own_host(home, &mut record, &update.resources, &update.removed_disks).await?;
+    if !update.moved.is_empty() {
+        with_moves(home, &mut record, Moves::given(&update.moved)?, &update.resources).await?;
+    } else if record.storage.is_some() {
+        own_host(home, &mut record, &update.resources, &update.removed_disks).await?;
+    } else {
+        bail!("this host only mounts, and has nothing to change. {}", renumber::advice(home, None)?);
+    }
     drop(lock);
     start::report(home, &record, &Services::of(home)).await
 }
@@ -30,12 +50,42 @@ pub async fn own_host(home: &Home, record: &mut Record, given: &Resources, remov
     start::before_change(home, record)?;
     let registrar = Caller::of_member(home, record)?;
     let standing = contact::standing(home, record, &registrar, None).await;
-    ensure!(
-        !contact::is_copy(home, record, &registrar, standing.as_ref().ok()).await,
-        "this machine is a copy of a host that runs. To make it a new host, make a token with `holdfast host token` on a \
-         voter, and run here: holdfast host join TOKEN"
-    );
+    ensure!(!contact::is_copy(home, record, &registrar, standing.as_ref().ok()).await, COPY);
+    if let Some((path, owner)) = stores::in_place_of_own(home, record, &given.disks).await.first() {
+        let disks: String = given.disks.iter().map(|disk| format!(" --disk {}", quote(disk))).collect();
+        bail!(
+            "this host has no disk of its own storage node, but {} is disk {} of storage node {}, which is down. Nothing was \
+             changed. To go on as that node, make a token with `holdfast host token` on a voter, and run here: {}",
+            quote(path),
+            owner.disk.0,
+            owner.node.0,
+            host_command(home.directory(), &format!("join TOKEN{disks}"))
+        );
+    }
     apply(home, record, standing, given, removed).await
+}
+
+/// Follows `--moved`, without asking a registrar.
+async fn with_moves(home: &Home, record: &mut Record, moves: Moves, given: &Resources) -> Result<()> {
+    let listed = home.cluster_file()?.metadata;
+    ensure!(
+        listed.iter().any(|server| moves.target(&server.address, record).is_some()),
+        "--moved names the former address of no voter. {}",
+        renumber::advice(home, None)?
+    );
+    let Some(before) = record.offer.clone() else {
+        ensure!(given.disks.is_empty() && given.address.is_none(), "this host only mounts, and has no disk or address");
+        let servers = moves.apply(record, &listed, None);
+        home.save(record)?;
+        report_servers(&servers);
+        return servers::point_at(home, record, &servers);
+    };
+    ensure!(!contact::is_copy(home, record, &Caller::of_member(home, record)?, None).await, COPY);
+    let own = moves.target(&before.storage_address, record).map(str::parse).transpose().map_err(Error::msg)?;
+    let keeps_address = own.is_none() && contact::has_address(home, record);
+    let servers = moves.apply(&mut record.clone(), &listed, None);
+    let offer = before.changed(given, keeps_address, || own.map_or_else(|| find_address(record, &servers), Ok))?;
+    change(home, record, offer, &Contact::Moved(moves), given).await
 }
 
 /// Makes the changes, and starts the services. Without a `standing`, it does what needs no registrar.
@@ -46,31 +96,75 @@ pub async fn apply(
     given: &Resources,
     removed: &[PathBuf],
 ) -> Result<()> {
-    let services = Services::of(home);
-    let Some(before) = record.offer.clone() else { return start::services(home, record, &services) };
-    let has_former = contact::has_address(home, record);
-    let offer = before.changed(given, has_former, || find_address(home, record))?;
-    let is_moved = offer.storage_address != before.storage_address;
-    let is_alone = home.cluster_file()?.metadata.iter().all(|server| Some(server.id) == record.metadata);
-    // Such a host's own registrar is the only one, and cannot start before the files have the new address.
-    let may_move_first = is_alone || roster_file::exists(home);
-    let standing = match standing {
-        Ok(standing) => Some(standing),
-        Err(error) if !removed.is_empty() || (is_moved && !(may_move_first && error.is::<Unanswered>())) => {
-            return Err(error);
-        }
-        Err(_) if is_moved => None,
-        Err(error) => {
-            eprintln!("holdfast: warning: {}", format_chain(&error));
-            None
-        }
+    let Some(before) = record.offer.clone() else { return start::services(home, record, &Services::of(home)) };
+    let listed = home.cluster_file()?.metadata;
+    let offer = before.changed(given, contact::has_address(home, record), || find_address(record, &listed))?;
+    let contact = match standing {
+        Ok(standing) => Contact::Listed(standing.into()),
+        Err(error) if !removed.is_empty() => return Err(error),
+        Err(error) => without_registrar(home, record, &before, &offer, error).await?,
     };
+    let is_moved_alone = offer.storage_address != before.storage_address && is_alone(home, record)?;
+    change(home, record, offer, &contact, given).await?;
+    let Contact::Listed(standing) = contact else { return Ok(()) };
+    if is_moved_alone {
+        return Ok(());
+    }
+    let registrar = Caller::of_member(home, record)?;
+    credential::follow(home, record, &registrar, &standing).await?;
+    seat::take(home, record, &registrar).await?;
+    disks::remove(home, record, &standing, &given.disks, removed).await
+}
 
+/// Whether this host has the cluster's only metadata server.
+fn is_alone(home: &Home, record: &Record) -> Result<bool> {
+    Ok(home.cluster_file()?.metadata.iter().all(|server| Some(server.id) == record.metadata))
+}
+
+/// Decides how far a host may change although no registrar has answered.
+async fn without_registrar(home: &Home, record: &Record, old: &Offer, new: &Offer, error: Error) -> Result<Contact> {
+    let (old, new) = (old.storage_address.as_str(), new.storage_address.as_str());
+    if old == new {
+        // A command was interrupted before all files had the new addresses.
+        if record.is_moving && record.needs_restart && !record.former_addresses.is_empty() {
+            return Ok(Contact::Moved(Moves::recorded(record)));
+        }
+        eprintln!("holdfast: warning: {}", format_chain(&error));
+        return Ok(Contact::Cut);
+    }
+    let Some(problem) = error.downcast_ref::<Unanswered>() else { return Err(error) };
+    if matches!(problem, Unanswered::Unreachable(_))
+        && !contact::has_address(home, record)
+        && let Some(moves) = renumber::presume(home, record, old, new).await?
+    {
+        eprintln!(
+            "No voter answers in this host's former network, so all are presumed to have moved with it. Correct this list \
+             if they have not. It is also the command for the hosts that only mount: {}",
+            moves.command(home)
+        );
+        return Ok(Contact::Moved(moves));
+    }
+    // Such a host's own registrar is the only one, and cannot start before the files have the new address.
+    if is_alone(home, record)? || roster_file::exists(home) {
+        return Ok(Contact::Cut);
+    }
+    match problem {
+        Unanswered::Distrusted(_) | Unanswered::Older => Err(error),
+        _ => bail!("{}. {}", format_chain(&error), renumber::advice(home, Some((old, new)))?),
+    }
+}
+
+/// Writes the record and the configurations, and restarts what has changed.
+async fn change(home: &Home, record: &mut Record, offer: Offer, contact: &Contact, given: &Resources) -> Result<()> {
+    let before = record.offer.clone().context("this host has no servers")?;
+    let is_moved = offer.storage_address != before.storage_address;
+    let has_former = contact::has_address(home, record);
+    let listed = home.cluster_file()?.metadata;
     let old = servers::read_storage(home, record)?;
     let mut config = old.clone();
     let registrar = Caller::of_member(home, record)?;
     record.offer = Some(offer.clone());
-    let is_replaced = disks::add(record, &mut config, given, services.has_systemd())?;
+    let is_replaced = disks::add(home, record, &mut config, given).await?;
     if !given.labels.is_empty() {
         config.labels.clone_from(&given.labels);
     }
@@ -83,38 +177,56 @@ pub async fn apply(
         offer.place_metrics(&mut config.telemetry_address, Role::Storage)?;
     }
     servers::check_storage(&config)?;
-    match &standing {
-        Some(listed) if is_moved || !(listed.address.is_empty() || listed.address == offer.storage_address) => {
+    let is_registrar = record.registrar == before.registrar_address;
+    // Otherwise a metadata server keeps its address, and the cluster gives this host a new server.
+    let mut servers = is_alone(home, record)?.then(|| listed.clone());
+    match contact {
+        Contact::Listed(now) if is_moved || !(now.address.is_empty() || now.address == offer.storage_address) => {
             announce(record, &registrar, has_former).await?;
         }
-        Some(_) => {}
-        None => record.is_moving |= is_moved,
+        Contact::Listed(_) => {}
+        Contact::Cut => record.is_moving |= is_moved,
+        Contact::Moved(moves) => {
+            servers = Some(moves.apply(record, &listed, Some(&before.storage_address)));
+            record.is_moving = true;
+        }
+    }
+    for own in servers.iter_mut().flatten().filter(|server| Some(server.id) == record.metadata) {
+        own.address.clone_from(&offer.metadata_address);
     }
     if is_moved {
         eprintln!("This host moves from {} to {}.", before.storage_address, offer.storage_address);
     }
-    if record.registrar == before.registrar_address {
+    if is_registrar {
         record.registrar.clone_from(&offer.registrar_address);
     }
-    record.needs_restart |= is_replaced || config != old;
+    let is_redirected = matches!(contact, Contact::Moved(_)) && servers.as_ref().is_some_and(|new| *new != listed);
+    // A disk may have been mounted while the node ran.
+    let stores = || config.disks.iter().map(|disk| &disk.path).filter(|path| servers::has_store(path));
+    let is_mounted_late =
+        matches!(contact, Contact::Listed(now) if now.is_up) && stores().any(|path| !servers::is_open(path));
+    record.needs_restart |= is_replaced || is_mounted_late || is_redirected || config != old;
     home.save(record)?;
     if config != old {
         servers::rewrite_storage(home, &config)?;
     }
-    if record.needs_restart {
-        adjust_metadata(home, record, &offer, is_alone, sets_metrics)?;
+    if let (Contact::Moved(_), Some(servers)) = (contact, &servers) {
+        report_servers(servers);
     }
-    restart(home, record, &services)?;
-    let Some(standing) = standing.filter(|_| !(is_moved && is_alone)) else { return Ok(()) };
-    let registrar = Caller::of_member(home, record)?;
-    credential::follow(home, record, &registrar, &standing).await?;
-    seat::take(home, record, &registrar).await?;
-    disks::remove(home, record, &standing, &given.disks, removed).await
+    if record.needs_restart {
+        adjust_metadata(home, record, servers.as_deref(), sets_metrics)?;
+    }
+    restart(home, record)
+}
+
+fn report_servers(servers: &[MetadataAddress]) {
+    let addresses: Vec<&str> = servers.iter().map(|server| server.address.as_str()).collect();
+    eprintln!("This host now looks for the metadata servers at {}. Mount its volumes again.", addresses.join(", "));
 }
 
 /// The address of the route to another voter, or else this host's main one.
-fn find_address(home: &Home, record: &Record) -> Result<holdfast_args::hosts::Host> {
-    let mut others = home.cluster_file()?.metadata.into_iter().filter(|server| Some(server.id) != record.metadata);
+fn find_address(record: &Record, servers: &[MetadataAddress]) -> Result<holdfast_args::hosts::Host> {
+    let mut others = servers.iter().filter(|server| Some(server.id) != record.metadata);
     others.find_map(|server| address::towards(&server.address).ok()).map_or_else(address::main, Ok)
 }
 
@@ -125,37 +237,40 @@ pub async fn announce(record: &Record, registrar: &Caller, has_former: bool) -> 
     registrar.ask(&Request::Change { secret: record.secret.clone(), change }).await
 }
 
-/// Changes the metadata server's configuration. Only the cluster's only server takes a new address.
-fn adjust_metadata(home: &Home, record: &Record, offer: &Offer, is_alone: bool, sets_metrics: bool) -> Result<()> {
-    let Some(id) = record.metadata else { return Ok(()) };
-    // `admin metadata remove` may have retired it.
-    let Ok(old) = servers::read_metadata(home, id) else { return Ok(()) };
-    let mut config = old.clone();
-    if is_alone && config.address != offer.metadata_address {
-        servers::point_at(home, record, &[MetadataAddress { id, address: offer.metadata_address.clone() }])?;
-        config.address.clone_from(&offer.metadata_address);
-        config
-            .servers
-            .iter_mut()
-            .filter(|own| own.id == id)
-            .for_each(|own| own.address.clone_from(&offer.metadata_address));
-    }
-    if sets_metrics {
-        offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
-    }
-    // An interrupted command may have written it already.
-    if config == old && !is_alone && !sets_metrics {
-        return Ok(());
-    }
-    servers::write_config(&home.server("metadata", id), &config)?;
-    Services::of(home).restart(Service::Metadata(id), &[])
+/// Gives this host's files these metadata servers, and restarts its own servers. The caller holds the host's lock.
+pub fn redirect(home: &Home, record: &mut Record, servers: &[MetadataAddress]) -> Result<()> {
+    record.needs_restart = record.storage.is_some();
+    home.save(record)?;
+    adjust_metadata(home, record, Some(servers), false)?;
+    restart(home, record)
 }
 
-fn restart(home: &Home, record: &mut Record, services: &Services<'_>) -> Result<()> {
+/// Changes the metadata server's configuration, and restarts it. With `servers`, all files get their addresses.
+fn adjust_metadata(
+    home: &Home,
+    record: &Record,
+    servers: Option<&[MetadataAddress]>,
+    sets_metrics: bool,
+) -> Result<()> {
+    // `admin metadata remove` may have retired it.
+    let own = record.metadata.and_then(|id| servers::read_metadata(home, id).ok()).zip(record.offer.as_ref());
+    if let Some((mut config, offer)) = own.filter(|_| servers.is_some() || sets_metrics) {
+        servers::point_metadata(&mut config, servers.unwrap_or_default());
+        if sets_metrics {
+            offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
+        }
+        servers::write_config(&home.server("metadata", config.id), &config)?;
+        Services::of(home).restart(Service::Metadata(config.id), &[])?;
+    }
+    servers.map_or(Ok(()), |servers| servers::point_at(home, record, servers))
+}
+
+fn restart(home: &Home, record: &mut Record) -> Result<()> {
+    let services = Services::of(home);
     if let Some(id) = record.storage.filter(|_| record.needs_restart) {
         services.restart(Service::Storage(id), &servers::configured_disks(home, record)?)?;
         record.needs_restart = false;
         home.save(record)?;
     }
-    start::services(home, record, services)
+    start::services(home, record, &services)
 }

@@ -24,16 +24,11 @@ struct Release {
     program: PathBuf,
 }
 
-/// A release of `compat/releases.txt`, by default the previous one. It is built from git history and kept in the target
-/// folder.
+/// A release of `compat/releases.txt`, by default the previous one.
 fn release(version: Option<&str>) -> Result<Release> {
     let wanted = releases::all().into_iter().rfind(|release| version.is_none_or(|version| version == release.version));
-    let releases::Release { version, commit, level } = wanted.context("no such release")?;
-    let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
-    let mut script = Command::new(repository().join("tests/compat/release.sh"));
-    let said = script.arg(target).arg(version).stderr(Stdio::inherit()).output()?;
-    ensure!(said.status.success(), "cannot build release {version}");
-    Ok(Release { commit, level: Level(level), program: String::from_utf8(said.stdout)?.trim_end().into() })
+    let wanted = wanted.context("no such release")?;
+    Ok(Release { commit: wanted.commit, level: Level(wanted.level), program: wanted.program()? })
 }
 
 /// One kind of load: its number of runs, and its longest wait since the last check.

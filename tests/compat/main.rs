@@ -11,6 +11,7 @@ mod level_2;
 mod level_3;
 mod level_4;
 mod losses;
+mod moved_servers;
 mod moves;
 mod overwrites;
 mod releases;

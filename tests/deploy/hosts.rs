@@ -7,7 +7,7 @@ use holdfast_rpc::{Peer, PeerIdentity, PeerOptions, Role, Transport};
 use holdfast_tests::cluster::temporary_folder;
 use holdfast_tests::command::{Said, holdfast, must, quote, run};
 use holdfast_tests::process::Process;
-use holdfast_tests::{Janitor, can_mount, until};
+use holdfast_tests::{Janitor, can_mount, releases, until};
 use holdfast_wire::kind::Kind;
 use serde_json::Value;
 use std::path::PathBuf;
@@ -20,6 +20,8 @@ struct Host {
     processes: Vec<Process>,
     directory: PathBuf,
     address: String,
+    /// The release that is installed.
+    program: PathBuf,
     janitor: Janitor,
 }
 
@@ -28,17 +30,19 @@ fn hosts<const COUNT: usize>() -> Result<[Host; COUNT]> {
     let folder = temporary_folder("hosts", None, &janitor)?;
     // Tests may share the network.
     let [.., high, low] = std::process::id().to_be_bytes();
+    let program = holdfast()?;
     Ok(std::array::from_fn(|index| Host {
         processes: Vec::new(),
         directory: folder.join(format!("host {}", index + 1)),
         address: format!("127.{high}.{low}.{}", 10 * COUNT + index),
+        program: program.clone(),
         janitor: janitor.clone(),
     }))
 }
 
 impl Host {
     fn host(&self, words: &[&str]) -> Result<Said> {
-        run(Command::new(holdfast()?).arg("host").args(words).arg("--directory").arg(&self.directory), LIMIT)
+        run(Command::new(&self.program).arg("host").args(words).arg("--directory").arg(&self.directory), LIMIT)
     }
 
     fn must(&self, words: &[&str]) -> Result<Said> {
@@ -59,7 +63,11 @@ impl Host {
 
     /// Starts the commands that were printed, except those that already run.
     fn start(&mut self, said: &Said) -> Result<()> {
-        for line in said.stderr.lines().filter_map(|line| line.strip_prefix("    ")) {
+        self.run_lines(&said.stderr)
+    }
+
+    fn run_lines(&mut self, text: &str) -> Result<()> {
+        for line in text.lines().filter_map(|line| line.strip_prefix("    ")) {
             let words = ["sh", "-c", &format!("exec {line}")].map(str::to_owned);
             if self.processes.iter().all(|process| process.command() != words) {
                 let log = self.directory.with_extension(format!("{}.log", self.processes.len()));
@@ -72,7 +80,7 @@ impl Host {
     }
 
     fn command(&self) -> Result<Command> {
-        let mut command = Command::new(holdfast()?);
+        let mut command = Command::new(&self.program);
         command.env("HOLDFAST_CLUSTER", self.directory.join("cluster.toml"));
         Ok(command)
     }
@@ -88,6 +96,30 @@ impl Host {
             ensure!(said.stdout.contains(text), "{}{}", said.stdout, said.stderr);
             Ok(())
         })
+    }
+
+    /// Waits until the status has these findings, and no other that makes it unhealthy.
+    fn is_degraded_by(&self, codes: &[&str]) -> Result<()> {
+        until("the findings", LIMIT, || {
+            let status: Value = serde_json::from_str(&self.admin(&["status", "--json"])?.stdout)?;
+            let findings = status["findings"].as_array().context("no findings")?;
+            let grave = findings.iter().filter(|found| found["severity"] != "notice" && found["severity"] != "warning");
+            ensure!(grave.filter_map(|found| found["code"].as_str()).eq(codes.iter().copied()), "{findings:?}");
+            Ok(())
+        })
+    }
+
+    /// Starts what systemd would start at a boot.
+    fn switch_on(&mut self) -> Result<()> {
+        let program = quote(&self.program);
+        let mut stderr = format!("    {program} host serve --directory {}\n", quote(&self.directory));
+        for name in self.files()? {
+            let config = self.directory.join(&name).join("config.toml");
+            if let Some((kind, _)) = name.split_once('-').filter(|_| config.exists()) {
+                stderr += &format!("    {program} {kind} --config {}\n", quote(&config));
+            }
+        }
+        self.run_lines(&stderr)
     }
 
     fn voters(&self) -> Result<Vec<u64>> {
@@ -118,12 +150,12 @@ impl Host {
         })
     }
 
-    /// Mounts the volume, and runs a line of shell in it.
-    fn in_volume(&self, line: &str) -> Result<String> {
+    /// Mounts a volume, and runs a line of shell in it.
+    fn in_volume(&self, volume: &str, line: &str) -> Result<String> {
         let point = self.directory.with_extension("mnt");
         std::fs::create_dir_all(&point)?;
         self.janitor.promise(&format!("umount -l {}", quote(&point)))?;
-        must(self.command()?.args(["mount", "main", "--background"]).arg(&point), LIMIT)?;
+        must(self.command()?.args(["mount", volume, "--background"]).arg(&point), LIMIT)?;
         let said = must(Command::new("sh").args(["-ec", line]).current_dir(&point), LIMIT)?;
         must(Command::new("umount").arg(&point), LIMIT)?;
         Ok(said)
@@ -180,7 +212,7 @@ fn a_cluster_grows_and_shrinks_with_one_command_on_each_host() -> Result<()> {
     assert_eq!(spare.files()?, ["client", "cluster.toml", "host", "storage-4"]);
     let refused = spare.admin(&["volume", "delete", "main"])?;
     assert!(!refused.success && refused.stderr.contains("permission denied"), "{}", refused.stderr);
-    second.in_volume("echo hello > greeting")?;
+    second.in_volume("main", "echo hello > greeting")?;
 
     let before = std::fs::read(second.directory.join("storage-2/key.pem"))?;
     second.join(&token)?;
@@ -203,7 +235,7 @@ fn a_cluster_grows_and_shrinks_with_one_command_on_each_host() -> Result<()> {
 
     first.shows("healthy\n")?;
     first.processes.iter_mut().try_for_each(Process::kill)?;
-    assert_eq!(client.in_volume("cat greeting")?, "hello\n");
+    assert_eq!(client.in_volume("main", "cat greeting")?, "hello\n");
     client.must(&["leave"])?;
     assert_eq!(client.files()?, Vec::<String>::new());
     Ok(())
@@ -250,6 +282,12 @@ fn a_survivor_replaces_the_first_host_and_a_rotation_locks_its_directory_out() -
     };
     assert!(is_served());
 
+    first.switch_on()?;
+    second.is_degraded_by(&["voters_missing", "removed_host_runs"])?;
+    second.shows("With 1 more host, the metadata grows")?;
+    first.switch_off()?;
+    second.has_running_nodes(2)?;
+
     let rotated = second.must(&["remove", "1", "--rotate-ca"])?;
     assert!(rotated.stdout.contains("  host/2 (client)") && !rotated.stdout.contains("host/1"), "{}", rotated.stdout);
     until("the old authority's connection to close", LIMIT, || {
@@ -286,6 +324,133 @@ fn a_reinstalled_host_keeps_its_disk_at_another_address_and_can_exchange_it() ->
     })
 }
 
+/// Writes 20 files, which land in several groups. The line after it reads them.
+const WRITE: &str = "for n in $(seq 20); do seq $n 20000 > $n; done; sync *";
+const CHECK: &str = "for n in $(seq 20); do seq $n 20000 | cmp - $n; done";
+
+#[test]
+fn a_disk_with_the_only_replicas_is_known_at_any_path_and_on_any_host() -> Result<()> {
+    if !can_mount("hosts::a_disk_with_the_only_replicas_is_known_at_any_path_and_on_any_host", &[]) {
+        return Ok(());
+    }
+    let [mut first, mut second, mut third, mut fourth, stranger, ..] = hosts::<8>()?;
+    let token = three([&mut first, &mut second, &mut third])?;
+    assert!(first.admin(&["volume", "create", "single", "--replicas", "1"])?.success);
+    first.in_volume("single", WRITE)?;
+    let says = |said: Said, text: &str| assert!(said.stderr.contains(text), "expected {text:?} in: {}", said.stderr);
+
+    // The host is reinstalled, and joins before its disk is mounted.
+    third.switch_off()?;
+    std::fs::remove_dir_all(&third.directory)?;
+    let (mount_point, disk) = (third.disk("a"), third.disk("b"));
+    std::fs::rename(&mount_point, &disk)?;
+    says(third.must(&["join", &token, "--address", &third.address, "--disk", &mount_point])?, "has the only replica");
+    third.switch_on()?;
+    first.shows("[disk_empty]")?;
+    // The operator takes it for lost.
+    third.switch_off()?;
+    third.must(&["update", "--disk", &mount_point])?;
+    third.switch_on()?;
+    first.shows("returned outdated or empty: disk 1 of storage node 3")?;
+    // The disk turns up at another path, beside the store that has stood in for it.
+    third.switch_off()?;
+    says(third.must(&["update", "--disk", &disk])?, "which is disk 1 of storage node 3");
+    third.switch_on()?;
+    first.is_degraded_by(&[])?;
+    third.refuses(&["update", "--disk", &mount_point], "are both disk 1 of storage node 3")?;
+
+    // Its host dies, and the disk goes to a member that has data of its own, to a new cluster, and to one that has none.
+    third.switch_off()?;
+    first.has_running_nodes(2)?;
+    second.refuses(&["update", "--disk", &disk], "run the node as a second host here")?;
+    says(stranger.must(&["create", "--address", &stranger.address, "--disk", &disk])?, "of another cluster");
+    assert!(first.must(&["remove", "3"])?.stdout.contains("it has their only replica"));
+    fourth.must(&["join", &token, "--address", &fourth.address])?;
+    fourth.refuses(&["update", "--disk", &disk], "To go on as that node")?;
+    says(fourth.must(&["join", &token, "--disk", &disk])?, "This host is storage node 3 ");
+    fourth.switch_on()?;
+    first.is_degraded_by(&[])?;
+    first.in_volume("single", CHECK).map(drop)
+}
+
+#[test]
+fn all_hosts_get_new_addresses_without_a_quorum_and_a_minority_does_not_serve() -> Result<()> {
+    if !can_mount("hosts::all_hosts_get_new_addresses_without_a_quorum_and_a_minority_does_not_serve", &[]) {
+        return Ok(());
+    }
+    let [mut first, mut second, mut third, client, a, b, c, wrong, ..] = hosts::<9>()?;
+    let token = three([&mut first, &mut second, &mut third])?;
+    client.must(&["join", &token, "--client"])?;
+    first.in_volume("main", WRITE)?;
+    [&mut first, &mut second, &mut third].into_iter().try_for_each(Host::switch_off)?;
+    let list = |last: &Host| {
+        [(&first, &a), (&second, &b), (&third, last)]
+            .map(|(old, new)| format!("{}={}", old.address, new.address))
+            .join(",")
+    };
+    let (mistaken, list) = (list(&wrong), list(&c));
+    client.refuses(&["update"], &format!("update --moved '{}=NEW,", first.address))?;
+    client.refuses(&["update", "--moved", &format!("{}=NEW", first.address)], "former and new address")?;
+    client.refuses(&["update", "--moved", &format!("{}={}", a.address, b.address)], "of no voter")?;
+
+    for list in [&mistaken, &list, &list] {
+        first.must(&["update", "--moved", list])?;
+    }
+    first.switch_on()?;
+    first.shows("no quorum: 1 of 3")?;
+    let status = first.admin(&["status"])?.stdout;
+    assert!(!status.contains("metadata remove"), "that needs a quorum: {status}");
+
+    for host in [&mut second, &mut third] {
+        host.must(&["update", "--moved", &list])?;
+        host.switch_on()?;
+    }
+    client.must(&["update", "--moved", &list])?;
+    [a, b, c].iter().try_for_each(|new| first.shows(&format!("{}:4100", new.address)))?;
+    first.shows("healthy\n")?;
+    assert_eq!(first.voters()?, [1, 2, 3], "each server keeps its vote");
+    client.in_volume("main", CHECK).map(drop)
+}
+
+#[test]
+fn an_earlier_releases_first_host_is_replaced_before_the_upgrade_is_finalized() -> Result<()> {
+    // `holdfast host` came with level 3.
+    for release in releases::all().into_iter().filter(|release| release.level >= 3) {
+        let [mut first, mut second, mut third, mut fourth, ..] = hosts::<10>()?;
+        for host in [&mut first, &mut second, &mut third] {
+            host.program = release.program()?;
+        }
+        three([&mut first, &mut second, &mut third])?;
+        for host in [&mut first, &mut second, &mut third] {
+            host.switch_off()?;
+            host.program = holdfast()?;
+            host.switch_on()?;
+            host.is_degraded_by(&[])?;
+        }
+        first.switch_off()?;
+        second.has_running_nodes(2)?;
+        let removed = second.must(&["remove", &first.address])?;
+        // It returns with its own list of hosts, if its release kept one.
+        first.switch_on()?;
+        second.has_running_nodes(3)?;
+        until("one list of hosts", LIMIT, || {
+            ensure!(!first.directory.join("host/roster.json").exists(), "the removed host has its own");
+            Ok(())
+        })?;
+        fourth.start(&fourth.join(removed.stdout.lines().last().context("no join command")?)?)?;
+        third.has_voters(3)?;
+        third.is_degraded_by(&[])?;
+        third.shows(&format!("feature level {}: the upgrade is not finalized", release.level))?;
+        until("the removal to end", LIMIT, || Ok(ensure!(third.admin(&["upgrade", "finalize", "--yes"])?.success)))?;
+        until("the cluster to list the hosts", LIMIT, || {
+            let listed = third.must(&["list"])?.stdout;
+            ensure!(listed.matches("voter (server").count() == 3, "{listed}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
 #[test]
 fn one_command_gives_the_spare_hosts_a_second_shard() -> Result<()> {
     let [mut first, mut others @ ..] = hosts::<6>()?;
@@ -313,7 +478,8 @@ fn one_command_gives_the_spare_hosts_a_second_shard() -> Result<()> {
     first.has_running_nodes(6)?;
     others[2].must(&["leave"])?;
     assert_eq!(first.voters()?, [1, 2, 3, 5, 6]);
-    first.shows("needs three hosts of its own")
+    first.shows("needs three hosts of its own")?;
+    first.is_degraded_by(&["voters_missing"])
 }
 
 #[test]

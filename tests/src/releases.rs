@@ -1,5 +1,10 @@
 //! The table of earlier releases, `tests/compat/releases.txt`.
 
+use crate::command::repository;
+use anyhow::{Context, Result, ensure};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
 /// One line of the table.
 #[derive(Clone, Copy, Debug)]
 pub struct Release {
@@ -9,6 +14,20 @@ pub struct Release {
     pub commit: &'static str,
     /// Its highest protocol and feature level.
     pub level: u32,
+}
+
+impl Release {
+    /// Its binary, which is built from git history and kept in the target folder.
+    ///
+    /// # Errors
+    /// When the build fails.
+    pub fn program(&self) -> Result<PathBuf> {
+        let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
+        let mut script = Command::new(repository().join("tests/compat/release.sh"));
+        let said = script.arg(target).arg(self.version).stderr(Stdio::inherit()).output()?;
+        ensure!(said.status.success(), "cannot build release {}", self.version);
+        Ok(String::from_utf8(said.stdout)?.trim_end().into())
+    }
 }
 
 /// The earlier releases, oldest first.

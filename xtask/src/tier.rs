@@ -17,6 +17,7 @@ pub enum Tier {
 const ONLY_LONG: &[&str] = &[
     // They build an earlier release, which takes as long as the whole first tier.
     "rolling_upgrade::",
+    "hosts::an_earlier_releases_first_host_is_replaced_before_the_upgrade_is_finalized",
     // They are about large sizes.
     "large_directory::a_large_directory_lists_completely_while_it_changes",
     "many_sessions::remote_mounts_return_after_a_pause_with_few_handshakes",

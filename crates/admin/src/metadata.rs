@@ -142,7 +142,10 @@ fn place_of(record: &ServerRecord) -> MetadataAddress {
 /// Updates cluster.toml and the local server directories, so that removed servers are no longer listed or started.
 fn update_local_files(directory: &Path, path: &Path, file: &ClusterFile, known: &[ServerRecord]) -> Result<()> {
     let (gone, present): (Vec<_>, Vec<_>) = known.iter().partition(|record| record.place == ServerPlace::Gone);
-    let present: Vec<MetadataAddress> = present.into_iter().map(place_of).collect();
+    // Below feature level 5, the cluster keeps the former address of a server that has moved.
+    let listed = |record: &ServerRecord| file.metadata.iter().find(|known| known.server() == record.id).cloned();
+    let present: Vec<MetadataAddress> =
+        present.into_iter().map(|record| listed(record).unwrap_or_else(|| place_of(record))).collect();
     if !present.is_empty() && present != file.metadata {
         layout::rewrite(path, &present)?;
     }

@@ -104,6 +104,16 @@ pub struct HostUpdate {
     /// Move the data off this disk, or rebuild it if the disk has failed, and stop using the disk. Can be repeated.
     #[arg(long = "remove-disk", value_name = "DIR")]
     pub removed_disks: Vec<PathBuf>,
+    /// The former and the new address of each host, if most voters have moved. Give it on every host; it needs no quorum.
+    #[arg(long, value_name = "OLD=NEW", value_delimiter = ',', value_parser = moved, conflicts_with = "removed_disks")]
+    pub moved: Vec<(Host, Host)>,
+}
+
+fn moved(text: &str) -> Result<(Host, Host), String> {
+    let address =
+        |text: &str| text.parse::<Host>().ok().filter(|host| host.first_port().is_none() && host.name() != "NEW");
+    let pair = text.split_once('=').and_then(|(old, new)| address(old).zip(address(new)));
+    pair.ok_or_else(|| "give a host's former and new address without ports, such as 10.0.0.1=10.1.0.1".into())
 }
 
 /// `holdfast host remove`

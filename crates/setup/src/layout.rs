@@ -21,6 +21,7 @@ use holdfast_args::hosts::{self, Addresses, Host};
 use holdfast_client::{ClusterFile, MetadataAddress, TlsFiles};
 use holdfast_config::{Checked as _, Size, Span};
 use holdfast_metadata_server::disk;
+use holdfast_metadata_server::hosts::machine_of;
 use holdfast_rpc::ca::{self, Authority, Issued};
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_storage_server::config as storage;
@@ -92,6 +93,11 @@ impl Plan<'_> {
         }
     }
 
+    /// The number of machines that `--address` names.
+    fn machines(&self) -> usize {
+        self.hosts().iter().map(Host::name).collect::<std::collections::BTreeSet<_>>().len()
+    }
+
     /// The addresses at which peers reach the metadata servers and the storage nodes.
     fn addresses(&self, ports: &Ports) -> Result<(Vec<String>, Vec<String>)> {
         let mut addresses = Addresses::new(self.hosts());
@@ -112,6 +118,9 @@ impl Plan<'_> {
             (_, 1) => Some("one replica: NOT redundant, the loss of a disk loses data".into()),
             (1, _) => Some("one metadata server: NOT redundant, its loss stops the cluster".into()),
             (_, 2) => Some("two replicas: writes wait while one of them is unavailable".into()),
+            _ if self.machines() == 2 => {
+                Some("two machines: NOT redundant, the loss of one stops the cluster, and status says degraded".into())
+            }
             _ => None,
         }
     }
@@ -193,6 +202,10 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
         let address = storage_addresses[n as usize - 1].clone();
         let telemetry = ports.telemetry[(plan.sizes.metadata + n) as usize - 1].1;
         let mut config = storage_config(cluster, n, address, telemetry, &servers);
+        // Placement takes each node without this label for a machine of its own.
+        if (2..plan.sizes.storage as usize).contains(&plan.machines()) {
+            config.labels = vec![("host".into(), machine_of(&config.address).into())];
+        }
         if let Places::Pods(_) = plan.places {
             pods::adapt_storage(&mut config);
         }

@@ -358,6 +358,8 @@ pub(crate) enum HostCommand {
     Amend(Box<Amendment>),
     /// Gives a host a credential.
     Issue { version: LogIndex, host: u64, purpose: Purpose },
+    /// Records a metadata server's new address. Feature level 5.
+    MoveServer { server: ServerId, address: String },
 }
 
 /// Shard 0's commands about given-up data. Feature level 4.

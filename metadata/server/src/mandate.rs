@@ -3,11 +3,12 @@
 //! The scheduler is an ordinary client of the cluster, so the program that runs this server supplies it.
 
 use crate::authority::Keeper;
+use crate::config::Config;
 use holdfast_metadata_core::health::Overview;
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::files::Files;
 use holdfast_types::ServerId;
-use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::admin::{ServerPlace, ServerRecord};
 use holdfast_wire::credential::CredentialId;
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt;
@@ -43,12 +44,12 @@ impl Drop for Granted {
 
 /// Updates `mandates` at each of the leader's assessments, about once a second, until it is aborted.
 pub(crate) async fn follow(
-    data: PathBuf,
+    config: Config,
     mut overviews: watch::Receiver<Option<Arc<Overview>>>,
     keeper: Arc<Keeper>,
     mandates: watch::Sender<Option<Mandate>>,
 ) {
-    let directory = data.join(DIRECTORY);
+    let directory = config.data.join(DIRECTORY);
     let mut held = None::<(CredentialId, Granted)>;
     let mut warned = None;
     while overviews.changed().await.is_ok() {
@@ -57,7 +58,8 @@ pub(crate) async fn follow(
         held.take_if(|(id, _)| Some(*id) != wanted);
         let Some((id, overview)) = wanted.zip(overview) else { continue };
         let present = overview.seen.status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
-        let servers: BTreeMap<ServerId, String> = present.map(|server| (server.id, server.address.clone())).collect();
+        let servers: BTreeMap<ServerId, String> =
+            present.map(|server| (server.id, address_of(server, &config))).collect();
         if held.is_some() {
             mandates.send_if_modified(|mandate| {
                 if let Some(mandate) = mandate {
@@ -83,6 +85,11 @@ pub(crate) async fn follow(
             Err(_) => {}
         }
     }
+}
+
+/// The configured address comes first, as for Raft. The recorded one may predate a move.
+fn address_of(server: &ServerRecord, config: &Config) -> String {
+    config.servers.iter().find(|known| known.id == server.id.0).map_or(&server.address, |known| &known.address).clone()
 }
 
 fn write(keeper: &Keeper, id: CredentialId, directory: &Path) -> Result<(), String> {

@@ -265,7 +265,7 @@ async fn run_once(
     tasks.spawn(Arc::clone(&node).keep_time());
     tasks.spawn(launches.run(Arc::downgrade(&node)));
     tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
-    tasks.spawn(mandate::follow(config.data.clone(), node.overview(), Arc::clone(&keeper), mandates));
+    tasks.spawn(mandate::follow(config.clone(), node.overview(), Arc::clone(&keeper), mandates));
     tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
     let mut dead = node.dead();
     let mut died = false;

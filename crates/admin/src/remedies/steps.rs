@@ -2,7 +2,7 @@
 
 use super::runner::Runner;
 use holdfast_host::Managed;
-use holdfast_metadata_server::health::{AWAITS_HOST, WITHOUT_MAJORITY};
+use holdfast_metadata_server::health::{AWAITS_HOST, IS_REPLACED, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY};
 use holdfast_metadata_server::health::{Code, shard_subject};
 use holdfast_setup::layout::kind_and_id;
 use holdfast_setup::pods::Pods;
@@ -118,19 +118,25 @@ enum Task {
     Start,
     Restart,
     Update,
+    UpdateHere,
     ChangeDisk,
     Replace,
     StartUnjoined,
     AddNode,
     AddMetadataServer,
+    AddVoter,
 }
 
 fn tasks(finding: &Finding) -> &'static [Task] {
     let is_minor = finding.severity <= Severity::Warning;
     match Code::named(&finding.code) {
         Some(Code::NodeDown) if finding.action == AWAITS_HOST => &[Task::AddNode],
+        Some(Code::VotersMissing) if finding.action == LACKS_HOST => &[Task::AddNode],
+        Some(Code::RemovedHostRuns) if !is_minor => &[Task::AddNode],
+        Some(Code::NoSpareHost) if finding.action == SPREAD_VOTES => &[Task::AddVoter],
+        Some(Code::NoQuorum) => &[Task::UpdateHere],
         // Its data is elsewhere already.
-        Some(Code::NodeDown) if is_minor => &[Task::ReadLog, Task::Start],
+        Some(Code::NodeDown) if is_minor || finding.action == IS_REPLACED => &[Task::ReadLog, Task::Start],
         Some(Code::MetadataServerDown) if finding.action == WITHOUT_MAJORITY => &[Task::ReadLog, Task::Start],
         Some(Code::NodeDown) => &[Task::ReadLog, Task::Start, Task::Update, Task::Replace],
         Some(Code::MetadataServerDown) => &[Task::ReadLog, Task::Start, Task::Replace],
@@ -174,13 +180,15 @@ impl Remedies {
                 Task::Restart => steps.extend(server.and_then(|server| server.step(|runner| Some(runner.restart())))),
                 Task::Replace => steps.extend(server.map(|server| self.tool.replacement(server.holder))),
                 Task::Update => steps.extend(self.on_host(server, "Or, if its host has another address", "update")),
+                Task::UpdateHere => steps.extend(self.update_here()),
                 Task::ChangeDisk => {
                     steps.extend(self.on_host(server, "Or, with an empty disk mounted at DIR", "update --disk DIR"));
                     steps.extend(self.on_host(server, "Or go on without the disk at DIR", "update --remove-disk DIR"));
                 }
                 Task::StartUnjoined => steps.extend(self.start_unjoined()),
                 Task::AddNode => steps.push(self.add_node()),
-                Task::AddMetadataServer => steps.extend(self.add_metadata_server(finding)),
+                Task::AddVoter if matches!(self.tool, Tool::Host(_)) => steps.push(self.add_node()),
+                Task::AddMetadataServer | Task::AddVoter => steps.extend(self.add_metadata_server(finding)),
             }
         }
         steps
@@ -191,6 +199,11 @@ impl Remedies {
         let Tool::Host(here) = &self.tool else { return None };
         server.filter(|server| !here.added_by_hand.contains(&kind_and_id(server.holder).1))?;
         Some(Step::new(&format!("{purpose}, on that host"), host_command(words, here)))
+    }
+
+    fn update_here(&self) -> Option<Step> {
+        let Tool::Host(here @ Managed { has_address: false, .. }) = &self.tool else { return None };
+        Some(Step::new("This host has another address. On each host that has one", host_command("update", here)))
     }
 
     fn start_unjoined(&self) -> Vec<Step> {
@@ -260,7 +273,12 @@ mod tests {
     #[test]
     fn a_node_under_systemd_is_named_by_its_unit() {
         let node = launched(Launch::Unit { name: "holdfast-storage@103.service".into(), is_users: false });
-        let first = Managed { directory: DIRECTORY_DEFAULT.into(), own_node: Some(1), added_by_hand: [7].into() };
+        let first = Managed {
+            directory: DIRECTORY_DEFAULT.into(),
+            own_node: Some(1),
+            added_by_hand: [7].into(),
+            has_address: false,
+        };
         let tool = || Tool::Host(first.clone());
         let replacement = |id| tool().replacement(Holder::Storage(NodeId(id))).command;
         assert_eq!([1, 7].map(replacement), ["holdfast host leave", "holdfast admin storage replace 7"]);
@@ -279,6 +297,7 @@ mod tests {
                 "holdfast host update --remove-disk DIR"
             ]
         );
+        assert_eq!(commands(tool(), node.clone(), Code::NoQuorum, CLUSTER), ["holdfast host update"]);
         assert_eq!(commands(tool(), node, Code::PoolFull, CLUSTER), ["holdfast host token"]);
     }
 

@@ -101,7 +101,7 @@ async fn with_leader(
         // Only an administrator may see the names of files. The leader's findings tell the others what to do.
         let _ = lost::explain(cluster, &mut health.findings).await;
     }
-    holdfast_host::explain(&mut health.findings, file, &status.status);
+    holdfast_host::explain(&mut health.findings, file, &status);
     let standbys = match status.level.has(Feature::Standbys) {
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),

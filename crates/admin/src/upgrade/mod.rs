@@ -43,7 +43,12 @@ async fn finalize(cluster: &Cluster, survey: &Survey, prompt: Prompt) -> Result<
         return Ok(format!("the cluster is already at feature level {from}"));
     }
     if !survey.obstacles.is_empty() {
-        bail!("cannot finalize: {}. Upgrade, start or remove these servers first", survey.obstacles.join(", "));
+        bail!(
+            "cannot finalize: {}. Upgrade, start or remove these servers first. For one that is lost, `holdfast admin \
+             status` prints the command that replaces it, which works at any feature level. Below level 4, a removed host's \
+             successor must join first",
+            survey.obstacles.join(", ")
+        );
     }
     let consequence = format!(
         "This raises the feature level from {from} to {to}. No server can go back to the previous release afterwards."

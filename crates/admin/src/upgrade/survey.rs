@@ -7,6 +7,7 @@ use holdfast_types::{NodeId, ServerId, SessionId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, SessionStatus, StoragePlace};
 use holdfast_wire::build::Build;
 use holdfast_wire::health::{CLUSTER, Finding};
+use holdfast_wire::hosts::{HostList, Stage};
 use holdfast_wire::level::Level;
 use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, TakeoverFailure};
 use serde::{Serialize, Serializer};
@@ -204,8 +205,10 @@ fn metadata_servers(cluster: &Cluster, status: &ClusterStatus) -> BTreeMap<Serve
     servers
 }
 
-fn is_given_up(status: &ClusterStatus, id: NodeId) -> bool {
-    status.storage.iter().any(|node| node.id == id && !node.alive && matches!(node.place, StoragePlace::Leaving { .. }))
+fn is_given_up(status: &ClusterStatus, hosts: &HostList, id: NodeId) -> bool {
+    let is_lost = hosts.of_node(id).is_some_and(|one| one.host.stage == Stage::Lost);
+    let is_removed = |place| is_lost || matches!(place, StoragePlace::Leaving { .. });
+    status.storage.iter().any(|node| node.id == id && !node.alive && is_removed(node.place))
 }
 
 async fn servers(cluster: &Cluster, cluster_status: &ClusterStatusV2, probe: Probe) -> Vec<Server> {
@@ -218,10 +221,11 @@ async fn servers(cluster: &Cluster, cluster_status: &ClusterStatusV2, probe: Pro
         let alive = (probe == Probe::Unknown && (known.is_some() || !node.alive)).then_some(node.alive);
         (Member::Storage(node.id, node.address.clone()), ("storage", node.id.0, node.address.clone()), known, alive)
     });
+    let hosts = cluster_status.hosts();
     let mut queries = JoinSet::new();
     for (member, (role, id, address), known, alive) in metadata.chain(storage) {
         let cluster = cluster.clone();
-        let is_given_up = matches!(&member, Member::Storage(id, _) if is_given_up(&cluster_status.status, *id));
+        let is_given_up = matches!(&member, Member::Storage(id, _) if is_given_up(&cluster_status.status, &hosts, *id));
         queries.spawn(async move {
             let found = if alive.is_none() { cluster.build_of(&member, PROBE_TIMEOUT).await } else { None };
             let reachable = alive.unwrap_or(found.is_some());

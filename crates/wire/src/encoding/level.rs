@@ -216,6 +216,8 @@ pub enum Feature {
     // ---- level 5 ----
     /// A mount changes a file that another holds only once that one has answered, or is fenced.
     Takings,
+    /// The cluster records the new address of any metadata server.
+    MovedServers,
     /// A silent mount is fenced for good once another host changes anything.
     StrictFences,
     /// A file keeps what it has grown by in a group that is compared after a metadata restore.
@@ -312,6 +314,7 @@ impl Feature {
             Self::SizedCloses => (Level::V4, "a close with a size commit"),
             Self::InheritedRecounts => (Level::V4, "recounting the files of a clone"),
             Self::Takings => (Level::V5, "taking a file from its holders"),
+            Self::MovedServers => (Level::V5, "recording a metadata server's new address"),
             Self::StrictFences => (Level::V5, "the mount option strict_fence"),
             Self::LateComparisons => (Level::V5, "adopting bytes after a restore"),
             Self::LostFileIndex => (Level::V5, "the index of lost files"),

@@ -199,6 +199,13 @@ pub enum HostRequest {
         /// Which of its credentials.
         purpose: Purpose,
     },
+    /// Records where a metadata server now runs. It changes no vote. Feature level 5. Answer: `Version`.
+    MoveServer {
+        /// The server.
+        server: ServerId,
+        /// `HOST:PORT`.
+        address: String,
+    },
 }
 
 /// Answers to [`HostRequest`].

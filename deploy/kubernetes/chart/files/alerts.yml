@@ -80,9 +80,33 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "There are hosts for three metadata voters, but fewer vote"
-          description: "`holdfast admin status` names the host and the port that do not answer."
+          summary: "The metadata has fewer than three voters"
+          description: "`holdfast admin status` says whether a host is missing, or which port does not answer."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-host-gets-no-vote
+      - alert: HoldfastNoSpareHost
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="no_spare_host"})
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The failure of one machine would stop the cluster"
+          description: "`holdfast admin status` names the machine."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#one-failure-would-stop-the-cluster
+      - alert: HoldfastVotesInOneDomain
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="votes_in_one_domain"})
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Most metadata votes are in one zone or rack"
+          description: "`holdfast admin status` prints the command that moves one."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#one-failure-would-stop-the-cluster
+      - alert: HoldfastRemovedHostRuns
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="removed_host_runs"})
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} was removed, but runs"
+          description: "Let another host join, or take this one back."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#one-failure-would-stop-the-cluster
       - alert: HoldfastMetadataMembershipChange
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_membership_change"})
         for: 30m

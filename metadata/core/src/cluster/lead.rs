@@ -608,6 +608,12 @@ impl ClusterLead {
             }
             (HostRequest::Amend(amendment), Ok(())) => HostCommand::Amend(amendment),
             (HostRequest::Issue { version, host, purpose }, Ok(())) => HostCommand::Issue { version, host, purpose },
+            (HostRequest::MoveServer { server, address }, Ok(())) => {
+                if let Err(error) = cx.replica.machine.level().require(Feature::MovedServers) {
+                    return cx.refuse(asker, error.into());
+                }
+                HostCommand::MoveServer { server, address }
+            }
         };
         self.propose_for(cx, asker, ClusterCommand::Hosts(command));
     }
@@ -635,8 +641,8 @@ impl ClusterLead {
         // The removal of a dead node may need the new level: below level 3, a lost block stops its group's rebuild.
         let is_given_up = |member: &Caller| {
             let Caller::Storage(id) = member else { return false };
-            let row = machine.nodes.get(id);
-            row.is_some_and(|row| matches!(row.place, StoragePlace::Leaving { .. }) && !row.record.alive)
+            let is_removed = |place| matches!(place, StoragePlace::Leaving { .. }) || machine.hosts.is_lost(*id);
+            machine.nodes.get(id).is_some_and(|row| is_removed(row.place) && !row.record.alive)
         };
         let present = machine.present_members().filter(|member| !is_given_up(member));
         let members: BTreeSet<Caller> = present.chain(voters).collect();
@@ -918,6 +924,7 @@ impl ClusterLead {
         };
         Observation {
             hosts: self.hosts.list(machine, cx.clock.ticks()),
+            former_hosts: self.hosts.former(machine, cx.clock.ticks()),
             tasks,
             standbys,
             rivals: scheduling::rivals(machine),

@@ -41,6 +41,9 @@ codes! {
     NoSpareMetadataServer "no_spare_metadata_server" Degraded "If one more metadata server fails, all mounts wait.";
     SingleMetadataServer "single_metadata_server" Notice "While that server is down, all mounts wait.";
     VotersMissing "voters_missing" Degraded "If one voter fails, mounts wait until it is back.";
+    NoSpareHost "no_spare_host" Degraded "If that machine fails, mounts wait until it is back.";
+    VotesInOneDomain "votes_in_one_domain" Warning "If that failure domain is lost, mounts wait until it is back.";
+    RemovedHostRuns "removed_host_runs" Degraded "A removed host stores new data, and its replicas do not count.";
     MetadataMembershipChange "metadata_membership_change" Degraded "No other metadata server can join or leave meanwhile.";
     MetadataDiskLow "metadata_disk_low" Warning "None while a majority of the metadata servers has space.";
     MetadataFull "metadata_full" Unavailable "New files, names and extended attributes fail with ENOSPC.";

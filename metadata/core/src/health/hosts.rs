@@ -14,17 +14,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The action for the storage node of a removed host, which stays listed while no other can take its data.
 pub const AWAITS_HOST: &str = "Its host was removed. Let another host join, which then gets its data.";
+/// The action for the storage node of a removed host while other nodes take over its groups.
+pub const IS_REPLACED: &str = "Its host was removed. Wait for the rebuild. If groups wait because it has their only replica, \
+                               start it, or follow the finding about them.";
+/// The action for a shard that has too few hosts for its voters.
+pub const LACKS_HOST: &str = "Let another host join, which then gets a vote.";
 
 /// The findings of shard 0's leader.
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let seated = seen.hosts.hosts.iter().filter(|one| one.host.seat.is_some());
     let shards: BTreeSet<ShardId> = seated.map(|one| one.host.shard.0).collect();
-    let of_shard = |shard| voters_missing(shard, &seen.hosts, &seen.status.metadata, &seen.shards);
-    shards.into_iter().filter_map(of_shard).chain(shared_credential(&seen.hosts)).collect()
+    let status = &seen.status;
+    // With fewer replicas, the operator has chosen a cluster that stops with any host.
+    let is_redundant = status.replicas as usize >= VOTERS;
+    let of_shard = |shard| voters_missing(shard, &seen.hosts, &status.metadata, &seen.shards, is_redundant);
+    shards.into_iter().filter_map(of_shard).chain(returned(seen)).chain(shared_credential(&seen.hosts)).collect()
 }
 
-/// The finding for a shard that has fewer than three voters, although there are hosts for three.
-fn voters_missing(shard: ShardId, hosts: &HostList, servers: &[ServerRecord], shards: &ShardList) -> Option<Finding> {
+/// The finding for a shard that has fewer than three voters. A single one is in order if there are no hosts for three,
+/// and the cluster is on one machine or not meant to be redundant.
+fn voters_missing(
+    shard: ShardId,
+    hosts: &HostList,
+    servers: &[ServerRecord],
+    shards: &ShardList,
+    is_redundant: bool,
+) -> Option<Finding> {
     let votes = |server: &&ServerRecord| server.place == ServerPlace::Voter && shards.shard_of(server.id) == shard;
     let voters: BTreeSet<u64> = servers.iter().filter(votes).map(|server| server.id.0).collect();
     let could_vote = |HostStatus { host, .. }: &&HostStatus| {
@@ -32,7 +47,11 @@ fn voters_missing(shard: ShardId, hosts: &HostList, servers: &[ServerRecord], sh
         host.stage == Stage::Member && host.has_servers() && is_free
     };
     let waiting: Vec<&HostStatus> = hosts.hosts.iter().filter(could_vote).collect();
-    if voters.len() >= VOTERS || voters.len() + waiting.len() < VOTERS {
+    let lacks_hosts = voters.len() + waiting.len() < VOTERS;
+    let with_servers = hosts.hosts.iter().filter(|one| one.host.has_servers());
+    let machines: BTreeSet<&str> = with_servers.map(HostStatus::address).collect();
+    let is_exposed = machines.len() > 1 && (voters.len() == 2 || (voters.len() == 1 && is_redundant));
+    if voters.len() >= VOTERS || (lacks_hosts && !is_exposed) {
         return None;
     }
     let (subject, owner) = match shard == ShardId::VOLUMES && shards.0.is_empty() {
@@ -40,7 +59,9 @@ fn voters_missing(shard: ShardId, hosts: &HostList, servers: &[ServerRecord], sh
         false => (shard_subject(shard), shard_subject(shard)),
     };
     let obstacles: Vec<String> = waiting.into_iter().filter_map(obstacle).collect();
-    let (cause, action) = if obstacles.is_empty() {
+    let (cause, action) = if lacks_hosts {
+        ("too few hosts can vote".into(), LACKS_HOST)
+    } else if obstacles.is_empty() {
         ("more are starting".into(), "Wait. If this lasts, see which hosts have no vote: holdfast host list")
     } else {
         let action = "Let the hosts reach each other's ports through any firewall. The vote then follows by itself. If \
@@ -57,6 +78,25 @@ fn voters_missing(shard: ShardId, hosts: &HostList, servers: &[ServerRecord], sh
         });
     }
     Some(finding)
+}
+
+/// The findings for the removed hosts that run.
+fn returned(seen: &Observation) -> Vec<Finding> {
+    let runs = |one: &&HostStatus| seen.status.storage.iter().any(|node| node.id.0 == one.id && node.alive);
+    let finding = |one: &HostStatus, what: &str, action: &str| {
+        let summary = format!("{} at {} was removed, but {what}", named(one), one.address());
+        Code::RemovedHostRuns.finding(format!("host {}", one.id), summary, action)
+    };
+    let action =
+        "Let another host join, which then gets its data. Or run the join command on this one, to take it back.";
+    let lost = seen.hosts.hosts.iter().filter(|one| one.host.stage == Stage::Lost).filter(runs);
+    let serving = lost.map(|one| finding(one, "its storage node runs again", action));
+    let idle = seen.former_hosts.iter().map(|one| Finding {
+        severity: Severity::Notice,
+        effect: "None: the cluster refuses its servers.".into(),
+        ..finding(one, "its host service runs", "Run `holdfast host leave` there, which deletes its files.")
+    });
+    serving.chain(idle).collect()
 }
 
 /// What keeps a host from getting a vote.
@@ -95,11 +135,11 @@ fn named(one: &HostStatus) -> String {
 
 /// Keeps a finding from advising the removal of a host that is removed already.
 pub(super) fn note_removals(findings: &mut [Finding], hosts: &HostList) {
-    for one in hosts.hosts.iter().filter(|one| one.host.stage == Stage::Lost) {
+    for one in hosts.hosts.iter().filter(|one| one.host.stage != Stage::Member) {
         let subject = node_subject(NodeId(one.id));
         if let Some(down) = findings.iter_mut().find(|found| Code::NodeDown.matches(found) && found.subject == subject)
         {
-            down.action = AWAITS_HOST.into();
+            down.action = if one.host.stage == Stage::Lost { AWAITS_HOST } else { IS_REPLACED }.into();
         }
     }
 }
@@ -140,7 +180,8 @@ mod tests {
 
     fn with_voters(count: u64, hosts: &HostList) -> Option<Finding> {
         let voter = |id| ServerRecord { id: ServerId(id), address: String::new(), place: ServerPlace::Voter };
-        voters_missing(ShardId::VOLUMES, hosts, &(1..=count).map(voter).collect::<Vec<_>>(), &ShardList::default())
+        let servers: Vec<ServerRecord> = (1..=count).map(voter).collect();
+        voters_missing(ShardId::VOLUMES, hosts, &servers, &ShardList::default(), hosts.hosts.len() >= VOTERS)
     }
 
     #[test]
@@ -152,10 +193,19 @@ mod tests {
             assert_eq!(finding.severity, Severity::Degraded);
             assert!(finding.summary.ends_with("voters: host 3 (db-3) does not answer at 10.0.0.3:4100 (UDP)"));
         }
-        three.hosts[2].host.stage = Stage::Lost;
-        assert_eq!(with_voters(2, &three), None);
-        assert_eq!(with_voters(1, &hosts(2)), None);
         assert_eq!(with_voters(3, &hosts(4)), None);
+    }
+
+    #[test]
+    fn too_few_hosts_are_degraded_unless_the_cluster_was_made_without_redundancy() {
+        let mut three = hosts(3);
+        three.hosts[2].host.stage = Stage::Lost;
+        for voters in [1, 2] {
+            let finding = with_voters(voters, &three).expect("a finding");
+            assert_eq!((finding.severity, finding.action.as_str()), (Severity::Degraded, LACKS_HOST));
+        }
+        assert!(with_voters(2, &hosts(2)).is_some(), "nobody chooses two voters");
+        assert_eq!([with_voters(1, &hosts(1)), with_voters(1, &hosts(2))], [None, None]);
     }
 
     #[test]

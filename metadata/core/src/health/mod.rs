@@ -9,6 +9,7 @@
 
 mod certificates;
 mod code;
+mod domains;
 mod forks;
 mod hosts;
 mod moves;
@@ -23,7 +24,9 @@ mod storage;
 
 pub use certificates::{Expiry, expiries};
 pub use code::Code;
-pub use hosts::{AWAITS_HOST, name_hosts};
+pub(crate) use domains::Crowding;
+pub use domains::SPREAD_VOTES;
+pub use hosts::{AWAITS_HOST, IS_REPLACED, LACKS_HOST, name_hosts};
 pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation, PoolChange};
 pub use observation::{disk_subject, node_subject, server_subject};
 pub use servers::{OR_RESTORE, Probe, WITHOUT_MAJORITY, of_probes, shard_subject};
@@ -58,6 +61,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     findings.extend(moves::findings(seen));
     findings.extend(certificates::findings(seen));
     findings.extend(hosts::findings(seen));
+    findings.extend(domains::findings(seen));
     hosts::note_removals(&mut findings, &seen.hosts);
     name_hosts(&mut findings, &seen.hosts);
     merge(Vec::new(), findings)

@@ -7,7 +7,7 @@ use holdfast_wire::build::Build;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
-use holdfast_wire::hosts::HostList;
+use holdfast_wire::hosts::{HostList, HostStatus};
 use holdfast_wire::level::Level;
 use holdfast_wire::moves::Move;
 use holdfast_wire::peer::PoolSpace;
@@ -67,6 +67,10 @@ pub struct Observation {
     pub empty_shards: BTreeSet<ShardId>,
     /// The hosts of `holdfast host`.
     pub hosts: HostList,
+    /// The hosts that have left, and whose agents still call.
+    pub former_hosts: Vec<HostStatus>,
+    /// For each machine, the groups with redundancy that would take no writes without it.
+    pub crowded: BTreeMap<String, u32>,
     /// Whether a shard refuses growth, because too few of its servers have space.
     pub metadata_full: bool,
     /// The volumes.
@@ -119,6 +123,8 @@ impl Observation {
             shards: ShardList::default(),
             empty_shards: BTreeSet::new(),
             hosts: HostList::default(),
+            former_hosts: Vec::new(),
+            crowded: BTreeMap::new(),
             metadata_full: false,
             volumes: Vec::new(),
             deleted: DeletedUse::default(),

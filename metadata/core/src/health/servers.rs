@@ -172,7 +172,7 @@ fn availability(
     for server in servers.iter().filter(|server| is_down(server.id)) {
         let summary = format!("{} is unreachable", named(server));
         let Quorum { all, up } = count(&|shard| shard == shard_of(server.id));
-        let action = if shards.len() > 1 && up * 2 <= all {
+        let action = if all > 0 && up * 2 <= all {
             WITHOUT_MAJORITY
         } else {
             "Read the end of its log, and start it. If its data is damaged or lost, replace it."

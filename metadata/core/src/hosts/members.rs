@@ -3,18 +3,24 @@
 //! Invariants:
 //! * No host takes the id or the address of a storage node that runs.
 //! * A host that loses its secret or is removed loses its credential. Only a token brings it a new one.
-//! * A metadata server stays at its address, unless it is the only one. A host that moves gets a new server.
+//! * Only an operator's removal takes a storage node with the last replica of a group out of use.
+//! * A host that moves gets a new metadata server, unless it has the only one, or the others were given its address.
 
-use super::seats;
-use super::view::View;
+use super::view::{Node, View};
+use super::{machine_of, seats};
+use holdfast_types::DiskId;
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::hosts::{Host, Roster, Stage};
 use holdfast_wire::shards::HeldShard;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Bounds the rows that a token's bearer can add, for each kind of host. Far above the size of any tested cluster.
 const HOSTS_MAX: usize = 4096;
 /// The hosts that only mount have ids above this, so that they leave no gaps between those of storage nodes.
 const CLIENTS_AFTER: u64 = 10_000;
+
+/// The storage nodes whose data a machine has, each with the ids of those disks. Release 0.4.0 names no disks.
+pub type Found = BTreeMap<u64, BTreeSet<DiskId>>;
 
 /// The roster of a new cluster, whose first host has storage node 1 and metadata server 1.
 pub fn found(first: Host) -> Roster {
@@ -31,11 +37,19 @@ pub fn find<'a>(roster: &'a Roster, secret: &str) -> Option<(u64, &'a Host)> {
 ///
 /// # Errors
 /// If no host or several have that name.
-pub fn named(roster: &Roster, word: &str) -> Result<u64, String> {
+pub fn named(roster: &Roster, word: &str, view: &View) -> Result<u64, String> {
     if let Ok(id) = word.parse() {
         return Ok(id);
     }
-    let is_named = |host: &Host| !word.is_empty() && (host.profile.name == word || host.profile.address == word);
+    let unlisted = |(id, _): &(&u64, _)| !roster.hosts.contains_key(id);
+    let is_at = |address: &str| !word.is_empty() && machine_of(address) == word;
+    if let Some((id, _)) = view.nodes.iter().filter(unlisted).find(|(_, node)| is_at(&node.address)) {
+        return Ok(*id);
+    }
+    let is_named = |host: &Host| {
+        is_at(&host.storage_address)
+            || (!word.is_empty() && (host.profile.name == word || host.profile.address == word))
+    };
     let (left, listed): (Vec<_>, Vec<_>) =
         roster.hosts.iter().filter(|(_, host)| is_named(host)).partition(|(_, host)| host.stage == Stage::Left);
     match (listed.as_slice(), left.last()) {
@@ -73,16 +87,30 @@ pub fn admit_client(roster: &mut Roster, new: Host, view: &View) -> Result<u64, 
     Ok(id)
 }
 
-/// Adds a host with servers, and returns its id. `found` are the storage nodes whose data it has on its disks: it
-/// becomes one of them if that is down. Otherwise it replaces a host that is down at its address.
+/// Adds a host with servers, and returns its id. It becomes a storage node that is down if it has data of that node.
+/// Otherwise it replaces a host that is down at its address. If that one has a last replica, the machine keeps its id
+/// instead, so that nothing moves while a disk is merely not mounted.
 ///
 /// # Errors
-/// If its address is in use, or there are too many.
-pub fn admit(roster: &mut Roster, new: Host, found: &[u64], view: &View) -> Result<u64, String> {
-    let is_awaited =
-        |id: &u64| view.nodes.get(id).is_some_and(|node| !node.is_alive && node.place != StoragePlace::Gone);
-    if let Some(id) = found.iter().copied().filter(is_awaited).max() {
+/// If its address is in use, it would cut off a last replica, or there are too many.
+pub fn admit(roster: &mut Roster, new: Host, found: &Found, view: &View) -> Result<u64, String> {
+    let awaited = found.keys().filter_map(|id| Some((*id, view.nodes.get(id).filter(|node| node.is_awaited())?)));
+    if let Some((id, node)) = awaited.max_by_key(|(id, node)| (!node.last_replicas.is_empty(), *id)) {
         presume(roster, id, view)?;
+        let is_elsewhere = roster.hosts[&id].stage == Stage::Member && node.address != new.storage_address;
+        if let Some(DiskId(disk)) = lacking_disks(id, found, view).first().filter(|_| is_elsewhere) {
+            return Err(format!(
+                "this machine has data of storage node {id}, but not its disk {disk}, which has the only replica of some \
+                 groups. Nothing was changed; mount that disk here, and add it with --disk. If it is gone for good, first \
+                 run on a voter: holdfast host remove {id}"
+            ));
+        }
+        return reinstall(roster, id, new, view).map(|()| id);
+    }
+    let is_member = |id: &u64| roster.hosts.get(id).is_some_and(|host| host.stage == Stage::Member);
+    let is_needed = |(id, node): &(u64, &Node)| node.is_awaited() && is_member(id) && !node.last_replicas.is_empty();
+    let needed = view.nodes_at(&new.storage_address).find(is_needed).map(|(id, _)| id);
+    if let Some(id) = needed {
         return reinstall(roster, id, new, view).map(|()| id);
     }
     for (id, node) in view.nodes_at(&new.storage_address) {
@@ -115,6 +143,16 @@ pub fn admit(roster: &mut Roster, new: Host, found: &[u64], view: &View) -> Resu
     Ok(id)
 }
 
+/// The disks of a storage node that have a last replica, and that a machine lacks.
+pub fn lacking_disks(id: u64, found: &Found, view: &View) -> BTreeSet<DiskId> {
+    let needed = view.nodes.get(&id).map(|node| node.last_replicas.clone()).unwrap_or_default();
+    match found.get(&id) {
+        Some(disks) if disks.is_empty() => BTreeSet::new(),
+        Some(disks) => &needed - disks,
+        None => needed,
+    }
+}
+
 /// Takes a host's vote and credentials, because another machine has joined in its place.
 fn displace(roster: &mut Roster, id: u64, view: &View) -> Result<(), String> {
     if seats::has_last_vote(roster, id, view) {
@@ -141,6 +179,10 @@ fn in_use(address: &str, node: u64, is_alive: bool) -> String {
 fn reinstall(roster: &mut Roster, id: u64, new: Host, view: &View) -> Result<(), String> {
     if roster.hosts[&id].secret != new.secret {
         displace(roster, id, view)?;
+        let former = find(roster, &new.secret).filter(|(_, host)| host.stage == Stage::Member && host.has_servers());
+        if let Some((former, _)) = former {
+            exchange(roster, former, id, view)?;
+        }
     }
     relocate(roster, id, &new.metadata_address, &new.storage_address, view)?;
     forget_secret(roster, &new.secret);
@@ -149,6 +191,22 @@ fn reinstall(roster: &mut Roster, id: u64, new: Host, view: &View) -> Result<(),
     host.profile = new.profile;
     host.retired_disks.clear();
     host.stage = Stage::Member;
+    Ok(())
+}
+
+/// Lets a member go on as host `id`. Its metadata server keeps running, because the quorum may need it. Its former
+/// storage node is removed, unless that has a last replica.
+fn exchange(roster: &mut Roster, former: u64, id: u64, view: &View) -> Result<(), String> {
+    let stage = match view.nodes.get(&former) {
+        Some(node) if node.is_alive => return Err(format!("this host runs storage node {former}; stop that first")),
+        Some(node) if node.last_replicas.is_empty() => Stage::Lost,
+        Some(_) => Stage::Member,
+        None => Stage::Leaving,
+    };
+    let old = roster.hosts[&former].clone();
+    roster.hosts.insert(former, Host { stage, seat: None, credential: None, admin: None, ..old.clone() });
+    let has_voted = old.has_voted || roster.hosts[&id].has_voted;
+    roster.hosts.insert(id, Host { has_voted, credential: None, admin: None, ..old });
     Ok(())
 }
 
@@ -162,7 +220,7 @@ pub fn relocate(roster: &mut Roster, id: u64, metadata: &str, storage: &str, vie
     }
     let host = roster.hosts.get(&id).filter(|host| host.has_servers()).ok_or("this host has no servers")?;
     let is_only_server = host.seat.is_some_and(|seat| view.addresses.keys().eq([&seat]));
-    if host.metadata_address != metadata && !is_only_server {
+    if host.metadata_address != metadata && !is_only_server && !is_expected(host, metadata, view) {
         if seats::has_last_vote(roster, id, view) {
             return Err("this host has the only metadata server of its shard; let more hosts join first".into());
         }
@@ -172,6 +230,11 @@ pub fn relocate(roster: &mut Roster, id: u64, metadata: &str, storage: &str, vie
     host.metadata_address = metadata.into();
     host.storage_address = storage.into();
     Ok(())
+}
+
+/// Whether the registrar's own host was told that this host's metadata server is now at an address.
+pub fn is_expected(host: &Host, metadata: &str, view: &View) -> bool {
+    view.lists(host.seat) && host.seat.and_then(|seat| view.dialled.get(&seat)).is_some_and(|at| at == metadata)
 }
 
 /// Lists the host of a storage node that the roster lacks, with the metadata server that has the matching address.

@@ -12,3 +12,8 @@ pub mod tokens;
 mod view;
 
 pub use view::{ABSENT_AFTER, Node, View};
+
+/// The name or address in `HOST:PORT`.
+pub fn machine_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(name, _)| name)
+}

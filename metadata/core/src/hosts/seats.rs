@@ -7,9 +7,11 @@
 //! * No id is given twice.
 //! * A single voter stays alone until two candidates run, because two voters stop when either fails.
 //! * A host gets a seat only while fewer than three are taken: a voter receives the signing key.
+//! * A free seat goes to the host that shares the fewest failure domains with the other seats.
 //! * A leaving host hands its vote to another in one step, if another can take it.
 //! * A candidate that is prepared to found the shard joins it only as its first server, because it begins a log.
 
+use super::machine_of;
 use super::view::View;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{ServerId, ShardId};
@@ -32,6 +34,13 @@ pub enum Step {
     RemoveServer {
         /// Its id.
         id: u64,
+    },
+    /// Records a metadata server's new address.
+    MoveServer {
+        /// Its id.
+        id: u64,
+        /// `HOST:PORT`.
+        address: String,
     },
     /// Drains a storage node, and removes it.
     RemoveNode {
@@ -139,12 +148,14 @@ fn give_seats(roster: &mut Roster, shard: ShardId, view: &View) {
     if lacks_founder && promised.len() >= free {
         withdraw(roster, view, |new| new == promised[0]);
     }
-    let spare = spare_hosts(roster, view);
     // Too few hosts for a new shard stay free to replace the voters of the others.
-    if view.is_unfounded(shard) && spare.len() < wanted {
+    if view.is_unfounded(shard) && spare_hosts(roster, view).len() < wanted {
         return;
     }
-    for id in spare.into_iter().take(wanted) {
+    for _ in 0..wanted {
+        let Some(id) = spare_hosts(roster, view).into_iter().min_by_key(|id| crowding(roster, *id, shard, view)) else {
+            return;
+        };
         let is_used = roster.seats.contains(&id) || view.servers.contains_key(&id);
         let seat = if is_used { unused_id(roster, view) } else { id };
         roster.seats.insert(seat);
@@ -153,6 +164,22 @@ fn give_seats(roster: &mut Roster, shard: ShardId, view: &View) {
         host.shard = HeldShard(shard);
         host.founds = std::mem::take(&mut lacks_founder);
     }
+}
+
+/// How many of a shard's seats share a host's machine, its zone, and its rack.
+fn crowding(roster: &Roster, id: u64, shard: ShardId, view: &View) -> [usize; 3] {
+    let is_seated = |host: &Host| host.stage == Stage::Member && host.seat.is_some() && host.shard.0 == shard;
+    let seated = || roster.hosts.iter().filter(|(_, host)| is_seated(host));
+    let machine = machine_of(&roster.hosts[&id].storage_address);
+    let sharing = |name: &str| {
+        let label = |id: &u64| view.nodes.get(id)?.labels.iter().find(|label| label.0 == name);
+        seated().filter(|(other, _)| label(&id).is_some() && label(other) == label(&id)).count()
+    };
+    [
+        seated().filter(|(_, host)| machine_of(&host.storage_address) == machine).count(),
+        sharing("zone"),
+        sharing("rack"),
+    ]
 }
 
 /// The hosts that can take a seat.
@@ -190,7 +217,8 @@ pub fn steps(roster: &Roster, view: &View) -> Vec<Step> {
             && matches!(view.node_place(**id), Some(StoragePlace::In | StoragePlace::Draining))
     };
     let nodes = roster.hosts.iter().filter(is_unwanted).map(|(id, _)| Step::RemoveNode { id: *id });
-    nodes.chain(shards(roster, view).filter_map(|shard| metadata_step(roster, shard, view))).collect()
+    let moves = view.moved.iter().map(|id| Step::MoveServer { id: *id, address: view.addresses[id].clone() });
+    nodes.chain(moves).chain(shards(roster, view).filter_map(|shard| metadata_step(roster, shard, view))).collect()
 }
 
 fn metadata_step(roster: &Roster, shard: ShardId, view: &View) -> Option<Step> {

@@ -1,8 +1,9 @@
 //! The roster's decisions, against a cluster that carries out each step at once.
 
+use super::members::Found;
 use super::seats::{self, Step};
 use super::{Node, View, members, tokens};
-use holdfast_types::{ServerId, ShardId};
+use holdfast_types::{DiskId, ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::{Host, Permit, Roster, Stage};
@@ -22,6 +23,10 @@ fn entry(name: &str) -> Host {
         storage_address: format!("{name}:4200"),
         ..Host::default()
     }
+}
+
+fn found(node: u64, disk: u32) -> Found {
+    [(node, [DiskId(disk)].into())].into()
 }
 
 fn add(id: u64, host: &str, replaces: Option<u64>) -> Step {
@@ -46,7 +51,7 @@ impl World {
     }
 
     fn admit(&mut self, name: &str) -> u64 {
-        let id = members::admit(&mut self.roster, entry(name), &[], &self.view).expect("admitted");
+        let id = members::admit(&mut self.roster, entry(name), &Found::new(), &self.view).expect("admitted");
         self.view.present.insert(id);
         self.settle();
         id
@@ -54,8 +59,7 @@ impl World {
 
     fn start(&mut self, id: u64) {
         let host = self.roster.hosts.get(&id).expect("admitted");
-        let address = host.storage_address.clone();
-        self.view.nodes.entry(id).or_insert(Node { address, place: StoragePlace::In, is_alive: true, groups_left: 0 });
+        self.view.nodes.entry(id).or_insert(Node::new(&host.storage_address, StoragePlace::In));
         self.view.present.insert(id);
         self.view.ready.extend(host.seat);
         self.settle();
@@ -80,6 +84,7 @@ impl World {
                     self.view.servers.extend(replaces.map(|old| (old, ServerPlace::Gone)));
                 }
                 Step::RemoveServer { id } => drop(self.view.servers.insert(id, ServerPlace::Gone)),
+                Step::MoveServer { id, .. } => assert!(self.view.moved.remove(&id)),
                 Step::RemoveNode { id } => self.node(id).place = StoragePlace::Gone,
             }
             self.steps.push(step);
@@ -155,7 +160,7 @@ fn a_repeated_join_keeps_its_id_and_a_changed_one_gets_another() {
     world.view.prepared.insert(2);
     assert_eq!([world.admit("b"), world.admit("b")], [3, 3]);
     let moved = Host { secret: "b".into(), ..entry("elsewhere") };
-    assert_eq!(members::admit(&mut world.roster, moved, &[], &world.view), Ok(4));
+    assert_eq!(members::admit(&mut world.roster, moved, &Found::new(), &world.view), Ok(4));
     world.settle();
     assert_eq!(world.host(3), (Stage::Left, None));
     assert_eq!(members::find(&world.roster, "b").map(|(id, _)| id), Some(4));
@@ -280,10 +285,10 @@ fn a_shard_that_a_restore_has_dropped_gets_a_successor_with_the_next_number() {
 fn a_reinstalled_host_replaces_the_one_at_its_address_only_if_that_is_down() {
     let mut world = World::with(&["b", "c"]);
     let again = Host { secret: "reinstalled".into(), ..entry("a") };
-    let refusal = members::admit(&mut world.roster, again.clone(), &[], &world.view).expect_err("in use");
+    let refusal = members::admit(&mut world.roster, again.clone(), &Found::new(), &world.view).expect_err("in use");
     assert!(refusal.contains("storage node 1 runs at a:4200"), "{refusal}");
     world.node(1).is_alive = false;
-    assert_eq!(members::admit(&mut world.roster, again, &[], &world.view), Ok(4));
+    assert_eq!(members::admit(&mut world.roster, again, &Found::new(), &world.view), Ok(4));
     world.view.present.insert(4);
     world.settle();
     world.start(4);
@@ -294,15 +299,93 @@ fn a_reinstalled_host_replaces_the_one_at_its_address_only_if_that_is_down() {
 fn a_host_with_the_disk_of_a_node_that_is_down_keeps_the_id_but_not_the_vote_or_the_credential() {
     let mut world = World::with(&["b", "c"]);
     world.roster.hosts.get_mut(&2).expect("listed").credential = Some(CredentialId(7));
-    assert_eq!(members::admit(&mut world.roster.clone(), entry("copy"), &[2], &world.view), Ok(4), "node 2 runs");
+    assert_eq!(
+        members::admit(&mut world.roster.clone(), entry("copy"), &found(2, 1), &world.view),
+        Ok(4),
+        "node 2 runs"
+    );
     world.node(2).is_alive = false;
     for _ in 0..2 {
-        assert_eq!(members::admit(&mut world.roster, entry("new"), &[2], &world.view), Ok(2));
+        assert_eq!(members::admit(&mut world.roster, entry("new"), &found(2, 1), &world.view), Ok(2));
         world.settle();
     }
     world.start(2);
     assert_eq!((world.servers(1), world.roster.hosts[&2].credential), (vec![1, 3, 4], None));
     assert_eq!(members::find(&world.roster, "b"), None);
+}
+
+#[test]
+fn a_host_with_a_last_replica_is_displaced_only_by_its_removal() {
+    let mut world = World::with(&["b", "c"]);
+    world.node(3).is_alive = false;
+    world.node(3).last_replicas.insert(DiskId(2));
+    let admit = |world: &World, name, found: &Found| {
+        let mut roster = world.roster.clone();
+        let id = members::admit(&mut roster, Host { secret: "new".into(), ..entry(name) }, found, &world.view)?;
+        Ok::<_, String>((id, roster.hosts[&3].stage, members::lacking_disks(id, found, &world.view).len()))
+    };
+    assert_eq!(admit(&world, "c", &Found::new()), Ok((3, Stage::Member, 1)), "its disk is not mounted");
+    assert_eq!(admit(&world, "x", &found(3, 2)), Ok((3, Stage::Member, 0)), "its disk has moved");
+    assert!(admit(&world, "x", &found(3, 1)).expect_err("another disk has moved").ends_with("host remove 3"));
+    members::remove(&mut world.roster, 3, Stage::Lost, &world.view);
+    assert_eq!(admit(&world, "x", &found(3, 1)), Ok((3, Stage::Member, 1)));
+    assert_eq!(admit(&world, "c", &Found::new()), Ok((4, Stage::Lost, 0)));
+}
+
+#[test]
+fn a_member_that_takes_over_the_disk_of_another_node_keeps_its_vote() {
+    let mut world = World::with(&["b", "c", "d"]);
+    world.node(4).is_alive = false;
+    let refusal = members::admit(&mut world.roster.clone(), entry("b"), &found(4, 1), &world.view);
+    assert!(refusal.expect_err("its own node runs").contains("storage node 2"));
+    world.node(2).is_alive = false;
+    let mut needed = World { roster: world.roster.clone(), view: world.view.clone(), steps: Vec::new() };
+    needed.node(2).last_replicas.insert(DiskId(1));
+    for (mut world, former) in [(world, Stage::Left), (needed, Stage::Member)] {
+        for _ in 0..2 {
+            assert_eq!(members::admit(&mut world.roster, entry("b"), &found(4, 1), &world.view), Ok(4));
+            world.settle();
+        }
+        assert_eq!([world.host(2), world.host(4)], [(former, None), (Stage::Member, Some(2))]);
+        assert_eq!(world.servers(1), [1, 2, 3]);
+    }
+}
+
+#[test]
+fn voters_that_were_told_of_each_others_addresses_keep_their_servers() {
+    let mut world = World::with(&["b", "c"]);
+    world.steps.clear();
+    world.view.addresses = [(1, "a"), (2, "b"), (3, "c")].map(|(id, at)| (id, format!("{at}:4100"))).into();
+    world.view.dialled = [(1, "x"), (2, "y"), (3, "z")].map(|(id, at)| (id, format!("{at}:4100"))).into();
+    members::relocate(&mut world.roster, 2, "y:4100", "y:4200", &world.view).expect("moved");
+    let mut unfinalized = world.view.clone();
+    unfinalized.note_moves(&world.roster, false);
+    assert_eq!((unfinalized.addresses[&2].as_str(), seats::steps(&world.roster, &unfinalized)), ("y:4100", Vec::new()));
+    world.view.note_moves(&world.roster, true);
+    world.settle();
+    assert_eq!(world.steps, [Step::MoveServer { id: 2, address: "y:4100".into() }]);
+    members::relocate(&mut world.roster, 3, "elsewhere:4100", "elsewhere:4200", &world.view).expect("moved");
+    assert_eq!([world.host(2).1, world.host(3).1], [Some(2), None]);
+}
+
+#[test]
+fn a_free_vote_goes_to_a_zone_that_has_none() {
+    let mut world = World::with(&["b", "c", "d", "e"]);
+    for (id, zone) in (1..).zip(["a", "a", "b", "b", "c"]) {
+        world.node(id).labels = vec![("zone".into(), zone.into())];
+    }
+    world.view.servers.insert(2, ServerPlace::Gone);
+    world.settle();
+    assert_eq!([2, 4, 5].map(|id| world.host(id).1), [None, None, Some(5)]);
+}
+
+#[test]
+fn a_host_that_the_roster_lacks_is_found_by_the_address_of_its_node() {
+    let world = World::with(&["b", "c"]);
+    for roster in [&world.roster, &Roster::default()] {
+        assert_eq!(members::named(roster, "b", &world.view), Ok(2));
+        assert!(members::named(roster, "", &world.view).is_err());
+    }
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! The cluster as a registrar has last seen it.
 
 use holdfast_types::shards::SHARDS_MAX;
-use holdfast_types::{ServerId, ShardId};
+use holdfast_types::{DiskId, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, StoragePlace};
 use holdfast_wire::credential::CredentialId;
+use holdfast_wire::hosts::Roster;
+use holdfast_wire::map::ClusterMap;
 use holdfast_wire::shards::ShardList;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,6 +24,23 @@ pub struct Node {
     pub is_alive: bool,
     /// The groups that have yet to move off it.
     pub groups_left: u32,
+    /// Its failure domains.
+    pub labels: Vec<(String, String)>,
+    /// Its disks with a current replica of a group of which no other running node has one.
+    pub last_replicas: BTreeSet<DiskId>,
+}
+
+impl Node {
+    /// A running node without groups or labels.
+    pub fn new(address: &str, place: StoragePlace) -> Self {
+        let address = address.into();
+        Self { address, place, is_alive: true, groups_left: 0, labels: Vec::new(), last_replicas: BTreeSet::new() }
+    }
+
+    /// Whether the cluster waits for it to start again.
+    pub fn is_awaited(&self) -> bool {
+        !self.is_alive && self.place != StoragePlace::Gone
+    }
 }
 
 /// What the registrar has found out.
@@ -33,6 +52,10 @@ pub struct View {
     pub servers: BTreeMap<u64, ServerPlace>,
     /// The addresses of the metadata servers that are not removed.
     pub addresses: BTreeMap<u64, String>,
+    /// The addresses of the metadata servers in the registrar's own cluster file.
+    pub dialled: BTreeMap<u64, String>,
+    /// The servers whose new address the cluster can record, and has yet to.
+    pub moved: BTreeSet<u64>,
     /// The storage nodes by id, including the removed ones.
     pub nodes: BTreeMap<u64, Node>,
     /// The ids that `admin storage add` and `admin metadata add` have written directories for.
@@ -53,10 +76,10 @@ impl View {
     /// The part that the cluster's status tells.
     pub fn of(status: &ClusterStatus) -> Self {
         let present = status.storage.iter().map(|node| {
-            let address = node.address.clone();
-            (node.id.0, Node { address, place: node.place, is_alive: node.alive, groups_left: node.leaving_of })
+            let new = Node::new(&node.address, node.place);
+            (node.id.0, Node { is_alive: node.alive, groups_left: node.leaving_of, labels: node.labels.clone(), ..new })
         });
-        let gone = Node { address: String::new(), place: StoragePlace::Gone, is_alive: false, groups_left: 0 };
+        let gone = Node { is_alive: false, ..Node::new("", StoragePlace::Gone) };
         let listed = status.metadata.iter().filter(|server| server.place != ServerPlace::Gone);
         Self {
             is_formed: status.groups_total > 0,
@@ -64,6 +87,31 @@ impl View {
             addresses: listed.map(|server| (server.id.0, server.address.clone())).collect(),
             nodes: present.chain(status.storage_gone.iter().map(|id| (id.0, gone.clone()))).collect(),
             ..Self::default()
+        }
+    }
+
+    /// Finds the disks with the last replicas.
+    pub fn note_replicas(&mut self, map: &ClusterMap) {
+        for (_, view) in map.groups() {
+            let runs = |node: NodeId| self.nodes.get(&node.0).is_some_and(|node| node.is_alive);
+            let running = view.in_sync.iter().filter(|member| runs(member.node)).count();
+            for member in &view.in_sync {
+                if let Some(node) = self.nodes.get_mut(&member.node.0).filter(|node| running == node.is_alive.into()) {
+                    node.last_replicas.insert(member.disk);
+                }
+            }
+        }
+    }
+
+    /// Takes the new address of each server on which the roster and the registrar's cluster file agree. The roster alone
+    /// would not do, because a metadata restore may have brought back an old one.
+    pub fn note_moves(&mut self, roster: &Roster, can_record: bool) {
+        for (seat, host) in roster.hosts.values().filter_map(|host| Some((host.seat?, host))) {
+            let Some(listed) = self.addresses.get_mut(&seat) else { continue };
+            if *listed != host.metadata_address && self.dialled.get(&seat) == Some(&host.metadata_address) {
+                listed.clone_from(&host.metadata_address);
+                self.moved.extend(can_record.then_some(seat));
+            }
         }
     }
 

@@ -102,7 +102,9 @@ fn credential_changes(request: &HostRequest, cluster: &Cluster) -> Vec<Request> 
             let dropped = cluster.hosts.dropped_by(amendment).into_iter().filter_map(|id| cluster.credentials.get(id));
             dropped.map(|row| Request::RevokeCredential { name: row.name.clone() }).collect()
         }
-        HostRequest::Begin | HostRequest::Read { .. } | HostRequest::Heard { .. } => Vec::new(),
+        HostRequest::Begin | HostRequest::Read { .. } | HostRequest::Heard { .. } | HostRequest::MoveServer { .. } => {
+            Vec::new()
+        }
     }
 }
 

@@ -1,12 +1,13 @@
 //! The replicated roster: its version, the hosts' credentials, and the level that it needs.
 
 use super::credentials::open;
-use super::levels::formed_with;
+use super::levels::{finalize, formed_with};
 use super::{World, envelope};
 use crate::api::Caller;
-use holdfast_types::{LogIndex, SessionId, ShardId};
+use holdfast_types::{LogIndex, ServerId, SessionId, ShardId};
 use holdfast_wire::build::Build;
-use holdfast_wire::hosts::{Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster};
+use holdfast_wire::hosts::{Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster, Stage};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 
 fn ask(world: &mut World, request: HostRequest) -> Result<Response, MetadataError> {
@@ -53,6 +54,28 @@ fn taking_a_credential_from_a_host_ends_only_its_own_sessions() {
     assert!(store(&mut world, version, &[1]));
     assert_eq!([ended, kept].map(|session| world.map().sessions.contains_key(&session)), [false, true]);
     assert!(matches!(mount(&mut world, removed), Err(MetadataError::Denied { .. })));
+}
+
+#[test]
+fn a_servers_new_address_is_recorded_from_level_5() {
+    let request = || HostRequest::MoveServer { server: ServerId(2), address: "new:4100".into() };
+    let refusal = ask(&mut formed_with(Build::RELEASE_0_4), request()).expect_err("level 4").to_string();
+    assert!(refusal.contains("upgrade finalize"), "{refusal}");
+    let mut world = World::formed(3, 3);
+    ask(&mut world, request()).expect("recorded");
+    assert_eq!(world.map().servers[&ServerId(2)], "new:4100");
+}
+
+#[test]
+fn a_removed_host_that_waits_for_its_replacement_does_not_hold_the_level_down() {
+    let mut world = formed_with(Build::RELEASE_0_4);
+    world.storage.get_mut(&3).expect("a node").alive = false;
+    world.run(100);
+    assert!(finalize(&mut world, Caller::Admin, Level::V5).is_err());
+    let changed = Roster { hosts: [(3, Host { stage: Stage::Lost, ..Host::default() })].into(), ..Roster::default() };
+    let amendment = Amendment { version: LogIndex(0), changed, forgotten: Vec::new() };
+    ask(&mut world, HostRequest::Amend(amendment.into())).expect("stored");
+    assert_eq!(finalize(&mut world, Caller::Admin, Level::V5), Ok(Response::Done));
 }
 
 #[test]

@@ -36,7 +36,13 @@ pub struct DiskIdentity {
 impl DiskIdentity {
     /// The owner of the store in a directory. `None` if it has none, or that cannot be read.
     pub fn of_directory(directory: &std::path::Path) -> Option<Self> {
-        Some(IdentityFile::decode(&std::fs::read(directory.join(NAME)).ok()?).ok()?.identity)
+        Some(Self::with_incarnation(directory)?.0)
+    }
+
+    /// Like [`Self::of_directory`], with the store's newest incarnation.
+    pub fn with_incarnation(directory: &std::path::Path) -> Option<(Self, Incarnation)> {
+        let file = IdentityFile::decode(&std::fs::read(directory.join(NAME)).ok()?).ok()?;
+        Some((file.identity, file.incarnation))
     }
 }
 

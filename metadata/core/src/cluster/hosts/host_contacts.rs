@@ -14,6 +14,8 @@ use std::time::Duration;
 
 /// A registrar loses its duty after this silence: a pause of 2 s, a probe of 2 s, and some slack.
 const DUTY_TICKS: u64 = ticks(Duration::from_secs(6));
+/// An agent that runs calls at least this often.
+const CALL_TICKS: u64 = ticks(Duration::from_secs(5));
 
 /// All times are ticks.
 #[derive(Debug, Default)]
@@ -59,17 +61,27 @@ impl HostContacts {
         }
     }
 
-    pub(crate) fn list(&self, machine: &Cluster, tick: u64) -> HostList {
+    fn status(&self, machine: &Cluster, (id, host): (&u64, &Host), tick: u64) -> HostStatus {
         let is_silent = |seat| self.silent.contains(&seat) && !machine.servers.contains_key(&ServerId(seat));
-        let status = |(id, host): (&u64, &Host)| HostStatus {
+        HostStatus {
             id: *id,
             host: Host { secret: String::new(), ..host.clone() },
             silent_seconds: self.silence(*id, tick) / ticks(Duration::from_secs(1)),
             is_heard: self.heard.contains_key(id),
             is_candidate_silent: host.seat.is_some_and(is_silent),
-        };
-        let hosts: Vec<_> =
-            machine.hosts.all().iter().filter(|(_, host)| host.stage != Stage::Left).map(status).collect();
+        }
+    }
+
+    /// The hosts whose servers the cluster has removed, and whose agents still call.
+    pub(crate) fn former(&self, machine: &Cluster, tick: u64) -> Vec<HostStatus> {
+        let calls = |id| self.heard.get(id).is_some_and(|heard| tick < heard + CALL_TICKS);
+        let left = machine.hosts.all().iter().filter(|(_, host)| host.stage == Stage::Left && host.has_servers());
+        left.filter(|(id, _)| calls(*id)).map(|one| self.status(machine, one, tick)).collect()
+    }
+
+    pub(crate) fn list(&self, machine: &Cluster, tick: u64) -> HostList {
+        let listed = machine.hosts.all().iter().filter(|(_, host)| host.stage != Stage::Left);
+        let hosts: Vec<_> = listed.map(|one| self.status(machine, one, tick)).collect();
         let was_shared = !hosts.is_empty() && !machine.hosts.head().never_shared;
         let is_shared = was_shared && machine.valid_credential(CredentialId::CLIENT).is_ok();
         let sessions = || machine.describe(|id, _| id == CredentialId::CLIENT, 0).iter().map(|one| one.sessions).sum();

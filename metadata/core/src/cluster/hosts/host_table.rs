@@ -7,7 +7,7 @@ use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{DiskId, LogIndex, NodeId};
 use holdfast_wire::credential::CredentialId;
-use holdfast_wire::hosts::{Amendment, Host, Roster};
+use holdfast_wire::hosts::{Amendment, Host, Roster, Stage};
 use std::collections::BTreeMap;
 
 /// The rows.
@@ -46,6 +46,11 @@ impl Hosts {
     /// Whether a disk's host gives it up.
     pub(crate) fn is_retired(&self, (node, disk): (NodeId, DiskId)) -> bool {
         self.all.get(&node.0).is_some_and(|host| host.retired_disks.contains(&disk))
+    }
+
+    /// Whether a node's host was removed, and waits for its replacement.
+    pub(crate) fn is_lost(&self, node: NodeId) -> bool {
+        self.all.get(&node.0).is_some_and(|host| host.stage == Stage::Lost)
     }
 
     /// The credentials that an amendment takes from their hosts.

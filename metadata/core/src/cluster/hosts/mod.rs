@@ -34,6 +34,7 @@ pub(super) fn apply(
         HostCommand::Issue { version, host, purpose } if *version == current => {
             issue(cluster, txn, context, *host, *purpose)?;
         }
+        HostCommand::MoveServer { server, address } => cluster.move_server(txn, context, *server, address),
         HostCommand::Amend(_) | HostCommand::Issue { .. } => return Ok(Response::Hosts(HostAnswer::Outdated)),
     }
     Ok(Response::Hosts(HostAnswer::Version(cluster.hosts.version())))
@@ -57,8 +58,9 @@ fn amend(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, am
     for (id, host) in &amendment.changed.hosts {
         // After a metadata restore, a row may still have the backup's address. That must not replace the server's.
         let has_moved = cluster.hosts.all().get(id).is_some_and(|old| old.metadata_address != host.metadata_address);
-        if let Some(seat) = host.seat.filter(|_| has_moved) {
-            cluster.move_only_server(txn, context, ServerId(seat), &host.metadata_address);
+        let is_only = |seat: &ServerId| cluster.addresses().keys().eq([seat]);
+        if let Some(seat) = host.seat.map(ServerId).filter(|seat| has_moved && is_only(seat)) {
+            cluster.move_server(txn, context, seat, &host.metadata_address);
         }
     }
     cluster.hosts.amend(txn, context.index, amendment);

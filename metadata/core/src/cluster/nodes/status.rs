@@ -9,7 +9,7 @@ use crate::cluster::liveness::Liveness;
 use crate::cluster::liveness::heard::{DISK_HANGS_MS, DiskHealth};
 use crate::cluster::liveness::path_times::RoundTrips;
 use crate::cluster::liveness::slow::{Slow, is_far_slower};
-use crate::health::{Absence, DiskFacts, Observation, PoolChange};
+use crate::health::{Absence, Crowding, DiskFacts, Observation, PoolChange};
 use crate::shard_facts::ShardFacts;
 use crate::tables::cluster::{GroupRow, NodeRow};
 use holdfast_types::{GroupId, MemberId, NodeId, SetId};
@@ -57,7 +57,12 @@ pub(crate) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         hangs: disk.oldest_operation_ms > DISK_HANGS_MS,
         is_too_full: is_too_full(disk),
     };
+    let mut crowding = Crowding::of(&status);
+    for (group, row) in machine.groups.iter().filter(|(group, _)| !vacant.contains(&group.set())) {
+        crowding.add(&row.view.in_sync, machine.replicas(group.set()) as usize, machine.min_in_sync(group));
+    }
     Observation {
+        crowded: crowding.into_counts(),
         groups,
         blocked_elsewhere,
         pool: space(machine, live.heard(), machine.formed()),

@@ -153,10 +153,9 @@ impl Cluster {
         self.publish_servers(txn, context);
     }
 
-    /// Records the new address of the cluster's only server. No peer can have the old one.
-    pub(super) fn move_only_server(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, server: ServerId, to: &str) {
-        let moved = self.servers.get(&server).filter(|row| row.address != to).cloned();
-        if let Some(row) = moved.filter(|_| self.addresses().into_keys().eq([server])) {
+    /// Records a server's new address. A process that knows the server keeps the address in its own configuration.
+    pub(super) fn move_server(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, server: ServerId, to: &str) {
+        if let Some(row) = self.servers.get(&server).filter(|row| !is_gone(row) && row.address != to).cloned() {
             self.put_server(txn, server, ServerRow { address: to.into(), ..row });
             self.publish_servers(txn, context);
         }
