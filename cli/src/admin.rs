@@ -42,12 +42,16 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         return backup::verify(file, output);
     }
     let prompt = Prompt::new(admin.yes);
+    let is_named = admin.cluster.is_some();
     let path = admin.cluster.or(Some(PathBuf::from(CLUSTER_DEFAULT)).filter(|path| path.exists()));
     match admin.command {
         AdminCommand::Backup(command) if !volume_backup::needs_cluster(&command) => {
-            let file = path.filter(|_| volume_backup::uses_cluster(&command)).and_then(|path| load(&path).ok());
+            let file = path.filter(|_| volume_backup::uses_cluster(&command, is_named)).and_then(|path| {
+                let warn = |error: &anyhow::Error| eprintln!("holdfast: going on without a cluster: {error:#}");
+                load(&path).inspect_err(warn).ok()
+            });
             let cluster = file.as_ref().and_then(|file| Cluster::connect(file).ok());
-            return volume_backup::run(file.as_ref().zip(cluster.as_ref()), command, prompt, output).await;
+            return volume_backup::run(file.as_ref(), cluster.as_ref(), command, prompt, output).await;
         }
         _ => {}
     }
@@ -80,7 +84,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
             standby::run(&file, &cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
         }
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
-        AdminCommand::Backup(command) => volume_backup::run(Some((&file, &cluster)), command, prompt, output).await,
+        AdminCommand::Backup(command) => volume_backup::run(Some(&file), Some(&cluster), command, prompt, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
             admission::proceed(&file, &cluster, &without, output).await
         }

@@ -54,6 +54,7 @@ fn a_standby_names_the_volume_that_has_replaced_its_source_and_a_fork_is_a_findi
     for lab in [&first, &second] {
         lab.refuses(&format!("backup restore {url} db --as stale"), text(&newest["volume_id"]));
     }
+    second.refuses(&format!("standby create db --from {url} --source 00000000/1 --replace"), "keeps its source");
     let kept = obey(&second, "standby_failed")["kept_snapshot"].clone();
     assert_eq!(second.json("standby wait db")["backup"], newest["id"]);
     assert_eq!(read(&mut second, "db", "cat file"), "new\n");
@@ -61,6 +62,8 @@ fn a_standby_names_the_volume_that_has_replaced_its_source_and_a_fork_is_a_findi
     assert!(!has_finding(&second, "standby_"));
     let restored = second.json(&format!("backup restore {url} db --as fresh"));
     assert_eq!(restored["backup"]["id"], newest["id"], "a standby's name means its source");
+    let of_kept = back_up(&second, text(&kept));
+    assert_eq!(second.json(&format!("backup restore {url} {} --as kept", text(&kept)))["backup"]["id"], of_kept["id"]);
 
     // The first site was not lost after all.
     assert!(said(&first, &format!("backup create db {url}")).contains("has the same history"));
@@ -71,9 +74,7 @@ fn a_standby_names_the_volume_that_has_replaced_its_source_and_a_fork_is_a_findi
     first.run("standby wait db");
     assert!(!has_finding(&first, "volume_forked"));
     assert_eq!(read(&mut first, "db", "cat file"), "new\n");
-    for _ in 0..2 {
-        back_up(&rebuilt, "db");
-    }
+    back_up(&rebuilt, "db");
     assert!(!has_finding(&rebuilt, "volume_forked"));
 
     // The follower cannot apply a backup whose data is out of reach, but the list has it.
@@ -92,11 +93,14 @@ fn rules_expire_only_the_backups_of_their_own_cluster_and_schedule() {
     let (production, staging) = (Lab::start(1, 1), Lab::start(1, 1));
     let url = production.folder().join("backups").display().to_string();
     let back_up = |lab: &Lab| lab.json(&format!("backup create main {url}"));
-    let [precious, _, old, _] = [&production, &production, &staging, &staging].map(back_up);
+    let [precious, _, old, last] = [&production, &production, &staging, &staging].map(back_up);
     let prune = format!("backup prune {url} --keep-last 1");
     let error = shell(&format!("! env -u HOLDFAST_CLUSTER {} {prune} 2>&1", quote(holdfast().expect("built"))), LIMIT);
     assert!(error.expect("refused").contains("several clusters"));
     assert_eq!(staging.json(&prune)["removed"], json!([old["id"]]));
+    staging.run("volume delete main --now");
+    staging.run(&format!("backup prune {url} {}", text(&last["id"])));
+    assert_eq!(staging.json(&format!("{prune} --volume main"))["removed"], json!([]), "the name is another cluster's");
     let owner = format!("manual:{}", &text(&precious["volume_id"])[..8]);
     let expected = format!("{} of main, taken {}, owner {owner}\n", text(&precious["id"]), text(&precious["taken_at"]));
     assert_eq!(staging.run(&format!("{prune} --owner {owner} --dry-run")), format!("would remove backup {expected}"));

@@ -18,8 +18,13 @@ use std::time::Duration;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The volume of a backup that is at this target or URL.
-pub fn of(backup: &Backup, target: &str) -> Rival {
-    Rival { id: backup.origin.key().to_string(), name: backup.origin.volume.clone(), target: target.into() }
+pub fn of(backup: &Backup, target: Option<&str>) -> Rival {
+    Rival { id: backup.origin.key().to_string(), name: backup.origin.volume.clone(), target: target.map(Into::into) }
+}
+
+/// The same for a backup that is newer than a standby's source. A namesake may be a stranger, so no command follows it.
+pub fn of_newer(newer: &Newer, target: &str) -> Rival {
+    of(&newer.backup, (newer.relation != Relation::Namesake).then_some(target))
 }
 
 /// Sets or clears a label of a volume, unless its name now means another. `id` is its present or its first one.
@@ -37,16 +42,18 @@ pub async fn record(cluster: &Cluster, name: &str, id: VolumeId, label: &str, ri
 
 /// A newer backup in words. `it` is the volume that it is newer than.
 pub fn words(Newer { backup, relation }: &Newer, it: &str) -> String {
+    let which = if *relation == Relation::Fork { "last" } else { "newer" };
     let relation = match relation {
-        Relation::Namesake => format!("has the same name as {it}"),
+        Relation::Namesake => format!("has the name of {it}, but no recorded history in common with it"),
         Relation::Relative => format!("has a history in common with {it}"),
+        Relation::Fork => format!("goes on with the history of {it} too"),
         Relation::Heir => format!("was restored from {it}"),
         Relation::Successor => format!("has taken the place of {it}"),
     };
     let origin = &backup.origin;
     let taken = date(origin.taken);
     format!(
-        "volume {} ({:?}) {relation}, and has the newer backup {} from {taken}",
+        "volume {} ({:?}) {relation}, and has the {which} backup {} from {taken}",
         origin.key(),
         origin.volume,
         backup.id

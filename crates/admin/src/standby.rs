@@ -8,7 +8,7 @@ use crate::schedule::{describe, relabel, require_target};
 use crate::{holds, lost, rivals};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{NewStandby, StandbyCommand};
-use holdfast_backup::{BackupId, VolumeKey, course_of, keep_contents};
+use holdfast_backup::{Backup, BackupId, Relation, VolumeKey, course_of, keep_contents};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules};
 use holdfast_config::Span;
 use holdfast_metadata_server::health::Code;
@@ -23,7 +23,7 @@ use holdfast_wire::snapshot::split_name;
 use holdfast_wire::standby::{Following, RELEASED_LABEL};
 use holdfast_wire::volume::Labels;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 const EVERY_SECONDS_DEFAULT: u64 = 10;
@@ -172,10 +172,10 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
             "This replaces the files of {name:?} with its source's. A snapshot keeps the present ones."
         ))?;
     }
-    let following = settings(new, old.as_ref().map(|old| &old.standby.following))?;
-    let source_changes =
-        |old: &&StandbyStatus| old.point().is_some() && old.standby.following.source != following.source;
-    if let Some(old) = old.as_ref().filter(source_changes).filter(|_| new.replace) {
+    let mut following = settings(new, old.as_ref().map(|old| &old.standby.following))?;
+    if let Some(old) = old.as_ref().filter(|_| new.replace)
+        && changes_source(cluster, old, &mut following).await?
+    {
         prompt.ask(&format!(
             "This replaces the files of {name:?} with those of {:?}. A snapshot keeps the present ones.",
             following.source
@@ -202,6 +202,28 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
     output.print(&value, text)
 }
 
+/// Whether new settings would make a standby give up its point. If they name its source by id, they get its old words.
+async fn changes_source(cluster: &Cluster, old: &StandbyStatus, new: &mut Following) -> Result<bool> {
+    let present = &old.standby.following.source;
+    if StandbyReport::new(old).source_id.as_ref() == Some(&new.source) {
+        new.source.clone_from(present);
+    }
+    if old.point().is_none() || new.source == *present {
+        return Ok(false);
+    }
+    if let Ok(listing) = rivals::list_target(cluster, &new.target).await {
+        let fits =
+            |backup: &Backup| backup.origin.volume == new.source || backup.origin.key().to_string() == new.source;
+        ensure!(
+            listing.backups.iter().any(|backup| fits(backup) && !backup.is_partial()),
+            "there is no complete backup of {:?}, so {:?} keeps its source; see `holdfast admin backup list`",
+            new.source,
+            old.name
+        );
+    }
+    Ok(true)
+}
+
 /// Waits for the end of a run that begins after now.
 async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     let mut before = None;
@@ -218,8 +240,7 @@ async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
         if ends_left == 0 {
             if let Some(error) = status.error() {
                 let advice = noted_rival(cluster, name).await?.filter(|_| status.held().is_none());
-                let advice =
-                    advice.map(|rival| format!(". To follow {} instead: {}", rival.id, rival.follow_command(name)));
+                let advice = advice.map(|rival| format!(". {}", rival.advice(name)));
                 bail!("{name:?} cannot follow its source: {error}{}", advice.unwrap_or_default());
             }
             let point = status.point().with_context(|| format!("{name:?} holds no complete backup"))?;
@@ -231,7 +252,7 @@ async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
             let taken = date(point.taken);
             let text = format!("standby {} holds backup {backup} from {taken}", escape::name(name));
             let mut value = json!(StandbyReport::new(&status));
-            value["newer_backup"] = json!(warn_of_newer(file, cluster, &status, Occasion::Wait).await);
+            warn_of_newer(file, cluster, &status, Occasion::Wait).await.add_to(&mut value);
             return output.print(&value, text);
         }
         tokio::time::sleep(POLL).await;
@@ -266,18 +287,31 @@ enum Occasion {
     Promotion,
 }
 
-/// Warns of the backups that are newer than a standby's point, and returns the id of one. It never fails, because a
-/// promotion must work without the repository.
-async fn warn_of_newer(
-    file: &ClusterFile,
-    cluster: &Cluster,
-    status: &StandbyStatus,
-    occasion: Occasion,
-) -> Option<String> {
+/// The most relevant of the newer backups that a command has warned of.
+#[derive(Default)]
+struct Warned {
+    volume_id: Option<String>,
+    /// `None` also if only the follower has seen it.
+    backup: Option<BackupId>,
+}
+
+impl Warned {
+    fn of(backup: &Backup) -> Self {
+        Self { volume_id: Some(backup.origin.key().to_string()), backup: Some(backup.id) }
+    }
+
+    fn add_to(self, report: &mut Value) {
+        report["newer_volume_id"] = json!(self.volume_id);
+        report["newer_backup"] = json!(self.backup.map(|id| id.to_string()));
+    }
+}
+
+/// Warns of the backups that are newer than a standby's point. It never fails, because a promotion must work without the
+/// repository.
+async fn warn_of_newer(file: &ClusterFile, cluster: &Cluster, status: &StandbyStatus, occasion: Occasion) -> Warned {
     let warn = |text: String| eprintln!("holdfast: warning: {}", escape::line(&text));
     let name = &status.name;
     let target = &status.standby.following.target;
-    let advice = |rival: &Rival| format!("To follow that volume: {}", rival.follow_command(name));
     let looked = async {
         let listing = rivals::list_target(cluster, target).await?;
         anyhow::Ok((course_of(file, cluster, status).await?, listing))
@@ -288,30 +322,24 @@ async fn warn_of_newer(
             if occasion == Occasion::Promotion {
                 eprintln!("holdfast: cannot look for newer backups from here: {}", format_chain(&error));
             }
-            if let Ok(Some(rival)) = noted_rival(cluster, name).await {
-                warn(format!(
-                    "volume {} ({:?}) has a newer backup than the source. {}",
-                    rival.id,
-                    rival.name,
-                    advice(&rival)
-                ));
-            }
-            return None;
+            let Ok(Some(rival)) = noted_rival(cluster, name).await else { return Warned::default() };
+            warn(format!("the follower has seen a newer backup than its source's. {}", rival.advice(name)));
+            return Warned { volume_id: Some(rival.id), backup: None };
         }
     };
-    let other = course.newer(&listing, None);
-    if let Some(newer) = &other {
-        warn(format!("{}. {}", rivals::words(newer, "the source"), advice(&rivals::of(&newer.backup, target))));
-    }
     let unapplied = course.unapplied(&listing).filter(|_| occasion == Occasion::Promotion);
     if let Some(backup) = unapplied {
-        warn(format!(
-            "the source has the newer backup {} from {}, which {name:?} lacks",
-            backup.id,
-            date(backup.origin.taken)
-        ));
+        let taken = date(backup.origin.taken);
+        warn(format!("the source has the newer backup {} from {taken}, which {name:?} lacks", backup.id));
     }
-    other.map(|newer| newer.backup.id).or(unapplied.map(|backup| backup.id)).map(|id| id.to_string())
+    let Some(newer) = course.newer(&listing, None) else { return unapplied.map(Warned::of).unwrap_or_default() };
+    let words = rivals::words(&newer, "the source");
+    if newer.relation < Relation::Fork {
+        warn(words);
+    } else {
+        warn(format!("{words}. {}", rivals::of_newer(&newer, target).advice(name)));
+    }
+    Warned::of(unapplied.filter(|_| newer.relation < Relation::Heir).unwrap_or(&newer.backup))
 }
 
 async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
@@ -346,7 +374,7 @@ async fn cancel(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
 
 async fn promote(file: &ClusterFile, cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
     let mut point = None;
-    let mut newer = None;
+    let mut newer = Warned::default();
     let shown = escape::name(name);
     if let Some(status) = find(cluster, name).await? {
         if let Some(point) = status.point() {
@@ -371,5 +399,7 @@ async fn promote(file: &ClusterFile, cluster: &Cluster, name: &str, prompt: Prom
         Some((backup, taken)) => format!("promoted volume {shown} with backup {backup} from {taken}"),
         None => format!("volume {shown} is not a standby, or no longer one; it can be written"),
     };
-    output.print(&json!({ "volume": name, "backup": backup, "taken_at": taken, "newer_backup": newer }), text)
+    let mut value = json!({ "volume": name, "backup": backup, "taken_at": taken });
+    newer.add_to(&mut value);
+    output.print(&value, text)
 }

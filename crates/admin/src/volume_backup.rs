@@ -35,24 +35,28 @@ pub fn needs_cluster(command: &BackupCommand) -> bool {
     matches!(command, BackupCommand::Create { .. } | BackupCommand::Restore { .. })
 }
 
-/// Whether a command that needs no cluster has a volume's name or an owner, which a cluster can resolve.
-pub fn uses_cluster(command: &BackupCommand) -> bool {
-    matches!(
-        command,
-        BackupCommand::Extract { .. }
-            | BackupCommand::Accept { .. }
-            | BackupCommand::List { volume: Some(_), .. }
-            | BackupCommand::Prune { .. }
-    )
+/// Whether a command that needs no cluster has a volume's name or an owner, which a cluster can resolve. Unless that
+/// `is_named` by the operator, it is the host's own, and only helps to spare backups or to find the newest.
+pub fn uses_cluster(command: &BackupCommand, is_named: bool) -> bool {
+    match command {
+        BackupCommand::Extract { .. } | BackupCommand::Prune { volume: None, .. } => true,
+        BackupCommand::Accept { .. } | BackupCommand::List { volume: Some(_), .. } | BackupCommand::Prune { .. } => {
+            is_named
+        }
+        _ => false,
+    }
 }
 
 /// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`uses_cluster`].
 pub async fn run(
-    cluster: Option<(&ClusterFile, &Cluster)>,
+    file: Option<&ClusterFile>,
+    cluster: Option<&Cluster>,
     command: BackupCommand,
     prompt: Prompt,
     output: Output,
 ) -> Result<ExitCode> {
+    let here = file.map(|file| file.cluster);
+    let cluster = file.zip(cluster);
     let needed = || cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER");
     match command {
         BackupCommand::Create { volume, repository, pack_size, existing } => {
@@ -82,24 +86,26 @@ pub async fn run(
         BackupCommand::Restore { repository: at, backup, new_name, replicas, pool, salvage } => {
             let repository = open(&at).await?;
             let (file, cluster) = needed()?;
-            let names = names_to_restore(file, cluster).await?;
-            let backup = choose(&repository.list().await?, backup.as_deref(), &names, &at)?;
+            let names = names_to_restore(file, cluster, backup.as_deref()).await?;
+            let backup = choose(&repository.list().await?, backup.as_deref(), &names, here, &at)?;
             let placement = holdfast_wire::pools::Placement { pool, replicas };
             restore(file, &repository, &Restore { backup, volume: new_name, placement, salvage }, output).await
         }
         BackupCommand::Extract { repository: at, backup, what, salvage } => {
             let repository = open(&at).await?;
-            let names = if_known(cluster, names_to_restore).await;
-            let backup = choose(&repository.list().await?, Some(&backup), &names, &at)?;
+            let names =
+                if_known(cluster, async |file, cluster| names_to_restore(file, cluster, Some(&backup)).await).await;
+            let backup = choose(&repository.list().await?, Some(&backup), &names, here, &at)?;
             extract(&repository, backup, &Extract { path: what.path, to: what.to }, salvage, output).await
         }
         BackupCommand::Prune { repository: at, ids, keep, volume, owner, dry_run, abandon_after } => {
             let repository = open(&at).await?;
             let mut listing = repository.list().await?;
-            let mut own = cluster.map(|(file, _)| file.cluster);
+            let mut own = here;
             if let Some(name) = volume {
                 let key = volume_to_change(&listing, &name, &live_if_known(cluster).await, "--volume ")?;
-                own = Some(key.cluster);
+                // An id names its cluster too. A name may be another cluster's by accident.
+                own = here.filter(|_| name != key.to_string()).or(Some(key.cluster));
                 listing.backups.retain(|backup| backup.origin.key() == key);
             }
             let expired = rules(keep)?.map_or(Ok(Vec::new()), |keep| expired(&keep, &listing, &owner, own))?;
@@ -126,15 +132,22 @@ pub async fn run(
 }
 
 /// The backup that a text means. The operator learns of a newer one of its descent, and of those from before a break.
-fn choose(listing: &Listing, text: Option<&str>, live: &Live, at: &RepositoryArguments) -> Result<BackupId> {
+fn choose(
+    listing: &Listing,
+    text: Option<&str>,
+    live: &Live,
+    here: Option<ClusterId>,
+    at: &RepositoryArguments,
+) -> Result<BackupId> {
     let id = listing.to_restore(text, live)?;
     if let Some((own, newer)) = listing.newer_than_chosen(text, id) {
         let other = newer.backup.origin.key();
         let words = rivals::words(&newer, &own.to_string());
         let is_id = text == Some(&own.to_string());
-        // Within one cluster, the live volume has the name by the operator's own choice.
+        // Among this cluster's volumes, the live one has the name by the operator's own choice.
+        let is_chosen = [own.cluster, other.cluster].map(Some) == [here; 2];
         ensure!(
-            is_id || newer.relation != Relation::Successor || other.cluster == own.cluster,
+            is_id || newer.relation != Relation::Successor || is_chosen,
             "the name means volume {own}, but {words}. In place of the name, give {other} for the newer files, or {own}"
         );
         if !is_id || newer.relation != Relation::Namesake {
@@ -282,10 +295,11 @@ async fn live(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
     Ok(volumes.iter().map(|facts| (facts.record.name.clone(), key(facts.first_id()))).collect())
 }
 
-/// The same, but a standby's name means its source. Its own backups are from before it began to follow.
-async fn names_to_restore(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
+/// The same, but a standby's name means its source. Its own backups are from before it began to follow, or of
+/// snapshots that `text` would name.
+async fn names_to_restore(file: &ClusterFile, cluster: &Cluster, text: Option<&str>) -> Result<Live> {
     let mut names = live(file, cluster).await?;
-    if ask_map(cluster).await?.level().has(Feature::Standbys) {
+    if text.and_then(split_name).is_none() && ask_map(cluster).await?.level().has(Feature::Standbys) {
         for status in Schedules::of(cluster, LEADER_TIMEOUT).standbys().await? {
             if let Some((cluster, id)) = status.point().filter(|_| !status.is_deleted).map(|point| point.source) {
                 names.insert(status.name, VolumeKey { cluster, id });
@@ -356,6 +370,7 @@ pub async fn create(
 ) -> Result<Made> {
     let new = find_source(cluster, name).await?;
     own_mount::refuse(cluster, &new.volume, url).await?;
+    let is_plain = options.endpoint.is_none() && options.region.is_none() && options.key.is_none();
     let repository = Repository::open(url, &Options { create: true, ..options }).await?;
     let created = repository.create(file, &new, &control(&repository)?).await?;
     if !created.backup.is_partial()
@@ -364,7 +379,7 @@ pub async fn create(
         eprintln!("holdfast: the backup is complete, but the console will not show it: {}", format_chain(&error));
     }
     let backup = &created.backup;
-    let fork = note_fork(cluster, &created, url).await;
+    let fork = note_fork(cluster, &created, url, is_plain).await;
     let traffic = repository.traffic();
     let mut value = report(&created.backup);
     value["bytes_sent"] = json!(traffic.sent);
@@ -392,13 +407,14 @@ pub async fn create(
     Ok(Made { value, text, warning: created.warning(), held, fork })
 }
 
-/// Starts or ends the finding about a fork, and returns the same as a warning.
-async fn note_fork(cluster: &Cluster, created: &Created, url: &str) -> Option<String> {
+/// Starts or ends the finding about a fork, and returns the same as a warning. The URL alone opens a repository that
+/// `is_plain`.
+async fn note_fork(cluster: &Cluster, created: &Created, url: &str, is_plain: bool) -> Option<String> {
     let origin = &created.backup.origin;
-    // The finding's command may be run in any directory.
-    let directory = directory_of(url).ok().flatten().and_then(|directory| std::path::absolute(directory).ok());
-    let place = directory.map_or_else(|| url.into(), |directory| directory.display().to_string());
-    let rival = created.fork.as_ref().map(|fork| rivals::of(fork, &place));
+    let rival = match &created.fork {
+        Some(fork) => Some(rivals::of(fork, target_for(cluster, url, is_plain).await.as_deref())),
+        None => None,
+    };
     if let Err(error) = rivals::record(cluster, &origin.volume, origin.source, FORK_LABEL, rival.as_ref()).await
         && rival.is_some()
     {
@@ -407,6 +423,15 @@ async fn note_fork(cluster: &Cluster, created: &Created, url: &str) -> Option<St
     rival.map(|Rival { id, name, .. }| {
         format!("volume {id} ({name:?}) of another cluster has the same history, and goes on too; see `holdfast admin status`")
     })
+}
+
+/// What `standby create --from` can take for a repository, in any directory.
+async fn target_for(cluster: &Cluster, url: &str, is_plain: bool) -> Option<String> {
+    let directory = directory_of(url).ok().flatten().and_then(|directory| std::path::absolute(directory).ok());
+    let place = directory.map_or_else(|| url.into(), |directory| directory.display().to_string());
+    let targets = Schedules::of(cluster, LEADER_TIMEOUT).targets().await.unwrap_or_default();
+    let defined = targets.into_iter().find(|(_, target)| target.url == url || target.url == place);
+    defined.map(|(name, _)| name).or(is_plain.then_some(place))
 }
 
 fn list(listing: Listing, output: Output) -> Result<ExitCode> {

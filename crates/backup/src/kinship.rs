@@ -60,13 +60,15 @@ pub enum Relation {
     Namesake,
     /// They have a history in common, but the given one has gone on beside it.
     Relative,
+    /// It goes on with the given one's history at the same time, although its last backup is not the later one.
+    Fork,
     /// It was restored from the given one under another name, and that has made no backup since.
     Heir,
     /// It has taken the given one's name or, by a promotion, its role. That has made no backup since.
     Successor,
 }
 
-/// The last backup of another volume, which was made after that of a given one.
+/// The last backup of another volume, which may have work that the last one of a given volume lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newer {
     /// The backup.
@@ -78,7 +80,8 @@ pub struct Newer {
 /// What the backups of one volume record.
 #[derive(Default)]
 struct Member<'a> {
-    /// In the order of its history. It lacks those of a standby's points, which show another volume's work.
+    /// In the order of its history. It lacks those of a standby's points, which show another volume's work, and those
+    /// of snapshots on a branch that the volume had left.
     backups: Vec<&'a Backup>,
     /// The listed volumes that promotions lead here from.
     promoted_from: BTreeSet<String>,
@@ -132,7 +135,8 @@ impl<'a> Kin<'a> {
             }
             for backup in backups {
                 member.restored_from.extend(Restoration::of(backup).into_iter().flat_map(|found| found.sources));
-                if backup.branch().is_none_or(|branch| branch.cause != Cause::Replacement) {
+                let is_past = backup.has_history() && !backup.was_on_current_branch();
+                if !is_past && backup.branch().is_none_or(|branch| branch.cause != Cause::Replacement) {
                     member.backups.push(backup);
                 }
             }
@@ -142,25 +146,25 @@ impl<'a> Kin<'a> {
     }
 
     /// A volume, and all that it was made from.
-    fn ancestry<'b>(&'b self, volume: &'b String) -> BTreeSet<&'b String> {
+    fn ancestry<'b>(&'b self, volume: &'b str) -> BTreeSet<&'b str> {
         let mut all = BTreeSet::new();
         let mut open = vec![volume];
         while let Some(next) = open.pop() {
             if all.insert(next)
                 && let Some(member) = self.0.get(next)
             {
-                open.extend(member.promoted_from.iter().chain(&member.restored_from));
+                open.extend(member.promoted_from.iter().chain(&member.restored_from).map(String::as_str));
             }
         }
         all
     }
 
     /// Whether one was promoted from the other.
-    fn are_partners(&self, one: &String, other: &String) -> bool {
+    fn are_partners(&self, one: &str, other: &str) -> bool {
         self.0[one].promoted_from.contains(other) || self.0[other].promoted_from.contains(one)
     }
 
-    fn have_common_ancestor(&self, one: &String, other: &String) -> bool {
+    fn have_common_ancestor(&self, one: &str, other: &str) -> bool {
         !self.ancestry(one).is_disjoint(&self.ancestry(other))
     }
 }
@@ -188,9 +192,9 @@ impl Listing {
             if !is_newer {
                 return None;
             }
-            let descends = kin.ancestry(other).contains(&own);
+            let descends = kin.ancestry(other).contains(own.as_str());
             let is_related =
-                descends || ancestry.contains(other) || (has_name && kin.have_common_ancestor(&own, other));
+                descends || ancestry.contains(other.as_str()) || (has_name && kin.have_common_ancestor(&own, other));
             let is_after = member.has_begun_after(sequence, taken);
             let relation = if has_name && is_in_cluster {
                 Relation::Successor
@@ -205,19 +209,22 @@ impl Listing {
             };
             Some(Newer { backup: backup.clone(), relation })
         };
-        kin.0.iter().filter_map(newer).max_by_key(|newer| (newer.relation, newer.backup.sequence))
+        let fork =
+            self.fork_of(volume).filter(|fork| Some(fork.origin.key()) != except && Some(fork.sequence) <= sequence);
+        let fork = fork.map(|backup| Newer { backup: backup.clone(), relation: Relation::Fork });
+        kin.0.iter().filter_map(newer).chain(fork).max_by_key(|newer| (newer.relation, newer.backup.sequence))
     }
 
     /// The last backup of a volume in another cluster that goes on with this volume's history at the same time.
     ///
-    /// Nothing records that the other has stopped. So it counts only until this volume has made two or three more
-    /// backups. With just one, two schedules of the same interval would sometimes miss each other.
+    /// Nothing records that the other has stopped. So it counts only if it has made a backup since the one before this
+    /// volume's last.
     pub(crate) fn fork_of(&self, volume: VolumeKey) -> Option<&Backup> {
         let kin = Kin::new(self, volume);
         let own = volume.to_string();
         let ours = &kin.0[&own];
         let (newest, earlier) = ours.backups.split_last()?;
-        let oldest = earlier.last().map_or(0, |last| last.sequence.saturating_mul(2).saturating_sub(newest.sequence));
+        let oldest = earlier.last().map_or(0, |last| last.sequence);
         let descent = Descent::of(&newest.labels);
         let forks = kin.0.iter().filter_map(|(other, theirs)| {
             let backup = theirs.last().filter(|one| one.origin.cluster != volume.cluster && one.sequence >= oldest)?;

@@ -114,7 +114,7 @@ async fn back_up(
     }
     let new = NewBackup { volume: job.name.clone(), snapshot: Some(name_of(job.task, &job.run)), labels };
     let created = repository.create(file, &new, control).await?;
-    let rival = created.fork.as_ref().map(|fork| rivals::of(fork, target_of(job)));
+    let rival = created.fork.as_ref().map(|fork| rivals::of(fork, Some(target_of(job))));
     if let Err(error) = rivals::record(cluster, &job.name, volume.id, FORK_LABEL, rival.as_ref()).await {
         tracing::warn!(volume = job.name, %error, "cannot record whether another site has the volume's history");
     }

@@ -33,7 +33,7 @@ pub async fn run(
     // A volume that merely goes on beside the source has the newer backup half of the time.
     let is_source_late = !has_advanced && status.lag_ms / 1000 > status.standby.following.lag_seconds_max;
     let newer = newer.filter(|Newer { relation, .. }| *relation >= Relation::Heir || is_source_late);
-    let rival = newer.map(|newer| rivals::of(&newer.backup, &status.standby.following.target));
+    let rival = newer.map(|newer| rivals::of_newer(&newer, &status.standby.following.target));
     if let Err(error) = rivals::record(cluster, volume, status.volume, NEWER_LABEL, rival.as_ref()).await {
         return Ok(Outcome::Failed(format_chain(&error)));
     }

@@ -1,7 +1,7 @@
 //! Gives the copy of a moving volume the contents of the volume's snapshots, one after another.
 
 use super::preallocation::Preallocations;
-use super::reading::{origin_of, versioned_source};
+use super::reading::{TEMPORARY_LABEL, origin_of, versioned_source};
 use super::session::{LEADER_TIMEOUT, Session};
 use super::sink::VolumeSink;
 use super::source::SnapshotSource;
@@ -15,6 +15,11 @@ use holdfast_wire::moves::Move;
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::snapshot::Snapshot;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The time between two looks for the deletion of a snapshot.
+const POLL: Duration = Duration::from_millis(200);
 
 /// One attempt's hold on the copy.
 pub struct Copier<'a> {
@@ -38,8 +43,21 @@ impl<'a> Copier<'a> {
     /// Copies a snapshot. Returns false if it was deleted meanwhile, as a backup deletes its own when it ends.
     pub async fn copy(&mut self, snapshot: &Snapshot, control: &Control) -> Result<bool> {
         let Err(error) = self.try_to_copy(snapshot, control).await else { return Ok(true) };
-        let now = Snapshots::of(self.cluster, LEADER_TIMEOUT).find(&snapshot.volume, &snapshot.name).await?;
-        if now.is_some_and(|now| now.id == snapshot.id) { Err(error) } else { Ok(false) }
+        if self.is_deleted(snapshot).await? { Ok(false) } else { Err(error) }
+    }
+
+    /// A backup first fences the readers of its temporary snapshot, and deletes it only once that is confirmed.
+    async fn is_deleted(&self, snapshot: &Snapshot) -> Result<bool> {
+        let patience = if snapshot.labels.contains_key(TEMPORARY_LABEL) { LEADER_TIMEOUT } else { Duration::ZERO };
+        let until = Instant::now() + patience;
+        loop {
+            let now = Snapshots::of(self.cluster, LEADER_TIMEOUT).find(&snapshot.volume, &snapshot.name).await?;
+            let is_deleted = now.is_none_or(|now| now.id != snapshot.id);
+            if is_deleted || Instant::now() >= until {
+                return Ok(is_deleted);
+            }
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     async fn try_to_copy(&mut self, snapshot: &Snapshot, control: &Control) -> Result<()> {

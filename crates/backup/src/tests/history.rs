@@ -421,6 +421,19 @@ async fn a_restore_prefers_the_backup_that_a_snapshot_got_before_it_lost_data() 
 }
 
 #[tokio::test]
+async fn a_damaged_standby_takes_its_own_backup_again_or_a_later_one() {
+    let mut site = Site::new().await;
+    let point = site.back_up().await;
+    let course = Course { may_lack_data: true, ..Site::beside(&site.process, 2).course("db", Some(&point)) };
+    assert_eq!(course.next(&site.listing().await).unwrap(), (Some(&point), None));
+    site.process.prune(&[point.id]).await.unwrap();
+    let (next, obstacle) = course.next(&site.listing().await).map(|(next, why)| (next.cloned(), why)).unwrap();
+    assert!(next.is_none() && format!("{obstacle:?}").contains("make a new backup"), "{obstacle:?}");
+    let later = site.back_up().await;
+    assert_eq!(course.next(&site.listing().await).unwrap(), (Some(&later), None));
+}
+
+#[tokio::test]
 async fn a_standby_says_why_it_skips_a_snapshot_that_has_been_through_a_loss() {
     let mut site = Site::new().await;
     let point = site.back_up().await;

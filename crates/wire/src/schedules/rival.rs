@@ -18,8 +18,9 @@ pub struct Rival {
     pub id: String,
     /// Its name.
     pub name: String,
-    /// The name of the backup target, or the repository's URL.
-    pub target: String,
+    /// The backup target or the URL at which to follow it. `None` if no command should be offered: only its name relates
+    /// it to the standby's source, or its repository needs a target that the cluster lacks.
+    pub target: Option<String>,
 }
 
 impl Rival {
@@ -29,20 +30,36 @@ impl Rival {
         // No volume's name contains a slash.
         let (name, target) = rest.split_once('/')?;
         let is_id = id.chars().all(|c| c.is_ascii_hexdigit() || c == '/');
-        is_id.then(|| Self { id: id.into(), name: name.into(), target: target.into() })
+        let target = (!target.is_empty()).then(|| target.into());
+        is_id.then(|| Self { id: id.into(), name: name.into(), target })
     }
 
     /// The value of its label.
     pub fn encode(&self) -> String {
-        format!("{} {}/{}", self.id, self.name, self.target)
+        format!("{} {}/{}", self.id, self.name, self.target.as_deref().unwrap_or_default())
     }
 
     /// The command that makes a volume its standby.
-    pub fn follow_command(&self, volume: &str) -> String {
-        let Self { id, target, .. } = self;
+    pub fn follow_command(&self, volume: &str) -> Option<String> {
+        let id = &self.id;
+        let target = self.target.as_ref()?;
         let is_plain = target.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:".contains(c));
         let target = if is_plain { target.clone() } else { format!("'{}'", target.replace('\'', r"'\''")) };
-        format!("holdfast admin standby create --from={target} --source {id} --replace {}", argument(volume))
+        Some(format!("holdfast admin standby create --from={target} --source {id} --replace {}", argument(volume)))
+    }
+
+    /// What to do about a standby whose source it may have replaced.
+    pub fn advice(&self, standby: &str) -> String {
+        let other = format!("volume {} ({:?})", self.id, self.name);
+        match self.follow_command(standby) {
+            Some(command) => {
+                format!("If {other} has replaced the source, follow it. A snapshot keeps the present point: {command}")
+            }
+            None => format!(
+                "The {other} has a newer backup, but no recorded history in common with the source. Make it the \
+                 standby's source only if you know that it is the same volume"
+            ),
+        }
     }
 }
 
@@ -57,9 +74,10 @@ mod tests {
         let rival = read(stored).unwrap();
         assert_eq!((&rival.name[..], &rival.encode()[..]), ("my db", stored));
         assert_eq!(
-            rival.follow_command("-db"),
+            rival.follow_command("-db").unwrap(),
             r"holdfast admin standby create --from='/srv/Jo'\''s backups' --source 3fa9c2d1/17 --replace -- -db"
         );
+        assert_eq!(read("1/2 db/").unwrap().follow_command("db"), None);
         assert_eq!(["", "1/2 db", "one db/offsite"].map(read), [None, None, None]);
     }
 }

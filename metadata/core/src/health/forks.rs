@@ -12,12 +12,17 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 
 fn of_fork(name: &str, rival: &Rival) -> Finding {
     let subject = volume_subject(name);
+    let Rival { id, name: other, .. } = rival;
     let summary =
-        format!("{subject} and {} ({:?}) of another cluster have one history, and both go on", rival.id, rival.name);
+        format!("{subject} and {id} ({other:?}) of another cluster have one history, and both were backed up lately");
+    let give_up = match rival.follow_command(name) {
+        Some(command) => format!("run: {command}"),
+        None => format!("make it a standby of {id}, with a backup target for that repository."),
+    };
     let action = format!(
-        "If they are meant to differ, back them up to separate repositories. Otherwise choose one site. To keep the \
-         other and give this one up, unmount the volume and run: {}",
-        rival.follow_command(name)
+        "If the other site has stopped or follows this one by now, the next backup here ends this. If both are meant to go \
+         on, back them up to separate repositories. Only to give this site's side up, and follow the other from its next \
+         backup on, unmount the volume and {give_up}"
     );
     Code::VolumeForked.finding(subject, summary, action)
 }

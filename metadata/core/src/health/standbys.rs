@@ -23,16 +23,12 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 /// Adds to a standby's finding that another volume may have replaced its source.
 fn with_rival(own: Option<Finding>, name: &str, rival: &Rival) -> Finding {
     let other = format!("volume {} ({:?})", rival.id, rival.name);
-    let advice = format!(
-        "If {other}, which has a newer backup, has replaced the source, follow it. A snapshot keeps the present point: {}",
-        rival.follow_command(name)
-    );
+    let advice = rival.advice(name);
     match own {
         Some(own) => Finding { action: format!("{}. {advice}", own.action.trim_end_matches('.')), ..own },
         None => {
             let subject = volume_subject(name);
-            let summary =
-                format!("the source of the standby {subject} has made no backup since {other} was restored from it");
+            let summary = format!("{other} has a newer backup than the source of the standby {subject}");
             Code::StandbySourceInDoubt.finding(subject, summary, advice)
         }
     }

@@ -45,7 +45,7 @@ async fn a_restored_volume_replaces_its_source_only_while_that_makes_no_backup()
         assert_eq!(one.newer_than(&first).await, None);
 
         let last = one.back_up_at(12).await;
-        assert_eq!(one.newer_than(&last).await, None);
+        assert_eq!(one.newer_than(&last).await, (name == "db").then_some((first.id, Relation::Fork)));
         assert_eq!(one.newer_than(&first).await, Some((last.id, Relation::Relative)));
         let second = two.back_up_at(13).await;
         two.pruned().await;
@@ -109,8 +109,9 @@ async fn two_sites_that_both_go_on_are_a_fork_until_one_stops() {
             two.promote(&point).await;
         }
         assert!(!one.forks_at(5).await && !two.forks_at(11).await, "a backup from before the failover is no fork");
-        assert!(one.forks_at(12).await && two.forks_at(13).await);
-        assert_eq!([two.forks_at(14).await, two.forks_at(15).await], [true, false]);
+        assert!(one.forks_at(12).await);
+        assert_eq!(one.newer_than(&point).await.unwrap().1, Relation::Fork, "the stale side has the later backup");
+        assert_eq!([two.forks_at(13).await, two.forks_at(14).await], [true, false]);
         assert!(one.forks_at(16).await);
     }
 }
