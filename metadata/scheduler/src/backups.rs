@@ -122,7 +122,7 @@ async fn back_up(
 }
 
 fn target_of(job: &Job) -> &str {
-    crate::target_of(job).unwrap_or_default()
+    job.target.as_ref().map_or("", |(name, _)| name)
 }
 
 fn began_of(backup: &Backup) -> Option<Began> {
