@@ -96,7 +96,8 @@ impl View {
             let runs = |node: NodeId| self.nodes.get(&node.0).is_some_and(|node| node.is_alive);
             let running = view.in_sync.iter().filter(|member| runs(member.node)).count();
             for member in &view.in_sync {
-                if let Some(node) = self.nodes.get_mut(&member.node.0).filter(|node| running == node.is_alive.into()) {
+                let Some(node) = self.nodes.get_mut(&member.node.0) else { continue };
+                if running == usize::from(node.is_alive) {
                     node.last_replicas.insert(member.disk);
                 }
             }
