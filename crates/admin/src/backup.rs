@@ -212,8 +212,9 @@ async fn run_restore(
     let written = Progress::new("restoring, in KiB");
     let (volumes, inodes) = survey.totals();
     let backup = Backup { path: from, head: &head, survey };
-    let amend = |plan: &mut restore::Plan| plan.accept_unknown = given.accept_unknown;
-    let outcome = nodes.restore(&configs, backup, amend, &mut |bytes| written.at(0, bytes >> 10, length)).await?;
+    let outcome = nodes
+        .restore(&configs, backup, given.accept_unknown, |_| {}, &mut |bytes| written.at(0, bytes >> 10, length))
+        .await?;
     written.end();
     let first = format!("restored: {inodes} files and directories in {volumes} volumes, as of {}", date(head.created));
     let result = json!({

@@ -176,7 +176,7 @@ pub async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration) -> Re
     let damaged = damaged_chunks(cluster, map, timeout).await;
     let mut by_member = ByMember::new();
     add(cluster, &on_all_members(map, &damaged), Cause::Damaged, &mut by_member).await?;
-    let mut omission = (!map.unmarked.is_empty()).then(|| "given-up data is still being marked".to_owned());
+    let mut omission = (!map.unmarked.is_empty()).then(|| "some groups are not marked or compared yet".to_owned());
     let deadline = Instant::now() + patience;
     let is_up = |view: &View| map.nodes.get(&view.primary.node).is_some_and(|node| node.alive);
     let mut pages = GivenUpPages::new(map, map.groups().filter(|(_, view)| is_up(view)).map(|(group, _)| group));

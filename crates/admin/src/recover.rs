@@ -24,7 +24,12 @@ pub async fn run(cluster: &Cluster, risk: Risk, output: Output) -> Result<()> {
     if !accepted.is_empty() {
         cluster.request(ShardId::CLUSTER, Request::RecoverGroups { risk }, LEADER_TIMEOUT).await?;
         let deadline = Instant::now() + MARKING_TIMEOUT;
-        while !ask_map(cluster).await?.unmarked.is_empty() {
+        // A group that a restore has left out may stay away for days.
+        let is_marking = |map: &holdfast_wire::map::ClusterMap| {
+            let mut views = map.unmarked.iter().filter_map(|(_, group)| map.view(*group));
+            views.any(|view| map.nodes.get(&view.primary.node).is_some_and(|node| node.alive))
+        };
+        while is_marking(&ask_map(cluster).await?) {
             if Instant::now() > deadline {
                 eprintln!("holdfast: the groups serve once their lost data is marked; see `holdfast admin status`");
                 break;

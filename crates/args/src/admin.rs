@@ -278,7 +278,8 @@ pub enum MetadataCommand {
         /// The address of a storage node that has moved since the backup. Its map has the others. Can be repeated.
         #[arg(long, value_name = "ID=HOST:PORT", value_parser = node_address)]
         storage: Vec<(u64, String)>,
-        /// A storage node that is not to be queried. If it returns, its groups are compared first. Can be repeated.
+        /// A storage node that is not to be queried. If it returns, its groups are compared first, and files may lose
+        /// what was appended there since the backup. Can be repeated.
         #[arg(long, value_name = "ID")]
         without_storage: Vec<u64>,
         /// If it is unknown which replicas of a group are complete, use the most recently written one. Also accept the

@@ -1,6 +1,6 @@
 //! Restores a metadata backup with what the storage nodes know and hold, and tells the operator what that has found.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, Member};
 use holdfast_metadata_server::backup::Head;
 use holdfast_metadata_server::config::Config;
@@ -110,11 +110,19 @@ impl<'a> Nodes<'a> {
         &self,
         configs: &[Config],
         Backup { path, head, survey }: Backup<'_>,
+        accept_unknown: bool,
         amend: impl FnOnce(&mut Plan),
         progress: Progress<'_>,
     ) -> Result<Outcome> {
         let (families, spoken) = self.families().await?;
+        let before = survey.before()?;
+        ensure!(
+            accept_unknown || !before.has_snapshots || !self.held.is_empty(),
+            "no storage node answers, so it is unknown whether a snapshot was deleted or a volume rolled back since the \
+             backup. Those would show wrong contents. Start a storage node, or pass --accept-unknown"
+        );
         let plan = |plan: &mut Plan| {
+            plan.accept_unknown = accept_unknown;
             plan.held.clone_from(&self.held);
             plan.families = families;
             plan.has_old_node = !spoken.has(Feature::GivenUpBlocks);
@@ -243,7 +251,7 @@ fn changes(outcome: &Outcome) -> Vec<String> {
         );
     }
     if !outcome.volumes_uncompared.is_empty() {
-        let groups = format!("no storage node has listed {} groups", outcome.uncompared.len());
+        let groups = format!("too few storage nodes have listed {} groups", outcome.uncompared.len());
         lines.push(match outcome.can_compare_later {
             true => format!(
                 "{groups}: each is compared when it returns, before it serves. A file keeps what was appended there since \
@@ -261,6 +269,9 @@ fn changes(outcome: &Outcome) -> Vec<String> {
              `holdfast admin fsck` names them",
             outcome.files_lost
         ));
+    }
+    if outcome.files_lost > 0 && !outcome.are_lost_files_counted {
+        lines.push("status counts these files only after `holdfast admin upgrade finalize`".into());
     }
     if let Some(level) = outcome.raised_to {
         lines.push(format!("to mark what is lost, the upgrade was finalized at feature level {level}"));

@@ -6,11 +6,12 @@ use crate::tables::loss::LOST_COUNTED_MAX;
 use holdfast_wire::health::{Finding, volume_subject};
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
-    let lost = seen.lost_files.iter().map(|(volume, count)| files_lost(volume, *count));
+    let is_standby = |volume: &str| seen.standbys.iter().any(|standby| standby.name == volume);
+    let lost = seen.lost_files.iter().map(|(volume, count)| files_lost(volume, *count, is_standby(volume)));
     lost.chain((seen.uncompared > 0).then(|| uncompared(seen.uncompared))).collect()
 }
 
-fn files_lost(volume: &str, count: u64) -> Finding {
+fn files_lost(volume: &str, count: u64, is_standby: bool) -> Finding {
     let subject = volume_subject(volume);
     let files = match count {
         1 => "1 file".into(),
@@ -18,7 +19,11 @@ fn files_lost(volume: &str, count: u64) -> Finding {
         _ => format!("{count} files"),
     };
     let summary = format!("{subject} has {files} whose data was gone when the metadata was restored");
-    let action = "Remove each file, replace it from a backup, or truncate it. To list them: holdfast admin fsck";
+    let remedy = match is_standby {
+        true => "Delete this standby and create it again, or promote it and then remove each file",
+        false => "Remove each file, replace it from a backup, or truncate it",
+    };
+    let action = format!("{remedy}. To list them: holdfast admin fsck");
     Code::FilesLost.finding(subject, summary, action)
 }
 

@@ -11,7 +11,7 @@
 //! * Newer views on the storage nodes take precedence (`groups`): an old view's members may have missed writes, and a
 //!   disk outside that view may hold the only replica.
 //! * File data is not rolled back, so the rows follow what happened to it since (`families`, `namespace`).
-//! * A group that no storage node has listed serves only after the running cluster has compared it.
+//! * A group that no storage node has listed, or only one that may have missed writes, serves only after the running cluster has compared it.
 //! * Each volume starts a new branch of its history, so that its backups do not displace those from before.
 //! * All other metadata servers are permanently removed, and their messages are ignored. The storage nodes' maps
 //!   identify those that joined after the backup.
@@ -120,6 +120,8 @@ pub struct Before {
     pub shards: BTreeMap<ServerId, ShardId>,
     /// The storage nodes that had left.
     pub storage_gone: BTreeSet<NodeId>,
+    /// Whether a volume had a snapshot.
+    pub has_snapshots: bool,
     /// The hosts of `holdfast host`.
     pub hosts: BTreeMap<u64, Host>,
     /// The credentials that could administer.
@@ -186,6 +188,7 @@ impl Survey {
             servers: machine.addresses(),
             shards: machine.servers.keys().map(|id| (*id, machine.shard_of(*id))).collect(),
             storage_gone: gone.map(|(id, _)| *id).collect(),
+            has_snapshots: !machine.families.snapshots().is_empty(),
             hosts: machine.hosts.all().clone(),
             administrators: machine.credentials.administrators(),
             formed_with: (machine.settings.replicas, machine.settings.groups),
@@ -395,6 +398,7 @@ impl Restoration {
             self.settings.feature_level = level.0;
             self.outcome.raised_to = Some(level);
         }
+        self.outcome.are_lost_files_counted = self.level().has(Feature::LostFileIndex);
         self.outcome.can_compare_later = self.level().has(Feature::GivenUpBlocks);
         Ok(())
     }
@@ -550,13 +554,16 @@ impl Restoration {
             kind.insert(group.set());
             let sources = known.sources(group, &regrouped.row.view);
             let has_answered = regrouped.row.view.in_sync.iter().all(|member| plan.held.contains_key(&member.node));
-            if !sources.is_empty() {
+            let unseen = regrouped.row.view.in_sync.iter().filter(|member| !seen.contains(&home(**member))).count();
+            // Those that were not seen may have taken writes without the others.
+            let is_minority = unseen >= group.set().min_in_sync().unwrap_or(self.settings.min_in_sync) as usize;
+            if !sources.is_empty() && (!is_minority || plan.has_old_node) {
                 self.decided.sources.insert(group, sources);
-            } else if has_answered && self.history.later_loss(group.set()).is_some() {
+            } else if has_answered && sources.is_empty() && self.history.later_loss(group.set()).is_some() {
                 self.decided.emptied.insert(group);
             } else if regrouped.row.view.is_dormant() {
                 self.outcome.uncompared.remove(&group);
-            } else if regrouped.row.view.in_sync.iter().any(|member| !seen.contains(&home(*member))) {
+            } else if unseen > 0 {
                 self.outcome.uncompared.insert(group);
             }
             self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));

@@ -15,7 +15,6 @@ use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::inventory::StoredVersion;
 use holdfast_wire::level::Level;
-use holdfast_wire::map::View;
 use holdfast_wire::namespace::{Mutation, NewNode, SetAttributes};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -44,13 +43,18 @@ fn group(world: &World, inode: InodeId, index: u64) -> GroupId {
 
 /// Restores the present state, while the `absent` groups are neither listed nor reachable.
 fn restore_without(world: &mut World, absent: impl IntoIterator<Item = GroupId>) -> World {
+    restore_with_nodes(world, absent, NodeId(2))
+}
+
+/// Likewise, and only the nodes up to `last_node` answer.
+fn restore_with_nodes(world: &mut World, absent: impl IntoIterator<Item = GroupId>, last_node: NodeId) -> World {
     world.run(20);
     world.absent = absent.into_iter().collect();
     let map = world.map();
     let listed = map.groups().filter(|(group, _)| !world.absent.contains(group));
-    // Node 3 does not answer.
-    let member = |view: &View| *view.in_sync.iter().find(|member| member.node != NodeId(3)).unwrap();
-    let groups = listed.map(|(group, view)| HeldGroup { group, member: member(view), last: OpNumber::default() });
+    let members = listed.flat_map(|(group, view)| view.in_sync.iter().map(move |member| (group, *member)));
+    let members = members.filter(|(_, member)| member.node <= last_node);
+    let groups = members.map(|(group, member)| HeldGroup { group, member, last: OpNumber::default() });
     let held = [(NodeId(1), HeldByNode { groups: groups.collect(), map: map.clone() })].into();
     let ahead = world.wall_ahead + Duration::from_nanos(world.now.0) + Duration::from_secs(1);
     let now = Timestamp::from_nanos(plan().created.as_nanos() + ahead.as_nanos() as i128);
@@ -212,6 +216,16 @@ fn the_listed_chunks_of_a_removed_file_with_holes_are_marked_although_its_end_is
     let mut world = restore_without(&mut world, [absent]);
     world.until("the others serve", |world| waiting(world) == [absent].into());
     assert_eq!(marks(&world), [(holey, 1, 0..2)]);
+}
+
+#[test]
+fn one_of_three_replicas_may_be_outdated_so_the_restore_does_not_compare_with_it() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let removed = file(&mut world, session, "removed", 100, &[]);
+    let mut world = restore_with_nodes(&mut world, [], NodeId(1));
+    bring_back(&mut world);
+    assert_eq!((marks(&world), world.finding("files_lost")), (vec![(removed, 0, 0..1)], None));
 }
 
 #[test]

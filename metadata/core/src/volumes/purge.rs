@@ -252,8 +252,13 @@ impl Cleaner {
             return invalid("the request names too many chunks, or those of another volume");
         }
         let set = SetId::of(family);
+        let is_unmarked = |chunk: &ChunkKey| {
+            let group = GroupId::of(family, chunk.inode, chunk.index, machine.settings.groups);
+            machine.unmarked.get(cx.volumes.shard, group).is_some()
+        };
         if self.jobs.contains_key(&Target::Marks(set))
-            || machine.unmarked.of(cx.volumes.shard).any(|(group, _)| group.set() == set)
+            || machine.unmarked.given_up(cx.volumes.shard).any(|(group, _)| group.set() == set)
+            || cleared.iter().chain(&forked).any(is_unmarked)
         {
             let reason = "marks of lost data are still being stored; see `holdfast admin status`".into();
             return Err(MetadataError::Unavailable { reason });

@@ -796,9 +796,14 @@ pub(crate) fn repeats(retry: &Change, earlier: &Change) -> bool {
 }
 
 /// Whether a change must wait for `min_in_sync` members. The marks of a group that was just given up need not: its reads
-/// wait for them, and it may have no second disk.
+/// wait for them, and it may have no second disk. The same holds for the cuts of a comparison after a metadata restore.
 pub(crate) fn needs_writable_view(base: &Base, ctx: &Ctx<'_>, change: &Change) -> bool {
-    !matches!(change, Change::MarkLost { chunk, .. } if ctx.map.unmarked.contains(&(chunk.volume.shard(), base.group)))
+    let volume = match change {
+        Change::MarkLost { chunk, .. } | Change::Cut { chunk, .. } | Change::DeleteChunk { chunk } => chunk.volume,
+        Change::Delete { volume, .. } => *volume,
+        _ => return true,
+    };
+    !ctx.map.unmarked.contains(&(volume.shard(), base.group))
 }
 
 /// The refusal of a request whose retry has arrived.

@@ -114,7 +114,7 @@ impl<'a> Comparison<'a> {
             if offset == 0 && self.is_volume(file.member) {
                 ops.extend(self.cuts(inode, file));
             }
-            if self.may_lack_blocks(txn, file, &versions)? {
+            if self.may_lack_blocks(txn, inode, file, &versions)? {
                 continue;
             }
             let (used, next) = used(txn, BlockMap(file.member, inode), file.row, window)?;
@@ -144,9 +144,13 @@ impl<'a> Comparison<'a> {
     }
 
     /// Whether a file with holes has lost nothing even if it lacks used blocks.
-    fn may_lack_blocks(&self, txn: &Txn<'_>, file: &Version<'_>, all: &[Version<'_>]) -> Applied<bool> {
+    fn may_lack_blocks(&self, txn: &Txn<'_>, inode: InodeId, file: &Version<'_>, all: &[Version<'_>]) -> Applied<bool> {
         if !file.row.sparse {
             return Ok(false);
+        }
+        let is_listed = |index| self.has(inode, index);
+        if file.row.awaits_recount() && file.contents.lost_from(file.row, file.row.size, &is_listed).is_none() {
+            return Ok(true);
         }
         // Blocks count before they are written, and the writes to a new file wait for this comparison.
         let floor = txn.get::<VolumeRow>(&volume::key(file.member))?.map(|row| row.generation_floor);
