@@ -63,6 +63,14 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::Host(HostArguments { directory, command: HostCommand::List { json } }) => {
             runtime::start(None)?.block_on(holdfast_admin::hosts::list(&directory, json))
         }
+        Command::Host(HostArguments { directory, command: HostCommand::Restore(restore) }) => {
+            let confirm = |taken, consequence: &str| {
+                let taken = holdfast_admin::clock::date(taken);
+                Prompt::new(restore.yes).ask(&format!("The backup is from {taken}. {consequence}"))
+            };
+            let run = holdfast_host::restore(&directory, &restore, holdfast_admin::backup::fetch, confirm);
+            runtime::start(None)?.block_on(run).map(|()| ExitCode::SUCCESS)
+        }
         Command::Host(host) => {
             let role = matches!(host.command, HostCommand::Serve).then_some("host");
             runtime::start(role)?.block_on(holdfast_host::run(

@@ -7,7 +7,7 @@ use crate::caller::{self, Caller};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::Standing;
 use crate::services::{Service, Services};
-use crate::{contact, credential, office, registrar, renumber, roster_file, seat, update};
+use crate::{contact, credential, office, registrar, renumber, restore, roster_file, seat, update};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::{Cluster, MetadataAddress};
 use holdfast_setup::layout;
@@ -102,6 +102,7 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
         home.save(&record)?;
     }
     seat::follow(home, &mut record, &registrar, &standing).await?;
+    restore::retire_stand_ins(home, &record, &standing)?;
     let services = Services::of(home);
     if let Some(id) = record.metadata.filter(|id| before.metadata != Some(*id) && !services.has_systemd()) {
         tracing::warn!(command = services.command(Service::Metadata(id)), "start this host's new metadata server");

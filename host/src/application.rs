@@ -64,6 +64,11 @@ impl Admitted {
         !self.lacking.is_empty()
     }
 
+    /// That node's certificate.
+    pub fn node_certificate(&self) -> Option<&Issued> {
+        self.storage.as_ref().map(|(_, issued)| issued)
+    }
+
     /// Writes that node's directory, and says which data it has and lacks. The record names the node.
     pub fn write_storage(&self, home: &Home, record: &Record) -> Result<()> {
         let Some((config, issued)) = &self.storage else { return Ok(()) };

@@ -138,6 +138,7 @@ fn standing(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<Standin
         is_shared_revoked: view.revoked.contains(&CredentialId::CLIENT),
         never_shared: roster.never_shared,
         retired_disks: host.retired_disks.clone(),
+        restore: None,
         addresses: view.addresses.clone(),
         is_needed: view.nodes.get(&id).is_some_and(|node| node.is_awaited() && !node.last_replicas.is_empty()),
         lacks_data: registry.lacks_data,

@@ -5,7 +5,7 @@ use crate::caller::Caller;
 use crate::home::{self, Home, Progress, Record};
 use crate::offer::{self, Offer};
 use crate::services::Services;
-use crate::{address, rejoin, seat, servers, start, stores};
+use crate::{address, rejoin, restore, seat, servers, start, stores};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::HostJoin;
 use holdfast_rpc::token::Token;
@@ -58,6 +58,11 @@ pub async fn run(home: &Home, mut join: HostJoin) -> Result<()> {
     };
     home::remove(&home.own(FORMER))?;
     drop(lock);
+    if services.has_systemd() && restore::is_awaited(&record, &bearer).await {
+        stores::name_unused(home, &record).await;
+        eprintln!("This host has joined the restore. The cluster starts once all its hosts have.");
+        return Ok(());
+    }
     if lacks_disk {
         start::describe(home, &record, &services).await;
         return Ok(());

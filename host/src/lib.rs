@@ -38,6 +38,7 @@ mod registry;
 mod rejoin;
 mod remove;
 mod renumber;
+mod restore;
 mod roster_file;
 mod seat;
 mod servers;
@@ -52,6 +53,7 @@ mod update;
 pub use credential::before_mount;
 pub use findings::{Habit, Managed, explain};
 pub use paths::host_command;
+pub use restore::{explain as explain_restore, run as restore};
 
 use anyhow::Result;
 use holdfast_args::{HostArguments, HostCommand};
@@ -80,6 +82,7 @@ pub async fn run(
         HostCommand::Remove(removal) => remove::run(&home, &removal, &|text| confirm(removal.yes, text), rotate).await,
         HostCommand::Shards { count } => shards::run(&home, count).await,
         HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
+        HostCommand::Restore(_) => unreachable!("`restore` takes other callbacks"),
         HostCommand::Serve => agent::run(&home).await,
     }?;
     Ok(ExitCode::SUCCESS)

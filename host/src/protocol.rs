@@ -202,6 +202,8 @@ pub struct Standing {
     pub is_needed: bool,
     /// Whether the cluster lacks blocks, which the disks of a removed host may have. `None` if that is unknown.
     pub lacks_data: Option<bool>,
+    /// The nonce of a restore that waits for storage nodes. The other fields then say nothing.
+    pub restore: Option<u64>,
 }
 
 /// Why a request has no answer.

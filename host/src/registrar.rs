@@ -8,7 +8,7 @@ use crate::desk::Desk;
 use crate::home::Home;
 use crate::protocol::{Failure, KIND, Request};
 use crate::registry::Registry;
-use crate::{office, roster_file};
+use crate::{office, restore, roster_file};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use holdfast_client::RequestError;
@@ -84,7 +84,7 @@ pub async fn run(home: &Home) -> Result<()> {
 fn outfit(home: &Home) -> impl PartialEq + use<> {
     let files =
         ["admin/key.pem", "client/ca.pem", "ca/ca.key"].map(|name| std::fs::read(home.directory().join(name)).ok());
-    (files, home.record().ok().flatten().map(|record| (record.own_registrar(), record.storage)))
+    (files, restore::stamp(home), home.record().ok().flatten().map(|record| (record.own_registrar(), record.storage)))
 }
 
 /// Returns when the outfit changes, or the address of a metadata server.
@@ -98,6 +98,11 @@ async fn serve(home: &Home, nonce: u64) -> Result<()> {
     let server = Server::bind(Transport::Tls, &address, identity, Arc::new(Inbox(inbox)), ServerOptions::default());
     let server = server.await.context("the registrar cannot listen")?;
     tracing::info!(%address, "the registrar is listening");
+    if restore::is_pending(home) {
+        let served = restore::serve(home, &mut calls).await;
+        server.shutdown(PAUSE_BUSY).await;
+        return served;
+    }
     let registry = Registry::connect(home, record, nonce)?;
     let mut registrar =
         Registrar { registry, desk: Desk::default(), obstacle: None, denied: None, failures: Vec::new() };

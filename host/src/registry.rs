@@ -332,6 +332,7 @@ fn lacks_data(findings: &[Finding]) -> Option<bool> {
     findings.iter().all(|found| found.severity < Severity::Degraded).then_some(false)
 }
 
-fn digest(secret: &str) -> String {
+/// A host's secret as the metadata service has it.
+pub fn digest(secret: &str) -> String {
     if secret.is_empty() { String::new() } else { ca::sha256(secret.as_bytes()) }
 }

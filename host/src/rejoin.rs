@@ -6,13 +6,14 @@
 //! | removed but not yet replaced, revoked, or has missed a rotation | shows the token, and keeps its id and data |
 //! | a member without its node's disks, but with those of a node that is down | shows the token, and goes on as that node |
 //! | a copy of a running host, or removed and replaced | deletes its files, and joins as a new host. Data that the cluster may lack stays |
+//! | a member of a cluster whose metadata is being restored, or has been | shows the token, and keeps its id and data |
 //! | unknown to the cluster | keeps only its data, and joins like a reinstalled host |
 
 use crate::caller::{self, Caller, Unanswered};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::{Request, Returning, Welcome};
 use crate::services::{Service, Services};
-use crate::{address, application, contact, credential, leave, offer, servers, start, stores, update};
+use crate::{address, application, contact, credential, leave, offer, restore, servers, start, stores, update};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
@@ -26,6 +27,9 @@ pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJo
         return leave::clear(home, record).map(|()| None);
     }
     start::before_change(home, &record)?;
+    if restore::take_back(home, &mut record, bearer, join).await? {
+        return Ok(Some(record));
+    }
     let member = Caller::of_member(home, &record)?;
     if contact::is_copy(home, &record, &member, None).await {
         return clear_copy(home, record).await;

@@ -33,7 +33,8 @@ pub fn before_change(home: &Home, record: &Record) -> Result<()> {
     if contact::has_address(home, record) { services(home, record, &Services::of(home)) } else { Ok(()) }
 }
 
-fn write_cluster_file(home: &Home, record: &Record) -> Result<()> {
+/// Writes the cluster file unless there is one.
+pub fn write_cluster_file(home: &Home, record: &Record) -> Result<()> {
     if home.cluster_path().exists() {
         return Ok(());
     }

@@ -51,10 +51,14 @@ fn store(path: PathBuf) -> Option<Store> {
     DiskIdentity::of_directory(&path).map(|owner| (path, owner))
 }
 
-/// The stores of a cluster on these disks, or in the default place.
+/// The stores on these disks, or in the default place.
+pub fn on(home: &Home, disks: &[PathBuf]) -> Vec<Store> {
+    all_places(home, disks).into_iter().filter_map(store).collect()
+}
+
+/// Those of one cluster.
 pub fn of_cluster(home: &Home, disks: &[PathBuf], cluster: &str) -> Vec<Store> {
-    let all = all_places(home, disks).into_iter().filter_map(store);
-    all.filter(|(_, owner)| owner.cluster.to_string() == cluster).collect()
+    on(home, disks).into_iter().filter(|(_, owner)| owner.cluster.to_string() == cluster).collect()
 }
 
 pub fn announce_takeover((path, owner): &Store) {

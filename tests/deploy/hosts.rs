@@ -546,3 +546,91 @@ fn interrupt(host: &Host) -> Result<()> {
     std::fs::write(path, record.to_string())?;
     Ok(std::fs::remove_file(host.directory.join("cluster.toml"))?)
 }
+
+/// Starts what a host's directory calls for, as systemd would.
+fn start_seats(host: &mut Host) -> Result<()> {
+    for name in host.files()?.iter().filter(|name| name.starts_with("metadata-")) {
+        let config = host.directory.join(name).join("config.toml");
+        if config.exists() {
+            let stderr = format!("    {} metadata --config {}", quote(&holdfast()?), quote(&config));
+            host.start(&Said { stderr, stdout: String::new(), success: true })?;
+        }
+    }
+    Ok(())
+}
+
+fn lose_metadata(host: &Host) -> Result<()> {
+    let servers = host.files()?.into_iter().filter(|name| name.starts_with("metadata-"));
+    let mut data = servers.map(|name| host.directory.join(name).join("data")).filter(|data| data.exists());
+    Ok(data.try_for_each(std::fs::remove_dir_all)?)
+}
+
+/// Waits until the hosts run three voters again, and the first has this in its status.
+fn regrow(hosts: &mut [&mut Host], text: &str) -> Result<()> {
+    until("three voters", LIMIT, || {
+        hosts.iter_mut().try_for_each(|host| start_seats(host))?;
+        let said = hosts[0].admin(&["status"])?.stdout;
+        ensure!(said.contains(text) && hosts[0].voters()?.len() == 3, "{said}");
+        Ok(())
+    })
+}
+
+#[test]
+fn one_command_and_a_join_on_each_other_host_restore_the_metadata() -> Result<()> {
+    if !can_mount("hosts::one_command_and_a_join_on_each_other_host_restore_the_metadata", &[]) {
+        return Ok(());
+    }
+    let [mut first, mut second, mut third, mut moved, stranger, ..] = hosts::<11>()?;
+    three([&mut first, &mut second, &mut third])?;
+    first.in_volume("main", "echo kept > kept; echo removed > removed; sync")?;
+    let backup = first.disk("backup");
+    ensure!(first.admin(&["metadata", "backup", &backup])?.success);
+    first.in_volume("main", "echo more >> kept; : > removed; sync")?;
+    let restore =
+        |host: &Host, disk: &str| host.host(&["restore", &backup, "--disk", disk, "--address", &host.address]);
+    for host in [&second, &stranger] {
+        let refused = restore(host, &second.disk("a"))?;
+        assert!(!refused.success && refused.stderr.contains("a metadata server runs at"), "{}", refused.stderr);
+    }
+    stranger.refuses(&["restore", &backup, "--disk", &stranger.disk("a")], "has no data of a cluster")?;
+
+    // The first host is reinstalled at another address, the second at its own, and the third keeps its system.
+    for host in [&mut first, &mut second, &mut third] {
+        host.switch_off()?;
+    }
+    [&first, &second].iter().try_for_each(|host| std::fs::remove_dir_all(&host.directory))?;
+    let begun = restore(&moved, &first.disk("a"))?;
+    assert!(begun.success && begun.stderr.contains("new certificate authority"), "{}", begun.stderr);
+    moved.start(&begun)?;
+    let join =
+        |host: &Host| host.must(&["join", &token(&begun)?, "--address", &host.address, "--disk", &host.disk("a")]);
+    second.start(&join(&second)?)?;
+    moved.shows("waits for storage nodes 3 (")?;
+    assert!(!moved.files()?.iter().any(|name| name.starts_with("metadata-")), "no minority serves");
+    third.refuses(&["join", &token(&begun)?], "may be newer than the backup")?;
+    lose_metadata(&third)?;
+    third.start(&join(&third)?)?;
+    regrow(&mut [&mut moved, &mut second, &mut third], "volume main has 1 file whose data was gone")?;
+    assert_eq!(third.in_volume("main", "cat kept; cat removed || echo lost; rm removed")?, "kept\nmore\nlost\n");
+    moved.shows("healthy\n")?;
+
+    // Only the metadata is lost, and one host stays away. The others need no join.
+    std::fs::remove_file(&backup)?;
+    ensure!(second.admin(&["metadata", "backup", &backup])?.success);
+    third.switch_off()?;
+    for host in [&mut moved, &mut second] {
+        let is_voter = |process: &mut Process| process.command().concat().contains(" metadata --config");
+        host.processes.extract_if(.., is_voter).try_for_each(|mut process| process.kill())?;
+    }
+    second.shows("holdfast host restore BACKUP")?;
+    second.refuses(&["restore", &backup], "may be newer than the backup")?;
+    [&moved, &second].into_iter().try_for_each(lose_metadata)?;
+    second.must(&["restore", &backup])?;
+    second.shows("--without-storage 3")?;
+    let ended = second.must(&["restore", &backup, "--without-storage", "3"])?;
+    assert!(ended.stderr.contains("The metadata is restored"), "{}", ended.stderr);
+    second.start(&ended)?;
+    assert_eq!(moved.in_volume("main", "echo again >> kept; cat kept")?, "kept\nmore\nagain\n");
+    third.start(&third.must(&["join", &token(&ended)?])?)?;
+    regrow(&mut [&mut second, &mut moved, &mut third], "healthy\n")
+}

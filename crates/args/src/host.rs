@@ -52,6 +52,11 @@ pub enum HostCommand {
         #[arg(long, short)]
         yes: bool,
     },
+    /// Restore the metadata from a backup after all of it was lost, and print the command for the other hosts.
+    ///
+    /// Run it on one host that has a data disk of the cluster, even a reinstalled one. It needs no keys of the cluster.
+    /// The cluster starts once the storage nodes of all hosts answer.
+    Restore(HostRestore),
     /// On a voter: take another host out of the cluster, and revoke its credential.
     Remove(HostRemoval),
     /// On a voter: set the number of metadata shards. Each takes three hosts that have no metadata server yet.
@@ -114,6 +119,30 @@ fn moved(text: &str) -> Result<(Host, Host), String> {
         |text: &str| text.parse::<Host>().ok().filter(|host| host.first_port().is_none() && host.name() != "NEW");
     let pair = text.split_once('=').and_then(|(old, new)| address(old).zip(address(new)));
     pair.ok_or_else(|| "give a host's former and new address without ports, such as 10.0.0.1=10.1.0.1".into())
+}
+
+/// `holdfast host restore`
+#[derive(Debug, Args)]
+#[command(mut_arg("url", |url| url.value_name("BACKUP").help(
+    "The file of a metadata backup. Or a repository, `s3://BUCKET/PREFIX` or a directory, for its newest one"
+)))]
+pub struct HostRestore {
+    /// Where the backup is.
+    #[command(flatten)]
+    pub backup: crate::backup::RepositoryArguments,
+    /// What this host brings to the cluster.
+    #[command(flatten)]
+    pub resources: Resources,
+    /// Do not wait for this storage node. If it returns, its groups are compared first, and files may lose what was
+    /// appended there since the backup. Can be repeated.
+    #[arg(long, value_name = "ID")]
+    pub without_storage: Vec<u64>,
+    /// If it is unknown which replicas of a group are complete, use the most recently written one.
+    #[arg(long)]
+    pub accept_unknown: bool,
+    /// Do not ask first.
+    #[arg(long, short)]
+    pub yes: bool,
 }
 
 /// `holdfast host remove`

@@ -22,7 +22,9 @@ pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
 pub use console::{ConsoleAddress, ConsoleChanges, Loopback};
 pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 pub use host::{CLUSTER_DEFAULT, DIRECTORY_DEFAULT, REPLICAS_DEFAULT, TOKEN_LIFETIME};
-pub use host::{HostArguments, HostCommand, HostJoin, HostRemoval, HostToken, HostUpdate, NewCluster, Resources};
+pub use host::{
+    HostArguments, HostCommand, HostJoin, HostRemoval, HostRestore, HostToken, HostUpdate, NewCluster, Resources,
+};
 pub use kubernetes::{FailoverController, HelmHook, HelmRotations, HelmServers};
 pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
 pub use standby::{NewStandby, StandbyCommand};

@@ -55,7 +55,8 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
         probed = until_leaderless(cluster, &listed) => ("no metadata leader answered".into(), probed),
     };
     let (probes, own) = probed;
-    let findings = health::merge(own, health::of_probes(&probes, Some(&error)));
+    let mut findings = health::merge(own, health::of_probes(&probes, Some(&error)));
+    holdfast_host::explain_restore(&mut findings, file);
     let remedies = remedies::gather(file, cluster, Known::Listed(&listed), &findings).await;
     Ok(Report::without_leader(&probes, findings, &remedies))
 }

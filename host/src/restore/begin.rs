@@ -1,0 +1,310 @@
+//! The command: checks that a restore is possible and needed, sets this host up, and leaves the rest to its agent.
+
+use super::finish::{self, Facts};
+use super::member;
+use super::pending::{self, Pending};
+use crate::home::{self, Home, Progress, Record};
+use crate::offer::Offer;
+use crate::services::{Service, Services};
+use crate::{address, contact, office, roster_file, servers, start, stores, tokens};
+use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::{HostRestore, RepositoryArguments, Resources, TOKEN_LIFETIME};
+use holdfast_client::{ClusterFile, MetadataAddress};
+use holdfast_metadata_server::config::Server;
+use holdfast_rpc::ca::Authority;
+use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_setup::{layout, random, signing};
+use holdfast_types::{ClusterId, ServerId, ShardId, Timestamp};
+use holdfast_wire::hosts::{Host, Roster};
+use holdfast_wire::shards::HeldShard;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+/// A new server's id lies this far above those in the backup, because the cluster may have used more since.
+const IDS_SKIPPED: u64 = 10;
+
+/// Runs `holdfast host restore`. `fetch` copies the backup of a cluster to a path. `confirm` gets the backup's time and a
+/// consequence, and fails unless the user agrees.
+pub async fn run(
+    directory: &Path,
+    given: &HostRestore,
+    fetch: impl AsyncFnOnce(&RepositoryArguments, Option<ClusterId>, &Path) -> Result<()>,
+    confirm: impl FnOnce(Timestamp, &str) -> Result<()>,
+) -> Result<()> {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    let home = &Home::new(directory)?;
+    let lock = home.lock()?;
+    let services = Services::of(home);
+    let member = home.record()?.filter(|record| record.progress == Progress::Member);
+    let cluster = match &member {
+        Some(record) => {
+            start::write_cluster_file(home, record)?;
+            Some(home.cluster_file()?.cluster)
+        }
+        None => only_cluster(home, &given.resources)?,
+    };
+    let staged = pending::backup(home).with_extension("new");
+    layout::create_private(&pending::folder(home))?;
+    home::remove(&staged)?;
+    let checked = async {
+        fetch(&given.backup, cluster, &staged).await?;
+        let facts = Facts::read(&staged).map_err(|error| {
+            anyhow::anyhow!(error.to_string().replace(&*staged.to_string_lossy(), &given.backup.url))
+        })?;
+        let authority = check(home, member.as_ref(), given, &facts, confirm).await?;
+        Ok((facts, authority))
+    };
+    let (facts, authority) = checked.await.inspect_err(|_: &anyhow::Error| {
+        let _ = if pending::is_pending(home) { home::remove(&staged) } else { Pending::remove_backup(home) };
+    })?;
+    let record = set_up(home, member, given, &facts, &authority, &staged).await?;
+    start::services(home, &record, &services)?;
+    let report = finish::attempt(home, &facts, Some(&lock)).await;
+    drop(lock);
+    stores::name_unused(home, &record).await;
+    tell(home, report).await
+}
+
+/// The cluster whose data this host has, unless it has that of several.
+fn only_cluster(home: &Home, given: &Resources) -> Result<Option<ClusterId>> {
+    ensure!(
+        !home.cluster_path().exists(),
+        "{} is of a cluster that `holdfast host` did not set up; use `holdfast admin metadata restore`",
+        home.cluster_path().display()
+    );
+    let clusters: BTreeSet<ClusterId> = stores::on(home, &given.disks).iter().map(|(_, owner)| owner.cluster).collect();
+    ensure!(!clusters.is_empty(), "this host has no data of a cluster; mount its disks, and give each with --disk DIR");
+    Ok(clusters.first().copied().filter(|_| clusters.len() == 1))
+}
+
+/// Changes nothing. Returns the authority of the restored cluster.
+async fn check(
+    home: &Home,
+    member: Option<&Record>,
+    given: &HostRestore,
+    facts: &Facts,
+    confirm: impl FnOnce(Timestamp, &str) -> Result<()>,
+) -> Result<Authority> {
+    let cluster = facts.head.cluster;
+    let url = &given.backup.url;
+    match member {
+        Some(record) => {
+            ensure!(record.storage.is_some(), "this host only mounts; run this command on a host with a data disk");
+            ensure!(
+                record.cluster == cluster.to_string(),
+                "{url} is a backup of cluster {cluster}, but this host belongs to cluster {}",
+                record.cluster
+            );
+        }
+        None => ensure!(
+            own_node(home, &given.resources.disks, facts).is_some(),
+            "{url} is a backup of cluster {cluster}, and no disk here is of one of its storage nodes; mount this host's \
+             disks, and give each with --disk DIR"
+        ),
+    }
+    let has_key = home.directory().join("ca/ca.key").exists();
+    let authority =
+        if has_key { signing::local_authority(home.directory(), cluster)? } else { Authority::create(cluster)? };
+    let identity = authority.issue(PeerIdentity { role: Role::Admin, id: 1 })?.identity()?;
+    let mut former = home.cluster_file().map(|file| file.metadata).unwrap_or_default();
+    former.extend(Pending::load(home)?.into_iter().flat_map(|pending| pending.former));
+    let former = former.into_iter().map(|server| (server.server(), server.address));
+    finish::ensure_stopped(&identity, former.chain(facts.before.servers.clone())).await?;
+    match member {
+        Some(record) => finish::ensure_no_state(home, record.metadata)?,
+        None => finish::ensure_no_state(home, facts.before.servers.keys().map(|id| id.0))?,
+    }
+    let keys = if has_key { "" } else { " This host lacks the signing key, so all certificates are replaced." };
+    confirm(
+        facts.head.created,
+        &format!("This takes all volumes back to it, and deletes the data of the files that were made since.{keys}"),
+    )?;
+    if !has_key {
+        eprintln!(
+            "The cluster gets a new certificate authority. So every host must join again, and credentials must be made again."
+        );
+    }
+    Ok(authority)
+}
+
+/// The storage node whose data a reinstalled host has.
+fn own_node(home: &Home, disks: &[std::path::PathBuf], facts: &Facts) -> Option<u64> {
+    let found = stores::of_cluster(home, disks, &facts.head.cluster.to_string());
+    facts.node_among(found.iter().map(|(_, owner)| owner.node.0))
+}
+
+/// Writes this host's files, and the record of the restore.
+async fn set_up(
+    home: &Home,
+    member: Option<Record>,
+    given: &HostRestore,
+    facts: &Facts,
+    authority: &Authority,
+    staged: &Path,
+) -> Result<Record> {
+    let is_key_kept = home.directory().join("ca/ca.key").exists();
+    let (mut record, config) = match member {
+        Some(mut record) => {
+            let config = member::resettle(home, &mut record, &given.resources).await?;
+            (record, Some(config))
+        }
+        None => (reinstalled(home, &given.resources, facts)?, None),
+    };
+    let (id, offer) = record.storage.zip(record.offer.clone()).context("this host has no servers")?;
+    let mut pending = match Pending::load(home)?.filter(|_| config.is_some()) {
+        Some(earlier) => Pending { is_written: false, obstacle: None, ..earlier },
+        None => Pending {
+            former: home.cluster_file().map(|file| file.metadata).unwrap_or_default(),
+            former_seat: record.metadata,
+            had_roster: config.is_some() && roster_file::exists(home),
+            ..Pending::default()
+        },
+    };
+    let seat = pending.servers.get(&1).map(|server| server.id);
+    let seat = seat.or_else(|| former_seat(home, &record, facts).filter(|_| is_key_kept));
+    pending.servers = choose_servers(&record, &offer, facts, seat)?;
+    pending.nonce = random::next_u128()? as u64;
+    pending.without = given.without_storage.iter().copied().filter(|other| *other != id).collect();
+    pending.accept_unknown = given.accept_unknown;
+    let listed: Vec<MetadataAddress> = pending.servers.values().cloned().collect();
+    record
+        .seats
+        .extend(listed.iter().map(|server| server.id).filter(|id| !record.seats.contains(id)).collect::<Vec<_>>());
+    record.registrar.clone_from(&offer.registrar_address);
+
+    let issue = |role, id| authority.issue(PeerIdentity { role, id });
+    let client = authority.issue(PeerIdentity::of_credential(facts.credential_of(id)))?;
+    if config.is_none() {
+        install(home, &mut record, facts, (&client, &issue(Role::Storage, id)?), &listed)?;
+    }
+    let Offer { metadata_address, storage_address, .. } = offer;
+    let (secret, profile, seat) = (record.secret.clone(), contact::profile(home, &record), Some(pending.seat()));
+    let own = Host { secret, metadata_address, storage_address, profile, seat, has_voted: true, ..Host::default() };
+    pending.joined.insert(id, own);
+    std::fs::rename(staged, pending::backup(home)).context("cannot keep the backup")?;
+    std::fs::File::open(pending::folder(home))?.sync_all()?;
+    pending.save(home)?;
+    if let Some(id) = record.metadata.take() {
+        Services::of(home).stop(Service::Metadata(id))?;
+        layout::retire(home.directory(), "metadata", id)?;
+    }
+    if config.is_some() {
+        member::adopt(home, &mut record, config, (&client, Some(&issue(Role::Storage, id)?)), &listed)?;
+    }
+    if !home.directory().join("ca/ca.key").exists() {
+        layout::write_authority(home.directory(), authority)?;
+    }
+    if !roster_file::exists(home) {
+        let never_shared = !facts.before.hosts.is_empty();
+        let last_shard = HeldShard(facts.shards.last().copied().filter(|_| !never_shared).unwrap_or(ShardId::VOLUMES));
+        roster_file::write(home, &Roster { has_formed: true, never_shared, last_shard, ..Roster::default() })?;
+    }
+    record = Record { progress: Progress::Member, administers: true, ..record };
+    home.save(&record)?;
+    start::write_cluster_file(home, &record)?;
+    office::appoint(home, facts.before.administrators.first().copied()).map(|()| record)
+}
+
+/// The record of a host that has only its disks. It names no server that has files yet.
+fn reinstalled(home: &Home, given: &Resources, facts: &Facts) -> Result<Record> {
+    if let Some(attempt) = home.record()? {
+        servers::erase(home, &Record { progress: Progress::Joining, is_first: false, administers: false, ..attempt })?;
+    }
+    let offer = Offer::new(given, address::main, Services::of(home).has_systemd())?;
+    offer.check_registrar()?;
+    Ok(Record {
+        secret: home::new_secret()?,
+        cluster: facts.head.cluster.to_string(),
+        replicas: facts.before.formed_with.0,
+        storage: own_node(home, &offer.disks, facts),
+        offer: Some(offer),
+        ..Record::default()
+    })
+}
+
+/// Writes a reinstalled host's files. The certificates are for its mounts and its node.
+fn install(
+    home: &Home,
+    record: &mut Record,
+    facts: &Facts,
+    (client, node): (&holdfast_rpc::ca::Issued, &holdfast_rpc::ca::Issued),
+    listed: &[MetadataAddress],
+) -> Result<()> {
+    let cluster = facts.head.cluster;
+    record.cluster_file = ClusterFile { cluster, tls: layout::client_files(), metadata: listed.to_vec() }.to_toml();
+    home.save(record)?;
+    layout::write_certificate(&home.directory().join("client"), client)?;
+    let (id, offer) = record.storage.zip(record.offer.as_ref()).context("this host has no servers")?;
+    let voters: Vec<Server> = listed.iter().map(|at| Server { id: at.id, address: at.address.clone() }).collect();
+    let config = layout::storage_config(cluster, id.try_into()?, offer.storage_address.clone(), 0, &voters);
+    let found = stores::of_cluster(home, &offer.disks, &record.cluster);
+    servers::write_storage(home, record, config, node, &found, &BTreeSet::new())?;
+    found.iter().filter(|(_, owner)| owner.node.0 == id).for_each(stores::announce_takeover);
+    Ok(())
+}
+
+/// The id of the server of shard 1 that ran on this host, at its present address. If the restored server has that, the
+/// hosts and credentials that trust the authority find it without any change.
+fn former_seat(home: &Home, record: &Record, facts: &Facts) -> Option<u64> {
+    let address = &record.offer.as_ref()?.metadata_address;
+    let before = &facts.before;
+    let is_gone = |id| before.shards.contains_key(&ServerId(id)) && !before.servers.contains_key(&ServerId(id));
+    if let Some(id) = record.metadata {
+        let config = servers::read_metadata(home, id).ok()?;
+        return (config.shards()[1] == ShardId::VOLUMES && config.address == *address && !is_gone(id)).then_some(id);
+    }
+    let id = ServerId(before.hosts.get(&record.storage?)?.seat?);
+    (before.servers.get(&id) == Some(address) && before.shards[&id] == ShardId::VOLUMES).then_some(id.0)
+}
+
+/// A server for each shard. The stand-ins take the UDP ports after that of shard 1.
+fn choose_servers(
+    record: &Record,
+    offer: &Offer,
+    facts: &Facts,
+    seat: Option<u64>,
+) -> Result<BTreeMap<u32, MetadataAddress>> {
+    let used = facts.before.shards.keys().map(|id| id.0).chain(record.seats.iter().copied());
+    let first = used.max().unwrap_or(0) + IDS_SKIPPED;
+    let (name, port) = offer.metadata_address.rsplit_once(':').context("this host's address has no port")?;
+    let mut servers = BTreeMap::new();
+    for (position, ShardId(shard)) in (0..).zip(facts.shards.iter().copied()) {
+        let Some(port) = port.parse::<u16>()?.checked_add(position) else {
+            bail!("each metadata shard needs a port; give a lower first one with --address")
+        };
+        let id = seat.filter(|_| position == 0).unwrap_or(first + u64::from(position));
+        servers.insert(shard, MetadataAddress { id, address: format!("{name}:{port}") });
+    }
+    Ok(servers)
+}
+
+/// Says how far the restore has got. Standard output gets only the command for the other hosts.
+async fn tell(home: &Home, report: Result<Option<Vec<String>>>) -> Result<()> {
+    let record = home.member()?;
+    let services = Services::of(home);
+    let report = report?;
+    report.iter().flatten().for_each(|line| eprintln!("{line}"));
+    if let Some(obstacle) = services.obstacle() {
+        eprintln!("Nothing was started: {obstacle}. Keep these commands running, and start them at each boot:");
+        let pending = Pending::load(home)?.into_iter().flat_map(|pending| pending.servers.into_values());
+        let later: Vec<Service> = pending.map(|server| Service::Metadata(server.id)).collect();
+        let stand_ins = finish::stand_ins(home, &record).into_iter().map(Service::Metadata);
+        start::of(&record).chain(stand_ins).for_each(|service| eprintln!("    {}", services.command(service)));
+        later.iter().for_each(|service| {
+            eprintln!("Once the restore has ended, start this too: {}", services.command(*service))
+        });
+    }
+    match Pending::load(home)? {
+        Some(pending) => {
+            let nodes: Vec<String> = pending.silent.keys().map(u64::to_string).collect();
+            eprintln!(
+                "The restore waits for storage nodes {}. It ends by itself once they answer; `holdfast status` shows how \
+                 far it is, and what to do if a host is lost.",
+                nodes.join(", ")
+            );
+        }
+        None => eprintln!("The metadata is restored. A host that `holdfast status` shows as down must join again."),
+    }
+    // The agent may have handed the roster over already, and takes a moment to answer.
+    tokens::print_join_command(home, &record, false, TOKEN_LIFETIME).await
+}

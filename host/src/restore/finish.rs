@@ -1,0 +1,269 @@
+//! Asks the storage nodes, and once all of them answer, writes and starts this host's metadata servers.
+
+use super::pending::{self, Pending};
+use crate::caller::{self, PROBE_TIMEOUT};
+use crate::home::{Home, Record};
+use crate::paths::quote;
+use crate::protocol::Standing;
+use crate::services::{Service, Services};
+use crate::{office, registry, roster_file, servers};
+use anyhow::{Context, Result, bail};
+use bytes::Bytes;
+use holdfast_args::Sizes;
+use holdfast_client::Cluster;
+use holdfast_config::Span;
+use holdfast_metadata_server::backup::Head;
+use holdfast_metadata_server::config::{Config, Server};
+use holdfast_metadata_server::restore::{self, Before, Plan};
+use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
+use holdfast_setup::restore::{Backup, Nodes, report};
+use holdfast_setup::{layout, signing};
+use holdfast_terminal::error::format_chain;
+use holdfast_types::{NodeId, ServerId, ShardId, limits};
+use holdfast_wire::credential::CredentialId;
+use holdfast_wire::hosts::Host;
+use holdfast_wire::kind::Kind;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+use tokio::task::JoinSet;
+
+/// What a verified backup says about its cluster.
+pub struct Facts {
+    pub head: Head,
+    pub before: Before,
+    /// The shards that need a server, ascending.
+    pub shards: Vec<ShardId>,
+}
+
+impl Facts {
+    pub fn read(path: &Path) -> Result<Self> {
+        let (head, survey, _) = restore::survey(path, &mut |_| {})?;
+        Ok(Self { head, before: survey.before()?, shards: survey.needed_shards()? })
+    }
+
+    /// The storage node that a host with the data of these goes on as.
+    pub fn node_among(&self, found: impl Iterator<Item = u64>) -> Option<u64> {
+        found.filter(|id| !self.before.storage_gone.contains(&NodeId(*id))).max()
+    }
+
+    /// The credential of a host's mounts. One that the backup does not list gets its own once the cluster runs.
+    pub fn credential_of(&self, host: u64) -> CredentialId {
+        self.before.hosts.get(&host).and_then(|host| host.credential).unwrap_or(CredentialId::CLIENT)
+    }
+}
+
+/// Fails if a server answers at one of these addresses. With a new authority, its refusal is all that shows.
+pub async fn ensure_stopped(identity: &Identity, servers: impl Iterator<Item = (ServerId, String)>) -> Result<()> {
+    let probe = |(id, address): (ServerId, String)| {
+        let identity = identity.clone();
+        async move {
+            let peer = Peer::new(identity, Transport::Quic, vec![address.parse().ok()?], None, PeerOptions::quiet());
+            peer.until_looked_up().await;
+            let runs = match peer.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), PROBE_TIMEOUT).await {
+                Ok(_) | Err(RpcError::Refused { .. }) => true,
+                Err(RpcError::Unreachable { source, .. }) => {
+                    matches!(*source, ConnectError::Tls { .. } | ConnectError::Incompatible(_))
+                }
+                Err(_) => false,
+            };
+            runs.then_some((id.0, address))
+        }
+    };
+    let probes: JoinSet<_> = servers.collect::<BTreeSet<_>>().into_iter().map(probe).collect();
+    let Some((id, address)) = probes.join_all().await.into_iter().flatten().min() else { return Ok(()) };
+    bail!(
+        "cannot restore: a metadata server runs at {address}. If a majority runs, nothing is lost: join this host with a \
+         token from a voter. Otherwise, if its data is intact, it is newer than any backup: save it on its host with \
+         `holdfast admin metadata backup FILE --unconfirmed {id}`, and restore that file. Stop it in any case, also if it \
+         belongs to another cluster: `systemctl disable --now {}`",
+        Service::Metadata(id).unit()
+    )
+}
+
+/// Fails if this host has the data of a former server, which may be newer than the backup.
+pub fn ensure_no_state(home: &Home, ids: impl IntoIterator<Item = u64>) -> Result<()> {
+    let has_state = |id: &u64| {
+        let data = home.data("metadata", *id);
+        data.join("shard-0").exists() && !data.join("RESTORING").exists()
+    };
+    let Some(id) = ids.into_iter().find(has_state) else { return Ok(()) };
+    let data = home.data("metadata", id);
+    bail!(
+        "cannot restore: this host has the data of metadata server {id}, which may be newer than the backup. If most \
+         voters have theirs, start them, and nothing is lost. If only this one has, start it, save it with `holdfast admin \
+         metadata backup FILE --unconfirmed {id}`, and restore that file. Once it is saved, or if it is damaged, stop {} \
+         and run: mv {} {}",
+        Service::Metadata(id).unit(),
+        quote(&data),
+        quote(&data.with_extension("old"))
+    )
+}
+
+/// Finishes the restore if it can, and returns its report. Otherwise it records what the restore waits for. The caller may
+/// hold the host's `lock`.
+pub async fn attempt(home: &Home, facts: &Facts, lock: Option<&File>) -> Result<Option<Vec<String>>> {
+    let Some(asked) = Pending::load(home)? else { return Ok(None) };
+    let mut file = home.cluster_file()?;
+    layout::prefer_admin_certificate(&mut file);
+    let cluster = Cluster::connect(&file)?;
+    let given = asked.joined.iter().map(|(id, host)| (NodeId(*id), host.storage_address.clone())).collect();
+    let without = asked.without.iter().copied().map(NodeId).collect();
+    let nodes = match asked.is_written {
+        true => Ok(None),
+        false => Nodes::ask(&cluster, &facts.before, &given, &without).await.map(Some),
+    };
+    let own_lock = if lock.is_some() { None } else { home.try_lock()? };
+    // A host may have joined meanwhile.
+    if lock.or(own_lock.as_ref()).is_none() || Pending::load(home)?.as_ref() != Some(&asked) {
+        return Ok(None);
+    }
+    let mut pending = Pending { obstacle: None, silent: Default::default(), ..asked.clone() };
+    let written = match nodes {
+        Ok(None) => Ok(Some(Vec::new())),
+        Ok(Some(nodes)) => {
+            pending.silent = nodes.silent.iter().map(|(id, address)| (id.0, address.clone())).collect();
+            // A node that has joined must answer, even if no map names it.
+            let joined = given.into_iter().filter(|(id, _)| !nodes.has_answered(*id) && !without.contains(id));
+            pending.silent.extend(joined.map(|(id, address)| (id.0, address)));
+            write_if_ready(home, facts, &pending, &nodes, &caller::identity(&file)?).await
+        }
+        Err(error) => next_administrator(home, facts, &caller::identity(&file)?).and(Err(error)),
+    };
+    pending.obstacle = written.as_ref().err().map(format_chain);
+    pending.is_written |= matches!(written, Ok(Some(_)));
+    if pending != asked {
+        pending.save(home)?;
+    }
+    if pending.is_written {
+        activate(home, facts, &pending)?;
+    }
+    written
+}
+
+/// The nodes may know that this administrator was revoked, so the next attempt is made as another.
+fn next_administrator(home: &Home, facts: &Facts, refused: &Identity) -> Result<()> {
+    let all = &facts.before.administrators;
+    let later = all.iter().find(|id| Some(**id) > refused.me().caller().credential());
+    office::appoint(home, later.or(all.first()).copied())
+}
+
+async fn write_if_ready(
+    home: &Home,
+    facts: &Facts,
+    pending: &Pending,
+    nodes: &Nodes<'_>,
+    identity: &Identity,
+) -> Result<Option<Vec<String>>> {
+    if !pending.silent.is_empty() {
+        return Ok(None);
+    }
+    let former = pending.former.iter().map(|server| (server.server(), server.address.clone()));
+    let recorded = nodes.servers().chain([&facts.before.servers]).flat_map(Clone::clone);
+    ensure_stopped(identity, former.chain(recorded)).await?;
+    let configs = configs(home, facts, pending)?;
+    for config in configs.iter().filter(|config| restore::check_directory(config).is_err()) {
+        let name = format!("replaced-metadata-{}-{}", config.id, holdfast_rpc::ca::wall_clock());
+        let beside = if home.is_default() { config.data.clone() } else { home.server("metadata", config.id) };
+        let aside = beside.with_file_name(name);
+        std::fs::rename(&config.data, &aside).with_context(|| format!("cannot move {} away", config.data.display()))?;
+        eprintln!(
+            "The former data of metadata server {} is in {}; delete it once the cluster is healthy.",
+            config.id,
+            aside.display()
+        );
+    }
+    let path = pending::backup(home);
+    let (head, survey, _) = restore::survey(&path, &mut |_| {})?;
+    let (volumes, inodes) = survey.totals();
+    let amend = |plan: &mut Plan| {
+        let stored = |(id, host): (&u64, &Host)| (*id, Host { secret: registry::digest(&host.secret), ..host.clone() });
+        plan.hosts = pending.joined.iter().map(stored).collect();
+        plan.accept_servers = true;
+    };
+    let outcome = nodes
+        .restore(&configs, Backup { path: &path, head: &head, survey }, pending.accept_unknown, amend, &mut |_| {})
+        .await?;
+    let first = format!("restored: {inodes} files and directories in {volumes} volumes");
+    Ok(Some([vec![first], report(&outcome)].concat()))
+}
+
+/// The configurations of this host's servers, with the settings of its former one.
+fn configs(home: &Home, facts: &Facts, pending: &Pending) -> Result<Vec<Config>> {
+    let servers: Vec<Server> =
+        pending.servers.values().map(|at| Server { id: at.id, address: at.address.clone() }).collect();
+    let (replicas, groups) = facts.before.formed_with;
+    let sizes = Sizes { metadata: 1, storage: replicas, replicas };
+    let plan =
+        layout::Plan { sizes: &sizes, groups, out_after: Span(limits::OUT_AFTER), places: layout::Places::Hosts(&[]) };
+    let former = pending.former_seat.map(|id| home.server("metadata", id).join("config.toml.removed"));
+    let former: Option<Config> = former.and_then(|path| toml::from_str(&std::fs::read_to_string(path).ok()?).ok());
+    let offer = home.member()?.offer.context("this host has no servers")?;
+    let mut configs = Vec::new();
+    for (shard, server) in pending.servers.keys().zip(&servers) {
+        let new = layout::metadata_config(facts.head.cluster, server, 0, &servers, &plan);
+        let mut config = Config {
+            shard: (ShardId(*shard) != ShardId::VOLUMES).then_some(*shard),
+            data: home.data("metadata", server.id),
+            ..new
+        };
+        if let Some(former) = &former {
+            config.out_after = former.out_after;
+            (config.cache, config.backup_memory) = (former.cache, former.backup_memory);
+            (config.resume_after, config.slow_operation) = (former.resume_after, former.slow_operation);
+        }
+        match config.shard {
+            None => offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?,
+            Some(_) => layout::choose_port(&mut config.telemetry_address)?,
+        }
+        configs.push(config);
+    }
+    Ok(configs)
+}
+
+/// Gives the servers their keys and starts them. The registrar then hands the roster's file over. It can be repeated.
+fn activate(home: &Home, facts: &Facts, pending: &Pending) -> Result<()> {
+    {
+        let _lock = home.lock_own()?;
+        if let Some(mut roster) = roster_file::read(home)? {
+            roster.hosts.extend(pending.joined.clone());
+            roster.seats.extend(pending.servers.values().map(|server| server.id));
+            roster.dismissed.extend(pending.servers.values().skip(1).map(|server| server.id));
+            roster_file::write(home, &roster)?;
+        }
+    }
+    let authority = signing::local_authority(home.directory(), facts.head.cluster)?;
+    let services = Services::of(home);
+    for config in configs(home, facts, pending)? {
+        let at = home.server("metadata", config.id);
+        if !at.join("config.toml").exists() {
+            // Without an expiry, because the nodes have counted an age that the backup does not know.
+            layout::write_certificate(&at, &authority.issue(PeerIdentity { role: Role::Metadata, id: config.id })?)?;
+            signing::seed(&at, &authority)?;
+            if services.has_systemd() {
+                // The start then gives all files to the servers' user.
+                std::os::unix::fs::chown(&at, Some(0), None)?;
+            }
+            servers::write_config(&at, &config)?;
+        }
+        services.start(Service::Metadata(config.id), &[])?;
+    }
+    home.save(&Record { metadata: Some(pending.seat()), ..home.member()? })?;
+    Pending::remove(home)
+}
+
+/// The servers that this host runs for further shards since a restore.
+pub fn stand_ins(home: &Home, record: &Record) -> Vec<u64> {
+    let runs = |id: &u64| record.metadata != Some(*id) && home.server("metadata", *id).join("config.toml").exists();
+    record.seats.iter().copied().filter(runs).collect()
+}
+
+/// Stops those of them that other hosts have replaced. The caller holds the host's lock.
+pub fn retire_stand_ins(home: &Home, record: &Record, standing: &Standing) -> Result<()> {
+    let is_replaced = |id: &u64| !standing.servers.contains(id) && standing.seat != Some(*id);
+    for id in stand_ins(home, record).into_iter().filter(is_replaced) {
+        Services::of(home).stop(Service::Metadata(id))?;
+        layout::retire(home.directory(), "metadata", id)?;
+    }
+    Ok(())
+}

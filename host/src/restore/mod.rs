@@ -1,0 +1,24 @@
+//! `holdfast host restore`: brings a cluster back from a metadata backup and its data disks, with no quorum and no keys.
+//!
+//! ```text
+//! command ──▶ pending ──every storage node answers──▶ the metadata server's data is written ──▶ it starts
+//!               ▲
+//!   host join ──┘ gets certificates from the usher, and starts its storage node
+//! ```
+//! Invariants:
+//! * Nothing serves, and no data changes, before every storage node has answered or the operator has left it out. One
+//!   disk alone may have outdated views and snapshots, and would replace the newer replicas.
+//! * Nothing is written while a former metadata server answers, whichever authority it trusts.
+//! * No former server's data is deleted, and no host that has such data takes part before the operator has moved it away.
+
+mod begin;
+mod finish;
+mod member;
+mod pending;
+mod usher;
+
+pub use begin::run;
+pub use finish::retire_stand_ins;
+pub use member::{is_awaited, take_back};
+pub use pending::{explain, is_pending, stamp};
+pub use usher::serve;

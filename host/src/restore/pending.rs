@@ -1,0 +1,133 @@
+//! The record of a restore that waits for storage nodes, and what `status` says about it. Whoever changes it holds the
+//! host's lock.
+
+use crate::findings::Managed;
+use crate::home::{self, Home};
+use crate::paths::{host_command, quote};
+use anyhow::Result;
+use holdfast_client::{ClusterFile, MetadataAddress};
+use holdfast_metadata_server::health::{Code, OR_RESTORE};
+use holdfast_setup::layout;
+use holdfast_wire::health::{CLUSTER, Finding};
+use holdfast_wire::hosts::Host;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+const RECORD: &str = "restore.json";
+const OR_HOST_RESTORE: &str =
+    "If a majority is lost for good, restore a metadata backup on one host: `holdfast host restore BACKUP --disk DIR`.";
+
+/// A restore that has begun.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pending {
+    /// Tells one run of the command from the next.
+    pub nonce: u64,
+    /// The metadata server that this host is to run for each shard, by the shard's number. Those of the further shards are
+    /// *stand-ins*, which other hosts replace.
+    pub servers: BTreeMap<u32, MetadataAddress>,
+    /// The metadata servers that this host's cluster file had.
+    pub former: Vec<MetadataAddress>,
+    /// The one that this host ran.
+    pub former_seat: Option<u64>,
+    /// Whether this host had the roster in a file before.
+    pub had_roster: bool,
+    /// The storage nodes that the operator has left out.
+    pub without: BTreeSet<u64>,
+    pub accept_unknown: bool,
+    /// This host, and those that have joined since.
+    pub joined: BTreeMap<u64, Host>,
+    /// The nodes that did not answer at the last attempt, and where they were looked for.
+    pub silent: BTreeMap<u64, String>,
+    /// Why that attempt failed otherwise.
+    pub obstacle: Option<String>,
+    /// Whether the servers' data is complete, so that they may have run.
+    pub is_written: bool,
+}
+
+impl Pending {
+    pub fn load(home: &Home) -> Result<Option<Self>> {
+        home::read(&home.own(RECORD))
+    }
+
+    /// Durable on return.
+    pub fn save(&self, home: &Home) -> Result<()> {
+        home::write(&home.own(RECORD), self)
+    }
+
+    /// Removes the record, and then the copy of the backup.
+    pub fn remove(home: &Home) -> Result<()> {
+        home::remove(&home.own(RECORD))?;
+        std::fs::File::open(home.own(""))?.sync_all()?;
+        Self::remove_backup(home)
+    }
+
+    pub fn remove_backup(home: &Home) -> Result<()> {
+        home::remove(&folder(home))?;
+        home::remove(&home.server("restore", 1))
+    }
+
+    /// The id of the server of shard 1.
+    pub fn seat(&self) -> u64 {
+        self.servers[&1].id
+    }
+
+    /// What it waits for, and what the operator does about that.
+    pub fn state(&self, home: &Home) -> (String, String) {
+        let command = |words: &str| host_command(home.directory(), words);
+        let without = self.without.iter().chain(self.silent.keys()).map(|id| format!(" --without-storage {id}"));
+        let accept = if self.accept_unknown { " --accept-unknown" } else { "" };
+        let again = format!("restore {}{}{accept}", quote(&backup(home)), without.collect::<String>());
+        let nodes: Vec<String> = self.silent.iter().map(|(id, address)| format!("{id} ({address})")).collect();
+        match &self.obstacle {
+            Some(obstacle) => (
+                format!("the metadata restore on this host cannot go on: {obstacle}"),
+                format!("It tries again by itself. To change its options, add them to: {}", command(&again)),
+            ),
+            None if nodes.is_empty() => (
+                "the metadata is being restored on this host".into(),
+                "Wait, and check that holdfast-host.service runs here.".into(),
+            ),
+            None => (
+                format!("the metadata restore on this host waits for storage nodes {}", nodes.join(", ")),
+                format!(
+                    "Start their hosts' services, or join each host again with its disks; `{}` prints the command. If \
+                     they cannot be started, go on without them. Groups that they may have written alone then wait for them: {}",
+                    command("token"),
+                    command(&again)
+                ),
+            ),
+        }
+    }
+}
+
+/// Where the copy of the backup is kept: with the servers' data, because it may be large.
+pub fn folder(home: &Home) -> PathBuf {
+    home.data("restore", 1)
+}
+
+pub fn backup(home: &Home) -> PathBuf {
+    folder(home).join("metadata.bak")
+}
+
+pub fn is_pending(home: &Home) -> bool {
+    home.own(RECORD).exists()
+}
+
+/// Changes whenever a restore begins, is repeated, or ends.
+pub fn stamp(home: &Home) -> Option<u64> {
+    Pending::load(home).ok().flatten().map(|pending| pending.nonce)
+}
+
+/// Rewords the findings of a cluster without a leader, if `holdfast host` wrote its cluster file.
+pub fn explain(findings: &mut Vec<Finding>, file: &ClusterFile) {
+    let directory = layout::directory_around(file);
+    let Some(home) = Managed::at(&directory).and_then(|_| Home::new(&directory).ok()) else { return };
+    if let Ok(Some(pending)) = Pending::load(&home) {
+        let (summary, action) = pending.state(&home);
+        *findings = vec![Code::NoQuorum.finding(CLUSTER, format!("no quorum: {summary}"), action)];
+    }
+    for finding in findings {
+        finding.action = finding.action.replace(OR_RESTORE, OR_HOST_RESTORE);
+    }
+}
