@@ -3,9 +3,10 @@
 
 use crate::api::{Effect, ticks};
 use crate::cluster::Cluster;
+use crate::health::LOST_COUNTED_MAX;
 use crate::replica::Replica;
 use crate::shard_facts::OwnShard;
-use crate::tables::loss::{self, LOST_COUNTED_MAX};
+use crate::tables::loss;
 use crate::tables::session::Phase;
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::Txn;

@@ -29,6 +29,7 @@ pub use domains::SPREAD_VOTES;
 pub use hosts::{AWAITS_HOST, IS_REPLACED, LACKS_HOST, name_hosts};
 pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation, PoolChange};
 pub use observation::{disk_subject, node_subject, server_subject};
+pub(crate) use restore::LOST_COUNTED_MAX;
 pub use servers::{OR_RESTORE, Probe, WITHOUT_MAJORITY, of_probes, shard_subject};
 pub(crate) use servers::{halted, waiting};
 pub use storage::{of_blocked, rebuild_summary};

@@ -2,8 +2,10 @@
 
 use super::code::Code;
 use super::observation::Observation;
-use crate::tables::loss::LOST_COUNTED_MAX;
 use holdfast_wire::health::{Finding, volume_subject};
+
+/// The most lost files that are counted in a volume. Each assessment reads their rows.
+pub(crate) const LOST_COUNTED_MAX: usize = 100;
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let is_standby = |volume: &str| seen.standbys.iter().any(|standby| standby.name == volume);

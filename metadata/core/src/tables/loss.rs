@@ -17,8 +17,6 @@ pub(crate) const UNMARKED: u8 = 0x5e;
 pub(crate) const TAIL: u8 = 0x5f;
 /// The index of the files with a [lost tail](holdfast_wire::lost_tail). Feature level 5.
 pub(crate) const LOST: u8 = 0x5c;
-/// The most lost files that are counted in a volume. Each assessment reads their rows.
-pub(crate) const LOST_COUNTED_MAX: usize = 100;
 /// The epoch in the row of a group that has not restarted, but that a metadata restore could not list. Release 0.4.0
 /// takes it for given up, and marks its preallocated blocks too.
 pub(crate) const UNCOMPARED: Epoch = Epoch(0);
