@@ -162,7 +162,8 @@ fn the_groups_of_a_node_that_a_restore_has_left_out_are_compared_when_it_returns
     lab.server("storage-1").expect("ours").terminate(LIMIT).expect("stopped");
     lab.server("metadata-1").expect("ours").kill().expect("killed");
     std::fs::remove_dir_all(directory.join("data")).expect("destroyed");
-    let said = lab.run(&format!("metadata restore {backup} --config {} --without-storage 1", config.display()));
+    let said = lab
+        .run(&format!("metadata restore {backup} --config {} --without-storage 1 --accept-unknown", config.display()));
     assert!(said.contains("each is compared when it returns"), "{said}");
     lab.restart("metadata-1").expect("the restored server leads");
     await_findings(&lab, |codes| codes.contains(&"groups_need_recovery"));
