@@ -107,6 +107,9 @@ pub async fn remove(
         !staying.is_empty(),
         "this host would have no disk left; add its replacement with --disk DIR, or run `holdfast host leave`"
     );
+    if !leaving.is_empty() {
+        crate::last_copy::refuse_loss(home, config.node_id(), leaving.iter().copied()).await?;
+    }
     if retired != standing.retired_disks {
         let request = Request::Change { secret: record.secret.clone(), change: Change::RetiredDisks(retired) };
         Caller::of_member(home, record)?.ask::<()>(&request).await?;

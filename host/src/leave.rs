@@ -112,6 +112,9 @@ async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<
         }
         return Ok(false);
     };
+    if let Ok(config) = servers::read_storage(home, record) {
+        crate::last_copy::refuse_loss(home, config.node_id(), config.disks.iter().map(|disk| disk.disk_id())).await?;
+    }
     let command = |words: &str| host_command(home.directory(), words);
     let standing = match standing {
         Err(error) if caller::is_unknown(&error) || matches!(error.downcast_ref(), Some(Unanswered::Distrusted(_))) => {

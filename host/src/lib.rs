@@ -28,6 +28,7 @@ mod disks;
 mod findings;
 mod home;
 mod join;
+mod last_copy;
 mod leave;
 mod offer;
 mod office;

@@ -1,4 +1,5 @@
-//! Data that an operator gives up reads as an error wherever it is used, until it is replaced or zeros are accepted.
+//! Data that an operator gives up reads as an error wherever it is used, until it is replaced, salvaged or
+//! accepted as zeros.
 
 use crate::restored_data::restore;
 use anyhow::ensure;
@@ -151,6 +152,82 @@ fn an_outdated_disk_keeps_what_it_has_and_passes_its_marks_on() {
     assert_eq!(look(&mut lab, "main@old", "same grown"), "xx xy");
     lab.run("volume accept-zeros main");
     assert_eq!(look(&mut lab, "main", "same grown new"), "xx x00 0");
+}
+
+/// Kills the only node in use, adds another, lets `how` ("drain" or "remove") move the groups there, and gives them up.
+fn lose_node(lab: &mut Lab, node: u32, how: &str) {
+    lab.server(&format!("storage-{node}")).unwrap().kill().expect("killed");
+    lab.run(&format!("storage add {} {}", node + 1, free_address().expect("a port")));
+    lab.start_more(&format!("storage-{}", node + 1), "config.toml").expect("ready");
+    until(how, LIMIT, || lab.admin(&["storage", how, &node.to_string()])).expect("in time");
+    give_up(lab);
+}
+
+#[test]
+fn a_node_that_returns_keeps_the_last_copy_and_its_salvage_undoes_no_later_change() {
+    if !can_mount("given_up::a_node_that_returns_keeps_the_last_copy_and_its_salvage_undoes_no_later_change", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    let put_y = PUT.replace("put()", "put_y()").replace("' x |", "' y |");
+    let run = |lab: &mut Lab, script: &str| lab.within("main", &format!("{PUT} {put_y} {script}"));
+    run(&mut lab, "for name in kept written cut gone; do put $name 0 3; done; put big 0 1100; put holes 2 1");
+    lab.run("snapshot create main old");
+    run(&mut lab, "put_y kept 1 1");
+    lose_node(&mut lab, 1, "drain");
+    run(&mut lab, "put_y written 1 1; truncate -s 5000 cut; put_y cut 2 1; rm gone; put_y new 0 1");
+    let all = "kept written cut holes new";
+    assert_eq!(look(&mut lab, "main", all), "EEE EyE EEy 00E y");
+
+    lab.restart("storage-1").expect("ready");
+    await_finding(&lab, "disk 1 of storage node 1 has blocks that were given up");
+    assert!(!lab.status().expect("a status")["findings"].to_string().contains("accept-zeros"));
+    assert!(!fsck(&lab).contains("group"), "a kept replica is no leftover");
+    let said = lab.run("storage salvage");
+    assert!(said.contains("may be outdated") && said.contains("main:/kept") && !said.contains("still"), "{said}");
+    assert_eq!(look(&mut lab, "main", all), "xyx xyx x0y 00x y");
+    assert_eq!(look(&mut lab, "main@old", "kept written cut gone"), "xxx xxx xxx xxx");
+    assert_eq!(run(&mut lab, "tr -cd x < cut | wc -c; tr -cd x < big | wc -c; test ! -e gone"), "5000\n4505600\n");
+    lab.wait_healthy(LIMIT).expect("healthy");
+    assert_eq!(fsck(&lab), "");
+
+    // A removed node cannot start again, so its disk is read where it is.
+    lab.run("storage remove 1 --wait");
+    let disk = lab.folder().join("cluster/storage-2/data").display().to_string();
+    lab.refuses(&format!("storage salvage --disk {disk}"), "in use by another Holdfast process");
+    lab.refuses(&format!("storage salvage --disk {}", lab.folder().display()), "no data of a storage node");
+    let moved = lab.folder().join("old-disk").display().to_string();
+    lose_node(&mut lab, 2, "remove");
+    std::fs::rename(&disk, &moved).expect("moved");
+    assert!(lab.run("storage remove 2 --wait").contains("Keep its disks"));
+    assert_eq!(lab.json(&format!("storage salvage --disk {moved}"))["files_left"], 0);
+    assert_eq!(look(&mut lab, "main", all), "xyx xyx x0y 00x y");
+    lab.run(&format!("backup create main {}", lab.folder().join("backups").display()));
+}
+
+#[test]
+fn members_that_return_are_not_resynced_until_their_blocks_are_salvaged_or_dropped() {
+    if !can_mount("given_up::members_that_return_are_not_resynced_until_their_blocks_are_salvaged_or_dropped", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 3);
+    lab.within("main", &format!("{PUT} put a 0 2; put b 1 1"));
+    for (command, expected) in [("storage salvage", "xx 0x"), ("storage salvage --drop", "EE 0E")] {
+        for node in ["storage-1", "storage-2", "storage-3"] {
+            lab.server(node).unwrap().kill().expect("killed");
+        }
+        lose_disk(&mut lab, 1);
+        give_up(&lab);
+        for node in 2..=3 {
+            lab.restart(&format!("storage-{node}")).expect("ready");
+            await_finding(&lab, &format!("disk 1 of storage node {node} has blocks that were given up"));
+        }
+        assert_eq!(look(&mut lab, "main", "a b"), "EE 0E");
+        lab.run(command);
+        lab.run("storage wait");
+        assert_eq!(look(&mut lab, "main", "a b"), expected);
+    }
+    assert_eq!(lab.json("storage salvage")["blocks"], 0);
 }
 
 #[test]

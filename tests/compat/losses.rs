@@ -1,14 +1,17 @@
 //! The messages about given-up data and abandoned shards. Storage nodes also store the map.
 
 use crate::{Fixtures, samples};
-use holdfast_types::{DiskId, Epoch, GroupId, LogIndex, ServerId, SetId, ShardId, Term, Timestamp, VolumeId};
-use holdfast_wire::admin::AdminRequest;
+use holdfast_types::{
+    DiskId, Epoch, GroupId, Incarnation, LogIndex, MemberId, NodeId, ServerId, SetId, ShardId, Term, Timestamp,
+    VolumeId,
+};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::branches::Breaks;
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::compat::result_for;
 use holdfast_wire::group::{GroupChange, KeyRange};
-use holdfast_wire::loss::{LossRequest, Marks};
+use holdfast_wire::loss::{IntactVersion, KeptReplicas, LossRequest, Marks};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Request, Response};
 
@@ -42,6 +45,30 @@ fn messages_about_losses_keep_their_encoding() {
     fixtures.check("admin", &AdminRequest::ListGivenUp { after: Some((DiskId(2), GroupId(5), chunk)) });
     fixtures.check("map", &unmarked_map());
     fixtures.check("map-breaks", &map_with_breaks());
+    fixtures.finish();
+}
+
+#[test]
+fn messages_about_salvage_keep_their_encoding() {
+    let mut fixtures = Fixtures::load("0.5.0-salvage");
+    let (group, chunk) = (GroupId(5), KeyRange::volume(VolumeId(1)).last);
+    let member = MemberId { node: NodeId(2), disk: DiskId(3), incarnation: Incarnation(4) };
+    fixtures.check("chunk-op.take-back", &ChunkOp::TakeBack { chunk, offset: 4096, sums: vec![6, 7] });
+    fixtures.check("group-change.cut", &GroupChange::MarkLost { chunk, marks: Marks::cut(10) });
+    let requests = [
+        AdminRequest::ListKept,
+        AdminRequest::DropKept,
+        AdminRequest::ListIntact { member, group, chunk },
+        AdminRequest::ReadBlocks { member, group, chunk, blocks: 8..9 },
+    ];
+    fixtures.check("admin.requests", &requests);
+    let intact = IntactVersion { layer: chunk.born, number: Default::default(), blocks: vec![0..2, 4..5] };
+    let answers = [
+        AdminAnswer::Kept(KeptReplicas(vec![(group, member)])),
+        AdminAnswer::Intact(vec![intact]),
+        AdminAnswer::Blocks(vec![(8, "bytes".into())]),
+    ];
+    fixtures.check("admin.answers", &answers);
     fixtures.finish();
 }
 

@@ -74,8 +74,16 @@ async fn of_storage(cluster: &Cluster, command: &StorageCommand) -> Result<Optio
             node.map(|node| format!("This drains storage node {id} ({}) and removes it permanently.", node.address))
         }
         StorageCommand::Recover { accept_data_loss: true } => {
-            Some("This restarts groups from outdated or empty disks. Their newer writes are lost permanently.".into())
+            Some("This restarts groups from outdated or empty disks. Their newer writes are given up.".into())
         }
+        StorageCommand::Salvage { drop: true, .. } => {
+            Some("This deletes what may be the last copy of blocks that were given up.".into())
+        }
+        StorageCommand::Salvage { drop: false, .. } => Some(
+            "This puts blocks that may be outdated in place of those that were given up. A disk that is down now can \
+             supply no newer ones later."
+                .into(),
+        ),
         StorageCommand::Recover { accept_data_loss: false } => {
             Some("This restarts groups from the members that are back, and overwrites those that return later.".into())
         }

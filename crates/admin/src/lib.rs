@@ -35,6 +35,7 @@ mod rates;
 mod recover;
 pub mod remedies;
 pub mod rivals;
+pub mod salvage;
 pub mod schedule;
 pub mod scrub;
 pub mod sessions;

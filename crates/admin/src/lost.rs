@@ -112,7 +112,18 @@ pub(crate) async fn explain(cluster: &Cluster, findings: &mut Vec<Finding>) -> R
     }
     let has_deleted = by_volume.keys().any(|(volume, _)| volume.ends_with(DELETED));
     let deleted = if has_deleted { deleted::all(cluster).await? } else { Vec::new() };
-    let own = by_volume.into_iter().map(|((volume, cause), files)| finding(volume, cause, &files, &deleted)).collect();
+    let kept = findings.iter().find(|finding| Code::ReplicaKept.matches(finding));
+    let own = by_volume.into_iter().map(|((volume, cause), files)| {
+        let finding = finding(volume, cause, &files, &deleted);
+        // Any other remedy would make that disk delete the last copy.
+        match kept.filter(|_| cause == Cause::GivenUp) {
+            Some(kept) => {
+                Finding { action: format!("A disk has returned with such blocks. {}", kept.action), ..finding }
+            }
+            None => finding,
+        }
+    });
+    let own = own.collect();
     *findings = health::merge(std::mem::take(findings), own);
     Ok(())
 }
@@ -155,9 +166,10 @@ fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
                 .into()
         }
         Cause::GivenUp => format!(
-            "A standby fetches the data again by itself. Otherwise restore or remove the files that `holdfast admin \
-             fsck` lists, and delete the snapshots that have them. To read zeros instead: holdfast admin volume \
-             accept-zeros {}",
+            "If a disk with the data still works, start its node. If the disk was replaced or its node removed, run: \
+             holdfast admin storage salvage --disk DIR. A standby fetches the data again by itself. Otherwise restore or remove the files that \
+             `holdfast admin fsck` lists, and delete the snapshots that have them. To read zeros instead: holdfast \
+             admin volume accept-zeros {}",
             quote(volume)
         ),
     }

@@ -5,12 +5,12 @@ use crate::hosts::HostColumn;
 use crate::output::Output;
 use crate::pools::{self, PoolReport};
 use crate::progress::Progress;
-use crate::recover;
 use crate::remedies::{self, Replaced};
+use crate::{recover, salvage};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::StorageCommand;
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_metadata_server::health;
+use holdfast_metadata_server::health::{self, Code};
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::{layout, signing};
 use holdfast_types::pool::DEFAULT_POOL;
@@ -18,6 +18,7 @@ use holdfast_types::{NodeId, ShardId, escape, readable};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::evidence::Risk;
+use holdfast_wire::health::{Finding, Health};
 use holdfast_wire::hosts::{HostList, HostStatus};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::pools::Pools;
@@ -80,7 +81,13 @@ pub async fn run(
             }
             if ask_status(cluster).await?.storage_gone.contains(&NodeId(id)) {
                 layout::retire(&directory, "storage", id)?;
-                let text = "was removed permanently; you can stop its process and delete its directory";
+                let text = match has_lost_data(cluster).await? {
+                    true => {
+                        "was removed permanently. Keep its disks: they may have the only copy of data that is lost or \
+                         was given up. To take given-up data back: holdfast admin storage salvage --disk DIR"
+                    }
+                    false => "was removed permanently; you can stop its process and delete its directory",
+                };
                 placed(id, "gone", format!("storage node {id} {text}"))
             } else {
                 let text = "is draining and will then be removed; run this command again to check";
@@ -91,6 +98,8 @@ pub async fn run(
             recover::run(cluster, if accept_data_loss { Risk::DataLoss } else { Risk::Unconfirmed }, output).await?;
             return Ok(ExitCode::SUCCESS);
         }
+        StorageCommand::Salvage { drop: true, .. } => salvage::drop_kept(cluster).await?,
+        StorageCommand::Salvage { disks, .. } => salvage::take_back(cluster, file.cluster, &disks).await?,
         StorageCommand::Replace { old, new, address } => {
             let status = ask_status_v2(cluster).await?;
             let (new, address) = successor(&directory, &status.status, old, new, address)?;
@@ -107,6 +116,17 @@ pub async fn run(
     };
     output.print(&value, text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// The leader's findings.
+async fn findings(cluster: &Cluster) -> Result<Vec<Finding>> {
+    Ok(ask_status_v2(cluster).await?.extensions.get::<Health>()?.unwrap_or_default().findings)
+}
+
+/// Whether the cluster lacks data that a removed node may have.
+async fn has_lost_data(cluster: &Cluster) -> Result<bool> {
+    let codes = [Code::BlocksDamaged, Code::GroupsNeedRecovery];
+    Ok(findings(cluster).await?.iter().any(|finding| codes.iter().any(|code| code.matches(finding))))
 }
 
 /// The nodes, the pools and the rebuild, as JSON and as text.
@@ -202,11 +222,22 @@ async fn prepare(
 struct Countdown {
     progress: Progress,
     most: u64,
+    has_named_kept: bool,
 }
 
 impl Countdown {
     fn new(phase: &'static str) -> Self {
-        Self { progress: Progress::new(phase), most: 0 }
+        Self { progress: Progress::new(phase), most: 0, has_named_kept: false }
+    }
+
+    /// Says once why the copies to a disk with given-up blocks make no progress.
+    async fn name_kept(&mut self, cluster: &Cluster) -> Result<()> {
+        let findings = if self.has_named_kept { Vec::new() } else { findings(cluster).await? };
+        if let Some(kept) = findings.iter().find(|finding| Code::ReplicaKept.matches(finding)) {
+            eprintln!("holdfast: copies may wait, because {}. {}", kept.summary, kept.action);
+            self.has_named_kept = true;
+        }
+        Ok(())
     }
 
     fn show(&mut self, left: u64, status: &ClusterStatus) {
@@ -234,6 +265,7 @@ async fn wait_until_drained(cluster: &Cluster, id: u64) -> Result<()> {
         if node.leaving_of == 0 && !matches!(node.place, StoragePlace::Leaving { .. }) {
             break;
         }
+        countdown.name_kept(cluster).await?;
         countdown.show(node.leaving_of.into(), &status);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -260,6 +292,7 @@ async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatusV2> {
             return Ok(ask_status_v2(cluster).await?);
         }
         if left > 0 {
+            countdown.name_kept(cluster).await?;
             countdown.show(left, &status);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

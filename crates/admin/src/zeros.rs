@@ -9,7 +9,7 @@ use crate::names;
 use crate::output::Output;
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
-use holdfast_types::{ChunkKey, GroupRange, VolumeId, escape};
+use holdfast_types::{ChunkKey, GroupRange, SetId, VolumeId, escape};
 use holdfast_wire::level::Feature;
 use holdfast_wire::loss::{ACCEPTED_MAX, LossRequest};
 use holdfast_wire::metadata::Request;
@@ -26,7 +26,14 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Returns once the storage nodes list no given-up block that the volume or its snapshots read.
 pub async fn accept(cluster: &Cluster, volume: &VolumeRecord, output: Output) -> Result<()> {
-    ask_map(cluster).await?.level().require(Feature::GivenUpBlocks)?;
+    let map = ask_map(cluster).await?;
+    map.level().require(Feature::GivenUpBlocks)?;
+    let kept = crate::salvage::kept(cluster, &map).await?;
+    ensure!(
+        kept.iter().all(|(group, _)| group.set() != SetId::of(volume.family())),
+        "a disk has returned with given-up blocks, which it would then delete. First take them back, or add --drop: \
+         holdfast admin storage salvage"
+    );
     let send = async |cleared: &[ChunkKey], forked: &[ChunkKey]| {
         let request =
             LossRequest::AcceptZeros { volume: volume.id, cleared: cleared.to_vec(), forked: forked.to_vec() };

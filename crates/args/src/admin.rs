@@ -209,9 +209,21 @@ pub enum StorageCommand {
     /// After all members of a group have crashed, it waits for two of them, so that a disk restored from an older copy
     /// cannot win. This command trusts the one that is back. Members that return later are overwritten from it.
     Recover {
-        /// Also restart groups with only an outdated replica or an empty disk left. Newer writes are lost permanently.
+        /// Also restart groups with only an outdated replica or an empty disk left. Newer writes are given up.
         #[arg(long)]
         accept_data_loss: bool,
+    },
+    /// Take given-up blocks back from the disks that have returned with them. Needs feature level 5.
+    ///
+    /// No later write, truncation or removal is undone. The bytes are as their disk last had them, so they may be
+    /// outdated. Start every disk that still works first, because each block comes from the newest one.
+    Salvage {
+        /// Also read the directory of a disk that no node runs with, such as a removed node's. It can be repeated.
+        #[arg(long = "disk", value_name = "DIRECTORY", conflicts_with = "drop")]
+        disks: Vec<std::path::PathBuf>,
+        /// Delete the blocks on those disks instead, so that the disks can serve again.
+        #[arg(long)]
+        drop: bool,
     },
 }
 

@@ -11,6 +11,7 @@ use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{Application, AuthorityAnswer, AuthorityRequest, Certified, Holder};
 use holdfast_wire::build::{Build, Incompatible};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::shards::ShardList;
@@ -305,6 +306,18 @@ impl Cluster {
         timeout: Duration,
     ) -> Option<AdminAnswer> {
         self.transport.admin_storage(node, address, request, timeout).await.ok()
+    }
+
+    /// Sends an administrator's chunk request to a storage node. `None`: it does not answer.
+    pub async fn ask_primary(
+        &self,
+        node: NodeId,
+        address: &str,
+        request: &ChunkRequest,
+        payload: bytes::Bytes,
+        timeout: Duration,
+    ) -> Option<ChunkAnswer> {
+        self.transport.chunk(node, address, request, payload, timeout).await
     }
 
     /// The build that a server announces. `None`: it is unreachable.

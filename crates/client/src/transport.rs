@@ -129,6 +129,17 @@ pub(crate) trait Transport: Send + Sync + 'static {
         request: AdminRequest,
         timeout: Duration,
     ) -> Boxed<Result<AdminAnswer, Failure>>;
+    /// Sends a chunk request that belongs to no session, and whose answer has no data.
+    fn chunk(
+        &self,
+        _: NodeId,
+        _address: &str,
+        _: &ChunkRequest,
+        _payload: Bytes,
+        _: Duration,
+    ) -> Boxed<Option<ChunkAnswer>> {
+        Box::pin(async { None })
+    }
     /// Adds metadata servers. A known server keeps its address from the cluster file, because the client may reach it
     /// at a different address than the other servers do.
     fn learn(&self, servers: &BTreeMap<ServerId, String>);
@@ -370,6 +381,24 @@ impl Transport for Sockets {
                 tracing::warn!(%node, %error, "cannot decode a reply");
                 Failure::Malformed
             })
+        })
+    }
+
+    fn chunk(
+        &self,
+        node: NodeId,
+        address: &str,
+        request: &ChunkRequest,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Boxed<Option<ChunkAnswer>> {
+        let peer = self.storage(node, address);
+        let message = holdfast_wire::codec::encode(request);
+        Box::pin(async move {
+            let peer = peer.ok()?;
+            peer.until_looked_up().await;
+            let answer = peer.call(Kind::Chunk as u16, message, payload, timeout).await.ok()?;
+            holdfast_wire::codec::decode(&answer.message).ok()
         })
     }
 

@@ -144,6 +144,10 @@ impl Desk for Parts {
             AdminRequest::ListChunks { .. }
             | AdminRequest::ListDamage
             | AdminRequest::ListGivenUp { .. }
+            | AdminRequest::ListKept
+            | AdminRequest::DropKept
+            | AdminRequest::ListIntact { .. }
+            | AdminRequest::ReadBlocks { .. }
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::ListVersions { .. }

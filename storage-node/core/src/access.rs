@@ -60,17 +60,25 @@ impl Access {
         from.credential().is_some_and(|id| self.operators.revoked.contains(&id))
     }
 
-    /// Checks a request about the node itself. `version` is the map's.
-    pub(crate) fn permit(&self, from: Caller, request: &AdminRequest, version: MapVersion) -> Result<(), NotPermitted> {
-        let role = match from {
-            _ if self.is_revoked(from) => {
-                let reason = denial(format_args!("credential {:?} was revoked", from.certificate_name()));
-                return Err(NotPermitted::Denied(reason));
-            }
+    fn role(&self, from: Caller) -> Option<Role> {
+        match from {
             Caller::Admin => Some(Role::Administrator),
             Caller::Issued(id) => self.operators.issued.get(&id).copied(),
             Caller::Client | Caller::Storage(_) | Caller::Server(_) => None,
-        };
+        }
+    }
+
+    pub(crate) fn is_administrator(&self, from: Caller) -> bool {
+        self.role(from) == Some(Role::Administrator) && !self.is_revoked(from)
+    }
+
+    /// Checks a request about the node itself. `version` is the map's.
+    pub(crate) fn permit(&self, from: Caller, request: &AdminRequest, version: MapVersion) -> Result<(), NotPermitted> {
+        if self.is_revoked(from) {
+            let reason = denial(format_args!("credential {:?} was revoked", from.certificate_name()));
+            return Err(NotPermitted::Denied(reason));
+        }
+        let role = self.role(from);
         if role.is_some_and(|role| request.roles().has(role)) {
             return Ok(());
         }

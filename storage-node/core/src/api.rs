@@ -241,6 +241,8 @@ pub enum Input {
     },
     /// Scrub every group that this node is primary of, one at a time, starting now.
     ScrubNow,
+    /// Let the replicas that this node's primaries keep for their given-up blocks be discarded or resynced.
+    DropKept,
     /// A disk's leeway has changed. It is [`Leeway::Ample`] until the first such input.
     Space {
         /// Which disk.

@@ -8,6 +8,20 @@ pub const ZERO_SUM: u32 = 0xc71c_0011;
 /// The checksum of a block that an operator has given up. Any constant but [`ZERO_SUM`] would do.
 pub const GIVEN_UP_SUM: u32 = u32::from_be_bytes(*b"gone");
 
+/// The checksum of a given-up block of which a cut has left the first `bytes`.
+pub fn given_up_sum(bytes: u32) -> u32 {
+    GIVEN_UP_SUM + bytes % BLOCK_BYTES as u32
+}
+
+/// The inverse of [`given_up_sum`]. One in a million ordinary checksums has a value too, so only a chunk's row says for
+/// certain which blocks are given up.
+pub fn given_up_bytes(sum: u32) -> Option<u32> {
+    match sum.wrapping_sub(GIVEN_UP_SUM) {
+        0 => Some(BLOCK_BYTES as u32),
+        bytes => (bytes < BLOCK_BYTES as u32).then_some(bytes),
+    }
+}
+
 /// The blocks that a range of bytes touches.
 pub fn touched(offset: u32, length: u32) -> Range<u32> {
     offset / BLOCK_BYTES as u32..offset.saturating_add(length).div_ceil(BLOCK_BYTES as u32)

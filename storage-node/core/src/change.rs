@@ -20,8 +20,9 @@ pub(crate) fn within_chunk(offset: u32, length: u64) -> bool {
 /// `Malformed` if the range is invalid, `Damaged` if the payload does not match its checksums.
 pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refusal> {
     let change = match *op {
-        ChunkOp::Write { chunk, offset, ref sums } => {
-            if payload.is_empty() || !within_chunk(offset, payload.len() as u64) {
+        ChunkOp::Write { .. } if payload.is_empty() => return Err(Refusal::Malformed),
+        ChunkOp::Write { chunk, offset, ref sums } | ChunkOp::TakeBack { chunk, offset, ref sums } => {
+            if !within_chunk(offset, payload.len() as u64) {
                 return Err(Refusal::Malformed);
             }
             if piece_sums(offset, payload) != *sums {

@@ -9,6 +9,7 @@ use holdfast_wire::admin::{GroupScrub, HeldByNode};
 use holdfast_wire::audit::{AuditReport, Count};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
+use holdfast_wire::loss::KeptReplicas;
 use holdfast_wire::rate_cap::VolumesInUse;
 
 /// The map version that each slice has acknowledged. The node acknowledges the lowest: a fence is complete only when
@@ -97,6 +98,11 @@ pub fn held(slices: impl IntoIterator<Item = HeldByNode>) -> HeldByNode {
         node
     };
     slices.into_iter().reduce(add).expect("a node has a slice")
+}
+
+/// The replicas that the primaries of all slices keep.
+pub fn kept(slices: impl IntoIterator<Item = KeptReplicas>) -> KeptReplicas {
+    KeptReplicas(slices.into_iter().flat_map(|slice| slice.0).collect())
 }
 
 /// The scrub status of all slices, by group.

@@ -5,6 +5,7 @@ use crate::contenders::Contenders;
 use holdfast_types::{ChunkKey, OpNumber};
 use holdfast_wire::group::SharedBlocks;
 use holdfast_wire::inventory::{Listing, StoredVersion};
+use holdfast_wire::loss::IntactVersion;
 use std::ops::Range;
 
 /// The number of a block that cannot be read, and the checksum that it should have.
@@ -87,6 +88,28 @@ pub struct ChunkSums {
     pub reserved: BlockSet,
     /// Last contended changes.
     pub contenders: Contenders,
+}
+
+/// The state of a version's blocks, according to the index.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VersionBlocks {
+    /// Its key.
+    pub chunk: ChunkKey,
+    /// Its length in bytes.
+    pub length: u32,
+    /// Number of the last change.
+    pub number: OpNumber,
+    /// The blocks that are written or reserved, and not known to be lost.
+    pub intact: BlockSet,
+    /// The given-up blocks, ascending.
+    pub given_up: Vec<BadBlock>,
+}
+
+impl VersionBlocks {
+    /// The form in which an administrator gets it.
+    pub fn to_intact(&self) -> IntactVersion {
+        IntactVersion { layer: self.chunk.born, number: self.number, blocks: self.intact.ranges().to_vec() }
+    }
 }
 
 /// A chunk that was read whole.

@@ -34,18 +34,17 @@
 //! * *Lost* blocks, which a copy could not bring. Each is stored as a damaged block: its checksum, over bytes that do not
 //!   match it. A block that has this checksum already keeps its bytes, which may be the last good ones. So does an intact
 //!   block that has its complement.
-//! * *Given-up* blocks: lost ones with the checksum [`crate::blocks::GIVEN_UP_SUM`]. They take no space, and their
+//! * *Given-up* blocks: lost ones with a checksum from [`crate::blocks::given_up_sum`]. They take no space, and their
 //!   checksum is reported as it is, because no member can repair them.
 //!
 //! Readers cannot tell an empty chunk (`Cut` to 0) from an absent one. `Highest` omits empty chunks, and so do `List`
 //! and `BlockSums` unless the chunk has contenders. `Cut` and `Zero` of an absent chunk change only numbers and
 //! contenders. Above layer 0 an empty version hides older ones, so it is listed like any other.
-//! The core does not use `GroupState.complete` (shard 0's `in_sync` decides that): always report true.
 
 pub use crate::blocks::BlockSet;
-use crate::blocks::touched;
+use crate::blocks::{given_up_bytes, touched};
 pub use crate::contenders::{Contenders, Made};
-pub use crate::facts::{BadBlock, Checked, ChunkSummary, ChunkSums, Composition, Cover, Version};
+pub use crate::facts::{BadBlock, Checked, ChunkSummary, ChunkSums, Composition, Cover, Version, VersionBlocks};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{
@@ -284,6 +283,17 @@ impl Change {
         }
     }
 
+    /// Whether it may give a disk its group's first given-up block.
+    pub fn gives_up(&self) -> bool {
+        match self {
+            Self::MarkLost { .. } => true,
+            Self::Copy { lost, .. } | Self::Replace { lost, .. } => {
+                lost.iter().any(|(_, sum)| given_up_bytes(*sum).is_some())
+            }
+            _ => false,
+        }
+    }
+
     /// Bytes that it carries.
     pub fn bytes(&self) -> usize {
         match self {
@@ -462,6 +472,20 @@ pub enum LocalCommand {
         /// Which group.
         group: GroupId,
     },
+    /// The blocks of all versions of a chunk. Outcome: `VersionBlocks`.
+    VersionBlocks {
+        /// Which group.
+        group: GroupId,
+        /// Which chunk, in any layer.
+        chunk: ChunkKey,
+    },
+    /// The same for the first chunk that has given-up blocks, if any has. Outcome: `VersionBlocks`.
+    FirstGivenUp {
+        /// Which group.
+        group: GroupId,
+        /// The first key to consider.
+        from: ChunkKey,
+    },
     /// A `Read`, `Contended`, `Cover`, `End`, `LastChange`, `Highest` or `Allocated` of the versions that a member of a
     /// family reads. Outcome: that command's, or `Damaged` in place of the error `BadBlock`.
     Through {
@@ -578,6 +602,11 @@ pub enum LocalOutcome {
         /// In any order.
         chunks: Vec<ChunkKey>,
     },
+    /// The blocks of a chunk's versions.
+    VersionBlocks {
+        /// Ascending.
+        versions: Vec<VersionBlocks>,
+    },
     /// A read has met a damaged block.
     Damaged {
         /// The version that it read.
@@ -620,8 +649,8 @@ pub struct GroupState {
     pub last: OpNumber,
     /// A lower bound of what was settled.
     pub settled: OpNumber,
-    /// Whether this disk holds everything up to `last`. Unused by the core: see the module documentation.
-    pub complete: bool,
+    /// Whether it may have given-up blocks.
+    pub has_marks: bool,
 }
 
 /// Why a command failed.

@@ -32,6 +32,7 @@ use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::group::{GroupBody, GroupMessage};
 use holdfast_wire::level::Feature;
+use holdfast_wire::loss::KeptReplicas;
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::rate_cap::VolumesInUse;
@@ -200,6 +201,11 @@ impl StorageCore {
         self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, self.own_groups.all(), own)
     }
 
+    /// The replicas on other disks that this slice's primaries keep for their given-up blocks.
+    pub fn kept(&self) -> KeptReplicas {
+        self.node_state.kept.report()
+    }
+
     /// Chunks discarded so far from groups that moved elsewhere.
     pub fn discarded(&self) -> u64 {
         self.node_state.discarded
@@ -279,6 +285,7 @@ impl StorageCore {
             // The copy begins below.
             Input::CopyDue { .. } => {}
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
+            Input::DropKept => self.node_state.kept.drop_all(),
             Input::Space { disk, leeway } => self.space_changed(now, disk, leeway, effects),
             Input::Quantum { disk, bytes } => {
                 self.node_state.shared.backlog(disk, |backlog| backlog.set_quantum(bytes))
@@ -345,6 +352,7 @@ impl StorageCore {
         let (copier, replicas, mut ctx) = self.split_all(now, effects);
         copier.tick(&mut ctx);
         ctx.node_state.fairness.tick(now);
+        ctx.node_state.kept.tick(now);
         ctx.want_map_again();
         scrub_next(replicas, &mut ctx);
         for id in std::mem::take(&mut ctx.node_state.active) {

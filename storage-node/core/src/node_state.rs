@@ -5,6 +5,7 @@ use crate::api::{Awaited, Config, Counters, Effect};
 use crate::audits::Audits;
 use crate::fair::Fairness;
 use crate::families::Families;
+use crate::kept::Kept;
 use crate::local::{LocalCommand, Ticket};
 use crate::low_mark::Leeway;
 use crate::rates::ServedVolumes;
@@ -56,6 +57,8 @@ pub(crate) struct NodeState {
     pub(crate) discarding: BTreeSet<(GroupId, DiskId)>,
     /// Chunks discarded so far.
     pub(crate) discarded: u64,
+    /// Which replicas on other disks have given-up blocks.
+    pub(crate) kept: Kept,
     /// Scrub schedule.
     pub(crate) scrubs: Scrubs,
     /// The leeway that each disk has last reported.

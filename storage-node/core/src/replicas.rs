@@ -65,7 +65,9 @@ impl Replicas {
     fn place(&mut self, ctx: &mut Ctx<'_>, id: GroupId, me: Option<MemberId>) {
         let start = |me: MemberId, stored: Option<&GroupState>| {
             let (last, settled) = stored.map(|state| (state.last, state.settled)).unwrap_or_default();
-            Group::new(id, me, last.max(settled), settled)
+            let mut group = Group::new(id, me, last.max(settled), settled);
+            group.base.has_marks = stored.is_some_and(|state| state.has_marks);
+            group
         };
         let disk_before = self.current.get(&id).map(|group| group.base.me.disk);
         if disk_before.is_none() {
@@ -86,7 +88,7 @@ impl Replicas {
             let disk = old.base.me.disk;
             self.stored.insert(
                 (disk, id),
-                GroupState { group: id, last: old.base.last, settled: old.base.settled, complete: true },
+                GroupState { group: id, last: old.base.last, settled: old.base.settled, has_marks: old.base.has_marks },
             );
             self.former.entry(id).or_default().insert(disk, old);
         }

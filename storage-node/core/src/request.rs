@@ -3,7 +3,7 @@
 use crate::change::within_chunk;
 use crate::node_state::Ctx;
 use bytes::Bytes;
-use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
+use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId, SnapshotNumber, check};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::copy::COPY_BYTES_MAX;
@@ -71,6 +71,10 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         ChunkOp::MarkLost { chunk, marks } => {
             ctx.has(Feature::GivenUpBlocks) && here(chunk.at(SnapshotNumber(0))) && marks.is_valid()
         }
+        ChunkOp::TakeBack { chunk, offset, .. } => {
+            let is_aligned = u64::from(*offset).is_multiple_of(BLOCK_BYTES);
+            ctx.has(Feature::TakingBack) && here(chunk.at(SnapshotNumber(0))) && is_aligned
+        }
         ChunkOp::Delete { .. } | ChunkOp::DeleteVolume { .. } => true,
         ChunkOp::Survey { range } | ChunkOp::Collect { range } | ChunkOp::List { range } => {
             range.first <= range.last && range.first.volume == range.last.volume && *range == range.with_all_versions()
@@ -93,6 +97,10 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
 
 /// Checks that the session is live, belongs to the sender, and may perform this operation on this volume.
 fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<(), Refusal> {
+    if let ChunkOp::TakeBack { .. } = request.op {
+        let is_permitted = request.session == SessionId::NONE && ctx.node_state.access.is_administrator(from);
+        return if is_permitted { Ok(()) } else { Err(Refusal::Forbidden) };
+    }
     if let Some(shard) = request.session.service_of() {
         let servers = &ctx.map.servers;
         let is_server = matches!(from, Caller::Server(id) if servers.is_empty() || servers.contains_key(&id));

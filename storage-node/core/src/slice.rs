@@ -78,6 +78,7 @@ impl Slices {
             | Input::PeerLost { .. }
             | Input::LeaderHeard { .. }
             | Input::ScrubNow
+            | Input::DropKept
             | Input::Space { .. }
             | Input::Quantum { .. }
             | Input::Reclaimable(_)

@@ -274,6 +274,10 @@ impl WriterThread {
             if !batch.ops.is_empty() {
                 self.apply(&mut batch);
             }
+            // The heartbeat after a group's last mark must count it, or the status would be healthy for a moment.
+            if batch.ops.iter().any(|op| op.change.gives_up()) {
+                self.count_damage();
+            }
             if stop && self.queue.is_empty() {
                 return self.stop();
             }

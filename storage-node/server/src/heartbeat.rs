@@ -153,6 +153,10 @@ impl Beat {
         if let Some(watermark) = self.watermark_file.newest() {
             extensions.set(&watermark);
         }
+        let kept = owner.kept();
+        if !kept.0.is_empty() {
+            extensions.set(&kept);
+        }
         let times = self.path_times.borrow();
         if !times.0.is_empty() {
             extensions.set(&*times);

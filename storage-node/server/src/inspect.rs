@@ -78,6 +78,18 @@ impl Inspector {
         AdminAnswer::Scrubs(owner.scrubs())
     }
 
+    fn kept(&self, drops: bool) -> AdminAnswer {
+        let Some(owner) = self.owner.get().and_then(Weak::upgrade) else {
+            return AdminAnswer::Refused("the node is starting or stopping".into());
+        };
+        let kept = owner.kept();
+        if drops && !kept.0.is_empty() {
+            tracing::warn!(replicas = kept.0.len(), "an administrator has dropped replicas with given-up blocks");
+            owner.submit([Input::DropKept]);
+        }
+        AdminAnswer::Kept(kept)
+    }
+
     /// Answers later, from a thread that may wait.
     pub fn handle(self: &Arc<Self>, from: Caller, message: &[u8], respond: Responder) {
         let send = |answer: &AdminAnswer, respond: Responder| respond.send(answer.encode(), bytes::Bytes::new());
@@ -175,6 +187,14 @@ impl Inspector {
                 AdminAnswer::Damage(self.disks.iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
             }
             AdminRequest::ListGivenUp { after } => AdminAnswer::Damage(self.given_up(after)),
+            AdminRequest::ListKept => self.kept(false),
+            AdminRequest::DropKept => self.kept(true),
+            AdminRequest::ListIntact { member, group, chunk } => {
+                self.on_disk(member, |reader| reader.list_intact(group, chunk).map(AdminAnswer::Intact))
+            }
+            AdminRequest::ReadBlocks { member, group, chunk, ref blocks } => {
+                self.on_disk(member, |reader| reader.read_intact(group, chunk, blocks.clone()).map(AdminAnswer::Blocks))
+            }
             AdminRequest::ScrubNow => self.scrubs(true),
             AdminRequest::ScrubStatus => self.scrubs(false),
             AdminRequest::HeldMap => match self.owner.get().and_then(Weak::upgrade) {
@@ -207,6 +227,10 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ListDamage
             | AdminRequest::ListGivenUp { .. }
+            | AdminRequest::ListKept
+            | AdminRequest::DropKept
+            | AdminRequest::ListIntact { .. }
+            | AdminRequest::ReadBlocks { .. }
             | AdminRequest::ListNumberedChunks { .. }
     )
 }

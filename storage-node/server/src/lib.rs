@@ -7,6 +7,7 @@
 
 pub mod chunk_store;
 pub mod config;
+pub mod unused_disk;
 
 mod arrival;
 mod audit;
@@ -41,4 +42,5 @@ mod verdict;
 pub use blank::CONSENT;
 pub use error::Error;
 pub use holdfast_journal::volatile::in_memory_warning;
+pub use holdfast_storage_core::offers;
 pub use run::{Listening, run};

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 /// Directory of a disk's index, below the disk's own.
-const INDEX: &str = "index";
+pub(crate) const INDEX: &str = "index";
 /// The row cache gets one part in this many of the configured cache, and the index's block cache the rest.
 const ROW_CACHE_PART: u64 = 4;
 

@@ -22,6 +22,7 @@ use holdfast_wire::admin::{GroupScrub, HeldByNode};
 use holdfast_wire::audit::AuditReport;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
+use holdfast_wire::loss::KeptReplicas;
 use holdfast_wire::rate_cap::VolumesInUse;
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -267,6 +268,11 @@ impl Owner {
     /// What the node knows and holds, for an administrator.
     pub fn held(&self) -> HeldByNode {
         combine::held(self.look_at_all(StorageCore::held))
+    }
+
+    /// The replicas that the node's primaries keep for their given-up blocks.
+    pub fn kept(&self) -> KeptReplicas {
+        combine::kept(self.look_at_all(StorageCore::kept))
     }
 
     /// Scrub status of the groups that this node is primary of.

@@ -220,6 +220,10 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("-", "a", AdminRequest::ListVersions { member: MEMBER, group: GroupId(0), range }),
         ("-", "ao", AdminRequest::ListDamage),
         ("-", "ao", AdminRequest::ListGivenUp { after: None }),
+        ("-", "ao", AdminRequest::ListKept),
+        ("-", "a", AdminRequest::DropKept),
+        ("-", "a", AdminRequest::ListIntact { member: MEMBER, group: GroupId(0), chunk: range.first }),
+        ("-", "a", AdminRequest::ReadBlocks { member: MEMBER, group: GroupId(0), chunk: range.first, blocks: 0..1 }),
         ("a", "-", AdminRequest::FindPaths { volume: record.id, inodes: Vec::new(), after: None }),
     ]
 }
@@ -267,5 +271,6 @@ pub fn to_chunks(chunk: ChunkKey, data: &[u8]) -> Vec<ChunkOp> {
         ChunkOp::List { range: KeyRange::versions(chunk) },
         ChunkOp::Copy { chunk, offset: 4096, source: chunk, source_offset: 0, length: 4096 },
         ChunkOp::MarkLost { chunk, marks: Marks::zeros() },
+        ChunkOp::TakeBack { chunk, offset: 0, sums: Vec::new() },
     ]
 }

@@ -11,6 +11,7 @@
 //! | `inspect` | the commands that only read |
 //! | `human` | the person on call, who does only what the status says |
 //! | `restore` | the loss of all metadata, and its restore |
+//! | `returns` | a disk or host that returns after its data was given up, and its salvage |
 //! | `ending` | the last checks |
 //! | `hosts` | which hosts are off, and which disks are full or new |
 //! | `desk` | the answers to requests about one server |
@@ -28,6 +29,7 @@ pub(super) mod moves;
 pub(super) mod pool;
 pub(super) mod pools;
 pub(super) mod restore;
+pub(super) mod returns;
 pub(super) mod shards;
 pub(super) mod standby;
 pub(super) mod volumes;

@@ -14,7 +14,7 @@ use super::replicas::{list_range, rot_key};
 use holdfast_client_core::Call;
 use holdfast_journal::{Disk, DiskFile};
 use holdfast_sim::WorldTime;
-use holdfast_storage_core::blocks::GIVEN_UP_SUM;
+use holdfast_storage_core::blocks::given_up_bytes;
 use holdfast_storage_core::local::{Change, KeyRange, LocalCommand, LocalOp, LocalOutcome};
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
@@ -188,7 +188,9 @@ impl Sim {
 
     /// Checks that a node stores as lost only blocks that are given up or have injected damage, and lets it have them.
     pub(super) fn check_lost_copy(&mut self, at: usize, op: &LocalOp) {
-        if let Change::MarkLost { chunk, .. } = op.change {
+        if let Change::MarkLost { chunk, ref marks } = op.change
+            && !marks.is_cut()
+        {
             if op.group.set().replicas() != Some(1) {
                 return self.fail(format!("{chunk} is given up, although {} has lost no data", op.group));
             }
@@ -199,7 +201,7 @@ impl Sim {
         }
         let (Change::Copy { chunk, lost, .. } | Change::Replace { chunk, lost, .. }) = &op.change else { return };
         let key = rot_key(op.group, *chunk);
-        for (block, _) in lost.iter().filter(|(_, sum)| *sum != GIVEN_UP_SUM) {
+        for (block, _) in lost.iter().filter(|(_, sum)| given_up_bytes(*sum).is_none()) {
             if !self.losses.injected.contains(&(key, *block)) {
                 return self.fail(format!("block {block} of {chunk} is copied as lost without injected damage"));
             }

@@ -292,6 +292,7 @@ impl Sim {
             Effect::Local { ticket, command: LocalCommand::Apply(op), .. } => {
                 process.queue.push_back((ticket, op.clone()));
                 self.check_lost_copy(at, &op);
+                self.check_last_copy(at, &op);
                 self.start_disk(at);
             }
             Effect::Local { ticket, command, .. } => self.read_later(at, ticket, command),
@@ -506,8 +507,9 @@ impl Sim {
                 let (session, group) = (request.session, request.group);
                 let extent = Extent::of(&request.op, payload.len());
                 process.requests.insert(id, Unanswered { asker: from, call, session, group, came, extent });
-                let from =
-                    self.server_of(from).map_or(Caller::Client, |server| Caller::Server(self.servers[server].id));
+                let is_admin = self.operator.as_ref().is_some_and(|operator| operator.admin == from);
+                let other = if is_admin { Caller::Admin } else { Caller::Client };
+                let from = self.server_of(from).map_or(other, |server| Caller::Server(self.servers[server].id));
                 self.node_input(at, Input::Request { id, from, request: *request, payload, deadline: now + patience });
             }
             Body::Cancel { call } => {

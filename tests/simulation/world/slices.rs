@@ -6,6 +6,7 @@ use holdfast_storage_core::{Input, Route, Slices, StorageCore};
 use holdfast_types::{Instant, MapVersion};
 use holdfast_wire::admin::GroupScrub;
 use holdfast_wire::extensions::Extensions;
+use holdfast_wire::loss::KeptReplicas;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -59,7 +60,14 @@ impl Cores {
         if let Some(report) = combine::audit_report(self.all.iter().map(StorageCore::audit_report)) {
             extensions.set(&report);
         }
+        if !self.kept().0.is_empty() {
+            extensions.set(&self.kept());
+        }
         extensions
+    }
+
+    pub(super) fn kept(&self) -> KeptReplicas {
+        combine::kept(self.all.iter().map(StorageCore::kept))
     }
 
     pub(super) fn scrubs(&self, now: Instant) -> Vec<GroupScrub> {

@@ -22,6 +22,7 @@ use holdfast_client_core::{ClientError, Reply};
 use holdfast_sim::{Actor, Clock, WorldTime};
 use holdfast_types::prng::Prng;
 use holdfast_types::{SessionId, ShardId};
+use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::metadata::Request;
 use port::{Got, Port, Task, Want};
 use std::cell::RefCell;
@@ -114,6 +115,12 @@ impl Sim {
                 self.send(admin, to, Body::Ask { call, envelope, patience: PATIENCE });
                 self.world.after(admin, PATIENCE, Local::CallTimeout { call });
             }
+            Step::Wants(Want::Chunk { node, request, payload }) => {
+                let (admin, call, to) = (operator.admin, self.next_call(), self.nodes[node].actor);
+                self.operator().asked.insert(call, (task, to));
+                self.send(admin, to, Body::Chunk { call, request, payload, patience: PATIENCE });
+                self.world.after(admin, PATIENCE, Local::CallTimeout { call });
+            }
             Step::Wants(Want::Mount { name, read_only, attempt }) => self.visit(task, name, read_only, attempt),
             Step::Wants(Want::Call(call)) => self.visitor_call(task, call),
         }
@@ -150,6 +157,12 @@ impl Sim {
         match body {
             Body::Answer { call, answer } if to == self.operator().admin => {
                 self.admin_answered(call, Got::Answer(answer.result));
+            }
+            Body::ChunkDone { call, answer, .. } if to == self.operator().admin => {
+                self.admin_answered(
+                    call,
+                    if matches!(answer, ChunkAnswer::Done { .. }) { Got::Done } else { Got::Nothing },
+                );
             }
             body => self.visitor_message(body),
         }

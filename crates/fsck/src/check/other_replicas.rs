@@ -4,18 +4,20 @@
 //! * A node discards a few replicas at a time, so the others may wait for long. They are findings only if the node
 //!   removes nothing from any of them.
 //! * The primary of a group with damaged blocks may still be taking blocks from a former member, which is no finding.
+//!   Nor is a replica that stays for blocks that were given up. `admin status` reports that.
 //! * Dead nodes and failed disks cannot be listed. `admin status` reports them.
 
 use super::report::Report;
 use crate::retry::retry;
 use holdfast_admin::common::{SERVER_TIMEOUT, ask_map};
-use holdfast_admin::lost;
+use holdfast_admin::{lost, salvage};
 use holdfast_client::Cluster;
 use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, NodeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, HeldGroup};
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::map::ClusterMap;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -60,8 +62,12 @@ struct Node<'a> {
 
 /// Checks all storage nodes concurrently.
 pub(super) async fn check(cluster: &Cluster, map: &ClusterMap, report: &mut Report) {
-    let check_node = |id: NodeId, cluster: Cluster| async move { (id, retry(|| account(&cluster, id)).await) };
-    let running: JoinSet<_> = map.nodes.keys().map(|id| check_node(*id, cluster.clone())).collect();
+    let kept = Arc::new(salvage::kept(cluster, map).await.unwrap_or_default());
+    let check_node = |id: NodeId| {
+        let (cluster, kept) = (cluster.clone(), Arc::clone(&kept));
+        async move { (id, retry(|| account(&cluster, id, &kept)).await) }
+    };
+    let running: JoinSet<_> = map.nodes.keys().copied().map(check_node).collect();
     let mut leftovers = Vec::new();
     for (id, result) in running.join_all().await {
         match result {
@@ -87,14 +93,14 @@ pub(super) async fn check(cluster: &Cluster, map: &ClusterMap, report: &mut Repo
     }
 }
 
-async fn account(cluster: &Cluster, id: NodeId) -> Result<Account, String> {
+async fn account(cluster: &Cluster, id: NodeId, kept: &BTreeSet<(GroupId, MemberId)>) -> Result<Account, String> {
     let mut account = Account::default();
     let Some(node) = Node::ask(cluster, id).await? else { return Ok(account) };
     let fronts = node.fronts().await?;
     for replica in &node.replicas {
         let bytes = node.bytes(replica).await?;
         account.bytes += bytes;
-        if fronts.iter().any(|(unwanted, _)| unwanted == replica) {
+        if fronts.iter().any(|(unwanted, _)| unwanted == replica) && !kept.contains(&(replica.group, replica.member)) {
             account.leftovers.push((*replica, bytes));
         }
     }
@@ -172,8 +178,9 @@ fn not_in_sync(map: &ClusterMap, held: &[HeldGroup]) -> Vec<Replica> {
         }
         // A former member keeps its replica until the primary has released it.
         let is_dead = |node: NodeId| map.nodes.get(&node).is_some_and(|record| !record.alive);
-        let is_unwanted =
-            view.is_none_or(|view| !is_dead(view.primary.node) && map.may_discard(group, (member.node, member.disk)));
+        let is_unwanted = view
+            .is_none_or(|view| !is_dead(view.primary.node) && map.may_discard(group, (member.node, member.disk)))
+            && !map.may_hide_loss(group);
         Some(Replica { group, member, epoch: view.map(|view| view.epoch), is_unwanted })
     };
     held.iter().filter_map(replica).collect()

@@ -50,6 +50,8 @@ pub mod tag {
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]
     pub const DISK_REPORTS: u16 = 81;
+    /// [`crate::loss::KeptReplicas`]
+    pub const KEPT_REPLICAS: u16 = 82;
     /// [`crate::deletion::Reclaimable`]
     pub const RECLAIMABLE: u16 = 150;
     /// [`crate::footprint::ResumeRule`]

@@ -228,6 +228,8 @@ pub enum Feature {
     TrackedOverwrites,
     /// A backup does not count as a mount of a moving volume.
     MovesBesideBackups,
+    /// Given-up blocks can be taken back from a disk that has returned.
+    TakingBack,
 }
 
 impl Feature {
@@ -318,6 +320,7 @@ impl Feature {
             Self::StrictFences => (Level::V5, "the mount option strict_fence"),
             Self::LateComparisons => (Level::V5, "adopting bytes after a restore"),
             Self::LostFileIndex => (Level::V5, "the index of lost files"),
+            Self::TakingBack => (Level::V5, "salvaging given-up data"),
             Self::TrackedOverwrites => (Level::V5, "tracking overwrites"),
             Self::MovesBesideBackups => (Level::V5, "finishing a move beside a backup"),
         }

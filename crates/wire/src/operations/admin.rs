@@ -168,6 +168,32 @@ pub enum AdminRequest {
         /// The previous page's last chunk.
         after: Option<(DiskId, GroupId, ChunkKey)>,
     },
+
+    // ---- protocol level 5 ----
+    /// The kept replicas of the groups that a storage node is primary of. Answer: `Kept`.
+    ListKept,
+    /// Lets those replicas be discarded or resynced. Answer: `Kept`, as they were before.
+    DropKept,
+    /// What one of a storage node's disks can supply of each version of a chunk. Answer: `Intact`.
+    ListIntact {
+        /// The disk, including its incarnation.
+        member: MemberId,
+        /// The group.
+        group: GroupId,
+        /// The chunk, in any layer.
+        chunk: ChunkKey,
+    },
+    /// Reads blocks from one of a storage node's disks. Answer: `Blocks`.
+    ReadBlocks {
+        /// The disk, including its incarnation.
+        member: MemberId,
+        /// The group.
+        group: GroupId,
+        /// The version.
+        chunk: ChunkKey,
+        /// The first [`crate::loss::TAKEN_BLOCKS_MAX`] of these are read.
+        blocks: std::ops::Range<u32>,
+    },
 }
 
 /// Answers to [`AdminRequest`].
@@ -246,6 +272,14 @@ pub enum AdminAnswer {
     NumberedChunks(Vec<(ChunkFacts, holdfast_types::OpNumber)>),
     /// The known launches of at most the first 256 servers that were named.
     Launches(Vec<crate::launch::Launched>),
+
+    // ---- protocol level 5 ----
+    /// Replicas that have given-up blocks.
+    Kept(crate::loss::KeptReplicas),
+    /// The versions of a chunk, ascending.
+    Intact(Vec<crate::loss::IntactVersion>),
+    /// The blocks that pass their checksums, each with its number. One in which the version ends is short.
+    Blocks(Vec<(u32, Bytes)>),
 }
 
 /// A version of a chunk in which one disk has damaged blocks.

@@ -117,9 +117,12 @@ impl AdminRequest {
             | Self::Findings
             | Self::Usage { .. }
             | Self::Launches(_) => Roles::INSPECT,
-            Self::Events { .. } | Self::Traffic | Self::ScrubStatus | Self::ListDamage | Self::ListGivenUp { .. } => {
-                Roles::OBSERVE
-            }
+            Self::Events { .. }
+            | Self::Traffic
+            | Self::ScrubStatus
+            | Self::ListDamage
+            | Self::ListGivenUp { .. }
+            | Self::ListKept => Roles::OBSERVE,
             Self::CheckBegin
             | Self::CheckPoll { .. }
             | Self::ListChunks { .. }
@@ -134,6 +137,9 @@ impl AdminRequest {
             | Self::HeldFamilies
             | Self::ListVersions { .. }
             | Self::ListNumberedChunks { .. }
+            | Self::DropKept
+            | Self::ListIntact { .. }
+            | Self::ReadBlocks { .. }
             | Self::Proceed { .. } => Roles::ADMINISTER,
             Self::ReportMount(_) => Roles::MOUNT,
             Self::ReportPaths(_) => Roles::MOUNT.and(&[Role::Storage]),

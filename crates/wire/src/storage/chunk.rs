@@ -234,6 +234,16 @@ pub enum ChunkOp {
         /// The session that wrote.
         session: SessionId,
     },
+    /// Writes the payload in place of whole [given-up](crate::loss) blocks. Sent by an administrator, without a session.
+    /// Answer: `Done`, `StaleSequence` if one is no longer given up, or `BadBlock` if the payload ends too early in one.
+    TakeBack {
+        /// The version. If it is absent, it is first forked from the one that its layer reads, even without a payload.
+        chunk: ChunkKey,
+        /// First byte within the chunk.
+        offset: u32,
+        /// Checksums of the blocks.
+        sums: Vec<u32>,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -260,6 +270,7 @@ impl ChunkOp {
             | Self::Allocate { chunk, .. }
             | Self::Copy { chunk, .. }
             | Self::MarkLost { chunk, .. }
+            | Self::TakeBack { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => Some(*chunk),
             Self::Delete { .. }
@@ -286,6 +297,7 @@ impl ChunkOp {
             | Self::Allocate { .. }
             | Self::Copy { .. }
             | Self::MarkLost { .. }
+            | Self::TakeBack { .. }
             | Self::Collect { .. } => true,
             Self::Read { .. }
             | Self::Made { .. }
@@ -320,6 +332,7 @@ impl ChunkOp {
             | Self::Allocate { chunk, .. }
             | Self::Copy { chunk, .. }
             | Self::MarkLost { chunk, .. }
+            | Self::TakeBack { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => chunk.volume,
             Self::Delete { volume, .. }

@@ -128,7 +128,7 @@ pub enum GroupBody {
     },
     /// Lists the primary's chunks in a key range, and asks which of the member's differ.
     Compare {
-        /// The stream that will carry the copies.
+        /// The stream that will carry the copies, or [`INSPECTION`].
         stream: u64,
         /// The request's id.
         id: u64,
@@ -208,6 +208,9 @@ pub enum GroupBody {
     Crowded,
 }
 
+/// In place of a stream: the `Compare` only asks which blocks a disk has, which may be outside the view. The answer
+/// reports all others as given up. A member of release 0.4.0 answers as usual, so its holes count as blocks.
+pub const INSPECTION: u64 = 0;
 /// Maximum blocks in one `Fetch`.
 pub const FETCH_BLOCKS_MAX: usize = 64;
 /// Maximum chunks read for one `Check`: 64 MiB, or roughly a few seconds at the scrub rate.

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //! a group restarts without its data ──▶ unmarked ──a shard has marked its files' blocks──▶ serves that shard's mounts
-//! a block: missing ──marked──▶ given up ──overwritten, removed, or zeros accepted──▶ ordinary
+//! a block: missing ──marked──▶ given up ──overwritten, removed, taken back, or zeros accepted──▶ ordinary
 //! ```
 //! A storage node cannot tell a missing block from a hole, so the leader of each shard tells it which blocks its files
 //! use. A group that a metadata restore could not list is unmarked too. `docs/design/storage.md` explains the design.
 
+use crate::extensions::{Extension, tag};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BLOCKS, CHUNK_BYTES};
-use holdfast_types::{ChunkKey, Epoch, GroupId, ShardId, Term, VolumeId};
+use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, OpNumber, ShardId, SnapshotNumber, Term, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -16,6 +17,8 @@ use std::ops::Range;
 pub const LISTED_MAX: usize = 128;
 /// The most versions in one [`LossRequest::AcceptZeros`]. By eye: about a second of work for one group.
 pub const ACCEPTED_MAX: usize = 1024;
+/// The most blocks that one request reads from a kept replica, or takes back: 1 MiB.
+pub const TAKEN_BLOCKS_MAX: usize = 256;
 
 /// A change of the marks of one chunk. Applying it twice changes nothing more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +40,17 @@ impl Marks {
     /// Makes every given-up block a hole.
     pub fn zeros() -> Self {
         Self { clears_others: true, ..Self::NONE }
+    }
+
+    /// Records that a cut has split the block at `end`, if that is given up. The bytes after the cut are then never taken
+    /// back, even if the chunk grows again. Feature level 5.
+    pub fn cut(end: u32) -> Self {
+        Self { end, ..Self::NONE }
+    }
+
+    /// Whether [`Self::cut`] has made it.
+    pub fn is_cut(&self) -> bool {
+        !self.end.is_multiple_of(BLOCK_BYTES as u32) && *self == Self::cut(self.end)
     }
 
     /// Whether its ranges are sorted, apart, and below its end.
@@ -77,4 +91,24 @@ impl LossRequest {
             Self::AcceptZeros { volume, .. } => volume.shard(),
         }
     }
+}
+
+/// The replicas that are neither discarded nor resynced, because they have blocks that their groups have given up. Each
+/// primary reports those of its group: an extension of the heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptReplicas(pub Vec<(GroupId, MemberId)>);
+
+impl Extension for KeptReplicas {
+    const TAG: u16 = tag::KEPT_REPLICAS;
+}
+
+/// What a disk can supply of one version of a chunk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IntactVersion {
+    /// The version's layer.
+    pub layer: SnapshotNumber,
+    /// The last operation that changed it on this disk.
+    pub number: OpNumber,
+    /// The blocks that are written or reserved, and not known to be lost. Sorted and apart.
+    pub blocks: Vec<Range<u32>>,
 }

@@ -6,7 +6,7 @@
 //! * A session id at or below `session_newest` that is not in `sessions` has ended permanently.
 
 use crate::branches::Breaks;
-use crate::level::Level;
+use crate::level::{Feature, Level};
 use crate::service_terms::ServiceTerms;
 use holdfast_types::{
     DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, PoolId, ServerId, SessionId, SetId, ShardId,
@@ -215,6 +215,22 @@ impl ClusterMap {
             && !view.members().any(|member| (member.node, member.disk) == place)
             // Only a group that no volume uses has fewer homes than replicas.
             && view.in_sync.len() >= self.replicas_of(group).min(homes.len())
+    }
+
+    /// Whether a primary's release may not show that a disk lacks the group's given-up blocks. A primary of release 0.4.0
+    /// does not look for them, and below feature level 4 nothing records a loss.
+    pub fn may_hide_loss(&self, group: GroupId) -> bool {
+        let may_have_lost = match self.level().has(Feature::GivenUpBlocks) {
+            true => self.breaks.given_up.contains_key(&group.set()),
+            false => self.replicas_of(group) == 1,
+        };
+        may_have_lost && !self.level().has(Feature::TakingBack) && self.view(group).is_some_and(|it| !it.is_dormant())
+    }
+
+    /// Whether any shard has still to [mark](crate::loss) what a group has lost.
+    pub fn is_unmarked(&self, group: GroupId) -> bool {
+        let last = self.unmarked.last().map_or(0, |(shard, _)| shard.0);
+        (0..=last).any(|shard| self.unmarked.contains(&(ShardId(shard), group)))
     }
 
     /// The groups of all sets with their views, ascending.

@@ -202,6 +202,14 @@ groups:
           summary: "{{ $labels.subject }} has damaged blocks that are not repaired"
           description: "Run: holdfast admin scrub --now"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#damaged-blocks
+      - alert: HoldfastReplicaKept
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="replica_kept"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} has blocks that were given up"
+          description: "To take them back, run: holdfast admin storage salvage"
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-disk-returns-with-given-up-data
       - alert: HoldfastGroupsDegraded
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="groups_degraded"})
         keep_firing_for: 6s

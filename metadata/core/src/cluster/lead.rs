@@ -24,7 +24,7 @@ use super::servers::membership::{
     Membership, abandonment, are_servers_on_record, awaits_founders, may_leave, may_replace,
 };
 use super::servers::shard_choice;
-use crate::api::Caller;
+use crate::api::{Caller, ticks};
 use crate::command::{
     AccessCommand, ClusterCommand, Command, HostCommand, LossCommand, MoveCommand, ShardCommand, SnapshotCommand,
     ViewChange, ViewStep,
@@ -147,6 +147,8 @@ enum ReadFor {
 #[derive(Debug, Default)]
 pub(crate) struct ClusterLead {
     purposes: BTreeMap<Token, Purpose>,
+    /// The groups whose given-up data was marked under this leader, with the tick of the last report.
+    marked: BTreeMap<GroupId, u64>,
     /// The shards of the new families whose commands are in flight.
     placed: BTreeMap<Token, ShardId>,
     reads: BTreeMap<Token, ReadFor>,
@@ -575,12 +577,28 @@ impl ClusterLead {
         }
     }
 
+    /// The marked groups whose primaries have sent no heartbeat since, so that no report counts their marks yet.
+    fn uncounted(&self, cx: &ClusterContext<'_>) -> Vec<GroupId> {
+        let live = self.nodes.liveness(cx);
+        // A node of release 0.4.0 counts only at intervals.
+        let lag = if live.machine.level().has(Feature::TakingBack) {
+            0
+        } else {
+            2 * ticks(holdfast_types::limits::NODE_HEARTBEAT)
+        };
+        let heard = |group| live.heard().get(&live.machine.groups.get(group)?.view.primary.node);
+        let is_uncounted =
+            |(group, tick): &(&GroupId, &u64)| heard(**group).is_some_and(|heard| heard.tick <= **tick + lag);
+        self.marked.iter().filter(is_uncounted).map(|(group, _)| *group).collect()
+    }
+
     fn loss_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, from: Caller, request: LossRequest) {
         let machine = &cx.replica.machine;
         match (machine.level().require(Feature::GivenUpBlocks), from, request) {
             (Err(error), ..) => cx.refuse(asker, error.into()),
             (Ok(()), Caller::Server(server), LossRequest::Marked { term, groups }) => {
                 let shard = machine.shard_of(server);
+                self.marked.extend(groups.iter().map(|(group, _)| (*group, cx.clock.ticks())));
                 self.propose_for(cx, asker, ClusterCommand::Loss(LossCommand::Marked { shard, term, groups }));
             }
             (Ok(()), ..) => cx.refuse(asker, MetadataError::Invalid { reason: "the request names no volume".into() }),
@@ -931,7 +949,7 @@ impl ClusterLead {
             moves: move_rules::statuses(machine, now.wall).into_iter().map(with_outage).collect(),
             overfull: machine.overfull().map(|volume| machine.volumes[&volume].record.name.clone()).collect(),
             shards,
-            unmarked,
+            unmarked: unmarked.into_iter().chain(self.uncounted(cx)).collect(),
             uncompared: uncompared.len(),
             lost_files: machine.volumes.values().filter(|row| !row.deleting).filter_map(lost_files).collect(),
             empty_shards: machine

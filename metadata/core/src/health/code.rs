@@ -58,6 +58,7 @@ codes! {
     PathSlow "path_slow" Notice "Writes are slow in the groups that have replicas on both nodes.";
     BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
     FilesLost "files_lost" Degraded "Reads of the lost bytes fail with EIO. Backups that need them are partial, and a move stops at them.";
+    ReplicaKept "replica_kept" Degraded "Reads of those blocks fail with EIO. The disk keeps them, and serves none of their groups meanwhile.";
     GroupsDegraded "groups_degraded" Degraded "The data in these groups survives fewer further failures.";
     GroupsBlocked "groups_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up.";
     VolumeBlocked "volume_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up. Volumes with another pool or number of replicas are not affected.";

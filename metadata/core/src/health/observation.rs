@@ -37,6 +37,8 @@ pub struct Observation {
     pub uncompared: usize,
     /// The names of the volumes with files that a metadata restore has marked, each with their number.
     pub lost_files: Vec<(String, u64)>,
+    /// The disks that keep blocks which were given up, each with those groups.
+    pub kept: BTreeMap<(NodeId, DiskId), BTreeSet<GroupId>>,
     /// The default pool's space.
     pub pool: Option<PoolSpace>,
     /// The pools.
@@ -108,6 +110,7 @@ impl Observation {
             unmarked: BTreeSet::new(),
             uncompared: 0,
             lost_files: Vec::new(),
+            kept: BTreeMap::new(),
             pool: None,
             pools: Pools::default(),
             pool_changes: Vec::new(),

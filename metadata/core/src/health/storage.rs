@@ -6,6 +6,7 @@ use holdfast_types::{DiskId, NodeId, SetId, readable};
 use holdfast_wire::admin::{DiskStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::evidence::{BlockedGroups, Risk};
 use holdfast_wire::health::{CLUSTER, Finding, Severity, volume_subject};
+use holdfast_wire::level::Feature;
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -17,6 +18,7 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
             findings.extend(damage(seen, node, disk.id));
         }
     }
+    findings.extend(seen.kept.iter().map(|(disk, groups)| kept(seen, *disk, groups.len())));
     if !seen.unmarked.is_empty() {
         let summary =
             format!("{} groups were given up, and the data that they lack is being marked", seen.unmarked.len());
@@ -94,12 +96,54 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     if !(node.given_up && node.home_of == 0 && node.leaving_of == 0) {
         return Some(finding);
     }
-    Some(Finding {
-        severity: Severity::Warning,
-        effect: "None: its data is on other nodes.".into(),
-        action: format!("Start it, or run: holdfast admin storage remove {id}"),
-        ..finding
-    })
+    let remove = format!("holdfast admin storage remove {id}");
+    let (effect, action) = if is_data_missing(seen) {
+        (
+            "It may have the only copy of data that is lost or was given up.",
+            format!("Start it, and it keeps that data. If it is lost for good, run: {remove}"),
+        )
+    } else if seen.level.has(Feature::GivenUpBlocks) {
+        ("None: its data is on other nodes.", format!("Start it, or run: {remove}"))
+    } else {
+        (
+            "None, unless its data was given up, which this feature level does not record.",
+            format!("Start it, or run: {remove}"),
+        )
+    };
+    Some(Finding { severity: Severity::Warning, effect: effect.into(), action, ..finding })
+}
+
+/// Whether a group may lack data that one of its former members has.
+fn is_data_missing(seen: &Observation) -> bool {
+    let has_damage = |node: &StorageStatus| {
+        seen.reports.get(&node.id).is_some_and(|reports| reports.damage.iter().any(|damage| damage.unrepaired > 0))
+    };
+    seen.status.groups_waiting > 0
+        || !seen.unmarked.is_empty()
+        || seen.status.storage.iter().filter(|node| node.alive).any(has_damage)
+}
+
+fn kept(seen: &Observation, (node, disk): (NodeId, DiskId), groups: usize) -> Finding {
+    let subject = disk_subject(node, disk);
+    let summary = format!("{subject} has blocks that were given up, in {groups} groups");
+    let action = match seen.level.has(Feature::TakingBack) {
+        true => {
+            "Take them back, which replaces no later write. They may be outdated; with --drop they are deleted \
+             instead: holdfast admin storage salvage"
+        }
+        false => {
+            "`admin storage salvage --drop` deletes them, so that the disk serves again. To take them back instead, first \
+             finish the upgrade: holdfast admin upgrade finalize"
+        }
+    };
+    let down: Vec<String> = seen.status.storage.iter().filter(|it| !it.alive).map(|it| node_subject(it.id)).collect();
+    let first = match down.as_slice() {
+        [] => String::new(),
+        down => {
+            format!("First start {}, unless lost for good: a disk that is down may have newer blocks. ", some_of(down))
+        }
+    };
+    Code::ReplicaKept.finding(subject, summary, first + action)
 }
 
 fn draining(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
@@ -107,6 +151,9 @@ fn draining(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     let id = node.id.0;
     let what = match node.place {
         StoragePlace::In | StoragePlace::Gone => return None,
+        StoragePlace::Draining if node.leaving_of == 0 && is_data_missing(seen) => {
+            "is drained, but may have the only copy of data that is lost or was given up".into()
+        }
         StoragePlace::Draining if node.leaving_of == 0 => "is drained: it holds no data".into(),
         StoragePlace::Draining | StoragePlace::Leaving { .. } => {
             let stranded = seen.stranded.iter().find(|disk| disk.0 == node.id);
@@ -197,6 +244,7 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
     let causes: Vec<String> = faults.iter().filter(is_cause).map(|fault| fault.subject.clone()).collect();
     let follow = "the replicas catch up: holdfast admin storage wait";
     let action = match causes.as_slice() {
+        [] if !seen.kept.is_empty() => "Follow the findings about the disks with blocks that were given up.".into(),
         [] => format!("Wait until {follow}"),
         causes => format!("Bring back {}. Then wait until {follow}", some_of(causes)),
     };

@@ -41,7 +41,7 @@ impl Roster {
             }
         }
         for id in before.nodes.keys().filter(|id| !self.nodes.contains_key(id)) {
-            note("node_removed", node_subject(*id), "was removed", "its groups are on other nodes");
+            note("node_removed", node_subject(*id), "was removed", "no group is placed on it");
         }
         let changed =
             self.servers.iter().filter(|(id, now)| !before.servers.is_empty() && before.servers.get(id) != Some(now));

@@ -12,7 +12,7 @@
 //! difference must also get the new bytes. It is unknown which pending operations the adopted chunk contains, so their
 //! clients must retry.
 
-use crate::blocks::GIVEN_UP_SUM;
+use crate::blocks::given_up_bytes;
 use crate::change::within_chunk;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
@@ -222,7 +222,7 @@ fn assemble(theirs: &Difference, blocks: &[Option<Bytes>], damaged: &[BadBlock])
         bytes.truncate((theirs.length - offset) as usize);
         if bytes.is_empty() {
             let reported = theirs.sums[first as usize];
-            let is_certain = reported == GIVEN_UP_SUM || damaged.contains(&(first, reported));
+            let is_certain = given_up_bytes(reported).is_some() || damaged.contains(&(first, reported));
             lost.push((first, if is_certain { reported } else { !reported }));
         } else {
             runs.push(Run { offset, sums: piece_sums(offset, &bytes), bytes: bytes.freeze() });

@@ -59,6 +59,12 @@ pub(crate) enum Tag {
     Fetch(MemberId, u64, ChunkKey),
     /// The damaged chunks, whose blocks a former member may have.
     Salvage(MemberId),
+    /// The next chunk with given-up blocks, which another disk may have.
+    Inspect(MemberId),
+    /// The blocks of a chunk, for the primary's inspection with this id.
+    Inspected(u64, ChunkKey),
+    /// The blocks of a chunk, for the request with this id that takes some back.
+    TakeBack(u64),
     /// Chunks to be read for a scrub.
     ScrubBatchList,
     /// This member's chunks, for a comparison.
@@ -86,6 +92,9 @@ impl Tag {
             | Self::Check(_)
             | Self::Fetch(..)
             | Self::Salvage(_)
+            | Self::Inspect(_)
+            | Self::Inspected(..)
+            | Self::TakeBack(_)
             | Self::ScrubBatchList
             | Self::CompareList
             | Self::CompareSums(_) => false,
@@ -105,6 +114,8 @@ pub(crate) struct Base {
     pub(crate) last: OpNumber,
     /// Every in-sync member is known to hold all operations up to this number.
     pub(crate) settled: OpNumber,
+    /// This replica may have given-up blocks.
+    pub(crate) has_marks: bool,
     tickets: BTreeMap<Ticket, Tag>,
     /// `Apply`s in flight, from this era and earlier ones.
     pub(crate) applying: usize,
@@ -113,7 +124,7 @@ pub(crate) struct Base {
 impl Base {
     pub(crate) fn new(group: GroupId, me: MemberId, last: OpNumber, settled: OpNumber) -> Self {
         let view = View { epoch: 0.into(), primary: me, in_sync: Vec::new(), syncing: Vec::new() };
-        Self { group, me, view, last, settled, tickets: BTreeMap::new(), applying: 0 }
+        Self { group, me, view, last, settled, has_marks: false, tickets: BTreeMap::new(), applying: 0 }
     }
 
     /// Gives a command to the disk.
@@ -138,6 +149,7 @@ impl Base {
         op.number = op.number.max(self.last);
         self.last = op.number;
         self.applying += 1;
+        self.has_marks |= op.change.gives_up();
         let keys = op.change.keys().filter(|_| op.origin.session != SessionId::NONE);
         let tenant = keys.map(|keys| ctx.tenant(op.origin.session, keys.first.volume));
         let disk = self.me.disk;

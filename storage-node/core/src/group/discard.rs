@@ -3,7 +3,10 @@
 //! * This happens only while the map lists this disk neither as a member (in any incarnation) nor as a home, and the
 //!   group has its full number of in-sync replicas. A disk that takes part in a newer view has that view's map, so an
 //!   old map never removes data that counts.
-//! * The primary first takes the blocks that the group has lost (`salvage.rs`).
+//! * The primary first takes the blocks that the group has lost (`salvage.rs`), and does not release a replica with
+//!   blocks that were given up (`inspection.rs`). Where it may not know that rule, only a disk that has handed the group
+//!   over discards its replica before the upgrade is finalized.
+//! * It pauses while the primary's node is down, because the group may have no other copy.
 //! * Deletions are tagged [`Tag::Old`]. If the disk becomes a member again, it compares and reports nothing until they
 //!   have finished.
 
@@ -13,6 +16,7 @@ use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOut
 use crate::node_state::Ctx;
 use crate::slice::Slices;
 use holdfast_types::{DiskId, GroupId};
+use holdfast_wire::level::Feature;
 
 /// Chunks that a node removes per tick: a few hundred per second.
 const CHUNKS_AT_ONCE: usize = 32;
@@ -29,7 +33,17 @@ impl Group {
     /// Whether the map allows removing this disk's replica.
     fn may_discard(&self, ctx: &Ctx<'_>) -> bool {
         let place = (self.base.me.node, self.base.me.disk);
-        matches!(self.role, Role::Outside) && ctx.map.may_discard(self.base.group, place)
+        let is_up = ctx.map.nodes.get(&self.base.view.primary.node).is_none_or(|primary| primary.alive);
+        let may_be_last = !self.has_handed_over && ctx.map.may_hide_loss(self.base.group);
+        matches!(self.role, Role::Outside) && ctx.map.may_discard(self.base.group, place) && is_up && !may_be_last
+    }
+
+    /// Whether the primary should learn of a replica that must stay. A primary of release 0.4.0 would release it, even
+    /// in a degraded group.
+    fn is_worth_showing(&self, ctx: &Ctx<'_>) -> bool {
+        let place = (self.base.me.node, self.base.me.disk);
+        let has_left = ctx.has(Feature::TakingBack) && !ctx.map.homes_of(self.base.group).contains(&place);
+        has_left || ctx.map.may_discard(self.base.group, place)
     }
 
     /// Handles a tick outside the view. Returns whether the group needs the next tick too.
@@ -37,6 +51,9 @@ impl Group {
         let group = self.base.group;
         if self.discarded || !self.may_discard(ctx) {
             ctx.node_state.discarding.remove(&self.replica());
+            if !self.discarded && self.is_worth_showing(ctx) {
+                self.release.is_granted(&self.base, ctx);
+            }
             return !self.discarded;
         }
         if !self.release.is_granted(&self.base, ctx) || self.base.applying > 0 || self.base.has(Tag::DiscardList) {

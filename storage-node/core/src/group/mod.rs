@@ -19,6 +19,7 @@ mod copies;
 pub(crate) mod discard;
 mod edges;
 mod halt;
+mod inspection;
 pub(crate) mod member;
 mod member_read;
 pub(crate) mod pipeline;
@@ -34,6 +35,7 @@ mod salvage;
 pub(crate) mod scrub;
 mod space_check;
 pub(crate) mod stream;
+mod take_back;
 pub(crate) mod verification;
 mod versions;
 mod waiting;
@@ -50,7 +52,7 @@ use holdfast_types::{
     DiskId, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId, OpNumber, SessionId, VolumeId, check,
 };
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
-use holdfast_wire::group::{GroupBody, GroupMessage, ScrubResult};
+use holdfast_wire::group::{GroupBody, GroupMessage, INSPECTION, ScrubResult};
 use holdfast_wire::map::View;
 use member::Member;
 use primary::Primary;
@@ -85,6 +87,10 @@ pub(crate) struct Group {
     discarded: bool,
     /// In `Role::Outside`: whether the primary still needs the local replica.
     release: Release,
+    /// In `Role::Outside`: this disk has left a view in which the next primary was in sync beside it.
+    has_handed_over: bool,
+    /// This disk has had data since before its resync, and no primary has inspected it.
+    is_uninspected: bool,
     halt: Option<Halt>,
 }
 
@@ -106,6 +112,8 @@ impl Group {
             known: Vec::new(),
             discarded: false,
             release: Release::default(),
+            has_handed_over: false,
+            is_uninspected: last != OpNumber::default(),
             halt: None,
         }
     }
@@ -125,6 +133,12 @@ impl Group {
         self.checks.clear();
         self.discarded = false;
         self.release = Release::default();
+        if before.has(primary_before) {
+            self.has_handed_over = [primary_before, view.primary].iter().all(|member| before.in_sync.contains(member));
+        }
+        self.is_uninspected |= before.in_sync.contains(&primary_before);
+        let is_unmarked = ctx.map.is_unmarked(self.base.group);
+        ctx.node_state.kept.doubt(self.base.group, |member| is_unmarked || view.in_sync.contains(member));
         ctx.node_state.discarding.remove(&self.replica());
         self.known.extend(&before.in_sync);
         ctx.node_state.active.insert(self.base.group);
@@ -243,7 +257,10 @@ impl Group {
             return;
         }
         let meant = to == self.base.me || any_incarnation;
-        let is_from_former = matches!(body, GroupBody::Leaving | GroupBody::Fetched { .. });
+        let is_from_former = matches!(
+            body,
+            GroupBody::Leaving | GroupBody::Fetched { .. } | GroupBody::Differences { stream: INSPECTION, .. }
+        );
         if check!("a peer's message is from another epoch", epoch != current)
             || check!("a peer's message is for another incarnation", !meant)
             || check!("a message is from outside the view", !(self.base.view.has(from) || is_from_former))
@@ -255,6 +272,15 @@ impl Group {
         let body = match (&self.role, body) {
             (Role::Outside, GroupBody::Released) if from == self.base.view.primary => {
                 self.release = Release::Granted;
+                return;
+            }
+            (Role::Outside | Role::Member(_), GroupBody::Compare { stream: INSPECTION, id, range, .. }) => {
+                self.is_uninspected = false;
+                return inspection::look_up(&mut self.base, ctx, id, range);
+            }
+            (Role::Member(_), GroupBody::Operation { ref change, .. })
+                if self.is_uninspected && inspection::is_overdue(&self.base, ctx, change) =>
+            {
                 return;
             }
             (Role::Outside | Role::Member(_) | Role::Primary(_), GroupBody::Fetch { id, chunk, blocks }) => {
@@ -304,6 +330,7 @@ impl Group {
             (Tag::Fetch(to, id, chunk), Role::Outside | Role::Member(_) | Role::Primary(_)) => {
                 return verification::answer_fetch(base, ctx, to, id, chunk, result);
             }
+            (Tag::Inspected(id, chunk), _) => return inspection::answer(base, ctx, id, chunk, result),
             (_, Role::Outside | Role::Failed) => {}
             (Tag::Check(chunk), _) => {
                 let verified = checks.verifications.checked(base, ctx, chunk, result);
@@ -528,6 +555,9 @@ fn to_primary(
         GroupBody::Report { stream, last, settled, changed } => {
             primary.report(base, ctx, from, stream, Report { last, settled, changed });
         }
+        GroupBody::Differences { stream: INSPECTION, id, through, chunks } => {
+            primary.inspections.on_answer(base, ctx, from, id, through, &chunks);
+        }
         GroupBody::Differences { stream, id, through, chunks } => {
             if primary.repairs.differences(&primary.pipeline, from, CompareId { stream, id }, through, chunks) {
                 primary.step_repair(base, ctx, from);
@@ -537,7 +567,7 @@ fn to_primary(
         GroupBody::Checked { id, through, chunks } => {
             primary.member_checked(base, checks, ctx, from, CheckedBatch { id, through, chunks })
         }
-        GroupBody::Leaving => primary.salvage.on_leaving(base, ctx, from),
+        GroupBody::Leaving => primary.on_leaving(base, ctx, from),
         GroupBody::Stale
         | GroupBody::Source(_)
         | GroupBody::DiskUse(_)

@@ -424,9 +424,9 @@ impl Pipeline {
             let (count, op) = first.remove_entry();
             assert!(count > self.committed, "{count} was committed before");
             self.committed = count;
-            let refusal = too_few
-                .clone()
-                .filter(|_| check!("a small view acknowledges no change", needs_writable_view(base, ctx, &op.change)));
+            let refusal = too_few.clone().filter(|_| {
+                check!("a small view acknowledges no change", needs_writable_view(base, ctx, op.origin, &op.change))
+            });
             if refusal.is_none() && !op.is_piece {
                 acknowledged(op.origin);
             }
@@ -796,8 +796,12 @@ pub(crate) fn repeats(retry: &Change, earlier: &Change) -> bool {
 }
 
 /// Whether a change must wait for `min_in_sync` members. The marks of a group that was just given up need not: its reads
-/// wait for them, and it may have no second disk. The same holds for the cuts of a comparison after a metadata restore.
-pub(crate) fn needs_writable_view(base: &Base, ctx: &Ctx<'_>, change: &Change) -> bool {
+/// wait for them, and it may have no second disk. The same holds for the cuts of a comparison after a metadata restore,
+/// and for a request without a session, which takes blocks back.
+pub(crate) fn needs_writable_view(base: &Base, ctx: &Ctx<'_>, origin: Origin, change: &Change) -> bool {
+    if origin == Origin::MEMBERS {
+        return false;
+    }
     let volume = match change {
         Change::MarkLost { chunk, .. } | Change::Cut { chunk, .. } | Change::DeleteChunk { chunk } => chunk.volume,
         Change::Delete { volume, .. } => *volume,

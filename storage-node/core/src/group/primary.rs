@@ -14,6 +14,7 @@
 use crate::group::adopt::Adoptions;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::{CheckedBatch, Checks};
+use crate::group::inspection::Inspections;
 use crate::group::pipeline::Pipeline;
 use crate::group::probes::Probes;
 use crate::group::queue::RequestQueue;
@@ -43,6 +44,7 @@ pub(crate) struct Primary {
     pub(crate) adoptions: Adoptions,
     pub(crate) scrub: Scrub,
     pub(crate) salvage: Salvage,
+    pub(crate) inspections: Inspections,
     pub(crate) probes: Probes,
     /// Members whose eviction was requested, and the time of the last request.
     pub(crate) evictions: BTreeMap<MemberId, Instant>,
@@ -65,6 +67,7 @@ impl Primary {
             adoptions: Adoptions::default(),
             scrub: Scrub::default(),
             salvage: Salvage::default(),
+            inspections: Inspections::default(),
             probes: Probes::default(),
             evictions: BTreeMap::new(),
             here: BTreeSet::new(),
@@ -154,6 +157,7 @@ impl Primary {
         self.adoptions.end();
         self.scrub = Scrub::default();
         self.salvage = Salvage::default();
+        self.inspections = Inspections::default();
         ctx.node_state.fairness.forget(base.group);
         ctx.node_state.shared.release_resync_slot(base.group);
     }
@@ -281,6 +285,16 @@ impl Primary {
         self.repairs.begin_copy(&self.pipeline, base, checks, ctx, ticket, |chunk| self.queue.changes(chunk));
     }
 
+    /// Handles a former member's wish to discard its replica.
+    pub(crate) fn on_leaving(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, former: MemberId) {
+        // A reconciliation may still change the marks.
+        if self.is_serving() || !base.has_marks {
+            let is_cleared = self.inspections.clears(base, ctx, former);
+            let may_go = is_cleared && ctx.map.may_discard(base.group, (former.node, former.disk));
+            self.salvage.on_leaving(base, ctx, former, may_go);
+        }
+    }
+
     /// Ends a member's repair and stream, and releases the chunks held for it.
     pub(crate) fn drop_member(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
         self.pipeline.drop_stream(base, ctx, member);
@@ -343,6 +357,11 @@ impl Primary {
                 self.copy_progressed(base, checks, ctx, copy, progress);
             }
             Tag::Salvage(former) => self.salvage.on_listed(base, &mut checks.verifications, ctx, former, result),
+            Tag::Inspect(member) => self.inspections.on_listed(base, ctx, member, result),
+            Tag::TakeBack(id) => {
+                self.queue.marks_listed(id, result);
+                self.start_queued(base, ctx);
+            }
             Tag::Old => {}
             other => unreachable!("a primary gave no {other:?}"),
         }

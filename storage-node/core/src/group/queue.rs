@@ -19,9 +19,10 @@ use crate::group::edges::{Edges, LostBlocks};
 use crate::group::pipeline::{NewOp, Pipeline, needs_writable_view, refusal, repeats, superseded};
 use crate::group::repair::Repairs;
 use crate::group::rounds::skips_round;
+use crate::group::take_back::{TakeBack, note_cut};
 use crate::group::versions::{Goal, Intent, Step, Versions};
 use crate::group::waiting::{Lookup, Waiting, Wanted};
-use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
+use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use crate::plan::is_read;
@@ -99,6 +100,13 @@ impl RequestQueue {
             let needs_round = !skips_round(ctx, &request);
             let wanted = Wanted::Read { op: request.op, needs_round };
             return Ok(Some(Waiting::new(ctx, asker, tenant, wanted, deadline)));
+        }
+        if let ChunkOp::TakeBack { chunk, .. } = request.op {
+            // It needs no place in a session's order, because a duplicate finds its blocks taken back.
+            let wanted =
+                Wanted::Change(change::from_client(&request.op, payload)?, Span::Keys(KeyRange::versions(chunk)));
+            let waiting = Waiting::new(ctx, Asker { origin: Origin::MEMBERS, ..asker }, tenant, wanted, deadline);
+            return Ok(Some(Waiting { take_back: Some(TakeBack::Due), ..waiting }));
         }
         if !request.session.is_service() && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
@@ -285,6 +293,14 @@ impl RequestQueue {
         }
     }
 
+    /// Handles the disk's answer to which blocks of a request's chunk are given up.
+    pub(crate) fn marks_listed(&mut self, id: u64, result: Result<LocalOutcome, LocalError>) {
+        let waiting = self.waiting.iter_mut().find(|waiting| waiting.asker.id == id);
+        if let Some(take_back) = waiting.and_then(|waiting| waiting.take_back.as_mut()) {
+            take_back.on_answer(result);
+        }
+    }
+
     /// Handles the answer to whether a change's blocks have space. The store fails as a whole if it cannot tell.
     pub(crate) fn covered(
         &mut self,
@@ -327,7 +343,8 @@ impl RequestQueue {
         let mut delayed = BTreeSet::new();
         while at < self.waiting.len() && pipeline.has_room(ctx) {
             let Wanted::Change(change, span) = &self.waiting[at].wanted else { break };
-            if !pipeline.may_number(base, ctx) && needs_writable_view(base, ctx, change) {
+            if !pipeline.may_number(base, ctx) && needs_writable_view(base, ctx, self.waiting[at].asker.origin, change)
+            {
                 at += 1;
                 continue;
             }
@@ -350,7 +367,8 @@ impl RequestQueue {
                 continue;
             };
             match self.plan(pipeline, base, ctx, at) {
-                Ok(Some(step)) => {
+                Ok(Some(mut step)) => {
+                    note_cut(base, ctx, &mut step);
                     let ops = self.take_step(pipeline, ctx, at, step, &pass);
                     self.number(pipeline, repairs, base, ctx, ops, pass);
                 }
@@ -375,10 +393,16 @@ impl RequestQueue {
         ctx: &mut Ctx<'_>,
         at: usize,
     ) -> Result<Option<Step>, Refusal> {
-        let Waiting { wanted: Wanted::Change(change, span), asker, planning, space, edges, .. } = &mut self.waiting[at]
+        let Waiting { wanted: Wanted::Change(change, span), asker, planning, space, edges, take_back, .. } =
+            &mut self.waiting[at]
         else {
             return Ok(None);
         };
+        if let Some(take_back) = take_back {
+            // Its fork may hide a version that counts as writable.
+            let step = take_back.step(pipeline, base, ctx, asker.id, change)?;
+            return Ok(step.inspect(|_| self.versions.forget()));
+        }
         if !edges.admit(&self.lost, base, ctx, *asker, change)? {
             return Ok(None);
         }
@@ -484,6 +508,10 @@ impl RequestQueue {
                 for waiting in self.waiting.iter_mut().filter(near) {
                     waiting.planning.disturb(keys);
                 }
+            }
+            if let Some(keys) = span.keys().filter(|_| base.has_marks) {
+                let near = self.waiting.iter_mut().filter(|waiting| waiting.overlaps(&Span::Keys(keys)));
+                near.filter_map(|waiting| waiting.take_back.as_mut()).for_each(TakeBack::disturb);
             }
             pipeline.append(base, ctx, op);
         }

@@ -112,6 +112,7 @@ impl Reads {
             }
             ChunkOp::Collect { .. }
             | ChunkOp::MarkLost { .. }
+            | ChunkOp::TakeBack { .. }
             | ChunkOp::Allocate { .. }
             | ChunkOp::Copy { .. }
             | ChunkOp::Write { .. }

@@ -4,10 +4,11 @@
 //! former member ──Leaving──▶ primary: lists its damaged chunks, and verifies each with the former member as a source
 //!               ◀─Released──
 //! ```
-//! The former member repeats `Leaving` until it is released, so the primary may forget it at any time.
+//! The former member repeats `Leaving` until it is released, so the primary may forget it at any time. One that must
+//! keep its replica, for [given-up blocks](super::inspection) or because the group is degraded, is asked once in each era.
 
 use crate::group::base::{Base, Tag};
-use crate::group::verification::{Verifications, Verified};
+use crate::group::verification::{Verifications, Verified, are_given_up};
 use crate::local::{LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use bytes::Bytes;
@@ -43,14 +44,21 @@ impl Release {
     }
 }
 
-/// The primary's side: for each former member, the chunks that are left. The last one is being verified.
+/// The primary's side.
 #[derive(Debug, Default)]
-pub(crate) struct Salvage(BTreeMap<MemberId, Vec<ChunkKey>>);
+pub(crate) struct Salvage {
+    /// For each former member, the chunks that are left. The last one is being verified.
+    left: BTreeMap<MemberId, Vec<ChunkKey>>,
+    /// The former members that have asked, and whether the latest pass ends with a release.
+    may_go: BTreeMap<MemberId, bool>,
+}
 
 impl Salvage {
-    /// Lists the damaged chunks for a former member, unless that was done.
-    pub(crate) fn on_leaving(&self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId) {
-        if !self.0.contains_key(&from) && !base.has(Tag::Salvage(from)) {
+    /// Lists the damaged chunks for a former member, unless a pass is in progress or would be repeated in vain.
+    pub(crate) fn on_leaving(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, may_go: bool) {
+        let is_due = may_go || !self.may_go.contains_key(&from);
+        if is_due && !self.left.contains_key(&from) && !base.has(Tag::Salvage(from)) {
+            self.may_go.insert(from, may_go);
             base.local(ctx, LocalCommand::DamagedChunks { group: base.group }, Tag::Salvage(from));
         }
     }
@@ -77,11 +85,14 @@ impl Salvage {
         ctx: &mut Ctx<'_>,
         verified: &Verified,
     ) {
-        for (former, mut chunks) in std::mem::take(&mut self.0) {
+        for (former, mut chunks) in std::mem::take(&mut self.left) {
             if chunks.pop_if(|chunk| *chunk == verified.chunk).is_none() {
-                self.0.insert(former, chunks);
-            } else if !verified.silent.contains(&former) {
+                self.left.insert(former, chunks);
+            } else if are_given_up(&verified.left) || verified.lacking.contains(&former) {
                 self.go_on(base, verifications, ctx, former, chunks);
+            } else {
+                // It was silent, or this disk could not store its blocks.
+                self.may_go.remove(&former);
             }
         }
     }
@@ -95,8 +106,11 @@ impl Salvage {
         former: MemberId,
         chunks: Vec<ChunkKey>,
     ) {
-        let Some(&chunk) = chunks.last() else { return base.send(ctx, former, GroupBody::Released, Bytes::new()) };
-        verifications.check_with(base, ctx, chunk, former);
-        self.0.insert(former, chunks);
+        if let Some(&chunk) = chunks.last() {
+            verifications.check_with(base, ctx, chunk, former);
+            self.left.insert(former, chunks);
+        } else if self.may_go.get(&former) == Some(&true) {
+            base.send(ctx, former, GroupBody::Released, Bytes::new());
+        }
     }
 }

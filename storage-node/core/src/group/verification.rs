@@ -13,7 +13,7 @@
 //! * In-sync members are asked first. Syncing members follow, because one of them may have the only good copy.
 //! * A block that no in-sync member has is *lost*. Every verification asks for it again.
 
-use crate::blocks::GIVEN_UP_SUM;
+use crate::blocks::given_up_bytes;
 use crate::group::base::{Base, Tag};
 use crate::local::{BadBlock, Change, Checked, LocalCommand, LocalError, LocalOp, LocalOutcome, Origin};
 use crate::node_state::Ctx;
@@ -301,7 +301,7 @@ impl Verifications {
 
 /// Whether none of these blocks is worth asking or waiting for.
 pub(crate) fn are_given_up(blocks: &[BadBlock]) -> bool {
-    blocks.iter().all(|(_, sum)| *sum == GIVEN_UP_SUM)
+    blocks.iter().all(|(_, sum)| given_up_bytes(*sum).is_some())
 }
 
 /// Reads blocks for a member whose own are damaged.

@@ -4,6 +4,7 @@ use crate::fair::pieces::{Cut, Pieces};
 use crate::group::asker::Asker;
 use crate::group::edges::Edges;
 use crate::group::space_check::SpaceCheck;
+use crate::group::take_back::TakeBack;
 use crate::group::versions::Planning;
 use crate::local::Change;
 use crate::node_state::Ctx;
@@ -23,6 +24,8 @@ pub(crate) struct Waiting {
     pub(super) space: SpaceCheck,
     pub(super) edges: Edges,
     pub(super) pieces: Pieces,
+    /// Set if its change replaces only given-up blocks.
+    pub(super) take_back: Option<TakeBack>,
     pub(super) arrived: Instant,
     /// When its sender gives up.
     pub(super) deadline: Instant,
@@ -65,6 +68,7 @@ impl Waiting {
             space: SpaceCheck::Unknown,
             edges: Edges::Unknown,
             pieces: Pieces::default(),
+            take_back: None,
             arrived: ctx.now,
             deadline,
             expires: deadline.min(ctx.now + ctx.config.limits.request_wait),
@@ -77,6 +81,7 @@ impl Waiting {
         self.space = SpaceCheck::Unknown;
         self.edges = Edges::Unknown;
         self.pieces = Pieces::default();
+        self.take_back = self.take_back.take().map(|_| TakeBack::Due);
         if self.lookup == Lookup::Asked {
             self.lookup = Lookup::Due;
         }
@@ -90,8 +95,8 @@ impl Waiting {
 
     /// The next operation of its planned change.
     pub(super) fn cut(&self, ctx: &Ctx<'_>, planned: Change, room_bytes: Option<usize>) -> Cut {
-        let room_bytes = room_bytes.filter(|_| self.asker.origin.tracking != Tracking::Contended);
-        self.pieces.cut(planned, room_bytes, &ctx.config.limits)
+        let stays_whole = self.asker.origin.tracking == Tracking::Contended || self.take_back.is_some();
+        self.pieces.cut(planned, room_bytes.filter(|_| !stays_whole), &ctx.config.limits)
     }
 
     /// Records that a piece of its write has got a count. The rest then has space as the whole would have had, and does not

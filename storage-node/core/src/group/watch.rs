@@ -80,6 +80,9 @@ impl Primary {
                     self.maybe_promote(base, ctx, member);
                 }
             } else if self.here.contains(&member) {
+                if !self.inspections.clears(base, ctx, member) {
+                    continue;
+                }
                 // An urgent resync competes for a slot only with other urgent ones to the same node.
                 let slot = self.pipeline.is_urgent(base, ctx).then_some(member.node);
                 if ctx.node_state.shared.take_resync_slot(base.group, slot, &ctx.config.limits) {

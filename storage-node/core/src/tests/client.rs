@@ -447,6 +447,7 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
         | ChunkOp::Survey { .. }
         | ChunkOp::Collect { .. }
         | ChunkOp::MarkLost { .. }
+        | ChunkOp::TakeBack { .. }
         | ChunkOp::Patch { .. }
         | ChunkOp::LastChange { .. }
         | ChunkOp::List { .. } => {

@@ -254,7 +254,8 @@ fn a_group_that_moves_between_two_disks_of_a_node_is_discarded_on_the_first() {
         move_to(&mut rig, 3, SECOND_DISK, false);
         assert_eq!(deleting_disks(&mut rig), [], "the new replica is not complete");
         if restarts {
-            let state = GroupState { group: G, last: Default::default(), settled: Default::default(), complete: true };
+            let state =
+                GroupState { group: G, last: Default::default(), settled: Default::default(), has_marks: false };
             let stored = vec![(DISK, state.clone()), (SECOND_DISK, state)];
             rig.core = StorageCore::new(rig.core.config.clone(), stored, at(rig.now_ms));
         }

@@ -7,6 +7,7 @@ mod client;
 mod copies;
 mod discard;
 mod exclusive;
+mod given_up;
 mod halts;
 mod lost;
 mod member;
@@ -27,11 +28,15 @@ mod store;
 mod unresponsive;
 mod world;
 
-use holdfast_types::ServerId;
-use holdfast_wire::chunk::ChunkRequest;
+use holdfast_types::{ServerId, SessionId};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
 use holdfast_wire::credential::Caller;
 
 /// The rightful sender of a request.
 fn sender(request: &ChunkRequest) -> Caller {
-    if request.session.is_service() { Caller::Server(ServerId(1)) } else { Caller::Client }
+    match request.session {
+        SessionId::NONE if matches!(request.op, ChunkOp::TakeBack { .. }) => Caller::Admin,
+        session if session.is_service() => Caller::Server(ServerId(1)),
+        _ => Caller::Client,
+    }
 }

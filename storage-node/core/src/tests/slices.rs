@@ -263,7 +263,7 @@ fn restarted(count: u32) -> Node {
     let records = (1..100).map(|life| IncarnationRecord { incarnation: Incarnation(life), closed: false }).collect();
     let state = |group: u32| {
         let last = OpNumber { epoch: Epoch(1), count: OpCount(u64::from(group) + 1) };
-        GroupState { group: GroupId(group), last, settled: last, complete: true }
+        GroupState { group: GroupId(group), last, settled: last, has_marks: false }
     };
     let stored: Vec<GroupState> = (0..GROUPS).map(state).collect();
     Node::new(count, 100, Lineage::new(MapVersion(4), [(DISK, records)]), &stored, Limits::default())

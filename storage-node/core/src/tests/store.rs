@@ -1,9 +1,9 @@
 //! An in-memory store that models submitted commands, durable state and crashes.
 
-use crate::blocks::ZERO_SUM;
+use crate::blocks::{GIVEN_UP_SUM, ZERO_SUM, touched};
 use crate::local::{
     BlockSet, Change, Checked, ChunkSummary, ChunkSums, Contenders, Cover, GroupState, KeyRange, LocalCommand,
-    LocalError, LocalOp, LocalOutcome, Ticket, Version,
+    LocalError, LocalOp, LocalOutcome, Ticket, Version, VersionBlocks,
 };
 use bytes::Bytes;
 use holdfast_types::checksum::{crc32, piece_sums};
@@ -37,6 +37,8 @@ pub(crate) struct FakeStore {
     pub(crate) damaged: BTreeSet<(GroupId, ChunkKey, u32)>,
     /// The checksums of the damaged blocks that came as lost. The model lacks their content.
     lost: BTreeMap<(GroupId, ChunkKey, u32), u32>,
+    /// The given-up blocks. Only a write removes them, and reads and comparisons ignore them.
+    pub(crate) marks: BTreeMap<(GroupId, ChunkKey), BlockSet>,
     /// The number of blocks repaired.
     pub(crate) repaired: usize,
 }
@@ -160,7 +162,7 @@ impl FakeStore {
             group: *group,
             last: stored.last,
             settled: stored.settled,
-            complete: true,
+            has_marks: self.marks.keys().any(|(of, _)| of == group),
         };
         self.groups.iter().map(state).collect()
     }
@@ -280,6 +282,10 @@ impl FakeStore {
         apply(&mut stored.chunks, &op.change);
         note(&mut stored.contenders, &op);
         self.heal(&op);
+        if let Change::Write { chunk, offset, ref bytes, .. } = op.change {
+            self.marks.entry((op.group, chunk)).or_default().remove(touched(offset, bytes.len() as u32));
+            self.marks.retain(|_, blocks| !blocks.is_empty());
+        }
         self.lost.retain(|block, _| self.damaged.contains(block));
         if let Change::Copy { chunk, lost, .. } = op.change {
             for (block, sum) in lost {
@@ -420,11 +426,30 @@ impl FakeStore {
                 let of_group = self.damaged.iter().filter(|damaged| damaged.0 == *group);
                 LocalOutcome::DamagedChunks { chunks: of_group.map(|damaged| damaged.1).collect() }
             }
+            LocalCommand::VersionBlocks { group, chunk } => self.version_blocks(*group, Some(*chunk)),
+            LocalCommand::FirstGivenUp { group, from } => {
+                let first = self.marks.range((*group, *from)..=(*group, KeyRange::ALL.last)).next();
+                self.version_blocks(*group, first.map(|((_, chunk), _)| *chunk))
+            }
             LocalCommand::ChangesAbove { group, number } => {
                 let above = stored(group).unsettled.iter().filter(|(n, _)| n > number);
                 LocalOutcome::Changes { changed: above.map(|(_, keys)| *keys).collect() }
             }
         }
+    }
+
+    fn version_blocks(&self, group: GroupId, chunk: Option<ChunkKey>) -> LocalOutcome {
+        let describe = |chunk: ChunkKey| {
+            let marks = self.marks.get(&(group, chunk)).cloned().unwrap_or_default();
+            VersionBlocks {
+                chunk,
+                length: self.content(group, chunk).len() as u32,
+                number: OpNumber::default(),
+                intact: self.written(group, chunk).without(&marks),
+                given_up: marks.blocks().map(|block| (block, GIVEN_UP_SUM)).collect(),
+            }
+        };
+        LocalOutcome::VersionBlocks { versions: chunk.map(describe).into_iter().collect() }
     }
 
     fn check(&self, group: GroupId, chunk: ChunkKey) -> Option<Checked> {

@@ -13,7 +13,7 @@ use super::rows::ChunkRow;
 use super::versions;
 use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile};
-use holdfast_storage_core::blocks::{BlockSet, GIVEN_UP_SUM};
+use holdfast_storage_core::blocks::{BlockSet, given_up_bytes};
 use holdfast_storage_core::local::{Checked, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
@@ -26,7 +26,9 @@ const RUN_BLOCKS: u32 = 64;
 /// Whether a read or a check has met a damaged block.
 fn is_damaged(outcome: Result<LocalOutcome, LocalError>) -> Result<bool, LocalError> {
     match outcome {
-        Ok(LocalOutcome::Checked { found: Some(found) }) => Ok(found.bad.iter().any(|(_, sum)| *sum != GIVEN_UP_SUM)),
+        Ok(LocalOutcome::Checked { found: Some(found) }) => {
+            Ok(found.bad.iter().any(|(_, sum)| given_up_bytes(*sum).is_none()))
+        }
         Ok(_) => Ok(false),
         Err(LocalError::BadBlock) => Ok(true),
         Err(error) => Err(error),
@@ -91,7 +93,7 @@ impl<D: Disk> Reader<D> {
         found.hash = *hash.finalize().as_bytes();
         self.shared.damage.lock().only(group, chunk, &found.bad);
         self.find_shared_damage(group, chunk, found.bad.iter().map(|(block, _)| *block))?;
-        found.bad.extend(row.given_up.blocks().map(|block| (block, GIVEN_UP_SUM)));
+        found.bad.extend(super::intact::marks(&row, &stored));
         let sums = self.reported_sums(self.shared.table.as_ref(), group, chunk, &row)?;
         found.digest = row.digest(&sums);
         Ok(LocalOutcome::Checked { found: Some(found) })
@@ -208,6 +210,10 @@ impl<D: Disk> Reader<D> {
 
     /// See [`LocalCommand::Blocks`].
     pub(super) fn blocks(&self, group: GroupId, chunk: ChunkKey, blocks: &[u32]) -> Result<LocalOutcome, LocalError> {
+        // A disk that has missed a fork may have the blocks in an older version. The asker verifies them.
+        let older = versions::index_range(group, KeyRange { first: KeyRange::versions(chunk).first, last: chunk });
+        let nearest = versions::rows(self.shared.table.snapshot().as_ref(), older, None).next_back().transpose();
+        let chunk = self.or_fail(nearest)?.map_or(chunk, |(version, _)| version);
         let mut found = Vec::with_capacity(blocks.len());
         let mut bad = Vec::new();
         for block in blocks {

@@ -4,7 +4,7 @@
 //! Given-up blocks are kept apart: their rows name them, and no repair concerns them.
 
 use super::given_up::GivenUp;
-use holdfast_storage_core::blocks::GIVEN_UP_SUM;
+use holdfast_storage_core::blocks::given_up_bytes;
 use holdfast_storage_core::local::{BlockSet, Change, KeyRange, LocalOp, Origin};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
@@ -104,7 +104,7 @@ impl Damage {
             _ => return BTreeSet::new(),
         };
         let shared = in_any_version(chunk).filter(|_| shares).map(|(_, block)| block);
-        let lost = lost.iter().filter(|(_, sum)| *sum != GIVEN_UP_SUM);
+        let lost = lost.iter().filter(|(_, sum)| given_up_bytes(*sum).is_none());
         lost.map(|(block, _)| *block).chain(shared).map(|block| (group, chunk, block)).collect()
     }
 

@@ -2,8 +2,8 @@
 //! the chunks that have any.
 //!
 //! Invariants:
-//! * A block in [`ChunkRow::given_up`] lies below the chunk's length, and has the checksum [`GIVEN_UP_SUM`]. So it counts
-//!   as written: comparisons, forks and `SEEK_DATA` need no case for it.
+//! * A block in [`ChunkRow::given_up`] lies below the chunk's length, and has a [`given_up_sum`]. So it counts as
+//!   written: comparisons, forks and `SEEK_DATA` need no case for it.
 //! * Marking takes no space, so it works on a full disk.
 
 use super::layout::BLOCK;
@@ -11,7 +11,7 @@ use super::rows::ChunkRow;
 use super::staged::StageError;
 use super::sums::Sums;
 use holdfast_journal::DiskFile;
-use holdfast_storage_core::blocks::GIVEN_UP_SUM;
+use holdfast_storage_core::blocks::{GIVEN_UP_SUM, given_up_bytes, given_up_sum};
 use holdfast_storage_core::local::{BadBlock, BlockSet, Change, KeyRange, LocalOp};
 use holdfast_types::{ChunkKey, GroupId};
 use holdfast_wire::loss::Marks;
@@ -40,16 +40,26 @@ pub(super) fn mark<F: DiskFile>(old: &ChunkRow, sums: &mut Sums<'_, F>, marks: &
         }
     }
     for blocks in used.without(&intact).ranges() {
-        blocks.clone().try_for_each(|at| sums.set(at, GIVEN_UP_SUM))?;
+        blocks.clone().filter(|at| !old.given_up.contains(*at)).try_for_each(|at| sums.set(at, GIVEN_UP_SUM))?;
         row.given_up.insert(blocks.clone());
         row.length = row.length.max(marks.end.min(blocks.end * block));
     }
     Ok(row)
 }
 
+/// Records a cut at `end` in the checksum of the block that it splits. Returns whether that block is given up.
+pub(super) fn note_cut<F: DiskFile>(row: &ChunkRow, sums: &mut Sums<'_, F>, end: u32) -> Result<bool, StageError> {
+    let block = end / BLOCK as u32;
+    let Some(left) = sums.get(block)?.filter(|_| row.given_up.contains(block)).and_then(given_up_bytes) else {
+        return Ok(false);
+    };
+    sums.set(block, given_up_sum(left.min(end % BLOCK as u32)))?;
+    Ok(true)
+}
+
 /// Records which of a copy's lost blocks are given up.
 pub(super) fn note_copied(row: &mut ChunkRow, lost: &[BadBlock]) {
-    for (block, _) in lost.iter().filter(|(_, sum)| *sum == GIVEN_UP_SUM) {
+    for (block, _) in lost.iter().filter(|(_, sum)| given_up_bytes(*sum).is_some()) {
         row.given_up.insert(*block..block + 1);
     }
 }
@@ -73,6 +83,11 @@ impl GivenUp {
 
     pub fn of(&self, group: GroupId, chunk: ChunkKey) -> Option<&BlockSet> {
         self.chunks.get(&(group, chunk))
+    }
+
+    /// A group's first version at or after a key.
+    pub fn first(&self, group: GroupId, from: ChunkKey) -> Option<ChunkKey> {
+        self.chunks.range((group, from)..=(group, KeyRange::ALL.last)).next().map(|((_, chunk), _)| *chunk)
     }
 
     /// The number of blocks.

@@ -46,6 +46,7 @@ mod given_up;
 mod history;
 mod holes;
 mod identity;
+mod intact;
 mod inventory;
 mod keys;
 mod layout;
@@ -83,7 +84,7 @@ use deferred::DeferredTable;
 use error::fault_of;
 use history::History;
 use holdfast_journal::{Disk, Journal};
-use holdfast_storage_core::local::{GroupState, LocalError, LocalOp};
+use holdfast_storage_core::local::{GroupState, KeyRange, LocalError, LocalOp};
 use holdfast_types::fault::DiskFault;
 use holdfast_types::{ChunkKey, GroupId, Incarnation, InjectedBug};
 use holdfast_wire::evidence::IncarnationRecord;
@@ -165,7 +166,7 @@ impl<D: Disk> ChunkStore<D> {
             group: *group,
             last: row.last,
             settled: row.settled,
-            complete: true,
+            has_marks: self.shared.damage.lock().given_up().first(*group, KeyRange::ALL.first).is_some(),
         };
         self.writer.groups.iter().map(state).collect()
     }

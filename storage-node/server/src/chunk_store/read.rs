@@ -211,6 +211,12 @@ impl<D: Disk> Reader<D> {
             LocalCommand::Check { group, chunk } => self.or_fail(self.check(group, chunk)),
             LocalCommand::Blocks { group, chunk, ref blocks } => self.blocks(group, chunk, blocks),
             LocalCommand::DamagedChunks { group } => Ok(self.damaged_chunks(group)),
+            LocalCommand::VersionBlocks { group, chunk } => {
+                self.or_fail(self.version_blocks(group, chunk)).map(|versions| LocalOutcome::VersionBlocks { versions })
+            }
+            LocalCommand::FirstGivenUp { group, from } => {
+                self.or_fail(self.first_given_up(group, from)).map(|versions| LocalOutcome::VersionBlocks { versions })
+            }
             LocalCommand::ChangesAbove { group, number } => self.or_fail(self.changes_above(group, number)),
         }
     }

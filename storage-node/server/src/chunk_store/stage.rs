@@ -189,7 +189,7 @@ impl<D: Disk> Writer<D> {
         let old = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
         let mut sums = self.sums(op.group, chunk);
         let row = given_up::mark(&old, &mut sums, marks)?;
-        if row != old {
+        if row != old || (marks.is_cut() && given_up::note_cut(&row, &mut sums, marks.end)?) {
             draft.rows = sums.into_rows();
             draft.rows.push((keys::chunk(op.group, &chunk), Some(ChunkRow { number: op.number, ..row }.encode())));
         }

@@ -9,8 +9,7 @@ use super::rows::{ChunkRow, ROW_BLOCKS, SumsRow};
 use super::staged::{StageError, Staged};
 use bytes::Bytes;
 use holdfast_journal::DiskFile;
-use holdfast_storage_core::blocks::GIVEN_UP_SUM;
-use holdfast_storage_core::blocks::touched;
+use holdfast_storage_core::blocks::{given_up_bytes, touched};
 use holdfast_storage_core::local::{BadBlock, BlockSet, Run};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
@@ -90,7 +89,7 @@ impl<'a, F: DiskFile> Sums<'a, F> {
         let mut pieces = Vec::new();
         for (at, sum) in lost.iter().filter(|(block, _)| kept.iter().all(|(other, _)| other != block)) {
             self.set(*at, *sum)?;
-            if *sum == GIVEN_UP_SUM {
+            if given_up_bytes(*sum).is_some() {
                 continue;
             }
             let mut bytes = b"lost".repeat(BLOCK / 4);

@@ -30,6 +30,7 @@ catalogue! {
             BackupEnd ListFiles HeldMap UpgradeStatus ReportMount Admission Proceed ReportPaths Findings Events Usage
             ReportDisks Traffic Authority Authorize ReportAudit HeldFamilies ListVersions
             ListDamage FindPaths ListNumberedChunks ReportLaunches Launches ListGivenUp
+            ListKept DropKept ListIntact ReadBlocks
         ]
         others: []
     }

@@ -107,6 +107,10 @@ impl Sim {
             | AdminRequest::HeldFamilies
             | AdminRequest::ListDamage
             | AdminRequest::ListGivenUp { .. }
+            | AdminRequest::ListKept
+            | AdminRequest::DropKept
+            | AdminRequest::ListIntact { .. }
+            | AdminRequest::ReadBlocks { .. }
             | AdminRequest::ListNumberedChunks { .. }
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ScrubStatus
@@ -131,7 +135,22 @@ impl Sim {
         let process = self.nodes[at].process.as_ref().filter(|_| self.world.is_running(actor))?;
         process.cores.all[0].permit(Caller::Admin, request).ok()?;
         let scrubs = || AdminAnswer::Scrubs(process.cores.scrubs(self.world.local_now(actor)));
+        let reader = process.store.reader();
         match *request {
+            AdminRequest::ListKept => Some(AdminAnswer::Kept(process.cores.kept())),
+            AdminRequest::DropKept => {
+                let answer = AdminAnswer::Kept(process.cores.kept());
+                self.node_input(at, holdfast_storage_core::Input::DropKept);
+                Some(answer)
+            }
+            AdminRequest::ListIntact { member, group, chunk } if member.incarnation == process.incarnation => {
+                reader.list_intact(group, chunk).ok().map(AdminAnswer::Intact)
+            }
+            AdminRequest::ReadBlocks { member, group, chunk, ref blocks }
+                if member.incarnation == process.incarnation =>
+            {
+                reader.read_intact(group, chunk, blocks.clone()).ok().map(AdminAnswer::Blocks)
+            }
             AdminRequest::HeldMap => Some(AdminAnswer::Node(Box::new(process.cores.all[0].held()))),
             AdminRequest::HeldFamilies => Some(AdminAnswer::Families(self.nodes[at].families.clone())),
             AdminRequest::ListVersions { member, group, range } => {
@@ -151,12 +170,12 @@ impl Sim {
                 Some(AdminAnswer::Damage(damaged.collect()))
             }
             AdminRequest::ListGivenUp { after } => {
-                let page = process.store.reader().given_up(after.map(|(_, group, chunk)| (group, chunk)), PAGE_ROWS);
+                let page = reader.given_up(after.map(|(_, group, chunk)| (group, chunk)), PAGE_ROWS);
                 let listed = page.into_iter().map(|(group, chunk, blocks)| DamagedChunk {
                     disk: DISK,
                     group,
                     chunk,
-                    layers: vec![chunk.born],
+                    layers: reader.list_intact(group, chunk).iter().flatten().map(|it| it.layer).collect(),
                     blocks: blocks.blocks().collect(),
                 });
                 Some(AdminAnswer::Damage(listed.collect()))

@@ -34,6 +34,10 @@ pub(crate) struct Hosts {
     pub(super) blank: Option<usize>,
     /// The storage nodes whose disks are full of other data, each with the last process that was told so.
     full: BTreeMap<usize, Option<Incarnation>>,
+    /// The storage nodes that have returned after their data was given up, unless the operator has dropped it.
+    pub(super) returned: BTreeSet<usize>,
+    /// The person on call drops the blocks that a returning disk has.
+    pub(super) distrusts_returns: bool,
     pub(crate) pools: super::pools::Configurations,
 }
 

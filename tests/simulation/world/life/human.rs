@@ -4,12 +4,12 @@
 //! A remedy that is missing or does not work therefore leaves the cluster stuck, and the run fails.
 
 use super::hosts::{SPARE, address_of};
-use super::{pool, pools};
+use super::{pool, pools, returns};
 use crate::replicas::list;
 use crate::slots::{shard_of, slot_of, successor_of};
 use crate::snapshots::hands::Hands;
 use crate::{Phase, Sim};
-use holdfast_metadata_core::health::{Probe, node_subject, of_probes, server_subject, shard_subject};
+use holdfast_metadata_core::health::{Code, Probe, node_subject, of_probes, server_subject, shard_subject};
 use holdfast_sim::WorldTime;
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord, StoragePlace};
@@ -44,6 +44,7 @@ pub(crate) async fn watch(mut hands: Hands) -> Result<(), String> {
         if let Some((ailment, since)) = unnoticed.as_ref().filter(|(_, since)| now.since(*since) > NOTICED_WITHIN) {
             return Err(format!("the status has been healthy since {since}, although {ailment}"));
         }
+        returns::require_no_false_comfort(&hands, &findings).await?;
         if hands.with(|sim| sim.leader_of(0).is_some()).await {
             had_leader = now;
         }
@@ -173,6 +174,9 @@ async fn mend_storage(hands: &mut Hands, finding: &Finding) {
             hands.album().excuses.unmarked.extend(families);
         }
         run(hands, Request::RecoverGroups { risk: Risk::DataLoss }).await;
+    }
+    if Code::ReplicaKept.matches(finding) && text.ends_with("holdfast admin storage salvage") {
+        returns::decide(hands).await;
     }
     let nodes = if hands.album().has_pools { pools::HDD.end } else { SPARE + 1 };
     for at in 0..nodes {

@@ -4,6 +4,7 @@
 //! 2. The checks of every run hold, and the status reports every lost block.
 //! 3. In half of the lives, the first check also holds after each of up to three losses and restores of the metadata.
 //! 4. Every group takes writes.
+//!    In half of the lives, a host or a disk then dies, is given up and returns, and nothing that it has is lost.
 //! 5. Once all files and snapshots are deleted, no volume counts any space, and no disk stores any.
 //! 6. The status is healthy.
 //! 7. Once all volumes are deleted, no row is left.
@@ -12,7 +13,7 @@ use super::shards::with_shards;
 use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
 use crate::Sim;
 use crate::faults::Mix;
-use crate::life::{ending, human, moves, pool, pools, restore, standby, volumes};
+use crate::life::{ending, human, moves, pool, pools, restore, returns, standby, volumes};
 use crate::metadata::Server;
 use crate::setup::Setup;
 use crate::snapshots::hands::Hands;
@@ -113,6 +114,7 @@ impl Sim {
             self.advance(SLICE)?;
         }
         self.await_all_but_human()?;
+        self.complete(returns::read_lost_host)?;
         self.complete(ending::verify_all)?;
         self.until_gone(|sim| sim.degraded().or_else(|| sim.away_from_home()))?;
         self.quiesce()?;
@@ -138,6 +140,10 @@ impl Sim {
         self.complete(standby::use_standby)?;
         self.complete(moves::use_move)?;
         self.complete(ending::write_everywhere)?;
+        if self.prng.chance(1, 2) {
+            self.complete(returns::give_up_and_return)?;
+            self.complete(ending::verify_all)?;
+        }
         self.complete(ending::empty_all)?;
         self.until_gone(Self::stored_leftover)?;
         self.complete(ending::await_health)?;

@@ -16,6 +16,7 @@ use holdfast_types::prng::Prng;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::shards::next_server;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
+use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NewNode, XattrMode};
 use holdfast_wire::snapshot::{NewSnapshot, SnapshotRequest};
@@ -131,7 +132,7 @@ impl Hands {
                 ))
                 | Got::Nothing => self.leaders[slot] = self.next_slot(shard, server),
                 Got::Answer(result) => return Some(result.inspect(|_| self.album().issued.count(&request))),
-                Got::Order(_) | Got::Reply(_) => unreachable!("an answer"),
+                Got::Order(_) | Got::Reply(_) | Got::Done => unreachable!("an answer"),
             }
             self.sleep(1, 30).await;
         }
@@ -142,6 +143,11 @@ impl Hands {
     fn next_slot(&self, shard: ShardId, asked: usize) -> usize {
         let slots = if shard == ShardId::CLUSTER { 0..self.album().slots as usize } else { slots_of(shard) };
         slots.start + next_server(asked, slots.len())
+    }
+
+    /// Sends a change to a storage node, once. Returns whether it is done.
+    pub(crate) async fn change_chunk(&self, node: usize, request: ChunkRequest, payload: Bytes) -> bool {
+        matches!(self.port.want(Want::Chunk { node, request: Box::new(request), payload }).await, Got::Done)
     }
 
     pub(crate) async fn describe(&mut self, name: &str) -> Result<VolumeFacts, String> {
@@ -238,7 +244,7 @@ impl Hands {
             Got::Reply(Err(ClientError::Damaged)) => Err(Stop::BlockLost),
             Got::Reply(Err(error)) if self.album().excuses.covers(&error) => Err(Stop::Excused),
             Got::Reply(Err(error)) => Err(Stop::Wrong(unexpected(error))),
-            Got::Nothing | Got::Order(_) | Got::Answer(_) => unreachable!("a reply"),
+            Got::Nothing | Got::Order(_) | Got::Answer(_) | Got::Done => unreachable!("a reply"),
         }
     }
 

@@ -1,7 +1,9 @@
 //! What a task of the operator can want of the simulator, and what it gets.
 
 use crate::{Sim, task};
+use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, Reply};
+use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::metadata::{Envelope, MetadataError, Response};
 use std::time::Duration;
 
@@ -15,6 +17,12 @@ pub(super) enum Want {
     Ask {
         server: usize,
         envelope: Box<Envelope>,
+    },
+    /// One attempt of an administrator's request to a storage node.
+    Chunk {
+        node: usize,
+        request: Box<ChunkRequest>,
+        payload: Bytes,
     },
     /// A new mount in place of the operator's last one.
     Mount {
@@ -32,6 +40,8 @@ pub(super) enum Got {
     Order(u64),
     Answer(Result<Response, MetadataError>),
     Reply(Result<Reply, ClientError>),
+    /// A storage node has made the change.
+    Done,
 }
 
 pub(super) type Port = task::Port<Want, Got>;

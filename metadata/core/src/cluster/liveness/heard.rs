@@ -7,6 +7,7 @@ use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId,
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
+use holdfast_wire::loss::KeptReplicas;
 use holdfast_wire::map::{DiskRecord, NodeRecord};
 use holdfast_wire::metadata::{DiskState, Heartbeat};
 use holdfast_wire::reach::PathTimes;
@@ -44,6 +45,7 @@ pub(crate) struct Heard {
 pub(crate) struct Extras {
     open_fences: Option<OpenFences>,
     pub(crate) path_times: PathTimes,
+    pub(crate) kept: KeptReplicas,
 }
 
 impl Extras {
@@ -52,6 +54,7 @@ impl Extras {
         Self {
             open_fences: extensions.get().ok().flatten(),
             path_times: extensions.get().ok().flatten().unwrap_or_default(),
+            kept: extensions.get().ok().flatten().unwrap_or_default(),
         }
     }
 }

@@ -12,12 +12,13 @@ use crate::cluster::liveness::slow::{Slow, is_far_slower};
 use crate::health::{Absence, Crowding, DiskFacts, Observation, PoolChange};
 use crate::shard_facts::ShardFacts;
 use crate::tables::cluster::{GroupRow, NodeRow};
-use holdfast_types::{GroupId, MemberId, NodeId, SetId};
+use holdfast_types::{DiskId, GroupId, MemberId, NodeId, SetId};
 use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatus, StoragePlace, StorageStatus};
 use holdfast_wire::health::GroupState;
 use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::DiskState;
 use holdfast_wire::pools::{POOL_LABEL, PoolStatus, Pools};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum degraded groups listed in a status.
 const DEGRADED_SHOWN: usize = 32;
@@ -73,9 +74,21 @@ pub(crate) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         disks: disks.map(|(node, disk)| ((node, disk.id), facts(disk))).collect(),
         absences: down.map(|node| (node.id, absence(live, node.id))).collect(),
         slow_paths: RoundTrips::of(live).outliers(is_far_slower),
+        kept: kept(live),
         level: machine.level(),
         ..Observation::of_status(status)
     }
+}
+
+/// The groups of which each running disk keeps given-up blocks, according to their primaries.
+fn kept(live: Liveness<'_>) -> BTreeMap<(NodeId, DiskId), BTreeSet<GroupId>> {
+    let is_up = |node: NodeId| !live.is_silent(node) && !live.machine.is_gone(node);
+    let reports = live.heard().iter().filter(|(node, _)| is_up(**node)).flat_map(|(_, heard)| &heard.extras.kept.0);
+    let mut kept: BTreeMap<_, BTreeSet<GroupId>> = BTreeMap::new();
+    for (group, member) in reports.filter(|(_, member)| is_up(member.node)) {
+        kept.entry((member.node, member.disk)).or_default().insert(*group);
+    }
+    kept
 }
 
 fn pools(live: Liveness<'_>) -> Pools {

@@ -1,7 +1,7 @@
 //! Lost blocks: they never read as data, and only the right bytes or a whole overwrite end that.
 
 use super::*;
-use holdfast_storage_core::blocks::GIVEN_UP_SUM;
+use holdfast_storage_core::blocks::{GIVEN_UP_SUM, given_up_sum};
 use holdfast_storage_core::local::{BadBlock, Contenders, Run};
 use holdfast_types::checksum::crc32;
 use holdfast_wire::loss::Marks;
@@ -141,4 +141,36 @@ fn given_up_blocks_survive_forks_copies_and_restarts_until_they_are_replaced() {
     apply(&mut store, write(old, 903 * BLOCK, vec![1])).unwrap();
     assert_eq!(block(&store, old, 900).unwrap(), vec![0; 4096], "no checksum outlives its chunk");
     assert_eq!(store.reader().blocks_damaged(), 1);
+}
+
+#[test]
+fn a_cut_within_a_given_up_block_is_remembered_by_the_store_and_its_copies() {
+    let [old, _] = versions();
+    let copied = chunk(3, 0);
+    let (_, _, mut store) = fresh(1);
+    let mark = Change::MarkLost { chunk: old, marks: Marks { used: vec![0..2], end: 2 * BLOCK, ..Marks::zeros() } };
+    apply(&mut store, mark.clone()).unwrap();
+    for end in [BLOCK + 10, BLOCK + 20, 5 * BLOCK + 1] {
+        apply(&mut store, Change::MarkLost { chunk: old, marks: Marks::cut(end) }).unwrap();
+    }
+    apply(&mut store, mark).unwrap();
+    apply(&mut store, write(old, 3 * BLOCK, RIGHT.to_vec())).unwrap();
+    apply(&mut store, copy(copied, (1, given_up_sum(10)))).unwrap();
+    let marks = |chunk| match store.reader().serve(&LocalCommand::Check { group: GroupId(0), chunk }) {
+        Ok(LocalOutcome::Checked { found: Some(found) }) => found.bad,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(marks(old), [(0, GIVEN_UP_SUM), (1, given_up_sum(10))]);
+    assert_eq!(marks(copied), [(1, given_up_sum(10))]);
+    assert_eq!((store.reader().given_up(None, 9).len(), store.reader().damaged(9)), (2, Vec::new()));
+    assert_eq!(store.reader().read_intact(GroupId(0), old, 0..9), Ok(vec![(3, RIGHT.to_vec().into())]), "no hole");
+}
+
+#[test]
+fn a_disk_that_has_missed_a_fork_supplies_the_blocks_of_the_older_version() {
+    let [old, new] = versions();
+    let (_, _, mut store) = fresh(1);
+    apply(&mut store, write(old, 0, RIGHT.to_vec())).unwrap();
+    let found = store.reader().serve(&LocalCommand::Blocks { group: GroupId(0), chunk: new, blocks: vec![0] });
+    assert_eq!(found, Ok(LocalOutcome::Blocks { blocks: vec![(0, RIGHT.to_vec().into())] }));
 }
