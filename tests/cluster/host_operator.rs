@@ -1,8 +1,8 @@
 //! Runs `tests/hosts`: a seeded operator whose hosts join, leave, move and die, and who only pastes printed advice.
 
-use holdfast_tests::can_mount;
 use holdfast_tests::command::{holdfast, repository, run};
 use holdfast_tests::report::{long, seed, seed_given};
+use holdfast_tests::{can_mount, releases};
 use std::process::Command;
 use std::time::Duration;
 
@@ -20,7 +20,9 @@ fn printed_advice_repairs_the_loss_of_any_host() {
     command.arg("--binary").arg(holdfast().expect("built"));
     command.arg("--out").arg(repository().join("target/hosts"));
     command.args([format!("--seed={first}"), format!("--seeds={seeds}")]);
-    if !long() {
+    if long() {
+        command.arg("--jobs=4").arg("--old").arg(releases::program(None).expect("built"));
+    } else {
         command.arg("--events=destroy:1,renumber");
     }
     let said = run(&mut command, LIMIT_PER_SEED * seeds).expect("ends");

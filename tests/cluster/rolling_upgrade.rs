@@ -2,14 +2,14 @@
 //! includes them only with `--long`.
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::command::{holdfast, must, quote, repository, shell};
+use holdfast_tests::command::{holdfast, must, quote, shell};
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
 use holdfast_tests::site::{LIMIT, SERVERS, Site, install};
 use holdfast_tests::{Ended, can_mount, note, releases, until};
 use holdfast_wire::level::Level;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 

@@ -2,90 +2,75 @@
 
 import argparse
 import contextlib
+import functools
 import os
-import signal
+import re
 import sys
-import tempfile
-import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent))
+sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parents[1])]
 
-from dead_end import DeadEnd
+from cluster import HOSTS_MIN
 from machines import Rack
-from story import EVENTS, HOSTS_MIN, Story
+from operators import seeds
+from story import EVENTS, Story
 
 # One in this many seeds begins with a firewall.
 FIREWALL_EVERY = 5
+# All but one in this many seeds also have a volume with one replica.
+ONLY_MAIN_EVERY = 4
 
 
-def events(text: str) -> list[tuple[str, int | None]]:
+def events(text: str) -> list[tuple[str, int | None, bool]]:
     parsed = []
-    for word in text.split(","):
+    for word, separator in re.findall(r"([^,+]+)([,+]?)", text):
         name, _, position = word.strip().partition(":")
         if name not in EVENTS:
             raise argparse.ArgumentTypeError(f"there is no event {name!r}; choose from {', '.join(EVENTS)}")
         if position and not 1 <= int(position) <= HOSTS_MIN:
             raise argparse.ArgumentTypeError(f"{word!r}: choose a host from 1 to {HOSTS_MIN}")
-        parsed.append((name, int(position) if position else None))
+        parsed.append((name, int(position) if position else None, separator == "+"))
     return parsed
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="cargo xtask hosts", description=__doc__)
-    parser.add_argument("--binary", type=Path, required=True, help="the holdfast program to test")
-    parser.add_argument("--out", type=Path, required=True, help="where the logs of each seed go")
-    parser.add_argument("--seed", type=int, default=1, help="the first seed")
-    parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
-    parser.add_argument("--steps", type=int, default=6, help="how many events each seed draws")
+    parser.add_argument("--steps", type=int, default=4, help="how many events each seed draws")
     parser.add_argument(
         "--events",
         type=events,
-        help=f"draw none, and run these in order: {', '.join(EVENTS)}. destroy:1 destroys the oldest host",
+        help=f"draw none, and run these in order: {', '.join(EVENTS)}. destroy:1 destroys the oldest host, and "
+        "wipe+renumber has no check between the two",
     )
     parser.add_argument(
         "--first-host",
         action="store_true",
         help="administer from the first host while it exists, as release 0.3.0 requires, and not from any voter",
     )
-    arguments = parser.parse_args()
-    if os.geteuid() != 0:
-        parser.error("this test makes namespaces and mounts volumes; run it as root")
-    if not arguments.binary.is_file():
-        parser.error(f"there is no program {arguments.binary}")
-    return arguments
+    return seeds.parse_arguments(parser)
 
 
-def passes(seed: int, arguments: argparse.Namespace) -> bool:
-    began = time.monotonic()
-    logs = arguments.out / f"seed-{seed}"
-    with (
-        tempfile.TemporaryDirectory(prefix="holdfast-test-", dir=os.environ.get("HOLDFAST_TEST_DATA")) as directory,
-        contextlib.closing(Rack(arguments.binary.resolve(), Path(directory))) as rack,
-    ):
+def play(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path) -> None:
+    with contextlib.closing(Rack(seeds.first_binary(arguments, seed), directory)) as rack:
         story = Story(rack, seed)
         try:
             story.found(has_firewall=seed % FIREWALL_EVERY == 0, prefers_first=arguments.first_host)
-            for event, position in arguments.events or [(None, None)] * arguments.steps:
-                story.step(event, position)
+            if seed % ONLY_MAIN_EVERY != 0:
+                story.add_volume_with_one_replica()
+            if rack.binary != arguments.binary:
+                story.upgrade(arguments.binary)
+            for event, position, is_hasty in arguments.events or [(None, None, None)] * arguments.steps:
+                story.step(event, position, is_hasty)
             story.finish()
-        except DeadEnd as dead_end:
-            print(f"seed {seed}: FOUND: {dead_end}\nThe commands are in {logs / 'transcript.log'}", flush=True)
-            return False
         finally:
             rack.save_logs(logs)
-    counts = f"{story.operator.pasted} pasted commands and {len(story.files)} files"
-    print(f"seed {seed}: passed in {time.monotonic() - began:.0f} s, with {counts}", flush=True)
-    return True
 
 
 def main() -> int:
     arguments = parse_arguments()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     # The servers' user must be able to enter the machines' directories.
     os.umask(0o022)
-    results = [passes(seed, arguments) for seed in range(arguments.seed, arguments.seed + arguments.seeds)]
-    return 0 if all(results) else 1
+    return seeds.run_seeds(functools.partial(play, arguments), arguments)
 
 
 if __name__ == "__main__":

@@ -7,28 +7,16 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
-from dataclasses import dataclass
 from pathlib import Path
 
-from dead_end import PATIENCE_SECONDS, DeadEnd
+from operators.answer import Answer
+from operators.finding import PATIENCE_SECONDS, Finding
 
 _ENVIRONMENT = {"PATH": "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOLDFAST_LOG_FORMAT": "text"}
 _UNSHARE = ["setpriv", "--pdeathsig=KILL", "unshare", "--net"]
-
-
-@dataclass
-class Answer:
-    code: int
-    output: str
-    errors: str
-
-    def __bool__(self) -> bool:
-        return self.code == 0
-
-    def __str__(self) -> str:
-        return (self.errors + self.output).strip()
 
 
 def _configure_network(process: int, *commands: str) -> None:
@@ -40,11 +28,15 @@ class Rack:
     """The switch, all machines, and a transcript of every command."""
 
     def __init__(self, binary: Path, directory: Path) -> None:
+        # What a machine runs from its next boot.
         self.binary = binary
         self.directory = directory
         self._machines: list[Machine] = []
         self._began = time.monotonic()
         self._addresses = 0
+        self._mount_points = 0
+        # The third byte of all addresses.
+        self.network = 0
         self.note(f"testing {binary}")
         self.switch = subprocess.Popen([*_UNSHARE, "sh", "-c", "echo; exec sleep infinity"], stdout=subprocess.PIPE)
         assert self.switch.stdout and self.switch.stdout.readline(), "cannot make a network namespace"
@@ -52,7 +44,11 @@ class Rack:
 
     def new_address(self) -> str:
         self._addresses += 1
-        return f"10.9.0.{self._addresses}"
+        return f"10.9.{self.network}.{self._addresses}"
+
+    def new_mount_point(self) -> str:
+        self._mount_points += 1
+        return f"/srv/disk{self._mount_points}"
 
     def new_machine(self) -> "Machine":
         """A machine with a new system and one empty disk. It is switched off."""
@@ -87,7 +83,6 @@ class Machine:
         self._rack = rack
         self._unshare: subprocess.Popen[bytes] | None = None
         self._init = 0
-        self._disks_ever = 0
         (self.directory / "log").mkdir(parents=True)
         self.install_system()
         self.add_disk()
@@ -115,19 +110,46 @@ class Machine:
         subprocess.run(["cp", "-a", "--sparse=always", *sources, self.directory], check=True)
         (self.directory / "system/etc/hostname").write_text(f"{self.name}\n")
         self.disks = list(original.disks)
-        self._disks_ever = original._disks_ever
 
-    def _outside(self, disk: str) -> Path:
+    def outside(self, disk: str) -> Path:
+        """Where the test sees a disk."""
         return self.directory / "disks" / Path(disk).name
 
     def add_disk(self) -> None:
-        self._disks_ever += 1
-        self.disks.append(f"/srv/disk{self._disks_ever}")
-        self._outside(self.disks[-1]).mkdir(parents=True)
+        self.disks.append(self._rack.new_mount_point())
+        self.outside(self.disks[-1]).mkdir(parents=True)
+
+    def disk_options(self) -> list[str]:
+        return [f"--disk={disk}" for disk in self.disks]
+
+    def take_out(self, disk: str) -> Path:
+        """Leaves an empty mount point, and returns where the disk now lies."""
+        shelf = Path(tempfile.mkdtemp(dir=self._rack.directory)) / "disk"
+        self.outside(disk).rename(shelf)
+        self.outside(disk).mkdir()
+        return shelf
+
+    def put_in(self, shelf: Path, disk: str | None = None) -> None:
+        """Mounts a disk at a new path, or over what lies at one of the machine's."""
+        if disk is None:
+            self.add_disk()
+        target = self.outside(disk or self.disks[-1])
+        shutil.rmtree(target)
+        shelf.rename(target)
+
+    def has_server(self, role: str, name: str) -> bool:
+        if role == "host" and name in (self.name, self.address):
+            return True
+        server = f"{'storage' if role == 'host' else role}-{name}"
+        return (self.directory / "system/etc/holdfast" / server / "config.toml").exists()
 
     def empty_disk(self, disk: str) -> None:
-        shutil.rmtree(self._outside(disk))
-        self._outside(disk).mkdir()
+        shutil.rmtree(self.outside(disk))
+        self.outside(disk).mkdir()
+
+    def lose_metadata(self) -> None:
+        for data in self.directory.glob("system/lib/holdfast/metadata-*"):
+            shutil.rmtree(data)
 
     def destroy(self) -> None:
         self.switch_off()
@@ -190,7 +212,7 @@ class Machine:
         try:
             output, errors = process.communicate(timeout=seconds + PATIENCE_SECONDS)
         except subprocess.TimeoutExpired:
-            raise DeadEnd(f"a process of `{shlex.join(words[:3])}` hangs on {self.name}") from None
+            raise Finding(f"a process of `{shlex.join(words[:3])}` hangs on {self.name}") from None
         return Answer(process.returncode, output, errors)
 
     def run(self, words: list[str]) -> Answer:
@@ -199,7 +221,7 @@ class Machine:
         answer = self.ask(words)
         self._rack.note(f"exit status {answer.code}\n{answer}".strip())
         if answer.code == 128 + signal.SIGKILL:
-            raise DeadEnd(f"`{shlex.join(words[:3])}` does not end on {self.name}\n{answer}")
+            raise Finding(f"`{shlex.join(words[:3])}` does not end on {self.name}\n{answer}")
         return answer
 
     def interrupt(self, words: list[str], seconds: float) -> Answer:

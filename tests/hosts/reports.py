@@ -4,9 +4,9 @@ import json
 import sys
 from typing import Any
 
-from dead_end import DeadEnd
 from files import mount
 from machines import Machine
+from operators.finding import Finding
 
 METRICS_PORT = 9410
 _FETCH = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"
@@ -15,13 +15,13 @@ _FETCH = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).
 def _ask(machine: Machine, *words: str) -> Any:
     answer = machine.ask(["holdfast", *words, "--json"])
     if not answer.output:
-        raise DeadEnd(f"`holdfast {' '.join(words)}` fails on {machine.name}\n{answer}")
+        raise Finding(f"`holdfast {' '.join(words)}` fails on {machine.name}\n{answer}")
     return json.loads(answer.output)
 
 
 def _expect(what: str, found: object, wanted: object) -> None:
     if found != wanted:
-        raise DeadEnd(f"{what}: found {found}, expected {wanted}")
+        raise Finding(f"{what}: found {found}, expected {wanted}")
 
 
 def check_names(hosts: list[Machine]) -> None:
@@ -55,4 +55,4 @@ def check_metrics(hosts: list[Machine], scraped: Machine) -> None:
         for target in host["metrics"]:
             answer = scraper.ask([sys.executable, "-ISc", _FETCH, f"http://{target}/metrics"])
             if "\nholdfast_" not in answer.output:
-                raise DeadEnd(f"{target} serves no metrics\n{answer}")
+                raise Finding(f"{target} serves no metrics\n{answer}")

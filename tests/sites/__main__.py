@@ -2,17 +2,13 @@
 
 import argparse
 import contextlib
-import os
-import shutil
-import signal
+import functools
 import sys
-import tempfile
-import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent))
+sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parents[1])]
 
-from finding import Finding
+from operators import seeds
 from processes import Processes
 from story import OTHER_STEPS, Story
 
@@ -26,44 +22,22 @@ def kinds(text):
 
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="cargo xtask sites", description=__doc__)
-    parser.add_argument("--binary", type=Path, required=True, help="the holdfast program to test")
-    parser.add_argument("--out", type=Path, required=True, help="where the logs of a failed seed go")
-    parser.add_argument("--seed", type=int, default=1, help="the first seed")
-    parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
     parser.add_argument("--steps", type=int, default=6, help="how many steps each seed draws, beside the routine")
     parser.add_argument("--with", dest="kinds", type=kinds, help=f"draw only from these: {', '.join(OTHER_STEPS)}")
-    arguments = parser.parse_args()
-    if os.geteuid() != 0:
-        parser.error("this test mounts volumes; run it as root")
-    return arguments
+    return seeds.parse_arguments(parser)
 
 
-def passes(seed, arguments):
-    began = time.monotonic()
-    with (
-        tempfile.TemporaryDirectory(prefix="holdfast-test-", dir=os.environ.get("HOLDFAST_TEST_DATA")) as directory,
-        contextlib.closing(Processes(arguments.binary.resolve(), Path(directory))) as processes,
-    ):
+def play(arguments, seed, directory, logs):
+    with contextlib.closing(Processes(seeds.first_binary(arguments, seed), directory)) as processes:
         try:
-            Story(processes, seed, arguments.kinds).run(arguments.steps)
-        except Finding as finding:
-            logs = arguments.out / f"seed-{seed}"
-            shutil.rmtree(logs, ignore_errors=True)
-            logs.mkdir(parents=True)
-            for log in processes.directory.glob("*.log"):
-                shutil.copy(log, logs)
-            print(f"seed {seed}: FOUND: {finding}\nThe commands are in {logs / 'transcript.log'}")
-            return False
-    print(f"seed {seed}: passed in {time.monotonic() - began:.0f} s")
-    return True
+            Story(processes, seed, arguments.kinds).run(arguments.steps, arguments.binary)
+        finally:
+            processes.save_logs(logs)
 
 
 def main():
     arguments = parse_arguments()
-    sys.stdout.reconfigure(line_buffering=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    results = [passes(seed, arguments) for seed in range(arguments.seed, arguments.seed + arguments.seeds)]
-    return 0 if all(results) else 1
+    return seeds.run_seeds(functools.partial(play, arguments), arguments)
 
 
 if __name__ == "__main__":

@@ -2,12 +2,16 @@
 
 import contextlib
 import os
+import re
 import shutil
 import socket
 import subprocess
 import threading
+import tomllib
 
-from finding import PATIENCE_SECONDS, Finding, attempts
+from operators.advice import placeholders
+from operators.answer import describe
+from operators.finding import PATIENCE_SECONDS, Finding, attempts
 from processes import kill
 
 # Below the ports that the kernel gives to outgoing connections, which could take one before its server starts.
@@ -29,7 +33,9 @@ class Cluster:
         self._directory = processes.directory / name
         self._file = f"--cluster={self._directory}/cluster.toml"
         self._servers = {}
-        sizes = ["--metadata=1", f"--storage={nodes}", "--replicas=1", "--groups=8"]
+        # The servers that the operator takes for dead.
+        self.written_off = set()
+        sizes = ["--metadata=1", f"--storage={nodes}", "--replicas=1", "--groups=8", "--out-after=3s"]
         made = processes.run("init", ["init", self._directory, *sizes])
         assert made, made
         self.start_new_servers()
@@ -60,14 +66,59 @@ class Cluster:
     def status(self):
         return self.ask("status").json
 
+    def wait_for(self, condition, signature):
+        for _ in attempts():
+            status = self.status()
+            if condition(status):
+                return
+        raise Finding(signature, describe(status))
+
+    def wait_until_healthy(self):
+        def is_complete(status):
+            nodes = [node for node in status["storage"] if node["state"] == "up" and node["disks"]]
+            return len(nodes) == len(self.running("storage")) and all(shard["leader"] for shard in status["shards"])
+
+        self.wait_for(lambda status: status["healthy"] and is_complete(status), "the cluster stays unhealthy")
+
+    def has_server(self, role, number):
+        return f"{role}-{number}" in self._servers.keys() - self.written_off
+
+    def can_paste(self, advice):
+        return advice.words[1] != "host" and not placeholders(advice.line)
+
+    def paste(self, advice):
+        answer = self.run(*advice.words[2 if advice.words[1] == "admin" else 1 :])
+        self.start_new_servers()
+        return answer
+
     def standby(self):
         return next(iter(self.ask("standby", "list").json), None)
 
     def configuration(self, server):
         return self._directory / server / "config.toml"
 
+    def _first_disk(self, node):
+        return tomllib.loads(self.configuration(node).read_text())["disks"][0]
+
+    def disk(self, node):
+        return self._directory / node / self._first_disk(node)["path"]
+
+    def _set(self, node, key, value):
+        file = self.configuration(node)
+        file.write_text(re.sub(rf"(?m)^{key} = .*", f'{key} = "{value}"', file.read_text(), count=1))
+
+    def move_disk(self, node):
+        self._set(node, "path", self.disk(node).rename(self._processes.new_path("disk")))
+
+    def renumber(self, node):
+        self._set(node, "address", _free_address(socket.SOCK_STREAM))
+
+    def log(self, server):
+        return self._processes.directory / f"{self.name}-{server}.log"
+
     def start(self, server):
-        log = self._processes.directory / f"{self.name}-{server}.log"
+        log = self.log(server)
+        self.written_off.discard(server)
         self._servers[server] = self._processes.start(
             [server.split("-")[0], "--config", self.configuration(server)], log
         )
@@ -81,23 +132,37 @@ class Cluster:
     def running(self, role):
         return [name for name, server in self._servers.items() if name.startswith(role) and server.poll() is None]
 
-    def add_pool(self, name):
-        self.must("storage", "add", len(self.running("storage")) + 1, _free_address(socket.SOCK_STREAM), "--pool", name)
+    def nodes_of_default_pool(self):
+        return [node for node in self.running("storage") if self._first_disk(node).get("pool", "default") == "default"]
+
+    def add_node(self, *options):
+        number = max(int(name.split("-")[1]) for name in self._servers if name.startswith("storage")) + 1
+        self.must("storage", "add", number, _free_address(socket.SOCK_STREAM), *options)
         self.start_new_servers()
 
     def add_second_shard(self):
         self.must("metadata", "add", 2, _free_address(socket.SOCK_DGRAM), "--shard", 2)
         self.start_new_servers()
 
-    def destroy(self, server):
-        self._processes.note(f"{self.name} loses {server}")
+    def stop(self, server):
+        self._processes.note(f"{self.name} loses power on {server}")
         kill(self._servers[server])
-        shutil.rmtree(self._directory / server / "data", ignore_errors=True)
 
-    def start_with_new_disk(self, server):
-        (self._directory / server / "data").mkdir()
-        (self._directory / server / "data/new-disk").touch()
-        self.start(server)
+    def restart_all(self):
+        for server in self.running(""):
+            self.stop(server)
+            self.start(server)
+
+    def destroy(self, server):
+        self._processes.note(f"{self.name} loses the data of {server}")
+        kill(self._servers[server])
+        self.written_off.add(server)
+        shutil.rmtree(self.disk(server) if server.startswith("storage") else self._directory / server / "data")
+
+    def start_with_new_disk(self, node):
+        self.disk(node).mkdir()
+        (self.disk(node) / "new-disk").touch()
+        self.start(node)
 
     @contextlib.contextmanager
     def mounted(self, volume, access="rw"):

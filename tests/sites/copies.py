@@ -8,7 +8,7 @@ import re
 import shutil
 
 from cluster import Cluster
-from finding import Finding, attempts
+from operators.finding import Finding, attempts
 from versions import Version, with_ancestors
 
 
@@ -118,6 +118,10 @@ class Copies:
     def forget_points_of(self, cluster):
         """A fault may have destroyed them, or the operator has promoted the standby."""
         self._seen = {(owner, name): seen for (owner, name), seen in self._seen.items() if owner is not cluster}
+
+    def replace_cluster(self, old, new):
+        self.forget_points_of(old)
+        self._clusters = [new if cluster is old else cluster for cluster in self._clusters]
 
     def after_fault_of(self, cluster: Cluster) -> None:
         """Its present points may be damaged or gone. Its later ones must be whole."""

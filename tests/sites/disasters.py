@@ -1,13 +1,12 @@
-"""The losses that one site suffers, and the manual's steps after each."""
+"""The faults that one site suffers, and the operator's own step after each. The shared check does the rest."""
 
 import copy
 from dataclasses import dataclass
 from pathlib import Path
 
-import advice
-from finding import Finding, attempts
-from versions import LOST
-from volume import expect
+from operators.advice import Adviser, commands
+from operators.answer import Answer
+from operators.finding import Finding, attempts
 
 
 @dataclass
@@ -36,58 +35,103 @@ class Disasters:
         self._backups.clear()
         self.back_up_metadata()
 
-    def lose_disk(self):
-        node = self._random.choice(self._cluster.running("storage"))
-        self._destroy(node)
-        self._cluster.start_with_new_disk(node)
-        advice.repair(self._cluster, "a disk")
+    def _any_node(self):
+        return self._random.choice(self._cluster.running("storage"))
 
-    def lose_node(self):
-        """Loses the newest node, which may be a whole pool."""
-        self._destroy(self._cluster.running("storage")[-1])
-        advice.repair(self._cluster, "a node")
-
-    def lose_empty_shard(self):
-        self._destroy("metadata-2")
-        advice.repair(self._cluster, "an empty shard")
-
-    def _destroy(self, server):
-        self._cluster.destroy(server)
+    def _take_down(self, server):
+        self._cluster.stop(server)
 
         def is_reported(status):
             return not status["healthy"] and any(finding["code"].endswith("_down") for finding in status["findings"])
 
-        advice.wait_for(self._cluster, is_reported, "status does not report a lost server")
+        self._cluster.wait_for(is_reported, "status does not report a lost server")
+
+    def _destroy_node(self, node):
+        self._take_down(node)
+        self._volume.check.lose_disk(self._cluster.disk(node))
+        self._cluster.destroy(node)
+
+    def lose_disk(self):
+        node = self._any_node()
+        self._destroy_node(node)
+        self._cluster.start_with_new_disk(node)
+
+    def lose_node(self):
+        """Loses the newest node, which may be a whole pool."""
+        self._destroy_node(self._cluster.running("storage")[-1])
+
+    def lose_empty_shard(self):
+        self._take_down("metadata-2")
+        self._cluster.destroy("metadata-2")
+
+    def move_disk(self):
+        """A node's disk gets another path, and is perhaps in a machine with another address."""
+        node = self._any_node()
+        self._take_down(node)
+        self._cluster.move_disk(node)
+        if self._random.random() < 0.7:
+            self._cluster.renumber(node)
+        self._cluster.start(node)
+
+    def lose_node_for_a_while(self):
+        """A node seems dead. The operator gives up its data, and may also replace it. Returns how to bring it back."""
+        if len(self._cluster.nodes_of_default_pool()) < 2:
+            self._cluster.add_node()
+            self._cluster.wait_for(self._are_nodes_up, "a new node does not join")
+        node, is_replaced = self._cluster.nodes_of_default_pool()[0], self._random.random() < 0.4
+        self._take_down(node)
+        ticket = self._volume.check.lose_disk(self._cluster.disk(node))
+        if is_replaced:
+            self._cluster.written_off.add(node)
+
+        def bring_back():
+            self._processes.note(f"{node} returns")
+            self._volume.check.regain_disk(ticket)
+            if is_replaced:
+                self._ask_replaced_node(node)
+            else:
+                self._cluster.start(node)
+                self._cluster.wait_for(self._are_nodes_up, "a node that returns does not join")
+
+        return bring_back
+
+    def _are_nodes_up(self, status):
+        return sum(node["state"] == "up" for node in status["storage"]) == len(self._cluster.running("storage"))
+
+    def _ask_replaced_node(self, node):
+        """The cluster no longer knows the node, so only its log can say what to do with its disk."""
+        self._cluster.log(node).unlink()
+        self._cluster.renumber(node)
+        self._cluster.start(node)
+        for _ in attempts():
+            said = self._cluster.log(node).read_text()
+            if commands(said) or node not in self._cluster.running("storage"):
+                break
+        self._cluster.stop(node)
+        self._cluster.written_off.add(node)
+        Adviser(self._cluster).follow_refusal(Answer(1, "", self._cluster.log(node).read_text()), node)
 
     def restore_metadata(self):
-        """Loses the metadata servers and restores any backup, which is often not the newest. Returns it."""
+        """Loses the metadata servers, perhaps while a node is off. Restores any backup, which is often not the newest."""
         backup = self._random.choice(self._backups)
         servers = self._cluster.running("metadata")
+        absent = [self._any_node()] if self._random.random() < 0.4 else []
+        for node in absent:
+            self._cluster.stop(node)
         for server in servers:
             self._cluster.destroy(server)
-        configurations = [f"--config={self._cluster.configuration(server)}" for server in servers]
-        answer = self._cluster.run("metadata", "restore", backup.file, *configurations)
+        options = [f"--config={self._cluster.configuration(server)}" for server in servers]
+        options += [f"--without-storage={node.split('-')[1]}" for node in absent]
+        answer = self._cluster.run("metadata", "restore", backup.file, *options)
         if not answer and "--accept-unknown" in answer.errors:
-            answer = self._cluster.run("metadata", "restore", backup.file, *configurations, "--accept-unknown")
+            answer = self._cluster.run("metadata", "restore", backup.file, *options, "--accept-unknown")
         if not answer:
-            raise Finding("a metadata backup that verifies does not restore", str(answer))
+            raise Finding("a metadata backup that verifies does not restore", answer)
         for server in servers:
             self._cluster.start(server)
         if not any(self._cluster.run("ca", "import") for _ in attempts()):
             raise Finding("a restored metadata server does not serve")
-        advice.repair(self._cluster, "the metadata")
-        return backup
-
-    def check_restored_volume(self, backup):
-        """The names are the backup's. Files and snapshots that have not changed since then are intact."""
-        volume = self._volume
-        found = volume.read()
-        expect(sorted(found), sorted(backup.contents), "a metadata restore does not bring back the names")
-        for name, version in backup.contents.items():
-            if version is not LOST and volume.contents.get(name) == version:
-                expect(found[name], version, "a metadata restore loses an unchanged file")
-        volume.contents = found
-        volume.snapshots = {name: kept for name, kept in volume.snapshots.items() if backup.snapshots.get(name) == kept}
-        listed = {f"{each['volume']}@{each['name']}" for each in self._cluster.ask("snapshot", "list", "--quick").json}
-        expect(volume.snapshots.keys() - listed, set(), "a metadata restore loses a snapshot")
-        volume.check("a metadata restore changes a file")
+        for node in absent:
+            self._cluster.start(node)
+        self._cluster.wait_for(self._are_nodes_up, "a node does not join the restored cluster")
+        self._volume.go_back_to(backup.contents, backup.snapshots)

@@ -1,31 +1,14 @@
 """The product's processes, and a transcript of every command."""
 
 import contextlib
-import json
 import os
+import shutil
 import signal
 import subprocess
 import time
-from dataclasses import dataclass
 
-from finding import PATIENCE_SECONDS, Finding
-
-
-@dataclass
-class Answer:
-    code: int
-    output: str
-    errors: str
-
-    def __bool__(self):
-        return self.code == 0
-
-    def __str__(self):
-        return (self.errors + self.output)[:3000]
-
-    @property
-    def json(self):
-        return json.loads(self.output)
+from operators.answer import Answer
+from operators.finding import PATIENCE_SECONDS, Finding
 
 
 def kill(process):
@@ -39,7 +22,8 @@ def kill(process):
 class Processes:
     def __init__(self, binary, directory):
         self.directory = directory
-        self._binary = binary
+        # What new processes run.
+        self.binary = binary
         self._started = []
         self._began = time.monotonic()
         self._paths = 0
@@ -55,7 +39,7 @@ class Processes:
     def start(self, arguments, log):
         with open(log, "ab") as output:
             process = subprocess.Popen(
-                ["setpriv", "--pdeathsig=KILL", self._binary, *map(str, arguments)],
+                ["setpriv", "--pdeathsig=KILL", self.binary, *map(str, arguments)],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -67,7 +51,7 @@ class Processes:
     def run(self, name, arguments):
         try:
             done = subprocess.run(
-                [self._binary, *map(str, arguments)],
+                [self.binary, *map(str, arguments)],
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
@@ -77,6 +61,12 @@ class Processes:
         except subprocess.TimeoutExpired as expired:
             raise Finding(f"`{name}` does not end", f"{arguments}\n{expired.stderr}") from None
         return Answer(done.returncode, done.stdout, done.stderr)
+
+    def save_logs(self, target):
+        shutil.rmtree(target, ignore_errors=True)
+        target.mkdir(parents=True)
+        for log in self.directory.glob("*.log"):
+            shutil.copy(log, target)
 
     def close(self):
         for process in self._started:

@@ -8,11 +8,11 @@ import re
 import time
 from random import Random
 
-import advice
 from cluster import Cluster
 from copies import Copies
 from disasters import Disasters
-from finding import Finding, attempts
+from operators.advice import commands_of
+from operators.finding import Finding, attempts
 from processes import kill
 from versions import LOST, Versions
 from volume import Volume, expect
@@ -32,10 +32,16 @@ OTHER_STEPS = [
     "lose_node",
     "lose_shard",
     "lose_metadata",
+    "node_returns",
+    "move_disk",
+    "two_faults",
+    "rebuild_source",
 ]
 
 # The commands with which an operator accepts a break in the volume's history.
-_DECISIONS = re.compile(r"holdfast admin ((?:standby|backup) accept [^`,;]*?)(?:[`,;]|\. |\.?$)")
+_ACCEPTS = re.compile(r" (standby|backup) accept ")
+# The same for a standby whose source has been replaced.
+_FOLLOWS_ANOTHER = re.compile(r" standby create .* --source ")
 
 _SCHEDULE_SECONDS = 3
 
@@ -47,6 +53,7 @@ class Story:
         self._kinds = kinds or self._random.sample(OTHER_STEPS, self._random.randint(3, 5))
         self._versions = Versions()
         self._source, self._standby = (self._site(name) for name in ("one", "two"))
+        self._standby.is_standby = True
         self._namesake = None
         self._disasters = {site: Disasters(processes, site, self._random) for site in (self._source, self._standby)}
         self._copies = Copies(processes, self._versions, [site.cluster for site in self._disasters])
@@ -56,13 +63,18 @@ class Story:
         # Whether a fault has given the standby a reason to wait for the operator.
         self._may_be_broken = False
         self._names = 0
+        # The cluster that has made each backup by a command. The others are a schedule's.
+        self._makers = {}
 
     def _site(self, name):
-        return Volume(Cluster(self._processes, name, self._random.choice([1, 1, 2])), self._versions, "production")
+        cluster = Cluster(self._processes, name, self._random.choice([1, 1, 2]))
+        return Volume(self._processes, cluster, self._versions, "production")
 
-    def run(self, steps):
+    def run(self, steps, binary):
         self._processes.note(f"kinds of step: {','.join(self._kinds)}")
         self._set_up()
+        if self._processes.binary != binary:
+            self._upgrade(binary)
         drawn = []
         for _ in range(steps):
             drawn += [step for step, chance in DAILY_STEPS.items() if self._random.random() < chance]
@@ -71,29 +83,46 @@ class Story:
         for step in [*drawn, "write", "back_up", "prune", "decide"]:
             self._processes.note(f"---- {step}")
             getattr(self, step)()
+            self._source.verify()
             self._copies.check()
         self._copies.check_afresh()
-        self._source.check("a volume has changed by itself")
 
     def _set_up(self):
         for site in self._disasters:
-            advice.wait_until_healthy(site.cluster)
+            site.cluster.wait_until_healthy()
         self._source.cluster.must("volume", "create", "db")
         self.write()
         if self._random.random() < 0.5:
             self.snapshot()
-        self._source.cluster.must("backup", "create", "db", self._repository)
+        self._create_backup(self._source.cluster)
         self._follow()
         self._standby.cluster.must("standby", "wait", "db")
-        for site, disasters in self._disasters.items():
-            may_serve = site is self._source or "fail_over" in self._kinds
-            if may_serve and "move" in self._kinds:
-                site.cluster.add_pool("other")
-            if may_serve and "lose_shard" in self._kinds:
-                site.cluster.add_second_shard()
-            advice.wait_until_healthy(site.cluster)
-            disasters.back_up_metadata()
+        for site in self._disasters:
+            self._equip(site)
         self._copies.check()
+
+    def _equip(self, site):
+        may_serve = site is self._source or "fail_over" in self._kinds
+        if may_serve and "move" in self._kinds:
+            site.cluster.add_node("--pool=other")
+        if may_serve and "lose_shard" in self._kinds:
+            site.cluster.add_second_shard()
+        site.cluster.wait_until_healthy()
+        self._disasters[site].back_up_metadata()
+
+    def _upgrade(self, binary):
+        """Restarts both sites with another program, and does not finalize."""
+        self._processes.note(f"---- upgrade to {binary}")
+        self._processes.binary = binary
+        for site in self._disasters:
+            site.cluster.restart_all()
+        for site in self._disasters:
+            site.cluster.wait_until_healthy()
+
+    def _create_backup(self, cluster):
+        backup = cluster.must("backup", "create", "db", self._repository).json["id"]
+        self._makers[backup] = cluster
+        return backup
 
     def _follow(self, *options):
         return self._standby.cluster.must("standby", "create", "db", "--from", self._repository, "--every=1s", *options)
@@ -125,8 +154,7 @@ class Story:
             if cluster.run("backup", "create", "db", self._repository):
                 raise Finding("a backup of lost files is called complete")
             return False
-        made = cluster.must("backup", "create", "db", self._repository).json
-        expect(self._copies.of_backup(made["id"]), contents, "a backup differs from its volume")
+        expect(self._copies.of_backup(self._create_backup(cluster)), contents, "a backup differs from its volume")
         newest = self._copies.extract(cluster, "a complete backup", "backup", self._repository, "db")
         expect(newest, contents, "the newest backup is not the last one made")
         return self._standby_catches_up()
@@ -135,11 +163,17 @@ class Story:
         cluster = self._standby.cluster
         for _ in attempts():
             if cluster.run("standby", "wait", "db"):
-                expect(self._standby.read(), self._source.contents, "a standby that has caught up differs")
+                expect(self._standby.contents_of("db"), self._source.contents, "a standby that has caught up differs")
                 return True
-            if self._may_be_broken and advice.commands(cluster.status(), _DECISIONS):
+            if self._may_be_broken and self._decisions(self._standby):
                 return False
         raise Finding("a standby does not follow, and status names no decision", f"{cluster.standby()}")
+
+    def _decisions(self, site):
+        named = [advice for problem in site.status()["findings"] for advice in commands_of(problem)]
+        return [
+            one for one in named if _ACCEPTS.search(one.line) or (site.is_standby and _FOLLOWS_ANOTHER.search(one.line))
+        ]
 
     def decide(self):
         """Chooses the source's present branch wherever status asks."""
@@ -148,13 +182,23 @@ class Story:
         self.back_up()
         self._copies.give_up_all_but(self._source.contents)
         for site in self._disasters:
-            for command in advice.commands(site.cluster.status(), _DECISIONS):
-                site.cluster.must(*command)
+            for advice in self._decisions(site):
+                if not (answer := site.cluster.paste(advice)):
+                    raise Finding("a decision that status names fails", answer)
         self._may_be_broken = False
         self._standby_catches_up()
 
     def prune(self):
-        self._any_site().cluster.run("backup", "prune", self._repository, "--keep-last", self._random.choice([1, 1, 2]))
+        """Rules expire only the backups that the same cluster has made by a command, unless they name the owners."""
+        cluster, before = self._any_site().cluster, self._copies.backups()
+        owners = ["--owner=all"] if self._random.random() < 0.3 else []
+        answer = cluster.run(
+            "backup", "prune", self._repository, f"--keep-last={self._random.choice([1, 1, 2])}", *owners
+        )
+        for backup in set(before).intersection(answer.json["removed"] if answer and not owners else []):
+            if self._makers.get(backup) is not cluster:
+                owner = "another cluster" if backup in self._makers else "a schedule"
+                raise Finding(f"a prune removes a backup of {owner}", backup)
 
     def remove_a_backup(self):
         if backups := self._copies.backups():
@@ -190,18 +234,19 @@ class Story:
 
     def back_up_namesake(self):
         if self._namesake is None:
-            self._namesake = Volume(Cluster(self._processes, "staging", 1), self._versions, "staging")
-            advice.wait_until_healthy(self._namesake.cluster)
+            self._namesake = Volume(self._processes, Cluster(self._processes, "staging", 1), self._versions, "staging")
+            self._namesake.cluster.wait_until_healthy()
             self._namesake.cluster.must("volume", "create", "db")
         self._namesake.write(self._random)
-        self._namesake.cluster.must("backup", "create", "db", self._repository)
+        self._create_backup(self._namesake.cluster)
 
     def fail_over(self):
         """The manual's drill. The sites change roles."""
         if not self._standby.cluster.run("standby", "promote", "db"):
             return
         self._source, self._standby = self._standby, self._source
-        self._source.contents = self._source.read()
+        self._source.is_standby, self._standby.is_standby = False, True
+        self._source.contents, self._standby.contents = self._source.contents_of("db"), {}
         self._is_scheduled = False
         self._follow("--replace")
         self._copies.forget_points_of(self._source.cluster)
@@ -231,7 +276,6 @@ class Story:
             raise Finding("a move does not end", log.read_text())
         if mover.returncode != 0 and (self._random.random() < 0.5 or not cluster.run("volume", "move", "db")):
             cluster.run("volume", "move", "db", "--cancel")
-        self._source.check("a move changes a file")
 
     def lose_disk(self, site=None):
         site = site or self._any_site()
@@ -244,12 +288,34 @@ class Story:
         self._after_lost_data(site)
         self._disasters[site].renew_metadata_backups()
 
+    def node_returns(self):
+        """A node returns after its data was given up, and perhaps after some of the lost files were rewritten."""
+        site = self._any_site()
+        bring_back = self._disasters[site].lose_node_for_a_while()
+        self._after_lost_data(site)
+        if site is self._source and self._random.random() < 0.5:
+            site.write(self._random, rewrites_all_lost=False)
+        bring_back()
+        self._after_lost_data(site)
+        self._disasters[site].renew_metadata_backups()
+
+    def move_disk(self):
+        site = self._any_site()
+        self._disasters[site].move_disk()
+        site.verify()
+
+    def two_faults(self):
+        """The second fault comes before anybody has repaired the first."""
+        site = self._any_site()
+        first, second = self._random.choice(
+            [("move_disk", "lose_metadata"), ("lose_disk", "lose_metadata"), ("move_disk", "lose_disk")]
+        )
+        getattr(self._disasters[site], first)()
+        getattr(self, second)(site)
+
     def _after_lost_data(self, site):
-        if site is self._source:
-            site.learn_losses()
-            self._may_be_broken = True
-        else:
-            site.snapshots.clear()
+        site.verify()
+        self._may_be_broken |= site is self._source
         self._copies.after_fault_of(site.cluster)
 
     def lose_shard(self):
@@ -258,14 +324,31 @@ class Story:
             self.lose_metadata(self._source)
         else:
             self._disasters[self._source].lose_empty_shard()
+            self._source.verify()
             self._disasters[self._source].renew_metadata_backups()
 
     def lose_metadata(self, site=None):
         site = site or self._any_site()
-        backup = self._disasters[site].restore_metadata()
-        if site is self._source:
-            self._disasters[site].check_restored_volume(backup)
-        else:
+        self._disasters[site].restore_metadata()
+        self._after_lost_data(site)
+        if site is self._standby:
             self._follow()
         self._may_be_broken = True
-        self._copies.after_fault_of(site.cluster)
+
+    def rebuild_source(self):
+        """The source's site burns down. A new cluster restores the volume under its name, and the standby must follow."""
+        self.decide()
+        old, backup = self._source, list(self._makers)[-1]
+        for server in old.cluster.running(""):
+            old.cluster.destroy(server)
+        site = self._source = self._site(self._new_name("rebuilt"))
+        del self._disasters[old]
+        self._disasters[site] = Disasters(self._processes, site, self._random)
+        self._copies.replace_cluster(old.cluster, site.cluster)
+        site.cluster.wait_until_healthy()
+        site.cluster.must("backup", "restore", self._repository, backup, "--as=db")
+        site.contents = old.contents
+        self._equip(site)
+        self._is_scheduled, self._may_be_broken = False, True
+        self.write()
+        self.decide()

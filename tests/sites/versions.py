@@ -9,7 +9,7 @@ import errno
 import random
 from dataclasses import dataclass, field
 
-from finding import Finding
+from operators.finding import Finding
 
 # A file ends within its second page. The kernel then passes each write on whole, so no snapshot has a part of one.
 FILE_BYTES = 6000

@@ -1,5 +1,5 @@
-//! Lints the repository's scripts: shellcheck for shell, ruff for Python, mypy for Python in `tests/hosts/` and outside
-//! `tests/`, and actionlint for workflows.
+//! Lints the repository's scripts: shellcheck for shell, ruff for Python, mypy for Python outside `tests/` and in
+//! `TYPED_TESTS`, and actionlint for workflows.
 
 use std::path::Path;
 use std::process::Command;
@@ -20,6 +20,9 @@ const EXEMPT: [&str; 7] = [
     "xtask/rustc",
 ];
 
+/// The folders of tests that mypy checks.
+const TYPED_TESTS: [&str; 2] = ["tests/hosts/", "tests/operators/"];
+
 const RUFF: Tool = Tool { name: "ruff", version: "0.17.5" };
 const MYPY: Tool = Tool { name: "mypy", version: "2.4.1" };
 
@@ -37,7 +40,8 @@ enum Language {
 pub fn steps(target: &Path) -> Result<Vec<Step>> {
     let scripts = scripts()?;
     let of = |wanted| scripts.iter().filter(move |(_, language)| *language == wanted).map(|(name, _)| name.as_str());
-    let typed = of(Language::Python).filter(|name| !name.starts_with("tests/") || name.starts_with("tests/hosts/"));
+    let is_typed = |name: &&str| !name.starts_with("tests/") || TYPED_TESTS.iter().any(|it| name.starts_with(it));
+    let typed = of(Language::Python).filter(is_typed);
     let step = |name: &str, install: &dyn Fn() -> Result<std::path::PathBuf>, options: &[&str], files: Vec<&str>| {
         (!files.is_empty()).then(|| match install() {
             Ok(program) => Step::exits(name, &[&[&*program.to_string_lossy()], options, &files].concat()),
