@@ -40,6 +40,8 @@ class Operator:
         self.preferred: Machine | None = None
         # The machines by their addresses before the network was renumbered.
         self.moved: dict[str, Machine] = {}
+        # The machine on which a disk that was given up works again.
+        self.finder: Machine | None = None
         # The machine that the operator's own command runs on.
         self._typing_on: Machine | None = None
 
@@ -119,6 +121,8 @@ class Operator:
         """The machine that the advice speaks of, if that runs."""
         if self._typing_on:
             return self._typing_on
+        if advice.words[1] == "admin":
+            return self.finder
         named = re.findall(r"node-\d+|\d+(?:\.\d+){3}", advice.context)
         hosts = [host for word in reversed(named) for host in self._hosts if word in (host.name, host.address)]
         machine = next(iter(hosts), None) if named else self.affected

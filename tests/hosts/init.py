@@ -93,6 +93,9 @@ def mount(*arguments: str) -> None:
 
 def mount_file_systems(binary: str) -> None:
     mount("-t", "proc", "proc", "/proc")
+    # The namespace begins with a copy of every mount, and so with the volumes of other tests.
+    for point in re.findall(r"^\S+ (\S+) fuse", Path("/proc/mounts").read_text(), re.MULTILINE):
+        subprocess.run(["umount", "--no-mtab", "--no-canonicalize", "--lazy", point], check=False)
     mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
     for directory in (PROGRAMS, "/run/systemd/system", "/run/volume"):
         os.makedirs(directory)

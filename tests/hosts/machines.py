@@ -210,9 +210,9 @@ class Machine:
         """Runs a command as root, and kills it after `seconds`."""
         process = self._start(["timeout", "--foreground", "--signal=KILL", f"{seconds:.3f}", *words])
         try:
-            output, errors = process.communicate(timeout=seconds + PATIENCE_SECONDS)
+            output, errors = process.communicate(timeout=max(seconds + 10, PATIENCE_SECONDS))
         except subprocess.TimeoutExpired:
-            raise Finding(f"a process of `{shlex.join(words[:3])}` hangs on {self.name}") from None
+            raise Finding(f"a process of `{shlex.join(words[:2])}` hangs on {self.name}") from None
         return Answer(process.returncode, output, errors)
 
     def run(self, words: list[str]) -> Answer:

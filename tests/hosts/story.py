@@ -92,7 +92,7 @@ class Story:
         self._operator.affected = host
         self._draw_interruption()
         EVENTS[event](self, host)
-        if is_hasty:
+        if is_hasty and not self._operator.finder:
             self._is_checked = False
             self._check.follow_advice(self._lack_of_voters)
         else:
@@ -125,6 +125,7 @@ class Story:
             self._files.remove(self._cluster.user(), lost)
             self._check.run()
         self._files.add(self._cluster.user())
+        self._operator.finder = None
         self._is_checked = True
 
     def _draw_interruption(self) -> None:
@@ -203,6 +204,7 @@ class Story:
                 break
         for ticket in tickets:
             self._check.regain_disk(ticket)
+        self._operator.finder = host
         self._admit(host)
 
     def _go_on_without_lost_files(self) -> None:
@@ -302,6 +304,7 @@ class Story:
         self._go_on_without_lost_files()
         host.put_in(shelf)
         self._check.regain_disk(ticket)
+        self._operator.finder = host
         self._operator.achieve(host, ["holdfast", "host", "update", f"--disk={host.disks[-1]}"])
 
     def move_disk(self, host: Machine) -> None:

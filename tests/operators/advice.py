@@ -15,7 +15,7 @@ from operators.answer import Answer, Problem, Status
 # A command ends with its quotation, its clause or its line.
 _COMMAND = re.compile(r"holdfast (?:host|admin|volume|backup) [a-z].*?(?=`|[.,;:] | \(|\.?$)", re.MULTILINE)
 # These change nothing, or start what the test's machines start by themselves.
-_IS_IDLE = re.compile(r" (status|list|wait|fsck|sessions|events|info|token|serve)\b")
+_IS_IDLE = re.compile(r" (--help|status|list|wait|fsck|sessions|events|info|token|serve)\b")
 # What only a person may decide: which side of a history wins, that zeros will do, or whom to lock out.
 _DECIDES = re.compile(r" (accept|accept-zeros|promote|standby create|revoke|--rotate-ca|delete|move \S+$)(?!\S)")
 _REMOVES = re.compile(r" (host|storage|metadata) (?:remove|replace) (\S+)")
@@ -63,7 +63,7 @@ def commands_of(problem: Problem) -> list[Advice]:
 
 
 def placeholders(line: str) -> set[str]:
-    return set(re.findall(r"\b[A-Z]{2,}\d?\b", line))
+    return set(re.findall(r"(?<=[ =])[A-Z]{2,}\d?\b", line))
 
 
 class Shell(Protocol):

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -35,6 +36,8 @@ class Cluster:
         self._servers = {}
         # The servers that the operator takes for dead.
         self.written_off = set()
+        # The intact disks of replaced nodes, which the operator can offer to a command.
+        self.loose_disks = []
         sizes = ["--metadata=1", f"--storage={nodes}", "--replicas=1", "--groups=8", "--out-after=3s"]
         made = processes.run("init", ["init", self._directory, *sizes])
         assert made, made
@@ -83,11 +86,15 @@ class Cluster:
     def has_server(self, role, number):
         return f"{role}-{number}" in self._servers.keys() - self.written_off
 
+    def _fill_in(self, advice):
+        disks = " ".join(f"--disk={disk}" for disk in self.loose_disks)
+        return advice.line.replace("--disk DIR", disks) if disks else advice.line
+
     def can_paste(self, advice):
-        return advice.words[1] != "host" and not placeholders(advice.line)
+        return advice.words[1] != "host" and not placeholders(self._fill_in(advice))
 
     def paste(self, advice):
-        answer = self.run(*advice.words[2 if advice.words[1] == "admin" else 1 :])
+        answer = self.run(*shlex.split(self._fill_in(advice).removeprefix("holdfast").removeprefix(" admin")))
         self.start_new_servers()
         return answer
 
@@ -113,11 +120,8 @@ class Cluster:
     def renumber(self, node):
         self._set(node, "address", _free_address(socket.SOCK_STREAM))
 
-    def log(self, server):
-        return self._processes.directory / f"{self.name}-{server}.log"
-
     def start(self, server):
-        log = self.log(server)
+        log = self._processes.directory / f"{self.name}-{server}.log"
         self.written_off.discard(server)
         self._servers[server] = self._processes.start(
             [server.split("-")[0], "--config", self.configuration(server)], log
@@ -135,9 +139,8 @@ class Cluster:
     def nodes_of_default_pool(self):
         return [node for node in self.running("storage") if self._first_disk(node).get("pool", "default") == "default"]
 
-    def add_node(self, *options):
-        number = max(int(name.split("-")[1]) for name in self._servers if name.startswith("storage")) + 1
-        self.must("storage", "add", number, _free_address(socket.SOCK_STREAM), *options)
+    def add_pool(self, name):
+        self.must("storage", "add", len(self.running("storage")) + 1, _free_address(socket.SOCK_STREAM), "--pool", name)
         self.start_new_servers()
 
     def add_second_shard(self):

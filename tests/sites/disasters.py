@@ -4,8 +4,6 @@ import copy
 from dataclasses import dataclass
 from pathlib import Path
 
-from operators.advice import Adviser, commands
-from operators.answer import Answer
 from operators.finding import Finding, attempts
 
 
@@ -39,6 +37,7 @@ class Disasters:
         return self._random.choice(self._cluster.running("storage"))
 
     def _take_down(self, server):
+        self._cluster.wait_for(self._are_nodes_up, "a node that runs does not join")
         self._cluster.stop(server)
 
         def is_reported(status):
@@ -75,10 +74,9 @@ class Disasters:
 
     def lose_node_for_a_while(self):
         """A node seems dead. The operator gives up its data, and may also replace it. Returns how to bring it back."""
-        if len(self._cluster.nodes_of_default_pool()) < 2:
-            self._cluster.add_node()
-            self._cluster.wait_for(self._are_nodes_up, "a new node does not join")
-        node, is_replaced = self._cluster.nodes_of_default_pool()[0], self._random.random() < 0.4
+        nodes = self._cluster.nodes_of_default_pool()
+        # The cluster gives a node's groups to others by itself only while most nodes run.
+        node, is_replaced = nodes[0], self._random.random() < 0.4 or len(nodes) < 3
         self._take_down(node)
         ticket = self._volume.check.lose_disk(self._cluster.disk(node))
         if is_replaced:
@@ -88,7 +86,7 @@ class Disasters:
             self._processes.note(f"{node} returns")
             self._volume.check.regain_disk(ticket)
             if is_replaced:
-                self._ask_replaced_node(node)
+                self._cluster.loose_disks.append(self._cluster.disk(node))
             else:
                 self._cluster.start(node)
                 self._cluster.wait_for(self._are_nodes_up, "a node that returns does not join")
@@ -98,22 +96,15 @@ class Disasters:
     def _are_nodes_up(self, status):
         return sum(node["state"] == "up" for node in status["storage"]) == len(self._cluster.running("storage"))
 
-    def _ask_replaced_node(self, node):
-        """The cluster no longer knows the node, so only its log can say what to do with its disk."""
-        self._cluster.log(node).unlink()
-        self._cluster.renumber(node)
-        self._cluster.start(node)
-        for _ in attempts():
-            said = self._cluster.log(node).read_text()
-            if commands(said) or node not in self._cluster.running("storage"):
-                break
-        self._cluster.stop(node)
-        self._cluster.written_off.add(node)
-        Adviser(self._cluster).follow_refusal(Answer(1, "", self._cluster.log(node).read_text()), node)
+    def restore_metadata(self, is_in_trouble):
+        """Loses the metadata servers, perhaps after the removal of a file, and perhaps while a node is off.
 
-    def restore_metadata(self):
-        """Loses the metadata servers, perhaps while a node is off. Restores any backup, which is often not the newest."""
+        Restores any backup, which is often not the newest.
+        """
         backup = self._random.choice(self._backups)
+        unchanged = [name for name, kept in backup.contents.items() if kept and self._volume.contents.get(name) == kept]
+        if self._random.random() < 0.6 and unchanged and not is_in_trouble:
+            self._volume.remove(unchanged[0])
         servers = self._cluster.running("metadata")
         absent = [self._any_node()] if self._random.random() < 0.4 else []
         for node in absent:

@@ -67,7 +67,8 @@ class Story:
         self._makers = {}
 
     def _site(self, name):
-        cluster = Cluster(self._processes, name, self._random.choice([1, 1, 2]))
+        nodes = [2, 3, 3] if "node_returns" in self._kinds else [1, 1, 2]
+        cluster = Cluster(self._processes, name, self._random.choice(nodes))
         return Volume(self._processes, cluster, self._versions, "production")
 
     def run(self, steps, binary):
@@ -104,7 +105,7 @@ class Story:
     def _equip(self, site):
         may_serve = site is self._source or "fail_over" in self._kinds
         if may_serve and "move" in self._kinds:
-            site.cluster.add_node("--pool=other")
+            site.cluster.add_pool("other")
         if may_serve and "lose_shard" in self._kinds:
             site.cluster.add_second_shard()
         site.cluster.wait_until_healthy()
@@ -297,6 +298,7 @@ class Story:
             site.write(self._random, rewrites_all_lost=False)
         bring_back()
         self._after_lost_data(site)
+        site.cluster.loose_disks.clear()
         self._disasters[site].renew_metadata_backups()
 
     def move_disk(self):
@@ -307,11 +309,12 @@ class Story:
     def two_faults(self):
         """The second fault comes before anybody has repaired the first."""
         site = self._any_site()
-        first, second = self._random.choice(
-            [("move_disk", "lose_metadata"), ("lose_disk", "lose_metadata"), ("move_disk", "lose_disk")]
-        )
-        getattr(self._disasters[site], first)()
-        getattr(self, second)(site)
+        first = self._random.choice([Disasters.move_disk, Disasters.lose_disk])
+        first(self._disasters[site])
+        if self._random.random() < 0.6:
+            self.lose_metadata(site, is_in_trouble=True)
+        else:
+            self.lose_disk(site)
 
     def _after_lost_data(self, site):
         site.verify()
@@ -327,9 +330,9 @@ class Story:
             self._source.verify()
             self._disasters[self._source].renew_metadata_backups()
 
-    def lose_metadata(self, site=None):
+    def lose_metadata(self, site=None, is_in_trouble=False):
         site = site or self._any_site()
-        self._disasters[site].restore_metadata()
+        self._disasters[site].restore_metadata(is_in_trouble)
         self._after_lost_data(site)
         if site is self._standby:
             self._follow()

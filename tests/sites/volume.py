@@ -2,7 +2,6 @@
 
 import os
 from pathlib import Path
-from random import Random
 
 from operators.check import ABOUT_LOST_FILES, Check
 from operators.disks import MARKER_BYTES, Synced
@@ -16,6 +15,12 @@ CHANGES = ["replace", "replace", "overwrite", "append", "append", "shorten", "em
 def expect(found, expected, signature):
     if found != expected:
         raise Finding(signature, f"found {found}\nexpected {expected}")
+
+
+def _sync_directory(path):
+    directory = os.open(path, os.O_RDONLY)
+    os.fsync(directory)
+    os.close(directory)
 
 
 class Volume:
@@ -45,14 +50,16 @@ class Volume:
         expect(self._versions.read(point, "a volume"), self.contents, "a volume has changed by itself")
         lost = [name for name, version in self.contents.items() if version is LOST and rewrites_all_lost]
         for name in sorted({*random.sample(NAMES, random.randint(1, 4)), *lost}):
-            self._change_file(point / name, random)
-        directory = os.open(point, os.O_RDONLY)
-        os.fsync(directory)
-        os.close(directory)
+            self._change_file(point / name, random.choice(CHANGES), random.randint(16, 400))
+        _sync_directory(point)
 
-    def _change_file(self, file: Path, random: Random) -> None:
+    def remove(self, name):
+        with self.cluster.mounted("db") as point:
+            self._change_file(point / name, "remove", 0)
+            _sync_directory(point)
+
+    def _change_file(self, file: Path, change: str, step: int) -> None:
         old = self.contents.get(file.name)
-        change, step = random.choice(CHANGES), random.randint(16, 400)
         if old is LOST or change == "replace":
             self._put(file, heir_of=file)
             return
