@@ -108,10 +108,14 @@ class Operator:
             self._typing_on = machine
             results = adviser.follow_refusal(answer, machine.name)
             self._typing_on = None
+            for advice, result in results:
+                # The refusal has named a better form of the same command.
+                if result and advice.words[:3] == command[:3]:
+                    return result
             if not results and not _SAYS_TO_REPEAT.search(answer.errors):
                 raise Finding(f"{name} fails and names no command", answer)
             if results and refusals[answer.errors] == _REFUSALS_MAX:
-                raise Finding(f"the advice of {name} leads in a circle", f"{answer}\n{results[-1]}")
+                raise Finding(f"the advice of {name} leads in a circle", f"{answer}\n{results[-1][1]}")
         raise Finding(f"{name} keeps failing", answer)
 
     def has_server(self, role: str, name: str) -> bool:

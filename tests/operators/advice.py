@@ -127,16 +127,16 @@ class Adviser:
         if now >= due:
             self._paste(advice, depth=2)
 
-    def follow_refusal(self, refusal: Answer, subject: str, depth: int = 2) -> list[Answer]:
+    def follow_refusal(self, refusal: Answer, subject: str, depth: int = 2) -> list[tuple[Advice, Answer]]:
         """Tries the commands in an error until one succeeds."""
-        answers: list[Answer] = []
+        tried: list[tuple[Advice, Answer]] = []
         for advice in sorted(filter(self._agrees, commands(refusal.errors, subject)), key=lambda advice: advice.risk):
-            answers += self._paste(advice, depth - 1)
-            if any(answers):
+            tried += self._paste(advice, depth - 1)
+            if tried[-1][1]:
                 break
-        return answers
+        return tried
 
-    def _paste(self, advice: Advice, depth: int) -> list[Answer]:
+    def _paste(self, advice: Advice, depth: int) -> list[tuple[Advice, Answer]]:
         # Without a terminal, this command cannot ask for consent.
         needs_consent = advice.line.endswith(" finalize")
         answer = self._shell.paste(replace(advice, line=f"{advice.line} --yes") if needs_consent else advice)
@@ -144,4 +144,4 @@ class Adviser:
         if answer:
             self._done.add(advice)
             self._removed.update(removal[0] for removal in _REMOVES.finditer(advice.line))
-        return [answer, *(self.follow_refusal(answer, advice.subject, depth) if depth and not answer else [])]
+        return [(advice, answer), *(self.follow_refusal(answer, advice.subject, depth) if depth and not answer else [])]
