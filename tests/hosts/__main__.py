@@ -57,6 +57,7 @@ def play(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path) 
             story.found(has_firewall=seed % FIREWALL_EVERY == 0, prefers_first=arguments.first_host)
             if seed % ONLY_MAIN_EVERY != 0:
                 story.add_volume_with_one_replica()
+            story.write_first_files()
             if rack.binary != arguments.binary:
                 story.upgrade(arguments.binary)
             for event, position, is_hasty in arguments.events or [(None, None, None)] * arguments.steps:

@@ -42,7 +42,7 @@ class Cluster:
         return affected if affected and affected in self.hosts and affected.is_on() else self.operator.survivors()[0]
 
     def read(self) -> Mapping[str, object]:
-        return self.files.read(self.user())
+        return self.files.add_and_read(self.user())
 
     def lives_with(self, problem: Problem) -> bool:
         # The disks are directories, so their free space is that of the machine that runs the test.
@@ -79,7 +79,7 @@ class Cluster:
 
     def _work_without(self, host: Machine, status: Status) -> None:
         try:
-            found = self.files.read_and_add(self.user(), MAIN)
+            found = self.files.add_and_read(self.user(), MAIN)
             compare(found, {path: file for path, file in self.synced().items() if path.startswith(f"{MAIN}/")})
             if None in found.values():
                 raise Finding("files give EIO", [path for path, digest in found.items() if digest is None])

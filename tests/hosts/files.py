@@ -19,7 +19,7 @@ _FILE_BYTES = 16 * 4096
 
 _MOUNT = "holdfast mount $0 /run/volume --background --cluster=/etc/holdfast/cluster.toml"
 _IN_VOLUME = f"{_MOUNT} >&2; trap 'cd /; umount /run/volume' EXIT; cd /run/volume; "
-_READ = 'for name in $(ls); do sha256sum "$name" 2>&1 || true; done; '
+_READ = "sha256sum * 2>&1 || true"
 # Each argument is a line that fills the file of the name before its colon.
 _WRITE = f"""for line; do
     yes "$line" | dd of="${{line%%:*}}" bs={_FILE_BYTES} count=1 iflag=fullblock conv=notrunc,fsync status=none
@@ -54,20 +54,13 @@ class Files:
         self.synced: dict[str, Synced] = {}
         self._serial = 0
 
-    def read(self, machine: Machine) -> dict[str, str | None]:
+    def add_and_read(self, machine: Machine, *volumes: str) -> dict[str, str | None]:
+        """Writes and syncs new files through new mounts. Returns what all files of those volumes then hold."""
         found: dict[str, str | None] = {}
-        for volume in self.volumes:
-            found |= _digests(volume, _in_volume(machine, volume, _READ, []))
+        for volume in volumes or self.volumes:
+            lines = [self._new_line(volume, None) for _ in range(_FILES_PER_ROUND)]
+            found |= _digests(volume, _in_volume(machine, volume, f"{_WRITE}; {_READ}", lines))
         return found
-
-    def read_and_add(self, machine: Machine, volume: str) -> dict[str, str | None]:
-        """Writes and syncs new files. Returns what all files of the volume then hold."""
-        lines = [self._new_line(volume, None) for _ in range(_FILES_PER_ROUND)]
-        return _digests(volume, _in_volume(machine, volume, f"{_WRITE}; {_READ}", lines))
-
-    def add(self, machine: Machine) -> None:
-        for volume in self.volumes:
-            _in_volume(machine, volume, _WRITE, [self._new_line(volume, None) for _ in range(_FILES_PER_ROUND)])
 
     def overwrite(self, machine: Machine, path: str) -> None:
         volume, name = path.split("/")

@@ -58,12 +58,13 @@ class Story:
             self._operator.wait_for(blames_third, "with one voter, status is healthy or does not name the closed port")
             third.run(["nft", "delete table inet wall"])
         self._cluster.wait_until_healthy()
-        self._files.add(third)
 
     def add_volume_with_one_replica(self) -> None:
         self._operator.must(["holdfast", "admin", "volume", "create", SCRATCH, "--replicas=1"])
         self._files.volumes.append(SCRATCH)
-        self._files.add(self._cluster.user())
+
+    def write_first_files(self) -> None:
+        self._check.run()
 
     def upgrade(self, binary: Path) -> None:
         """Restarts all hosts with another program, and does not finalize."""
@@ -107,7 +108,7 @@ class Story:
         self._operator.achieve(scraped, ["holdfast", "host", "update", f"--metrics-port={METRICS_PORT}"])
         self._cluster.wait_until_healthy()
         for host in self._hosts:
-            self._files.read_and_add(host, MAIN)
+            self._files.add_and_read(host, MAIN)
         self._check.run()
         check_metrics(self._hosts, scraped)
         check_names(self._hosts)
@@ -119,12 +120,11 @@ class Story:
         return sorted(path for path, contents in self._check.run().items() if contents is None)
 
     def _settle(self) -> None:
-        """Runs the check, removes the files that are lost for good, and writes new ones."""
+        """Runs the check, which also writes new files, and removes those that are lost for good."""
         if lost := self._lost_files():
             self._rack.note(f"the operator removes the lost files {lost}")
             self._files.remove(self._cluster.user(), lost)
             self._check.run()
-        self._files.add(self._cluster.user())
         self._operator.finder = None
         self._is_checked = True
 
@@ -354,7 +354,7 @@ class Story:
         before = credentials()
         stolen = self._new_machine()
         self._operator.achieve(stolen, ["holdfast", "host", "join", self._operator.token(), "--client"])
-        self._files.read_and_add(stolen, MAIN)
+        self._files.add_and_read(stolen, MAIN)
         for name in sorted(credentials() - before) or ["client-1"]:
             self._operator.administer(["holdfast", "admin", "credential", "revoke", name])
         if mount(stolen):

@@ -32,7 +32,7 @@ class Site(Protocol):
     def synced(self) -> Mapping[str, Synced]: ...
 
     def read(self) -> Mapping[str, object]:
-        """The contents of all files through new mounts, with `None` for those that give EIO."""
+        """The contents of all files through new mounts, with `None` for those that give EIO. It may add files."""
 
     def lives_with(self, problem: Problem) -> bool:
         """Whether the finding may remain once its advice has been followed."""
