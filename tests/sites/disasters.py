@@ -101,6 +101,7 @@ class Disasters:
 
         Restores any backup, which is often not the newest.
         """
+        self._cluster.wait_for(self._are_nodes_up, "a node that runs does not join")
         backup = self._random.choice(self._backups)
         unchanged = [name for name, kept in backup.contents.items() if kept and self._volume.contents.get(name) == kept]
         if self._random.random() < 0.6 and unchanged and not is_in_trouble:
