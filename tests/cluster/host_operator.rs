@@ -21,7 +21,7 @@ fn printed_advice_repairs_the_loss_of_any_host() {
     command.arg("--out").arg(repository().join("target/hosts"));
     command.args([format!("--seed={first}"), format!("--seeds={seeds}")]);
     if long() {
-        command.arg("--jobs=4").arg("--old").arg(releases::program(None).expect("built"));
+        command.arg("--jobs=4").arg("--old").arg(releases::previous().program().expect("built"));
     } else {
         command.arg("--events=destroy:1,renumber");
     }

@@ -20,7 +20,7 @@ fn recovery_never_destroys_the_last_good_copy() {
     command.arg("--out").arg(repository().join("target/sites"));
     command.args([format!("--seed={first}"), format!("--seeds={seeds}")]);
     if long() {
-        command.arg("--jobs=4").arg("--old").arg(releases::program(None).expect("built"));
+        command.arg("--jobs=4").arg("--old").arg(releases::previous().program().expect("built"));
     }
     let said = run(&mut command, LIMIT_PER_SEED * seeds).expect("ends");
     assert!(said.success, "{command:?}\n{}{}", said.stdout, said.stderr);

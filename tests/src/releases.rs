@@ -30,6 +30,15 @@ impl Release {
     }
 }
 
+/// The release before this one.
+///
+/// # Panics
+/// When the table is empty.
+#[must_use]
+pub fn previous() -> Release {
+    all().pop().expect("the table names a release")
+}
+
 /// The earlier releases, oldest first.
 ///
 /// # Panics
