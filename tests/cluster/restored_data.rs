@@ -155,7 +155,11 @@ fn the_groups_of_a_node_that_a_restore_has_left_out_are_compared_when_it_returns
     let before = chunks(&lab);
     let sums = lab.within("main", &format!("({CHANGES}); {SUMS}"));
     // Each of the ten changed chunks gets a version or a tombstone, and two are new.
-    until("the files are purged", LIMIT, || Ok(ensure!(chunks(&lab) >= before + 10))).expect("in time");
+    until("the files are purged", LIMIT, || {
+        ensure!(chunks(&lab) >= before + 10);
+        Ok(())
+    })
+    .expect("in time");
 
     let directory = lab.folder().join("cluster/metadata-1");
     let config = directory.join("config.toml");

@@ -441,7 +441,10 @@ fn an_earlier_releases_first_host_is_replaced_before_the_upgrade_is_finalized() 
         third.has_voters(3)?;
         third.is_degraded_by(&[])?;
         third.shows(&format!("feature level {}: the upgrade is not finalized", release.level))?;
-        until("the removal to end", LIMIT, || Ok(ensure!(third.admin(&["upgrade", "finalize", "--yes"])?.success)))?;
+        until("the removal to end", LIMIT, || {
+            ensure!(third.admin(&["upgrade", "finalize", "--yes"])?.success);
+            Ok(())
+        })?;
         until("the cluster to list the hosts", LIMIT, || {
             let listed = third.must(&["list"])?.stdout;
             ensure!(listed.matches("voter (server").count() == 3, "{listed}");

@@ -148,7 +148,8 @@ fn a_cut_within_a_given_up_block_is_remembered_by_the_store_and_its_copies() {
     let [old, _] = versions();
     let copied = chunk(3, 0);
     let (_, _, mut store) = fresh(1);
-    let mark = Change::MarkLost { chunk: old, marks: Marks { used: vec![0..2], end: 2 * BLOCK, ..Marks::zeros() } };
+    let mark =
+        Change::MarkLost { chunk: old, marks: Marks { used: vec![0..1, 1..2], end: 2 * BLOCK, ..Marks::zeros() } };
     apply(&mut store, mark.clone()).unwrap();
     for end in [BLOCK + 10, BLOCK + 20, 5 * BLOCK + 1] {
         apply(&mut store, Change::MarkLost { chunk: old, marks: Marks::cut(end) }).unwrap();
