@@ -7,7 +7,7 @@ use holdfast_admin::{
     admission, authorize, backup, ca, credential, events, holders, in_pods, metadata, schedule, scrub, sessions,
     snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
 };
-use holdfast_args::{Admin, AdminCommand, CLUSTER_DEFAULT, MetadataCommand};
+use holdfast_args::{Admin, AdminCommand, BackupCommand, CLUSTER_DEFAULT, MetadataCommand};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_setup::layout;
 use holdfast_terminal::error::format_chain;
@@ -34,6 +34,25 @@ fn load(path: &Path) -> Result<ClusterFile> {
     Ok(file)
 }
 
+/// The cluster file of a backup command that needs none, if that has a use for it. The operator may have named its path.
+fn load_for_backup(path: Option<&Path>, is_named: bool, command: &BackupCommand) -> Result<Option<ClusterFile>> {
+    let expires_own = volume_backup::expires_own(command);
+    let Some(path) = path.filter(|_| expires_own || volume_backup::resolves_names(command, is_named)) else {
+        return Ok(None);
+    };
+    match load(path) {
+        Ok(file) => Ok(Some(file)),
+        // Without the file, the rules would apply to the backups of whichever cluster has some.
+        Err(error) if expires_own && is_named => Err(error.context(
+            "nothing was removed. Correct the cluster file, or pass --owner with an OWNER from `holdfast admin backup list`",
+        )),
+        Err(error) => {
+            eprintln!("holdfast: going on without a cluster: {error:#}");
+            Ok(None)
+        }
+    }
+}
+
 async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let json = admin.json;
     let output = Output { json };
@@ -46,11 +65,9 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let path = admin.cluster.or(Some(PathBuf::from(CLUSTER_DEFAULT)).filter(|path| path.exists()));
     match admin.command {
         AdminCommand::Backup(command) if !volume_backup::needs_cluster(&command) => {
-            let file = path.filter(|_| volume_backup::uses_cluster(&command, is_named)).and_then(|path| {
-                let warn = |error: &anyhow::Error| eprintln!("holdfast: going on without a cluster: {error:#}");
-                load(&path).inspect_err(warn).ok()
-            });
-            let cluster = file.as_ref().and_then(|file| Cluster::connect(file).ok());
+            let file = load_for_backup(path.as_deref(), is_named, &command)?;
+            let asked = file.as_ref().filter(|_| volume_backup::resolves_names(&command, is_named));
+            let cluster = asked.and_then(|file| Cluster::connect(file).ok());
             return volume_backup::run(file.as_ref(), cluster.as_ref(), command, prompt, output).await;
         }
         _ => {}

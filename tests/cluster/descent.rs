@@ -101,6 +101,8 @@ fn rules_expire_only_the_backups_of_their_own_cluster_and_schedule() {
     staging.run("volume delete main --now");
     staging.run(&format!("backup prune {url} {}", text(&last["id"])));
     assert_eq!(staging.json(&format!("{prune} --volume main"))["removed"], json!([]), "the name is another cluster's");
+    let mistyped = format!("! {} admin --cluster {url}.toml {prune} 2>&1", quote(holdfast().expect("built")));
+    assert!(shell(&mistyped, LIMIT).expect("refused").contains("nothing was removed"), "only production has backups");
     let owner = format!("manual:{}", &text(&precious["volume_id"])[..8]);
     let expected = format!("{} of main, taken {}, owner {owner}\n", text(&precious["id"]), text(&precious["taken_at"]));
     assert_eq!(staging.run(&format!("{prune} --owner {owner} --dry-run")), format!("would remove backup {expected}"));

@@ -65,6 +65,12 @@ pub(crate) fn named(
     Ok(named)
 }
 
+/// Whether `--owner` and `--volume` leave open which cluster they mean. Only a volume's id has a slash.
+pub(crate) fn depend_on_cluster(given: &[BackupOwners], volume: Option<&str>) -> bool {
+    let is_open = |owners: &BackupOwners| matches!(owners, BackupOwners::Of { cluster: None, .. });
+    given.iter().any(is_open) && volume.is_none_or(|text| !text.contains('/'))
+}
+
 /// Several owners, as `--owner` takes them.
 pub(crate) fn list<'a>(owners: impl IntoIterator<Item = &'a Owner>) -> String {
     owners.into_iter().map(Owner::to_string).collect::<Vec<_>>().join(",")
@@ -79,6 +85,20 @@ mod tests {
         let present = present.iter().map(|&(maker, cluster)| Owner { maker, cluster }).collect();
         let given: Vec<BackupOwners> = given.split(',').map(|text| text.parse().unwrap()).collect();
         named(&present, &given, own.map(|own| ClusterId(own << 96))).ok().map(|named| list(&named))
+    }
+
+    #[test]
+    fn only_an_owners_digits_or_a_volumes_id_name_a_cluster() {
+        for (given, volume, expected) in [
+            ("manual", None, true),
+            ("schedule", Some("db"), true),
+            ("schedule", Some("00000002/1"), false),
+            ("schedule:00000002", Some("db"), false),
+            ("all", None, false),
+        ] {
+            let owners: BackupOwners = given.parse().unwrap();
+            assert_eq!(depend_on_cluster(&[owners], volume), expected, "{given} of {volume:?}");
+        }
     }
 
     #[test]

@@ -35,19 +35,26 @@ pub fn needs_cluster(command: &BackupCommand) -> bool {
     matches!(command, BackupCommand::Create { .. } | BackupCommand::Restore { .. })
 }
 
-/// Whether a command that needs no cluster has a volume's name or an owner, which a cluster can resolve. Unless that
-/// `is_named` by the operator, it is the host's own, and only helps to spare backups or to find the newest.
-pub fn uses_cluster(command: &BackupCommand, is_named: bool) -> bool {
+/// Whether a command that needs no cluster asks one what a volume's name means. Unless that cluster `is_named` by the
+/// operator, it is the host's own, and only helps to find the newest backup.
+pub fn resolves_names(command: &BackupCommand, is_named: bool) -> bool {
     match command {
-        BackupCommand::Extract { .. } | BackupCommand::Prune { volume: None, .. } => true,
-        BackupCommand::Accept { .. } | BackupCommand::List { volume: Some(_), .. } | BackupCommand::Prune { .. } => {
-            is_named
-        }
+        BackupCommand::Extract { .. } => true,
+        BackupCommand::Accept { .. }
+        | BackupCommand::List { volume: Some(_), .. }
+        | BackupCommand::Prune { volume: Some(_), .. } => is_named,
         _ => false,
     }
 }
 
-/// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`uses_cluster`].
+/// Whether a command has rules for the backups of its own cluster, which only the cluster file names.
+pub fn expires_own(command: &BackupCommand) -> bool {
+    let BackupCommand::Prune { keep, volume, owner, .. } = command else { return false };
+    matches!(rules(*keep), Ok(Some(_))) && owners::depend_on_cluster(owner, volume.as_deref())
+}
+
+/// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`resolves_names`]. `file` may
+/// also be if it [`expires_own`].
 pub async fn run(
     file: Option<&ClusterFile>,
     cluster: Option<&Cluster>,
