@@ -26,7 +26,8 @@ pub async fn run(home: &Home, new: &NewCluster) -> Result<()> {
         Some(mut record) if record.progress != Progress::Joining => {
             check_repeated(&record, new)?;
             if !is_as_created(home, &record, new) {
-                update::own_host(home, &mut record, &new.resources, &[]).await?;
+                let given = crate::disks::without_unmounted(home, &record, &new.resources).await;
+                update::own_host(home, &mut record, &given, &[]).await?;
             }
             record
         }

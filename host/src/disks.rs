@@ -13,7 +13,7 @@ use crate::leave::STRANDED;
 use crate::paths::{host_command, quote};
 use crate::protocol::{Change, Request, Standing};
 use crate::services::{Service, Services};
-use crate::{offer, servers, stores};
+use crate::{contact, offer, servers, stores};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::Resources;
 use holdfast_client::Cluster;
@@ -40,6 +40,42 @@ fn resolved(given: &Path) -> PathBuf {
 fn is_named(record: &Record, disk: &DiskConfig, given: &Path) -> bool {
     let given = resolved(given);
     servers::as_given(record, &disk.path) == given || stores::places(&given).contains(&disk.path)
+}
+
+/// The resources of a repeated `create` or `join`, without the empty directories of disks that have a last replica. Such
+/// a disk may only not be mounted, so it takes `host update` to give it up.
+pub async fn without_unmounted(home: &Home, record: &Record, given: &Resources) -> Resources {
+    let mut disks = given.disks.clone();
+    let mut pools = given.pools.clone();
+    for (position, directory) in given.disks.iter().enumerate().rev() {
+        let Some(DiskId(id)) = awaited_at(home, record, given, directory).await else { continue };
+        eprintln!(
+            "holdfast: warning: {} lacks this host's disk {id}, which has the only replica of some groups. Mount that disk, \
+             and repeat this command with it. If it is lost for good, accept the empty one: {}",
+            quote(directory),
+            host_command(home.directory(), &format!("update --disk {}", quote(&resolved(directory))))
+        );
+        if pools.len() == disks.len() {
+            pools.remove(position);
+        }
+        disks.remove(position);
+    }
+    let Resources { address, labels, metrics_port, .. } = given;
+    Resources { disks, pools, address: address.clone(), labels: labels.clone(), metrics_port: *metrics_port }
+}
+
+/// The node's disk at a directory, if it has a last replica, and is in none of the given directories.
+async fn awaited_at(home: &Home, record: &Record, given: &Resources, directory: &Path) -> Option<DiskId> {
+    let config = servers::read_storage(home, record).ok()?;
+    let known =
+        config.disks.iter().find(|disk| is_named(record, disk, directory) && !servers::has_store(&disk.path))?;
+    let id = known.disk_id();
+    let found = stores::of_cluster(home, &given.disks, &record.cluster);
+    if found.iter().any(|(_, owner)| owner.node == config.node_id() && owner.disk == id) {
+        return None;
+    }
+    let view = contact::leaders_view(home).await?;
+    view.nodes.get(&config.id)?.last_replicas.contains(&id).then_some(id)
 }
 
 /// Puts the given disks into the configuration. Returns whether a known one is empty, and has been declared new.

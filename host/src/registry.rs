@@ -324,9 +324,11 @@ impl<'a> Registry<'a> {
     }
 }
 
-/// Only a healthy cluster is known to have all its data, because a node that is down reports no damage.
+/// Only a healthy cluster is known to have all its data, because a node that is down reports no damage. A blocked group
+/// may have no member that could.
 fn lacks_data(findings: &[Finding]) -> Option<bool> {
-    if findings.iter().any(|found| Code::BlocksDamaged.matches(found) || Code::GroupsNeedRecovery.matches(found)) {
+    let signs = [Code::BlocksDamaged, Code::GroupsNeedRecovery, Code::GroupsBlocked, Code::VolumeBlocked];
+    if findings.iter().any(|found| signs.iter().any(|code| code.matches(found))) {
         return Some(true);
     }
     findings.iter().all(|found| found.severity < Severity::Degraded).then_some(false)
@@ -335,4 +337,16 @@ fn lacks_data(findings: &[Finding]) -> Option<bool> {
 /// A host's secret as the metadata service has it.
 pub fn digest(secret: &str) -> String {
     if secret.is_empty() { String::new() } else { ca::sha256(secret.as_bytes()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_hosts_data_is_needless_only_in_a_healthy_cluster_and_needed_beside_a_blocked_group() {
+        let with = |code: Code| lacks_data(&[code.finding("", "", "")]);
+        assert_eq!([Code::Rebuilding, Code::NodeDown].map(with), [Some(false), None]);
+        assert_eq!([Code::BlocksDamaged, Code::GroupsBlocked, Code::VolumeBlocked].map(with), [Some(true); 3]);
+    }
 }

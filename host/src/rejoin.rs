@@ -13,7 +13,7 @@ use crate::caller::{self, Caller, Unanswered};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::{Request, Returning, Welcome};
 use crate::services::{Service, Services};
-use crate::{address, application, contact, credential, leave, offer, restore, servers, start, stores, update};
+use crate::{address, application, contact, credential, disks, leave, offer, restore, servers, start, stores, update};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
@@ -81,7 +81,8 @@ pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJo
         exchange_node(home, &mut record, bearer, &join.resources).await?;
         standing = bearer.poll(&record).await;
     }
-    update::apply(home, &mut record, standing, &join.resources, &[]).await?;
+    let given = disks::without_unmounted(home, &record, &join.resources).await;
+    update::apply(home, &mut record, standing, &given, &[]).await?;
     Ok(Some(record))
 }
 

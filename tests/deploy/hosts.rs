@@ -345,6 +345,8 @@ fn a_disk_with_the_only_replicas_is_known_at_any_path_and_on_any_host() -> Resul
     let (mount_point, disk) = (third.disk("a"), third.disk("b"));
     std::fs::rename(&mount_point, &disk)?;
     says(third.must(&["join", &token, "--address", &third.address, "--disk", &mount_point])?, "has the only replica");
+    // A repeated join does not accept the empty directory either.
+    says(third.must(&["join", &token, "--disk", &mount_point])?, "accept the empty one");
     third.switch_on()?;
     first.shows("[disk_empty]")?;
     // The operator takes it for lost.
