@@ -131,7 +131,7 @@ fn tasks(finding: &Finding) -> &'static [Task] {
     let is_minor = finding.severity <= Severity::Warning;
     match Code::named(&finding.code) {
         Some(Code::NodeDown) if finding.action == AWAITS_HOST => &[Task::AddNode],
-        Some(Code::VotersMissing) if finding.action == LACKS_HOST => &[Task::AddNode],
+        Some(Code::VotersMissing) if finding.action.starts_with(LACKS_HOST) => &[Task::AddNode],
         Some(Code::RemovedHostRuns) if !is_minor => &[Task::AddNode],
         Some(Code::NoSpareHost) if finding.action == SPREAD_VOTES => &[Task::AddVoter],
         Some(Code::NoQuorum) => &[Task::UpdateHere],
@@ -182,7 +182,11 @@ impl Remedies {
                 Task::Update => steps.extend(self.on_host(server, "Or, if its host has another address", "update")),
                 Task::UpdateHere => steps.extend(self.update_here()),
                 Task::ChangeDisk => {
-                    steps.extend(self.on_host(server, "Or, with an empty disk mounted at DIR", "update --disk DIR"));
+                    steps.extend(self.on_host(
+                        server,
+                        "Or, with that disk or an empty one mounted at DIR",
+                        "update --disk DIR",
+                    ));
                     steps.extend(self.on_host(server, "Or go on without the disk at DIR", "update --remove-disk DIR"));
                 }
                 Task::StartUnjoined => steps.extend(self.start_unjoined()),

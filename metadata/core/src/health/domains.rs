@@ -10,7 +10,7 @@ use crate::hosts::machine_of;
 use holdfast_types::{MemberId, NodeId, ShardId, escape};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, ServerRecord, StorageStatus};
 use holdfast_wire::health::{CLUSTER, Finding};
-use holdfast_wire::hosts::{Stage, VOTERS};
+use holdfast_wire::hosts::{HostStatus, Stage, VOTERS};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -73,14 +73,30 @@ fn votes_on_one_machine(seen: &Observation, subject: &str, voters: &[&ServerReco
     let is_needed =
         |name: &&str| running().filter(|server| machine(&server.address) != *name).count() * 2 <= voters.len();
     let machines: BTreeSet<&str> = running().map(|server| machine(&server.address)).collect();
-    let needed: Vec<String> = machines.into_iter().filter(is_needed).map(str::to_owned).collect();
+    let needed: Vec<String> = machines.iter().copied().filter(is_needed).map(str::to_owned).collect();
     let lacks_servers = running().count() < voters.len() && running().count() <= voters.len() / 2 + 1;
     if needed.is_empty() || lacks_servers {
         return None;
     }
     let owner = if subject == CLUSTER { "the metadata" } else { subject };
     let summary = format!("{owner} has no majority without any one of these machines: {}", some_of(&needed));
-    Some(Code::NoSpareHost.finding(subject, summary, SPREAD_VOTES))
+    let can_vote = |one: &HostStatus| {
+        let runs_apart =
+            |node: &StorageStatus| node.id.0 == one.id && node.alive && !machines.contains(machine(&node.address));
+        one.host.stage == Stage::Member && one.host.seat.is_none() && seen.status.storage.iter().any(runs_apart)
+    };
+    let votes_on = |name: &str| voters.iter().filter(|server| machine(&server.address) == name).count();
+    let action = match voters.iter().rfind(|server| votes_on(machine(&server.address)) > 1) {
+        Some(server) if is_of_hosts && seen.hosts.hosts.iter().any(can_vote) => move_vote(server, "machine"),
+        Some(_) | None => SPREAD_VOTES.to_owned(),
+    };
+    Some(Code::NoSpareHost.finding(subject, summary, action))
+}
+
+/// The action for a server of `holdfast host`, whose free vote goes to the host that shares the fewest failure domains.
+fn move_vote(server: &ServerRecord, domain: &str) -> String {
+    let subject = server_subject(server.id);
+    format!("Move the vote of {subject} to another {domain}: holdfast admin metadata remove {}", server.id.0)
 }
 
 /// The finding for a shard of `holdfast host` with a majority in one failure domain, although a host in a further domain
@@ -104,12 +120,7 @@ fn votes_in_one_domain(seen: &Observation, subject: &str, voters: &[&ServerRecor
     let owner = if subject == CLUSTER { "the metadata" } else { subject };
     let summary =
         format!("{owner} has {} of its {} votes in {name} {}", count(value), voters.len(), escape::name(value.0));
-    let action = format!(
-        "Move the vote of {} to another {name}: holdfast admin metadata remove {}",
-        server_subject(server.id),
-        server.id.0
-    );
-    Some(Code::VotesInOneDomain.finding(subject, summary, action))
+    Some(Code::VotesInOneDomain.finding(subject, summary, move_vote(server, name)))
 }
 
 /// Counts the groups that need one machine, because it has several of their replicas.
@@ -155,7 +166,7 @@ mod tests {
     use holdfast_types::{ClusterId, DiskId, Incarnation, MapVersion, ServerId};
     use holdfast_wire::admin::{RebuildStatus, StoragePlace};
     use holdfast_wire::health::Severity;
-    use holdfast_wire::hosts::{Host, HostStatus};
+    use holdfast_wire::hosts::Host;
 
     /// A cluster in which everything runs, with metadata servers and storage nodes on these machines.
     fn cluster(servers: &[&str], nodes: &[&str]) -> Observation {
@@ -223,6 +234,14 @@ mod tests {
             let expected: &[&str] = if is_degraded { &["no_spare_host"] } else { &[] };
             assert_eq!(at_least(Severity::Degraded, &cluster(servers, nodes)), expected, "{servers:?}");
         }
+    }
+
+    #[test]
+    fn a_machines_second_vote_is_moved_once_a_further_machine_has_joined() {
+        let action = |machines: &[&str]| findings(&of_hosts(machines)).remove(0).action;
+        assert_eq!(action(&["a", "b", "b"]), SPREAD_VOTES);
+        assert_eq!(action(&["a", "b", "b", "a"]), SPREAD_VOTES);
+        assert!(action(&["a", "b", "b", "c"]).ends_with("machine: holdfast admin metadata remove 3"));
     }
 
     #[test]

@@ -59,8 +59,13 @@ fn voters_missing(
         false => (shard_subject(shard), shard_subject(shard)),
     };
     let obstacles: Vec<String> = waiting.into_iter().filter_map(obstacle).collect();
+    let has_shrunk = !is_redundant && hosts.hosts.iter().all(|one| one.host.stage == Stage::Member);
+    let or_alone = voters
+        .last()
+        .filter(|_| has_shrunk)
+        .map(|id| format!("{LACKS_HOST} Or go on with a single voter: holdfast admin metadata remove {id}"));
     let (cause, action) = if lacks_hosts {
-        ("too few hosts can vote".into(), LACKS_HOST)
+        ("too few hosts can vote".into(), or_alone.as_deref().unwrap_or(LACKS_HOST))
     } else if obstacles.is_empty() {
         ("more are starting".into(), "Wait. If this lasts, see which hosts have no vote: holdfast host list")
     } else {
@@ -204,7 +209,8 @@ mod tests {
             let finding = with_voters(voters, &three).expect("a finding");
             assert_eq!((finding.severity, finding.action.as_str()), (Severity::Degraded, LACKS_HOST));
         }
-        assert!(with_voters(2, &hosts(2)).is_some(), "nobody chooses two voters");
+        let shrunk = with_voters(2, &hosts(2)).expect("nobody chooses two voters");
+        assert!(shrunk.action.ends_with("a single voter: holdfast admin metadata remove 2"));
         assert_eq!([with_voters(1, &hosts(1)), with_voters(1, &hosts(2))], [None, None]);
     }
 
