@@ -50,8 +50,8 @@ pub async fn without_unmounted(home: &Home, record: &Record, given: &Resources) 
     for (position, directory) in given.disks.iter().enumerate().rev() {
         let Some(DiskId(id)) = awaited_at(home, record, given, directory).await else { continue };
         eprintln!(
-            "holdfast: warning: {} lacks this host's disk {id}, which has the only replica of some groups. Mount that disk, \
-             and repeat this command with it. If it is lost for good, accept the empty one: {}",
+            "holdfast: warning: {} lacks this host's disk {id}, which may have the only replica of some groups. Mount that \
+             disk, and repeat this command with it. If it is lost for good, accept the empty one: {}",
             quote(directory),
             host_command(home.directory(), &format!("update --disk {}", quote(&resolved(directory))))
         );
@@ -64,7 +64,7 @@ pub async fn without_unmounted(home: &Home, record: &Record, given: &Resources) 
     Resources { disks, pools, address: address.clone(), labels: labels.clone(), metrics_port: *metrics_port }
 }
 
-/// The node's disk at a directory, if it has a last replica, and is in none of the given directories.
+/// The node's disk at a directory, if it may have a last replica, and is in none of the given directories.
 async fn awaited_at(home: &Home, record: &Record, given: &Resources, directory: &Path) -> Option<DiskId> {
     let config = servers::read_storage(home, record).ok()?;
     let known =
@@ -74,7 +74,7 @@ async fn awaited_at(home: &Home, record: &Record, given: &Resources, directory: 
     if found.iter().any(|(_, owner)| owner.node == config.node_id() && owner.disk == id) {
         return None;
     }
-    let view = contact::leaders_view(home).await?;
+    let Some(view) = contact::leaders_view(home).await else { return Some(id) };
     view.nodes.get(&config.id)?.last_replicas.contains(&id).then_some(id)
 }
 
