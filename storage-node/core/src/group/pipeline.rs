@@ -802,12 +802,17 @@ pub(crate) fn needs_writable_view(base: &Base, ctx: &Ctx<'_>, origin: Origin, ch
     if origin == Origin::MEMBERS {
         return false;
     }
-    let volume = match change {
-        Change::MarkLost { chunk, .. } | Change::Cut { chunk, .. } | Change::DeleteChunk { chunk } => chunk.volume,
-        Change::Delete { volume, .. } => *volume,
-        _ => return true,
+    let shard = match change {
+        Change::MarkLost { chunk, .. }
+        | Change::Cut { chunk, .. }
+        | Change::CutLost { chunk, .. }
+        | Change::DeleteChunk { chunk } => Some(chunk.volume.shard()),
+        Change::Delete { volume, .. } => Some(volume.shard()),
+        // In a volume with snapshots, a deletion may end with a tombstone, or with nothing left to do.
+        Change::Replace { .. } | Change::Mark => origin.session.service_of(),
+        _ => None,
     };
-    !ctx.map.unmarked.contains(&(volume.shard(), base.group))
+    shard.is_none_or(|shard| !ctx.map.unmarked.contains(&(shard, base.group)))
 }
 
 /// The refusal of a request whose retry has arrived.

@@ -340,3 +340,15 @@ impl Verification {
         GroupBody::Fetch { id, chunk, blocks: self.next_blocks().collect() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::are_given_up;
+    use crate::blocks::{GIVEN_UP_SUM, ZERO_SUM, given_up_sum};
+
+    #[test]
+    fn no_read_waits_for_a_given_up_block_that_a_truncation_has_cut() {
+        assert!(are_given_up(&[(0, GIVEN_UP_SUM), (1, given_up_sum(904))]));
+        assert!(!are_given_up(&[(0, GIVEN_UP_SUM), (1, ZERO_SUM)]));
+    }
+}

@@ -12,12 +12,13 @@ use crate::node::StorageCore;
 use crate::offers;
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
-use holdfast_types::{LogIndex, NodeId, SetId, ShardId};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
-use holdfast_wire::credential::Caller;
+use holdfast_types::{ChunkIndex, Generation, LogIndex, NodeId, SessionId, SetId, ShardId, VolumeId};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::credential::{Caller, MapAccess};
+use holdfast_wire::family::Family;
 use holdfast_wire::group::{CopyRun, Difference, GroupBody, GroupChange, INSPECTION, KeyRange, Origin};
 use holdfast_wire::level::Level;
-use holdfast_wire::map::{NodeRecord, View};
+use holdfast_wire::map::{MapUpdate, NodeRecord, View};
 
 const LENGTH: usize = 2 * BLOCK + 10;
 
@@ -250,5 +251,26 @@ fn a_block_is_not_taken_from_a_disk_that_has_missed_an_append_to_it() {
         let id = rig.ask_with(offers::request(&rig.map, G, op), payload);
         rig.sync();
         assert_eq!(matches!(rig.answers[&id], ChunkAnswer::Done { .. }), is_taken);
+    }
+}
+
+#[test]
+fn a_lone_member_takes_the_deletions_of_a_comparison_also_in_a_volume_with_snapshots() {
+    for (is_unmarked, has_snapshot) in [(true, false), (true, true), (false, true)] {
+        let mut rig = started(view(2, &[1], &[2]), 2, Level::V5, &[]);
+        let (volume, inode) = (CHUNK.volume, CHUNK.inode);
+        let mut family = Family::of(volume);
+        family.seal(volume, VolumeId(volume.0 + 1)).unwrap();
+        let access = MapAccess { families: Vec::from_iter(has_snapshot.then_some(family)), ..MapAccess::default() };
+        rig.map.unmarked.extend(is_unmarked.then_some((ShardId::VOLUMES, G)));
+        rig.map.version = rig.map.version.next();
+        rig.step(Input::MapWithAccess(MapUpdate::Full(rig.map.clone().into()), Box::new(access)));
+        pass(&mut rig, 50);
+        // Like the last request of each trim, it finds nothing to delete.
+        let op = ChunkOp::Delete { volume, inode, generation: Generation(2), from: ChunkIndex(0) };
+        let id = rig.ask(ChunkRequest { session: SessionId::SERVICE, ..rig.request(1, op) });
+        rig.sync();
+        let answer = rig.answers.get(&id);
+        assert_eq!(matches!(answer, Some(ChunkAnswer::Done { .. })), is_unmarked, "{has_snapshot}: {answer:?}");
     }
 }
