@@ -52,6 +52,13 @@ pub(super) fn holders(held: &BTreeMap<NodeId, HeldByNode>) -> BTreeMap<GroupId, 
     holders
 }
 
+/// Whether a group may have taken writes without its members that have answered. That needs `min_in_sync` disks: the
+/// `unseen` members alone, or one of them and others of the `silent` nodes. The latter counts only if those nodes are at
+/// least half of all `nodes`, because otherwise one of those that have answered is expected to have the newest map.
+pub(super) fn may_have_gone_on(unseen: usize, min_in_sync: usize, silent: usize, nodes: usize) -> bool {
+    unseen >= min_in_sync || (unseen > 0 && silent >= min_in_sync && 2 * silent >= nodes)
+}
+
 impl Known<'_> {
     /// A stand-in for the row of a group that was added after the backup of shard 0, and whether the newest map has the
     /// group. If it does not, the members are a guess among the disks with data of its pool, or else among `disks`,

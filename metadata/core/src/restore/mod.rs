@@ -544,6 +544,8 @@ impl Restoration {
         let disks: Vec<MemberId> = present.filter_map(|row| crate::cluster::members(&row.record).next()).collect();
         self.outcome.groups = all.len();
         let seen: BTreeSet<_> = known.holders.values().flatten().map(|(member, _)| home(*member)).collect();
+        let is_heard = |node: NodeId| plan.held.contains_key(&node) || seen.iter().any(|place| place.0 == node);
+        let silent = disks.iter().filter(|disk| !is_heard(disk.node)).count();
         for group in all {
             let row = machine.groups.get(group).map(|row| (row.clone(), true)).or_else(|| known.added(group, &disks));
             let (row, is_known) = row.ok_or_else(|| RestoreError::Rows("no storage node has a disk".into()))?;
@@ -555,8 +557,8 @@ impl Restoration {
             let sources = known.sources(group, &regrouped.row.view);
             let has_answered = regrouped.row.view.in_sync.iter().all(|member| plan.held.contains_key(&member.node));
             let unseen = regrouped.row.view.in_sync.iter().filter(|member| !seen.contains(&home(**member))).count();
-            // Those that were not seen may have taken writes without the others.
-            let is_minority = unseen >= group.set().min_in_sync().unwrap_or(self.settings.min_in_sync) as usize;
+            let min_in_sync = group.set().min_in_sync().unwrap_or(self.settings.min_in_sync) as usize;
+            let is_minority = groups::may_have_gone_on(unseen, min_in_sync, silent, disks.len());
             if !sources.is_empty() && (!is_minority || plan.has_old_node) {
                 self.decided.sources.insert(group, sources);
             } else if has_answered && sources.is_empty() && self.history.later_loss(group.set()).is_some() {

@@ -1,6 +1,6 @@
 //! Tests of how a restore chooses a group's members.
 
-use super::groups::{Known, Regrouped, holders};
+use super::groups::{Known, Regrouped, holders, may_have_gone_on};
 use super::leap::Leap;
 use crate::cluster::groups::views::is_valid;
 use crate::tables::cluster::GroupRow;
@@ -125,4 +125,13 @@ fn possibly_syncing_replica_is_unknown_even_if_newest() {
     // A proven replica is preferred to it.
     let regrouped = regroup(None, &said(&[(1, 1, (7, 7)), (2, 2, (7, 7)), (4, 1, (7, 7))]));
     assert_eq!((nodes(&regrouped.row.view.in_sync), regrouped.unknown), (vec![1], false));
+}
+
+#[test]
+fn a_replica_may_be_outdated_if_the_silent_nodes_could_have_rebuilt_its_group() {
+    assert!(may_have_gone_on(2, 2, 2, 10), "two of three members");
+    assert!(may_have_gone_on(1, 2, 2, 3), "one of two members, and a node to rebuild on");
+    assert!(!may_have_gone_on(1, 2, 1, 3), "one node alone takes no writes");
+    assert!(!may_have_gone_on(1, 2, 2, 10), "most nodes have shown their maps");
+    assert!(!may_have_gone_on(0, 1, 2, 3), "nothing is rebuilt without a member");
 }
