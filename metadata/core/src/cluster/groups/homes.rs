@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 impl GroupRow {
     /// The row as input to placement.
     pub(crate) fn placed(&self) -> Placed<'_> {
-        Placed { homes: &self.homes, leaving: &self.leaving, view: &self.view }
+        Placed { homes: &self.homes, leaving: &self.leaving, view: &self.view, held: &[] }
     }
 
     /// Whether every home is in sync.

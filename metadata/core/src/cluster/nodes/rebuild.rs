@@ -16,9 +16,9 @@ use crate::cluster::liveness::heard::DiskHealth;
 use crate::cluster::liveness::slow::Slow;
 use crate::cluster::placement::moves::{Pace, Placed, Plan, plan};
 use crate::cluster::placement::{Disk, LEVELS, Place, PlacementState, Topology, named_domain};
-use crate::command::Move;
+use crate::command::{Move, home};
 use crate::tables::cluster::NodeRow;
-use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, PoolId};
+use holdfast_types::{DiskId, GroupId, Incarnation, MemberId, NodeId, PoolId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
 use holdfast_wire::metadata::DiskState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +52,8 @@ struct Question {
     pools: BTreeMap<PoolId, PoolDisks>,
     /// The number of changes to group rows.
     rows: u64,
+    /// See [`Placed::held`].
+    held: BTreeMap<GroupId, Vec<Place>>,
 }
 
 /// The disks of a pool.
@@ -208,7 +210,7 @@ impl Rebuild {
     /// Returns the next moves and stores the rest of the plan.
     fn plan_moves(&mut self, live: Liveness<'_>, slow: &Slow) -> Vec<Move> {
         let machine = live.machine;
-        let question = Question { pools: self.disks(live, slow), rows: machine.groups.changes() };
+        let question = Question { pools: self.disks(live, slow), rows: machine.groups.changes(), held: held(live) };
         if self.rests.as_ref() == Some(&question) {
             return Vec::new();
         }
@@ -220,7 +222,9 @@ impl Rebuild {
                 let topology = Topology::new(disks.clone(), part.len(), machine.replicas(range.set));
                 let first = range.set.group(part.start);
                 let rows = machine.groups.starting_at(first).take(part.len());
-                let groups: Vec<Placed<'_>> = rows.map(|(_, row)| row.placed()).collect();
+                let held = |group: GroupId| question.held.get(&group).map(Vec::as_slice).unwrap_or_default();
+                let groups: Vec<Placed<'_>> =
+                    rows.map(|(group, row)| Placed { held: held(group), ..row.placed() }).collect();
                 found.add(first, plan(&topology, &groups, pace, !is_disturbed));
             }
         }
@@ -261,6 +265,16 @@ fn places(live: Liveness<'_>) -> BTreeMap<Place, u64> {
         }
     }
     places
+}
+
+/// For each group, the disks that keep given-up blocks of it, according to its primary.
+fn held(live: Liveness<'_>) -> BTreeMap<GroupId, Vec<Place>> {
+    let reports = live.heard().iter().filter(|(node, _)| !live.is_silent(**node));
+    let mut all: BTreeMap<GroupId, Vec<Place>> = BTreeMap::new();
+    for (group, member) in reports.flat_map(|(_, heard)| &heard.extras.kept.0) {
+        all.entry(*group).or_default().push(home(*member));
+    }
+    all
 }
 
 /// Whether a disk has too little space to take new groups.

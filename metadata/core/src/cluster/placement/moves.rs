@@ -26,6 +26,8 @@ pub(crate) struct Placed<'a> {
     pub(crate) homes: &'a [Place],
     pub(crate) leaving: &'a [Place],
     pub(crate) view: &'a View,
+    /// The disks that keep given-up blocks of the group. Nothing is copied to them until an operator has decided.
+    pub(crate) held: &'a [Place],
 }
 
 impl Placed<'_> {
@@ -189,6 +191,8 @@ impl Search<'_> {
                 if !here && copied && matches!(stand, PlacementState::In | PlacementState::Keeps) {
                     if has_source {
                         *self.taking.entry(place.0).or_default() += 1;
+                    }
+                    if has_source && !group.held.contains(place) {
                         *self.giving.entry(group.view.primary.node).or_default() += 1;
                     }
                     *self.plan.filling.entry(*place).or_default() += 1;

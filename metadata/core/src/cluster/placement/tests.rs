@@ -59,8 +59,12 @@ impl Pool {
             View { epoch: Epoch(1), primary: in_sync[0], in_sync, syncing: Vec::new() }
         };
         let views: Vec<View> = self.homes.iter().map(view).collect();
-        let placed: Vec<Placed<'_>> =
-            self.homes.iter().zip(&views).map(|(homes, view)| Placed { homes, leaving: &[], view }).collect();
+        let placed: Vec<Placed<'_>> = self
+            .homes
+            .iter()
+            .zip(&views)
+            .map(|(homes, view)| Placed { homes, leaving: &[], view, held: &[] })
+            .collect();
         plan(&self.topology(), &placed, PACE, true)
     }
 
@@ -284,11 +288,30 @@ fn silent_node_does_not_delay_another_rebuild() {
             View { epoch: Epoch(1), primary: in_sync[0], in_sync, syncing: Vec::new() }
         })
         .collect();
-    let placed = |(homes, view)| Placed { homes, leaving: &[], view };
+    let placed = |(homes, view)| Placed { homes, leaving: &[], view, held: &[] };
     let homes = pool.homes.iter().map(Vec::as_slice);
     let placed: Vec<Placed<'_>> = homes.zip(&views).map(placed).collect();
     let plan = plan(&pool.topology(), &placed, PACE, false);
     assert!(plan.lost > 100 && plan.moves.len() >= 3 * PACE.per_node as usize, "{plan:?}");
+}
+
+#[test]
+fn a_disk_that_keeps_given_up_blocks_holds_up_no_rebuild_of_other_groups() {
+    let place = |node| (NodeId(node), DiskId(1));
+    let member = |node| MemberId { node: NodeId(node), disk: DiskId(1), incarnation: Incarnation(1) };
+    let view = |syncing| View { epoch: Epoch(1), primary: member(1), in_sync: vec![member(1)], syncing };
+    let mut disks: Vec<Disk> = (1..=4).map(|node| disk(node, 1, GIB, &[])).collect();
+    disks[2].stand = PlacementState::Out;
+    let (returned, lost) = ([place(1), place(2)], [place(1), place(3)]);
+    let (filling, alone) = (view(vec![member(2)]), view(Vec::new()));
+    let targets = |held: &[Place]| {
+        let mut groups = vec![Placed { homes: &returned, leaving: &[], view: &filling, held }; PACE.per_node as usize];
+        groups.push(Placed { homes: &lost, leaving: &[], view: &alone, held: &[] });
+        let moves = plan(&Topology::new(disks.clone(), groups.len(), 2), &groups, PACE, true).moves;
+        moves.iter().map(|one| one.to).collect::<Vec<_>>()
+    };
+    assert!(targets(&[]).is_empty(), "node 1 sends as many groups as it may");
+    assert_eq!(targets(&[place(2)]), [place(4)]);
 }
 
 /// Prints the encoded size of the map.
