@@ -182,6 +182,7 @@ fn a_node_that_returns_keeps_the_last_copy_and_its_salvage_undoes_no_later_chang
     lab.restart("storage-1").expect("ready");
     await_finding(&lab, "disk 1 of storage node 1 has blocks that were given up");
     assert!(!lab.status().expect("a status")["findings"].to_string().contains("accept-zeros"));
+    lab.refuses("volume accept-zeros main", "storage salvage");
     assert!(!fsck(&lab).contains("group"), "a kept replica is no leftover");
     let said = lab.run("storage salvage");
     assert!(said.contains("may be outdated") && said.contains("main:/kept") && !said.contains("still"), "{said}");

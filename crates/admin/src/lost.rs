@@ -166,10 +166,10 @@ fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
                 .into()
         }
         Cause::GivenUp => format!(
-            "If a disk with the data still works, start its node. If the disk was replaced or its node removed, run: \
-             holdfast admin storage salvage --disk DIR. A standby fetches the data again by itself. Otherwise restore or remove the files that \
-             `holdfast admin fsck` lists, and delete the snapshots that have them. To read zeros instead: holdfast \
-             admin volume accept-zeros {}",
+            "If a disk with the data still works, start its node. If the disk was replaced or its node removed, run \
+             `holdfast admin storage salvage --disk DIR`. A standby fetches the data again by itself. Otherwise restore \
+             or remove the files that `holdfast admin fsck` lists, and delete the snapshots that have them. To read zeros \
+             instead: holdfast admin volume accept-zeros {}",
             quote(volume)
         ),
     }

@@ -213,7 +213,7 @@ pub enum StorageCommand {
         #[arg(long)]
         accept_data_loss: bool,
     },
-    /// Take given-up blocks back from the disks that have returned with them. Needs feature level 5.
+    /// Take given-up blocks back from the disks that have returned with them. Needs feature level 5, except with --drop.
     ///
     /// No later write, truncation or removal is undone. The bytes are as their disk last had them, so they may be
     /// outdated. Start every disk that still works first, because each block comes from the newest one.

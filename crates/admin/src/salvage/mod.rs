@@ -48,7 +48,6 @@ type Replicas = BTreeSet<(GroupId, MemberId)>;
 pub(crate) async fn take_back(cluster: &Cluster, id: ClusterId, disks: &[PathBuf]) -> Result<(Value, String)> {
     let map = ask_map(cluster).await?;
     map.level().require(Feature::TakingBack)?;
-    ensure!(map.unmarked.is_empty(), "given-up data is still being marked; see `holdfast admin status`, and try again");
     let disks = disks.iter().map(|path| source::open(path, id)).collect::<Result<Vec<_>>>()?;
     let unused: Vec<_> = disks.iter().flat_map(Source::of_unused).collect();
     for node in map.nodes.values().filter(|node| !node.alive) {
@@ -73,6 +72,12 @@ pub(crate) async fn take_back(cluster: &Cluster, id: ClusterId, disks: &[PathBuf
             (0, Some(_)) => sleep(PAUSE).await,
             _ => deadline = Instant::now() + PATIENCE,
         }
+    }
+    if !map.unmarked.is_empty() {
+        eprintln!(
+            "holdfast: warning: groups that were not marked or compared yet may have been left out. Keep the disks, and \
+             run this again once `holdfast admin status` no longer names such groups"
+        );
     }
     Ok(report(blocks, &before, &given_up_files(cluster).await?))
 }
@@ -150,7 +155,7 @@ async fn round(cluster: &Cluster, unused: &[(GroupId, Source)], tally: &mut Tall
     let running = kept(cluster, &map).await?.into_iter().map(|(group, member)| (group, Source::Running(member)));
     let mut sources: BTreeMap<GroupId, Vec<Source>> = BTreeMap::new();
     for (group, source) in running.chain(unused.iter().cloned()) {
-        if map.view(group).is_some_and(|view| is_up(&map, view.primary.node)) {
+        if !map.is_unmarked(group) && map.view(group).is_some_and(|view| is_up(&map, view.primary.node)) {
             sources.entry(group).or_default().push(source);
         }
     }
@@ -196,9 +201,14 @@ impl Round {
             candidates.push(((theirs.iter().map(|version| version.number).max(), offered), source, offers));
         }
         candidates.sort_by_key(|(rank, ..)| std::cmp::Reverse(*rank));
-        for (_, source, offers) in candidates {
+        for (at, (rank, source, offers)) in candidates.iter().enumerate() {
+            for (rival_rank, rival, rival_offers) in &candidates[at + 1..] {
+                if rival_rank == rank && rival_offers == offers {
+                    self.ensure_same(marked, source, rival, offers).await?;
+                }
+            }
             let mut taken = 0;
-            for offer in &offers {
+            for offer in offers {
                 taken += self.take_offer(marked, source, offer).await?;
             }
             // The next round sees the forks, and the blocks that are left.
@@ -208,6 +218,26 @@ impl Round {
             ensure!(offers.iter().all(|offer| offer.to == chunk.born), "{chunk} has been split");
         }
         Ok(0)
+    }
+
+    /// Fails if two disks with the same operations and offers have different bytes. One of them was being resynced, and
+    /// no disk records that. To take its bytes would let the intact one be overwritten.
+    async fn ensure_same(&self, marked: &DamagedChunk, one: &Source, other: &Source, offers: &[Offer]) -> Result<()> {
+        let DamagedChunk { group, chunk, .. } = *marked;
+        for offer in offers {
+            for range in offer.ranges() {
+                let ours = one.read(&self.cluster, &self.map, group, chunk.at(offer.from), range.clone()).await?;
+                let theirs = other.read(&self.cluster, &self.map, group, chunk.at(offer.from), range).await?;
+                ensure!(
+                    agree(&ours, &theirs),
+                    "{} and {} have different bytes in {chunk}, so one of them was being resynced when it stopped. Stop \
+                     that disk's node, or leave out its --disk",
+                    one.name(),
+                    other.name()
+                );
+            }
+        }
+        Ok(())
     }
 
     async fn take_offer(&self, marked: &DamagedChunk, source: &Source, offer: &Offer) -> Result<u64> {
@@ -258,6 +288,14 @@ impl Round {
     }
 }
 
+/// Whether the blocks that are in both ascending lists are equal.
+fn agree(ours: &[(u32, Bytes)], theirs: &[(u32, Bytes)]) -> bool {
+    ours.iter().all(|(block, bytes)| {
+        let found = theirs.binary_search_by_key(block, |(block, _)| *block).ok();
+        found.is_none_or(|at| theirs[at].1 == *bytes)
+    })
+}
+
 async fn given_up_files(cluster: &Cluster) -> Result<Vec<LostFile>> {
     let mut files = lost::find(cluster, &ask_map(cluster).await?, PATIENCE).await?.files;
     files.retain(|file| file.cause == Cause::GivenUp);
@@ -283,4 +321,17 @@ fn report(blocks: u64, before: &[LostFile], after: &[LostFile]) -> (Value, Strin
         lines.push("A disk that the status still names has only parts of blocks; --drop lets it serve again".into());
     }
     (json!({ "blocks": blocks, "files": files, "files_left": after.len() }), lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_disks_agree_unless_a_block_that_both_can_read_differs() {
+        let block = |number: u32, text: &'static str| (number, Bytes::from_static(text.as_bytes()));
+        let intact = [block(0, "old"), block(1, "old and new")];
+        assert!(agree(&intact, &intact[1..]) && agree(&intact[1..], &intact));
+        assert!(!agree(&intact, &[block(0, "old"), block(1, "\0\0\0 and new")]));
+    }
 }

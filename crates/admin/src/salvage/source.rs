@@ -4,6 +4,7 @@ use crate::common::SERVER_TIMEOUT;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use holdfast_client::Cluster;
+use holdfast_metadata_server::health::disk_subject;
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::unused_disk::{DiskReader, UnusedDisk};
 use holdfast_types::{ChunkKey, ClusterId, GroupId, MemberId, NodeId};
@@ -16,11 +17,12 @@ use std::path::{Path, PathBuf};
 #[derive(Clone)]
 pub(super) enum Source {
     Running(MemberId),
-    Unused(DiskReader),
+    /// With the node that it belonged to.
+    Unused(NodeId, DiskReader),
 }
 
-/// Opens the store of this cluster in a directory, or the only one directly below it.
-pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<UnusedDisk> {
+/// Opens the store of this cluster in a directory, or the only one directly below it. Returns its node too.
+pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(NodeId, UnusedDisk)> {
     let failed = || format!("cannot read the disk {}", path.display());
     let below = std::fs::read_dir(path).with_context(failed)?.flatten().map(|entry| entry.path());
     let store = |path: PathBuf| Some((DiskIdentity::of_directory(&path)?, path));
@@ -34,6 +36,7 @@ pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<UnusedDisk> {
     match own.as_slice() {
         [] => bail!("{}: it belongs to another cluster", failed()),
         [(identity, path)] => UnusedDisk::open(path, *identity)
+            .map(|disk| (identity.node, disk))
             .with_context(|| format!("{}, which must be writable and used by no node", failed())),
         [(_, first), ..] => {
             bail!("{}: it has the data of several nodes. Name each, such as {}", failed(), first.display())
@@ -58,8 +61,15 @@ pub(super) async fn ask(
 
 impl Source {
     /// A disk as a source for each of its groups.
-    pub(super) fn of_unused(disk: &UnusedDisk) -> Vec<(GroupId, Self)> {
-        disk.groups().into_iter().map(|group| (group, Self::Unused(disk.reader()))).collect()
+    pub(super) fn of_unused((node, disk): &(NodeId, UnusedDisk)) -> Vec<(GroupId, Self)> {
+        disk.groups().into_iter().map(|group| (group, Self::Unused(*node, disk.reader()))).collect()
+    }
+
+    pub(super) fn name(&self) -> String {
+        match self {
+            Self::Running(member) => disk_subject(member.node, member.disk),
+            Self::Unused(node, _) => format!("the former disk of storage node {}", node.0),
+        }
     }
 
     pub(super) async fn list(
@@ -70,7 +80,7 @@ impl Source {
         chunk: ChunkKey,
     ) -> Result<Vec<IntactVersion>> {
         match *self {
-            Self::Unused(ref reader) => Ok(reader.list_intact(group, chunk)?),
+            Self::Unused(_, ref reader) => Ok(reader.list_intact(group, chunk)?),
             Self::Running(member) => {
                 match ask(cluster, map, member.node, AdminRequest::ListIntact { member, group, chunk }).await? {
                     AdminAnswer::Intact(versions) => Ok(versions),
@@ -89,7 +99,7 @@ impl Source {
         blocks: Range<u32>,
     ) -> Result<Vec<(u32, Bytes)>> {
         match *self {
-            Self::Unused(ref reader) => Ok(reader.read_intact(group, chunk, blocks)?),
+            Self::Unused(_, ref reader) => Ok(reader.read_intact(group, chunk, blocks)?),
             Self::Running(member) => {
                 match ask(cluster, map, member.node, AdminRequest::ReadBlocks { member, group, chunk, blocks }).await? {
                     AdminAnswer::Blocks(blocks) => Ok(blocks),

@@ -6,7 +6,7 @@ use holdfast_types::{DiskId, NodeId, SetId, readable};
 use holdfast_wire::admin::{DiskStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::evidence::{BlockedGroups, Risk};
 use holdfast_wire::health::{CLUSTER, Finding, Severity, volume_subject};
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -18,7 +18,8 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
             findings.extend(damage(seen, node, disk.id));
         }
     }
-    findings.extend(seen.kept.iter().map(|(disk, groups)| kept(seen, *disk, groups.len())));
+    let absent: Vec<NodeId> = seen.status.storage.iter().filter(|it| !it.alive).map(|it| it.id).collect();
+    findings.extend(seen.kept.iter().map(|(disk, groups)| kept(seen.level, &absent, *disk, groups.len())));
     if !seen.unmarked.is_empty() {
         let summary =
             format!("{} groups were given up, and the data that they lack is being marked", seen.unmarked.len());
@@ -123,10 +124,10 @@ fn is_data_missing(seen: &Observation) -> bool {
         || seen.status.storage.iter().filter(|node| node.alive).any(has_damage)
 }
 
-fn kept(seen: &Observation, (node, disk): (NodeId, DiskId), groups: usize) -> Finding {
+fn kept(level: Level, down: &[NodeId], (node, disk): (NodeId, DiskId), groups: usize) -> Finding {
     let subject = disk_subject(node, disk);
     let summary = format!("{subject} has blocks that were given up, in {groups} groups");
-    let action = match seen.level.has(Feature::TakingBack) {
+    let action = match level.has(Feature::TakingBack) {
         true => {
             "Take them back, which replaces no later write. They may be outdated; with --drop they are deleted \
              instead: holdfast admin storage salvage"
@@ -136,7 +137,7 @@ fn kept(seen: &Observation, (node, disk): (NodeId, DiskId), groups: usize) -> Fi
              finish the upgrade: holdfast admin upgrade finalize"
         }
     };
-    let down: Vec<String> = seen.status.storage.iter().filter(|it| !it.alive).map(|it| node_subject(it.id)).collect();
+    let down: Vec<String> = down.iter().copied().map(node_subject).collect();
     let first = match down.as_slice() {
         [] => String::new(),
         down => {
@@ -335,4 +336,19 @@ pub fn rebuild_summary(rebuild: &RebuildStatus) -> Option<String> {
             bytes_left >> 20
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_for_a_kept_disk_begins_with_the_nodes_that_are_down_and_fits_the_level() {
+        let action = |level, down: &[NodeId]| kept(level, down, (NodeId(1), DiskId(1)), 2).action;
+        assert!(action(Level::V5, &[]).starts_with("Take them back"));
+        let waits = action(Level::V5, &[NodeId(3)]);
+        assert!(waits.starts_with("First start storage node 3") && waits.ends_with("holdfast admin storage salvage"));
+        let before = action(Level::V4, &[]);
+        assert!(before.contains("salvage --drop") && before.ends_with("holdfast admin upgrade finalize"), "{before}");
+    }
 }
