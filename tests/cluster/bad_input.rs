@@ -311,6 +311,20 @@ fn flags_take_common_spellings_and_names_are_printed_escaped() {
 }
 
 #[test]
+fn init_on_two_machines_warns_and_labels_each_node_with_its_machine() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let cluster = folder.path().join("cluster");
+    let mut init = Command::new(holdfast().expect("built"));
+    let said = run(init.arg("init").arg(&cluster).args(["--address", "a:7000,b:7000"]), LIMIT).expect("run");
+    assert!(said.success && said.stderr.contains("two machines: NOT redundant"), "{}", said.stderr);
+    for (node, machine) in [("storage-1", "a"), ("storage-2", "b"), ("storage-3", "a")] {
+        let text = std::fs::read_to_string(cluster.join(node).join("config.toml")).expect("read");
+        let config: toml::Table = text.parse().expect("valid");
+        assert_eq!(config["labels"][0].as_array(), Some(&vec!["host".into(), machine.into()]), "{text}");
+    }
+}
+
+#[test]
 fn a_mount_without_a_cluster_file_is_a_usage_error() {
     let status = |arguments: &[&str]| {
         let mut mount = Command::new(holdfast().expect("built"));
