@@ -1,6 +1,6 @@
 //! Events for the operator's log and metrics. No behaviour depends on them.
 
-use holdfast_types::{SessionId, VolumeId};
+use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::metadata::ClientRecord;
 use std::time::Duration;
@@ -32,6 +32,15 @@ pub enum Report {
     AdmissionDelayed(String),
     /// An event that this server has noted for the cluster's list.
     Event(Box<ClusterEvent>),
+    /// A comparison after a metadata restore removes bytes that were written above a file's restored size.
+    Shortened {
+        /// The file's volume.
+        volume: VolumeId,
+        /// The file.
+        inode: InodeId,
+        /// How far the bytes reach beyond the size.
+        bytes: u64,
+    },
 }
 
 /// The kind of lease that was recalled.

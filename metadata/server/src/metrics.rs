@@ -252,6 +252,10 @@ impl Metrics {
             Report::Admission(text) => tracing::warn!("{text}"),
             Report::AdmissionDelayed(text) => tracing::info!("{text}"),
             Report::Event(event) => say_event(event),
+            Report::Shortened { volume, inode, bytes } => {
+                let (volume, inode) = (volume.0, inode.0);
+                tracing::warn!(volume, inode, bytes, "removing what was appended to a file after the restored backup");
+            }
             Report::TakenOver(takeover) => {
                 self.takeovers.observe(takeover.cause.name(), takeover.took, false);
                 say_taken_over(takeover);

@@ -5,6 +5,7 @@ use super::restore::{backup, plan, restored_with};
 use super::snapshots::{clone, mount, take, unmount};
 use super::{World, levels, name};
 use crate::api::{Caller, ticks};
+use crate::report::Report;
 use crate::restore::Plan;
 use holdfast_types::limits::{CHUNK_BYTES, NODE_TTL};
 use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, NodeId, OpNumber, SessionId, ShardId};
@@ -182,6 +183,7 @@ fn what_lies_above_a_file_is_cut_if_a_mount_may_have_cached_its_size() {
     world.storage.values_mut().for_each(|node| node.alive = true);
     bring_back(&mut world);
     assert_eq!((world.attributes(session, grown).size, shortened(&world)), (100, [grown].into()));
+    assert!(world.reports.contains(&Report::Shortened { volume: MAIN, inode: grown, bytes: 4900 }));
 }
 
 #[test]

@@ -12,10 +12,11 @@ use super::comparison::{Changes, Comparison};
 use super::dispatch::Dispatcher;
 use super::jobs::{Finding, Job, Target};
 use super::marks::{PAGE_MAX, first_inode};
-use crate::api::ticks;
+use crate::api::{Effect, ticks};
 use crate::command::{FamilyCommand, VolumesCommand};
 use crate::error::Applied;
 use crate::forwards::ShardRequest;
+use crate::report::Report;
 use crate::tables::loss::UNCOMPARED;
 use crate::txn::Txn;
 use crate::volumes::context::VolumesContext;
@@ -105,6 +106,8 @@ struct Walk {
     offset: u64,
     /// The tick at which it stops waiting for groups, or reports again.
     due: u64,
+    /// What the planned changes have yet to tell the operator.
+    reports: Vec<Report>,
 }
 
 /// What a walk does next.
@@ -118,7 +121,16 @@ impl Walk {
     fn new(set: SetId, groups: impl Iterator<Item = GroupId>) -> Self {
         let groups = groups.map(|group| (group, None)).collect();
         let next = Some((VolumeId(0), InodeId(0)));
-        Self { set, groups, stored: BTreeMap::new(), next, page: VecDeque::new(), offset: 0, due: 0 }
+        Self {
+            set,
+            groups,
+            stored: BTreeMap::new(),
+            next,
+            page: VecDeque::new(),
+            offset: 0,
+            due: 0,
+            reports: Vec::new(),
+        }
     }
 
     fn advance(&mut self, cx: &mut VolumesContext<'_>) -> Changes {
@@ -129,6 +141,7 @@ impl Walk {
         match cx.look(|txn| self.step(cx, txn)).unwrap_or_default() {
             Some(Step::Ask(changes)) => {
                 self.due = cx.ticks + PATIENCE_TICKS;
+                cx.out.extend(self.reports.drain(..).map(Effect::Report));
                 return changes;
             }
             Some(Step::Propose(command)) => cx.propose_own(Work::Compared, command),
@@ -236,6 +249,9 @@ impl Walk {
         let mut count = 0;
         while let Some((inode, stored)) = self.page.front().filter(|_| count < PAGE_MAX) {
             let (ops, next) = comparison.changes(txn, *inode, stored, self.offset)?;
+            if ops.iter().any(|(_, op)| matches!(op, ChunkOp::Cut { .. } | ChunkOp::Delete { .. })) {
+                self.reports.extend(comparison.shortened(txn, *inode, stored)?);
+            }
             count += ops.len();
             for (place, op) in ops {
                 changes.entry(place).or_default().push_back(op);

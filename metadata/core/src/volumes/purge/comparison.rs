@@ -16,6 +16,7 @@ use crate::command::Grown;
 use crate::contents::Contents;
 use crate::error::Applied;
 use crate::leftovers::{self, InodeVersions, Leftover};
+use crate::report::Report;
 use crate::tables::inode::InodeRow;
 use crate::tables::purge::TrimRow;
 use crate::tables::versions::{self, FamilyRow};
@@ -126,6 +127,20 @@ impl<'a> Comparison<'a> {
             }
         }
         Ok((ops, rest.map(|next| next - next % CHUNK_BYTES)))
+    }
+
+    /// The reports of the written bytes that a file's cuts remove.
+    pub(super) fn shortened(&self, txn: &Txn<'_>, inode: InodeId, stored: &[StoredVersion]) -> Applied<Vec<Report>> {
+        let rows = InodeVersions::read(txn, self.members.family(), inode)?;
+        let report = |file: Version<'_>| {
+            let bytes = file.contents.written_end().saturating_sub(file.row.size);
+            (bytes > 0 && self.is_volume(file.member)).then_some(Report::Shortened {
+                volume: file.member,
+                inode,
+                bytes,
+            })
+        };
+        Ok(self.versions(&rows, stored).into_iter().filter_map(report).collect())
     }
 
     /// Removes what lies above a volume's file, which would show if the file grew.
