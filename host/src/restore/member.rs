@@ -94,6 +94,7 @@ fn abandon(home: &Home, record: &mut Record, own: &Pending) -> Result<()> {
 /// Puts the given address, disks and labels into the record, and returns the node's configuration with them.
 pub(super) async fn resettle(home: &Home, record: &mut Record, given: &Resources) -> Result<Config> {
     let before = record.offer.clone().context("this host only mounts; run this command on a host with a data disk")?;
+    let given = &disks::without_unmounted(home, record, given).await;
     let offer = before.changed(given, contact::has_address(home, record), address::main)?;
     let mut config = servers::read_storage(home, record)?;
     if offer.storage_address != before.storage_address {
