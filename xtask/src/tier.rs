@@ -102,7 +102,7 @@ mod tests {
         for name in ONLY_LONG {
             let (module, test) = name.split_once("::").unwrap_or(("main", name));
             let has_it = |suite: &&str| read(&format!("tests/{suite}/{module}.rs")).contains(&format!("fn {test}"));
-            assert!(["applications", "cluster", "posix"].iter().any(has_it), "{name} does not exist");
+            assert!(["applications", "cluster", "deploy", "posix"].iter().any(has_it), "{name} does not exist");
             assert!(!promises.contains(&format!("/{module}.rs::{test}")), "{name} is the test of a promise");
         }
     }

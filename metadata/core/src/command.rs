@@ -358,7 +358,8 @@ pub(crate) enum HostCommand {
     Amend(Box<Amendment>),
     /// Gives a host a credential.
     Issue { version: LogIndex, host: u64, purpose: Purpose },
-    /// Records a metadata server's new address. Feature level 5.
+    // ---- feature level 5 ----
+    /// Records a metadata server's new address.
     MoveServer { server: ServerId, address: String },
 }
 

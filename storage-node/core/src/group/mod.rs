@@ -87,7 +87,7 @@ pub(crate) struct Group {
     discarded: bool,
     /// In `Role::Outside`: whether the primary still needs the local replica.
     release: Release,
-    /// In `Role::Outside`: this disk has left a view in which the next primary was in sync beside it.
+    /// In `Role::Outside`: this disk has left a view in which the next primary was in sync, and has no data from before it.
     has_handed_over: bool,
     /// This disk has had data since before its resync, and no primary has inspected it.
     is_uninspected: bool,
@@ -134,7 +134,8 @@ impl Group {
         self.discarded = false;
         self.release = Release::default();
         if before.has(primary_before) {
-            self.has_handed_over = [primary_before, view.primary].iter().all(|member| before.in_sync.contains(member));
+            let has_nothing_else = before.in_sync.contains(&primary_before) || !self.is_uninspected;
+            self.has_handed_over = has_nothing_else && before.in_sync.contains(&view.primary);
         }
         self.is_uninspected |= before.in_sync.contains(&primary_before);
         let is_unmarked = ctx.map.is_unmarked(self.base.group);
