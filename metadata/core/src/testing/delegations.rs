@@ -25,6 +25,7 @@ impl World {
             | Report::Recalled { .. }
             | Report::Admission(_)
             | Report::AdmissionDelayed(_)
+            | Report::Shortened { .. }
             | Report::Event(_) => None,
         });
         told.collect()
