@@ -54,6 +54,11 @@ pub fn has_store(path: &Path) -> bool {
     DiskIdentity::of_directory(path).is_some()
 }
 
+/// Whether a node waits for a disk to be mounted at this directory.
+pub fn is_awaited(path: &Path) -> bool {
+    home::entries(path, |name| !name.starts_with('.')).is_empty()
+}
+
 /// Whether a running node uses a directory.
 pub fn is_open(path: &Path) -> bool {
     File::open(path.join(STORE_LOCK)).is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))

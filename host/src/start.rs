@@ -2,7 +2,7 @@
 
 use crate::findings::Growth;
 use crate::home::{Home, Record};
-use crate::paths::quote;
+use crate::paths::{host_command, quote};
 use crate::services::{Service, Services};
 use crate::{contact, servers, stores};
 use anyhow::{Result, bail, ensure};
@@ -76,6 +76,15 @@ pub async fn report(home: &Home, record: &Record, services: &Services<'_>) -> Re
     let Some(node) = record.storage.filter(|_| services.has_systemd()) else { return Ok(()) };
     if record.is_moving && !record.former_addresses.is_empty() {
         eprintln!("The cluster serves once most voters know the new addresses; see `holdfast admin status`.");
+        return Ok(());
+    }
+    let disks = servers::configured_disks(home, record)?;
+    if let Some(disk) = disks.first().filter(|_| disks.iter().all(|disk| servers::is_awaited(disk))) {
+        let disk = quote(&servers::as_given(record, disk)).to_string();
+        let update = host_command(home.directory(), &format!("update --disk {disk}"));
+        eprintln!(
+            "Not ready yet: storage node {node} waits for {disk}. Mount that disk, or accept the empty one: {update}"
+        );
         return Ok(());
     }
     let status = wait(home, record, node).await?;

@@ -66,8 +66,9 @@ class Operator:
     def voters(self, status: Status) -> list[Machine]:
         """The operator's hosts that run and have a vote."""
         servers = [server for server in status["metadata"] if (server["place"], server["state"]) == ("voter", "up")]
-        addresses = {server["address"].partition(":")[0] for server in servers}
-        return [host for host in self._hosts if host.address in addresses and host.is_on()]
+        # Before an upgrade is finalized, status shows the former address of a server that has moved.
+        ids = [str(server["id"]) for server in servers]
+        return [host for host in self._hosts if host.is_on() and any(host.has_server("metadata", id) for id in ids)]
 
     def _type(self, machine: Machine, command: list[str]) -> Answer:
         if self.interruption is not None and command[1] == "host" and command[2] != "token":

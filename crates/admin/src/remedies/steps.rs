@@ -2,7 +2,9 @@
 
 use super::runner::Runner;
 use holdfast_host::Managed;
-use holdfast_metadata_server::health::{AWAITS_HOST, IS_REPLACED, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY};
+use holdfast_metadata_server::health::{
+    AWAITS_HOST, DISK_FIRST, IS_REPLACED, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY,
+};
 use holdfast_metadata_server::health::{Code, shard_subject};
 use holdfast_setup::layout::kind_and_id;
 use holdfast_setup::pods::Pods;
@@ -138,6 +140,7 @@ fn tasks(finding: &Finding) -> &'static [Task] {
         // Its data is elsewhere already.
         Some(Code::NodeDown) if is_minor || finding.action == IS_REPLACED => &[Task::ReadLog, Task::Start],
         Some(Code::MetadataServerDown) if finding.action == WITHOUT_MAJORITY => &[Task::ReadLog, Task::Start],
+        Some(Code::NodeDown) if finding.action == DISK_FIRST => &[Task::ReadLog, Task::Start, Task::Replace],
         Some(Code::NodeDown) => &[Task::ReadLog, Task::Start, Task::Update, Task::Replace],
         Some(Code::MetadataServerDown) => &[Task::ReadLog, Task::Start, Task::Replace],
         Some(Code::MetadataServerHalted) => &[Task::ReadLog, Task::Restart, Task::Replace],

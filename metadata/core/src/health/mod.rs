@@ -32,7 +32,7 @@ pub use observation::{disk_subject, node_subject, server_subject};
 pub(crate) use restore::LOST_COUNTED_MAX;
 pub use servers::{OR_RESTORE, Probe, WITHOUT_MAJORITY, of_probes, shard_subject};
 pub(crate) use servers::{halted, waiting};
-pub use storage::{of_blocked, rebuild_summary};
+pub use storage::{DISK_FIRST, of_blocked, rebuild_summary};
 
 use holdfast_wire::health::Finding;
 use std::collections::BTreeMap;

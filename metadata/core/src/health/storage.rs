@@ -8,6 +8,10 @@ use holdfast_wire::evidence::{BlockedGroups, Risk};
 use holdfast_wire::health::{CLUSTER, Finding, Severity, volume_subject};
 use holdfast_wire::level::{Feature, Level};
 
+/// The action for a node that is down because of a disk.
+pub const DISK_FIRST: &str =
+    "Follow the finding about its disk first, then start it. If it is lost for good, replace it.";
+
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in &seen.status.storage {
@@ -87,12 +91,11 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     let id = node.id.0;
     let cause = seen.absences.get(&node.id).copied().unwrap_or(Absence::Silent).cause();
     let has_empty_disk = seen.reports.get(&node.id).is_some_and(|reports| !reports.empty.is_empty());
-    let first = if has_empty_disk || node.disks.iter().any(|disk| disk.failed) {
-        "Follow the finding about its disk first, then start it"
+    let action = if has_empty_disk || node.disks.iter().any(|disk| disk.failed) {
+        DISK_FIRST
     } else {
-        "Read the end of its log, and start it"
+        "Read the end of its log, and start it. If it is lost for good, replace it."
     };
-    let action = format!("{first}. If it is lost for good, replace it.");
     let finding = Code::NodeDown.finding(&subject, format!("{subject} ({}) is down: {cause}", node.address), action);
     if !(node.given_up && node.home_of == 0 && node.leaving_of == 0) {
         return Some(finding);
