@@ -271,7 +271,9 @@ fn changes(outcome: &Outcome) -> Vec<String> {
         ));
     }
     if outcome.files_lost > 0 && !outcome.are_lost_files_counted {
-        lines.push("status counts these files only after `holdfast admin upgrade finalize`".into());
+        lines.push(
+            "status counts those of other shards than the first only after `holdfast admin upgrade finalize`".into(),
+        );
     }
     if let Some(level) = outcome.raised_to {
         lines.push(format!("to mark what is lost, the upgrade was finalized at feature level {level}"));

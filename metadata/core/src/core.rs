@@ -19,6 +19,7 @@ use crate::handover::Handover;
 use crate::health::Overview;
 use crate::history::History;
 use crate::lead_claims::Claims;
+use crate::lost_census::LostCensus;
 use crate::machine::Machine;
 use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Addressing, Peers};
@@ -70,6 +71,7 @@ pub struct MetadataCore {
     forwards: Forwards,
     reports: Reports,
     reporter: Reporter,
+    census: LostCensus,
     peers: Peers,
     handover: Handover,
     claims: Claims,
@@ -118,6 +120,7 @@ impl MetadataCore {
             screen: Screen::default(),
             reports: Reports::default(),
             reporter: Reporter::default(),
+            census: LostCensus::default(),
             peers: Peers::default(),
             handover: Handover::default(),
             claims: Claims::default(),
@@ -436,6 +439,8 @@ impl MetadataCore {
         );
         self.deliver_locally();
         self.reports.tick(self.cluster.is_leader(), &self.volumes, tick);
+        self.census.tick(&self.volumes, self.cluster.machine.volumes.values().map(|row| row.record.id), tick);
+        self.reports.note_census(self.census.counts());
         self.peers.check_shard(&self.config, &self.cluster.machine, &mut self.out);
         self.on_cluster(ClusterLead::record_servers);
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);

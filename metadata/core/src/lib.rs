@@ -42,6 +42,7 @@ mod lead_claims;
 mod leftovers;
 mod logical;
 mod long_polls;
+mod lost_census;
 mod machine;
 mod monitor;
 mod ops;

@@ -398,7 +398,7 @@ impl Restoration {
             self.settings.feature_level = level.0;
             self.outcome.raised_to = Some(level);
         }
-        self.outcome.are_lost_files_counted = self.level().has(Feature::LostFileIndex);
+        self.outcome.are_lost_files_counted = self.level().has(Feature::LostFileIndex) || self.servers.len() == 1;
         self.outcome.can_compare_later = self.level().has(Feature::GivenUpBlocks);
         Ok(())
     }

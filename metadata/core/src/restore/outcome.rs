@@ -25,7 +25,7 @@ pub struct Outcome {
     pub rolled_back: Vec<String>,
     /// The backup has snapshots, and no storage node could say which of them still exist.
     pub are_snapshots_unverified: bool,
-    /// Whether the lost files count against the cluster's health.
+    /// Whether the lost files of all shards count against the cluster's health.
     pub are_lost_files_counted: bool,
     /// Whether the files were compared with the stored chunks.
     pub are_files_compared: bool,

@@ -252,14 +252,24 @@ fn a_volume_is_not_healthy_until_its_lost_files_are_gone() {
 }
 
 #[test]
-fn files_that_were_lost_before_the_upgrade_count_once_it_is_finalized() {
+fn lost_files_count_before_and_after_the_upgrade_is_finalized() {
     let mut world = levels::formed_with(Build { highest: Level::V4, ..Build::THIS });
     let (session, _) = world.attach();
     file(&mut world, session, "removed", 100, &[]);
+    file(&mut world, session, "left", 100, &[]);
     let mut world = restore_without(&mut world, []);
-    assert_eq!((world.map().level(), world.finding("files_lost")), (Level::V4, None));
+    let lost = |world: &mut World| {
+        world.run(ticks(Duration::from_secs(2)));
+        world.finding("files_lost").map(|found| found.summary).unwrap_or_default()
+    };
+    assert_eq!(world.map().level(), Level::V4);
+    assert!(lost(&mut world).starts_with("volume main has 2 files"), "{}", lost(&mut world));
+    let (session, _) = mount(&mut world, "main");
+    world.mutate(session, Mutation::Unlink { parent: InodeId::ROOT, name: name("removed"), open: None }).unwrap();
+    assert!(lost(&mut world).starts_with("volume main has 1 file "));
+    unmount(&mut world, session);
     (1..=3).for_each(|node| levels::connect(&mut world, Caller::Storage(NodeId(node)), Build::THIS));
     levels::finalize(&mut world, Caller::Admin, Level::NEWEST).unwrap();
     world.run(ticks(Duration::from_secs(5)));
-    assert!(world.finding("files_lost").is_some());
+    assert!(lost(&mut world).starts_with("volume main has 1 file "));
 }
