@@ -80,7 +80,8 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
     let remedy = "run `holdfast host update` if it has moved, or `holdfast host join` if it is a copy";
     ensure!(contact::has_address(home, before), "this machine does not have its host's address; {remedy}");
     let registrar = Caller::of_member(home, before)?;
-    if before.is_moving {
+    // Until its servers are restarted, the host's files may lack the other voters' new addresses.
+    if before.is_moving && !before.needs_restart {
         update::announce(before, &registrar, false).await?;
     }
     let standing = contact::standing(home, before, &registrar, Some(contact::profile(home, before))).await?;
@@ -98,7 +99,7 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
         tracing::warn!("this host had an outdated address of a metadata server; restarting its servers");
         update::redirect(home, &mut record, &servers)?;
     }
-    if std::mem::take(&mut record.is_moving) {
+    if !before.needs_restart && std::mem::take(&mut record.is_moving) {
         home.save(&record)?;
     }
     seat::follow(home, &mut record, &registrar, &standing).await?;
