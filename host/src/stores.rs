@@ -84,8 +84,9 @@ pub async fn follow(home: &Home, config: &mut Config, given: &[PathBuf]) -> Resu
                 let both = format!("{new} and {old} are both disk {} of storage node {}", owner.disk.0, owner.node.0);
                 ensure!(
                     is_awaited(home, &path).await,
-                    "{both}, and no group is known to wait for the first. Nothing was changed; move it away if it is an old \
-                     copy, or else stop the node and move the other away. Then repeat this command"
+                    "{both}, and no group is known to wait for the first. Nothing was changed. If its data was given up, take \
+                     that back with `holdfast admin storage salvage --disk {new}`. Move it away once the cluster is healthy. \
+                     If the other is the old copy, stop the node and move that away. Then repeat this command"
                 );
                 ensure!(
                     !is_awaited(home, &base.join(&*used)).await,

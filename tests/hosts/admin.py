@@ -12,6 +12,7 @@ from operators.answer import Answer, Status, describe
 from operators.finding import Finding, attempts
 
 _SAYS_TO_REPEAT = re.compile(r"\b(again|repeat|wait)\b", re.IGNORECASE)
+_SAYS_TO_COPY = re.compile(r"Copy the disk's directory to .* a voter")
 _TOKEN = re.compile(r"holdfast1_\S+")
 # Advice leads in a circle if one command gets the same refusal this often.
 _REFUSALS_MAX = 4
@@ -137,7 +138,8 @@ class Operator:
         for old, moved in self.moved.items():
             line = line.replace(f"{old}=NEW", f"{old}={moved.address}")
         if machine:
-            line = line.replace("--disk DIR", shlex.join(machine.disk_options()))
+            disks = machine.unused_stores() if " salvage " in line else machine.disks
+            line = line.replace("--disk DIR", shlex.join(f"--disk={disk}" for disk in disks) or "--disk DIR")
             line = line.replace("ADDRESS", machine.address)
         return line
 
@@ -149,4 +151,11 @@ class Operator:
     def paste(self, advice: Advice) -> Answer:
         machine = self._machine_for(advice)
         words = [self.token() if word == "TOKEN" else word for word in shlex.split(self._fill_in(advice.line, machine))]
-        return self._type(machine, words) if machine and not _is_for_any_voter(advice.words) else self.administer(words)
+        if not machine or _is_for_any_voter(advice.words):
+            return self.administer(words)
+        answer = self._type(machine, words)
+        if not _SAYS_TO_COPY.search(answer.errors):
+            return answer
+        voter = self.voters(self.status())[0]
+        with voter.copies_of(machine, machine.unused_stores()) as copies:
+            return voter.run([*words[: words.index("salvage") + 1], *(f"--disk={copy}" for copy in copies)])

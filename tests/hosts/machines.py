@@ -1,5 +1,7 @@
 """Machines on a private switch. Each has its own network, processes, name, /etc, /var/lib and disks below /srv."""
 
+import contextlib
+import fcntl
 import os
 import re
 import shlex
@@ -10,6 +12,7 @@ import sys
 import tempfile
 import time
 import uuid
+from collections.abc import Iterator
 from pathlib import Path
 
 from operators.answer import Answer
@@ -74,6 +77,15 @@ class Rack:
         self.switch.wait()
 
 
+def _is_locked(file: Path) -> bool:
+    with open(file, "rb") as opened:
+        try:
+            fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
 class Machine:
     def __init__(self, rack: Rack, name: str) -> None:
         self.name = name
@@ -121,6 +133,24 @@ class Machine:
 
     def disk_options(self) -> list[str]:
         return [f"--disk={disk}" for disk in self.disks]
+
+    def unused_stores(self) -> list[str]:
+        """The directories on its disks that hold the data of a storage node which does not run."""
+        stores = [(disk, file.parent) for disk in self.disks for file in self.outside(disk).glob("*/identity")]
+        return [f"{disk}/{store.name}" for disk, store in stores if not _is_locked(store / ".lock")]
+
+    @contextlib.contextmanager
+    def copies_of(self, other: "Machine", stores: list[str]) -> Iterator[list[str]]:
+        """Yields the paths at which this machine has copies of another's directories."""
+        copies = [f"log/copy-{number}" for number in range(len(stores))]
+        for store, copy in zip(map(Path, stores), copies, strict=True):
+            source = other.outside(str(store.parent)) / store.name
+            subprocess.run(["cp", "-a", "--sparse=always", source, self.directory / copy], check=True)
+        try:
+            yield [f"/var/{copy}" for copy in copies]
+        finally:
+            for copy in copies:
+                shutil.rmtree(self.directory / copy)
 
     def take_out(self, disk: str) -> Path:
         """Leaves an empty mount point, and returns where the disk now lies."""

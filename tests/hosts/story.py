@@ -305,7 +305,15 @@ class Story:
         host.put_in(shelf)
         self._check.regain_disk(ticket)
         self._operator.finder = host
-        self._operator.achieve(host, ["holdfast", "host", "update", f"--disk={host.disks[-1]}"])
+        disk = host.disks[-1]
+        if answer := host.run(["holdfast", "host", "update", f"--disk={disk}"]):
+            return
+        if f"salvage --disk {disk}" not in answer.errors:
+            raise Finding("a disk is refused without a way to its data", answer)
+        # It is a second copy of a disk that the node has. The operator puts it away once it is not needed.
+        self._settle()
+        host.take_out(disk)
+        host.disks.remove(disk)
 
     def move_disk(self, host: Machine) -> None:
         """A disk is mounted at another path."""

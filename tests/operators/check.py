@@ -52,6 +52,10 @@ class Check:
         """Call this before a disk is destroyed or taken away. Returns the ticket for `regain_disk`."""
         return self._gone.add(directory, self._site.synced().values())
 
+    def recall_lost_disk(self) -> None:
+        """Restored metadata knows a disk that is gone, so the cluster may wait for it again. That excuses no loss."""
+        self._gone.add_without_files()
+
     def regain_disk(self, ticket: object) -> None:
         """The operator has given the intact disk back to the cluster, which owes its files again."""
         self._gone.bring_back(ticket)

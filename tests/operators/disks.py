@@ -64,6 +64,9 @@ class GoneDisks:
         self._markers[ticket] = _search(directory, {file.marker for file in files})
         return ticket
 
+    def add_without_files(self) -> None:
+        self._markers[object()] = set()
+
     def bring_back(self, ticket: object) -> None:
         self._markers.pop(ticket, None)
 

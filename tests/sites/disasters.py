@@ -12,6 +12,7 @@ class MetadataBackup:
     file: Path
     contents: dict
     snapshots: dict
+    disks_lost: int
 
 
 class Disasters:
@@ -21,12 +22,14 @@ class Disasters:
         self._cluster = volume.cluster
         self._random = random
         self._backups = []
+        self._disks_lost = 0
 
     def back_up_metadata(self):
         file = self._processes.new_path("metadata")
         self._cluster.must("metadata", "backup", file)
         self._cluster.must("metadata", "verify", file)
-        self._backups.append(MetadataBackup(file, *copy.deepcopy((self._volume.contents, self._volume.snapshots))))
+        contents, snapshots = copy.deepcopy((self._volume.contents, self._volume.snapshots))
+        self._backups.append(MetadataBackup(file, contents, snapshots, self._disks_lost))
 
     def renew_metadata_backups(self):
         """Discards the backups from before a change of the servers, or of the volume's role."""
@@ -49,6 +52,7 @@ class Disasters:
         self._take_down(node)
         self._volume.check.lose_disk(self._cluster.disk(node))
         self._cluster.destroy(node)
+        self._disks_lost += 1
 
     def lose_disk(self):
         node = self._any_node()
@@ -126,4 +130,6 @@ class Disasters:
         for node in absent:
             self._cluster.start(node)
         self._cluster.wait_for(self._are_nodes_up, "a node does not join the restored cluster")
+        if absent and backup.disks_lost < self._disks_lost:
+            self._volume.check.recall_lost_disk()
         self._volume.go_back_to(backup.contents, backup.snapshots)

@@ -85,6 +85,16 @@ pub fn needs(command: &AdminCommand) -> (&'static str, Roles) {
     }
 }
 
+/// What a refusal adds for a command that cannot simply be repeated on another host.
+fn remedy(command: &AdminCommand) -> &'static str {
+    match command {
+        AdminCommand::Storage(StorageCommand::Salvage { disks, .. }) if !disks.is_empty() => {
+            ". Copy the disk's directory to a host that administers the cluster, such as a voter, and salvage it there"
+        }
+        _ => "",
+    }
+}
+
 /// Fails with [`Denied`] if the certificate may not run the command.
 pub async fn check(file: &ClusterFile, cluster: &Cluster, command: &AdminCommand) -> Result<()> {
     let (name, roles) = needs(command);
@@ -106,7 +116,9 @@ pub async fn check(file: &ClusterFile, cluster: &Cluster, command: &AdminCommand
     while let Some(answer) = asked.join_next().await {
         match answer? {
             Some(AdminAnswer::Noted) => break,
-            Some(AdminAnswer::Refused(reason)) if is_denial(&reason) => return Err(Denied(reason).into()),
+            Some(AdminAnswer::Refused(reason)) if is_denial(&reason) => {
+                return Err(Denied(reason + remedy(command)).into());
+            }
             Some(_) | None => {}
         }
     }
