@@ -175,7 +175,7 @@ fn restore(cluster: &mut Cluster, file: &str) {
     }
     cluster.restart("metadata-1").expect("the restored server leads alone");
     cluster.server("storage-3").expect("ours").wait_ready(LIMIT).expect("it is heard");
-    cluster.wait_healthy(Duration::from_secs(120)).expect("whole again");
+    cluster.wait_findings(Duration::from_secs(120), |codes| codes == ["files_lost"]).expect("whole but for one file");
 }
 
 /// Checks the changes made after the backup. Overwritten and appended data is current. A removed file has its name and
@@ -191,6 +191,8 @@ fn check_what_came_after(cluster: &Cluster, now: &Path) {
     let kinds: Vec<&str> = findings.filter_map(|found| found["kind"].as_str()).collect();
     assert_eq!(kinds, ["lost"], "{report}");
     assert_eq!(report["not_checked"], Value::Array(Vec::new()), "{report}");
+    std::fs::remove_file(now.join("removed")).expect("removed again");
+    cluster.wait_healthy(LIMIT).expect("no lost file is left");
 }
 
 /// Checks that the restored cluster accepts new files and new servers under load.

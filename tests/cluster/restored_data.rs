@@ -52,17 +52,8 @@ pub fn restore(lab: &mut Lab, backup: &str) -> Value {
     serde_json::from_str(&said).expect("JSON")
 }
 
-/// Waits until the codes of the findings that make the cluster unhealthy pass a test.
 fn await_findings(lab: &Lab, are_right: impl Fn(&[&str]) -> bool) {
-    let are_found = || {
-        let status = lab.status()?;
-        let findings = status["findings"].as_array().into_iter().flatten();
-        let serious = findings.filter(|found| found["severity"] == "degraded" || found["severity"] == "unavailable");
-        let codes: Vec<&str> = serious.filter_map(|found| found["code"].as_str()).collect();
-        ensure!(are_right(&codes), "{}", status["findings"]);
-        Ok(())
-    };
-    until("the findings", LIMIT, are_found).expect("in time");
+    lab.wait_findings(LIMIT, are_right).expect("in time");
 }
 
 /// The `chunks` that `fsck` counts.

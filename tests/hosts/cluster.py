@@ -72,7 +72,7 @@ class Cluster:
             self._work_without(host, status)
 
         def is_missed(status: Status) -> bool:
-            nodes = [node for node in status["storage"] if node["address"].startswith(f"{host.address}:")]
+            nodes = [node for node in status["storage"] if host.has_server("storage", str(node["id"]))]
             return any(node["state"] != "up" for node in nodes)
 
         self.operator.wait_for(is_missed, "status does not report a host that is down")

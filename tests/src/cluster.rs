@@ -378,6 +378,22 @@ impl Cluster {
         })
     }
 
+    /// Waits until the codes of the findings that make the cluster unhealthy pass a test.
+    ///
+    /// # Errors
+    /// With the findings, after `limit`.
+    pub fn wait_findings(&self, limit: Duration, are_right: impl Fn(&[&str]) -> bool) -> Result<()> {
+        crate::until("the findings", limit, || {
+            let status = self.status()?;
+            let findings = status["findings"].as_array().into_iter().flatten();
+            let serious =
+                findings.filter(|found| found["severity"] == "degraded" || found["severity"] == "unavailable");
+            let codes: Vec<&str> = serious.filter_map(|found| found["code"].as_str()).collect();
+            ensure!(are_right(&codes), "{}", status["findings"]);
+            Ok(())
+        })
+    }
+
     /// Waits until the cluster is healthy and no group move is running or planned.
     ///
     /// # Errors

@@ -199,7 +199,8 @@ pub enum HostRequest {
         /// Which of its credentials.
         purpose: Purpose,
     },
-    /// Records where a metadata server now runs. It changes no vote. Feature level 5. Answer: `Version`.
+    // ---- feature level 5 ----
+    /// Records where a metadata server now runs. It changes no vote. Answer: `Version`.
     MoveServer {
         /// The server.
         server: ServerId,
