@@ -37,12 +37,19 @@ fn small_files_are_written_and_purged_in_envelopes() -> Result<()> {
     cluster.mounted(mount).unmount()?;
     let before = enveloped(&cluster)?;
 
-    // Overwrites stay in the buffer until the unmount writes them back together.
+    // Overwrites stay in the buffer until a removal needs them. Only those of open files may leave together: closed files
+    // are stored in their order.
     let mount = cluster.mount_on("client", "writeback_delay=120")?;
     let at = cluster.mounted(mount).path().to_path_buf();
-    for number in 0..FILES {
-        File::options().write(true).open(at.join(number.to_string()))?.write_all(&content(number))?;
+    File::create(at.join("removed"))?.sync_all()?;
+    let open = |number: usize| File::options().write(true).open(at.join(number.to_string()));
+    let mut files = (0..FILES).map(open).collect::<Result<Vec<_>, _>>()?;
+    for (number, file) in files.iter_mut().enumerate() {
+        file.write_all(&content(number))?;
     }
+    std::fs::remove_file(at.join("removed"))?;
+    File::open(&at)?.sync_all()?;
+    drop(files);
     cluster.mounted(mount).unmount()?;
     let written = enveloped(&cluster)?;
     let (envelopes, writes) = (written.0 - before.0, written.1 - before.1);
