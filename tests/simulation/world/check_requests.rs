@@ -263,7 +263,8 @@ impl Sim {
                 .map_err(|reason| format!("client {at} {reason}: {mutation:?}"))?;
         }
         // The read leases that replace released ones do not depend on the reply.
-        let is_cached = self.truth[1].entries.get(&answer.applied.0).is_some_and(|entry| entry.at < sent.at);
+        let answered_at = self.truth[1].entries.get(&answer.applied.0).and_then(|entry| entry.answered_at);
+        let is_cached = answered_at.is_some_and(|at| at < sent.at);
         if is_cached && answer.leased.is_some() && !matches!(mutation, Mutation::Release { .. }) {
             return Err(format!("the cached reply to {mutation:?} grants {:?}", answer.leased));
         }

@@ -15,6 +15,8 @@ pub(super) struct Committed {
     pub(super) entry: LogEntry,
     /// When a server first applied it. No client can have seen its effect earlier.
     pub(super) at: WorldTime,
+    /// When the leader of its term applied it, and so answered its request. A follower with a faster disk may be earlier.
+    pub(super) answered_at: Option<WorldTime>,
 }
 
 /// The ground truth of one shard.
@@ -61,7 +63,9 @@ impl Truth {
     /// Records that a server applied an entry.
     pub(super) fn applied(&mut self, server: ServerId, entry: &LogEntry, at: WorldTime) -> Result<(), String> {
         let index = entry.at.index.0;
-        if let Some(first) = self.entries.get(&index) {
+        let answered_at = (self.leaders.get(&entry.at.term) == Some(&server)).then_some(at);
+        if let Some(first) = self.entries.get_mut(&index) {
+            first.answered_at = first.answered_at.or(answered_at);
             if first.entry.at.term != entry.at.term || first.entry.data != entry.data {
                 return Err(format!(
                     "{} at {index}: {server} applied an entry of {}, another server one of {}",
@@ -101,7 +105,7 @@ impl Truth {
                 _ => {}
             }
         }
-        self.entries.insert(index, Committed { entry: entry.clone(), at });
+        self.entries.insert(index, Committed { entry: entry.clone(), at, answered_at });
         Ok(())
     }
 

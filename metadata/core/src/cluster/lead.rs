@@ -937,21 +937,24 @@ impl ClusterLead {
         };
         let waiting = machine.unmarked_groups().into_iter().map(|(_, group)| group);
         let (uncompared, unmarked): (BTreeSet<_>, _) = waiting.partition(|group| machine.is_uncompared(*group));
-        let lost_files = |row: &crate::tables::cluster::VolumeEntryRow| {
-            cx.shards.lost_files(row.record.id).map(|count| (row.record.name.clone(), count))
-        };
+        let (mut rivals, mut lost_files) = (BTreeMap::new(), Vec::new());
+        for entry in machine.volumes.values().filter(|entry| !entry.deleting) {
+            let name = || entry.record.name.clone();
+            rivals.extend(scheduling::rival(machine, entry).map(|rival| (name(), rival)));
+            lost_files.extend(cx.shards.lost_files(entry.record.id).map(|count| (name(), count)));
+        }
         Observation {
             hosts: self.hosts.list(machine, cx.clock.ticks()),
             former_hosts: self.hosts.former(machine, cx.clock.ticks()),
             tasks,
             standbys,
-            rivals: scheduling::rivals(machine),
+            rivals,
             moves: move_rules::statuses(machine, now.wall).into_iter().map(with_outage).collect(),
             overfull: machine.overfull().map(|volume| machine.volumes[&volume].record.name.clone()).collect(),
             shards,
             unmarked: unmarked.into_iter().chain(self.uncounted(cx)).collect(),
             uncompared: uncompared.len(),
-            lost_files: machine.volumes.values().filter(|row| !row.deleting).filter_map(lost_files).collect(),
+            lost_files,
             empty_shards: machine
                 .shards_in_use()
                 .filter(|id| *id != ShardId::VOLUMES && !machine.holds_data(*id))

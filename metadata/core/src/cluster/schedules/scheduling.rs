@@ -273,13 +273,10 @@ pub(crate) fn standby_statuses(machine: &Cluster, after: VolumeId, now: Now) -> 
     machine.schedules.standbys().range(after..).filter(move |(id, _)| **id > after).filter_map(status)
 }
 
-/// What the last look at a repository has noted for each volume, by the volume's name.
-pub(crate) fn rivals(machine: &Cluster) -> BTreeMap<String, Rival> {
-    let rival = |entry: &VolumeEntryRow| {
-        let label = if machine.schedules.standbys().contains_key(&entry.record.id) { NEWER_LABEL } else { FORK_LABEL };
-        Rival::of(&entry.labels, label).map(|rival| (entry.record.name.clone(), rival))
-    };
-    machine.volumes.values().filter(|entry| !entry.deleting).filter_map(rival).collect()
+/// What the last look at a repository has noted for a volume.
+pub(crate) fn rival(machine: &Cluster, entry: &VolumeEntryRow) -> Option<Rival> {
+    let label = if machine.schedules.standbys().contains_key(&entry.record.id) { NEWER_LABEL } else { FORK_LABEL };
+    Rival::of(&entry.labels, label)
 }
 
 fn statuses<'a>(machine: &Cluster, tasks: impl Iterator<Item = Wanted<'a>>, now: Now) -> Vec<TaskStatus> {
