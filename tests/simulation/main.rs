@@ -495,6 +495,12 @@ fn a_run_waits_for_a_scrub_that_includes_a_returned_member() {
     run(3969, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
 }
 
+/// Regression: a recovered file stayed between two modes, because its last contended write had ended in the same step.
+#[test]
+fn a_file_follows_its_lease_within_the_step_that_ends_its_old_work() {
+    holdfast_simulation::run_life(9_100_100, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}
+
 /// Four times the mounts cost each one no more, and one mount's start or end costs the same and wakes no other.
 #[test]
 fn no_work_grows_with_the_other_mounts() {

@@ -10,7 +10,7 @@ use super::{
     pause, prefetch, recover, remove, resume, revalidate, session, size, stage, throttle, write,
 };
 use crate::call::Reply;
-use crate::file::{RECORD_AFTER, Space, Sync, Then};
+use crate::file::{File, RECORD_AFTER, Space, Sync, Then};
 use crate::namespace::Staging;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
@@ -172,6 +172,11 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     close::retire(cx, data, inode);
     if data.files.get(inode).is_none() {
         order::forget(cx, inode);
+    }
+    // One of these steps may have ended the work that the next mode waits for.
+    let may_switch = |file: &File| !file.mode().is_steady() && file.next_mode(cx.leases.cover(inode)) != file.mode();
+    if data.files.get(inode).is_some_and(may_switch) {
+        data.files.touch(inode);
     }
     if let Some(file) = data.files.get_mut(inode)
         && let Some(at) = policy.next_deadline(file)

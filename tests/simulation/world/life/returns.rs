@@ -67,6 +67,10 @@ pub(crate) async fn give_up_and_return(mut hands: Hands) -> Result<(), String> {
             lose_host(&mut hands, at).await?;
         }
         await_restart(&mut hands, volume).await;
+        // Without another disk for its groups, the next volume could not be filled until the host returns.
+        if !hands.with(Sim::is_serving).await {
+            break;
+        }
     }
     if hands.with(Sim::is_serving).await {
         change_files(&mut hands, &volumes).await?;
