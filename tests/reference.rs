@@ -60,6 +60,7 @@ fn words(kind: &str) -> &str {
         "u64" | "u32" | "Option<u32>" => "whole number",
         "bool" => "true or false",
         "Size" | "Option<Size>" => "size, \"64 MiB\"",
+        "Option<Reserve>" => "size or percentage, \"20 %\"",
         "Span" => "duration, \"250 ms\"",
         "Vec<(String, String)>" => "list of string pairs",
         "IoChoice" => "\"auto\", \"io_uring\" or \"threads\"",

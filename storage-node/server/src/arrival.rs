@@ -77,7 +77,6 @@ impl PathWatch {
 mod tests {
     use super::*;
     use crate::chunk_store::IDENTITY_FILE;
-    use crate::config::IoChoice;
     use std::fs;
 
     #[test]
@@ -85,7 +84,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (path, aside) = (folder.path().join("disk"), folder.path().join("aside"));
         fs::create_dir(&aside).unwrap();
-        let mut watch = PathWatch::new(&DiskConfig { id: 1, path: path.clone(), io: IoChoice::Auto, pool: None });
+        let mut watch = PathWatch::new(&DiskConfig::new(1, path.clone(), None));
         fs::create_dir(&path).unwrap();
         assert!(!watch.has_arrived(false), "a bare mount point");
         fs::write(path.join(IDENTITY_FILE), "").unwrap();

@@ -16,6 +16,9 @@ use std::time::Duration;
 pub use holdfast_config::ConfigError;
 pub use holdfast_journal::IoChoice;
 
+/// The least `capacity` of a disk. Its journal, ballast and reserve leave most of that for data.
+pub const CAPACITY_MIN: Size = Size(256 << 20);
+
 /// `config.toml` of a storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
@@ -130,6 +133,73 @@ pub struct DiskConfig {
     /// another pool is drained first. By default the disk is in the default pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
+    /// The most space that the disk's directory takes, at least "256 MiB". A disk that already holds more keeps its
+    /// data, and counts as full. Default: the whole file system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capacity: Option<Size>,
+    /// The space that the node leaves free for other programs: a size, or up to "90 %" of the file system. It does not
+    /// apply if the file system is at most a tenth larger than `capacity`, and so is the disk's own. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserve: Option<Reserve>,
+    /// The disk shares its file system, and is older than the limits that a new one would get. The program sets it.
+    #[serde(skip)]
+    pub lacks_limits: bool,
+}
+
+/// The space that a disk leaves free on its file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reserve {
+    /// A share of the file system's size.
+    Percent(u8),
+    /// A fixed amount.
+    Bytes(Size),
+}
+
+impl Reserve {
+    /// Its bytes on a file system of `total` bytes.
+    pub fn bytes_of(self, total: u64) -> u64 {
+        match self {
+            Self::Percent(percent) => total / 100 * u64::from(percent),
+            Self::Bytes(size) => size.0,
+        }
+    }
+}
+
+impl std::str::FromStr for Reserve {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let reserve = match text.trim().strip_suffix('%') {
+            Some(number) => number.trim().parse().ok().filter(|percent| *percent <= 90).map(Self::Percent),
+            None => text.parse().ok().map(Self::Bytes),
+        };
+        reserve.ok_or_else(|| format!("{text:?} is neither a size such as \"10 GiB\", nor from \"0 %\" to \"90 %\""))
+    }
+}
+
+impl std::fmt::Display for Reserve {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Percent(percent) => write!(f, "{percent} %"),
+            Self::Bytes(size) => size.fmt(f),
+        }
+    }
+}
+
+impl Serialize for Reserve {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Reserve {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = match toml::Value::deserialize(deserializer)? {
+            toml::Value::String(text) => text,
+            other => other.to_string(),
+        };
+        text.parse().map_err(serde::de::Error::custom)
+    }
 }
 
 /// A metadata server.
@@ -277,6 +347,9 @@ impl Checked for Config {
             if let Some(Err(reason)) = disk.pool.as_deref().map(parse_pool) {
                 return nonsense("pool", format!("disk {}: {reason}", disk.id));
             }
+            if let Some(capacity) = disk.capacity.filter(|capacity| *capacity < CAPACITY_MIN) {
+                return nonsense("capacity", format!("disk {}: {capacity} is less than {CAPACITY_MIN}", disk.id));
+            }
         }
         if let Some((name, _)) = self.labels.iter().find(|(name, _)| name.starts_with(POOL_LABEL)) {
             return nonsense("labels", format!("{name:?} is reserved; set `pool` in the disk's table instead"));
@@ -292,9 +365,9 @@ impl Checked for Config {
 }
 
 impl DiskConfig {
-    /// A disk with the default I/O backend.
+    /// A disk with the default I/O backend, and without limits.
     pub fn new(id: u32, path: PathBuf, pool: Option<String>) -> Self {
-        Self { id, path, io: IoChoice::Auto, pool }
+        Self { id, path, io: IoChoice::Auto, pool, capacity: None, reserve: None, lacks_limits: false }
     }
 
     /// Its id.
@@ -338,6 +411,25 @@ mod tests {
         assert_eq!(holdfast_config::parse::<Config>(&text, path).expect("decodes"), sample());
         let error = holdfast_config::parse::<Config>(&format!("sisk = 1\n{text}"), path).expect_err("unknown key");
         assert_eq!(error.to_string(), "s/config.toml:1: unknown key \"sisk\"; did you mean \"disks\"?");
+    }
+
+    #[test]
+    fn limits_are_read_as_people_write_them() {
+        let disk = |lines: &str| {
+            let text =
+                toml::to_string(&sample()).expect("encodes").replace("[[disks]]", &format!("[[disks]]\n{lines}"));
+            let config = holdfast_config::parse::<Config>(&text, Path::new("c")).map_err(|error| error.to_string())?;
+            config.validate().map_err(|invalid| invalid.reason)?;
+            assert_eq!(toml::from_str(&toml::to_string(&config).expect("encodes")).ok().as_ref(), Some(&config));
+            Ok::<_, String>((config.disks[0].capacity, config.disks[0].reserve))
+        };
+        assert_eq!(disk("capacity = '10Gi'\nreserve = '20%'"), Ok((Some(Size(10 << 30)), Some(Reserve::Percent(20)))));
+        assert_eq!(disk("reserve = '1 GiB'"), Ok((None, Some(Reserve::Bytes(Size(1 << 30))))));
+        assert_eq!(disk("reserve = 4096"), Ok((None, Some(Reserve::Bytes(Size(4096))))));
+        for wrong in ["reserve = '91 %'", "reserve = 0.2", "reserve = 'much'"] {
+            assert!(disk(wrong).is_err_and(|error| error.contains("is neither a size")), "{wrong}");
+        }
+        assert!(disk("capacity = 100").is_err_and(|error| error.contains("less than 256 MiB")));
     }
 
     #[test]

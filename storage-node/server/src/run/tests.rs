@@ -180,7 +180,7 @@ fn config(home: &Path, node: u64, metadata: &str) -> Config {
         labels: Vec::new(),
         scrub: crate::config::ScrubConfig::default(),
         rebuild: crate::config::RebuildConfig::default(),
-        disks: vec![DiskConfig { id: 1, path: home.join("data"), io: IoChoice::Auto, pool: None }],
+        disks: vec![DiskConfig::new(1, home.join("data"), None)],
         metadata: vec![MetadataServer { id: 1, address: metadata.into() }],
     }
 }
