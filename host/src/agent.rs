@@ -6,7 +6,7 @@
 use crate::caller::{self, Caller};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::Standing;
-use crate::services::{Service, Services};
+use crate::services::{self, Service, Services};
 use crate::{contact, credential, office, registrar, renumber, restore, roster_file, seat, update};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::{Cluster, MetadataAddress};
@@ -32,6 +32,11 @@ pub async fn run(home: &Home) -> Result<()> {
     member(home)?.context("this host is in no cluster; run `holdfast host create` or `join` first")?;
     caller::identity(&home.cluster_file()?)?;
     let (_stop, mut stopped) = signals::shutdown()?;
+    if Services::of(home).has_systemd()
+        && let Err(error) = services::mend_drop_ins()
+    {
+        tracing::warn!(error = format_chain(&error), "a failed disk would keep this host's storage node from starting");
+    }
     println!("ready role=host");
     tokio::select! {
             ended = registrar::run(home) => ended,

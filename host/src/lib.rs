@@ -25,6 +25,7 @@ mod create;
 mod credential;
 mod desk;
 mod disks;
+mod drop_in;
 mod findings;
 mod home;
 mod join;
@@ -84,6 +85,7 @@ pub async fn run(
         HostCommand::Shards { count } => shards::run(&home, count).await,
         HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
         HostCommand::Restore(_) => unreachable!("`restore` takes other callbacks"),
+        HostCommand::MendUnits => services::mend_drop_ins(),
         HostCommand::Serve => agent::run(&home).await,
     }?;
     Ok(ExitCode::SUCCESS)

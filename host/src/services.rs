@@ -1,5 +1,6 @@
 //! Starts and stops a host's processes through systemd, or else names the commands that run them.
 
+use crate::drop_in::DropIn;
 use crate::home::{self, Home};
 use crate::paths::{check_reachable, quote};
 use anyhow::{Context, Result, ensure};
@@ -10,6 +11,7 @@ use std::process::{Command, Stdio};
 /// It exists if systemd manages this host: sd_booted(3).
 const BOOTED: &str = "/run/systemd/system";
 const DROP_INS: &str = "/etc/systemd/system";
+const DROP_IN: &str = "disks.conf";
 
 /// A process of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +32,7 @@ impl Service {
     }
 
     fn drop_in(self) -> PathBuf {
-        Path::new(DROP_INS).join(format!("{}.d", self.unit())).join("disks.conf")
+        Path::new(DROP_INS).join(format!("{}.d", self.unit())).join(DROP_IN)
     }
 }
 
@@ -87,7 +89,7 @@ impl<'a> Services<'a> {
         systemctl(&["restart", &service.unit()])
     }
 
-    /// Gives a service its directories. Returns whether it had others before.
+    /// Gives a service its directories. Returns whether a running one could not write to all of them.
     fn equip(&self, service: Service, disks: &[PathBuf]) -> Result<bool> {
         let own = match service {
             Service::Metadata(id) => vec![self.home.server("metadata", id), self.home.data("metadata", id)],
@@ -102,18 +104,11 @@ impl<'a> Services<'a> {
             run(Command::new("chown").args(["-R", "holdfast:"]).arg(directory))?;
         }
         own.iter().chain(disks).try_for_each(|directory| check_reachable(directory))?;
-        let drop_in = service.drop_in();
-        let before = std::fs::read_to_string(&drop_in).unwrap_or_default();
-        // The operator may have added lines.
-        let missing: String =
-            writable(disks).split_inclusive('\n').filter(|line| !before.contains(line.trim_end())).collect();
-        let lacks_disks = !disks.is_empty() && !missing.is_empty();
-        if lacks_disks {
-            std::fs::create_dir_all(drop_in.parent().context("the drop-in has no directory")?)?;
-            holdfast_durable::replace(&drop_in, format!("{}\n{missing}", before.trim_end()).trim_start().as_bytes())
-                .with_context(|| format!("cannot write {}", drop_in.display()))?;
+        let before = std::fs::read_to_string(service.drop_in()).unwrap_or_default();
+        if let Some(text) = DropIn(&before).mended(disks) {
+            write_drop_in(&service.drop_in(), &text)?;
         }
-        Ok(lacks_disks && !before.is_empty())
+        Ok(!before.is_empty() && !disks.iter().all(|disk| DropIn(&before).allows(disk)))
     }
 
     /// With systemd, stops a service for good.
@@ -139,10 +134,22 @@ impl<'a> Services<'a> {
     }
 }
 
-/// The drop-in that lets a unit write to these directories. A missing one does not keep the node from starting.
-fn writable(disks: &[PathBuf]) -> String {
-    let line = |disk: &PathBuf| format!("ReadWritePaths=\"-{}\"\n", disk.to_string_lossy().replace('%', "%%"));
-    ["[Service]\n".to_owned()].into_iter().chain(disks.iter().map(line)).collect()
+/// Takes the disks out of the drop-ins that earlier releases wrote. It restarts nothing.
+pub fn mend_drop_ins() -> Result<()> {
+    let mut is_changed = false;
+    for folder in home::entries(Path::new(DROP_INS), |name| name.starts_with("holdfast-storage@")) {
+        let path = folder.join(DROP_IN);
+        if let Some(text) = DropIn(&std::fs::read_to_string(&path).unwrap_or_default()).mended(&[]) {
+            write_drop_in(&path, &text)?;
+            is_changed = true;
+        }
+    }
+    if is_changed && Path::new(BOOTED).is_dir() { systemctl(&["daemon-reload"]) } else { Ok(()) }
+}
+
+fn write_drop_in(path: &Path, text: &str) -> Result<()> {
+    std::fs::create_dir_all(path.parent().context("the drop-in has no directory")?)?;
+    holdfast_durable::replace(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn systemctl(arguments: &[&str]) -> Result<()> {

@@ -54,8 +54,12 @@ read -r word _ <&3
 test "$word" = ready
 echo packaged >holdfast-data/mnt/file
 
-# An upgrade of the package leaves the running cluster alone, and mount(8) finds the helpers.
+# An upgrade of the package mends the drop-in of release 0.4.0, leaves the running cluster alone, and mount(8) finds the
+# helpers.
+drop_in=/etc/systemd/system/holdfast-storage@7.service.d/disks.conf
+install -D -m 644 /dev/stdin "$drop_in" <<<$'[Service]\nReadWritePaths="-/srv/disk 1/holdfast-0123abcd-7"'
 dpkg_install
+test "$(cat "$drop_in")" = $'[Service]\nProtectSystem=full'
 mount -t holdfast -o "cluster=$PWD/holdfast-data/cluster.toml" holdfast:main "$folder/second"
 test "$(cat "$folder/second/file")" = packaged
 mount -o remount,ro "$folder/second"

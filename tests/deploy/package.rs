@@ -32,6 +32,26 @@ fn the_deb_installs_and_matches_the_tarball() {
     must(&mut install, LIMIT).unwrap_or_else(|error| panic!("{error:#}"));
 }
 
+/// systemd does not start a unit if it cannot resolve one of these paths.
+#[test]
+fn a_servers_unit_names_no_path_that_the_server_can_do_without() {
+    for (kind, needed) in [
+        ("metadata", "ReadWritePaths=-/etc/holdfast/metadata-%i StateDirectory=holdfast/metadata-%i"),
+        ("storage", "ReadWritePaths=-/etc/holdfast/storage-%i"),
+    ] {
+        let unit = std::fs::read_to_string(repository().join(format!("deploy/systemd/holdfast-{kind}@.service")))
+            .expect("a unit");
+        let names_path = |line: &&str| {
+            let key = line.split('=').next().filter(|key| !key.starts_with('#')).unwrap_or_default();
+            ["Paths", "Directory", "MountsFor", "File"].iter().any(|end| key.ends_with(end))
+        };
+        let mut named: Vec<&str> = unit.lines().filter(names_path).collect();
+        named.sort_unstable();
+        assert_eq!(named.join(" "), needed);
+        assert!(unit.lines().any(|line| line == "ProtectSystem=full"), "{kind} could not write to its disks");
+    }
+}
+
 #[test]
 fn completions_are_printed_for_known_shells_only() {
     let completions = |shell| run(Command::new(holdfast().expect("built")).args(["completions", shell]), LIMIT);

@@ -67,6 +67,9 @@ pub enum HostCommand {
     },
     /// Keep this host in step with the cluster, in the foreground. On a voter, also admit the others.
     Serve,
+    /// Rewrite the systemd drop-ins of earlier releases. The package and `serve` do that by themselves.
+    #[command(hide = true)]
+    MendUnits,
 }
 
 /// `holdfast host create`
