@@ -314,3 +314,36 @@ fn storage_nodes_reject_rolled_back_metadata() {
     cluster.start_all().expect("healthy");
     assert_holds(&mut cluster, 1);
 }
+
+/// Nothing is written, so only the servers' own looks can find the fault.
+#[test]
+fn an_idle_disk_that_shuts_down_is_reported_and_closed() {
+    if !can_mount("an_idle_disk_that_shuts_down_is_reported_and_closed", &["mkfs.ext4"]) {
+        return;
+    }
+    let small_disks = Some((vec!["storage-1".into(), "metadata-3".into()], 512 << 20));
+    let options = Options { storage: 1, replicas: 1, groups: Some(4), small_disks, ..Options::default() };
+    let mut cluster = Cluster::prepare(&options).expect("prepared");
+    let second = format!("\n[[disks]]\nid = 2\npath = {:?}\n", cluster.folder().join("second"));
+    sh(&cluster, &format!("echo {} >> storage-1/config.toml", quote(second)));
+    cluster.start_all().expect("healthy");
+    let pid = cluster.server("storage-1").unwrap().pid().expect("it runs");
+    let dead = home(&cluster, "storage-1");
+    let open_files = || {
+        let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the same process runs").flatten();
+        descriptors.filter(|entry| entry.path().read_link().is_ok_and(|file| file.starts_with(&dead))).count()
+    };
+    assert!(open_files() > 0);
+    for server in ["storage-1", "metadata-3"] {
+        cluster.shut_down_disk_of(server).expect("shut down");
+    }
+    until("both findings, and the end of the open files", LIMIT, || {
+        let findings = cluster.status()?["findings"].to_string();
+        anyhow::ensure!(findings.contains("disk_failed") && findings.contains("metadata_server_halted"), "{findings}");
+        anyhow::ensure!(open_files() == 0, "{} files are open", open_files());
+        Ok(())
+    })
+    .unwrap();
+    assert_eq!(cluster.status().unwrap()["storage"][0]["disks"][1]["state"], "up");
+    assert!(!cluster.server("storage-1").unwrap().log().contains("restarting"));
+}

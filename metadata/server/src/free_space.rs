@@ -1,11 +1,15 @@
 //! Watches free space in the data directory, and tells the core when it crosses the low-space threshold. Also waits for
-//! the verdict on a halted server, which depends on that space.
+//! the verdict on a halted server, which depends on that space. It halts a server whose file system has shut down,
+//! because an idle one would not notice.
 
 use crate::failure::{Failures, Halt, Verdict};
 use crate::node::{Arrival, Inlet};
 use holdfast_journal::shortage::{RestartBackoff, can_write};
 use holdfast_metadata_core::Input;
 use holdfast_rpc::next_beat;
+use holdfast_types::ShardId;
+use holdfast_types::fault::DiskFault;
+use rustix::io::Errno;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::watch::Receiver;
@@ -32,6 +36,7 @@ fn is_little(available: u64, total: u64, was: bool) -> bool {
 /// Watches free space. Returns when `halts` call for a restart or an exit.
 pub(crate) async fn watch(
     data: PathBuf,
+    shards: [ShardId; 2],
     inlet: Inlet,
     halts: Receiver<Vec<Halt>>,
     mut idle: Receiver<bool>,
@@ -50,6 +55,13 @@ pub(crate) async fn watch(
         // Before the space, so that a halt is never judged by a reading that predates it.
         let halted = halts.borrow().clone();
         let (available, total) = space(data.clone()).await;
+        if halted.is_empty()
+            && let Some(fault) = shutdown_of(data.clone()).await
+        {
+            for shard in shards {
+                inlet.send(Arrival::Input(Input::PersistFailed { shard, fault: fault.clone() }));
+            }
+        }
         next = next_beat(EVERY);
         let now = is_little(available, total, low);
         if now != low {
@@ -79,6 +91,14 @@ async fn space(directory: PathBuf) -> (u64, u64) {
     stat.ok().and_then(Result::ok).map_or((u64::MAX, 0), |stat| {
         (stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize))
     })
+}
+
+/// The fault of a file system that has shut down or turned read-only. Opening a file for writing shows it, without I/O.
+async fn shutdown_of(directory: PathBuf) -> Option<DiskFault> {
+    let open = move || std::fs::File::options().write(true).open(directory.join("IDENTITY"))?.metadata();
+    let error = tokio::task::spawn_blocking(open).await.ok()?.err()?;
+    let is_fatal = matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::ROFS));
+    is_fatal.then(|| DiskFault::caused_by(&error, format!("the file system: {error}")))
 }
 
 /// Whether a trial write in the directory succeeds.

@@ -273,7 +273,7 @@ async fn run_once(
     tokio::select! {
         _ = shutdown.wait_for(|stop| *stop) => {}
         _ = dead.wait_for(|dead| *dead) => died = true,
-        found = free_space::watch(config.data.clone(), inlet, node.halts(), node.idle(), backoff) => verdict = Some(found),
+        found = free_space::watch(config.data.clone(), config.shards(), inlet, node.halts(), node.idle(), backoff) => verdict = Some(found),
     }
     if !died {
         // Hand over leadership, so that clients continue with the next leader at once instead of waiting for an

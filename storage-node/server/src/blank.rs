@@ -142,8 +142,11 @@ fn is_on_empty_file_system(path: &Path) -> bool {
 
 fn holds_only(directory: &Path, child: Option<&OsStr>) -> io::Result<bool> {
     for entry in std::fs::read_dir(directory)? {
-        let name = entry?.file_name();
-        if name != "lost+found" && Some(name.as_os_str()) != child {
+        let entry = entry?;
+        let name = entry.file_name();
+        // A running node goes on saving its small files at the path of a failed disk, and so on that disk's replacement.
+        let is_kept_file = child.is_none() && name.as_encoded_bytes().starts_with(b".") && entry.file_type()?.is_file();
+        if !is_kept_file && name != "lost+found" && Some(name.as_os_str()) != child {
             return Ok(false);
         }
     }

@@ -14,7 +14,7 @@ mod reads;
 
 pub(crate) use reads::Report;
 
-use crate::chunk_store::{CheckpointJob, ChunkStore, DamageTotals, PunchJob, Reader};
+use crate::chunk_store::{CheckpointJob, ChunkStore, DamageTotals, PunchJob, Reader, is_fatal};
 use crate::clock::now;
 use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
@@ -30,9 +30,9 @@ use pool::ReadPool;
 use read_task::{ReadTask, Watchdog};
 use reads::{ReadContext, ReadJob};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
@@ -83,7 +83,8 @@ pub(crate) struct Disk {
 
 /// The threads of all disks; joined at the end.
 pub(crate) struct Threads {
-    disks: Vec<(Arc<Mailbox<Job>>, JoinHandle<()>)>,
+    /// Weak, because jobs that are left in the mailbox of a closed disk hold its files.
+    disks: Vec<(Weak<Mailbox<Job>>, JoinHandle<()>)>,
     readers: Vec<JoinHandle<()>>,
 }
 
@@ -91,6 +92,11 @@ impl Disk {
     /// Another reader of its store.
     pub fn reader(&self) -> Reader<Medium> {
         self.reader.clone()
+    }
+
+    /// Ends the writer once its queue is empty. No change may follow. The readers end when the disk is dropped.
+    pub fn stop(&self) {
+        self.changes.send(Job::Stop);
     }
 
     /// Queues a command, whose outcome is reported later.
@@ -173,7 +179,7 @@ pub(crate) fn start(
             damage: DamageTotals::default(),
         };
         let thread = std::thread::Builder::new().name(format!("disk-{}", id.0)).spawn(move || writer.run())?;
-        threads.disks.push((changes, thread));
+        threads.disks.push((Arc::downgrade(&changes), thread));
     }
     Ok((disks, threads))
 }
@@ -181,7 +187,7 @@ pub(crate) fn start(
 impl Threads {
     /// Lets each disk finish its queue and take a last checkpoint, then joins the threads. Drop all [`Disk`]s first.
     pub fn join(self) {
-        for (jobs, _) in &self.disks {
+        for jobs in self.disks.iter().filter_map(|(jobs, _)| jobs.upgrade()) {
             jobs.send(Job::Stop);
         }
         for thread in self.disks.into_iter().map(|(_, thread)| thread).chain(self.readers) {
@@ -291,6 +297,7 @@ impl WriterThread {
             if due {
                 chores_at = now() + CHORES;
                 self.count_damage();
+                self.store.check_file_system();
                 self.probe();
                 self.tick();
                 self.punch();
@@ -403,6 +410,7 @@ impl WriterThread {
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.store.give_up(error.to_string()),
+            Err(error) if is_fatal(&error) => self.store.give_up(format!("the file system: {error}")),
             Err(error) => tracing::warn!(disk = %self.id, %error, "cannot read the disk's free space"),
         }
         if self.store.fault().is_some() {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! a shortage ──it has ended──▶ the node restarts in-process, and reopens the disk as after a crash
-//! any other fault ──▶ the disk stays out for the life of the process ──no disk is left──▶ the node exits
+//! any other fault ──▶ the disk is closed, and stays out for the life of the process ──no disk is left──▶ the node exits
 //! ```
 
 use crate::chunk_store::StoreSpace;

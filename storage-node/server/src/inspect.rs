@@ -34,7 +34,7 @@ const ELSEWHERE: &str = "send this request to a metadata server";
 /// Answers questions about this node's chunks.
 pub(crate) struct Inspector {
     node: NodeId,
-    disks: Vec<(DiskId, Incarnation, Reader<Medium>)>,
+    disks: Mutex<Vec<(DiskId, Incarnation, Reader<Medium>)>>,
     one_at_a_time: Mutex<()>,
     owner: Arc<OnceLock<Weak<Owner>>>,
     map_file: Arc<MapFile>,
@@ -57,7 +57,7 @@ impl Inspector {
     ) -> Self {
         Self {
             node,
-            disks: disks.iter().map(|disk| (disk.id, disk.incarnation, disk.reader())).collect(),
+            disks: Mutex::new(disks.iter().map(|disk| (disk.id, disk.incarnation, disk.reader())).collect()),
             one_at_a_time: Mutex::new(()),
             owner,
             map_file,
@@ -66,6 +66,15 @@ impl Inspector {
             audit,
             runtime: tokio::runtime::Handle::current(),
         }
+    }
+
+    /// Stops answering from a disk.
+    pub fn forget(&self, disk: DiskId) {
+        self.disks.lock().retain(|(id, ..)| *id != disk);
+    }
+
+    fn disks(&self) -> Vec<(DiskId, Incarnation, Reader<Medium>)> {
+        self.disks.lock().clone()
     }
 
     fn scrubs(&self, begin: bool) -> AdminAnswer {
@@ -137,21 +146,23 @@ impl Inspector {
         member: MemberId,
         answer: impl FnOnce(&Reader<Medium>) -> Result<AdminAnswer, LocalError>,
     ) -> AdminAnswer {
-        let found =
-            self.disks.iter().find(|(id, incarnation, _)| (*id, *incarnation) == (member.disk, member.incarnation));
+        let found = self
+            .disks()
+            .into_iter()
+            .find(|(id, incarnation, _)| (*id, *incarnation) == (member.disk, member.incarnation));
         let Some((.., reader)) = found.filter(|_| member.node == self.node) else {
             return AdminAnswer::Refused(format!("{member} is not in service here"));
         };
-        answer(reader).unwrap_or_else(|error| AdminAnswer::Refused(format!("{member}: {error}")))
+        answer(&reader).unwrap_or_else(|error| AdminAnswer::Refused(format!("{member}: {error}")))
     }
 
     /// A page of the chunks with given-up blocks, in the order of the disks' ids.
     fn given_up(&self, after: Option<(DiskId, GroupId, ChunkKey)>) -> Vec<DamagedChunk> {
         let mut disks: Vec<_> =
-            self.disks.iter().filter(|(disk, ..)| after.is_none_or(|last| last.0 <= *disk)).collect();
+            self.disks().into_iter().filter(|(disk, ..)| after.is_none_or(|last| last.0 <= *disk)).collect();
         disks.sort_by_key(|(disk, ..)| *disk);
         let mut page = Vec::new();
-        for (disk, _, reader) in disks {
+        for (disk, _, reader) in &disks {
             let after = after.filter(|last| last.0 == *disk).map(|(_, group, chunk)| (group, chunk));
             for (group, chunk, blocks) in reader.given_up(after, LISTED_MAX - page.len()) {
                 page.extend(describe(*disk, reader, group, chunk, blocks.blocks().collect()));
@@ -184,7 +195,7 @@ impl Inspector {
             AdminRequest::HeldFamilies => AdminAnswer::Families(self.families.newest()),
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::ListDamage => {
-                AdminAnswer::Damage(self.disks.iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
+                AdminAnswer::Damage(self.disks().iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
             }
             AdminRequest::ListGivenUp { after } => AdminAnswer::Damage(self.given_up(after)),
             AdminRequest::ListKept => self.kept(false),

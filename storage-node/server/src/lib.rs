@@ -13,6 +13,7 @@ mod arrival;
 mod audit;
 mod blank;
 mod clock;
+mod closer;
 mod compat;
 mod control;
 mod disk;

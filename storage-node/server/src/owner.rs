@@ -14,10 +14,12 @@
 //! * A panic that the core does not confine to one replica leaves it in an unknown state. The owner is then dead, and the node stops.
 
 use crate::clock::now;
+use crate::disk::Disk;
 use crate::inlet::Inlet;
 use crate::shell::{Shell, log_catching_up};
 use holdfast_rpc::{Cork, TraceContext};
 use holdfast_storage_core::{Effect, Input, Route, Slices, StorageCore, combine};
+use holdfast_types::DiskId;
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
 use holdfast_wire::audit::AuditReport;
 use holdfast_wire::evidence::NodeEvidence;
@@ -302,6 +304,11 @@ impl Owner {
         for slice in &self.slices {
             slice.machine.lock().shell.close();
         }
+    }
+
+    /// Takes a disk from all slices. Their further commands for it fail.
+    pub fn take_disk(&self, disk: DiskId) -> Option<Arc<Disk>> {
+        self.slices.iter().fold(None, |taken, slice| slice.machine.lock().shell.disks.remove(&disk).or(taken))
     }
 }
 

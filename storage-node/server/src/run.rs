@@ -11,6 +11,7 @@ use crate::arrival::PathWatch;
 use crate::audit::Audit;
 use crate::blank;
 use crate::clock::now;
+use crate::closer::Closer;
 use crate::config::Config;
 use crate::control::Control;
 use crate::disk::{self, Report, Store, Threads};
@@ -21,6 +22,7 @@ use crate::kept::damage::DamageFile;
 use crate::kept::families::FamiliesFile;
 use crate::kept::map::MapFile;
 use crate::kept::operators::OperatorsFile;
+use crate::kept::records::{damage_files, keep_records};
 use crate::kept::scrub::ScrubFile;
 use crate::kept::servers::ServersFile;
 use crate::kept::watermark::WatermarkFile;
@@ -60,8 +62,6 @@ use tokio::task::JoinSet;
 const TICK: Duration = Duration::from_millis(50);
 /// The time between scans for cancelled requests, and between the ticks of an idle core.
 const SLOW_TICK: Duration = Duration::from_millis(500);
-/// How often new scrub records and damaged blocks are written to disk.
-const SCRUBS_KEPT: Duration = Duration::from_secs(2);
 /// How long an in-process restart keeps trying to open its disks, and the pause between attempts.
 const OPEN_AGAIN: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_secs(1);
@@ -283,7 +283,7 @@ struct Node {
     map_file: Arc<MapFile>,
     watermark_file: Arc<WatermarkFile>,
     scrubs: Arc<ScrubFile>,
-    damage: Arc<[DamageFile<Medium>]>,
+    damage: Arc<BTreeMap<DiskId, DamageFile<Medium>>>,
     threads: Threads,
 }
 
@@ -458,6 +458,7 @@ impl Node {
             tasks.spawn(crate::launch::announce(Arc::clone(&self.control), launched, contacts.clone()));
         }
         tasks.spawn(keep_records(Arc::clone(&self.scrubs), Arc::clone(&self.damage)));
+        tasks.spawn(self.closer().run());
         let mut dead = self.owner.dead();
         let mut ready = Some(ready);
         let mut verdict = std::pin::pin!(verdict::verdict(&self.shared_status, config, backoff));
@@ -504,6 +505,16 @@ impl Node {
         Ok(ended)
     }
 
+    fn closer(&self) -> Closer {
+        let Self { shared_status, owner, inspector, damage, .. } = self;
+        Closer {
+            status: shared_status.clone(),
+            owner: owner.clone(),
+            inspector: inspector.clone(),
+            damage: damage.clone(),
+        }
+    }
+
     /// Leaves the views before a planned stop, where possible, so that no group has to wait for a timeout.
     async fn leave(&self, config: &Config) {
         self.shared_status.leaving.store(true, Ordering::Relaxed);
@@ -526,7 +537,7 @@ impl Node {
         let joined = tokio::task::spawn_blocking(move || {
             map_file.write_pending();
             scrubs.flush();
-            for file in damage.iter() {
+            for file in damage.values() {
                 file.flush();
             }
             drop(damage);
@@ -547,36 +558,6 @@ fn limits(config: &Config) -> Limits {
         rebuild_rate: config.rebuild.rate.0,
         rebuild_share: config.rebuild.share,
         ..Limits::default()
-    }
-}
-
-fn damage_files(config: &Config, stores: &[(DiskId, Store)]) -> Arc<[DamageFile<Medium>]> {
-    let open = |(id, store): &(DiskId, Store)| {
-        let disk = config.disks.iter().find(|disk| disk.disk_id() == *id)?;
-        Some(DamageFile::open(disk.path.clone(), store.reader()))
-    };
-    stores.iter().filter_map(open).collect()
-}
-
-/// Periodically flushes the scrub records and the lists of damaged blocks.
-async fn keep_records(scrubs: Arc<ScrubFile>, damage: Arc<[DamageFile<Medium>]>) {
-    let mut ticks = tokio::time::interval(SCRUBS_KEPT);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        if !scrubs.has_changed() && !damage.iter().any(DamageFile::has_changed) {
-            continue;
-        }
-        let scrubs = Arc::clone(&scrubs);
-        let damage = Arc::clone(&damage);
-        let flush = move || {
-            scrubs.flush();
-            for file in damage.iter() {
-                file.flush();
-            }
-        };
-        // A hung disk must not block the runtime. A panic is already logged.
-        let _ = tokio::task::spawn_blocking(flush).await;
     }
 }
 

@@ -78,6 +78,7 @@ pub use holes::PunchJob;
 pub use identity::DiskIdentity;
 pub(crate) use identity::NAME as IDENTITY_FILE;
 pub use options::StoreOptions;
+pub(crate) use probe::is_fatal;
 pub use read::{Attempt, Later, Reader};
 
 use deferred::DeferredTable;
@@ -88,7 +89,6 @@ use holdfast_storage_core::local::{GroupState, KeyRange, LocalError, LocalOp};
 use holdfast_types::fault::DiskFault;
 use holdfast_types::{ChunkKey, GroupId, Incarnation, InjectedBug};
 use holdfast_wire::evidence::IncarnationRecord;
-use probe::is_of_device;
 use shared::{Shared, group_bit};
 use stage::Writer;
 use staged::{StageError, Staged};
@@ -200,9 +200,7 @@ impl<D: Disk> ChunkStore<D> {
         let written = self.shared.probe_file().and_then(probe::write);
         match written {
             Ok(()) => Ok(true),
-            Err(error) if is_of_device(&error) || error.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
-                Err(self.fail_with("probe of the disk", &error))
-            }
+            Err(error) if is_fatal(&error) => Err(self.fail_with("probe of the disk", &error)),
             Err(_) => Ok(false),
         }
     }
@@ -215,6 +213,13 @@ impl<D: Disk> ChunkStore<D> {
     pub fn probe_read(&mut self) -> Result<bool, LocalError> {
         self.shared.check()?;
         Ok(self.shared.read_probe().is_ok())
+    }
+
+    /// Fails the store if its file system has shut down or turned read-only. It does not wake an idle disk.
+    pub fn check_file_system(&self) {
+        if let Some(error) = probe::reopen(&self.shared.disk).err().filter(is_fatal) {
+            self.fail_with("the file system", &error);
+        }
     }
 
     /// Fails the store because the disk has disappeared.

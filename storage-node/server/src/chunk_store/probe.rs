@@ -43,6 +43,17 @@ pub(super) fn is_of_device(error: &io::Error) -> bool {
     )
 }
 
+/// Opens the probe file for writing, and closes it. That needs no I/O, and fails if the file system has shut down or
+/// turned read-only.
+pub(super) fn reopen<D: Disk>(disk: &D) -> io::Result<()> {
+    disk.open(NAME).map(drop)
+}
+
+/// Whether an error shows that the disk can store nothing more.
+pub(crate) fn is_fatal(error: &io::Error) -> bool {
+    is_of_device(error) || error.kind() == io::ErrorKind::ReadOnlyFilesystem
+}
+
 /// Opens or creates the probe file.
 pub(super) fn open<D: Disk>(disk: &D) -> io::Result<D::File> {
     let file = if disk.exists(NAME)? { disk.open(NAME)? } else { disk.create(NAME)? };

@@ -42,6 +42,13 @@ pub struct Reader<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
 }
 
+impl<D: Disk> Reader<D> {
+    /// Whether the store and all other readers are gone, so that dropping this one closes the files.
+    pub(crate) fn is_last(&self) -> bool {
+        Arc::strong_count(&self.shared) == 1
+    }
+}
+
 impl<D: Disk> Clone for Reader<D> {
     fn clone(&self) -> Self {
         Self { shared: Arc::clone(&self.shared) }

@@ -16,7 +16,8 @@ const BLOCKS_MAX: usize = 512;
 /// The file of one disk.
 pub(crate) struct DamageFile<D: Disk> {
     directory: PathBuf,
-    reader: Reader<D>,
+    /// `None` once the disk is closed.
+    reader: Mutex<Option<Reader<D>>>,
     saved: Mutex<Vec<BlockKey>>,
 }
 
@@ -25,17 +26,26 @@ impl<D: Disk> DamageFile<D> {
     pub fn open(directory: PathBuf, reader: Reader<D>) -> Self {
         let saved: Vec<BlockKey> = FILE.read(&directory).unwrap_or_default();
         reader.recheck(saved.iter().copied());
-        Self { directory, reader, saved: Mutex::new(saved) }
+        Self { directory, reader: Mutex::new(Some(reader)), saved: Mutex::new(saved) }
     }
 
     /// Whether a flush would write anything.
     pub fn has_changed(&self) -> bool {
-        *self.saved.lock() != self.reader.damaged_in_every_chunk(BLOCKS_MAX)
+        self.damaged().is_some_and(|damaged| *self.saved.lock() != damaged)
+    }
+
+    /// Lets go of the store, and writes nothing more.
+    pub fn close(&self) {
+        *self.reader.lock() = None;
+    }
+
+    fn damaged(&self) -> Option<Vec<BlockKey>> {
+        self.reader.lock().as_ref().map(|reader| reader.damaged_in_every_chunk(BLOCKS_MAX))
     }
 
     /// Atomically rewrites the file if the list has changed.
     pub fn flush(&self) {
-        let damaged = self.reader.damaged_in_every_chunk(BLOCKS_MAX);
+        let Some(damaged) = self.damaged() else { return };
         if std::mem::replace(&mut *self.saved.lock(), damaged.clone()) != damaged {
             FILE.save(&self.directory, &damaged);
         }

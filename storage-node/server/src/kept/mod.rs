@@ -7,6 +7,7 @@ pub(crate) mod damage;
 pub(crate) mod families;
 pub(crate) mod map;
 pub(crate) mod operators;
+pub(crate) mod records;
 pub(crate) mod scrub;
 pub(crate) mod servers;
 pub(crate) mod watermark;
