@@ -7,7 +7,9 @@ use holdfast_csi_driver::proto::NodePublishVolumeRequest;
 use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
 use holdfast_csi_driver::proto::volume_capability::{AccessType, MountVolume};
 use holdfast_tests::command::{quote, shell};
+use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 use tonic::Code;
 
@@ -134,5 +136,36 @@ async fn buffered_writes_survive_a_driver_replacement() {
     assert!(std::fs::read(on_b.target.join("late")).expect("there") == written, "data was lost");
     on_b.down(&mut b).await;
     gone(&mut b, &id).await;
+    world.assert_nothing_left(&[]);
+}
+
+/// A pod with the host's root gets a private copy of every mount. A node agent may also have a file open there.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_in_another_namespace_keeps_no_volume_on_its_node() {
+    let Some(world) = world("a_copy_in_another_namespace_keeps_no_volume_on_its_node") else { return };
+    let (mut a, mut b) = (world.connect("a"), world.connect("b"));
+    let id = made(&mut a, "copied").await.volume_id;
+    for holding in ["true", "exec 3<\"$0/file\""] {
+        let mut on_a = OnNode::new(&world, &id, "a", Mode::SingleNodeWriter);
+        on_a.up(&mut a).await;
+        std::fs::write(on_a.target.join("file"), holding).expect("written");
+        // The copies of other tests' mounts must not stay. The shell ends with its input.
+        let script = format!(
+            "awk '$3 ~ /^fuse/ && $1 != \"holdfast:{id}\" {{ print $2 }}' /proc/mounts | tac | xargs -r -n 1 umount -c -l
+             {holding}; echo; read -r line"
+        );
+        let mut pod = Command::new("unshare");
+        pod.args(["--mount", "--propagation", "private", "sh", "-c", &script]).arg(&on_a.staging);
+        let mut pod = pod.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it starts");
+        pod.stdout.take().expect("piped").read_exact(&mut [0]).expect("it has its copies");
+        on_a.down(&mut a).await;
+        let mut on_b = OnNode::new(&world, &id, "b", Mode::SingleNodeWriter);
+        on_b.up(&mut b).await;
+        assert_eq!(std::fs::read_to_string(on_b.target.join("file")).expect("durable"), holding);
+        on_b.down(&mut b).await;
+        assert!(pod.try_wait().expect("a child").is_none(), "the pod ran all the time");
+        pod.wait().expect("it ends");
+    }
+    gone(&mut a, &id).await;
     world.assert_nothing_left(&[]);
 }

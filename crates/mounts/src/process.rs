@@ -1,7 +1,7 @@
 //! Finds the processes that serve mounts by their command lines, because process ids differ between containers and are
 //! reused.
 
-use std::ffi::OsStr;
+use rustix::process::{Pid, Signal, kill_process};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -36,23 +36,32 @@ pub fn is_served(volume: &str, point: &Path) -> bool {
 /// Counts the mounts of a volume at a mount point that are still served. A detached mount lives on while a container
 /// uses it.
 pub fn supervisors(volume: &str, point: &Path) -> usize {
-    let is_helper = |word: &[u8]| word == b"--worker" || word == b"--background";
-    command_lines(volume, point).filter(|line| !line.split(|byte| *byte == 0).any(is_helper)).count()
+    command_lines(volume, point).filter(|(_, line)| is_supervisor(line)).count()
 }
 
-/// The command lines of the form `holdfast mount ... VOLUME DIRECTORY`.
-fn command_lines(volume: &str, point: &Path) -> impl Iterator<Item = Vec<u8>> {
+/// Asks those mounts to flush and end that have an argument which starts with `argument`. Returns their number.
+pub fn terminate(volume: &str, point: &Path, argument: &str) -> usize {
+    let has_argument = |line: &[u8]| line.split(|byte| *byte == 0).any(|word| word.starts_with(argument.as_bytes()));
+    let chosen = command_lines(volume, point).filter(|(_, line)| is_supervisor(line) && has_argument(line));
+    chosen.filter(|(pid, _)| kill_process(*pid, Signal::TERM).is_ok()).count()
+}
+
+fn is_supervisor(line: &[u8]) -> bool {
+    !line.split(|byte| *byte == 0).any(|word| word == b"--worker" || word == b"--background")
+}
+
+/// The processes with a command line of the form `holdfast mount ... VOLUME DIRECTORY`.
+fn command_lines(volume: &str, point: &Path) -> impl Iterator<Item = (Pid, Vec<u8>)> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten();
-    let is_number = |name: &OsStr| name.as_bytes().iter().all(u8::is_ascii_digit);
-    let numbers = processes.flatten().map(|entry| entry.file_name()).filter(move |name| is_number(name));
-    numbers.filter_map(|number| std::fs::read(Path::new("/proc").join(number).join("cmdline")).ok()).filter(
-        move |line| {
-            let mut words = line.strip_suffix(b"\0").unwrap_or(line).rsplit(|byte| *byte == 0);
-            let is_there =
-                words.next() == Some(point.as_os_str().as_bytes()) && words.next() == Some(volume.as_bytes());
-            is_there && words.any(|word| word == b"mount")
-        },
-    )
+    let read = |entry: std::fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        Some((pid, std::fs::read(entry.path().join("cmdline")).ok()?))
+    };
+    processes.flatten().filter_map(read).filter(move |(_, line)| {
+        let mut words = line.strip_suffix(b"\0").unwrap_or(line).rsplit(|byte| *byte == 0);
+        let is_there = words.next() == Some(point.as_os_str().as_bytes()) && words.next() == Some(volume.as_bytes());
+        is_there && words.any(|word| word == b"mount")
+    })
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ mod attachment;
 mod clones;
 mod cluster;
 mod condition;
+mod copies;
 mod errands;
 mod error;
 pub mod fake;

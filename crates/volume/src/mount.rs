@@ -9,10 +9,12 @@
 //!   until the mount is usable or has failed, even if the plugin is killed.
 //! * [`Mounts::unmount`] returns only when all writes are durable and the session is closed, so a later fence loses
 //!   nothing.
+//! * Nothing in another mount namespace keeps an unmounted volume on this host.
 //! * A hung mount blocks only the calls that concern it, and only for a bounded time.
 
 use crate::attachment::Attachment;
 use crate::cluster::Cluster;
+use crate::copies;
 use crate::errands::Errands;
 use crate::error::VolumeError;
 use crate::lifecycle::Volumes;
@@ -36,6 +38,8 @@ use std::time::{Duration, Instant};
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long the flush after an unmount may take before the caller is told to retry.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long an unmounted mount may live on before it is told to end. One that only flushes is not disturbed by that.
+const LINGER_MAX: Duration = Duration::from_secs(5);
 /// How long a mount may take to answer a status query.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most stacked mounts that are removed from one path. Each killed mount and each restart may have left one.
@@ -218,8 +222,7 @@ impl<C: Cluster> Mounts<C> {
         if how.gated {
             command.args(["-o", "gate"]);
         }
-        let who = format!("instance={},generation={}", attachment.instance, attachment.generation);
-        command.arg("-o").arg(who + if read_only { ",ro" } else { ",rw" });
+        command.arg("-o").arg(identity_options(attachment) + if read_only { "ro" } else { "rw" });
         command.arg("--").arg(name).arg(point);
         // The child inherits the lock, and keeps it until it is done even if the plugin is killed.
         command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(Stdio::piped()).process_group(0);
@@ -273,6 +276,12 @@ impl<C: Cluster> Mounts<C> {
             self.take_down(name, &copy).await?;
             remove_scratch(&copy);
         }
+        if mounted_at(&point).await.is_none() {
+            let at = point.clone();
+            if let Err(error) = blocking(move || copies::detach(&at)).await? {
+                tracing::warn!(point = %point.display(), %error, "cannot detach the mount's copies in other namespaces");
+            }
+        }
         let closed = self.wait_closed(name, &point, begun + FLUSH_TIMEOUT).await?;
         if closed.is_some_and(|waited| waited || was_there)
             && let Some(log) = holdfast_mounts::log_file(&point)
@@ -291,6 +300,7 @@ impl<C: Cluster> Mounts<C> {
         let mut pause = PAUSE;
         let mut waited = None;
         let mut doubted = false;
+        let mut end_at = Some(Instant::now() + LINGER_MAX);
         loop {
             // Without an attachment the mount is fenced, and no server accepts its writes.
             let found = match self.volumes.find(name).await {
@@ -319,8 +329,11 @@ impl<C: Cluster> Mounts<C> {
                 continue;
             };
             if Instant::now() > deadline {
-                let what = format!("volume {name:?}: process {} is still flushing its writes", open.pid);
+                let what = format!("the flush of volume {name:?} by process {}", open.pid);
                 return Err(VolumeError::Pending { what });
+            }
+            if end_at.take_if(|due| Instant::now() >= *due).is_some() {
+                end_lingering(name, point, &attached).await?;
             }
             waited = Some(open.id);
             tokio::time::sleep(pause).await;
@@ -385,6 +398,21 @@ impl<C: Cluster> Mounts<C> {
             Some(Err(errno)) => Err(VolumeError::Mount { point: point.into(), reason: errno.to_string() }),
         }
     }
+}
+
+/// Ends an unmounted mount that another namespace keeps alive, by an open file or by a bind of its own. The mount
+/// flushes first, and that namespace's calls fail afterwards.
+async fn end_lingering(name: &str, point: &Path, attachment: &Attachment) -> Result<(), VolumeError> {
+    let (volume, at, identity) = (name.to_owned(), point.to_path_buf(), identity_options(attachment));
+    if blocking(move || holdfast_mounts::terminate(&volume, &at, &identity)).await? > 0 {
+        tracing::info!(volume = name, point = %point.display(), "the mount has outlived its unmount; telling it to flush and end");
+    }
+    Ok(())
+}
+
+/// The start of the options by which a mount names its attachment.
+fn identity_options(attachment: &Attachment) -> String {
+    format!("instance={},generation={},", attachment.instance, attachment.generation)
 }
 
 /// A file system's used and free space. May block for ever.
