@@ -158,3 +158,47 @@ fn a_slow_request_is_logged_with_its_timings() {
     }
     cluster.mounted(mount).unmount().expect("unmounts");
 }
+
+/// An orchestrator stops the next node as soon as the last one is ready.
+#[test]
+fn a_storage_node_is_ready_once_it_has_caught_up_or_cannot() {
+    if !can_mount("a_storage_node_is_ready_once_it_has_caught_up_or_cannot", &[]) {
+        return;
+    }
+    let limit = bound::limit(Duration::from_secs(60));
+    let mut cluster = Cluster::prepare(&Options { metadata: 1, groups: Some(8), ..Options::default() }).expect("made");
+    for node in ["storage-2", "storage-3"] {
+        let path = cluster.folder().join("cluster").join(node).join("config.toml");
+        let mut config: toml::Table = std::fs::read_to_string(&path).expect("read").parse().expect("TOML");
+        config["rebuild"]["rate"] = "2 MiB".into();
+        std::fs::write(path, config.to_string()).expect("written");
+    }
+    cluster.start_all().expect("healthy");
+    let first = configured(cluster.folder(), "storage-1");
+    let says = |words: &str| {
+        until(words, limit, || {
+            let answer = get(&first, "/readyz")?;
+            anyhow::ensure!(answer.contains(words), "{answer}");
+            Ok(())
+        })
+        .unwrap();
+    };
+    let mount = cluster.mount().expect("mounted");
+    cluster.server("storage-1").expect("there").terminate(limit).expect("stopped");
+    for n in 0..24 {
+        std::fs::write(cluster.mounted(mount).path().join(n.to_string()), vec![7; 1 << 20]).expect("written");
+    }
+    cluster.mounted(mount).unmount().expect("unmounted");
+    cluster.restart("storage-1").expect("started");
+    says("catching up");
+    says("HTTP/1.1 200");
+    let status = cluster.status().expect("a status");
+    assert!(!status["findings"].to_string().contains("groups_degraded"), "{status}");
+
+    // The first node of a cold start must not wait for the others.
+    for node in ["storage-1", "storage-2", "storage-3"] {
+        cluster.server(node).expect("there").terminate(limit).expect("stopped");
+    }
+    cluster.restart("storage-1").expect("started");
+    says("HTTP/1.1 200");
+}

@@ -305,6 +305,13 @@ impl MetadataCore {
         self.admission.waiting()
     }
 
+    /// Why the others could not spare a server yet, although this one runs. `None` once it has caught up.
+    pub fn behind(&self) -> Option<String> {
+        let shards = [(ShardId::CLUSTER, self.cluster.is_current()), (self.shard(), self.volumes.is_current())];
+        let lagging = shards.into_iter().find(|(_, is_current)| !is_current);
+        self.waiting().or_else(|| lagging.map(|(shard, _)| format!("catching up with the leader of shard {}", shard.0)))
+    }
+
     /// The history to write at a stop, once the logs are closed. `None` means that the one on disk stays.
     pub fn history_at_stop(&self) -> Option<History> {
         self.admission.at_stop([self.cluster.applied_index(), self.volumes.applied_index()])

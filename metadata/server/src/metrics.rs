@@ -111,7 +111,8 @@ pub struct Metrics {
     /// When the event loop last reported its status, in milliseconds since the start.
     heard_ms: AtomicU64,
     started: Instant,
-    status: Mutex<Option<ServerStatus>>,
+    /// The last status, and why the server was behind then.
+    status: Mutex<Option<(ServerStatus, Option<String>)>>,
 }
 
 /// The name and help text of each gauge of a rebuild.
@@ -264,7 +265,7 @@ impl Metrics {
     }
 
     /// Records the event loop's periodic status, which also proves that the loop is alive.
-    pub fn heard(&self, status: ServerStatus, counters: &Counters, waiting: usize) {
+    pub fn heard(&self, status: ServerStatus, behind: Option<String>, counters: &Counters, waiting: usize) {
         self.totals.set(counters);
         self.waiting.set(i64::try_from(waiting).unwrap_or(i64::MAX));
         for (at, shard) in status.shards.iter().enumerate().take(2) {
@@ -275,7 +276,7 @@ impl Metrics {
         }
         self.halted.set(i64::from(status.halted.is_some()));
         self.heard_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
-        *self.status.lock() = Some(status);
+        *self.status.lock() = Some((status, behind));
     }
 
     /// Records the cluster's health as its leader sees it, and what this server finds itself.
@@ -344,13 +345,13 @@ impl holdfast_telemetry::http::Health for Metrics {
 
     fn ready(&self) -> Result<(), String> {
         let status = self.status.lock();
-        let status = status.as_ref().ok_or("starting")?;
+        let (status, behind) = status.as_ref().ok_or("starting")?;
         if let Some(reason) = &status.halted {
             return Err(format!("halted: {reason}; replace this server"));
         }
         match status.shards.iter().position(|shard| shard.leader.is_none()) {
             Some(at) => Err(format!("shard {} has no leader: are the other metadata servers up?", self.shards[at].0)),
-            None => Ok(()),
+            None => behind.clone().map_or(Ok(()), Err),
         }
     }
 }
@@ -435,17 +436,19 @@ mod tests {
     fn readiness_names_what_is_missing() {
         let (metrics, registry) = metrics();
         assert_eq!(metrics.ready(), Err("starting".into()));
-        metrics.heard(status(None), &Counters::default(), 0);
+        metrics.heard(status(None), None, &Counters::default(), 0);
         assert!(metrics.ready().is_err_and(|reason| reason.contains("no leader")));
-        metrics.heard(status(Some(1)), &Counters { applied: 5, ..Counters::default() }, 3);
-        metrics.heard(status(Some(1)), &Counters { applied: 6, ..Counters::default() }, 3);
+        metrics.heard(status(Some(1)), None, &Counters { applied: 5, ..Counters::default() }, 3);
+        metrics.heard(status(Some(1)), None, &Counters { applied: 6, ..Counters::default() }, 3);
         assert_eq!((metrics.ready(), metrics.alive()), (Ok(()), Ok(())));
         let text = text(&registry);
         for line in ["holdfast_metadata_applied_total 6", "holdfast_metadata_leads{shard=\"1\"} 1"] {
             assert!(text.lines().any(|other| other == line), "no {line} in\n{text}");
         }
+        metrics.heard(status(Some(1)), Some("catching up".into()), &Counters::default(), 0);
+        assert_eq!(metrics.ready(), Err("catching up".into()));
         let halted = ServerStatus { halted: Some("shard1 at 9".into()), ..status(Some(1)) };
-        metrics.heard(halted, &Counters::default(), 0);
+        metrics.heard(halted, None, &Counters::default(), 0);
         assert!(metrics.ready().is_err_and(|reason| reason.contains("shard1 at 9")));
     }
 }

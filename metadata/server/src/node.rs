@@ -490,7 +490,7 @@ impl Machine {
             let before = std::mem::replace(known, overview.clone());
             before.as_ref().map(Arc::as_ptr) != overview.as_ref().map(Arc::as_ptr)
         });
-        self.metrics.heard(status(&self.core), &self.core.counters(), self.waiting.len());
+        self.metrics.heard(status(&self.core), self.core.behind(), &self.core.counters(), self.waiting.len());
         self.metrics.assessed(overview, self.core.own_findings());
         let rebuild = self.core.rebuild_status();
         self.metrics.rebuilds(rebuild.as_ref());

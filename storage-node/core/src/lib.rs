@@ -33,6 +33,7 @@ mod own_groups;
 mod pace;
 mod plan;
 mod rates;
+pub mod readiness;
 mod replicas;
 mod request;
 mod scrub;

@@ -236,7 +236,12 @@ impl Health for Metrics {
                 return Err(format!("disk {} has not answered for {} s", disk.0, vitals.oldest().as_secs()));
             }
         }
-        Ok(())
+        let has_room = |disk| shared_status.disks.iter().any(|(id, _, vitals)| *id == disk && !vitals.is_full());
+        let behind = shared_status.readiness.lock().groups_behind(crate::clock::now(), has_room);
+        match behind.ok_or("starting: the cluster map has not arrived")? {
+            0 => Ok(()),
+            groups => Err(format!("catching up: {groups} groups lack this node's replica; stop no other node yet")),
+        }
     }
 }
 

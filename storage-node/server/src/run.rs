@@ -218,6 +218,7 @@ async fn run_once(
         requests: node.requests.clone(),
         metrics: node.metrics.clone(),
         inspector: Arc::clone(&node.inspector),
+        status: Arc::clone(&node.shared_status),
     };
     let options = ServerOptions { local: true, ..ServerOptions::default() };
     let server = match Server::bind(Transport::Tls, &address, identity, Arc::new(service), options).await {
@@ -353,6 +354,7 @@ impl Node {
             halted: OnceLock::new(),
             news: Notify::new(),
             shared_views: watch::channel(0).0,
+            readiness: Mutex::default(),
         });
         metrics.stands(Arc::clone(&shared_status));
         let requests = Arc::new(Requests::default());

@@ -6,8 +6,10 @@ use crate::metrics::{Metrics, add};
 use crate::owner::Owner;
 use crate::reply::Reply;
 use crate::requests::Requests;
+use crate::status::SharedStatus;
 use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal as RpcRefusal, Responder, Role, TraceContext};
 use holdfast_storage_core::Input;
+use holdfast_storage_core::readiness::is_of_resync;
 use holdfast_types::NodeId;
 use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::group::GroupMessage;
@@ -22,6 +24,7 @@ pub(crate) struct Service {
     pub requests: Arc<Requests>,
     pub metrics: Arc<Metrics>,
     pub inspector: Arc<Inspector>,
+    pub status: Arc<SharedStatus>,
 }
 
 impl Service {
@@ -87,6 +90,9 @@ impl Handler for Service {
         match codec::decode::<GroupMessage>(&incoming.message) {
             Ok(message) if message.from.node == NodeId(from.id) => {
                 add(&self.metrics.counters.messages, 1);
+                if is_of_resync(&message.body) {
+                    self.status.readiness.lock().on_resync(crate::clock::now(), message.group);
+                }
                 let input = Input::Peer { from: NodeId(from.id), message, payload: incoming.payload };
                 self.owner.receive(input, incoming.trace);
             }

@@ -1,6 +1,7 @@
 //! Starts the effects of one slice's core. It makes no decisions and never waits.
 
 use crate::audit::{Audit, CHUNK_REFUSED};
+use crate::clock::now;
 use crate::control::Control;
 use crate::disk::Disk;
 use crate::inlet::Inlet;
@@ -14,6 +15,7 @@ use crate::status::SharedStatus;
 use crate::timings::{Answered, RequestTimings};
 use holdfast_storage_core::combine::Acknowledgements;
 use holdfast_storage_core::local::LocalError;
+use holdfast_storage_core::readiness::Arrears;
 use holdfast_storage_core::{Awaited, CatchUp, Effect, Input, Moment, Scrubbed, StorageCore};
 use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId, ShardId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
@@ -81,6 +83,8 @@ impl Shell {
         let node = self.node;
         let member = |&(disk, incarnation, _): &(DiskId, Incarnation, _)| MemberId { node, disk, incarnation };
         let members: Vec<MemberId> = self.shared_status.disks.iter().map(member).collect();
+        let arrears = Arrears::of(map, node, &members);
+        self.shared_status.readiness.lock().on_map(now(), arrears);
         let shared = map.groups().filter(|(_, view)| {
             members.iter().any(|member| view.has(*member)) && view.in_sync.iter().any(|other| other.node != node)
         });

@@ -5,6 +5,7 @@ use crate::clock::now;
 use crate::failure::Failure;
 use crate::kept::families::FamiliesFile;
 use holdfast_storage_core::latency::{Gauge, micros};
+use holdfast_storage_core::readiness::Readiness;
 use holdfast_types::{DiskId, GroupId, Incarnation, Instant};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -35,6 +36,8 @@ pub(crate) struct SharedStatus {
     pub news: Notify,
     /// The number of views that this node can leave: those with one of its disks and another node in sync.
     pub shared_views: watch::Sender<usize>,
+    /// Whether the node is catching up.
+    pub readiness: Mutex<Readiness>,
 }
 
 /// Why a configured disk is not open.
@@ -123,6 +126,11 @@ impl Vitals {
         self.free.store(space.free, Ordering::Relaxed);
         self.reserve.store(space.low_bytes, Ordering::Relaxed);
         self.stored.store(space.stored, Ordering::Relaxed);
+    }
+
+    /// Whether its free space is below the low mark.
+    pub fn is_full(&self) -> bool {
+        self.free.load(Ordering::Relaxed) < self.reserve.load(Ordering::Relaxed)
     }
 
     /// Recent read and write latency in microseconds, for heartbeats.

@@ -9,6 +9,7 @@
 mod apply;
 mod event;
 pub(crate) mod gate;
+mod lag;
 mod log;
 pub(crate) mod members;
 mod reads;
@@ -34,6 +35,7 @@ use holdfast_types::prng::Prng;
 use holdfast_types::{LogIndex, ServerId, ShardId, Term, Timestamp};
 use holdfast_wire::admin::ShardStatus;
 use holdfast_wire::history::ShardHistory;
+use lag::Lag;
 use log::LogStore;
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 use raft::{RawNode, StateRole};
@@ -82,6 +84,7 @@ pub(crate) struct Replica<M> {
     config: Config,
     node: RawNode<LogStore>,
     gate: Gate,
+    lag: Lag,
     table: Arc<dyn Table>,
     hot: Hot,
     applied: AppliedRow,
@@ -141,6 +144,7 @@ impl<M: Machine> Replica<M> {
             config: config.clone(),
             node,
             gate: Gate::default(),
+            lag: Lag::default(),
             table,
             hot,
             applied,
@@ -185,6 +189,11 @@ impl<M: Machine> Replica<M> {
     /// Whether it leads and has applied all that earlier leaders committed.
     pub(crate) fn is_ready_to_lead(&self) -> bool {
         self.is_leader() && self.node.raft.apply_to_current_term()
+    }
+
+    /// Whether it has applied what its shard has committed, except for the last moments.
+    pub(crate) fn is_current(&self) -> bool {
+        self.is_leader() || self.lag.is_current()
     }
 
     /// The leader, as far as this server knows. A halted replica receives no messages and does not lead.
@@ -269,6 +278,7 @@ impl<M: Machine> Replica<M> {
         }
         self.ticks += 1;
         self.unapplied.tick();
+        self.lag.look(self.applied.index.0, self.ticks);
         self.tick_raft();
         self.reads.ask_again(self.ticks);
         self.tick_snapshots(effects);
@@ -333,6 +343,9 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.heard.insert(from.0, self.ticks);
+        if message.term >= self.node.raft.term {
+            self.lag.hear(&message, self.applied.index.0, self.ticks);
+        }
         let campaigns_too_soon = message.get_msg_type() == MessageType::MsgTimeoutNow && self.is_logging_snapshot();
         if campaigns_too_soon || self.succession.outranks(&self.node.raft, self.ticks, &message) {
             return;

@@ -1,5 +1,6 @@
 //! Handles Raft's `Ready`: the state to persist, the messages to send and the entries to apply.
 
+use super::lag::Lag;
 use super::log::to_record;
 use super::transfer::CatchingUp;
 use super::{Event, InFlight, Replica};
@@ -137,7 +138,8 @@ impl<M: Machine> Replica<M> {
     }
 
     fn send_all(&mut self, messages: Vec<Message>, effects: &mut Vec<Effect>) {
-        for message in messages {
+        for mut message in messages {
+            Lag::stamp(&mut message, self.node.raft.raft_log.committed);
             let to = ServerId(message.to);
             if message.get_msg_type() == MessageType::MsgSnapshot || self.begins_a_learner(&message) {
                 self.start_snapshot(to, effects);

@@ -98,6 +98,22 @@ fn a_server_without_a_quorum_says_so_and_records_it_afterwards() {
 }
 
 #[test]
+fn a_restarted_server_is_behind_until_it_has_applied_what_it_missed() {
+    let mut world = World::formed(3, 3);
+    world.run(2 * SECOND);
+    assert_eq!([1, 2, 3].map(|id| world.core(id).behind()), [None, None, None]);
+    let follower = world.leader(CLUSTER).unwrap() % 3 + 1;
+    world.crash(follower, 1);
+    world.run(3 * SECOND);
+    world.attach();
+    let missed = world.core(world.leader(CLUSTER).unwrap()).shards()[0].applied;
+    world.start(follower);
+    assert!(world.core(follower).behind().is_some());
+    world.until("it has caught up", |world| world.core(follower).behind().is_none());
+    assert!(world.core(follower).shards()[0].applied >= missed);
+}
+
+#[test]
 fn a_halted_server_says_so_and_the_leader_records_it_once() {
     let mut world = World::formed(3, 3);
     world.run(2 * SECOND);
