@@ -1,8 +1,8 @@
 //! Opens the stores of a node's disks. A disk that cannot be opened is left out, as long as another one can.
 
 use crate::blank;
-use crate::chunk_store::{Ballast, DiskIdentity, OpenError, StoreOptions};
-use crate::config::{Config, DiskConfig};
+use crate::chunk_store::{Allotment, Ballast, DiskIdentity, IDENTITY_FILE, OpenError, StoreOptions};
+use crate::config::{CAPACITY_MIN, Config, DiskConfig};
 use crate::disk::Store;
 use crate::error::Error;
 use crate::medium;
@@ -86,6 +86,22 @@ fn descriptors_for_extents() -> usize {
     getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize / 2)
 }
 
+/// The disk's part of a file system of `total` bytes.
+fn allotment(disk: &DiskConfig, total: u64) -> Result<Allotment, OpenError> {
+    let left_free = disk.reserve.map_or(0, |reserve| reserve.bytes_of(total));
+    let allotment = Allotment::on(total, disk.capacity.map(|size| size.0), left_free);
+    let most = total.saturating_sub(CAPACITY_MIN.0);
+    if allotment.left_free > most && is_new(disk) {
+        return Err(OpenError::Reserve { mebibytes: total >> 20 });
+    }
+    // A disk with data must open, and keep a size. It then counts as full.
+    Ok(Allotment { left_free: allotment.left_free.min(most), ..allotment })
+}
+
+fn is_new(disk: &DiskConfig) -> bool {
+    matches!(disk.path.join(IDENTITY_FILE).try_exists(), Ok(false))
+}
+
 fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<Store, OpenError> {
     let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
     if config.test_skip_sync {
@@ -96,8 +112,9 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
         tracing::warn!(disk = disk.id, "{warning}");
     }
     let row_cache_bytes = config.cache.0 / ROW_CACHE_PART;
-    let options =
-        StoreOptions { row_cache_bytes: row_cache_bytes as usize, ..StoreOptions::for_disk(directory.space()?) };
+    let space = directory.space()?;
+    let options = StoreOptions::for_part(space, allotment(disk, space.total)?);
+    let options = StoreOptions { row_cache_bytes: row_cache_bytes as usize, ..options };
     let options = options.within_descriptors(descriptors_for_extents() / config.disks.len());
     // Even opening the index needs space.
     drop(Ballast::open(directory.clone(), options.ballast_bytes));

@@ -25,6 +25,12 @@ pub enum OpenError {
         "cannot initialize this empty disk because the clock reads a date before 2026: set the clock (date, NTP) and start again"
     )]
     Clock,
+    /// The configured reserve leaves no room for a new store.
+    #[error("`reserve` leaves less than 256 MiB of this file system's {mebibytes} MiB; lower it, or use a larger disk")]
+    Reserve {
+        /// The file system's size.
+        mebibytes: u64,
+    },
     /// Durable data is missing. The disk must be replaced, or wiped and refilled from other members.
     #[error(
         "the disk is damaged: {0}. If `holdfast admin status` shows no group waiting for it, empty its directory and create the file `new-disk` there"

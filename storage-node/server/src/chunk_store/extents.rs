@@ -9,8 +9,10 @@ use super::ballast::Ballast;
 use super::error::OpenError;
 use super::files::{Files, name, parse_name};
 use super::holes::{Holes, PunchJob};
+use super::options::Allotment;
 use super::record::Placed;
 use super::space::{FreeSpace, Run};
+use holdfast_journal::Space;
 use holdfast_journal::disk::{Disk, DiskFile, Write};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,10 +39,12 @@ pub(crate) struct Extents<D: Disk> {
 /// The space of the extent files and their file system, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Usage {
-    /// The file system's size.
+    /// The size of the store's part of the file system.
     pub total: u64,
-    /// Its free space, including the ballast.
+    /// The file system's free space, including the ballast.
     pub available: u64,
+    /// How much of that the store may take.
+    pub allowed: u64,
     /// Free blocks that have space, and those that checkpoints will make free.
     pub within: u64,
     /// Used blocks.
@@ -54,6 +58,8 @@ pub(crate) struct FileLimits {
     pub step_bytes: u64,
     pub reserve_bytes: u64,
     pub ballast_bytes: u64,
+    pub allotment: Allotment,
+    pub journal_bytes: u64,
     pub files_cached_max: usize,
     pub files_dirty_max: usize,
 }
@@ -219,13 +225,25 @@ impl<D: Disk> Extents<D> {
 
     pub fn usage(&self, free: &FreeSpace) -> io::Result<Usage> {
         let space = self.disk.space()?;
+        let allotted = self.allotted(space);
         let within = free.blocks() + free.blocks_pending() + self.holes.blocks_leaving();
         Ok(Usage {
-            total: space.total,
+            total: allotted.total,
             available: space.available + self.ballast.held(),
+            allowed: allotted.available,
             within: within * BLOCK_BYTES,
             stored: self.blocks.saturating_sub(within + self.holes.blocks()) * BLOCK_BYTES,
         })
+    }
+
+    /// The store's part of the file system. The ballast counts as free only where the store would give it up: on a
+    /// file system that it may fill.
+    fn allotted(&self, space: Space) -> Space {
+        let FileLimits { allotment, journal_bytes, .. } = self.limits;
+        let ballast = self.ballast.held();
+        let taken = self.blocks.saturating_sub(self.holes.blocks()) * BLOCK_BYTES + journal_bytes + ballast;
+        let available = space.available + if allotment.left_free == 0 { ballast } else { 0 };
+        allotment.limit(Space { available, ..space }, taken)
     }
 
     /// Takes `wanted` blocks in one piece if possible, else `needed` blocks in several. `None` if the disk is full except
@@ -236,7 +254,7 @@ impl<D: Disk> Extents<D> {
             return Ok(Some(vec![run]));
         }
         let step = (self.limits.step_bytes / BLOCK_BYTES) as u32;
-        let room = (self.disk.space()?.available + self.ballast.held()).saturating_sub(self.limits.reserve_bytes);
+        let room = self.allotted(self.disk.space()?).available.saturating_sub(self.limits.reserve_bytes);
         let room = room / BLOCK_BYTES;
         let blocks = room.min(step.max(wanted).into()) as u32;
         if blocks >= wanted {

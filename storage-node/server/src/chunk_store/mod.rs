@@ -77,7 +77,7 @@ pub use error::OpenError;
 pub use holes::PunchJob;
 pub use identity::DiskIdentity;
 pub(crate) use identity::NAME as IDENTITY_FILE;
-pub use options::StoreOptions;
+pub use options::{Allotment, StoreOptions};
 pub(crate) use probe::is_fatal;
 pub use read::{Attempt, Later, Reader};
 
@@ -137,7 +137,7 @@ pub struct ChunkStore<D: Disk> {
 /// Space of a store, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSpace {
-    /// Size of the file system.
+    /// Size of the file system, or of the store's [`Allotment`].
     pub total: u64,
     /// Free space in the file system and within extent files.
     pub free: u64,
@@ -232,8 +232,9 @@ impl<D: Disk> ChunkStore<D> {
     /// # Errors
     /// `NotFound` when the disk is gone; what it reports.
     pub fn space(&self) -> std::io::Result<StoreSpace> {
-        let extents::Usage { total, available, within, stored } = self.writer.extents.usage(&self.writer.free)?;
-        let free = within + available.saturating_sub(self.options.reserve_bytes);
+        let extents::Usage { total, available, allowed, within, stored } =
+            self.writer.extents.usage(&self.writer.free)?;
+        let free = within + allowed.saturating_sub(self.options.reserve_bytes);
         let reserve_percent = available.saturating_mul(100) / self.options.reserve_bytes.max(1);
         let low_bytes = self.options.low_bytes;
         Ok(StoreSpace { total, free, low_bytes, reserve_percent, stored })

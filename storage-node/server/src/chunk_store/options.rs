@@ -5,6 +5,32 @@ use holdfast_types::size::{GIB, KIB, MIB};
 use holdfast_types::{Incarnation, InjectedBugs};
 use std::time::Duration;
 
+/// The part of a shared file system that a store may take, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Allotment {
+    /// The most that the store takes.
+    pub capacity: Option<u64>,
+    /// What it leaves free for other programs.
+    pub left_free: u64,
+}
+
+impl Allotment {
+    /// A file system that is hardly larger than the capacity is the store's own, and has no other programs.
+    pub fn on(total: u64, capacity: Option<u64>, left_free: u64) -> Self {
+        let is_own = capacity.is_some_and(|capacity| total <= capacity.saturating_add(capacity / 10));
+        Self { capacity: capacity.filter(|capacity| *capacity < total), left_free: if is_own { 0 } else { left_free } }
+    }
+
+    /// The space of a file system as a store sees it that has `taken` some.
+    pub(super) fn limit(self, space: Space, taken: u64) -> Space {
+        let capacity = self.capacity.unwrap_or(u64::MAX);
+        Space {
+            total: space.total.saturating_sub(self.left_free).min(capacity),
+            available: space.available.saturating_sub(self.left_free).min(capacity.saturating_sub(taken)),
+        }
+    }
+}
+
 /// Sizes and bounds of a store, in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreOptions {
@@ -29,6 +55,8 @@ pub struct StoreOptions {
     pub ballast_bytes: u64,
     /// Below so much free space the store counts as nearly full.
     pub low_bytes: u64,
+    /// The operator's limits. The index is not counted against the capacity: it fits below the low mark.
+    pub allotment: Allotment,
     /// The approximate size of records at which a batch is made durable.
     pub batch_bytes_max: usize,
     /// Commits wait in memory until their rows exceed this size. On a real disk, that is about 200 appends, which the
@@ -111,6 +139,7 @@ impl StoreOptions {
             // Small enough to outlast a full pool, and at best several times the index's write buffer.
             ballast_bytes: (reserve_bytes.midpoint(low_bytes) / MIB).min(64) * MIB,
             low_bytes,
+            allotment: Allotment::default(),
             batch_bytes_max: (segment_bytes / 2) as usize,
             deferred_bytes_max: 96 * KIB as usize,
             row_cache_bytes: 8 * MIB as usize,
@@ -118,6 +147,20 @@ impl StoreOptions {
             incarnation_step: 1,
             bugs: InjectedBugs::default(),
         }
+    }
+
+    /// Options for a part of a file system.
+    pub fn for_part(space: Space, allotment: Allotment) -> Self {
+        Self { allotment, ..Self::for_disk(allotment.limit(space, 0)) }
+    }
+
+    /// Fits the batches to an existing journal, which may have been made for a smaller disk.
+    pub(super) fn for_journal(self, capacity_bytes: u64) -> Self {
+        let segment_bytes = capacity_bytes / u64::from(self.segments);
+        if segment_bytes >= self.segment_bytes {
+            return self;
+        }
+        Self { segment_bytes, batch_bytes_max: self.batch_bytes_max.min((segment_bytes / 2) as usize), ..self }
     }
 
     /// Tiny, so that a short simulation fills segments, files and disks.
@@ -133,6 +176,7 @@ impl StoreOptions {
             reserve_bytes: 64 * KIB,
             ballast_bytes: 0,
             low_bytes: 0,
+            allotment: Allotment::default(),
             batch_bytes_max: 128 * KIB as usize,
             deferred_bytes_max: 4 * KIB as usize,
             row_cache_bytes: 16 * KIB as usize,

@@ -73,11 +73,15 @@ impl<D: Disk + Clone> ChunkStore<D> {
             Ok(())
         })?;
         let from = compare(table.as_ref(), &journal, witnessed)?;
+        let journal_bytes = journal.usage().capacity_bytes;
+        let options = options.for_journal(journal_bytes);
         let limits = FileLimits {
             file_bytes: options.file_bytes,
             step_bytes: options.step_bytes,
             reserve_bytes: options.reserve_bytes,
             ballast_bytes: options.ballast_bytes,
+            allotment: options.allotment,
+            journal_bytes,
             files_cached_max: options.files_cached_max,
             files_dirty_max: options.files_dirty_max,
         };

@@ -299,3 +299,32 @@ fn overwrites_and_punches_work_on_a_file_system_that_another_program_filled() {
     store.tick();
     assert_eq!(disk.open("ballast").unwrap().bytes_allocated().unwrap(), 16 * MIB);
 }
+
+#[test]
+fn a_store_stays_within_its_allotment_and_works_above_a_lowered_one() {
+    let on = |capacity: Option<u64>, left_free| {
+        super::super::Allotment::on(200 * MIB, capacity.map(|it| it * MIB), left_free)
+    };
+    assert_eq!(on(Some(190), 40 * MIB).left_free, 0, "the file system is the disk's own");
+    for allotment in [on(Some(40), 0), on(None, 160 * MIB), on(Some(100), 160 * MIB)] {
+        let (disk, table) = (MemoryDisk::new(1), Arc::new(MemoryTable::new()));
+        disk.set_capacity(Some(200 * MIB));
+        let open = |allotment| {
+            let options = StoreOptions { allotment, ballast_bytes: 8 * MIB, ..StoreOptions::for_simulation() };
+            ChunkStore::open(disk.clone(), table.clone(), OWNER, options).expect("opens")
+        };
+        let mut store = open(allotment);
+        assert_eq!(store.space().unwrap().total, 40 * MIB);
+        let written = (0..50).take_while(|index| try_apply(&mut store, whole(*index, 1)).is_ok()).count();
+        assert_eq!(written, 7, "{allotment:?}");
+        assert!(disk.space().unwrap().available >= 160 * MIB && store.space().unwrap().free < 4 * MIB);
+        assert!(store.space().unwrap().reserve_percent > 100, "a fault now is no shortage");
+        drop(store);
+
+        let mut store = open(on(Some(16), 0));
+        assert_eq!(try_apply(&mut store, whole(20, 1)), Err(LocalError::NoSpace));
+        apply(&mut store, whole(0, 2));
+        assert_eq!(read(&store, 0, chunk(2, 6), 0, 4 << 20).unwrap(), vec![1; 4 << 20]);
+        audit(&store, "above its capacity");
+    }
+}
