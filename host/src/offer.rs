@@ -8,6 +8,7 @@ use holdfast_client::MetadataAddress;
 use holdfast_metadata_server::hosts::machine_of;
 use holdfast_rpc::Role;
 use holdfast_setup::layout;
+use holdfast_storage_server::chunk_store::DiskIdentity;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs, UdpSocket};
@@ -217,6 +218,15 @@ fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
         "Holdfast formats no device; make a file system on it, mount that through /etc/fstab, and give the mount point"
     );
     ensure!(kind.is_none_or(|kind| kind.is_dir()), "it is not a directory");
+    // A disk that already has data gets a finding instead.
+    let has_store = |path: &Path| DiskIdentity::of_directory(path).is_some();
+    let has_data = || {
+        has_store(&absolute)
+            || std::fs::read_dir(&absolute).into_iter().flatten().flatten().any(|inner| has_store(&inner.path()))
+    };
+    if let Some(reason) = holdfast_mounts::refusal_of_data(&absolute).filter(|_| !has_data()) {
+        bail!(reason);
+    }
     let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
     if let Some(point) = mount_points(&fstab).find(|point| absolute.starts_with(point) && !is_mounted(point)) {
         // The data would fill the file system below, and be hidden by the next mount.

@@ -177,6 +177,9 @@ pub fn write_metadata(
     let at = home.server("metadata", config.id);
     layout::write_certificate(&at, issued)?;
     config.data = home.data("metadata", config.id);
+    if let Some(reason) = holdfast_mounts::refusal_of_data(&config.data) {
+        bail!("{}: {reason}", config.data.display());
+    }
     layout::create_private(&config.data)?;
     disk::prepare(&config.data, start).with_context(|| format!("cannot write to {}", config.data.display()))?;
     offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;

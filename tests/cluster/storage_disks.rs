@@ -347,3 +347,60 @@ fn an_idle_disk_that_shuts_down_is_reported_and_closed() {
     assert_eq!(cluster.status().unwrap()["storage"][0]["disks"][1]["state"], "up");
     assert!(!cluster.server("storage-1").unwrap().log().contains("restarting"));
 }
+
+#[test]
+fn a_new_directory_on_a_volume_is_refused_and_an_existing_one_reported() {
+    if !can_mount("a_new_directory_on_a_volume_is_refused_and_an_existing_one_reported", &[]) {
+        return;
+    }
+    let small = Options { metadata: 1, storage: 1, replicas: 1, groups: Some(4), ..Options::default() };
+    let mut outer = Cluster::start(&small).expect("healthy");
+    let mount = outer.mount().expect("mounted");
+    let volume = outer.mounted(mount).path().to_path_buf();
+    let mut inner = Cluster::prepare(&small).expect("prepared");
+    let refuses = |command: &mut Command| {
+        let said = run(command, LIMIT).expect("ends");
+        assert!(!said.success && said.stderr.contains("is on the Holdfast volume \"main\""), "{}", said.stderr);
+    };
+    // A small capacity keeps the journal small.
+    sh(&inner, r#"sed -i '/^\[\[disks]]/a capacity = "256 MiB"' storage-1/config.toml"#);
+    let link = |server: &str| format!("ln -s {} {server}/data", quote(volume.join(server)));
+    for (kind, server, permit) in
+        [("metadata", "metadata-1", "echo form >START"), ("storage", "storage-1", "touch new-disk")]
+    {
+        sh(
+            &inner,
+            &format!(
+                "mkdir -p {server}/data && mv {server}/data aside && mkdir {} && {}",
+                quote(volume.join(server)),
+                link(server)
+            ),
+        );
+        sh(&inner, &format!("cd {server}/data && {permit}"));
+        refuses(
+            Command::new(holdfast().unwrap()).args([kind, "--config"]).arg(home(&inner, server).join("config.toml")),
+        );
+        assert_eq!(std::fs::read_dir(volume.join(server)).unwrap().count(), 1, "{server} has written there");
+        sh(&inner, &format!("rm -r {} {server}/data && mv aside {server}/data", quote(volume.join(server))));
+    }
+    let mut create = Command::new(holdfast().unwrap());
+    create.args(["host", "--directory"]).arg(inner.folder().join("host"));
+    create.args(["create", "--address", &free_address().unwrap()]);
+    refuses(create.arg("--disk").arg(volume.join("disk")));
+
+    inner.start_all().expect("healthy");
+    assert_eq!(inner.status().unwrap()["storage"][0]["disks"][0]["capacity"], 256 << 20);
+    for server in ["storage-1", "metadata-1"] {
+        stop(&mut inner, server);
+        sh(&inner, &format!("mv {server}/data {} && {}", quote(volume.join(server)), link(server)));
+    }
+    inner.start_all().expect("still healthy");
+    until("both findings", LIMIT, || {
+        let findings = inner.status()?["findings"].to_string();
+        anyhow::ensure!(findings.contains("disk_on_volume") && findings.contains("metadata_on_volume"), "{findings}");
+        Ok(())
+    })
+    .unwrap();
+    drop(inner);
+    outer.mounted(mount).unmount().expect("unmounted");
+}

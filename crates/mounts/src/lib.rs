@@ -19,7 +19,7 @@ pub use failure::MountFailure;
 pub use process::{is_served, proc_field, read_proc, sees_all_processes, supervisors, terminate};
 pub use table::{
     BLOCK_TYPE, Mounted, TYPE, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of,
-    seen_through,
+    refusal_of_data, seen_through, volume_beneath,
 };
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};

@@ -81,6 +81,33 @@ pub fn seen_through<'a>(table: &'a [Mounted], path: &Path) -> Option<(&'a Mounte
     within(table.iter().filter(|mounted| path.starts_with(&mounted.point) && !is_covered(table, mounted)), path)
 }
 
+/// The Holdfast volume that stores a directory, which need not exist yet. It looks through loop devices.
+pub fn volume_beneath(directory: &Path) -> Option<String> {
+    let table = mounted();
+    let mut path = std::path::absolute(directory).ok()?;
+    // Each round passes a mount, so there can be no more.
+    for _ in 0..table.len() {
+        let real = path.ancestors().find_map(|path| path.canonicalize().ok())?;
+        let (there, _) = seen_through(&table, &real)?;
+        if there.is_holdfast() {
+            return Some(there.source.strip_prefix(crate::SOURCE_PREFIX).unwrap_or(&there.source).to_owned());
+        }
+        let image = std::fs::read_to_string(format!("/sys/dev/block/{}/loop/backing_file", there.device)).ok()?;
+        path = image.trim_end_matches('\n').into();
+    }
+    None
+}
+
+/// The reason to refuse a new data directory, if a Holdfast volume stores it.
+pub fn refusal_of_data(directory: &Path) -> Option<String> {
+    volume_beneath(directory).map(|volume| {
+        format!(
+            "it is on the Holdfast volume {volume:?}, and a server cannot store its data in Holdfast. Use a directory \
+             on a disk; on Kubernetes, give the servers another storage class"
+        )
+    })
+}
+
 /// Whether a mount's own path leads elsewhere, because another mount lies on it or on a directory above it.
 pub fn is_covered(table: &[Mounted], mounted: &Mounted) -> bool {
     // Ignore mounts on `/`: they hide nothing, because a process keeps its old root directory.

@@ -371,6 +371,11 @@ pub enum Input {
         /// One sentence for each.
         notices: Vec<String>,
     },
+    /// This server's data directory is on a Holdfast volume.
+    OnVolume {
+        /// That volume's name.
+        volume: String,
+    },
     /// The records of a `Persist` effect, and of all before it, are durable.
     Persisted {
         /// The shard.

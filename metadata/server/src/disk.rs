@@ -242,6 +242,9 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
     if known.is_none() && start.is_none() {
         return Err(DiskError::Lost { path: path.clone(), id: config.id });
     }
+    if known.is_none() {
+        refuse_volume(path).map_err(io)?;
+    }
     if let Some(incarnation) = known {
         let found = held_shard(path);
         if found != config.shards()[1] && shard_path(config, found).exists() {
@@ -270,6 +273,11 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
         _ => Ok((birth, shards)),
     }
+}
+
+/// Refuses a new data directory that a Holdfast volume stores.
+pub(crate) fn refuse_volume(data: &Path) -> std::io::Result<()> {
+    holdfast_mounts::refusal_of_data(data).map_or(Ok(()), |reason| Err(std::io::Error::other(reason)))
 }
 
 fn shard_path(config: &Config, shard: ShardId) -> PathBuf {

@@ -223,7 +223,9 @@ struct Target<'a> {
 
 impl<'a> Target<'a> {
     fn begin(config: &'a Config, incarnation: u64) -> Result<Self, DiskError> {
-        begin(config).map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
+        disk::refuse_volume(&config.data)
+            .and_then(|()| begin(config))
+            .map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
         let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
         let [cluster, volumes] = config.shards().map(|shard| disk::open_shard(config, shard, syncing));
         Ok(Self { config, incarnation, shards: [cluster?, volumes?] })

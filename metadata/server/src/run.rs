@@ -237,6 +237,9 @@ async fn run_once(
     let Assembled { node, inlet, threads } = assemble(&config, &identity, &birth, shards, &metrics)?;
     let address: Address = config.listens_on().parse()?;
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
+    if let Some(volume) = holdfast_mounts::volume_beneath(&config.data) {
+        inlet.send(crate::node::Arrival::Input(holdfast_metadata_core::Input::OnVolume { volume }));
+    }
     let keeper = Keeper::new(&config, &renewal, &node);
     let launches = Launches::open(&config.data, config.launched.clone());
     let handler = Arc::new(Service(Arc::new(Parts {

@@ -13,7 +13,7 @@ use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{MapVersion, NodeId};
 use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::health::{DiskDamage, DiskReports};
+use holdfast_wire::health::{DiskDamage, DiskReports, MisplacedDisks};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::reach::PathTimes;
 use parking_lot::Mutex;
@@ -156,6 +156,9 @@ impl Beat {
         let kept = owner.kept();
         if !kept.0.is_empty() {
             extensions.set(&kept);
+        }
+        if self.shared_status.misplaced != MisplacedDisks::default() {
+            extensions.set(&self.shared_status.misplaced);
         }
         let times = self.path_times.borrow();
         if !times.0.is_empty() {

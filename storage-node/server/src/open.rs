@@ -13,6 +13,7 @@ use holdfast_journal::{DirectoryDisk, Disk as _, IoBackend, Syncing};
 use holdfast_store::{FjallConfig, FjallTable};
 use holdfast_types::DiskId;
 use holdfast_types::fault::DiskFault;
+use holdfast_wire::health::MisplacedDisks;
 use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -68,6 +69,17 @@ pub(crate) fn open_disks(
     }
 }
 
+/// The open disks that are where no new one would be allowed. Blocks on I/O.
+pub(crate) fn misplaced(config: &Config, stores: &[(DiskId, Store)]) -> MisplacedDisks {
+    let open = || config.disks.iter().filter(|disk| stores.iter().any(|(id, _)| *id == disk.disk_id()));
+    MisplacedDisks {
+        on_volumes: open()
+            .filter_map(|disk| Some((disk.disk_id(), holdfast_mounts::volume_beneath(&disk.path)?)))
+            .collect(),
+        without_limits: open().filter(|disk| disk.lacks_limits).map(DiskConfig::disk_id).collect(),
+    }
+}
+
 /// Selects the configured I/O backend and logs the result.
 fn choose_backend(disk: &DiskConfig) -> Result<IoBackend, Error> {
     let Chosen { backend, refusal } =
@@ -106,6 +118,11 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
     let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
     if config.test_skip_sync {
         tracing::warn!("test-skip-sync is set: NOTHING IS DURABLE, a power cut loses data");
+    }
+    if is_new(disk)
+        && let Some(reason) = holdfast_mounts::refusal_of_data(&disk.path)
+    {
+        return Err(OpenError::Unfit(reason));
     }
     let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
     if let Some(warning) = in_memory_warning(&disk.path) {

@@ -327,6 +327,7 @@ impl Node {
             missing.entry(id).or_insert(why);
         }
         let lineage = Lineage::new(map.version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
+        let misplaced = crate::open::misplaced(config, &stores);
         let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
         let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
         let families = Arc::new(FamiliesFile::open(directories.clone()));
@@ -349,6 +350,7 @@ impl Node {
             acknowledged: AtomicU64::new(0),
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),
             missing,
+            misplaced,
             arrived: OnceLock::new(),
             leaving: AtomicBool::new(false),
             halted: OnceLock::new(),

@@ -7,6 +7,7 @@ use crate::kept::families::FamiliesFile;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::readiness::Readiness;
 use holdfast_types::{DiskId, GroupId, Incarnation, Instant};
+use holdfast_wire::health::MisplacedDisks;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,6 +27,8 @@ pub(crate) struct SharedStatus {
     pub disks: Vec<(DiskId, Incarnation, Arc<Vitals>)>,
     /// Disks that are not open. Heartbeats report them as failed, so that the cluster keeps them on record.
     pub missing: BTreeMap<DiskId, Missing>,
+    /// Open disks in places that a new one would not get.
+    pub misplaced: MisplacedDisks,
     /// A missing disk that may open now, and waits for the node to restart.
     pub arrived: OnceLock<DiskId>,
     /// A planned stop is in progress.

@@ -127,6 +127,7 @@ enum Task {
     AddNode,
     AddMetadataServer,
     AddVoter,
+    LimitDisks,
 }
 
 fn tasks(finding: &Finding) -> &'static [Task] {
@@ -146,6 +147,8 @@ fn tasks(finding: &Finding) -> &'static [Task] {
         Some(Code::MetadataServerHalted) => &[Task::ReadLog, Task::Restart, Task::Replace],
         Some(Code::DiskFailed | Code::DiskEmpty) => &[Task::ReadLog, Task::Restart, Task::ChangeDisk],
         Some(Code::NodeRefused | Code::CertificateExpiring) => &[Task::ReadLog],
+        Some(Code::DiskOnVolume | Code::MetadataOnVolume) => &[Task::Replace],
+        Some(Code::DiskWithoutLimits) => &[Task::LimitDisks],
         Some(Code::SettingIgnored) => &[Task::Restart],
         Some(Code::PoolNotFormed) => &[Task::StartUnjoined],
         Some(Code::PoolFull | Code::PoolNearlyFull) => &[Task::AddNode],
@@ -192,6 +195,7 @@ impl Remedies {
                     ));
                     steps.extend(self.on_host(server, "Or go on without the disk at DIR", "update --remove-disk DIR"));
                 }
+                Task::LimitDisks => steps.extend(self.limit_disks()),
                 Task::StartUnjoined => steps.extend(self.start_unjoined()),
                 Task::AddNode => steps.push(self.add_node()),
                 Task::AddVoter if matches!(self.tool, Tool::Host(_)) => steps.push(self.add_node()),
@@ -211,6 +215,11 @@ impl Remedies {
     fn update_here(&self) -> Option<Step> {
         let Tool::Host(here @ Managed { has_address: false, .. }) = &self.tool else { return None };
         Some(Step::new("This host has another address. On each host that has one", host_command("update", here)))
+    }
+
+    fn limit_disks(&self) -> Option<Step> {
+        let Tool::Helm(pods) = &self.tool else { return None };
+        Some(Step::new("Limit the disks", pods.helm_upgrade("storage.volume.limitExisting=true")))
     }
 
     fn start_unjoined(&self) -> Vec<Step> {

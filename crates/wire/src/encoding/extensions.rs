@@ -52,6 +52,8 @@ pub mod tag {
     pub const DISK_REPORTS: u16 = 81;
     /// [`crate::loss::KeptReplicas`]
     pub const KEPT_REPLICAS: u16 = 82;
+    /// [`crate::health::MisplacedDisks`]
+    pub const MISPLACED_DISKS: u16 = 83;
     /// [`crate::deletion::Reclaimable`]
     pub const RECLAIMABLE: u16 = 150;
     /// [`crate::footprint::ResumeRule`]

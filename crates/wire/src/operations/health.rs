@@ -191,3 +191,16 @@ pub struct DiskDamage {
 impl Extension for DiskReports {
     const TAG: u16 = tag::DISK_REPORTS;
 }
+
+/// A storage node's disks in places that a new disk would not get: an extension of the heartbeat, which only findings use.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MisplacedDisks {
+    /// The disks that a Holdfast volume stores, each with its name.
+    pub on_volumes: Vec<(DiskId, String)>,
+    /// The disks that may fill a file system which they share with a Kubernetes node.
+    pub without_limits: Vec<DiskId>,
+}
+
+impl Extension for MisplacedDisks {
+    const TAG: u16 = tag::MISPLACED_DISKS;
+}

@@ -194,6 +194,30 @@ groups:
           summary: "{{ $labels.subject }} cannot join the pool that it names"
           description: "Add nodes to its old pool, or undo the change."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-disk-names-another-pool
+      - alert: HoldfastDiskOnVolume
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_on_volume"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is on a Holdfast volume"
+          description: "Replace it with a real disk."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-server-stores-its-data-in-holdfast
+      - alert: HoldfastMetadataOnVolume
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_on_volume"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} has its data on a Holdfast volume"
+          description: "Replace it with a server on a real disk."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-server-stores-its-data-in-holdfast
+      - alert: HoldfastDiskWithoutLimits
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_without_limits"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} may fill its Kubernetes node's file system"
+          description: "Limit it to the size of its claim."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-disk-has-no-limits
       - alert: HoldfastBlocksDamaged
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="blocks_damaged"})
         keep_firing_for: 6s

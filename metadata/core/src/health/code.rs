@@ -46,6 +46,7 @@ codes! {
     RemovedHostRuns "removed_host_runs" Degraded "A removed host stores new data, and its replicas do not count.";
     MetadataMembershipChange "metadata_membership_change" Degraded "No other metadata server can join or leave meanwhile.";
     MetadataDiskLow "metadata_disk_low" Warning "None while a majority of the metadata servers has space.";
+    MetadataOnVolume "metadata_on_volume" Warning "The server can start only while that volume works.";
     MetadataFull "metadata_full" Unavailable "New files, names and extended attributes fail with ENOSPC.";
     PoolNotFormed "pool_not_formed" Unavailable "No volume can be created or mounted.";
     NodeDown "node_down" Degraded "Its groups have one replica fewer.";
@@ -55,6 +56,8 @@ codes! {
     DiskEmpty "disk_empty" Warning "Its groups have one replica fewer until they are rebuilt on other disks.";
     DiskSlow "disk_slow" Degraded "Writes are slow in the groups that cannot spare the disk.";
     DiskChangingPool "disk_changing_pool" Warning "The disk holds no data of the pool that it names.";
+    DiskOnVolume "disk_on_volume" Warning "Its replicas are not independent, and it can start only while that volume works.";
+    DiskWithoutLimits "disk_without_limits" Warning "If it fills that file system, the kubelet evicts the node's pods.";
     PathSlow "path_slow" Notice "Writes are slow in the groups that have replicas on both nodes.";
     BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
     FilesLost "files_lost" Degraded "Reads of the lost bytes fail with EIO. Backups that need them are partial, and a move stops at them.";
@@ -92,8 +95,13 @@ codes! {
 
 impl Code {
     /// The findings that each metadata server makes about itself. The leader makes the others.
-    pub const OWN: [Self; 4] =
-        [Self::NoQuorum, Self::MetadataServerHalted, Self::MetadataServerWaiting, Self::SettingIgnored];
+    pub const OWN: [Self; 5] = [
+        Self::NoQuorum,
+        Self::MetadataServerHalted,
+        Self::MetadataServerWaiting,
+        Self::SettingIgnored,
+        Self::MetadataOnVolume,
+    ];
 
     /// A finding of this kind, without a start time.
     pub fn finding(self, subject: impl Into<String>, summary: impl Into<String>, action: impl Into<String>) -> Finding {

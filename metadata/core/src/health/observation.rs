@@ -6,7 +6,7 @@ use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::evidence::DiskFaults;
-use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
+use holdfast_wire::health::{DiskReports, GroupState, MisplacedDisks, VolumeUse};
 use holdfast_wire::hosts::{HostList, HostStatus};
 use holdfast_wire::level::Level;
 use holdfast_wire::moves::Move;
@@ -39,6 +39,8 @@ pub struct Observation {
     pub lost_files: Vec<(String, u64)>,
     /// The disks that keep blocks which were given up, each with those groups.
     pub kept: BTreeMap<(NodeId, DiskId), BTreeSet<GroupId>>,
+    /// The disks in places that a new one would not get.
+    pub misplaced: BTreeMap<NodeId, MisplacedDisks>,
     /// The default pool's space.
     pub pool: Option<PoolSpace>,
     /// The pools.
@@ -111,6 +113,7 @@ impl Observation {
             uncompared: 0,
             lost_files: Vec::new(),
             kept: BTreeMap::new(),
+            misplaced: BTreeMap::new(),
             pool: None,
             pools: Pools::default(),
             pool_changes: Vec::new(),

@@ -17,6 +17,7 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     for node in &seen.status.storage {
         findings.extend(down(seen, node));
         findings.extend(draining(seen, node));
+        findings.extend(misplaced(seen, node.id));
         for disk in &node.disks {
             findings.extend(disk_fault(seen, node, disk));
             findings.extend(damage(seen, node, disk.id));
@@ -148,6 +149,23 @@ fn kept(level: Level, down: &[NodeId], (node, disk): (NodeId, DiskId), groups: u
         }
     };
     Code::ReplicaKept.finding(subject, summary, first + action)
+}
+
+fn misplaced(seen: &Observation, node: NodeId) -> Vec<Finding> {
+    let Some(disks) = seen.misplaced.get(&node) else { return Vec::new() };
+    let on_volumes = disks.on_volumes.iter().map(|(disk, volume)| {
+        let subject = disk_subject(node, *disk);
+        let summary = format!("{subject} is on the Holdfast volume {volume:?}");
+        Code::DiskOnVolume.finding(subject, summary, "Replace it with a real disk, while the cluster is healthy.")
+    });
+    let without_limits = disks.without_limits.iter().map(|disk| {
+        let subject = disk_subject(node, *disk);
+        let summary = format!("{subject} shares its file system, and is not limited to the size of its claim");
+        let action =
+            "Check that its data fits the claim. Then set the chart's value storage.volume.limitExisting=true.";
+        Code::DiskWithoutLimits.finding(subject, summary, action)
+    });
+    on_volumes.chain(without_limits).collect()
 }
 
 fn draining(seen: &Observation, node: &StorageStatus) -> Option<Finding> {

@@ -56,8 +56,15 @@ const RESEND_TICKS: u64 = ticks(Duration::from_millis(500));
 /// How long a metadata server must stay unheard to count as down, in addition to the second that Raft allows.
 const UNHEARD_TICKS: u64 = ticks(Duration::from_secs(2));
 /// The findings that a leader can only make from heartbeats.
-const FROM_HEARTBEATS: [Code; 5] =
-    [Code::DiskFailed, Code::DiskEmpty, Code::BlocksDamaged, Code::PoolFull, Code::PoolNearlyFull];
+const FROM_HEARTBEATS: [Code; 7] = [
+    Code::DiskFailed,
+    Code::DiskEmpty,
+    Code::DiskOnVolume,
+    Code::DiskWithoutLimits,
+    Code::BlocksDamaged,
+    Code::PoolFull,
+    Code::PoolNearlyFull,
+];
 
 /// The parts of a server that the monitor reads.
 #[derive(Clone, Copy)]
@@ -169,6 +176,12 @@ impl Monitor {
     ) {
         let repairs = self.disks.hear(node, reports, cluster, clock.ticks());
         self.note(repairs, clock, out);
+    }
+
+    /// Takes the name of the Holdfast volume that stores this server's data.
+    pub(crate) fn note_volume(&mut self, volume: &str, clock: Clock, out: &mut Vec<Effect>) {
+        let draft = self.own.note_volume(volume, clock);
+        self.note([draft], clock, out);
     }
 
     /// Takes what the shell knows about the servers' certificates.

@@ -1,6 +1,6 @@
 //! The findings of a server about itself. No leader can make them, so every server does.
 //!
-//! A halt and an ignored setting last until the server restarts, so each is a single event without an end.
+//! A halt, an ignored setting and data on a volume last until the server restarts, so each is a single event without an end.
 
 use super::draft::Draft;
 use crate::api::ticks;
@@ -35,11 +35,19 @@ pub(super) struct Own {
     waiting: Lasting,
     halted: Option<Finding>,
     settings: Option<Finding>,
+    on_volume: Option<Finding>,
 }
 
 impl Own {
     pub(super) fn new(me: ServerId) -> Self {
-        Self { me, leaderless: Lasting::default(), waiting: Lasting::default(), halted: None, settings: None }
+        Self {
+            me,
+            leaderless: Lasting::default(),
+            waiting: Lasting::default(),
+            halted: None,
+            settings: None,
+            on_volume: None,
+        }
     }
 
     /// Takes the state at a tick. Returns the events of the findings that have started or ended.
@@ -78,9 +86,22 @@ impl Own {
         until_restart(&mut self.settings, finding, "config.toml was edited", clock)
     }
 
+    /// Takes the name of the Holdfast volume that stores this server's data.
+    pub(super) fn note_volume(&mut self, volume: &str, clock: Clock) -> Draft {
+        let subject = server_subject(self.me);
+        let summary = format!("{subject} has its data on the Holdfast volume {volume:?}");
+        let action = "Replace it with a server on a real disk, while the cluster is healthy.";
+        until_restart(
+            &mut self.on_volume,
+            Code::MetadataOnVolume.finding(subject, summary, action),
+            "it has started",
+            clock,
+        )
+    }
+
     /// The current findings, with their start times.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let all = [&self.leaderless.finding, &self.waiting.finding, &self.halted, &self.settings];
+        let all = [&self.leaderless.finding, &self.waiting.finding, &self.halted, &self.settings, &self.on_volume];
         all.into_iter().flatten().cloned().collect()
     }
 }

@@ -25,6 +25,9 @@ pub enum OpenError {
         "cannot initialize this empty disk because the clock reads a date before 2026: set the clock (date, NTP) and start again"
     )]
     Clock,
+    /// The directory is no place for a new store, for this reason.
+    #[error("{0}")]
+    Unfit(String),
     /// The configured reserve leaves no room for a new store.
     #[error("`reserve` leaves less than 256 MiB of this file system's {mebibytes} MiB; lower it, or use a larger disk")]
     Reserve {

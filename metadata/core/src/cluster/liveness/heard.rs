@@ -7,6 +7,7 @@ use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId,
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
+use holdfast_wire::health::MisplacedDisks;
 use holdfast_wire::loss::KeptReplicas;
 use holdfast_wire::map::{DiskRecord, NodeRecord};
 use holdfast_wire::metadata::{DiskState, Heartbeat};
@@ -46,6 +47,7 @@ pub(crate) struct Extras {
     open_fences: Option<OpenFences>,
     pub(crate) path_times: PathTimes,
     pub(crate) kept: KeptReplicas,
+    pub(crate) misplaced: MisplacedDisks,
 }
 
 impl Extras {
@@ -55,6 +57,7 @@ impl Extras {
             open_fences: extensions.get().ok().flatten(),
             path_times: extensions.get().ok().flatten().unwrap_or_default(),
             kept: extensions.get().ok().flatten().unwrap_or_default(),
+            misplaced: extensions.get().ok().flatten().unwrap_or_default(),
         }
     }
 }

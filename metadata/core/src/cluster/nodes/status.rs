@@ -75,6 +75,7 @@ pub(crate) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         absences: down.map(|node| (node.id, absence(live, node.id))).collect(),
         slow_paths: RoundTrips::of(live).outliers(is_far_slower),
         kept: kept(live),
+        misplaced: live.heard().iter().map(|(node, heard)| (*node, heard.extras.misplaced.clone())).collect(),
         level: machine.level(),
         ..Observation::of_status(status)
     }
