@@ -35,6 +35,7 @@ pub async fn run(home: &Home, new: &NewCluster) -> Result<()> {
     };
     start::services(home, &record, &services)?;
     drop(lock);
+    crate::updatedb::advise();
     start::report(home, &record, &services).await?;
     if services.has_systemd() {
         // The token is of no use until the registrar answers.

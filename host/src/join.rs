@@ -67,6 +67,7 @@ pub async fn run(home: &Home, mut join: HostJoin) -> Result<()> {
         start::describe(home, &record, &services).await;
         return Ok(());
     }
+    crate::updatedb::advise();
     start::report(home, &record, &services).await
 }
 

@@ -51,6 +51,7 @@ mod stores;
 mod succession;
 mod tokens;
 mod update;
+mod updatedb;
 
 pub use credential::before_mount;
 pub use findings::{Habit, Managed, explain};
