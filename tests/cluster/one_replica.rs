@@ -63,3 +63,16 @@ fn a_fenced_mount_writes_nothing_while_its_group_moves() {
     let stored = until("the file's length", LIMIT, || Ok(std::fs::read_to_string(&path)?));
     assert_eq!(stored.expect("in time"), "before");
 }
+
+#[test]
+fn a_new_volume_with_one_replica_gets_a_warning() {
+    let options = Options { metadata: 1, storage: 2, replicas: 2, groups: Some(4), ..Options::default() };
+    let cluster = Cluster::start(&options).expect("healthy");
+    for (words, is_warned) in [("scratch --replicas 1", true), ("usual", false)] {
+        let mut create = std::process::Command::new(holdfast_tests::command::holdfast().expect("built"));
+        create.args(["admin", "--cluster"]).arg(cluster.file()).args(["volume", "create"]).args(words.split(' '));
+        let said = holdfast_tests::command::run(&mut create, Duration::from_secs(60)).expect("ends");
+        assert!(said.success && said.stdout.starts_with("created volume"), "{}", said.stderr);
+        assert_eq!(said.stderr.contains("members of a replicated database"), is_warned, "{}", said.stderr);
+    }
+}

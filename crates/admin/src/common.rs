@@ -144,3 +144,14 @@ pub(crate) fn print_table<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> R
 pub(crate) fn unexpected_response<T>(answer: &Response) -> Result<T> {
     bail!("the leader sent an unexpected response: {answer:?}")
 }
+
+/// Warns of a new volume, if it gets one replica. `None` stands for the cluster's number.
+pub async fn warn_of_one_replica(cluster: &Cluster, replicas: Option<u32>) {
+    let replicas = match replicas {
+        None => cluster.map(LEADER_TIMEOUT).await.ok().map(|map| map.replicas),
+        given => given,
+    };
+    if replicas == Some(1) {
+        eprintln!("holdfast: warning: {}", holdfast_types::pool::ONE_REPLICA_WARNING);
+    }
+}

@@ -75,6 +75,9 @@ pub async fn run(
         };
         return output.print(&json!({ "volume": name, "cancelled": unfinished.is_some() }), text);
     }
+    if replicas.is_some() {
+        crate::common::warn_of_one_replica(cluster, replicas).await;
+    }
     let destination = Destination { placement: Placement { pool, replicas }, shard };
     let stay = Destination::default();
     let status = ask_status_v2(cluster).await?;

@@ -81,11 +81,16 @@ pub async fn run(
     };
     match command {
         VolumeCommand::Create(new) => {
-            let volume = report(create(cluster, &new).await?).await;
+            let record = create(cluster, &new).await?;
+            crate::common::warn_of_one_replica(cluster, record.replicas()).await;
+            let volume = report(record).await;
             let from = new.from.map(|from| format!(" from snapshot {}", escape::name(&from))).unwrap_or_default();
             output.print(&volume, format!("created volume {}{from}", escape::name(&volume.name)))?;
         }
         VolumeCommand::Import { name, directory, replicas, pool } => {
+            if replicas.is_some() {
+                crate::common::warn_of_one_replica(cluster, replicas).await;
+            }
             return crate::copy::import(file, &directory, &name, &Placement { pool, replicas }, output).await;
         }
         VolumeCommand::Move(wanted) => {

@@ -95,6 +95,9 @@ pub async fn run(
             let (file, cluster) = needed()?;
             let names = names_to_restore(file, cluster, backup.as_deref()).await?;
             let backup = choose(&repository.list().await?, backup.as_deref(), &names, here, &at)?;
+            if replicas.is_some() {
+                crate::common::warn_of_one_replica(cluster, replicas).await;
+            }
             let placement = holdfast_wire::pools::Placement { pool, replicas };
             restore(file, &repository, &Restore { backup, volume: new_name, placement, salvage }, output).await
         }

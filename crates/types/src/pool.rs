@@ -4,6 +4,10 @@ use crate::id::number;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// What the user of a volume with one replica must know.
+pub const ONE_REPLICA_WARNING: &str = "a volume with one replica spreads over all disks of its pool, so the loss of any \
+    one disk damages all such volumes at once. It is no place for the members of a replicated database";
+
 /// The name that always means the default pool.
 pub const DEFAULT_POOL: &str = "default";
 /// The most pools with volumes, beside the default pool. A volume's id has four bits for the number.

@@ -157,6 +157,9 @@ impl<C: Cluster> Volumes<C> {
             self.check_rates(&spec.rates).await?;
             let labels = Ledger::new(&name, self.driver, spec).into_labels();
             let placement = self.own_placement(spec).await?;
+            if spec.placement.replicas == Some(1) {
+                tracing::warn!(volume = name, "{}", holdfast_types::pool::ONE_REPLICA_WARNING);
+            }
             let created = if placement == Placement::default() {
                 self.cluster.create(&name, spec.limits(), spec.open, labels).await
             } else {
