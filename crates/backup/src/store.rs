@@ -7,14 +7,16 @@ use crate::control::joined;
 use crate::error::{Error, Result};
 use crate::failure::Failure;
 use crate::format::{CONFIGS, Folder};
-use crate::retry::{Limit, Retry};
+use crate::retry::Retry;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, ready};
 use futures_util::{FutureExt, TryStreamExt};
 use object_store::aws::AmazonS3;
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
-use object_store::{GetOptions, ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
+use std::collections::BTreeSet;
 use std::fs::{DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -61,6 +63,8 @@ pub struct Remote {
     objects: Box<dyn ObjectStore>,
     /// The same bucket, with a checksum on each write. Object Lock demands that, and some servers refuse it.
     with_checksums: Option<Box<dyn ObjectStore>>,
+    /// The same bucket, which is listed one page at a time.
+    pages: Option<AmazonS3>,
     demands_checksums: AtomicBool,
     retry: Retry,
     prefix: String,
@@ -72,7 +76,8 @@ impl Remote {
     pub fn s3(s3: AmazonS3, with_checksums: AmazonS3, bucket: &str, prefix: &str) -> Self {
         let url = format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned();
         Self {
-            objects: Box::new(s3),
+            objects: Box::new(s3.clone()),
+            pages: Some(s3),
             with_checksums: Some(Box::new(with_checksums)),
             demands_checksums: false.into(),
             retry: Retry::Patiently,
@@ -102,6 +107,7 @@ impl Remote {
         Ok(Self {
             objects: Box::new(local.with_fsync(true)),
             with_checksums: None,
+            pages: None,
             demands_checksums: false.into(),
             retry: Retry::Never,
             prefix: String::new(),
@@ -188,20 +194,32 @@ impl Remote {
 
     async fn list_with(&self, retry: Retry, folder: Folder) -> Result<Vec<Listed>> {
         self.revalidate(folder.name()).await?;
-        let prefix = &self.locate(folder.name());
-        let list = |time: Limit| async move {
-            let mut listing = self.objects.list(Some(prefix));
-            let start = format!("{prefix}/");
-            let mut all = Vec::new();
-            while let Some(object) = time.on(listing.try_next()).await? {
-                if let Some(name) = object.location.as_ref().strip_prefix(&start) {
-                    let modified_ms = object.last_modified.timestamp_millis();
-                    all.push(Listed { name: name.into(), bytes: object.size, modified_ms });
-                }
-            }
-            Ok(all)
+        let prefix = self.locate(folder.name());
+        let start = format!("{prefix}/");
+        let listed = |object: ObjectMeta| {
+            let name = object.location.as_ref().strip_prefix(&start)?.into();
+            Some(Listed { name, bytes: object.size, modified_ms: object.last_modified.timestamp_millis() })
         };
-        retry.run(0, list).await.map_err(|error| self.failed("list", folder.name(), &error))
+        let failed = |error: object_store::Error| self.failed("list", folder.name(), &error);
+        let Some(pages) = &self.pages else {
+            let objects = self.objects.list(Some(&prefix));
+            return objects.try_filter_map(|object| ready(Ok(listed(object)))).try_collect().await.map_err(failed);
+        };
+        // Each page is a request with retries of its own. A long listing would otherwise never end on a busy server.
+        let mut all = Vec::new();
+        let mut tokens = BTreeSet::new();
+        let mut options = PaginatedListOptions::default();
+        loop {
+            let page = retry.run(0, |time| time.on(pages.list_paginated(Some(&start), options.clone())));
+            let page = page.await.map_err(failed)?;
+            all.extend(page.result.objects.into_iter().filter_map(listed));
+            let Some(token) = page.page_token.filter(|token| !token.is_empty()) else { return Ok(all) };
+            if !tokens.insert(token.clone()) {
+                let cycle = io::Error::other("the server repeats a page; check that it supports ListObjectsV2");
+                return Err(self.failed("list", folder.name(), &cycle));
+            }
+            options.page_token = Some(token);
+        }
     }
 
     /// Runs `work` on a folder, if the store is a directory and has that folder.

@@ -11,6 +11,17 @@ use std::sync::Arc;
 /// closes the connection instead.
 type Habit = fn(usize, &str) -> Option<(u16, &'static str)>;
 
+/// The pages of every listing.
+const PAGES: usize = 6;
+
+/// An empty page of a listing. Its token is its number.
+fn page(path: &str) -> Vec<u8> {
+    let token = path.split(['?', '&']).find_map(|pair| pair.strip_prefix("continuation-token="));
+    let next = token.map_or(1, |token| token.parse().unwrap()) + 1;
+    let more = format!("<NextContinuationToken>{next}</NextContinuationToken>");
+    format!("<ListBucketResult>{}</ListBucketResult>", if next <= PAGES { &more } else { "" }).into_bytes()
+}
+
 fn serve(mut stream: TcpStream, objects: &mut BTreeMap<String, Vec<u8>>, heads: &mut Vec<String>, habit: Habit) {
     let mut reader = BufReader::new(&stream);
     let mut head = String::new();
@@ -24,7 +35,7 @@ fn serve(mut stream: TcpStream, objects: &mut BTreeMap<String, Vec<u8>>, heads: 
     let (status, answer) = match habit(heads.len(), &head) {
         Some(refused) => refusal(refused),
         None if head.starts_with("put") => (200, objects.insert(path, body).unwrap_or_default()),
-        None if path.contains("list-type") => (200, b"<ListBucketResult></ListBucketResult>".to_vec()),
+        None if path.contains("list-type") => (200, page(&path)),
         None => objects.get(&path).map_or_else(|| refusal((404, "NoSuchKey")), |found| (200, found.clone())),
     };
     heads.push(head);
@@ -56,6 +67,13 @@ async fn start(habit: Habit) -> (Result<()>, Vec<String>) {
 #[tokio::test]
 async fn failed_and_dropped_requests_are_repeated() {
     start(|number, _| [Some((503, "SlowDown")), None, Some((0, "")), None][number % 4]).await.0.unwrap();
+}
+
+#[tokio::test]
+async fn a_listing_goes_on_at_the_page_that_was_refused() {
+    let (opened, heads) = start(|number, _| (number == 3).then_some((503, "SlowDown"))).await;
+    opened.unwrap();
+    assert!(heads[3..=4].iter().all(|head| head.contains("continuation-token=4")), "{heads:#?}");
 }
 
 #[tokio::test]
