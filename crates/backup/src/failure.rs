@@ -104,6 +104,22 @@ impl Failure {
     pub fn lacks_space(&self) -> bool {
         self.lacks_space
     }
+
+    /// The cause and the remedy. It names the server, or Amazon for `None`, if a wrong one would fail in this way.
+    pub fn at(&self, endpoint: Option<&str>) -> String {
+        let may_be_wrong_server = matches!(
+            self.remedy,
+            Some(Remedy::CreateBucket | Remedy::SetRegion | Remedy::CheckCredentials | Remedy::CheckEndpoint)
+        );
+        match endpoint {
+            _ if !may_be_wrong_server => self.to_string(),
+            Some(endpoint) => format!("{self}. The request went to {endpoint}"),
+            None => format!(
+                "{self}. The request went to Amazon S3; name another server with --endpoint or AWS_ENDPOINT_URL, \
+                 because ~/.aws/config is not read"
+            ),
+        }
+    }
 }
 
 impl fmt::Display for Failure {
@@ -160,6 +176,14 @@ mod tests {
             assert_eq!(failure.remedy, remedy, "{code}");
         }
         assert_eq!(answer(400, "ExpiredToken").to_string(), "ExpiredToken (no): renew the S3 credentials");
+    }
+
+    #[test]
+    fn refused_keys_name_the_server_that_was_asked() {
+        let refused = answer(403, "InvalidAccessKeyId");
+        assert!(refused.at(Some("https://s3.test")).ends_with("went to https://s3.test"));
+        assert!(refused.at(None).contains("Amazon S3; name another server with --endpoint"));
+        assert_eq!(answer(503, "SlowDown").at(None), "SlowDown (no)");
     }
 
     #[test]

@@ -166,8 +166,9 @@ impl Location {
                         .build()
                         .map_err(|e| Error::Invalid(format!("cannot use the S3 settings: {}", Failure::of(&e))))
                 };
+                let endpoint = builder.get_config_value(&Key::S3Endpoint);
                 let with_checksums = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
-                let remote = Remote::s3(build(builder)?, with_checksums, &bucket, &prefix);
+                let remote = Remote::s3(build(builder)?, with_checksums, endpoint, &bucket, &prefix);
                 remote.probe().await?;
                 Ok(Arc::new(remote))
             }

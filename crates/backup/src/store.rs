@@ -69,11 +69,13 @@ pub struct Remote {
     retry: Retry,
     prefix: String,
     url: String,
+    /// The S3 server, unless it is Amazon's.
+    endpoint: Option<String>,
     directory: Option<PathBuf>,
 }
 
 impl Remote {
-    pub fn s3(s3: AmazonS3, with_checksums: AmazonS3, bucket: &str, prefix: &str) -> Self {
+    pub fn s3(s3: AmazonS3, with_checksums: AmazonS3, endpoint: Option<String>, bucket: &str, prefix: &str) -> Self {
         let url = format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned();
         Self {
             objects: Box::new(s3.clone()),
@@ -83,6 +85,7 @@ impl Remote {
             retry: Retry::Patiently,
             prefix: prefix.into(),
             url,
+            endpoint,
             directory: None,
         }
     }
@@ -112,6 +115,7 @@ impl Remote {
             retry: Retry::Never,
             prefix: String::new(),
             url,
+            endpoint: None,
             directory: Some(path),
         })
     }
@@ -126,7 +130,9 @@ impl Remote {
     }
 
     fn failed(&self, action: &'static str, path: &str, error: &(dyn std::error::Error + 'static)) -> Error {
-        Error::Store { action, object: format!("{}/{path}", self.url), reason: Failure::of(error).to_string() }
+        let failure = Failure::of(error);
+        let reason = if self.directory.is_some() { failure.to_string() } else { failure.at(self.endpoint.as_deref()) };
+        Error::Store { action, object: format!("{}/{path}", self.url), reason }
     }
 
     fn write_failed(&self, path: &str, error: &object_store::Error) -> Error {

@@ -94,4 +94,7 @@ async fn what_cannot_pass_is_not_repeated() {
     assert_eq!(heads.iter().filter(|head| head.contains("if-none-match:")).count(), 1);
     let (full, _) = start(|_, head| head.starts_with("put").then_some((403, "QuotaExceeded"))).await;
     assert!(matches!(full, Err(Error::Full { .. })), "{full:?}");
+    let (denied, heads) = start(|_, _| Some((403, "InvalidAccessKeyId"))).await;
+    let denied = denied.unwrap_err().to_string();
+    assert!(heads.len() == 1 && denied.contains("went to http://127.0.0.1:"), "{denied}");
 }
