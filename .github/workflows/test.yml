@@ -1,15 +1,19 @@
-# Runs `.ci/run` for each pull request: the first tier of tests, then the rest of `cargo xtask test --full`.
+# Runs `.ci/run`: the first tier of tests, then the rest of `cargo xtask test --full`.
 name: Test
 
 on:
   pull_request:
+  # A pull request can read only its own cache and that of its base branch.
+  push:
+    branches: [main]
 
 permissions:
   contents: read
 
 concurrency:
   group: test-${{ github.ref }}
-  cancel-in-progress: true
+  # A cancelled run saves no cache.
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   test:
@@ -42,3 +46,18 @@ jobs:
         with:
           name: test-logs
           path: target/test-logs
+
+  oldest-compiler:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    # The workspace's `rust-version`, with which release.yml builds the packages.
+    container: rust:1.90-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Check the build
+        run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends cmake
+          cargo check --locked --package holdfast --package xtask
