@@ -34,6 +34,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between attempts to register this node.
 const PAUSE: Duration = Duration::from_secs(1);
+/// The pause between checks that this node has not lost its place in the registry.
+const REGISTER_AGAIN: Duration = Duration::from_secs(300);
+/// How long a stop waits to record itself in the registry.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The directory for files that need not survive a reboot.
 pub const RUN_DIR: &str = "/run/holdfast";
 
@@ -90,7 +94,8 @@ async fn serve(
 ) -> Result<(), Error> {
     let cluster = Cluster::connect(&config.cluster)?;
     let volumes = volumes(cluster);
-    let (written, registered) = watch::channel(!config.role.mounts() || config.is_registered);
+    let registers = config.role.mounts() && !config.is_registered;
+    let (written, registered) = watch::channel(!registers);
     let readiness = Readiness::new(volumes.cluster().clone(), registered);
     let mut registry = Registry::default();
     let metrics = Metrics::register(&mut registry);
@@ -142,12 +147,27 @@ async fn serve(
         ended = &mut served => return Ok(ended?),
         () = readiness.follow() => {}
         () = sweep(volumes.clone()), if config.role.controls() => {}
+        () = stay_registered(&volumes, &config.node_id), if registers => {}
         _ = stopped.wait_for(|stop| *stop) => {}
     }
     if timeout(STOP_TIMEOUT, served).await.is_err() {
         tracing::warn!("stopping with calls in flight; the next driver process resumes them");
     }
+    if registers {
+        // Without the mark, the node only keeps its place for longer.
+        let _ = timeout(RETIRE_TIMEOUT, volumes.retire_node(&config.node_id)).await;
+    }
     Ok(())
+}
+
+/// Registers this node again now and then, for ever.
+async fn stay_registered(volumes: &Volumes<Cluster>, node: &str) {
+    loop {
+        tokio::time::sleep(REGISTER_AGAIN).await;
+        if let Err(error) = volumes.register_node(node).await {
+            tracing::debug!(node, %error, "cannot check that this node is registered");
+        }
+    }
 }
 
 /// The driver's view of a cluster's volumes.

@@ -2,7 +2,14 @@
 //! from one that is down, without heartbeats.
 //!
 //! The ids are labels of internal volumes without data. Each holds about 200, and `.nodes-1`, `.nodes-2` ... are
-//! created as needed. A node that is gone stays registered, which is harmless.
+//! created as needed. An autoscaler keeps making new names, so a new node takes the first of these places:
+//!
+//! 1. free space, which [`Volumes::forget_nodes`] makes when an orchestrator has deleted nodes;
+//! 2. that of nodes whose plugins have stopped, which count as registered until then;
+//! 3. a new volume;
+//! 4. that of any other node, once there are [`VOLUMES_MAX`] volumes.
+//!
+//! Losing an entry is harmless to a node that runs: its credential vouches for it, or its plugin registers again.
 
 use crate::cluster::{Cluster, Refusal};
 use crate::error::VolumeError;
@@ -11,8 +18,9 @@ use crate::lifecycle::Volumes;
 use crate::spec::NODES_PREFIX;
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::volume::{LABELS_BYTES_MAX, Labels, Limits, VolumeFacts, labels_bytes};
+use std::collections::BTreeSet;
 
-/// The most registry volumes: enough for twice the nodes that Kubernetes supports.
+/// The most registry volumes: enough for twice the nodes that Kubernetes supports at one time.
 const VOLUMES_MAX: u32 = 50;
 /// The longest node id in bytes, as in Kubernetes.
 const ID_BYTES_MAX: usize = 192;
@@ -20,9 +28,43 @@ const ID_BYTES_MAX: usize = 192;
 const UNLIMITED: Limits = Limits { bytes: None, inodes: None };
 /// The limits that releases up to 0.2.0 gave them. The cluster reports such a volume as full.
 const RELEASED_LIMITS: Limits = Limits { bytes: Some(0), inodes: Some(1) };
+/// Replaces the first digit of a label's name when the node's plugin stops. So the mark needs no space.
+const STOPPED: char = '-';
 
-fn has(facts: &VolumeFacts, node: &str) -> bool {
-    facts.labels.get(&digest(node)).is_some_and(|known| known == node)
+/// The name of the label of a node whose plugin has stopped.
+fn stopped(node: &str) -> String {
+    format!("{STOPPED}{}", &digest(node)[1..])
+}
+
+fn has(facts: &VolumeFacts, label: &str, node: &str) -> bool {
+    facts.labels.get(label).is_some_and(|known| known == node)
+}
+
+/// These labels with a node, if it fits. It takes the places of as few others as it needs, among those that `may_go`.
+fn with_node(labels: &Labels, node: &str, may_go: fn(&str) -> bool) -> Option<Labels> {
+    let own = digest(node);
+    // Digests are random, so starting at the node's own spreads the losses evenly.
+    let mut others = labels.range(own.clone()..).chain(labels.range(..own.clone())).filter(|(name, _)| may_go(name));
+    let mut labels = labels.clone();
+    labels.remove(&stopped(node));
+    labels.insert(own, node.into());
+    while labels_bytes(&labels) > LABELS_BYTES_MAX {
+        labels.remove(others.next()?.0);
+    }
+    Some(labels)
+}
+
+/// The volume that takes a node, and its new labels. `None` if the registry needs another volume.
+fn place<'a>(volumes: &'a [VolumeFacts], node: &str) -> Option<(&'a VolumeFacts, Labels)> {
+    let into = |facts: &'a VolumeFacts, may_go| Some((facts, with_node(&facts.labels, node, may_go)?));
+    let label = stopped(node);
+    let former = volumes.iter().filter(|facts| has(facts, &label, node));
+    let full = volumes.iter().filter(|_| volumes.len() >= VOLUMES_MAX as usize);
+    // A node's digest also chooses the volume in which another loses its place.
+    let chosen = usize::from_str_radix(&label[1..5], 16).expect("hexadecimal digits") % VOLUMES_MAX as usize;
+    (former.chain(volumes).find_map(|facts| into(facts, |_| false)))
+        .or_else(|| volumes.iter().find_map(|facts| into(facts, |name| name.starts_with(STOPPED))))
+        .or_else(|| full.skip(chosen).find_map(|facts| into(facts, |_| true)))
 }
 
 impl<C: Cluster> Volumes<C> {
@@ -43,17 +85,22 @@ impl<C: Cluster> Volumes<C> {
         Ok(facts)
     }
 
+    /// All volumes of the registry, in order.
+    async fn registries(&self) -> Result<Vec<VolumeFacts>, VolumeError> {
+        let mut all = Vec::new();
+        for number in 1..=VOLUMES_MAX {
+            let Some(facts) = self.registry(&format!("{NODES_PREFIX}{number}")).await? else { break };
+            all.push(facts);
+        }
+        Ok(all)
+    }
+
     /// Lifts the limits that an earlier release gave the registry's volumes.
     ///
     /// # Errors
     /// When the cluster does not answer.
     pub async fn repair_registry(&self) -> Result<(), VolumeError> {
-        for number in 1..=VOLUMES_MAX {
-            if self.registry(&format!("{NODES_PREFIX}{number}")).await?.is_none() {
-                break;
-            }
-        }
-        Ok(())
+        self.registries().await.map(drop)
     }
 
     /// Registers a node.
@@ -68,29 +115,67 @@ impl<C: Cluster> Volumes<C> {
             return Err(VolumeError::Invalid { reason });
         }
         let node = &self.full_id(node);
-        for number in 1..=VOLUMES_MAX {
-            let name = format!("{NODES_PREFIX}{number}");
-            // Retry until this volume has the id or is full.
-            loop {
-                let Some(facts) = self.registry(&name).await? else {
-                    match self.cluster().create(&name, UNLIMITED, OpenPolicy::default(), Labels::new()).await {
-                        Ok(()) | Err(Refusal::Exists) => continue,
-                        Err(refusal) => return Err(refusal.about(&name)),
-                    }
-                };
-                if has(&facts, node) {
+        let label = digest(node);
+        loop {
+            let volumes = self.registries().await?;
+            if volumes.iter().any(|facts| has(facts, &label, node)) {
+                return Ok(());
+            }
+            if let Some((facts, labels)) = place(&volumes, node) {
+                if self.cluster().label(facts, labels).await.map_err(|refusal| refusal.about(&facts.record.name))? {
                     return Ok(());
                 }
-                let mut labels = facts.labels.clone();
-                labels.insert(digest(node), node.into());
-                if labels_bytes(&labels) > LABELS_BYTES_MAX {
-                    break;
+            } else {
+                assert!(volumes.len() < VOLUMES_MAX as usize, "a full registry makes room");
+                let name = format!("{NODES_PREFIX}{}", volumes.len() + 1);
+                match self.cluster().create(&name, UNLIMITED, OpenPolicy::default(), Labels::new()).await {
+                    Ok(()) | Err(Refusal::Exists) => {}
+                    Err(refusal) => return Err(refusal.about(&name)),
                 }
-                let done = self.cluster().label(&facts, labels).await;
-                done.map_err(|refusal| refusal.about(&name))?;
             }
         }
-        Err(VolumeError::Invalid { reason: "the node registry is full".into() })
+    }
+
+    /// Records that a node's plugin has stopped. The node stays registered until another needs its place.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn retire_node(&self, node: &str) -> Result<(), VolumeError> {
+        let node = &self.full_id(node);
+        self.change_registry(|labels| {
+            if let Some(id) = labels.remove(&digest(node)) {
+                labels.insert(stopped(node), id);
+            }
+        })
+        .await
+    }
+
+    /// Removes nodes that the orchestrator has deleted.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn forget_nodes(&self, nodes: &BTreeSet<String>) -> Result<(), VolumeError> {
+        let ids: BTreeSet<String> = nodes.iter().map(|node| self.full_id(node)).collect();
+        self.change_registry(|labels| labels.retain(|_, id| !ids.contains(id))).await
+    }
+
+    /// Applies an idempotent change to the labels of each volume of the registry.
+    async fn change_registry(&self, change: impl Fn(&mut Labels)) -> Result<(), VolumeError> {
+        for mut facts in self.registries().await? {
+            let name = facts.record.name.clone();
+            loop {
+                let mut labels = facts.labels.clone();
+                change(&mut labels);
+                if labels == facts.labels
+                    || self.cluster().label(&facts, labels).await.map_err(|refusal| refusal.about(&name))?
+                {
+                    break;
+                }
+                let Some(newer) = self.registry(&name).await? else { break };
+                facts = newer;
+            }
+        }
+        Ok(())
     }
 
     /// Whether a node is registered. A plugin with its node's own credential cannot register, so this does that for it.
@@ -102,7 +187,7 @@ impl<C: Cluster> Volumes<C> {
         for number in 1..=VOLUMES_MAX {
             match self.registry(&format!("{NODES_PREFIX}{number}")).await? {
                 None => break,
-                Some(facts) if has(&facts, id) => return Ok(true),
+                Some(facts) if has(&facts, &digest(id), id) || has(&facts, &stopped(id), id) => return Ok(true),
                 Some(_) => {}
             }
         }
@@ -137,6 +222,61 @@ mod tests {
             let refused = volumes.register_node(bad).await;
             assert!(matches!(refused, Err(VolumeError::Invalid { .. })), "{bad}");
         }
+    }
+
+    /// An id so long that a volume holds few of them.
+    fn long_id(number: u32) -> String {
+        format!("{number:0>ID_BYTES_MAX$}")
+    }
+
+    #[tokio::test]
+    async fn new_nodes_take_the_places_of_stopped_ones_only() {
+        let volumes = Volumes::new(FakeCluster::default(), "test");
+        for node in ["runs", "restarted"] {
+            volumes.register_node(node).await.expect("written down");
+        }
+        volumes.retire_node("restarted").await.expect("marked");
+        assert!(volumes.is_node("restarted").await.expect("asked"), "it is down, not misspelt");
+        volumes.register_node("restarted").await.expect("written down");
+        for number in 0..300 {
+            volumes.register_node(&long_id(number)).await.expect("written down");
+            volumes.retire_node(&long_id(number)).await.expect("marked");
+        }
+        assert_eq!(volumes.cluster().names(), [".nodes-1"]);
+        for node in ["runs", "restarted", &long_id(299)] {
+            assert!(volumes.is_node(node).await.expect("asked"), "{node}");
+        }
+    }
+
+    #[tokio::test]
+    async fn deleted_nodes_are_forgotten_by_their_own_orchestrator() {
+        let volumes = Volumes::new(FakeCluster::default(), "test");
+        let others = Volumes::new(volumes.cluster().clone(), "other");
+        for (volumes, node) in [(&volumes, "a"), (&volumes, "b"), (&others, "a")] {
+            volumes.register_node(node).await.expect("written down");
+        }
+        volumes.forget_nodes(&["a".to_owned()].into()).await.expect("removed");
+        assert!(!volumes.is_node("a").await.expect("asked"));
+        assert!(volumes.is_node("b").await.expect("asked") && others.is_node("a").await.expect("asked"));
+    }
+
+    #[tokio::test]
+    async fn a_registry_that_is_full_of_killed_nodes_takes_new_ones() {
+        let volumes = Volumes::new(FakeCluster::default(), "test");
+        let mut killed = (1000..).map(|number| volumes.full_id(&long_id(number)));
+        for number in 1..=VOLUMES_MAX {
+            let mut labels = Labels::new();
+            while let Some(more) = with_node(&labels, &killed.next().expect("endless"), |_| false) {
+                labels = more;
+            }
+            let name = format!("{NODES_PREFIX}{number}");
+            volumes.cluster().create(&name, UNLIMITED, OpenPolicy::default(), labels).await.expect("created");
+        }
+        for number in 0..20 {
+            volumes.register_node(&long_id(number)).await.expect("written down");
+            assert!(volumes.is_node(&long_id(number)).await.expect("asked"));
+        }
+        assert_eq!(volumes.cluster().names().len(), VOLUMES_MAX as usize);
     }
 
     #[tokio::test]

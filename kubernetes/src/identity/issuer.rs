@@ -1,4 +1,4 @@
-//! The CSI controller's side: fills the node plugins' Secret, answers their requests, and revokes the credentials of
+//! The CSI controller's side: fills the node plugins' Secret, answers their requests, and revokes and unregisters
 //! deleted nodes. All replicas do this at once, because every step is idempotent or conditional.
 
 use super::bootstrap::{Bootstrap, SHARED};
@@ -224,12 +224,13 @@ impl Issuer {
         let every = ListParams::default();
         let nodes =
             call("list the nodes", nodes.list_metadata(&every)).await?.iter().map(ResourceExt::name_any).collect();
+        let departed = departed(&all, suffix, &nodes);
         let before = std::mem::replace(&mut self.orphans, orphans(all, suffix, &nodes));
         for name in before.intersection(&self.orphans) {
             self.ask(Request::RevokeCredential { name: name.clone() }).await?;
             tracing::info!(credential = name, "revoked the credential of a deleted node");
         }
-        Ok(())
+        Ok(self.volumes.forget_nodes(&departed).await?)
     }
 }
 
@@ -242,6 +243,16 @@ fn orphans(mut all: Vec<Credential>, suffix: &str, nodes: &BTreeSet<String>) -> 
     all.retain(|credential| credential.standing == Standing::Valid && credential.name.ends_with(suffix));
     all.retain(|credential| matches!(&credential.scope, Scope::Node { node } if !nodes.contains(node)));
     all.into_iter().map(|credential| credential.name).collect()
+}
+
+/// The nodes that do not exist, and whose credentials an earlier sweep has revoked.
+fn departed(all: &[Credential], suffix: &str, nodes: &BTreeSet<String>) -> BTreeSet<String> {
+    let revoked = all.iter().filter(|known| known.standing != Standing::Valid && known.name.ends_with(suffix));
+    let missing = |known: &Credential| match &known.scope {
+        Scope::Node { node } if !nodes.contains(node) => Some(node.clone()),
+        _ => None,
+    };
+    revoked.filter_map(missing).collect()
 }
 
 /// What node plugins had in release 0.1.0. Nothing else works before the cluster issues credentials.
@@ -279,6 +290,8 @@ mod tests {
             credential("node/c@1", "c", Standing::Revoked),
             credential("node/d@2", "d", Standing::Valid),
         ];
+        assert_eq!(departed(&all, "@1", &["a".to_owned()].into()), ["c".to_owned()].into());
+        assert_eq!(departed(&all, "@1", &["c".to_owned()].into()), BTreeSet::new(), "it has come back");
         assert_eq!(orphans(all, "@1", &["a".to_owned()].into()), ["node/b@1".to_owned()].into());
     }
 }
