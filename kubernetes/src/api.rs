@@ -2,12 +2,16 @@
 
 use holdfast_telemetry::http::ListenError;
 use holdfast_volume::VolumeError;
+use kube::api::{ListParams, ObjectList};
 use kube::{Client, Config};
 use std::sync::OnceLock;
 use std::time::Duration;
 
 /// How long one request may take. Short, so that a connection to a dead API server is given up within a failover.
 const TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Objects in one page of a list: small enough for [`TIMEOUT`].
+const PAGE: u32 = 200;
 
 /// The API server's host. Pods usually get an address, but a kubeconfig file and some providers give a name.
 static HOST: OnceLock<String> = OnceLock::new();
@@ -70,6 +74,26 @@ pub(crate) async fn call<T>(what: &'static str, request: impl Future<Output = ku
         biased;
         answer = Box::pin(request) => answer.map_err(|error| Error::Api { what, source: Box::new(error) }),
         () = until_overdue() => Err(Error::Timeout(what)),
+    }
+}
+
+/// Lists objects in pages, and returns what `keep` makes of them. In a large cluster, a list in one request would
+/// miss its deadline at every attempt.
+pub(crate) async fn list<T: Clone, U, F: Future<Output = kube::Result<ObjectList<T>>>>(
+    what: &'static str,
+    which: ListParams,
+    request: impl Fn(ListParams) -> F,
+    keep: impl Fn(T) -> Option<U>,
+) -> Result<Vec<U>, Error> {
+    let mut kept = Vec::new();
+    let mut page = which.limit(PAGE);
+    loop {
+        let listed = call(what, request(page.clone())).await?;
+        kept.extend(listed.items.into_iter().filter_map(&keep));
+        page.continue_token = listed.metadata.continue_.filter(|token| !token.is_empty());
+        if page.continue_token.is_none() {
+            return Ok(kept);
+        }
     }
 }
 

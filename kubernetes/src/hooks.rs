@@ -9,8 +9,6 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Objects in one page of a list: small enough for the deadline of a request.
-const PAGE: u32 = 200;
 const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The keys and contents of a Secret.
@@ -53,8 +51,9 @@ impl Kubernetes {
     /// Removes the labels that start with `prefix` and that the kubelets have added for this driver.
     pub async fn remove_topology_labels(&self, driver: &str, prefix: &str) -> Result<(), Error> {
         let nodes = Api::<Node>::all(self.client.clone());
-        let registrations = Api::<CSINode>::all(self.client.clone());
-        for registration in call("list the nodes' drivers", registrations.list(&ListParams::default())).await? {
+        let registrations = &Api::<CSINode>::all(self.client.clone());
+        let page = |page| async move { registrations.list(&page).await };
+        for registration in api::list("list the nodes' drivers", ListParams::default(), page, Some).await? {
             let ours = registration.spec.drivers.iter().find(|registered| registered.name == driver);
             let Some(keys) = ours.and_then(|registered| registered.topology_keys.as_ref()) else { continue };
             let cleared: BTreeMap<&String, ()> =
@@ -113,33 +112,28 @@ impl Kubernetes {
 
     /// Describes everything for which a node may have a volume of this driver mounted.
     pub async fn mounts(&self, driver: &str) -> Result<Vec<String>, Error> {
-        let attachments = Api::<VolumeAttachment>::all(self.client.clone());
-        let attachments = call("list the volume attachments", attachments.list(&ListParams::default())).await?;
+        let attachments = &Api::<VolumeAttachment>::all(self.client.clone());
+        let page = |page| async move { attachments.list(&page).await };
         let describe = |attachment: VolumeAttachment| {
             let volume = attachment.spec.source.persistent_volume_name.unwrap_or_default();
-            format!("volume {volume} on node {}", attachment.spec.node_name)
+            (attachment.spec.attacher == driver)
+                .then(|| format!("volume {volume} on node {}", attachment.spec.node_name))
         };
-        let ours = attachments.into_iter().filter(|attachment| attachment.spec.attacher == driver);
-        let mut mounts: Vec<String> = ours.map(describe).collect();
+        let mut mounts = api::list("list the volume attachments", ListParams::default(), page, describe).await?;
         // A failover has deleted these nodes' pods and attachments, but their fenced mounts are still there.
         let nodes = Api::<Node>::all(self.client.clone());
         let lost = ListParams::default().labels(LOST);
         let lost = call("list the lost nodes", nodes.list_metadata(&lost)).await?;
         mounts.extend(lost.iter().map(|node| format!("fenced volumes on the lost node {}", node.name_any())));
-        let is_inline =
-            |pod: &&Pod| objects::volumes(pod).flat_map(|volume| &volume.csi).any(|csi| csi.driver == driver);
-        let pods = Api::<Pod>::all(self.client.clone());
-        let mut page = ListParams::default().limit(PAGE);
-        loop {
-            let listed = call("list the pods", pods.list(&page)).await?;
-            for pod in listed.iter().filter(is_inline).filter(|pod| objects::is_active(pod)) {
-                let namespace = pod.namespace().unwrap_or_default();
-                mounts.push(format!("an inline volume of pod {namespace}/{}", pod.name_any()));
-            }
-            page.continue_token = listed.metadata.continue_.filter(|token| !token.is_empty());
-            if page.continue_token.is_none() {
-                return Ok(mounts);
-            }
-        }
+        let pods = &Api::<Pod>::all(self.client.clone());
+        let page = |page| async move { pods.list(&page).await };
+        let describe = |pod: Pod| {
+            let is_inline = objects::volumes(&pod).flat_map(|volume| &volume.csi).any(|csi| csi.driver == driver);
+            let namespace = pod.namespace().unwrap_or_default();
+            (is_inline && objects::is_active(&pod))
+                .then(|| format!("an inline volume of pod {namespace}/{}", pod.name_any()))
+        };
+        mounts.extend(api::list("list the pods", ListParams::default(), page, describe).await?);
+        Ok(mounts)
     }
 }

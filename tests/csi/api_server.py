@@ -84,6 +84,14 @@ def update(account, resource, part, old, new):
     return store(resource, old | {"status": old["status"] | {field: new["status"][field]}})
 
 
+def page(items, query):
+    """A list. If it may have pages, each has one object."""
+    if "limit" not in query:
+        return {"metadata": {}, "items": items}
+    at = int(query.get("continue", ["0"])[0])
+    return {"metadata": {"continue": str(at + 1) if at + 1 < len(items) else ""}, "items": items[at : at + 1]}
+
+
 def answer(method, target, token, body):
     url, (account, _, node) = urlparse(target), token.partition("/")
     path = url.path.removeprefix("/api/v1/namespaces/holdfast/").removeprefix("/apis/certificates.k8s.io/v1/")
@@ -94,7 +102,7 @@ def answer(method, target, token, body):
     if verb == "list" and resource in ("nodes", "persistentvolumeclaims", "pods", "volumeattachments"):
         return {"metadata": {}, "items": []}
     if resource == "csinodes":
-        return {"metadata": {}, "items": list(STORE[resource].values())}
+        return page(list(STORE[resource].values()), parse_qs(url.query))
     if resource == "nodes":
         return patch_labels(name, body) if verb == "patch" else read_node(name)
     if resource == "secrets" and verb in ("create", "patch"):
@@ -103,7 +111,7 @@ def answer(method, target, token, body):
         return create(account, node, body)
     if verb == "list":
         signer = parse_qs(url.query)["fieldSelector"][0].removeprefix("spec.signerName=")
-        return {"metadata": {}, "items": [one for one in STORE[resource].values() if one["spec"]["signerName"] == signer]}
+        return page([one for one in STORE[resource].values() if one["spec"]["signerName"] == signer], parse_qs(url.query))
     require(name in STORE[resource], 404, "not found")
     return STORE[resource][name] if verb == "get" else update(account, resource, part, STORE[resource][name], body)
 

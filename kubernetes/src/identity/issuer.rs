@@ -142,8 +142,10 @@ impl Issuer {
     /// Answers the pending requests. One that fails does not hold up the others.
     async fn answer_all(&self, suffix: &str) -> Result<(), Error> {
         let ours = ListParams::default().fields(&format!("spec.signerName={}", self.plugins.signer()));
-        let mut pending = call("list the signing requests", self.requests().list(&ours)).await?.items;
-        pending.retain(|request| outcome(request) == Outcome::Pending);
+        let requests = &self.requests();
+        let page = |page| async move { requests.list(&page).await };
+        let if_pending = |request| (outcome(&request) == Outcome::Pending).then_some(request);
+        let pending = api::list("list the signing requests", ours, page, if_pending).await?;
         let nodes: BTreeSet<&str> = pending.iter().filter_map(|request| self.plugins.node_of(request).ok()).collect();
         if !nodes.is_empty() {
             // Before a node has its certificate, because it must then reach what it has mounted with the shared keys.
@@ -220,10 +222,10 @@ impl Issuer {
 
     async fn sweep(&mut self, suffix: &str) -> Result<(), Error> {
         let all = list_credentials(self.volumes.cluster(), PATIENCE).await?;
-        let nodes = Api::<Node>::all(self.client.clone());
-        let every = ListParams::default();
-        let nodes =
-            call("list the nodes", nodes.list_metadata(&every)).await?.iter().map(ResourceExt::name_any).collect();
+        let nodes = &Api::<Node>::all(self.client.clone());
+        let page = |page| async move { nodes.list_metadata(&page).await };
+        let nodes = api::list("list the nodes", ListParams::default(), page, |node| node.metadata.name).await?;
+        let nodes = nodes.into_iter().collect();
         let departed = departed(&all, suffix, &nodes);
         let before = std::mem::replace(&mut self.orphans, orphans(all, suffix, &nodes));
         for name in before.intersection(&self.orphans) {
