@@ -112,6 +112,7 @@ metadata:
   annotations:
     # Its uid marks the node credentials that this release issued.
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
   labels:
     app.kubernetes.io/component: csi-node
     app.kubernetes.io/instance: holdfast

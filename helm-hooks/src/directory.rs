@@ -4,6 +4,7 @@
 //! No pod mounts it. A cluster from `holdfast init` lacks it; its owner keeps the directory, and a hook only drops
 //! removed storage nodes from the Secrets.
 
+use crate::claims;
 use anyhow::{Context, Result, ensure};
 use holdfast_args::{HelmRotations, HelmServers, Sizes};
 use holdfast_client::ClusterFile;
@@ -36,6 +37,11 @@ impl<'a> Directory<'a> {
         let release = &wanted.release;
         let pods = Pods::new(release, kubernetes.namespace())?;
         let directory = Self { kubernetes, pods, path: wanted.scratch.clone() };
+        // Releases up to 0.4.0 did not protect these. It comes first, because the rest may refuse.
+        for kind in ["authority", "metadata", "storage", "csi"] {
+            kubernetes.annotate_secret(&format!("{release}-{kind}"), &secrets::protection()).await?;
+        }
+        claims::protect(kubernetes, &directory.pods).await?;
         let mut found = BTreeMap::new();
         let mut missing = Vec::new();
         for kind in ["metadata", "storage", "csi"] {

@@ -2,9 +2,11 @@
 //! nodes' init container.
 //!
 //! `directory` keeps the cluster's files in Secrets, `plan` compares them with the chart's values, and `servers` makes
-//! the changes. `authority` rotates the CA. A hook may be killed at any point; the next run finishes its work.
+//! the changes. `authority` rotates the CA, and `claims` tends the servers' claims. A hook may be killed at any point;
+//! the next run finishes its work.
 
 mod authority;
+mod claims;
 mod directory;
 mod plan;
 mod servers;
@@ -13,6 +15,7 @@ use anyhow::{Context, Result, ensure};
 use holdfast_args::HelmHook;
 use holdfast_csi_driver::topology;
 use holdfast_kubernetes::hooks::{self, Kubernetes};
+use holdfast_setup::pods::Pods;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -25,6 +28,9 @@ pub async fn run(hook: HelmHook) -> Result<ExitCode> {
     let kubernetes = Kubernetes::connect().await?;
     match hook {
         HelmHook::Servers(wanted) => servers::reconcile(&kubernetes, &wanted).await?,
+        HelmHook::Claims { release } => {
+            claims::protect(&kubernetes, &Pods::new(&release, kubernetes.namespace())?).await?
+        }
         HelmHook::Uninstall { driver_name } => {
             await_unmounts(&kubernetes, &driver_name).await?;
             // A label that stays does no harm, but a release that stayed without some of its labels would.

@@ -84,6 +84,20 @@ impl Kubernetes {
         call("update a Secret", secrets.patch(name, &PatchParams::default(), &patch)).await.map(drop)
     }
 
+    /// Adds annotations to a Secret, if it exists.
+    pub async fn annotate_secret(&self, name: &str, annotations: &Value) -> Result<(), Error> {
+        let secrets = Api::<Secret>::default_namespaced(self.client.clone());
+        let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
+        unless_gone(call("annotate a Secret", secrets.patch(name, &PatchParams::default(), &patch)).await)
+    }
+
+    /// Adds annotations to a claim, if it exists.
+    pub async fn annotate_claim(&self, name: &str, annotations: &Value) -> Result<(), Error> {
+        let claims = Api::<PersistentVolumeClaim>::default_namespaced(self.client.clone());
+        let patch = Patch::Merge(json!({ "metadata": { "annotations": annotations } }));
+        unless_gone(call("annotate a claim", claims.patch(name, &PatchParams::default(), &patch)).await)
+    }
+
     /// The names of the claims in the namespace.
     pub async fn claims(&self) -> Result<Vec<String>, Error> {
         let claims = Api::<PersistentVolumeClaim>::default_namespaced(self.client.clone());

@@ -1,8 +1,8 @@
 """A stand-in for the parts of the Kubernetes API that node identities and the chart's hooks use. It enforces the chart's RBAC rules.
 
 Usage: api_server.py OBJECTS.json STATE.json. A bearer token is ACCOUNT or ACCOUNT/NODE, for a pod of that service
-account on that node. OBJECTS.json has the chart's objects, and any Nodes and CSINodes. STATE.json shows all objects
-after each change.
+account on that node. OBJECTS.json has the chart's objects, and any Nodes, CSINodes, Secrets and claims.
+STATE.json shows all objects after each change.
 """
 
 import base64
@@ -17,7 +17,8 @@ from urllib.parse import parse_qs, urlparse
 
 CHART = json.loads(Path(sys.argv[1]).read_text())
 REQUESTS = "certificatesigningrequests"
-STORE = {"secrets": {}, "nodes": {}, "csinodes": {}, REQUESTS: {}}
+CLAIMS = "persistentvolumeclaims"
+STORE = {"secrets": {}, "nodes": {}, "csinodes": {}, CLAIMS: {}, REQUESTS: {}}
 LOCK = threading.Lock()
 
 
@@ -65,6 +66,10 @@ def write_secret(old, new):
     return store("secrets", {"metadata": old["metadata"], "data": {key: value for key, value in data.items() if value}})
 
 
+def merge(old, patch):
+    return old | {key: merge(old.get(key, {}), value) if isinstance(value, dict) else value for key, value in patch.items()}
+
+
 def read_node(name):
     return STORE["nodes"].get(name, {"metadata": {"name": name, "labels": {"topology.kubernetes.io/zone": f"zone-{name}"}}})
 
@@ -99,12 +104,15 @@ def answer(method, target, token, body):
     verb = {"GET": "get" if name else "list", "POST": "create", "PUT": "update", "PATCH": "patch"}[method]
     authorize(account, verb, f"{resource}/{part}" if part else resource, name)
     # No node is lost, and nothing is mounted.
-    if verb == "list" and resource in ("nodes", "persistentvolumeclaims", "pods", "volumeattachments"):
+    if verb == "list" and resource in ("nodes", "pods", "volumeattachments"):
         return {"metadata": {}, "items": []}
-    if resource == "csinodes":
+    if verb == "list" and resource in ("csinodes", CLAIMS):
         return page(list(STORE[resource].values()), parse_qs(url.query))
     if resource == "nodes":
         return patch_labels(name, body) if verb == "patch" else read_node(name)
+    if verb == "patch" and "stringData" not in body:
+        require(name in STORE[resource], 404, "not found")
+        return store(resource, merge(STORE[resource][name], body))
     if resource == "secrets" and verb in ("create", "patch"):
         return write_secret(STORE[resource].get(name, body), body)
     if verb == "create":

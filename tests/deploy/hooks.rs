@@ -31,6 +31,13 @@ struct Release {
 impl Release {
     /// Starts the API server, and runs the hook of `helm install`.
     fn install(chart: &[Value]) -> Result<Self> {
+        let mut release = Self::without_hook(chart)?;
+        release.upgrade("ca.rotate=0")?;
+        Ok(release)
+    }
+
+    /// Starts the API server with these objects.
+    fn without_hook(chart: &[Value]) -> Result<Self> {
         let kubelets = Kubelets::new(&Pod::all(chart));
         let at = |name: &str| kubelets.folder.join(name);
         std::fs::write(at("chart.json"), json!(chart).to_string())?;
@@ -46,26 +53,44 @@ impl Release {
             "users": [{"name": "u", "user": {"token": "holdfast-setup"}}],
         });
         std::fs::write(at("kubeconfig"), config.to_string())?;
-        let mut release = Self { api, controller: None, kubelets };
-        release.upgrade("ca.rotate=0")?;
-        Ok(release)
+        Ok(Self { api, controller: None, kubelets })
     }
 
     /// Runs the hook, and hands the changed Secrets to the pods.
     fn upgrade(&mut self, value: &str) -> Result<String> {
+        self.run_hook(&hook_arguments(value))
+    }
+
+    fn state(&self) -> Result<Value> {
+        Ok(serde_json::from_slice(&std::fs::read(self.kubelets.folder.join("api.json"))?)?)
+    }
+
+    fn run_hook(&mut self, arguments: &[String]) -> Result<String> {
         let scratch = tempfile::tempdir_in(&self.kubelets.folder)?;
-        let arguments = hook_arguments(value).join(" ").replace("/scratch/cluster", &quote(scratch.path()));
+        let arguments = arguments.join(" ").replace("/scratch/cluster", &quote(scratch.path()));
         let config = quote(self.kubelets.folder.join("kubeconfig"));
         let said =
             self.kubelets.run(&format!("KUBECONFIG={config} NO_PROXY='*' {} {arguments}", quote(holdfast()?)))?;
-        let state: Value = serde_json::from_slice(&std::fs::read(self.kubelets.folder.join("api.json"))?)?;
+        self.read_secrets()?;
+        Ok(said)
+    }
+
+    /// Runs another hook with its service account.
+    fn run_as(&self, account: &str, arguments: &str) -> Result<String> {
+        let config = self.kubelets.folder.join("kubeconfig");
+        std::fs::write(&config, std::fs::read_to_string(&config)?.replace("holdfast-setup", account))?;
+        let program = quote(holdfast()?);
+        self.kubelets.run(&format!("KUBECONFIG={} NO_PROXY='*' {program} helm-hook {arguments}", quote(config)))
+    }
+
+    fn read_secrets(&mut self) -> Result<()> {
+        let state = self.state()?;
         for (name, secret) in serde_json::from_value::<BTreeMap<String, Secret>>(state["secrets"].clone())? {
             let files = secret.data.into_iter().flatten();
             let texts = files.map(|(key, bytes)| (key, String::from_utf8_lossy(&bytes.0).into_owned()));
             self.kubelets.secrets.insert(name, texts.collect());
         }
-        self.project("cluster")?;
-        Ok(said)
+        self.project("cluster")
     }
 
     /// Writes the controllers' Secret into a folder, as their pods see it.
@@ -239,12 +264,59 @@ fn an_uninstall_removes_only_the_labels_of_its_own_driver() -> Result<()> {
     chart.extend(["ours", "theirs"].map(|node| json!({"kind": "Node", "metadata": {"name": node, "labels": labels}})));
     let release = Release::install(&chart)?;
 
-    let config = release.kubelets.folder.join("kubeconfig");
-    std::fs::write(&config, std::fs::read_to_string(&config)?.replace("holdfast-setup", "holdfast-uninstall"))?;
-    let hook = format!("{} helm-hook uninstall --driver-name=csi.holdfast.io", quote(holdfast()?));
-    release.kubelets.run(&format!("KUBECONFIG={} NO_PROXY='*' {hook}", quote(config)))?;
-    let state: Value = serde_json::from_slice(&std::fs::read(release.kubelets.folder.join("api.json"))?)?;
+    release.run_as("holdfast-uninstall", "uninstall --driver-name=csi.holdfast.io")?;
+    let state = release.state()?;
     assert_eq!(state["nodes"]["ours"]["metadata"]["labels"], json!({ZONE: "z"}), "{}", release.api.log());
     assert_eq!(state["nodes"]["theirs"]["metadata"]["labels"], labels);
+    Ok(())
+}
+
+fn claim(name: &str, size: &str) -> Value {
+    json!({"kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": {"resources": {"requests": {"storage": size}}}})
+}
+
+/// A running cluster whose Secrets are as release 0.4.0 made them, with these further objects.
+fn released(more: &[Value]) -> Result<Release> {
+    let chart = objects(&[SIZES]);
+    let made = Release::install(&chart)?.state()?;
+    let secrets = made["secrets"].as_object().expect("Secrets").iter().filter(|(_, secret)| secret["data"].is_object());
+    let secrets = secrets.map(|(name, secret)| {
+        assert!(is_protected(secret), "the new Secret {name}");
+        json!({"kind": "Secret", "metadata": {"name": name}, "data": secret["data"]})
+    });
+    let all: Vec<Value> = chart.iter().cloned().chain(secrets).chain(more.iter().cloned()).collect();
+    let mut release = Release::without_hook(&all)?;
+    release.read_secrets()?;
+    Pod::all(&chart).iter().for_each(|pod| release.kubelets.start(pod, &pod.name));
+    release.kubelets.wait_healthy();
+    Ok(release)
+}
+
+fn is_protected(object: &Value) -> bool {
+    object["metadata"]["annotations"]["argocd.argoproj.io/sync-options"] == "Prune=false,Delete=false"
+}
+
+#[test]
+fn argo_cd_may_prune_no_key_and_no_disk() -> Result<()> {
+    if !can_run("hooks::argo_cd_may_prune_no_key_and_no_disk") {
+        return Ok(());
+    }
+    let claims = [claim("data-holdfast-storage-1", "1Gi"), claim("data-db-0", "1Gi")];
+    let check_claims = |state: &Value| {
+        let claims = &state["persistentvolumeclaims"];
+        assert!(is_protected(&claims["data-holdfast-storage-1"]) && !is_protected(&claims["data-db-0"]), "{claims}");
+    };
+    let mut release = released(&claims)?;
+    let before = release.kubelets.secrets.clone();
+    release.upgrade("ca.rotate=0")?;
+    let state = release.state()?;
+    let secrets = state["secrets"].as_object().expect("Secrets");
+    assert!(secrets.len() == 5 && secrets.values().all(is_protected) && release.kubelets.secrets == before);
+    check_claims(&state);
+
+    // The first claims appear only after the setup hook.
+    let release = Release::without_hook(&[&objects(&[SIZES])[..], &claims].concat())?;
+    release.run_as("holdfast-claims", "claims --release=holdfast")?;
+    check_claims(&release.state()?);
     Ok(())
 }

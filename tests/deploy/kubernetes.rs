@@ -214,7 +214,7 @@ fn container_arguments_are_valid() {
     let commands =
         commands(&objects(&["--set-json=metadata.replace=[2],storage.replace=[1,103],csi.clusterLabel=false"]));
     assert!(commands.concat().contains(&"--no-cluster-label".to_owned()), "{commands:?}");
-    assert_eq!(commands.len(), 7, "two kinds of servers, the driver's two parts, failover, two hooks: {commands:?}");
+    assert_eq!(commands.len(), 8, "two kinds of servers, the driver's two parts, failover, three hooks: {commands:?}");
     assert!(commands.concat().contains(&"--replace-storage=103".to_owned()), "{commands:?}");
     for words in &commands {
         assert_taken(words);

@@ -6,13 +6,14 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde_json::{Value, json};
 
 /// Each workload, and the key of its values.
-const WORKLOADS: [(&str, &str); 8] = [
+const WORKLOADS: [(&str, &str); 9] = [
     ("holdfast-metadata", "metadata"),
     ("holdfast-storage", "storage"),
     ("holdfast-failover", "failover"),
     ("holdfast-csi-controller", "csi.controller"),
     ("holdfast-csi-node", "csi.node"),
     ("holdfast-setup", "hooks"),
+    ("holdfast-claims", "hooks"),
     ("holdfast-uninstall", "hooks"),
     ("holdfast-finalize", "hooks"),
 ];

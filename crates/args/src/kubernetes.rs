@@ -25,6 +25,12 @@ pub struct FailoverController {
 pub enum HelmHook {
     /// Create the cluster's Secrets, or change its servers and rotate its authority to match the chart's values.
     Servers(HelmServers),
+    /// Annotate the servers' claims, so that Argo CD never deletes them.
+    Claims {
+        /// The name of the Helm release.
+        #[arg(long, value_name = "NAME")]
+        release: String,
+    },
     /// Fail if a node still has a volume mounted, or is lost and may return with mounts. Otherwise remove the driver's
     /// labels from the nodes.
     Uninstall {

@@ -13,6 +13,15 @@ const FILES: [&str; 4] = ["config.toml", "ca.pem", "cert.pem", "key.pem"];
 /// Kubernetes' size limit for a Secret.
 const SECRET_BYTES_MAX: usize = 1 << 20;
 
+/// The annotations of an object that no template contains, and that the cluster cannot do without. Argo CD would take
+/// it for a leftover, because it has the release's label.
+pub fn protection() -> Value {
+    json!({
+        "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+        "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
+    })
+}
+
 /// Packs the files that a cluster's pods need into Secrets. File `A/B` gets the key `A.B`, as keys allow no slash.
 ///
 /// # Errors
@@ -91,11 +100,12 @@ fn secret(pods: &Pods, kind: &str, data: serde_json::Map<String, Value>) -> Resu
         bytes < SECRET_BYTES_MAX,
         "the {kind} servers' files total {bytes} bytes, which exceeds the 1 MiB limit of a Secret"
     );
+    let name = format!("{release}-{kind}");
     let labels = json!({ "app.kubernetes.io/name": "holdfast", "app.kubernetes.io/instance": release });
     Ok(json!({
         "apiVersion": "v1",
         "kind": "Secret",
-        "metadata": { "name": format!("{release}-{kind}"), "namespace": namespace, "labels": labels },
+        "metadata": { "name": name, "namespace": namespace, "labels": labels, "annotations": protection() },
         "stringData": data,
     }))
 }

@@ -105,7 +105,7 @@ failover:
   podLabels: {}
   podAnnotations: {}
 
-# The Jobs that set up the cluster, finalize an upgrade and guard an uninstall.
+# The Jobs that set up the cluster, protect its claims, finalize an upgrade and guard an uninstall.
 hooks:
   resources: {}
   nodeSelector: {}

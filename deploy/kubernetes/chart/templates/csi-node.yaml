@@ -116,6 +116,7 @@ metadata:
   annotations:
     # Its uid marks the node credentials that this release issued.
     helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
   labels:
     {{- include "holdfast.labels" $about | nindent 4 }}
 ---

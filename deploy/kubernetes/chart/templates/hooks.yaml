@@ -1,7 +1,9 @@
-{{- /* Jobs that Helm runs before it changes the release. Their accounts and roles are removed when they have succeeded. */ -}}
+{{- /* Jobs that Helm runs when it changes the release. Their accounts and roles are removed when they have succeeded. */ -}}
 {{- $jobs := list (dict "part" "uninstall" "hook" "pre-delete" "kind" "ClusterRole") }}
 {{- if .Values.servers }}
 {{- $jobs = append $jobs (dict "part" "setup" "hook" "pre-install,pre-upgrade,pre-rollback" "kind" "Role" "namespace" .Release.Namespace) }}
+{{- /* Argo CD runs this one after every sync, when new claims exist. */}}
+{{- $jobs = append $jobs (dict "part" "claims" "hook" "post-install" "kind" "Role" "namespace" .Release.Namespace) }}
 {{- end }}
 {{- range $job := $jobs }}
 {{- $name := printf "%s-%s" $.Release.Name $job.part }}
@@ -41,10 +43,12 @@ rules:
       {{- end }}
     verbs: [get, patch]
   # A new cluster is created only if no server has a disk.
-  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list] }
+  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, patch] }
   # For a server that is replaced.
   - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, delete] }
   - { apiGroups: [""], resources: [pods], verbs: [delete] }
+  {{- else if eq $job.part "claims" }}
+  - { apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, patch] }
   {{- else }}
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list] }
   - { apiGroups: [""], resources: [pods], verbs: [list] }
@@ -99,6 +103,9 @@ spec:
             - --ca-{{ $step }}={{ $number }}
             {{- end }}
             {{- end }}
+            {{- else if eq $job.part "claims" }}
+            - claims
+            - --release={{ $.Release.Name }}
             {{- else }}
             - uninstall
             - --driver-name={{ $.Values.csi.driverName }}
