@@ -10,6 +10,7 @@ mod kubelets;
 mod kubernetes;
 mod monitoring;
 mod package;
+mod platforms;
 mod pods;
 mod services;
 mod values;

@@ -18,13 +18,13 @@ const WORKLOADS: [(&str, &str); 9] = [
     ("holdfast-finalize", "hooks"),
 ];
 /// Enables all optional objects and containers.
-const EVERYTHING: &str = concat!(
+pub const EVERYTHING: &str = concat!(
     "--set=storage.zones=true,csi.snapshots=true,monitoring.serviceMonitor=true,finalizeUpgrade=",
     env!("CARGO_PKG_VERSION")
 );
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
-fn workloads(objects: &[Value]) -> Vec<&Value> {
+pub fn workloads(objects: &[Value]) -> Vec<&Value> {
     let found: Vec<&Value> = objects.iter().filter(|object| object["spec"]["template"].is_object()).collect();
     assert_eq!(found.len(), WORKLOADS.len());
     found
@@ -54,6 +54,7 @@ fn component(key: &str) -> Value {
         "annotations": {"workload": key},
         "podLabels": {"pod": key, "app.kubernetes.io/name": key},
         "podAnnotations": {"pod": key},
+        "podSecurityContext": {"seLinuxOptions": {"type": key}},
     })
 }
 
@@ -79,6 +80,7 @@ fn each_component_gets_its_own_values() {
 
         let spec = &pod["spec"];
         assert_eq!(spec["nodeSelector"], json!({"kubernetes.io/os": "linux", key: "true"}));
+        assert_eq!(spec["securityContext"], json!({"seLinuxOptions": {"type": key}}));
         assert_eq!(spec["tolerations"], json!([{"key": key}]));
         let rules = &spec["affinity"]["podAntiAffinity"][REQUIRED];
         assert_eq!(rules[0]["topologyKey"], key);

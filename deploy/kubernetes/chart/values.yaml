@@ -14,6 +14,9 @@ image:
 # Labels for every object and pod.
 commonLabels: {}
 
+# Lets OpenShift assign the pods' ids, and lets the node plugins be privileged there: true, false, or auto.
+openShift: auto
+
 # Whether to run the servers in this Kubernetes cluster. If false, only the CSI driver is installed.
 servers: true
 
@@ -63,6 +66,7 @@ metadata:
   annotations: {}
   podLabels: {}
   podAnnotations: {}
+  podSecurityContext: {}
   # For the metadata servers alone, which make the scheduled backups: S3 keys, a key file, a CA bundle or a directory. As
   # in a pod's `env`, `volumes` and `volumeMounts`. See docs/guide/backup.md.
   extraEnv: []
@@ -90,6 +94,7 @@ storage:
   annotations: {}
   podLabels: {}
   podAnnotations: {}
+  podSecurityContext: {}
 
 # Moves pods with Holdfast volumes off lost nodes.
 failover:
@@ -104,6 +109,7 @@ failover:
   annotations: {}
   podLabels: {}
   podAnnotations: {}
+  podSecurityContext: {}
 
 # The Jobs that set up the cluster, protect its claims, finalize an upgrade and guard an uninstall.
 hooks:
@@ -115,6 +121,7 @@ hooks:
   annotations: {}
   podLabels: {}
   podAnnotations: {}
+  podSecurityContext: {}
 
 # Objects for the Prometheus operator, which must be installed first. See docs/operations/monitoring.md.
 monitoring:
@@ -146,6 +153,7 @@ csi:
     annotations: {}
     podLabels: {}
     podAnnotations: {}
+    podSecurityContext: {}
   node:
     # Lets the plugin start before the pod network is up. Its mounts always use the host's network.
     hostNetwork: false
@@ -165,6 +173,7 @@ csi:
     annotations: {}
     podLabels: {}
     podAnnotations: {}
+    podSecurityContext: {}
   # For each sidecar container.
   sidecarResources: {}
   sidecars:

@@ -37,7 +37,7 @@ annotations:
 {{- end }}
 {{- end }}
 
-{{- /* Where its pods run, and how they pull images. `apart` demands a node for each. `tolerations` is a default. */ -}}
+{{- /* Where its pods run, and how they pull images. `apart` demands a node for each. `tolerations` and `security` are defaults. */ -}}
 {{- define "holdfast.pod.spec" -}}
 {{- $image := .root.Values.image }}
 {{- $platform := dict "kubernetes.io/os" "linux" }}
@@ -48,6 +48,10 @@ nodeSelector:
   {{- include "holdfast.strings" (list $platform .of.nodeSelector) | nindent 2 }}
 {{- with ternary .of.tolerations .tolerations (kindIs "slice" .of.tolerations) }}
 tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .of.podSecurityContext | default .security }}
+securityContext:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- $affinity := deepCopy (.of.affinity | default (dict)) }}
@@ -67,6 +71,27 @@ imagePullSecrets:
   - name: {{ if kindIs "map" . }}{{ quote .name }}{{ else }}{{ quote . }}{{ end }}
   {{- end }}
 {{- end }}
+{{- end }}
+
+{{- /* Not empty on OpenShift. */ -}}
+{{- define "holdfast.openShift" -}}
+{{- $wanted := toString .Values.openShift }}
+{{- $apis := .Capabilities.APIVersions }}
+{{- $served := or ($apis.Has "security.openshift.io/v1") ($apis.Has "security.openshift.io/v1/SecurityContextConstraints") }}
+{{- if or (eq $wanted "true") (and $served (ne $wanted "false")) }}true{{ end }}
+{{- end }}
+
+{{- /* The security context of the servers' and the hooks' pods. OpenShift assigns ids, and refuses others. */ -}}
+{{- define "holdfast.unprivileged" -}}
+runAsNonRoot: true
+{{- if not (include "holdfast.openShift" .) }}
+runAsUser: 65532
+runAsGroup: 65532
+fsGroup: 65532
+{{- end }}
+fsGroupChangePolicy: OnRootMismatch
+# This profile forbids io_uring, so disk I/O falls back to threads.
+seccompProfile: { type: RuntimeDefault }
 {{- end }}
 
 {{- /* Selector labels, which must never change. */ -}}

@@ -87,9 +87,9 @@ spec:
             {{- toYaml . | nindent 12 }}
           {{- end }}
           securityContext:
-            allowPrivilegeEscalation: false
+            # SELinux keeps a confined container from the socket of a privileged one, and from the kubelet's directory.
+            privileged: true
             readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: plugin, mountPath: /csi }
             - { name: registration, mountPath: /registration }
@@ -149,4 +149,7 @@ metadata:
     {{- include "holdfast.labels" $about | nindent 4 }}
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}], verbs: [get] }
+  {{- if include "holdfast.openShift" . }}
+  - { apiGroups: [security.openshift.io], resources: [securitycontextconstraints], resourceNames: [privileged], verbs: [use] }
+  {{- end }}
 {{ include "holdfast.binding" (dict "root" . "part" "csi-node" "kind" "Role" "name" $name "namespace" .Release.Namespace) }}

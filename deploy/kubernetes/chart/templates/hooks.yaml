@@ -8,7 +8,7 @@
 {{- range $job := $jobs }}
 {{- $name := printf "%s-%s" $.Release.Name $job.part }}
 {{- $annotations := merge (include "holdfast.hook" $job.hook | fromYaml) (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-failed") }}
-{{- $about := dict "root" $ "part" $job.part "of" ($.Values.hooks | default (dict)) "annotations" $annotations }}
+{{- $about := dict "root" $ "part" $job.part "of" ($.Values.hooks | default (dict)) "annotations" $annotations "security" (include "holdfast.unprivileged" $ | fromYaml) }}
 {{- $labels := include "holdfast.labels" $about }}
 ---
 apiVersion: v1
@@ -75,7 +75,6 @@ spec:
       {{- include "holdfast.pod.spec" $about | nindent 6 }}
       restartPolicy: Never
       serviceAccountName: {{ $name }}
-      securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532 }
       containers:
         - name: holdfast
           image: {{ include "holdfast.image" $ }}

@@ -4,7 +4,7 @@
 {{- range $kind := $kinds }}
 {{- $name := printf "%s-%s" $.Release.Name $kind.name }}
 {{- /* Servers on the same node would fail together. */}}
-{{- $about := dict "root" $ "part" $kind.name "of" $kind.of "apart" true }}
+{{- $about := dict "root" $ "part" $kind.name "of" $kind.of "apart" true "security" (include "holdfast.unprivileged" $ | fromYaml) }}
 {{- $zones := and (eq $kind.name "storage") $kind.of.zones }}
 {{- $count := mul $kind.of.replicas (default 1 $kind.of.shards) }}
 {{- $files := list "config.toml" "ca.pem" "cert.pem" "key.pem" }}
@@ -110,14 +110,6 @@ spec:
       {{- end }}
       # On SIGTERM a server finishes its requests, hands over to the others and checkpoints each disk.
       terminationGracePeriodSeconds: 60
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        # This profile forbids io_uring, so disk I/O falls back to threads.
-        seccompProfile: { type: RuntimeDefault }
       {{- with ($.Values.priority | default (dict)).servers }}
       priorityClassName: {{ quote . }}
       {{- end }}

@@ -1,0 +1,93 @@
+//! The rendered chart against the published rules of what runs it: OpenShift, SELinux, drains and the kubelet.
+
+use crate::values::{EVERYTHING, workloads};
+use holdfast_tests::chart::{can_render, objects};
+use serde_json::{Value, json};
+
+const OPENSHIFT: &str = "--api-versions=security.openshift.io/v1";
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    list(&pod["initContainers"]).chain(list(&pod["containers"]))
+}
+
+/// What OpenShift's default constraint, `restricted-v2`, refuses in a pod. It assigns ids and labels from ranges that
+/// differ for each namespace, so a chart can name none.
+fn against_restricted_v2(pod: &Value) -> Vec<String> {
+    const VOLUMES: [&str; 8] =
+        ["configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "persistentVolumeClaim", "projected", "secret"];
+    let mut refused = Vec::new();
+    let mut refuse_if = |is_refused: bool, what: &str| refused.extend(is_refused.then(|| what.to_owned()));
+    for namespace in ["hostPID", "hostIPC", "hostNetwork"] {
+        refuse_if(pod[namespace] == true, namespace);
+    }
+    refuse_if(list(&pod["volumes"]).any(|volume| VOLUMES.iter().all(|kind| volume[kind].is_null())), "volumes");
+    refuse_if(containers(pod).flat_map(|one| list(&one["ports"])).any(|port| !port["hostPort"].is_null()), "hostPort");
+    for context in containers(pod).chain([pod]).map(|part| &part["securityContext"]) {
+        for assigned in ["runAsUser", "fsGroup", "seLinuxOptions"] {
+            refuse_if(!context[assigned].is_null(), assigned);
+        }
+        for right in ["privileged", "allowPrivilegeEscalation"] {
+            refuse_if(context[right] == true, right);
+        }
+        refuse_if(list(&context["capabilities"]["add"]).any(|added| added != "NET_BIND_SERVICE"), "capabilities");
+        refuse_if(context["seccompProfile"]["type"].as_str().is_some_and(|kind| kind != "RuntimeDefault"), "seccomp");
+    }
+    refused
+}
+
+/// Whether a service account may use the constraint `privileged`, which admits any pod.
+fn may_be_privileged(objects: &[Value], account: &Value) -> bool {
+    let rule = json!({
+        "apiGroups": ["security.openshift.io"],
+        "resources": ["securitycontextconstraints"],
+        "resourceNames": ["privileged"],
+        "verbs": ["use"],
+    });
+    let bindings = objects.iter().filter(|binding| list(&binding["subjects"]).any(|who| who["name"] == *account));
+    bindings.map(|binding| &binding["roleRef"]).any(|bound| {
+        let is_bound = |role: &&Value| role["kind"] == bound["kind"] && role["metadata"]["name"] == bound["name"];
+        objects.iter().filter(is_bound).any(|role| list(&role["rules"]).any(|other| *other == rule))
+    })
+}
+
+#[test]
+fn openshift_admits_every_pod_and_only_the_node_plugin_is_privileged() {
+    if !can_render("platforms::openshift_admits_every_pod_and_only_the_node_plugin_is_privileged") {
+        return;
+    }
+    for way in [OPENSHIFT, "--set=openShift=true"] {
+        let objects = objects(&[EVERYTHING, way]);
+        for workload in workloads(&objects) {
+            let (name, pod) = (&workload["metadata"]["name"], &workload["spec"]["template"]["spec"]);
+            let is_plugin = name == "holdfast-csi-node";
+            let refused = against_restricted_v2(pod);
+            assert_eq!(refused.is_empty(), !is_plugin, "{name}: {refused:?}");
+            assert_eq!(may_be_privileged(&objects, &pod["serviceAccountName"]), is_plugin, "{name}");
+        }
+    }
+    assert!(objects(&[OPENSHIFT, "--set=openShift=false"]) == objects(&[]));
+}
+
+/// Under SELinux, only a privileged container may use the host's directories, or connect to a privileged one's socket.
+#[test]
+fn selinux_confines_no_container_that_uses_the_hosts_directories() {
+    if !can_render("platforms::selinux_confines_no_container_that_uses_the_hosts_directories") {
+        return;
+    }
+    for workload in workloads(&objects(&[EVERYTHING])) {
+        let pod = &workload["spec"]["template"]["spec"];
+        let is_hosts = |mount: &Value| {
+            list(&pod["volumes"]).any(|volume| volume["name"] == mount["name"] && volume["hostPath"].is_object())
+        };
+        for container in containers(pod) {
+            let context = &container["securityContext"];
+            let is_privileged = context["privileged"] == true;
+            assert_eq!(is_privileged, list(&container["volumeMounts"]).any(is_hosts), "{container}");
+            assert_eq!(is_privileged, context["allowPrivilegeEscalation"] != false, "the API server refuses both");
+        }
+    }
+}
