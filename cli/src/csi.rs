@@ -84,6 +84,7 @@ fn configure(csi: &Csi, cluster_file: &Path) -> Result<Config> {
     layout::prefer_admin_certificate(&mut config.cluster);
     config.zone.clone_from(&csi.zone);
     config.has_cluster_label = !csi.no_cluster_label;
+    config.inline_bytes_max = csi.inline_size_max;
     config.name.clone_from(&csi.driver_name);
     config.state_dir = std::path::absolute(&csi.state_dir)?;
     config.mounts_outlive = csi.mounts_outlive.into();

@@ -55,6 +55,8 @@ pub struct Config {
     pub is_registered: bool,
     /// The directory that records this node's inline volumes. It must survive a reboot.
     pub state_dir: PathBuf,
+    /// The most bytes of a new inline volume, and those of one that names no size.
+    pub inline_bytes_max: Option<u64>,
     /// The driver's name.
     pub name: String,
     /// `HOST:PORT` of `/healthz`, `/readyz` and `/metrics`, or `off`.
@@ -115,6 +117,7 @@ impl Config {
             has_cluster_label: true,
             is_registered: false,
             state_dir: STATE_DIR.into(),
+            inline_bytes_max: None,
             name: DRIVER_NAME.into(),
             telemetry: holdfast_telemetry::http::ADDRESS_DEFAULT.into(),
         })

@@ -34,6 +34,7 @@ pub(crate) struct NodeService<C> {
     pub(crate) kept: Kept,
     pub(crate) node: String,
     pub(crate) topology: Topology,
+    pub(crate) inline_bytes_max: Option<u64>,
     pub(crate) metrics: Metrics,
 }
 
@@ -197,6 +198,9 @@ impl<C: Cluster> NodeService<C> {
     ) -> Result<(), Status> {
         let id = &request.volume_id;
         let name = volume_name(id).map_err(status)?;
+        // A volume that is older than the bound keeps its size.
+        let is_bounded = self.inline_bytes_max.is_some() && !self.is_ephemeral_here(&name).await?;
+        let capacity = params::bounded(capacity, self.inline_bytes_max.filter(|_| is_bounded))?;
         self.take_credentials(&name, target, &request.secrets).await?;
         let spec =
             VolumeSpec { name: id.clone(), capacity, ephemeral_on: Some(self.node.clone()), ..VolumeSpec::default() };

@@ -249,6 +249,20 @@ pub(crate) struct Inline {
     pub(crate) instance: Option<String>,
 }
 
+/// The capacity of a new inline volume, which may have at most `bytes_max`. One that names no size gets that much.
+pub(crate) fn bounded(asked: Capacity, bytes_max: Option<u64>) -> Result<Capacity, Status> {
+    match (asked.chosen(), bytes_max) {
+        (None, Some(required)) => Ok(Capacity { required, limit: 0 }),
+        (Some(bytes), Some(most)) if bytes > most => invalid(format!(
+            "attribute size: {} exceeds the {} that an inline volume may have; use a claim, or raise the chart's \
+             csi.inline.maxSize (--inline-size-max)",
+            Size(bytes),
+            Size(most)
+        )),
+        (Some(_), Some(_)) | (_, None) => Ok(asked),
+    }
+}
+
 /// Parses the context of an inline volume, with its `size` (`1 GiB`, `1Gi`). `None` for other volumes.
 pub(crate) fn ephemeral(context: &HashMap<String, String>) -> Result<Option<Inline>, Status> {
     if context.get(EPHEMERAL).is_none_or(|word| word != "true") {

@@ -130,6 +130,7 @@ async fn serve(
             kept,
             node,
             topology: topology::of_node(&id, config.has_cluster_label, config.zone.as_deref()),
+            inline_bytes_max: config.inline_bytes_max,
             metrics: metrics.clone(),
         })
     });

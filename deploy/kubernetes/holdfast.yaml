@@ -602,6 +602,7 @@ spec:
             - name: NODE_ID
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - { name: HOLDFAST_LOG_FORMAT, value: json }
+            - { name: HOLDFAST_INLINE_SIZE_MAX, value: "100Gi" }
           ports:
             - { name: telemetry, containerPort: 9841 }
           livenessProbe:

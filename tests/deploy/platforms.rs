@@ -91,3 +91,29 @@ fn selinux_confines_no_container_that_uses_the_hosts_directories() {
         }
     }
 }
+
+fn of<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
+    let found = objects.iter().find(|object| object["kind"] == kind && object["metadata"]["name"] == name);
+    &found.unwrap_or_else(|| panic!("no {kind} {name}"))["spec"]
+}
+
+/// A variable of a workload's first container.
+fn variable<'a>(workload: &'a Value, name: &str) -> Option<&'a str> {
+    let mut variables = list(&workload["template"]["spec"]["containers"][0]["env"]);
+    variables.find(|variable| variable["name"] == name)?["value"].as_str()
+}
+
+#[test]
+fn inline_volumes_are_bounded_and_can_be_turned_off() {
+    if !can_render("platforms::inline_volumes_are_bounded_and_can_be_turned_off") {
+        return;
+    }
+    for (values, bound, modes) in [
+        ("--set=csi.inline.enabled=true", Some("100Gi"), json!(["Persistent", "Ephemeral"])),
+        ("--set=csi.inline.enabled=false,csi.inline.maxSize=none", None, json!(["Persistent"])),
+    ] {
+        let objects = objects(&[values]);
+        assert_eq!(variable(of(&objects, "DaemonSet", "holdfast-csi-node"), "HOLDFAST_INLINE_SIZE_MAX"), bound);
+        assert_eq!(of(&objects, "CSIDriver", "csi.holdfast.io")["volumeLifecycleModes"], modes);
+    }
+}

@@ -88,6 +88,9 @@ pub struct Csi {
     /// Leave the node label topology.holdfast.io/cluster to another Holdfast cluster on the same nodes.
     #[arg(long)]
     pub no_cluster_label: bool,
+    /// The largest size of a new inline volume, and that of one that names none. By default there is no bound.
+    #[arg(long, env = "HOLDFAST_INLINE_SIZE_MAX", value_name = "SIZE", value_parser = holdfast_args::quantity)]
+    pub inline_size_max: Option<u64>,
     /// The directory that records this node's inline volumes. It must survive a reboot.
     #[arg(long, default_value = holdfast_csi_driver::STATE_DIR, value_name = "DIR")]
     pub state_dir: PathBuf,

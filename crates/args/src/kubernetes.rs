@@ -1,6 +1,7 @@
 //! The arguments of the failover controller and of the Helm chart's hooks.
 
 use clap::{Args, Subcommand};
+use holdfast_config::Size;
 use std::path::PathBuf;
 
 /// `holdfast failover-controller`
@@ -90,4 +91,33 @@ pub struct HelmRotations {
     /// The last rotation to finish even if that cuts off a server or a mount.
     #[arg(long, default_value_t, value_name = "N")]
     pub ca_force: u64,
+}
+
+/// Parses a positive size as Kubernetes does, for which `1G` is a power of 1000. Also takes `1 GiB` and `1GB`.
+///
+/// # Errors
+/// If it is no such size.
+pub fn quantity(text: &str) -> Result<u64, String> {
+    let text = text.trim();
+    let bytes = match text.parse::<f64>() {
+        Ok(number) => Some(number as u64),
+        Err(_) if text.ends_with(['b', 'B']) => text.parse().ok().map(|Size(bytes)| bytes),
+        Err(_) => format!("{text}B").parse().ok().map(|Size(bytes)| bytes),
+    };
+    bytes.filter(|bytes| *bytes > 0).ok_or_else(|| format!("{text:?} is not a size above 0, such as 100Gi"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantities_mean_what_they_mean_to_kubernetes() {
+        for (text, bytes) in
+            [("2Gi", 2 << 30), ("2 GiB", 2 << 30), ("1.5Ti", 3 << 39), ("2G", 2_000_000_000), ("2e+09", 2_000_000_000)]
+        {
+            assert_eq!(quantity(text), Ok(bytes), "{text}");
+        }
+        assert!(["", "0", "-1", "much"].iter().all(|text| quantity(text).is_err()));
+    }
 }

@@ -48,6 +48,7 @@ impl World {
             kept,
             node,
             topology: crate::topology::of_node(&file.cluster.to_string(), true, None),
+            inline_bytes_max: None,
             metrics: Metrics::register(&mut Registry::default()),
         }
     }
@@ -117,4 +118,30 @@ async fn credentials_are_removed_even_for_an_unknown_volume() {
     driver.kept.keep(&world.target(), &own).expect("good ones");
     driver.clone().unpublish(world.unpublish()).await.expect("unpublished");
     assert_eq!(driver.kept.cluster_file(&world.target()), None);
+}
+
+#[tokio::test]
+async fn only_new_inline_volumes_are_bounded() {
+    let world = World::new();
+    let unbounded = world.driver("state", "true").await;
+    let bounded = NodeService { inline_bytes_max: Some(1 << 30), ..unbounded.clone() };
+    let of_size = |size: Option<&str>| {
+        let mut request = world.publish();
+        request.volume_context.extend(size.map(|size| ("size".to_owned(), size.to_owned())));
+        request
+    };
+    let refused = bounded.clone().publish(of_size(Some("2Gi"))).await.expect_err("too large");
+    assert_eq!((refused.code(), world.has_volume()), (Code::InvalidArgument, false), "{refused}");
+    for (creator, size, bytes) in [
+        (&bounded, None, Some(1 << 30)),
+        (&bounded, Some("0"), Some(1 << 30)),
+        (&bounded, Some("1Mi"), Some(1 << 20)),
+        (&unbounded, None, None),
+        (&unbounded, Some("2Gi"), Some(2 << 30)),
+    ] {
+        creator.clone().publish(of_size(size)).await.expect("published");
+        bounded.clone().publish(of_size(size)).await.expect("published again");
+        assert_eq!(bounded.volumes.get(ID).await.expect("there").record.bytes_max, bytes, "{size:?}");
+        bounded.clone().unpublish(world.unpublish()).await.expect("unpublished");
+    }
 }

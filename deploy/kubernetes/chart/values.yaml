@@ -143,6 +143,11 @@ csi:
   volumeAttributesClasses: true
   # The snapshotter sidecar and the volumeSnapshotClasses: true, false, or auto if the cluster has the snapshot CRDs.
   snapshots: auto
+  # Volumes that a pod declares itself. No ResourceQuota covers them. See docs/reference/chart.md.
+  inline:
+    enabled: true
+    # The largest size of each, and that of one that names none. `none` lifts the bound.
+    maxSize: 100Gi
   controller:
     replicas: 2
     resources: {}

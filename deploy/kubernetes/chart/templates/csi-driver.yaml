@@ -9,7 +9,7 @@ spec:
   attachRequired: true
   # The driver recognizes inline volumes by the pod information.
   podInfoOnMount: true
-  volumeLifecycleModes: [Persistent, Ephemeral]
+  volumeLifecycleModes: [Persistent{{ if ne (toString (.Values.csi.inline | default (dict)).enabled) "false" }}, Ephemeral{{ end }}]
   # The driver applies the pod's fsGroup itself.
   fsGroupPolicy: File
   # Each volume is a file system of its own, so the kubelet may label it with the mount option `context`.

@@ -50,6 +50,10 @@ spec:
             - name: NODE_ID
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
             - { name: HOLDFAST_LOG_FORMAT, value: json }
+            {{- $inlineMax := (.Values.csi.inline | default (dict)).maxSize | default "100Gi" | toString }}
+            {{- if ne $inlineMax "none" }}
+            - { name: HOLDFAST_INLINE_SIZE_MAX, value: {{ quote $inlineMax }} }
+            {{- end }}
             {{- with $.Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
