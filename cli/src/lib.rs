@@ -4,6 +4,7 @@
 
 mod admin;
 mod args;
+mod claim;
 mod csi;
 mod helper;
 mod launch;

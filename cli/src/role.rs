@@ -1,6 +1,7 @@
 //! `holdfast metadata`, `storage`, `docker-plugin` and `failover-controller`: one server in the foreground.
 
 use crate::args;
+use crate::claim::Claim;
 use crate::launch;
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
@@ -56,6 +57,11 @@ pub async fn storage(node: &holdfast_args::Storage) -> Result<ExitCode> {
         }
     }
     create_files_private();
+    if let Some(bytes) = node.claim_size {
+        let reserve = node.claim_reserve.parse().map_err(anyhow::Error::msg).context("--claim-reserve")?;
+        let claim = Claim { bytes, reserve, limits_existing: node.limit_existing };
+        config.disks.iter_mut().try_for_each(|disk| claim.limit(disk))?;
+    }
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;
     holdfast_storage_server::run(

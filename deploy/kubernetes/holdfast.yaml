@@ -931,6 +931,7 @@ spec:
       automountServiceAccountToken: false
       # On SIGTERM a server finishes its requests, hands over to the others and checkpoints each disk.
       terminationGracePeriodSeconds: 60
+      priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -1076,6 +1077,7 @@ spec:
       automountServiceAccountToken: false
       # On SIGTERM a server finishes its requests, hands over to the others and checkpoints each disk.
       terminationGracePeriodSeconds: 60
+      priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -1094,6 +1096,8 @@ spec:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: HOLDFAST_LOG_FORMAT, value: json }
+            - { name: HOLDFAST_CLAIM_SIZE, value: "500Gi" }
+            - { name: HOLDFAST_CLAIM_RESERVE, value: "20%" }
           ports:
             - { name: storage, containerPort: 4200, protocol: TCP }
             - { name: telemetry, containerPort: 9100 }

@@ -163,6 +163,7 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
         "--set=csi.clusterLabel=null,csi.sidecarResources=null,csi.node.tolerations=null,csi.node.maxUnavailable=null",
         "--set=storage.affinity=null,storage.nodeSelector=null,storage.podLabels=null",
         "--set=priority=null",
+        "--set=storage.volume.reserve=null,storage.volume.limitExisting=null",
         "--set=csi.inline=null,openShift=null,storage.podSecurityContext=null",
         "--set=monitoring=null",
         "--set=failover=null",

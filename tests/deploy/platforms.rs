@@ -117,3 +117,24 @@ fn inline_volumes_are_bounded_and_can_be_turned_off() {
         assert_eq!(of(&objects, "CSIDriver", "csi.holdfast.io")["volumeLifecycleModes"], modes);
     }
 }
+
+#[test]
+fn the_kubelet_has_no_reason_and_no_right_to_evict_the_servers() {
+    if !can_render("platforms::the_kubelet_has_no_reason_and_no_right_to_evict_the_servers") {
+        return;
+    }
+    let chart = objects(&["--set=storage.volume.size=30Gi"]);
+    let storage = of(&chart, "StatefulSet", "holdfast-storage");
+    let limits = ["HOLDFAST_CLAIM_SIZE", "HOLDFAST_CLAIM_RESERVE", "HOLDFAST_LIMIT_EXISTING"];
+    assert_eq!(limits.map(|name| variable(storage, name)), [Some("30Gi"), Some("20%"), None]);
+    for (value, class) in [
+        ("--set=priority.quota=true", json!("system-cluster-critical")),
+        ("--set=priority.controllers=high", json!("high")),
+        ("--set=priority.servers=", Value::Null),
+    ] {
+        let chart = objects(&[value]);
+        for name in ["holdfast-metadata", "holdfast-storage"] {
+            assert_eq!(of(&chart, "StatefulSet", name)["template"]["spec"]["priorityClassName"], class, "{value}");
+        }
+    }
+}

@@ -24,7 +24,8 @@ from packages import REPOSITORY, Packages
 from timeline import Timeline
 
 NODES = ["n1", "n2", "n3", "n4"]
-SIDECARS = ",".join(f"csi.sidecars.{role}={role}:test" for role in images.SIDECARS)
+# The servers' disks are directories on this machine, which may have less free than the default reserve.
+VALUES = ",".join(["storage.volume.reserve=1Gi", *(f"csi.sidecars.{role}={role}:test" for role in images.SIDECARS)])
 # Without the wait for the next status report of the successor's kubelet, which takes up to 10 s more by default.
 FAILOVER_SECONDS_MAX = 18
 
@@ -94,7 +95,7 @@ def await_no_warnings(cluster: Cluster) -> None:
 
 
 def install(cluster: Cluster) -> None:
-    install_chart(cluster, cluster.chart, SIDECARS)
+    install_chart(cluster, cluster.chart, VALUES)
     ready = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     start_database(cluster)
     await_no_warnings(cluster)
@@ -117,7 +118,7 @@ def upgrade_release(cluster: Cluster, target: Path) -> None:
         cluster.on(node, "ctr", "--namespace=k8s.io", "images", "import", previous.image)
     # An earlier upgrade leaves this value behind. It must not finalize the next one.
     stale = f"finalizeUpgrade={app_version(cluster, previous.chart)}"
-    install_chart(cluster, previous.chart, f"{SIDECARS},image.repository=localhost/previous,{stale}")
+    install_chart(cluster, previous.chart, f"{VALUES},image.repository=localhost/previous,{stale}")
     start_database(cluster)
 
     image = re.findall(r"^  repository: (.*)$", cluster.helm("show", "values", cluster.chart), re.MULTILINE)[0]
@@ -130,6 +131,9 @@ def upgrade_release(cluster: Cluster, target: Path) -> None:
         check(not cluster.healthy()["upgrade"]["finalized"], f"{stale} has finalized the upgrade")
         version = app_version(cluster, cluster.chart)
         cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", f"--set=finalizeUpgrade={version}")
+        # The disks are older than their limits, about which status warns.
+        cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", "--set=storage.volume.limitExisting=true", "--wait", "--timeout=9m")
+        cluster.on("n0", "kubectl", "--namespace=holdfast", "rollout", "status", "statefulset/holdfast-storage")
         await_no_warnings(cluster)
     state = cluster.healthy()["upgrade"]
     check(state["feature_level"] == state["newest_level"], f"the upgrade is not finalized: {state}")

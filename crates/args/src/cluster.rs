@@ -106,4 +106,13 @@ pub struct Storage {
     /// A file with the name of this node's zone. It applies unless it is empty or config.toml has a `zone` label.
     #[arg(long, value_name = "FILE")]
     pub zone_file: Option<PathBuf>,
+    /// The size of the Kubernetes claim that holds this node's disk. It limits a new disk that shares its file system.
+    #[arg(long, env = "HOLDFAST_CLAIM_SIZE", value_name = "SIZE", value_parser = crate::quantity)]
+    pub claim_size: Option<u64>,
+    /// What such a disk leaves free on the file system: a size or a percentage.
+    #[arg(long, env = "HOLDFAST_CLAIM_RESERVE", value_name = "SIZE", default_value = "20%")]
+    pub claim_reserve: String,
+    /// Apply both limits to an existing disk too. It counts as full while it exceeds one.
+    #[arg(long, env = "HOLDFAST_LIMIT_EXISTING")]
+    pub limit_existing: bool,
 }

@@ -33,12 +33,13 @@ ca:
   # As `finish`, even if that cuts off a server or a mount.
   force: 0
 
-# The priority classes of the node plugins and the controllers. Keep them high: other pods need these for their volumes.
+# The priority classes. Keep them high: other pods need these for their volumes.
 priority:
   nodes: system-node-critical
   controllers: system-cluster-critical
-  # The class of the metadata servers and storage nodes.
-  servers: ""
+  # The metadata servers and storage nodes. null gives them the controllers' class, and "" none. A kubelet that is short
+  # of space or memory evicts no pod of a `system-` class.
+  servers: null
   # A ResourceQuota for these classes. GKE admits the `system-` classes only in a namespace that has one.
   quota: true
 
@@ -84,6 +85,11 @@ storage:
   volume:
     storageClassName: ""
     size: 500Gi
+    # If the claim is a directory on a shared file system, as with local-path, a new disk takes at most `size`, and leaves
+    # this much free: a size or a percentage. By default, a kubelet evicts pods below 15 %.
+    reserve: 20%
+    # Whether disks from release 0.4.0 or earlier get those limits too. One that exceeds them counts as full.
+    limitExisting: false
   resources:
     requests: { cpu: "1", memory: 1Gi }
     limits: { memory: 4Gi }

@@ -107,9 +107,15 @@ app.kubernetes.io/component: {{ .part }}
 
 {{- /* A priority class, quoted: (list $ "nodes"). `helm upgrade --reuse-values` from release 0.2.0 has no `priority`. */ -}}
 {{- define "holdfast.priority" -}}
-{{- $defaults := dict "controllers" "system-cluster-critical" "nodes" "system-node-critical" "servers" "" }}
+{{- $defaults := dict "controllers" "system-cluster-critical" "nodes" "system-node-critical" }}
 {{- $class := index ((first .).Values.priority | default (dict)) (last .) }}
-{{- ternary (index $defaults (last .)) $class (kindIs "invalid" $class) | quote }}
+{{- if not (kindIs "invalid" $class) }}
+{{- quote $class }}
+{{- else if eq (last .) "servers" }}
+{{- include "holdfast.priority" (list (first .) "controllers") }}
+{{- else }}
+{{- index $defaults (last .) | quote }}
+{{- end }}
 {{- end }}
 
 {{- /* The controllers' Secret, which `holdfast secrets` writes. */ -}}

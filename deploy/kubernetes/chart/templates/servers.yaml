@@ -110,7 +110,7 @@ spec:
       {{- end }}
       # On SIGTERM a server finishes its requests, hands over to the others and checkpoints each disk.
       terminationGracePeriodSeconds: 60
-      {{- with ($.Values.priority | default (dict)).servers }}
+      {{- with include "holdfast.priority" (list $ "servers") | trimAll "\"" }}
       priorityClassName: {{ quote . }}
       {{- end }}
       topologySpreadConstraints:
@@ -129,6 +129,15 @@ spec:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: HOLDFAST_LOG_FORMAT, value: json }
+            {{- if eq $kind.name "storage" }}
+            {{- /* Variables, because an image of an earlier release would refuse the flags. */}}
+            {{- $volume := $kind.of.volume }}
+            - { name: HOLDFAST_CLAIM_SIZE, value: {{ toString $volume.size | quote }} }
+            - { name: HOLDFAST_CLAIM_RESERVE, value: {{ ternary "20%" $volume.reserve (kindIs "invalid" $volume.reserve) | toString | quote }} }
+            {{- if eq (toString $volume.limitExisting) "true" }}
+            - { name: HOLDFAST_LIMIT_EXISTING, value: "true" }
+            {{- end }}
+            {{- end }}
             {{- with $.Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
