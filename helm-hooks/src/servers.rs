@@ -6,6 +6,7 @@
 //! * If the values change no server, the hook succeeds without the cluster, so that an upgrade can repair a broken one.
 
 use crate::authority;
+use crate::claims;
 use crate::directory::Directory;
 use crate::plan::{Change, Servers, State, new_shard_pods};
 use anyhow::{Context, Result, bail, ensure};
@@ -31,6 +32,14 @@ pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<
     let Some(directory) = Directory::open(kubernetes, wanted).await? else { return Ok(()) };
     let metadata = directory.configured("metadata")?;
     let storage = directory.configured("storage")?;
+    for (kind, pods, bytes) in
+        [("metadata", &metadata, wanted.metadata_size), ("storage", &storage, wanted.storage_size)]
+    {
+        let Some(bytes) = bytes else { continue };
+        for ordinal in pods.keys() {
+            claims::enlarge(kubernetes, &directory.pods().claim(kind, *ordinal), bytes).await?;
+        }
+    }
     // A StatefulSet must reach the highest ordinal, also if servers before it were removed by hand.
     let last = storage.keys().next_back().copied().unwrap_or_default();
     // Without the authority, an operator adds the metadata servers.
@@ -45,7 +54,7 @@ pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<
         && !metadata.values().any(|id| wanted.replace_metadata.contains(id))
         && !storage.values().any(|id| wanted.replace_storage.contains(id));
     let cluster = Cluster::connect(&directory.cluster_file()?)?;
-    let release = Release { kubernetes, directory, cluster, name: &wanted.release };
+    let release = Release { kubernetes, directory, cluster, wanted };
     let copies = match release.status().await {
         Ok(status) => status.replicas,
         Err(error) if is_unchanged => {
@@ -69,7 +78,7 @@ struct Release<'a> {
     kubernetes: &'a Kubernetes,
     directory: Directory<'a>,
     cluster: Cluster,
-    name: &'a str,
+    wanted: &'a HelmServers,
 }
 
 impl Release<'_> {
@@ -150,6 +159,14 @@ impl Release<'_> {
         servers.replace(old)
     }
 
+    /// Fails if the chart has found that a new claim would be a Holdfast volume.
+    fn check_new_disk(&self, kind: &str) -> Result<()> {
+        match if kind == "metadata" { &self.wanted.no_new_metadata } else { &self.wanted.no_new_storage } {
+            Some(reason) => bail!("{reason}. Change the servers in a later upgrade"),
+            None => Ok(()),
+        }
+    }
+
     async fn apply(&self, kind: &str, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         for change in changes {
             ensure!(
@@ -158,8 +175,11 @@ impl Release<'_> {
                  `kubectl -n {} create secret generic {}-authority --from-file=cluster/ca`, or set the values \
                  to the servers that `admin status` shows",
                 self.kubernetes.namespace(),
-                self.name
+                self.wanted.release
             );
+            if matches!(change, Change::Add { .. } | Change::Replace { .. }) {
+                self.check_new_disk(kind)?;
+            }
             match change {
                 Change::Add { ordinal, id } => {
                     self.configure(kind, ordinal, id, None).await?;
@@ -206,6 +226,7 @@ impl Release<'_> {
     /// Announces the servers of new shards, and configures their pods. They join once Helm has started those.
     async fn add_shards(&self, pods: Vec<(u64, ShardId)>, replicas: u64) -> Result<()> {
         for (ordinal, shard) in &pods {
+            self.check_new_disk("metadata")?;
             let address = self.directory.pods().address("metadata", *ordinal);
             let founds = (ordinal - 1) % replicas == 0;
             let new = NewServer { server: ServerId(*ordinal), address, shard: *shard, founds };

@@ -105,6 +105,21 @@ impl Kubernetes {
         Ok(claims.iter().map(ResourceExt::name_any).collect())
     }
 
+    /// The size that a claim requests, if it exists.
+    pub async fn claim_size(&self, name: &str) -> Result<Option<String>, Error> {
+        let claims = Api::<PersistentVolumeClaim>::default_namespaced(self.client.clone());
+        let claim = call("read a claim", claims.get_opt(name)).await?;
+        Ok(claim.and_then(|claim| Some(claim.spec?.resources?.requests?.remove("storage")?.0)))
+    }
+
+    /// Changes the size that a claim requests. The API server refuses unless its class can expand volumes.
+    pub async fn resize_claim(&self, name: &str, bytes: u64) -> Result<(), Error> {
+        let claims = Api::<PersistentVolumeClaim>::default_namespaced(self.client.clone());
+        let size = if bytes.is_multiple_of(1 << 20) { format!("{}Mi", bytes >> 20) } else { bytes.to_string() };
+        let patch = Patch::Merge(json!({ "spec": { "resources": { "requests": { "storage": size } } } }));
+        call("enlarge a claim", claims.patch(name, &PatchParams::default(), &patch)).await.map(drop)
+    }
+
     /// Whether a claim is being deleted. `None` if it does not exist.
     pub async fn is_claim_terminating(&self, name: &str) -> Result<Option<bool>, Error> {
         let claims = Api::<PersistentVolumeClaim>::default_namespaced(self.client.clone());

@@ -320,3 +320,27 @@ fn argo_cd_may_prune_no_key_and_no_disk() -> Result<()> {
     check_claims(&release.state()?);
     Ok(())
 }
+
+#[test]
+fn an_upgrade_enlarges_claims_and_makes_none_in_holdfast() -> Result<()> {
+    if !can_run("hooks::an_upgrade_enlarges_claims_and_makes_none_in_holdfast") {
+        return Ok(());
+    }
+    let sizes = [("storage-1", "1Gi", "2048Mi"), ("metadata-1", "1Gi", "1500000000"), ("metadata-2", "1Ti", "1Ti")];
+    let mut release = released(&sizes.map(|(pod, size, _)| claim(&format!("data-holdfast-{pod}"), size)))?;
+    let mut run = |value: &str| {
+        let more = ["--storage-size=2Gi", "--metadata-size=1.5G", "--no-new-storage=risky", "--no-new-metadata=risky"];
+        release.run_hook(&[hook_arguments(value), more.map(str::to_owned).into()].concat())
+    };
+    run("ca.rotate=0")?;
+    for value in ["storage.replicas=2", "metadata.shards=2"] {
+        let refusal = format!("{:#}", run(value).expect_err("refused"));
+        assert!(refusal.contains("risky. Change the servers in a later upgrade"), "{refusal}");
+    }
+    let state = release.state()?;
+    for (pod, _, size) in sizes {
+        let claim = &state["persistentvolumeclaims"][format!("data-holdfast-{pod}")];
+        assert_eq!(claim["spec"]["resources"]["requests"]["storage"], size, "{pod}");
+    }
+    Ok(())
+}

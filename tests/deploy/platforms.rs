@@ -1,7 +1,7 @@
 //! The rendered chart against the published rules of what runs it: OpenShift, SELinux, drains and the kubelet.
 
 use crate::values::{EVERYTHING, workloads};
-use holdfast_tests::chart::{can_render, objects};
+use holdfast_tests::chart::{can_render, objects, template};
 use serde_json::{Value, json};
 
 const OPENSHIFT: &str = "--api-versions=security.openshift.io/v1";
@@ -136,5 +136,46 @@ fn the_kubelet_has_no_reason_and_no_right_to_evict_the_servers() {
         for name in ["holdfast-metadata", "holdfast-storage"] {
             assert_eq!(of(&chart, "StatefulSet", name)["template"]["spec"]["priorityClassName"], class, "{value}");
         }
+    }
+}
+
+#[test]
+fn the_servers_never_claim_holdfast_volumes() {
+    const DEFAULT: &str = r#"--set-json=storageClasses=[{"name":"a","annotations":{"storageclass.kubernetes.io/is-default-class":true}}]"#;
+    const LOCAL: &str = "--set=metadata.volume.storageClassName=local";
+    if !can_render("platforms::the_servers_never_claim_holdfast_volumes") {
+        return;
+    }
+    let refusal =
+        |options: &[&str]| format!("{:#}", template("deploy/kubernetes/chart", options).expect_err("refused"));
+    assert!(refusal(&[DEFAULT, LOCAL]).contains("a new storage server would keep its data in Holdfast"));
+    assert!(refusal(&["--set=metadata.volume.storageClassName=holdfast-data"]).contains("cannot store itself"));
+    assert!(!objects(&[DEFAULT, LOCAL, "--set=storage.volume.storageClassName=local"]).is_empty());
+    assert!(!objects(&[DEFAULT, "--set=servers=false"]).is_empty());
+
+    // An existing release still upgrades. Its hook refuses new disks.
+    let upgrade = objects(&[DEFAULT, LOCAL, "--is-upgrade"]);
+    let words = &of(&upgrade, "Job", "holdfast-setup")["template"]["spec"]["containers"][0]["args"];
+    let refusals: Vec<&str> = list(words).filter_map(|word| word.as_str()?.strip_prefix("--no-new-")).collect();
+    assert!(
+        matches!(refusals[..], [one] if one.starts_with("storage=") && one.contains("--cascade=orphan")),
+        "{words}"
+    );
+}
+
+#[test]
+fn the_claim_templates_are_those_of_every_release() {
+    if !can_render("platforms::the_claim_templates_are_those_of_every_release") {
+        return;
+    }
+    let objects = objects(&[]);
+    for (name, size) in [("holdfast-metadata", "20Gi"), ("holdfast-storage", "500Gi")] {
+        let released = json!([{
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": "data"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}},
+        }]);
+        assert_eq!(of(&objects, "StatefulSet", name)["volumeClaimTemplates"], released, "they cannot change");
     }
 }

@@ -74,6 +74,18 @@ pub struct HelmServers {
     /// A storage node whose disk is gone. Can be repeated.
     #[arg(long, value_name = "ID")]
     pub replace_storage: Vec<u64>,
+    /// Enlarge the metadata servers' claims to this size.
+    #[arg(long, value_name = "SIZE", value_parser = quantity)]
+    pub metadata_size: Option<u64>,
+    /// Enlarge the storage nodes' claims to this size.
+    #[arg(long, value_name = "SIZE", value_parser = quantity)]
+    pub storage_size: Option<u64>,
+    /// Refuse to give a metadata server a new disk, for this reason.
+    #[arg(long, value_name = "TEXT")]
+    pub no_new_metadata: Option<String>,
+    /// Refuse to give a storage node a new disk, for this reason.
+    #[arg(long, value_name = "TEXT")]
+    pub no_new_storage: Option<String>,
     /// The rotations of the authority that the values ask for.
     #[command(flatten)]
     pub rotations: HelmRotations,

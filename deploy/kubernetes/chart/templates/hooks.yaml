@@ -91,6 +91,13 @@ spec:
             {{- range $values.replace }}
             - --replace-{{ $kind }}={{ . }}
             {{- end }}
+            {{- $disks := include "holdfast.disks" (list $ $kind) | fromJson }}
+            {{- if $disks.outdated }}
+            - --{{ $kind }}-size={{ $values.volume.size }}
+            {{- end }}
+            {{- with $disks.danger }}
+            - {{ printf "--no-new-%s=%s" $kind . | quote }}
+            {{- end }}
             {{- end }}
             - --shards={{ default 1 $.Values.metadata.shards }}
             {{- range $step, $number := $.Values.ca }}

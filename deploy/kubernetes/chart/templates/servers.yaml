@@ -217,6 +217,6 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ $kind.of.volume.size }}
+            storage: {{ (include "holdfast.disks" (list $ $kind.name) | fromJson).size }}
 {{- end }}
 {{- end }}
