@@ -22,7 +22,8 @@ spec:
 
 ---
 # Source: holdfast/templates/servers.yaml
-# At most one server may be unavailable, so a node drain evicts them one at a time.
+# A server is ready once it has caught up, so a drain evicts the next only then. One that is not ready may hold the only
+# current copy of something, so `unhealthyPodEvictionPolicy` keeps its default.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -43,7 +44,8 @@ spec:
       app.kubernetes.io/component: metadata
 ---
 # Source: holdfast/templates/servers.yaml
-# At most one server may be unavailable, so a node drain evicts them one at a time.
+# A server is ready once it has caught up, so a drain evicts the next only then. One that is not ready may hold the only
+# current copy of something, so `unhealthyPodEvictionPolicy` keeps its default.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -891,8 +893,9 @@ spec:
   replicas: 3
   # Pod ordinals match the server ids.
   ordinals: { start: 1 }
+  # A server may need the others to become ready.
   podManagementPolicy: Parallel
-  # Gives a restarted server time to catch up during a rolling update.
+  # A server of release 0.4.0 or earlier is ready before it has caught up.
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -1037,8 +1040,9 @@ spec:
   replicas: 3
   # Pod ordinals match the server ids.
   ordinals: { start: 1 }
+  # A server may need the others to become ready.
   podManagementPolicy: Parallel
-  # Gives a restarted server time to catch up during a rolling update.
+  # A server of release 0.4.0 or earlier is ready before it has caught up.
   minReadySeconds: 30
   selector:
     matchLabels:

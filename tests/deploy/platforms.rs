@@ -179,3 +179,21 @@ fn the_claim_templates_are_those_of_every_release() {
         assert_eq!(of(&objects, "StatefulSet", name)["volumeClaimTemplates"], released, "they cannot change");
     }
 }
+
+#[test]
+fn drains_wait_for_readiness_and_nothing_else_does() {
+    if !can_render("platforms::drains_wait_for_readiness_and_nothing_else_does") {
+        return;
+    }
+    let objects = objects(&[]);
+    for name in ["holdfast-metadata", "holdfast-storage"] {
+        let (budget, servers) = (of(&objects, "PodDisruptionBudget", name), of(&objects, "StatefulSet", name));
+        assert_eq!(*budget, json!({"maxUnavailable": 1, "selector": servers["selector"]}));
+        assert_eq!(servers["podManagementPolicy"], "Parallel", "a cold start would wait for the first server");
+        assert_eq!(of(&objects, "Service", name)["publishNotReadyAddresses"], true, "it could never catch up");
+        let container = &servers["template"]["spec"]["containers"][0];
+        let paths =
+            ["readinessProbe", "livenessProbe", "startupProbe"].map(|probe| &container[probe]["httpGet"]["path"]);
+        assert_eq!(paths, ["/readyz", "/healthz", "/healthz"], "a server that catches up must not be restarted");
+    }
+}

@@ -160,6 +160,46 @@ def restart_database(cluster: Cluster) -> None:
     new.verify()
 
 
+def drain(cluster: Cluster) -> None:
+    """Drains each node in turn under load, as an upgrade of Kubernetes does. Only the disruption budgets set the pace."""
+    cluster.healthy()
+    before, done = cluster.events(), threading.Event()
+
+    def watch() -> list[Any]:
+        """The findings of each status that has groups without writes."""
+        seen = []
+        while not done.wait(1):
+            # The controller's pod may be leaving.
+            with contextlib.suppress(Failure):
+                findings = status_in(cluster, "deploy/holdfast-csi-controller")["findings"]
+                seen.append([finding for finding in findings if finding["code"] == "groups_blocked"])
+        return seen
+
+    with ThreadPoolExecutor() as pool:
+        watched = pool.submit(watch)
+        try:
+            for node in NODES:
+                old, begun = Database(cluster), time.monotonic()
+                old.commit()
+                load = Load(old, 40)
+                cluster.on("n0", "kubectl", "drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=8m")
+                took = time.monotonic() - begun
+                # The node's servers are bound to their disks, and miss these writes.
+                new = Database(cluster, other_than=old.uid if old.node == node else "")
+                new.commit()
+                acknowledged = load.verify(new)
+                check(old.node == node or load.process.returncode == 0, "pgbench has lost a connection")
+                check(not cluster.mounts(node), f"{node} still has a mount")
+                cluster.kubectl("uncordon", node)
+                note(f"drain {node} in {took:.0f} s: all {acknowledged} acknowledged transactions are there")
+        finally:
+            done.set()
+    check(watched.result() and not any(watched.result()), f"writes were blocked: {[one for one in watched.result() if one]}")
+    cluster.healthy()
+    Database(cluster).verify()
+    check(not cluster.events() - before, f"the controller has acted: {cluster.events()}")
+
+
 def await_return(cluster: Cluster, node: str) -> None:
     until("the taint to go", lambda: "holdfast.io/lost" not in json.dumps(cluster.get("node", node)))
     until("the node to remove its mounts", lambda: not cluster.mounts(node))
@@ -382,6 +422,7 @@ def main() -> int:
         "install": install,
         "upgrade": lambda cluster: upgrade_release(cluster, arguments.target),
         "sanity": lambda cluster: sanity(cluster, arguments.sidecars / "csi-sanity"),
+        "drain": drain,
         "cut": partial(lose_node, fault="cut", repair="mend"),
         "kill": partial(lose_node, fault="kill", repair="boot"),
         "freeze": partial(lose_node, fault="freeze", repair="thaw"),

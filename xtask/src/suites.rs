@@ -231,7 +231,7 @@ fn kubernetes(context: &Context<'_>) -> Result<Vec<Step>> {
         Step::exits("four nodes", &command),
         Step::exits(
             "an upgrade of the chart",
-            &[&command[..], &["--steps=upgrade,rotate,uninstall,reinstall,rbac"]].concat(),
+            &[&command[..], &["--steps=upgrade,drain,rotate,uninstall,reinstall,rbac"]].concat(),
         ),
     ])
 }

@@ -48,7 +48,8 @@ spec:
   ports:
     - { name: {{ $kind.name }}, port: {{ $kind.port }}, protocol: {{ $kind.protocol }} }
 ---
-# At most one server may be unavailable, so a node drain evicts them one at a time.
+# A server is ready once it has caught up, so a drain evicts the next only then. One that is not ready may hold the only
+# current copy of something, so `unhealthyPodEvictionPolicy` keeps its default.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -73,8 +74,9 @@ spec:
   replicas: {{ $count }}
   # Pod ordinals match the server ids.
   ordinals: { start: 1 }
+  # A server may need the others to become ready.
   podManagementPolicy: Parallel
-  # Gives a restarted server time to catch up during a rolling update.
+  # A server of release 0.4.0 or earlier is ready before it has caught up.
   minReadySeconds: {{ $kind.steady }}
   selector:
     matchLabels:
