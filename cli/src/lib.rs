@@ -10,6 +10,7 @@ mod helper;
 mod launch;
 mod manual;
 mod mount;
+mod mount_log;
 mod reference;
 mod role;
 mod runtime;

@@ -4,7 +4,7 @@
 //! unexpectedly.
 
 use crate::args::Mount;
-use crate::{role, runtime};
+use crate::{mount_log, role, runtime};
 use anyhow::{Context, Result, bail};
 use holdfast_fuse_client::{Keeper, protection};
 use holdfast_terminal::signals;
@@ -32,6 +32,10 @@ pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
     arguments.insert(at + 1, "--worker".into());
     // Use a single thread: the worker dies with the thread that spawned it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    // Only `background` sets it.
+    if std::env::var_os(holdfast_telemetry::NOTICES_VARIABLE).is_some() {
+        runtime.spawn(mount_log::keep_short());
+    }
     let status =
         runtime.block_on(holdfast_fuse_client::supervise(arguments)).context("cannot start the mount's process")?;
     Ok(ExitCode::from(status))
@@ -91,7 +95,7 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
         holdfast_volume::leave_cgroup()?;
     }
     let log = log_file(&mount.directory)?;
-    let errors = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
+    let errors = mount_log::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
     // Open the log now: its path is unreachable after the root changes.
     let logged = File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
     let cluster = std::path::absolute(&mount.cluster)?;
