@@ -189,7 +189,7 @@ def drain(cluster: Cluster) -> None:
                 new.commit()
                 acknowledged = load.verify(new)
                 check(old.node == node or load.process.returncode == 0, "pgbench has lost a connection")
-                check(not cluster.mounts(node), f"{node} still has a mount")
+                until(f"{node} to remove its mounts", lambda node=node: not cluster.mounts(node))
                 cluster.kubectl("uncordon", node)
                 note(f"drain {node} in {took:.0f} s: all {acknowledged} acknowledged transactions are there")
         finally:
