@@ -1,7 +1,7 @@
 //! The limits of a storage node whose disk is a Kubernetes claim.
 //!
-//! Some classes, such as `local-path`, make a directory on the node's root disk and ignore the claim's size. The kubelet
-//! evicts pods long before that disk is full.
+//! Some classes, such as `local-path`, make a directory on the node's root disk and ignore the claim's size. The
+//! kubelet evicts pods long before that disk is full.
 //!
 //! Invariant: only a disk that was new when it first had limits gets them unasked, because another may already exceed
 //! them. The file `DIRECTORY.limited` records that. It is not in `config.toml`, so that a rollback can read that.

@@ -15,8 +15,8 @@ pub async fn protect(kubernetes: &Kubernetes, pods: &Pods) -> Result<()> {
     Ok(())
 }
 
-/// Enlarges a claim that is smaller than `bytes`. A refusal is only reported, because a class that cannot expand volumes
-/// may ignore their sizes.
+/// Enlarges a claim that is smaller than `bytes`. A refusal is only reported, because a class that cannot expand
+/// volumes may ignore their sizes.
 pub async fn enlarge(kubernetes: &Kubernetes, claim: &str, bytes: u64) -> Result<()> {
     let size = kubernetes.claim_size(claim).await?;
     if size.is_some_and(|size| quantity(&size).is_ok_and(|has| has < bytes)) {

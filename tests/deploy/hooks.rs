@@ -272,7 +272,8 @@ fn an_uninstall_removes_only_the_labels_of_its_own_driver() -> Result<()> {
 }
 
 fn claim(name: &str, size: &str) -> Value {
-    json!({"kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": {"resources": {"requests": {"storage": size}}}})
+    let spec = json!({"resources": {"requests": {"storage": size}}});
+    json!({"kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec})
 }
 
 /// A running cluster whose Secrets are as release 0.4.0 made them, with these further objects.

@@ -141,7 +141,10 @@ fn the_kubelet_has_no_reason_and_no_right_to_evict_the_servers() {
 
 #[test]
 fn the_servers_never_claim_holdfast_volumes() {
-    const DEFAULT: &str = r#"--set-json=storageClasses=[{"name":"a","annotations":{"storageclass.kubernetes.io/is-default-class":true}}]"#;
+    const DEFAULT: &str = concat!(
+        r#"--set-json=storageClasses=[{"name":"a","#,
+        r#""annotations":{"storageclass.kubernetes.io/is-default-class":true}}]"#
+    );
     const LOCAL: &str = "--set=metadata.volume.storageClassName=local";
     if !can_render("platforms::the_servers_never_claim_holdfast_volumes") {
         return;

@@ -56,7 +56,8 @@ fn with_node(labels: &Labels, node: &str, may_go: fn(&str) -> bool) -> Option<La
 
 /// The volume that takes a node, and its new labels. `None` if the registry needs another volume.
 fn place<'a>(volumes: &'a [VolumeFacts], node: &str) -> Option<(&'a VolumeFacts, Labels)> {
-    let into = |facts: &'a VolumeFacts, may_go| Some((facts, with_node(&facts.labels, node, may_go)?));
+    let into =
+        |facts: &'a VolumeFacts, may_go: fn(&str) -> bool| Some((facts, with_node(&facts.labels, node, may_go)?));
     let label = stopped(node);
     let former = volumes.iter().filter(|facts| has(facts, &label, node));
     let full = volumes.iter().filter(|_| volumes.len() >= VOLUMES_MAX as usize);
