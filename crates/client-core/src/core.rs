@@ -115,6 +115,13 @@ impl ClientCore {
             Timer::RetryStorage(number) => data.storage.on_retry_timer(cx.sink.now(), number),
             Timer::Probe(service @ Service::Shard(_)) => cx.metadata.probe(&mut cx.sink, service),
             Timer::Probe(service @ Service::Group(..)) => data.storage.probe(&mut cx.sink, service),
+            Timer::Overdue => {
+                // The late node may have shared its host with a leader.
+                if data.storage.on_overdue_timer(&mut cx.sink) {
+                    cx.metadata.check_leaders(&mut cx.sink);
+                }
+            }
+            Timer::CheckLeader(shard) => cx.metadata.on_check_timer(&mut cx.sink, shard),
             Timer::Call(id) => dispatch::on_timeout(&cx.config, &mut cx.sink, &mut cx.metadata, &mut sharing.locks, id),
             Timer::File(inode) => {
                 if let Some(file) = data.files.touch(inode) {

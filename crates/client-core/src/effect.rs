@@ -154,7 +154,7 @@ pub enum Effect {
 pub enum Reason {
     /// It opens, renews or ends the session, or gives up the volume lease. No call causes it.
     Session,
-    /// It keeps the cluster map current.
+    /// It keeps the cluster map, or the knowledge of a leader, current.
     Map,
     /// It joins the volume, which may wait for other mounts.
     Attach,

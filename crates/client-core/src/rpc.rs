@@ -4,7 +4,9 @@
 
 mod cluster;
 mod declarations;
+mod leader_check;
 mod metadata;
+mod overdue;
 mod refusal;
 mod retry;
 mod routing;

@@ -34,6 +34,10 @@ pub(crate) enum Timer {
     RetryStorage(u64),
     /// One retry to a service that has no retry budget left.
     Probe(Service),
+    /// A request to a storage node may be overdue.
+    Overdue,
+    /// No server has answered as this shard's leader yet.
+    CheckLeader(ShardId),
     /// The timeout of a call on a soft mount.
     Call(CallId),
     /// A flush, commit or release of a file.

@@ -28,6 +28,7 @@ mod modes;
 mod one_order;
 mod opens;
 mod order;
+mod overdue;
 mod overtaking;
 mod overwrites;
 mod pause;

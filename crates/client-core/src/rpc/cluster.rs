@@ -72,15 +72,28 @@ impl Cluster {
     /// named another one.
     pub(super) fn not_leader(&mut self, shard: ShardId, server: ServerId, hint: Option<ServerId>) -> bool {
         let named = hint.filter(|leader| *leader != server).map(|leader| self.index_of(leader));
-        let leader = self.leaders[shard.slot()];
-        if self.servers[leader] == server {
-            let after = |at: &usize| Some(next_server(*at, self.servers.len()));
-            let mut following = std::iter::successors(after(&leader), after).take(self.servers.len());
-            // Without a map, only the servers know which of them can lead.
-            let able = following.find(|next| *next != leader && self.map.may_lead(self.servers[*next], shard));
-            self.leaders[shard.slot()] = named.or(able).unwrap_or(next_server(leader, self.servers.len()));
+        if self.leader(shard) == server {
+            self.leaders[shard.slot()] = named.unwrap_or_else(|| self.index_after(self.leaders[shard.slot()], shard));
         }
         named.is_some()
+    }
+
+    /// Records a server that has answered as a shard's leader.
+    pub(super) fn set_leader(&mut self, shard: ShardId, server: ServerId) {
+        self.leaders[shard.slot()] = self.index_of(server);
+    }
+
+    /// The next server that can lead a shard.
+    pub(super) fn next_after(&self, server: ServerId, shard: ShardId) -> ServerId {
+        self.servers[self.index_after(self.servers.iter().position(|known| *known == server).unwrap_or(0), shard)]
+    }
+
+    fn index_after(&self, at: usize, shard: ShardId) -> usize {
+        let after = |at: &usize| Some(next_server(*at, self.servers.len()));
+        let mut following = std::iter::successors(after(&at), after).take(self.servers.len());
+        // Without a map, only the servers know which of them can lead.
+        let able = following.find(|next| *next != at && self.map.may_lead(self.servers[*next], shard));
+        able.unwrap_or(next_server(at, self.servers.len()))
     }
 
     /// Adds a server that the map does not name yet, because only the leader gives out maps. The shell has got its
@@ -97,13 +110,18 @@ impl Cluster {
         Request::GetMap { have: self.version, wait: true }
     }
 
+    /// The request for the current map.
+    pub(super) fn current(&self) -> Request {
+        Request::GetMap { have: self.version, wait: false }
+    }
+
     pub fn is_fetching(&self) -> bool {
         self.is_fetching
     }
 
     /// The request for the current map, unless one is in flight.
     pub fn fetch(&mut self) -> Option<Request> {
-        (!std::mem::replace(&mut self.is_fetching, true)).then_some(Request::GetMap { have: self.version, wait: false })
+        (!std::mem::replace(&mut self.is_fetching, true)).then(|| self.current())
     }
 
     /// Returns whether the routes may have changed.

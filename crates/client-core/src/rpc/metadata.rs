@@ -4,6 +4,7 @@
 //! *Urgent* requests bypass the limit on mutations in flight and the retry budget.
 
 use super::cluster::Cluster;
+use super::leader_check::LeaderCheck;
 use super::refusal;
 use super::retry::{Retries, backoff};
 use crate::call::CallId;
@@ -86,6 +87,8 @@ pub(crate) struct MetadataRpc<T> {
     queue: VecDeque<u64>,
     mutations_max: usize,
     retries: Retries,
+    /// At most one for each shard.
+    checks: Vec<LeaderCheck>,
     is_unreachable: bool,
     /// The highest term and log index in the answers of the volume's shard.
     seen_term: Term,
@@ -108,6 +111,7 @@ impl<T: Tag> MetadataRpc<T> {
             queue: VecDeque::new(),
             mutations_max: config.mutations_in_flight,
             retries: Retries::default(),
+            checks: Vec::new(),
             is_unreachable: false,
             seen_term: Term(0),
             seen_index: LogIndex(0),
@@ -221,6 +225,29 @@ impl<T: Tag> MetadataRpc<T> {
         }
     }
 
+    /// Checks that both leaders still answer. If one was replaced, its requests move, and so do the long polls.
+    pub fn check_leaders(&mut self, sink: &mut Sink) {
+        let of_cluster = Envelope::outside(ShardId::CLUSTER, self.cluster.current());
+        let of_volume =
+            Envelope { session: self.session, ..Envelope::outside(self.shard, Request::Query(Query::StatVolume)) };
+        for question in [of_cluster, of_volume] {
+            if self.checks.iter().all(|check| check.shard() != question.shard) {
+                self.checks.push(LeaderCheck::begin(sink, &self.cluster, question));
+            }
+        }
+    }
+
+    pub fn on_check_timer(&mut self, sink: &mut Sink, shard: ShardId) {
+        self.checks.retain_mut(|check| check.shard() != shard || check.on_timer(sink, &self.cluster));
+    }
+
+    /// Ends a shard's check, and moves the requests that wait at other servers than its leader.
+    fn on_leader(&mut self, sink: &mut Sink, shard: ShardId, leader: ServerId, is_urgent: impl Fn(&T) -> bool) {
+        self.checks.retain(|check| check.shard() != shard);
+        self.cluster.set_leader(shard, leader);
+        self.move_requests(sink, shard, |_, server, _| server != leader, is_urgent);
+    }
+
     fn has_capacity(&self) -> bool {
         let ahead = self.unanswered.values().next().map_or(0, |before| self.mutations - before);
         self.unanswered.len() < self.mutations_max && ahead < WINDOW
@@ -300,6 +327,13 @@ impl<T: Tag> MetadataRpc<T> {
         result: Result<Answer, Failure>,
         is_urgent: impl Fn(&T) -> bool,
     ) -> Result<Option<(MetadataRequest<T>, Answer)>, End> {
+        if let Some(check) = self.checks.iter_mut().find(|check| check.has(ticket)) {
+            if let Some(leader) = check.on_answer(sink, ticket, result) {
+                let shard = check.shard();
+                self.on_leader(sink, shard, leader, is_urgent);
+            }
+            return Ok(None);
+        }
         let Some(number) = self.by_ticket.remove(&ticket) else { return Ok(None) };
         let Some(pending) = self.requests.get_mut(&number) else { return Ok(None) };
         let Some((_, server)) = pending.sent.take() else { return Ok(None) };
@@ -426,9 +460,24 @@ impl<T: Tag> MetadataRpc<T> {
         }
         let now = sink.now();
         let probe = self.retries.last_probe(Service::Shard(shard));
+        let is_stuck =
+            |number, to, sent_at: Instant| to == server && (sent_at + ATTEMPT_FIRST <= now || probe == Some(number));
+        self.move_requests(sink, shard, is_stuck, is_urgent);
+    }
+
+    /// Sends a shard's stuck requests to its presumed leader, as far as the retry budget allows. `is_stuck` gets the
+    /// number of a request in flight, and where and when it was sent.
+    fn move_requests(
+        &mut self,
+        sink: &mut Sink,
+        shard: ShardId,
+        is_stuck: impl Fn(u64, ServerId, Instant) -> bool,
+        is_urgent: impl Fn(&T) -> bool,
+    ) {
+        let probe = self.retries.last_probe(Service::Shard(shard));
         let stuck = self.requests.iter().filter(|(number, pending)| {
-            let is_late = pending.sent_at + ATTEMPT_FIRST <= now || probe == Some(**number);
-            pending.shard(self.shard) == shard && pending.sent.is_some_and(|(_, to)| to == server) && is_late
+            pending.shard(self.shard) == shard
+                && pending.sent.is_some_and(|(_, to)| is_stuck(**number, to, pending.sent_at))
         });
         for number in stuck.map(|(number, _)| *number).collect::<Vec<_>>() {
             if probe == Some(number) || self.may_retry(sink, number, &is_urgent) {

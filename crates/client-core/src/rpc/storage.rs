@@ -10,6 +10,7 @@
 //!   caller then sends them with [`StorageRpc::next_due`] and [`StorageRpc::send`].
 
 use super::declarations::Declarations;
+use super::overdue::{Alarm, Wait};
 use super::retry::{Retries, backoff};
 use super::routing::Routing;
 use crate::config::Config;
@@ -68,6 +69,7 @@ pub(crate) struct StorageRequest<T> {
     /// The last attempt.
     attempt: Option<Attempt>,
     retry_at: Option<Instant>,
+    wait: Option<Wait>,
 }
 
 /// Where and when a request was sent.
@@ -113,6 +115,7 @@ impl<T> StorageRequest<T> {
             choice: Choice::Nearest,
             attempt: None,
             retry_at: None,
+            wait: None,
         }
     }
 
@@ -198,6 +201,7 @@ pub(crate) struct StorageRpc<T> {
     chunk_queues: BTreeMap<ChunkKey, VecDeque<u64>>,
     pub declarations: Declarations,
     retries: Retries,
+    alarm: Alarm,
     routing: Routing,
     suspects_map: bool,
 }
@@ -215,6 +219,7 @@ impl<T: Copy> StorageRpc<T> {
             chunk_queues: BTreeMap::new(),
             declarations: Declarations::default(),
             retries: Retries::default(),
+            alarm: Alarm::default(),
             routing: Routing::new(config),
             suspects_map: false,
         }
@@ -315,6 +320,7 @@ impl<T: Copy> StorageRpc<T> {
         pending.epoch = epoch;
         pending.attempt = Some(Attempt { node, replica, sent_at: sink.now() });
         pending.retry_at = None;
+        pending.wait.get_or_insert_with(|| self.alarm.watch(sink));
         if let Some(old) = pending.ticket.replace(ticket) {
             self.by_ticket.remove(&old);
             sink.emit(Effect::Forget { ticket: old });
@@ -365,6 +371,7 @@ impl<T: Copy> StorageRpc<T> {
         for (number, request) in &mut self.requests {
             if request.was_sent && map.view(request.group).map(|view| view.epoch) != Some(request.epoch) {
                 request.attempts = 0;
+                request.wait = None;
                 rerouted.insert(*number);
             }
         }
@@ -375,6 +382,12 @@ impl<T: Copy> StorageRpc<T> {
     pub fn on_retry_timer(&mut self, now: Instant, number: u64) {
         let retry_at = self.requests.get(&number).and_then(|request| request.retry_at);
         self.due.extend(retry_at.is_some_and(|at| at <= now).then_some(number));
+    }
+
+    /// Returns whether a request is overdue.
+    pub fn on_overdue_timer(&mut self, sink: &mut Sink) -> bool {
+        let waits = self.requests.values_mut().filter_map(|request| Some((request.group, request.wait.as_mut()?)));
+        !self.alarm.on_timer(sink, waits).is_empty()
     }
 
     pub fn probe(&mut self, sink: &mut Sink, service: Service) {
