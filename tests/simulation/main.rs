@@ -383,8 +383,8 @@ fn a_silent_storage_node_stalls_a_writer_only_until_it_is_suspected() {
 }
 
 #[test]
-fn a_silent_idle_primary_stalls_a_writer_only_until_its_heartbeats_time_out() {
-    assert_within("IdlePrimary", Duration::from_secs(3), |seed| failover_time(seed, LostServer::IdlePrimary));
+fn a_silent_idle_primary_stalls_a_writer_only_until_a_prompted_member_reports_it() {
+    assert_within("IdlePrimary", Duration::from_millis(1200), |seed| failover_time(seed, LostServer::IdlePrimary));
 }
 
 /// The checks notice if a resumed mount serves a page of its ended session.

@@ -117,7 +117,7 @@ impl ClientCore {
             Timer::Probe(service @ Service::Group(..)) => data.storage.probe(&mut cx.sink, service),
             Timer::Overdue => {
                 // The late node may have shared its host with a leader.
-                if data.storage.on_overdue_timer(&mut cx.sink) {
+                if data.storage.on_overdue_timer(&mut cx.sink, cx.session.record(), cx.metadata.cluster.map()) {
                     cx.metadata.check_leaders(&mut cx.sink);
                 }
             }

@@ -53,13 +53,15 @@ pub struct ChunkCall {
     pub route: Option<Route>,
     /// It is a read that no call has asked for yet, so it may share a call with reads of other groups.
     pub is_prefetch: bool,
+    /// It only prompts a member to probe its primary. No call waits for it, and a refusal is the expected answer.
+    pub is_prompt: bool,
     request: ChunkRequest,
     payload: Vec<Bytes>,
 }
 
 impl ChunkCall {
     pub(crate) fn new(node: NodeId, address: String, request: ChunkRequest, payload: Vec<Bytes>) -> Self {
-        Self { node, address, route: None, is_prefetch: false, request, payload }
+        Self { node, address, route: None, is_prefetch: false, is_prompt: false, request, payload }
     }
 
     /// The request, without sums.

@@ -7,6 +7,7 @@ mod declarations;
 mod leader_check;
 mod metadata;
 mod overdue;
+mod prompt;
 mod refusal;
 mod retry;
 mod routing;

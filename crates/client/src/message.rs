@@ -91,7 +91,11 @@ impl Message {
             | ChunkOp::End { inode, .. } => Some(*inode),
             _ => op.chunk().map(|chunk| chunk.inode),
         };
-        let purpose = if op.is_change() { Purpose::Change(group) } else { Purpose::Read(group) };
+        let purpose = match op.is_change() {
+            _ if call.is_prompt => Purpose::Map,
+            true => Purpose::Change(group),
+            false => Purpose::Read(group),
+        };
         let to = PeerIdentity { role: Role::Storage, id: call.node.0 };
         Self { to, name: op.into(), purpose, inode, is_async_batch: false, is_held: false, sent: Instant::now() }
     }

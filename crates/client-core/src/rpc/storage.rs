@@ -11,6 +11,7 @@
 
 use super::declarations::Declarations;
 use super::overdue::{Alarm, Wait};
+use super::prompt;
 use super::retry::{Retries, backoff};
 use super::routing::Routing;
 use crate::config::Config;
@@ -384,10 +385,12 @@ impl<T: Copy> StorageRpc<T> {
         self.due.extend(retry_at.is_some_and(|at| at <= now).then_some(number));
     }
 
-    /// Returns whether a request is overdue.
-    pub fn on_overdue_timer(&mut self, sink: &mut Sink) -> bool {
+    /// Has the primaries of the overdue requests probed. Returns whether there are any.
+    pub fn on_overdue_timer(&mut self, sink: &mut Sink, session: &SessionRecord, map: &ClusterMap) -> bool {
         let waits = self.requests.values_mut().filter_map(|request| Some((request.group, request.wait.as_mut()?)));
-        !self.alarm.on_timer(sink, waits).is_empty()
+        let groups = self.alarm.on_timer(sink, waits);
+        prompt::send(sink, session, map, &groups);
+        !groups.is_empty()
     }
 
     pub fn probe(&mut self, sink: &mut Sink, service: Service) {

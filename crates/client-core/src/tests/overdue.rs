@@ -54,3 +54,16 @@ fn slow_storage_under_a_live_leader_costs_few_questions_and_none_to_a_follower()
     world.release_reads();
     world.wait(sync).expect("durable");
 }
+
+#[test]
+fn an_overdue_write_prompts_another_member_and_is_not_sent_again() {
+    let (mut world, _) = stalled();
+    world.run_for(Duration::from_millis(140));
+    assert_eq!(world.prompted, []);
+    let sent = world.sent_chunks;
+    world.run_for(Duration::from_millis(20));
+    assert_eq!(world.prompted.len(), 1);
+    world.run_for(Duration::from_secs(7));
+    assert_eq!((world.prompted.len(), world.sent_chunks), (5, sent), "ever more seldom");
+    assert!(world.service.map.views.iter().all(|view| !world.prompted.contains(&view.primary.node)));
+}

@@ -9,7 +9,7 @@ use crate::{
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
-use holdfast_types::{FileName, Generation, InodeId, Instant, Sequence, ServerId};
+use holdfast_types::{FileName, Generation, InodeId, Instant, NodeId, Sequence, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request};
@@ -84,6 +84,8 @@ pub struct World {
     pub sent_metadata: u64,
     pub sent_renewals: u64,
     pub sent_chunks: u64,
+    /// The nodes that were prompted to probe a primary.
+    pub prompted: Vec<NodeId>,
     /// The bytes that reads have asked storage for.
     pub fetched_bytes: u64,
     /// Whether the last lookup has named a lease.
@@ -165,6 +167,7 @@ impl World {
             sent_metadata: 0,
             sent_renewals: 0,
             sent_chunks: 0,
+            prompted: Vec::new(),
             fetched_bytes: 0,
             named_lease: false,
             trace: Vec::new(),
@@ -199,6 +202,7 @@ impl World {
                     }
                     self.post(Event::Metadata(ticket, server, Box::new(envelope), deadline));
                 }
+                Effect::SendChunk { call, .. } if call.is_prompt => self.prompted.push(call.node),
                 Effect::SendChunk { ticket, call, deadline } => {
                     let ticket = of_life(ticket);
                     self.sent_chunks += 1;

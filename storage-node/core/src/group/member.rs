@@ -19,7 +19,7 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpNumber, SessionId, check};
-use holdfast_wire::chunk::Refusal;
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::group::{CHANGED_RANGES_MAX, ChunkDigest, GroupBody, Origin};
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -66,6 +66,8 @@ pub(crate) struct Member {
     /// When it last requested the primary's eviction.
     reported_at: Option<Instant>,
     probes: Probes,
+    /// A client waits for the primary, which has sent nothing since the client said so.
+    is_prompted: bool,
     /// The current stream, or 0 if there is none yet.
     stream: u64,
     /// Every position up to here was submitted to the disk.
@@ -117,9 +119,18 @@ impl Member {
         lost || syncing || cut_off || waits || reads
     }
 
-    /// Probes a primary that has fallen silent with operations unsettled. Returns whether any are.
+    /// Handles a client's request. One that only the primary answers is a *prompt*: the client finds the primary late.
+    pub(crate) fn request(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, id: u64, request: &ChunkRequest) {
+        if !matches!(request.op, ChunkOp::Read { .. }) {
+            self.is_prompted = true;
+            self.probe_primary(base, ctx);
+        }
+        self.reads.start(base, ctx, id, request);
+    }
+
+    /// Probes a primary that is silent while operations are unsettled or a client waits. Returns whether either holds.
     fn probe_primary(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
-        let waits = base.settled < base.last && base.view.in_sync.contains(&base.me);
+        let waits = (base.settled < base.last || self.is_prompted) && base.view.in_sync.contains(&base.me);
         if waits && self.heard.is_some_and(|heard| ctx.now.since(heard) >= PROBE_AFTER) {
             self.probes.send(base, ctx, std::iter::once(base.view.primary));
         }
@@ -162,6 +173,7 @@ impl Member {
             self.heard = Some(now);
         }
         self.probes.heard(base.view.primary);
+        self.is_prompted = false;
         base.settled = base.settled.max(settled);
     }
 

@@ -218,7 +218,7 @@ impl Group {
             }
             Role::Member(member) => {
                 ctx.node_state.active.insert(self.base.group);
-                member.reads.start(&mut self.base, ctx, id, &request);
+                member.request(&mut self.base, ctx, id, &request);
             }
             Role::Primary(primary) => {
                 ctx.node_state.active.insert(self.base.group);

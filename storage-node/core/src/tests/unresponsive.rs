@@ -3,7 +3,8 @@
 use super::rig::{BYTE, CHUNK, Rig, member, view};
 use crate::local::Origin;
 use holdfast_types::checksum::piece_sums;
-use holdfast_types::{Epoch, OpCount, OpNumber};
+use holdfast_types::{ChunkKey, Epoch, OpCount, OpNumber};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
 use holdfast_wire::group::{GroupBody, GroupChange};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
@@ -54,9 +55,30 @@ fn a_primary_reports_a_frozen_member_but_not_one_with_a_slow_disk() {
 fn a_member_reports_a_frozen_primary_but_not_a_slow_or_idle_one() {
     assert_eq!(reported(&mut member_with_a_write(), Level::V3, &[], 800), [2]);
     assert_eq!(reported(&mut member_with_a_write(), Level::V3, &[2], 1_900), []);
-    let mut idle = member_with_a_write();
-    let mut settled = idle.message(2, GroupBody::Idle { stream: 1, position: 1 });
+    assert_eq!(reported(&mut idle_member(), Level::V3, &[], 1_900), []);
+}
+
+fn idle_member() -> Rig {
+    let mut rig = member_with_a_write();
+    let mut settled = rig.message(2, GroupBody::Idle { stream: 1, position: 1 });
     settled.settled = OpNumber { epoch: Epoch(2), count: OpCount(1) };
-    idle.deliver(settled, b"");
-    assert_eq!(reported(&mut idle, Level::V3, &[], 1_900), []);
+    rig.deliver(settled, b"");
+    rig
+}
+
+fn prompted_member() -> Rig {
+    let mut rig = idle_member();
+    assert_eq!(reported(&mut rig, Level::V3, &[], 500), []);
+    let ChunkKey { volume, inode, generation, index: from, .. } = CHUNK;
+    rig.ask(ChunkRequest { op: ChunkOp::Highest { volume, inode, generation, from }, ..rig.writing(1) });
+    rig
+}
+
+#[test]
+fn a_prompted_member_reports_an_idle_primary_only_after_its_own_probes() {
+    assert_eq!(reported(&mut prompted_member(), Level::V3, &[], 550), []);
+    assert_eq!(reported(&mut prompted_member(), Level::V3, &[], 650), [2]);
+    let mut answered = prompted_member();
+    assert_eq!(reported(&mut answered, Level::V3, &[2], 100), []);
+    assert_eq!(reported(&mut answered, Level::V3, &[], 1_900), [], "one answer ends the probing");
 }
