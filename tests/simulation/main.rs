@@ -370,7 +370,7 @@ fn a_takeover_from_a_silent_host_waits_only_for_its_session() {
 #[test]
 fn a_silent_leader_stalls_a_writer_only_for_an_election() {
     for lost in [LostServer::ClusterLeader, LostServer::VolumeLeader] {
-        assert_within(&format!("{lost:?}"), Duration::from_secs(3), |seed| failover_time(seed, lost));
+        assert_within(&format!("{lost:?}"), Duration::from_secs(3), |seed| failover_time(seed, &[lost]));
     }
 }
 
@@ -378,13 +378,22 @@ fn a_silent_leader_stalls_a_writer_only_for_an_election() {
 #[test]
 fn a_silent_storage_node_stalls_a_writer_only_until_it_is_suspected() {
     for lost in [LostServer::BusyPrimary, LostServer::Secondary] {
-        assert_within(&format!("{lost:?}"), Duration::from_secs(2), |seed| failover_time(seed, lost));
+        assert_within(&format!("{lost:?}"), Duration::from_secs(2), |seed| failover_time(seed, &[lost]));
     }
 }
 
 #[test]
 fn a_silent_idle_primary_stalls_a_writer_only_until_a_prompted_member_reports_it() {
-    assert_within("IdlePrimary", Duration::from_millis(1200), |seed| failover_time(seed, LostServer::IdlePrimary));
+    assert_within("IdlePrimary", Duration::from_millis(1200), |seed| failover_time(seed, &[LostServer::IdlePrimary]));
+}
+
+/// The election, the eviction and the mount's search for the map overlap.
+#[test]
+fn a_silent_host_with_the_leader_stalls_a_writer_little_longer_than_an_election() {
+    for node in [LostServer::BusyPrimary, LostServer::IdlePrimary, LostServer::Secondary] {
+        let time = |seed| failover_time(seed, &[LostServer::ClusterLeader, node]);
+        assert_within(&format!("ClusterLeader and {node:?}"), Duration::from_millis(1500), time);
+    }
 }
 
 /// The checks notice if a resumed mount serves a page of its ended session.

@@ -138,6 +138,9 @@ impl MetadataCore {
             Input::Request { request, from, speaks, envelope, deadline } => {
                 self.replies.open(request, self.clock.now());
                 self.screen.open(request, from, &envelope.request);
+                if let (Caller::Storage(node), Request::HeartbeatV2 { .. }) = (from, &envelope.request) {
+                    self.cluster_lead.overhear(node, self.clock.ticks());
+                }
                 self.request(Waiter { asker: Asker::Shell(request), deadline }, from, speaks, envelope);
             }
             Input::Cancelled { request } => {
@@ -520,7 +523,7 @@ impl MetadataCore {
                 self.monitor.refused(from, reason, &self.cluster.machine, self.clock, &mut self.out);
                 error = access::as_understood(&self.cluster.machine, from, &envelope, reason.clone());
             }
-            // A storage node that finds no leader sends its heartbeats to every server in turn.
+            // A storage node sends its heartbeats to every voter.
             if let MetadataError::NotLeader { .. } = error
                 && let Caller::Storage(node) = from
                 && let Request::HeartbeatV2 { extensions, .. } = &envelope.request

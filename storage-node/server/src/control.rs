@@ -1,4 +1,7 @@
 //! The client of shard 0: finds its leader and sticks with it. The server list follows the map once there is one.
+//!
+//! A leader that freezes answers nothing. Once another server has answered in a later term, all requests that still wait
+//! elsewhere move to it. The copies that go to all voters find that server.
 
 use crate::compat;
 use crate::config::MetadataServer;
@@ -6,7 +9,7 @@ use crate::kept::servers::ServersFile;
 use bytes::Bytes;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, Transport};
 use holdfast_types::shards::next_server;
-use holdfast_types::{LogIndex, ServerId, ShardId};
+use holdfast_types::{ServerId, ShardId, Term};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
@@ -17,6 +20,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// Pause after a server that is not the leader and knows none, or cannot be reached.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -34,6 +38,8 @@ pub(crate) struct Control {
     file: Arc<ServersFile>,
     /// Position in `servers` of the one that answered last.
     leader: AtomicUsize,
+    /// The latest term in which a request was served, and by which server.
+    elected: watch::Sender<Option<(Term, ServerId)>>,
     /// A referral has added a server, which the file lacks.
     is_file_behind: AtomicBool,
 }
@@ -55,6 +61,7 @@ impl Control {
             runtime,
             file: Arc::new(file),
             leader: AtomicUsize::new(0),
+            elected: watch::Sender::default(),
             is_file_behind: AtomicBool::new(has_learned),
         })
     }
@@ -125,6 +132,7 @@ impl Control {
         let mut servers = self.known();
         let mut at = self.leader.load(Ordering::Relaxed) % servers.len();
         let mut reason = String::from("no metadata server answered");
+        let mut elected = self.elected.subscribe();
         loop {
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -135,7 +143,16 @@ impl Control {
             let request = compat::request_for(&servers[at].1, request.clone());
             let message = Envelope::outside(ShardId::CLUSTER, request).encode();
             let call = servers[at].1.call(Kind::Metadata as u16, message, Bytes::new(), left.min(patience));
-            let next = match call.await {
+            let result = tokio::select! {
+                biased;
+                result = call => result,
+                leader = successor(&mut elected, servers[at].0) => {
+                    servers = self.known();
+                    at = servers.iter().position(|(id, _)| *id == leader).unwrap_or(0);
+                    continue;
+                }
+            };
+            let next = match result {
                 Ok(response) => match Answer::decode(&response.message) {
                     Ok(Answer { result: Err(MetadataError::NotLeader { hint }), .. }) => {
                         reason = format!("{} is not the leader", servers[at].0);
@@ -146,9 +163,10 @@ impl Control {
                         }
                         servers.iter().position(|(id, _)| Some(*id) == hint && *id != asked)
                     }
-                    Ok(Answer { result, applied: LogIndex(_), .. }) => {
+                    Ok(answer) => {
                         self.leader.store(at, Ordering::Relaxed);
-                        return result.map(compat::current_response);
+                        self.note_leader(servers[at].0, &answer);
+                        return answer.result.map(compat::current_response);
                     }
                     Err(error) => return Err(MetadataError::Unavailable { reason: error.to_string() }),
                 },
@@ -165,6 +183,35 @@ impl Control {
                 }
             }
         }
+    }
+
+    /// Sends a request to the servers that [`Self::ask`] would not begin with. Only who serves it matters.
+    pub fn copy(self: &Arc<Self>, request: &Request) {
+        let servers = self.known();
+        let first = self.leader.load(Ordering::Relaxed) % servers.len();
+        for (_, (id, peer)) in servers.into_iter().enumerate().filter(|(at, _)| *at != first) {
+            let message = Envelope::outside(ShardId::CLUSTER, compat::request_for(&peer, request.clone())).encode();
+            let control = Arc::downgrade(self);
+            peer.call_then(Kind::Metadata as u16, message, Bytes::new(), REPORT_DEADLINE, move |response| {
+                let answer = response.ok().and_then(|response| Answer::decode(&response.message).ok());
+                if let Some((control, answer)) = control.upgrade().zip(answer) {
+                    control.note_leader(id, &answer);
+                }
+            });
+        }
+    }
+
+    /// Follows a server that has served a request in a later term than any before.
+    fn note_leader(&self, server: ServerId, answer: &Answer) {
+        self.elected.send_if_modified(|elected| {
+            let is_later = answer.result.is_ok() && elected.is_none_or(|(term, _)| term < answer.term);
+            if is_later && let Some(at) = self.servers.read().iter().position(|(id, _)| *id == server) {
+                self.leader.store(at, Ordering::Relaxed);
+                *elected = Some((answer.term, server));
+                return true;
+            }
+            false
+        });
     }
 
     /// Sends a report to each connected server that understands it, without waiting for answers.
@@ -191,6 +238,16 @@ impl Control {
     pub async fn close(&self) {
         for (_, peer) in self.known() {
             peer.close().await;
+        }
+    }
+}
+
+/// Waits until another server than `asked` turns out to be the leader.
+async fn successor(elected: &mut watch::Receiver<Option<(Term, ServerId)>>, asked: ServerId) -> ServerId {
+    loop {
+        elected.changed().await.expect("the caller borrows the sender");
+        if let Some((_, leader)) = elected.borrow_and_update().filter(|(_, leader)| *leader != asked) {
+            return leader;
         }
     }
 }

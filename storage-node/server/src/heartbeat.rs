@@ -1,4 +1,4 @@
-//! Sends heartbeats to shard 0's leader, and follows its map.
+//! Sends heartbeats to shard 0's leader and copies of them to the other voters, and follows the leader's map.
 
 use crate::clock::now;
 use crate::control::Control;
@@ -126,7 +126,15 @@ impl Beat {
     /// Sends heartbeats forever.
     pub async fn run(self: Arc<Self>) {
         let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
+        let mut next = tokio::time::Instant::now();
         loop {
+            // Also while the leader hangs, because its successor counts them. News is only for the leader.
+            if tokio::time::Instant::now() >= next {
+                next = holdfast_rpc::next_beat(NODE_HEARTBEAT);
+                if let Some(request) = self.request() {
+                    self.control.copy(&request);
+                }
+            }
             if let Ok(permit) = Arc::clone(&under_way).try_acquire_owned() {
                 let beat = Arc::clone(&self);
                 tokio::spawn(async move {
@@ -134,7 +142,6 @@ impl Beat {
                     drop(permit);
                 });
             }
-            let next = holdfast_rpc::next_beat(NODE_HEARTBEAT);
             let _ = tokio::time::timeout_at(next, self.shared_status.news.notified()).await;
         }
     }
@@ -167,10 +174,14 @@ impl Beat {
         extensions
     }
 
+    fn request(&self) -> Option<Request> {
+        let extensions = self.extensions(&*self.owner.upgrade()?);
+        Some(Request::HeartbeatV2 { heartbeat: self.message(), extensions })
+    }
+
     async fn once(&self) {
         let sent_at = now();
-        let Some(extensions) = self.owner.upgrade().map(|owner| self.extensions(&owner)) else { return };
-        let request = Request::HeartbeatV2 { heartbeat: self.message(), extensions };
+        let Some(request) = self.request() else { return };
         match self.control.ask(request, NODE_TTL, PATIENCE).await {
             Ok(Response::HeardV2 { version, extensions, .. }) => {
                 self.metrics.leader_heard();

@@ -172,6 +172,10 @@ impl Shell {
         let control = Arc::clone(&self.control);
         let owner = Weak::clone(&self.owner);
         self.runtime.spawn(async move {
+            // The leader may have frozen with that node.
+            if matches!(request, Request::ReportUnresponsive { .. }) {
+                control.copy(&request);
+            }
             let result = control.ask(request, ASK_DEADLINE, ASK_TIMEOUT).await;
             if let Some(owner) = owner.upgrade() {
                 owner.send(Input::ViewAnswer { token, result });

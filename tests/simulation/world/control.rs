@@ -9,7 +9,7 @@ use holdfast_sim::Actor;
 use holdfast_storage_core::Input;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::shards::next_server;
-use holdfast_types::{Instant, LogIndex, ShardId};
+use holdfast_types::{Instant, ShardId, Term};
 use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::history::Watermark;
 use holdfast_wire::map::KERNEL_LABEL;
@@ -49,13 +49,17 @@ pub(super) struct Control {
     questions: BTreeMap<u64, Question>,
     next: u64,
     leader: usize,
+    /// The latest term in which a request was served.
+    term: Term,
+    /// The recent copies, by call id: the server, and the deadline.
+    copies: BTreeMap<u64, (usize, Instant)>,
     /// The leader's last watermark.
     pub(super) watermark: Option<Watermark>,
 }
 
 impl Control {
     pub(super) fn new(leader: usize, watermark: Option<Watermark>) -> Self {
-        Self { questions: BTreeMap::new(), next: 1, leader, watermark }
+        Self { questions: BTreeMap::new(), next: 1, leader, term: Term(0), copies: BTreeMap::new(), watermark }
     }
 
     fn count(&self, is: impl Fn(&Purpose) -> bool) -> usize {
@@ -74,6 +78,43 @@ impl Sim {
         let question = Question { purpose, request, end, patience, server: control.leader, attempt: 0, call: None };
         control.questions.insert(id, question);
         self.ask_once(at, id);
+    }
+
+    /// Sends a request to the servers that a question would not begin with.
+    fn copy(&mut self, at: usize, request: &Request) {
+        let actor = self.nodes[at].actor;
+        let now = self.world.local_now(actor);
+        for server in 0..self.servers.len() {
+            let call = self.next_call();
+            let Some(process) = &mut self.nodes[at].process else { return };
+            process.control.copies.retain(|_, (_, end)| now < *end);
+            if server != process.control.leader {
+                process.control.copies.insert(call, (server, now + PATIENCE));
+                let to = self.servers[server].actor;
+                let request = self.upgrade.request_between(actor, to, request.clone());
+                let envelope = Box::new(Envelope::outside(ShardId::CLUSTER, request));
+                self.send(actor, to, Body::Ask { call, envelope, patience: PATIENCE });
+            }
+        }
+    }
+
+    /// Moves the waiting questions to a server that has served a request in a later term than any before.
+    fn note_leader(&mut self, at: usize, server: usize, answer: &Answer) {
+        let Some(process) = &mut self.nodes[at].process else { return };
+        let control = &mut process.control;
+        if answer.result.is_err() || answer.term <= control.term {
+            return;
+        }
+        (control.leader, control.term) = (server, answer.term);
+        let mut moved = Vec::new();
+        for (id, question) in &mut control.questions {
+            if std::mem::replace(&mut question.server, server) != server && question.call.is_some() {
+                moved.push(*id);
+            }
+        }
+        for id in moved {
+            self.ask_once(at, id);
+        }
     }
 
     /// Sends a request to the next server in the rotation.
@@ -129,18 +170,17 @@ impl Sim {
 
     pub(super) fn control_answered(&mut self, at: usize, call: u64, answer: Answer) {
         let Some(process) = &mut self.nodes[at].process else { return };
+        if let Some((server, _)) = process.control.copies.remove(&call) {
+            return self.note_leader(at, server, &answer);
+        }
         let found = process.control.questions.iter().find(|(_, question)| question.call == Some(call));
         let Some((id, server)) = found.map(|(id, question)| (*id, question.server)) else { return };
-        match answer.result {
-            Err(MetadataError::NotLeader { hint }) => {
-                self.ask_next(at, id, hint.map(slot_of));
-            }
-            result => {
-                let LogIndex(_) = answer.applied;
-                process.control.leader = server;
-                self.answered(at, id, result.map(holdfast_wire::compat::current_response));
-            }
+        if let Err(MetadataError::NotLeader { hint }) = answer.result {
+            return self.ask_next(at, id, hint.map(slot_of));
         }
+        process.control.leader = server;
+        self.note_leader(at, server, &answer);
+        self.answered(at, id, answer.result.map(holdfast_wire::compat::current_response));
     }
 
     pub(super) fn control_broken(&mut self, at: usize, peer: Actor) {
@@ -194,6 +234,9 @@ impl Sim {
     }
 
     pub(super) fn ask_view(&mut self, at: usize, token: u64, request: Request) {
+        if matches!(request, Request::ReportUnresponsive { .. }) {
+            self.copy(at, &request);
+        }
         self.ask(at, Purpose::View { token }, request, (ASK_DEADLINE, PATIENCE));
     }
 
@@ -211,18 +254,28 @@ impl Sim {
         self.ask(at, Purpose::Follow, Request::GetMapV2 { have, wait: true }, (MAP_WAIT, MAP_WAIT));
     }
 
-    /// Sends a heartbeat and schedules the next.
+    /// Sends a heartbeat to all servers, and schedules the next.
     pub(super) fn beat(&mut self, at: usize) {
+        if let Some(request) = self.heartbeat(at) {
+            self.copy(at, &request);
+        }
         self.beat_once(at);
         self.after_local(self.nodes[at].actor, NODE_HEARTBEAT, Local::Beat);
     }
 
     pub(super) fn beat_once(&mut self, at: usize) {
-        let (node, sent_at) = (self.nodes[at].id, self.world.local_now(self.nodes[at].actor));
-        let Some(process) = &mut self.nodes[at].process else { return };
-        if process.control.count(|purpose| matches!(purpose, Purpose::Heartbeat { .. })) >= BEATS_UNDER_WAY_MAX {
-            return;
+        let sent_at = self.world.local_now(self.nodes[at].actor);
+        let Some(process) = &self.nodes[at].process else { return };
+        if process.control.count(|purpose| matches!(purpose, Purpose::Heartbeat { .. })) < BEATS_UNDER_WAY_MAX
+            && let Some(request) = self.heartbeat(at)
+        {
+            self.ask(at, Purpose::Heartbeat { sent_at }, request, (NODE_TTL, PATIENCE));
         }
+    }
+
+    fn heartbeat(&mut self, at: usize) -> Option<Request> {
+        let (node, sent_at) = (self.nodes[at].id, self.world.local_now(self.nodes[at].actor));
+        let process = self.nodes[at].process.as_mut()?;
         let (oldest_operation_ms, [read_us, write_us, round_trip_us]) = process.gauges.said(sent_at);
         let disk = DiskState {
             id: DISK,
@@ -249,7 +302,6 @@ impl Sim {
             leaving: false,
             round_trip_us,
         };
-        let purpose = Purpose::Heartbeat { sent_at };
         let reader = process.store.reader();
         let (unrepaired, repaired) = (reader.blocks_damaged() as u64, reader.damage_totals().repaired);
         let reports = DiskReports { empty: Vec::new(), damage: vec![DiskDamage { disk: DISK, unrepaired, repaired }] };
@@ -257,6 +309,6 @@ impl Sim {
         if let Some(watermark) = &process.control.watermark {
             extensions.set(watermark);
         }
-        self.ask(at, purpose, Request::HeartbeatV2 { heartbeat, extensions }, (NODE_TTL, PATIENCE));
+        Some(Request::HeartbeatV2 { heartbeat, extensions })
     }
 }

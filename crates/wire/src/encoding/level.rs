@@ -230,6 +230,8 @@ pub enum Feature {
     MovesBesideBackups,
     /// Given-up blocks can be taken back from a disk that has returned.
     TakingBack,
+    /// Every storage node sends its heartbeats to all voters, so a follower may count their silence.
+    OverheardHeartbeats,
 }
 
 impl Feature {
@@ -320,6 +322,7 @@ impl Feature {
             Self::StrictFences => (Level::V5, "the mount option strict_fence"),
             Self::LateComparisons => (Level::V5, "adopting bytes after a restore"),
             Self::LostFileIndex => (Level::V5, "the index of lost files"),
+            Self::OverheardHeartbeats => (Level::V5, "counting silence before an election"),
             Self::TakingBack => (Level::V5, "salvaging given-up data"),
             Self::TrackedOverwrites => (Level::V5, "tracking overwrites"),
             Self::MovesBesideBackups => (Level::V5, "finishing a move beside a backup"),

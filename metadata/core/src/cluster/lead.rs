@@ -189,6 +189,11 @@ impl ClusterLead {
         std::mem::take(&mut self.expired)
     }
 
+    /// Notes the arrival of a storage node's heartbeat, whether or not this server leads.
+    pub(crate) fn overhear(&mut self, node: NodeId, tick: u64) {
+        self.nodes.overhear(node, tick);
+    }
+
     /// Takes a report on the paths to storage nodes.
     pub(crate) fn hear_paths(&mut self, tick: u64, from: Caller, report: PathReport) {
         self.nodes.hear_paths(tick, from, report);

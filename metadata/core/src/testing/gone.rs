@@ -4,6 +4,8 @@ use super::{World, envelope};
 use crate::api::{Caller, ticks};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, SessionId, ShardId};
+use holdfast_wire::build::Build;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
 
 const CLUSTER: ShardId = ShardId::CLUSTER;
@@ -131,4 +133,75 @@ fn after_a_needless_removal_only_the_heartbeat_timeout_counts() {
     assert!(!leaves_when_reported_unresponsive(&mut world, ticks(NODE_SUSPECT_AFTER)));
     world.run(ticks(NODE_TTL));
     assert_eq!(views_of(&world, 2), 0);
+}
+
+/// The leader is lost when node 2 has been silent for `silent_ticks`. Returns when its successor is elected.
+fn lose_leader(world: &mut World, silent_ticks: Option<u64>) {
+    world.copies_heartbeats = true;
+    world.run(ticks(NODE_HEARTBEAT));
+    world.storage.get_mut(&2).unwrap().alive = silent_ticks.is_none();
+    world.run(silent_ticks.unwrap_or(0));
+    world.crash(world.leader(CLUSTER).unwrap(), 1);
+    world.until("a successor leads", |world| world.leader(CLUSTER).is_some());
+}
+
+/// Whether a new leader believes a report on node 2 before it has led for as long as a report needs.
+fn is_believed_at_once(world: &mut World) -> bool {
+    let member = MemberId { node: NodeId(2), disk: DiskId(0), incarnation: Incarnation(1) };
+    for _ in 0..ticks(NODE_SUSPECT_AFTER) - 2 {
+        let request = envelope(CLUSTER, SessionId::NONE, Request::ReportUnresponsive { member, reporter: NodeId(3) });
+        world.ask_as(world.leader(CLUSTER).unwrap(), Caller::Storage(NodeId(3)), request);
+        world.run(1);
+    }
+    views_of(world, 2) == 0
+}
+
+#[test]
+fn a_new_leader_counts_the_heartbeats_that_it_missed_as_a_follower() {
+    let mut world = World::formed(3, 3);
+    lose_leader(&mut world, Some(0));
+    assert!(is_believed_at_once(&mut world));
+    world.check();
+
+    let mut world = World::formed(3, 3);
+    lose_leader(&mut world, None);
+    assert!(!is_believed_at_once(&mut world), "its heartbeats arrive");
+}
+
+#[test]
+fn nodes_that_may_not_copy_their_heartbeats_are_judged_from_the_election() {
+    let mut world = super::levels::formed_with(Build { highest: Level::V4, ..Build::THIS });
+    lose_leader(&mut world, Some(0));
+    assert!(!is_believed_at_once(&mut world));
+}
+
+#[test]
+fn the_heartbeat_timeout_counts_from_the_election() {
+    let mut world = World::formed(3, 3);
+    lose_leader(&mut world, Some(ticks(NODE_HEARTBEAT)));
+    world.run(ticks(NODE_TTL) - 2);
+    assert!(views_of(&world, 2) > 0);
+    world.run(SOON);
+    assert_eq!(views_of(&world, 2), 0);
+}
+
+#[test]
+fn a_revocation_passes_no_node_for_its_silence_before_the_election() {
+    let mut world = World::formed(3, 3);
+    super::credentials::issue(&mut world, "reader", holdfast_wire::credential::Scope::Observer);
+    lose_leader(&mut world, Some(0));
+    let request = envelope(CLUSTER, SessionId::NONE, Request::RevokeCredential { name: "reader".into() });
+    world.run(1);
+    let revoking = world.ask_until(world.leader(CLUSTER).unwrap(), Caller::Admin, request, NODE_TTL * 4);
+    let member = MemberId { node: NodeId(2), disk: DiskId(0), incarnation: Incarnation(1) };
+    for _ in 0..ticks(NODE_SUSPECT_AFTER) - 3 {
+        let report = envelope(CLUSTER, SessionId::NONE, Request::ReportUnresponsive { member, reporter: NodeId(3) });
+        world.ask_as(world.leader(CLUSTER).unwrap(), Caller::Storage(NodeId(3)), report);
+        // The other nodes acknowledge each map at once.
+        world.heartbeats();
+        world.run(1);
+    }
+    assert_eq!((views_of(&world, 2), world.answer(revoking)), (0, None));
+    world.run(SOON);
+    assert!(world.take(revoking).unwrap().result.is_ok());
 }

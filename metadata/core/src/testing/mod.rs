@@ -116,6 +116,8 @@ pub(crate) struct World {
     servers: BTreeMap<u64, Server>,
     pub(crate) storage: BTreeMap<u64, Storage>,
     messages: VecDeque<(u64, u64, PeerMessage)>,
+    /// The followers get the storage nodes' heartbeats too.
+    pub(crate) copies_heartbeats: bool,
     /// Servers cut off from the others.
     pub(crate) isolated: BTreeSet<u64>,
     pub(crate) now: Instant,
@@ -177,6 +179,7 @@ impl World {
             servers: BTreeMap::new(),
             storage: (1..=storage).map(|id| (id, node.clone())).collect(),
             messages: VecDeque::new(),
+            copies_heartbeats: false,
             isolated: BTreeSet::new(),
             now: Instant(1_000_000_000),
             wall_ahead: Duration::ZERO,
@@ -451,11 +454,12 @@ impl World {
         panic!("it does not come to this: {what}");
     }
 
-    /// Sends each storage node's heartbeat to the leader, or to every server if there is none.
+    /// Sends each storage node's heartbeat to the leader, or to every server if there is none or the nodes copy it.
     fn heartbeats(&mut self) {
         let leader = self.leader(ShardId::CLUSTER);
         let running = self.servers.iter().filter(|(id, server)| server.core.is_some() && !self.isolated.contains(id));
-        let receivers: Vec<u64> = running.map(|(id, _)| *id).filter(|id| leader.is_none_or(|led| led == *id)).collect();
+        let receives = |id: &u64| self.copies_heartbeats || leader.is_none_or(|led| led == *id);
+        let receivers: Vec<u64> = running.map(|(id, _)| *id).filter(receives).collect();
         for node in self.storage.values_mut() {
             let answer = self.answers.remove(&node.heartbeat).map(|answer| answer.result);
             if let Some(Ok(Response::HeardV2 { extensions, .. })) = answer {

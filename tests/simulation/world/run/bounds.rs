@@ -81,11 +81,11 @@ pub fn takeover_time(seed: u64, by: TakeoverBy, is_shared: bool) -> Result<Durat
     })
 }
 
-/// The time from the loss of a server until a write and a new name are durable.
+/// The time from the loss of servers, as on one host, until a write and a new name are durable.
 ///
 /// # Errors
 /// [`Failure`]: a call failed or hung, or a check has failed.
-pub fn failover_time(seed: u64, lost: LostServer) -> Result<Duration, Failure> {
+pub fn failover_time(seed: u64, lost: &[LostServer]) -> Result<Duration, Failure> {
     measure(seed, |sim| {
         mount(sim, WRITER)?;
         let file = create_in_group(sim, WRITER)?;
@@ -94,18 +94,22 @@ pub fn failover_time(seed: u64, lost: LostServer) -> Result<Duration, Failure> {
         // The group settles, and is idle.
         sim.advance(Duration::from_millis(500))?;
 
-        let server = actor_of(sim, lost).ok_or("no server has that role")?;
+        let servers = lost.iter().map(|role| actor_of(sim, *role).ok_or("no server has that role"));
+        let servers = servers.collect::<Result<Vec<Actor>, _>>()?;
         let begun = sim.world.now();
         let first = sim.record.calls.len();
         sim.write_at_once(WRITER, file, 0..1);
-        if matches!(lost, LostServer::BusyPrimary) {
+        if let Some(at) = lost.iter().position(|role| matches!(role, LostServer::BusyPrimary)) {
+            let server = servers[at];
             // The write reaches the members, and stays unsettled because their replies are lost.
             for node in sim.nodes.iter().filter(|node| node.actor != server) {
                 sim.world.network().block(node.actor, server);
             }
             sim.advance(Duration::from_millis(50))?;
         }
-        cut_off(sim, server);
+        for server in servers {
+            cut_off(sim, server);
+        }
         sim.answers(first..first + 2, WRITTEN_WITHIN)?;
         sim.must(WRITER, make(InodeId::ROOT, name("after"), NewNode::Directory))?;
         sim.must(WRITER, Call::SyncAll)?;

@@ -174,7 +174,10 @@ impl Fence {
         if self.session != SessionId::NONE {
             return None;
         }
-        live.machine.present().map(|(node, _)| *node).find(|node| !live.is_silent(*node) && !has(*node, version))
+        live.machine
+            .present()
+            .map(|(node, _)| *node)
+            .find(|node| !live.is_silent_in_term(*node) && !has(*node, version))
     }
 
     /// Why it is not enforced yet.

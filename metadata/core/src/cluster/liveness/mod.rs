@@ -1,6 +1,7 @@
 //! Storage node liveness: the heartbeats that the leader has accepted, and the health that follows from them.
 //!
-//! Silence is counted in this server's ticks, starting no earlier than its leadership.
+//! Silence is counted in this server's ticks, starting no earlier than its leadership. The one exception is in
+//! [`overheard`].
 //!
 //! The submodules each detect one way in which a node fails, or keep what it has reported.
 
@@ -8,6 +9,7 @@ mod admission;
 mod frozen;
 pub(super) mod gone;
 pub(super) mod heard;
+mod overheard;
 pub(super) mod path_times;
 mod paths;
 pub(super) mod slow;
@@ -20,10 +22,12 @@ use admission::{INCUMBENT_TICKS, Incumbent, NodeAdmission};
 use frozen::Frozen;
 use gone::{DiskIncarnation, Gone, HEARTBEAT_TICKS};
 use heard::{DiskHealth, Extras, Heard};
-use holdfast_types::limits::NODE_TTL;
+use holdfast_types::limits::{NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{InjectedBug, Instant, MemberId, NodeId};
 use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Heartbeat, MetadataError};
+use overheard::Overheard;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -36,6 +40,7 @@ pub(super) struct Heartbeats {
     /// The tick at which this server became leader, or `None` if it does not lead.
     since: Option<u64>,
     heard: BTreeMap<NodeId, Heard>,
+    overheard: Overheard,
     gone: Gone,
     frozen: Frozen,
     admission: NodeAdmission,
@@ -55,7 +60,13 @@ impl Heartbeats {
     pub(super) fn begin(&mut self, tick: u64) {
         self.since = Some(tick);
         self.heard.clear();
+        self.overheard.begin(tick);
         self.frozen = Frozen::default();
+    }
+
+    /// Notes the arrival of a heartbeat, whether or not this server leads.
+    pub(super) fn overhear(&mut self, node: NodeId, tick: u64) {
+        self.overheard.hear(node, tick);
     }
 
     /// Each node's last heartbeat, or `None` if this server does not lead.
@@ -114,8 +125,8 @@ impl Heartbeats {
         let record = live.machine.nodes.get(&member.node).map(|row| &row.record);
         let is_current = record.is_some_and(|record| super::members(record).any(|known| known == member));
         // If the reporter's heartbeats are late too, the fault may be this server's.
-        let is_heard = live.heard().contains_key(&reporter) && live.silent_for(reporter) <= HEARTBEAT_TICKS;
-        let silent_for = live.silent_for(member.node);
+        let is_heard = live.heartbeat_age(reporter).is_some_and(|age| age <= HEARTBEAT_TICKS);
+        let silent_for = live.heartbeat_age(member.node).unwrap_or_else(|| live.silent_for(member.node));
         // A removal that leaves a group too few members ends no wait, and would cost a resync before the next write.
         let is_dispensable = live.machine.groups.of(member.node).all(|(group, row)| {
             let others = row.view.in_sync.iter().filter(|other| other.node != member.node).count();
@@ -178,6 +189,21 @@ impl<'a> Liveness<'a> {
         let since = self.since().unwrap_or(self.ticks);
         let heard = self.heard().get(&node).map_or(since, |heard| heard.tick.max(since));
         self.ticks - heard
+    }
+
+    /// The ticks since a node's last heartbeat, which may have come before the election.
+    fn heartbeat_age(&self, node: NodeId) -> Option<u64> {
+        if self.heard().contains_key(&node) {
+            return Some(self.silent_for(node));
+        }
+        // A node of an earlier release reaches a follower only while it searches for the leader.
+        let is_meaningful = self.since().is_some() && self.machine.level().has(Feature::OverheardHeartbeats);
+        self.heartbeats.overheard.silent_for(node, self.ticks).filter(|_| is_meaningful)
+    }
+
+    /// [`Self::is_silent`], without what this server has seen before its election.
+    pub(super) fn is_silent_in_term(&self, node: NodeId) -> bool {
+        self.is_reported_gone(node) || self.is_silent(node) && self.silent_for(node) >= ticks(NODE_SUSPECT_AFTER)
     }
 
     pub(super) fn is_silent(&self, node: NodeId) -> bool {

@@ -104,6 +104,11 @@ impl Nodes {
         Ok(())
     }
 
+    /// Notes the arrival of a heartbeat, whether or not this server leads.
+    pub(super) fn overhear(&mut self, node: NodeId, tick: u64) {
+        self.heartbeats.overhear(node, tick);
+    }
+
     /// Refuses a node that has seen a newer map than the leader.
     pub(super) fn refuse_ahead(&mut self, heartbeat: &Heartbeat, tick: u64) -> MetadataError {
         self.heartbeats.refuse_ahead(heartbeat, tick)
