@@ -85,6 +85,7 @@ async fn serve(
     };
     let mut config = holdfast_fuse_client::Config::new(&cluster, "main", mount, options)?;
     config.adopts_top_directory = true;
+    config.session_records = None;
     let console = console.map(|listener| start_console(listener, &cluster, changes)).transpose()?;
     let console_line = console.as_ref().map_or(String::new(), |console| format!("console at {}\n", console.url()));
     let ready = move |at: &Path, telemetry: Option<SocketAddr>| {

@@ -22,6 +22,8 @@ pub struct Config {
     /// Whether a user other than root takes the top directory over while root owns it, as it does in a new volume.
     /// No user could write to it otherwise, because the kernel keeps root out of another user's mount.
     pub adopts_top_directory: bool,
+    /// The folder in which the host's mounts record their sessions, so that the next one can end a dead one's.
+    pub session_records: Option<PathBuf>,
 }
 
 impl Config {
@@ -47,6 +49,7 @@ impl Config {
             options,
             pid: std::process::id(),
             adopts_top_directory: false,
+            session_records: Some(crate::lost::state_folder().join("sessions")),
         })
     }
 

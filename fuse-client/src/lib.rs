@@ -5,7 +5,7 @@
 //! blocks.
 //!
 //! * Life cycle: `run`, `config`, `options` (the text after `-o`), `mount`, `mounted`, `subdir`, `protection`,
-//!   `health`, `error`.
+//!   `health`, `error`, `session_record`.
 //! * Kernel caches: `cache` tracks and invalidates them, `syncfs` flushes them.
 //! * Open files and directories: `handles`, `listings`.
 //! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
@@ -41,6 +41,7 @@ pub mod options;
 mod pool;
 pub mod protection;
 mod run;
+mod session_record;
 mod snapshot;
 mod subdir;
 mod supervisor;

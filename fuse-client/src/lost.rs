@@ -50,14 +50,19 @@ pub struct Ended<'a> {
     pub reason: &'a str,
 }
 
-/// The default quarantine directory: system-wide for root, per user otherwise.
+/// The default quarantine directory.
 pub fn quarantine() -> PathBuf {
+    state_folder().join("quarantine")
+}
+
+/// Where mounts keep files on their host: system-wide for root, per user otherwise.
+pub(crate) fn state_folder() -> PathBuf {
     let own = || {
         let state = std::env::var_os("XDG_STATE_HOME").filter(|state| !state.is_empty()).map(PathBuf::from);
         state.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state")))
     };
     let base = if rustix::process::geteuid().is_root() { None } else { own() };
-    base.unwrap_or_else(|| "/var/lib".into()).join("holdfast/quarantine")
+    base.unwrap_or_else(|| "/var/lib".into()).join("holdfast")
 }
 
 /// Saves lost writes durably, and returns the folder.

@@ -24,6 +24,7 @@ use crate::journal::{LogError, Store};
 use crate::lost::OnLost;
 use crate::mount::{self, Mount, MountError};
 use crate::mounted::{Mounted, write_buffer};
+use crate::session_record::SessionRecord;
 use crate::snapshot;
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, decline_io_uring, reporting};
@@ -116,7 +117,9 @@ async fn mount_or_go_on(
     }
     let point = config.mount_point.clone();
     apart(move || mount::prepare(&point)).await??;
-    let (options, mut registry, invalidator) = mount_options(&config);
+    let record = open_record(&config, keeper.clone()).await;
+    let (mut options, mut registry, invalidator) = mount_options(&config);
+    options.predecessors = record.as_deref().map(SessionRecord::predecessors).unwrap_or_default();
     let health = Arc::new(MountHealth::new(&options, &mut registry));
     let address = config.options.telemetry.as_deref().unwrap_or(http::ADDRESS_DEFAULT);
     let endpoint = http::serve(address, registry, health.clone()).await?;
@@ -153,12 +156,28 @@ async fn mount_or_go_on(
             }
             // The kernel takes tens of milliseconds to list its functions, and the first lookups would wait for that.
             drop(probe.await);
+            begin_record(record.clone(), &client, keeper.clone()).await;
             ready(mounted.mount.point(), telemetry);
-            reporting(&client, keeper.as_deref(), serve(&config, fs, notices, &health, stopped, mounted)).await
+            let serving = serve(&config, fs, notices, &health, stopped, mounted, record.clone());
+            reporting(&client, keeper.as_deref(), serving).await
         }
         Err(error) => Err(error),
     };
-    end(client, &health, served, keeper.as_deref()).await
+    end(client, &health, served, keeper.as_deref(), record).await
+}
+
+/// This mount's record on its host, if it can have one.
+type Record = Option<Arc<SessionRecord>>;
+
+async fn open_record(config: &Config, keeper: Option<Arc<Keeper>>) -> Record {
+    let config = config.clone();
+    apart(move || SessionRecord::open(&config, keeper.as_deref())).await.ok().flatten().map(Arc::new)
+}
+
+async fn begin_record(record: Record, client: &Client, keeper: Option<Arc<Keeper>>) {
+    if let Some((record, session)) = record.zip(client.session()) {
+        drop(apart(move || record.begin(session, keeper.as_deref())).await);
+    }
 }
 
 /// Finds the directory to mount, and ties the file handles to it.
@@ -239,7 +258,7 @@ async fn go_on(
     mut config: Config,
     stopped: watch::Receiver<bool>,
     earlier: Earlier,
-    keeper: &Keeper,
+    keeper: &Arc<Keeper>,
     ready: impl FnOnce(&Path, Option<SocketAddr>) + Send,
 ) -> Result<(), Error> {
     let begun = std::time::Instant::now();
@@ -282,8 +301,11 @@ async fn go_on(
     // The previous worker may have exited before it reported readiness.
     let telemetry = endpoint.as_ref().ok().and_then(Option::as_ref).map(http::Endpoint::address);
     ready(mounted.mount.point(), telemetry);
-    let served = reporting(&client, Some(keeper), serve(&config, fs, notices, &health, stopped, mounted)).await;
-    end(client, &health, served, Some(keeper)).await
+    // A mount that has no record gets none: the folder may be below the mount point by now.
+    let record = if SessionRecord::is_held(keeper) { open_record(&config, Some(keeper.clone())).await } else { None };
+    let serving = serve(&config, fs, notices, &health, stopped, mounted, record.clone());
+    let served = reporting(&client, Some(keeper), serving).await;
+    end(client, &health, served, Some(keeper), record).await
 }
 
 /// After the unmount: flushes, quarantines what cannot be flushed, and closes the session. If this process exits
@@ -293,6 +315,7 @@ async fn end(
     health: &MountHealth,
     mut served: Result<Served, Error>,
     keeper: Option<&Keeper>,
+    record: Record,
 ) -> Result<(), Error> {
     health.ends();
     let barriers = served.as_ref().map_or_else(|_| Arc::default(), |served| served.barriers.clone());
@@ -317,6 +340,10 @@ async fn end(
         }
     }
     barriers.release();
+    // A session that could not be closed is left to the next mount.
+    if let Some(record) = record.filter(|_| client.is_over()) {
+        drop(apart(move || record.remove()).await);
+    }
     if let Some(keeper) = keeper {
         keeper.over();
     }
@@ -366,6 +393,7 @@ async fn serve(
     health: &Arc<MountHealth>,
     stopped: watch::Receiver<bool>,
     mounted: Mounted,
+    record: Record,
 ) -> Result<Served, Error> {
     let aftermath = Arc::new(Aftermath {
         volume: config.volume.clone(),
@@ -379,7 +407,7 @@ async fn serve(
         health: health.clone(),
     });
     let (write_back, events) = mpsc::unbounded_channel();
-    let heed = tokio::spawn(heed(fs.clone(), notices, mounted.notifier(), write_back, aftermath.clone()));
+    let heed = tokio::spawn(heed(fs.clone(), notices, mounted.notifier(), write_back, aftermath.clone(), record));
     let barriers = mounted.barriers.clone();
     let period = config.options.delay_of_each_cache();
     let sync = tokio::spawn(crate::syncfs::every(period, events, fs.clone(), mounted.mount.clone(), barriers.clone()));
@@ -478,6 +506,7 @@ async fn heed<V: Volume>(
     notifier: Notifier,
     write_back: mpsc::UnboundedSender<u64>,
     aftermath: Arc<Aftermath>,
+    record: Record,
 ) {
     let invalidator = match Invalidator::new(notifier) {
         Ok(invalidator) => Arc::new(invalidator),
@@ -518,6 +547,10 @@ async fn heed<V: Volume>(
                     tracing::error!(%error, "invalidation failed");
                 }
                 fs.start_caching();
+                if let Some(record) = record.clone() {
+                    // The local disk must not hold up later notices.
+                    tokio::spawn(apart(move || record.set(session)));
+                }
                 tracing::warn!(session = session.0, previous = previous.0, reason, "mount resumed under a new session");
             }
             Notice::SessionOver { reason, unmounted: true, .. } => return tracing::info!(reason, "session is over"),

@@ -55,6 +55,7 @@ mod partitions;
 mod pools;
 mod positions;
 mod power_loss;
+mod predecessors;
 mod process_loss;
 mod rates;
 mod rebuild;

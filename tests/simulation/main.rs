@@ -4,9 +4,9 @@
 use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
     Failure, HANDOVERS, LostServer, OUTAGES, OVERWRITES, REPLAYS, SlowIn, TakeoverBy, Totals, Unreachable,
-    failover_time, run, run_busy_hosts, run_copies, run_crossing, run_exchange, run_handover, run_host_death,
-    run_outage, run_overwrite, run_publishing, run_replay, run_restore, run_rushes, run_small_files, run_turns,
-    run_upgrade, run_with_one_slow, run_write_after_purge, takeover_time,
+    failover_time, remount_time, return_time_beside_clone, run, run_busy_hosts, run_copies, run_crossing, run_exchange,
+    run_handover, run_host_death, run_outage, run_overwrite, run_publishing, run_replay, run_restore, run_rushes,
+    run_small_files, run_turns, run_upgrade, run_with_one_slow, run_write_after_purge, takeover_time,
 };
 use holdfast_types::InjectedBug;
 use std::ops::RangeInclusive;
@@ -364,6 +364,18 @@ fn a_takeover_from_a_silent_host_waits_only_for_its_session() {
         let time = |seed| takeover_time(seed, TakeoverBy::Silence, is_shared);
         assert_within(&format!("shared: {is_shared}"), Duration::from_secs(12), time);
     }
+}
+
+#[test]
+fn a_mount_after_a_power_cut_does_not_wait_for_its_predecessor() {
+    for is_shared in [false, true] {
+        assert_within(&format!("shared: {is_shared}"), Duration::from_secs(4), |seed| remount_time(seed, is_shared));
+    }
+}
+
+#[test]
+fn an_original_that_its_clone_has_fenced_resumes() {
+    assert_within("its return", Duration::from_secs(10), return_time_beside_clone);
 }
 
 /// The bound allows for a split vote, and is shorter than a lease.

@@ -5,6 +5,7 @@ use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{InjectedBugs, ServerId};
 use holdfast_wire::async_ops::ASYNC_OPS_MAX;
 use holdfast_wire::metadata::ClientRecord;
+use holdfast_wire::predecessor::Predecessor;
 use std::time::Duration;
 
 /// Settings of one mount.
@@ -18,6 +19,8 @@ pub struct Config {
     pub read_only: bool,
     /// Drawn at random for this mount, so that a repeated `OpenSession` finds the first one.
     pub nonce: u128,
+    /// The dead mounts of this volume on this host. Their sessions are ended at the start.
+    pub predecessors: Vec<Predecessor>,
     /// Metadata servers; at least one.
     pub servers: Vec<ServerId>,
     /// `None`: calls wait for the cluster for ever (`hard`). Otherwise they time out after this long (`soft`).
@@ -86,6 +89,7 @@ impl Config {
             client,
             read_only: false,
             nonce,
+            predecessors: Vec::new(),
             servers,
             soft: None,
             write_buffer_bytes: 256 * MIB,

@@ -32,6 +32,7 @@ mod overdue;
 mod overtaking;
 mod overwrites;
 mod pause;
+mod predecessors;
 mod prefetch;
 mod races;
 mod reconnect;

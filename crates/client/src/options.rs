@@ -7,6 +7,7 @@ use holdfast_client_core::recovery_journal::Change;
 use holdfast_client_core::{ClientError, Expired};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::metadata::ClientRecord;
+use holdfast_wire::predecessor::Predecessor;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -18,6 +19,8 @@ pub struct MountOptions {
     pub volume: String,
     /// The client's identity, as administrators see it.
     pub client: ClientRecord,
+    /// See [`crate::Config::predecessors`].
+    pub predecessors: Vec<Predecessor>,
     /// Refuse all changes.
     pub read_only: bool,
     /// Calls fail with `TimedOut` after waiting this long for the cluster. `None`: they wait forever.
@@ -76,6 +79,7 @@ impl MountOptions {
         Self {
             volume: volume.into(),
             client,
+            predecessors: Vec::new(),
             read_only: false,
             soft: None,
             write_buffer_bytes: None,

@@ -29,7 +29,7 @@ pub use files::{acl, allocation, async_ops, blocks, leased_query, lost_tail, nam
 pub use operations::{admin, events, health, hosts, launch, shards, traffic, upgrade};
 pub use schedules::{rival, run_error, schedule, scheduler, standby};
 pub use service::{compat, control, metadata, outside_writer, peer, permission, referral};
-pub use sessions::{end_reason, footprint, growth, guard, lease, lock, open, overwrites, replay};
+pub use sessions::{end_reason, footprint, growth, guard, lease, lock, open, overwrites, predecessor, replay};
 pub use storage::{
     audit, chunk, copy, disk_use, envelope, evidence, fences, group, inventory, loss, map, patch, quorum, service_terms,
 };

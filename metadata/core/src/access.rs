@@ -163,6 +163,14 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
                 Some(_) | None => Ok(()),
             }
         }
+        Request::EndPredecessor(predecessor) => {
+            door.session(session)?;
+            if from.owns(machine.credentials.owner(predecessor.session).map(|owner| owner.credential)) {
+                return Ok(());
+            }
+            // A denial would end the sender's session, and a host may well have changed its credential.
+            Err(MetadataError::Invalid { reason: "the session has ended, or is another credential's".into() })
+        }
         Request::ReleaseVolume { open, .. } => {
             door.keep_to_reading(session, open);
             door.session(session).map(drop)

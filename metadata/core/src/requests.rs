@@ -141,6 +141,7 @@ pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
         | Request::ListResumable
         | Request::AwaitRevocation { .. }
         | Request::EndSession { .. }
+        | Request::EndPredecessor(_)
         | Request::Detach
         | Request::Renew { .. }
         | Request::ReleaseVolume { .. }

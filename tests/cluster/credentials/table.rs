@@ -20,6 +20,7 @@ use holdfast_wire::metadata::{Heartbeat, Request};
 use holdfast_wire::moves::{MoveChange, MoveRequest};
 use holdfast_wire::namespace::{Mutation, Query};
 use holdfast_wire::permission::Roles;
+use holdfast_wire::predecessor::{Evidence, Predecessor};
 use holdfast_wire::resume::{Claim, Resume, UseReport};
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::{NewSnapshot, Seal, SnapshotRequest};
@@ -164,6 +165,7 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("apnmc", Request::Attach { volume: record.clone(), client: Default::default(), read_only: false }),
         ("apnmc", Request::ResumeV2(Box::new(resume.clone()), Box::default())),
         ("apnmc", Request::Resume(Box::new(resume))),
+        ("apnmc", Request::EndPredecessor(Predecessor { session: SessionId(1), pid: 0, evidence: Evidence::Exited })),
         ("apnmc", Request::Detach),
         ("apnmc", Request::Renew { seen: 0, wait: false, recalled: 0, unused: Vec::new() }),
         ("apnmc", Request::ReleaseVolume { event: 0, open: Vec::new() }),

@@ -20,6 +20,7 @@ use holdfast_types::{InjectedBugs, InodeId, Instant, Sequence, ServerId, Session
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome, Query};
+use holdfast_wire::predecessor::Predecessor;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ pub(super) struct Client {
     pub(super) mounts: u64,
     /// The number of its host. The storage node with this id runs there too, if there is one.
     pub(super) host: u64,
+    /// What its next mount finds in its host's records.
+    pub(super) predecessors: Vec<Predecessor>,
     /// A scenario's changes to the configuration of its mounts.
     pub(super) tune: fn(Config) -> Config,
 }
@@ -47,7 +50,7 @@ pub(super) struct Mount {
     call_next: u64,
     /// The script's calls in flight, each with its record index and waiting slot.
     pub(super) calls: BTreeMap<CallId, (usize, usize)>,
-    config: Config,
+    pub(super) config: Config,
     /// The recovery journal, which outlives the worker.
     memory: JournalRecords,
     /// Handles that applications hold.
@@ -168,6 +171,7 @@ impl Sim {
             read_ahead_bytes: 64 * KIB,
             request_bytes: 64 * KIB,
             writes_before_turn: 2,
+            predecessors: std::mem::take(&mut self.clients[at].predecessors),
             keeps_journal: self.prng.chance(3, 4),
             expires_kernel_cache: true,
             read_only: self.clients[at].script.is_read_only(),

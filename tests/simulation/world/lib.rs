@@ -65,7 +65,7 @@ mod upgrade;
 pub use bugs::{BUGS, Scenario, scenario_for};
 pub use life::catalogue::Issued;
 pub use probes::Probes;
-pub use run::bounds::{LostServer, TakeoverBy, failover_time, takeover_time};
+pub use run::bounds::{LostServer, TakeoverBy, failover_time, remount_time, return_time_beside_clone, takeover_time};
 pub use run::busy_hosts::{run_busy_hosts, run_rushes};
 pub use run::copies::run_copies;
 pub use run::crossing::run_crossing;
@@ -332,6 +332,7 @@ impl Sim {
             script: Script::new(Prng::new(seed).fork(500 + at), at as usize, &setup),
             mounts: 0,
             host: if setup.directed { 0 } else { Prng::new(seed).fork(600 + at).below(6) },
+            predecessors: Vec::new(),
             tune: std::convert::identity,
         });
         let clients = clients.collect();

@@ -70,6 +70,7 @@ fn of_session(
             if cx.metadata.cluster.on_map(update, is_subscription) {
                 if is_first {
                     data.files.touch_where(|file| !file.fresh.covers_all());
+                    session::end_predecessors(cx);
                 }
                 if given_up::last_loss(cx) != known_loss {
                     given_up::on_loss(cx, data, &mut writes.staging);
@@ -118,7 +119,7 @@ fn of_session(
             let unchanged = lease::listed_in(&answer).collect();
             revalidate::on_answer(cx, &mut data.files, &request, &unchanged, answer.applied, leased.as_ref());
         }
-        SessionPurpose::LocksRecorded | SessionPurpose::Flushed => {}
+        SessionPurpose::LocksRecorded | SessionPurpose::Flushed | SessionPurpose::EndPredecessor => {}
         SessionPurpose::AwaitGrowth => growth::on_answer(&mut cx.sink, &cx.leases, &data.files, growth, answer.result),
         SessionPurpose::Spent => super::throttle::on_answer(&mut cx.sink, throttle, &answer.result),
         SessionPurpose::Paused => pause::on_answer(

@@ -115,6 +115,7 @@ pub(crate) enum Purpose {
 pub(crate) enum SessionPurpose {
     Open,
     Attach,
+    EndPredecessor,
     Renew {
         hold: Duration,
     },
@@ -157,6 +158,7 @@ impl SessionPurpose {
             Self::Open
             | Self::Renew { .. }
             | Self::RecoveryRenew
+            | Self::EndPredecessor
             | Self::PollRecalls
             | Self::ReportUses
             | Self::Spent

@@ -81,6 +81,17 @@ pub(super) fn attach(cx: &mut Context) {
     cx.requester().session_request(request, SessionPurpose::Attach);
 }
 
+/// Asks to end the sessions of the host's dead mounts, once the feature level is known. A later session does not ask
+/// again, because each new leader would give a clone another chance to end its original.
+pub(super) fn end_predecessors(cx: &mut Context) {
+    let predecessors = std::mem::take(&mut cx.config.predecessors);
+    if cx.metadata.cluster.has(Feature::Predecessors) {
+        for predecessor in predecessors {
+            cx.requester().session_request(Request::EndPredecessor(predecessor), SessionPurpose::EndPredecessor);
+        }
+    }
+}
+
 pub(super) fn on_attached(cx: &mut Context, space: &mut Space, sent_at: Instant, answer: Answer) -> Result<(), End> {
     let response = answer.result.map_err(|error| End::Refused(EndReason::from(&error)))?;
     let unexpected = || End::refused("unexpected reply to Attach");

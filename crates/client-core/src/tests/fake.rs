@@ -416,6 +416,10 @@ impl Service {
         let is_map = matches!(envelope.request, Request::GetMap { .. });
         self.sequence = envelope.sequence;
         match &envelope.request {
+            request @ Request::EndPredecessor(_) => {
+                self.of_level_5.push(request.into());
+                return answer(0, Ok(Response::Done));
+            }
             Request::Query(query @ Query::Take { .. }) => self.of_level_5.push(query.into()),
             Request::Mutate(mutation @ (Mutation::ReserveAppend { .. } | Mutation::FenceStrictly)) => {
                 self.of_level_5.push(mutation.into());

@@ -14,6 +14,7 @@ pub(super) fn prepare(
     let transport = crate::transport::connect(cluster, Some(FOLLOWER_UNUSED_MAX)).map_err(MountError::Identity)?;
     let servers = cluster.metadata.iter().map(|m| m.server()).collect();
     let mut config = Config::new(options.volume.clone(), options.client.clone(), servers, random_u128());
+    config.predecessors.clone_from(&options.predecessors);
     config.read_only = options.read_only;
     config.soft = options.soft;
     config.write_buffer_bytes = options.write_buffer_bytes.unwrap_or(config.write_buffer_bytes);

@@ -232,6 +232,8 @@ pub enum Feature {
     TakingBack,
     /// Every storage node sends its heartbeats to all voters, so a follower may count their silence.
     OverheardHeartbeats,
+    /// A mount ends the session that a dead mount on its host has left.
+    Predecessors,
 }
 
 impl Feature {
@@ -323,6 +325,7 @@ impl Feature {
             Self::LateComparisons => (Level::V5, "adopting bytes after a restore"),
             Self::LostFileIndex => (Level::V5, "the index of lost files"),
             Self::OverheardHeartbeats => (Level::V5, "counting silence before an election"),
+            Self::Predecessors => (Level::V5, "replacing a dead mount at once"),
             Self::TakingBack => (Level::V5, "salvaging given-up data"),
             Self::TrackedOverwrites => (Level::V5, "tracking overwrites"),
             Self::MovesBesideBackups => (Level::V5, "finishing a move beside a backup"),

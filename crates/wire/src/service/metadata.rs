@@ -478,6 +478,11 @@ pub enum Request {
     // ---- protocol level 4, shard 0 ----
     /// A request about the hosts of `holdfast host`.
     Hosts(crate::hosts::HostRequest),
+
+    // ---- feature level 5, shard 1 ----
+    /// Ends an earlier session of the sender's host as for silence, if the evidence suffices. The sender's session need
+    /// not be attached yet. Answer: `Done`, also if the session stays.
+    EndPredecessor(crate::predecessor::Predecessor),
 }
 
 /// The request that creates a volume, in the oldest form that can express its placement.

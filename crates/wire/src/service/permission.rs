@@ -64,6 +64,7 @@ impl Request {
             | Self::Attach { .. }
             | Self::Resume(_)
             | Self::ResumeV2(..)
+            | Self::EndPredecessor(_)
             | Self::ReportUses(_)
             | Self::Detach
             | Self::Renew { .. }

@@ -59,6 +59,8 @@ pub enum Wanted {
     Change,
     /// To change anything, while it had `strict_fence`. Feature level 5.
     AnyChange,
+    /// To take its place, as the next mount on its host. Feature level 5.
+    Place,
 }
 
 impl EndReason {
@@ -94,6 +96,7 @@ impl fmt::Display for EndReason {
                 Wanted::Snapshot => "silent while another session wanted a snapshot",
                 Wanted::Change => "silent while another session wanted to change a file that it holds",
                 Wanted::AnyChange => "silent under strict_fence while another session changed the volume",
+                Wanted::Place => "silent while its host, or a clone of that, mounted the volume again",
             },
             Self::Denied(text) | Self::Other(text) => text,
         })

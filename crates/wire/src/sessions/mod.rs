@@ -9,4 +9,5 @@ pub mod lease;
 pub mod lock;
 pub mod open;
 pub mod overwrites;
+pub mod predecessor;
 pub mod replay;

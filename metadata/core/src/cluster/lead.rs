@@ -403,6 +403,7 @@ impl ClusterLead {
             | Request::AwaitRevocation { .. }
             | Request::EndSession { .. }
             | Request::RaiseGeneration { .. }
+            | Request::EndPredecessor(_)
             | Request::Detach
             | Request::Renew { .. }
             | Request::ReleaseVolume { .. }

@@ -39,6 +39,7 @@ mod opens;
 mod partitions;
 mod pauses;
 mod pools;
+mod predecessors;
 mod purges;
 mod raft;
 mod rates;

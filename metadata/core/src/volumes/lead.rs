@@ -164,6 +164,10 @@ impl VolumesLead {
                 }
                 Err(error) => cx.refuse(waiter.asker, error),
             },
+            Request::EndPredecessor(predecessor) => {
+                let result = self.waiting.end_predecessor(cx, session, predecessor);
+                cx.answer(waiter.asker, None, result.map(|()| Response::Done));
+            }
             Request::ReportUses(report) if is_watched(cx, session) => {
                 cx.propose(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
             }

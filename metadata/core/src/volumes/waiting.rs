@@ -9,7 +9,7 @@
 //! ```
 //! * A holder that renews is never fenced, however long it takes to release the lease.
 //! * A waiting request ends a silent session only while its own session is heard.
-//! * A new leader restarts every timer.
+//! * A new leader restarts every timer. Only a [predecessor](predecessors) ends before its timer has run out.
 //! * An event drives only its own volume, and a tick only the volumes that wait for something.
 //! * A silent session is parked. It loses nothing until another session needs what it holds, or a day has passed.
 //!   With `strict_fence`, any change of another session ends it.
@@ -17,6 +17,7 @@
 mod attaching;
 mod endings;
 mod overtaken;
+mod predecessors;
 mod unmatched;
 
 use super::context::VolumesContext;
@@ -35,7 +36,9 @@ use endings::Endings;
 use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{SessionId, VolumeId, check};
 use holdfast_wire::end_reason::{EndReason, Wanted};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::predecessor::Predecessor;
 use holdfast_wire::resume::Resume;
 use overtaken::Overtaken;
 use std::collections::{BTreeMap, BTreeSet};
@@ -184,6 +187,27 @@ impl Waiting {
     pub(super) fn attach_proposed(&mut self, cx: &mut VolumesContext<'_>, session: SessionId, outcome: Outcome) {
         self.due.extend(self.newcomers.volume_of(session));
         self.newcomers.attach_proposed(cx, &mut self.endings, session, outcome);
+    }
+
+    /// Ends the session that a dead mount on `by`'s host has left. The request must be repeated until that is
+    /// committed, so that a change of leaders does not lose it.
+    pub(super) fn end_predecessor(
+        &mut self,
+        cx: &VolumesContext<'_>,
+        by: SessionId,
+        predecessor: Predecessor,
+    ) -> Result<(), MetadataError> {
+        let again = |reason: &str| Err(MetadataError::Unavailable { reason: reason.into() });
+        cx.require_for_mount(Feature::Predecessors)?;
+        if !cx.liveness.is_leading() {
+            return again("the leader is new; try again");
+        }
+        if !predecessors::may_end(cx, by, predecessor) {
+            return Ok(());
+        }
+        self.takeovers.request_end(cx, predecessor.session, Some(by), cx.now);
+        self.endings.end_if_silent(predecessor.session, EndReason::Displaced(Wanted::Place));
+        again("the host's earlier session is being ended")
     }
 
     /// Records that an administrator asks for a session's end.

@@ -45,6 +45,7 @@ catalogue! {
         others: [
             OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew ReleaseVolume
             Query Mutate HeartbeatV2 Resume ResumeV2 ReportUses GetMapV2 BindSession Snapshot Schedule Move Loss Hosts
+            EndPredecessor
         ]
     }
     kind_of_snapshot(SnapshotRequest) {

@@ -8,10 +8,12 @@ use super::outage::name;
 use super::timing::{create_open, mount};
 use super::{Failure, Sim};
 use holdfast_client_core::{Call, Config, HandleId};
+use holdfast_journal::memory::Loss;
 use holdfast_sim::Actor;
-use holdfast_types::{InodeId, InstanceGeneration, ShardId};
+use holdfast_types::{InodeId, InstanceGeneration, SessionId, ShardId};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::NewNode;
+use holdfast_wire::predecessor::{Evidence, Predecessor};
 use std::time::Duration;
 
 /// Deadlines for a scenario, and for a write. Both are far above the bounds.
@@ -115,6 +117,71 @@ pub fn failover_time(seed: u64, lost: &[LostServer]) -> Result<Duration, Failure
         sim.must(WRITER, Call::SyncAll)?;
         Ok(sim.world.now().since(begun))
     })
+}
+
+/// The time from the return of power until the writer's host has mounted the volume again and synced a write.
+///
+/// # Errors
+/// [`Failure`]: a call failed or hung, or a check has failed.
+pub fn remount_time(seed: u64, is_shared: bool) -> Result<Duration, Failure> {
+    measure(seed, |sim| {
+        mount(sim, WRITER)?;
+        if is_shared {
+            mount(sim, BYSTANDER)?;
+        }
+        let (handle, inode) = create_open(sim, "held")?;
+        write_durably(sim, WRITER, (handle, inode))?;
+        sim.must(WRITER, Call::SyncAll)?;
+        inherit_record(sim)?;
+        let (servers, nodes) = (sim.servers.iter().map(|server| server.actor), sim.nodes.iter().map(|node| node.actor));
+        let all: Vec<Actor> = servers.chain(nodes).collect();
+        let writer = sim.clients[WRITER].actor;
+        all.iter().chain([&writer]).for_each(|actor| sim.crash_actor(*actor, Loss::Power));
+        sim.advance(Duration::from_secs(1))?;
+
+        let begun = sim.world.now();
+        all.iter().chain([&writer]).for_each(|actor| sim.restart_actor(*actor));
+        mount(sim, SUCCESSOR)?;
+        let handle = sim.open_file(SUCCESSOR, inode, true)?;
+        write_durably(sim, SUCCESSOR, (handle, inode))?;
+        Ok(sim.world.now().since(begun))
+    })
+}
+
+/// A clone of the writer's machine mounts the volume while the writer is cut off, under a leader that has not heard the
+/// writer. Returns the time from the writer's return until it has synced a write through its old descriptor.
+///
+/// # Errors
+/// [`Failure`]: the writer was not fenced or did not resume, or a check has failed.
+pub fn return_time_beside_clone(seed: u64) -> Result<Duration, Failure> {
+    measure(seed, |sim| {
+        mount(sim, WRITER)?;
+        let file = create_open(sim, "held")?;
+        write_durably(sim, WRITER, file)?;
+        sim.must(WRITER, Call::SyncAll)?;
+        let session = inherit_record(sim)?;
+        cut_off(sim, sim.clients[WRITER].actor);
+        cut_off(sim, actor_of(sim, LostServer::VolumeLeader).ok_or("no leader")?);
+        mount(sim, SUCCESSOR)?;
+        if !sim.was_ended(session) {
+            return Err("the clone has got the volume beside its original".into());
+        }
+
+        let begun = sim.world.now();
+        sim.world.network().unblock_all();
+        write_durably(sim, WRITER, file)?;
+        Ok(sim.world.now().since(begun))
+    })
+}
+
+/// Gives the successor the writer's record from another boot. Returns the writer's session.
+fn inherit_record(sim: &mut Sim) -> Result<SessionId, String> {
+    let session = sim.session_of(WRITER).ok_or("the writer has no session")?;
+    let pid = sim.clients[WRITER].mount.as_ref().ok_or("the writer has no mount")?.config.client.pid;
+    sim.clients[SUCCESSOR].predecessors = vec![Predecessor { session, pid, evidence: Evidence::Inherited }];
+    // It may end before its lease does.
+    sim.record.forced.insert(session);
+    Ok(session)
 }
 
 /// Runs a scenario that returns a time, heals the network, and runs the audit and all checks.

@@ -8,6 +8,8 @@
 //!
 //! A newcomer sends nothing while it waits, so it must ask again before a silent session is ended for it.
 //!
+//! A dead mount of the newcomer's own host ends sooner: see [`super::predecessors`].
+//!
 //! `apply` checks again, so mutual exclusion does not depend on this module.
 
 use super::endings::Endings;
