@@ -12,6 +12,7 @@ use crate::cluster::lead::ClusterLead;
 use crate::cluster::nodes::space::Space;
 use crate::cluster::servers::shard_choice;
 use crate::command::VolumesCommand;
+use crate::departure::Departure;
 use crate::disk_space::DiskSpace;
 use crate::error::Fail;
 use crate::forwards::{Forwards, ShardRequest};
@@ -74,6 +75,7 @@ pub struct MetadataCore {
     census: LostCensus,
     peers: Peers,
     handover: Handover,
+    departure: Option<Departure>,
     claims: Claims,
     room: DiskSpace,
     space: Space,
@@ -123,6 +125,7 @@ impl MetadataCore {
             census: LostCensus::default(),
             peers: Peers::default(),
             handover: Handover::default(),
+            departure: None,
             claims: Claims::default(),
             room: DiskSpace::default(),
             space: Space::default(),
@@ -166,7 +169,8 @@ impl MetadataCore {
             }
             Input::Leave => {
                 self.replies.leave();
-                self.hand_all_over();
+                self.departure.get_or_insert(Departure::begin(self.clock.ticks()));
+                self.depart();
             }
             Input::OldCallerSeeksLeader => self.claims.claim(&mut self.cluster, &self.volumes, self.clock.ticks()),
             Input::Paths { from, report } => self.cluster_lead.hear_paths(self.clock.ticks(), from, report),
@@ -464,9 +468,7 @@ impl MetadataCore {
         self.space.tick(&self.cluster.machine, self.cluster_lead.heard(), me, tick, &mut self.out);
         self.tick_monitor();
         self.handover.tick(&mut self.cluster, &mut self.volumes, tick);
-        if self.replies.is_leaving() {
-            self.hand_all_over();
-        }
+        self.depart();
         self.forwards.send_due(&self.cluster, tick, &mut self.out);
         self.deliver_locally();
     }
@@ -490,8 +492,12 @@ impl MetadataCore {
         }
     }
 
-    fn hand_all_over(&mut self) {
-        self.cluster.hand_over();
+    /// Hands over both shards, if this server is about to stop.
+    fn depart(&mut self) {
+        let Some(departure) = self.departure else { return };
+        if departure.is_due(self.clock.ticks(), self.cluster_lead.is_node_leaving(&self.cluster.machine)) {
+            self.cluster.hand_over();
+        }
         self.volumes.hand_over();
     }
 

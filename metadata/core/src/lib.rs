@@ -28,6 +28,7 @@ mod command;
 pub mod compat;
 mod contents;
 mod core;
+mod departure;
 mod disk_space;
 mod error;
 mod forwards;

@@ -104,11 +104,6 @@ impl Replies {
         self.leaving = true;
     }
 
-    /// Whether the server is about to stop.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.leaving
-    }
-
     /// Takes the requests that wait for the successor to be known.
     pub(crate) fn take_redirects(&mut self) -> Vec<(Asker, ShardId)> {
         std::mem::take(&mut self.to_redirect)

@@ -33,8 +33,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How long a planned stop waits for other servers to take over leadership.
-const LEAVE: Duration = Duration::from_millis(500);
+/// How long a planned stop waits for other servers to take over leadership. The transfer of shard 0 may begin only
+/// after 250 ms.
+const LEAVE: Duration = Duration::from_millis(750);
 /// How long a restarting server retries opening its directory, and the pause between attempts.
 const OPEN_AGAIN: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_secs(1);

@@ -523,8 +523,15 @@ impl Node {
     async fn leave(&self, config: &Config) {
         self.shared_status.leaving.store(true, Ordering::Relaxed);
         self.shared_status.news.notify_one();
-        let node = config.node_id();
-        if let Err(error) = self.control.ask(Request::LeaveViews { node }, LEAVE_HEARD, LEAVE_HEARD).await {
+        let ask = || self.control.ask(Request::LeaveViews { node: config.node_id() }, LEAVE_HEARD, LEAVE_HEARD);
+        let begun = tokio::time::Instant::now();
+        let mut result = ask().await;
+        // A leader refuses commands while it hands over.
+        while result.is_err() && begun.elapsed() < LEAVE_HEARD / 2 {
+            tokio::time::sleep(TICK).await;
+            result = ask().await;
+        }
+        if let Err(error) = result {
             return tracing::info!(%error, "stopping without leaving the views");
         }
         let mut shared = self.shared_status.shared_views.subscribe();

@@ -179,6 +179,11 @@ impl ClusterLead {
         self.nodes.heard()
     }
 
+    /// Whether a storage node that is about to stop is still in a view.
+    pub(crate) fn is_node_leaving(&self, machine: &Cluster) -> bool {
+        self.nodes.is_any_leaving(machine)
+    }
+
     /// The rebuild's progress, up to a second old. `None` if this server does not lead.
     pub(crate) fn rebuild_status(&self) -> Option<RebuildStatus> {
         self.nodes.rebuild_status()

@@ -63,6 +63,27 @@ fn leaving_leader_hands_over_without_an_election_timeout() {
 }
 
 #[test]
+fn leaving_leader_first_lets_a_storage_node_leave_its_views() {
+    let mut world = World::formed(3, 3);
+    let leader = world.leader(ShardId::CLUSTER).unwrap();
+    let node = holdfast_types::NodeId(2);
+    world.step(leader, Input::Leave);
+    world.run(1);
+    let request = holdfast_wire::metadata::Request::LeaveViews { node };
+    let request = super::envelope(ShardId::CLUSTER, holdfast_types::SessionId::NONE, request);
+    let leaving = world.ask_as(leader, Caller::Storage(node), request);
+    // The command is still uncommitted when the wait for a notice ends.
+    world.tick_servers();
+    world.tick_servers();
+    world.deliver();
+    assert!(world.answer(leaving).expect("answered").result.is_ok());
+    assert_eq!(world.leader(ShardId::CLUSTER), Some(leader));
+    world.run(1);
+    assert!(world.leader(ShardId::CLUSTER).is_some_and(|next| next != leader));
+    assert!(world.map().views.iter().all(|view| view.members().all(|member| member.node != node)));
+}
+
+#[test]
 fn a_leader_whose_port_is_closed_is_replaced_before_the_election_timeout() {
     for reversed in [false, true] {
         let mut world = World::formed(3, 3);

@@ -161,6 +161,12 @@ impl Nodes {
         views_without(&cx.replica.machine, node)
     }
 
+    /// Whether a node that is about to stop is still in a view.
+    pub(super) fn is_any_leaving(&self, machine: &Cluster) -> bool {
+        let mut heard = self.heard().into_iter().flatten();
+        heard.any(|(node, heard)| heard.is_leaving() && !views_without(machine, *node).is_empty())
+    }
+
     /// Counts silence, slowness and absence.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         if !self.is_leading() {
