@@ -2,7 +2,8 @@
 //!
 //! * No call may fail except in a power cut, nothing acknowledged may be lost, and the cluster must become healthy after
 //!   each fault without a command.
-//! * The first half draws every fault for every host, and gives the stalls.
+//! * The first half draws every fault for every host, and gives the stalls. Each round begins with an interval without a
+//!   fault, which gives the noise.
 //! * The second half ends no process of the mounts or of one host, and gives their growth. Its stalls are not counted,
 //!   because the leaders gather on that host.
 
@@ -70,6 +71,9 @@ impl Soak {
         println!("faults until about {} UTC", clock_after(self.time));
         let mut round = Vec::new();
         while !budget.has_every_fault() || begun.elapsed() < self.time / 2 {
+            if round.is_empty() {
+                budget.add_noise(&site.rest());
+            }
             let (fault, host) = (next(&mut round, &mut prng), prng.between(1, HOSTS));
             budget.add(fault, &site.suffer(fault, host)?);
         }
@@ -94,6 +98,11 @@ fn next(round: &mut Vec<Fault>, prng: &mut Prng) -> Fault {
         prng.shuffle(round);
     }
     round.pop().expect("a round has faults")
+}
+
+fn listed(stalls: &[(&'static str, Duration)]) -> String {
+    let said: Vec<_> = stalls.iter().map(|(name, stall)| format!("{name} {:.2} s", stall.as_secs_f64())).collect();
+    said.join(", ")
 }
 
 impl Site {
@@ -127,9 +136,17 @@ impl Site {
         let healthy = begun.elapsed();
         std::thread::sleep(EVERY.saturating_sub(healthy));
         let stalls = self.work.stalls();
-        let said: Vec<_> = stalls.iter().map(|(name, stall)| format!("{name} {:.2} s", stall.as_secs_f64())).collect();
-        println!("{}: {}; healthy after {} s", fault.on(host), said.join(", "), healthy.as_secs());
+        println!("{}: {}; healthy after {} s", fault.on(host), listed(&stalls), healthy.as_secs());
         Ok(stalls)
+    }
+
+    /// Lets a fault's turn pass without one. Returns each worker's stall in that time.
+    fn rest(&self) -> Vec<(&'static str, Duration)> {
+        self.work.forget_stalls();
+        std::thread::sleep(EVERY);
+        let stalls = self.work.stalls();
+        println!("no fault: {}", listed(&stalls));
+        stalls
     }
 
     /// The final verification. Returns the workers' step counts.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Gaps from this length on add up, because one fault may stall a worker when it begins and again when it ends.
-const NOTICEABLE: Duration = Duration::from_millis(250);
+pub(super) const NOTICEABLE: Duration = Duration::from_millis(250);
 
 /// The gaps between one worker's steps since some moment.
 #[derive(Clone, Copy, Debug)]
