@@ -80,7 +80,7 @@ pub async fn report(home: &Home, record: &Record, services: &Services<'_>) -> Re
     }
     let disks = servers::configured_disks(home, record)?;
     if let Some(disk) = disks.first().filter(|_| disks.iter().all(|disk| servers::is_awaited(disk))) {
-        let disk = quote(&servers::as_given(record, disk)).to_string();
+        let disk = quote(servers::as_given(record, disk)).to_string();
         let update = host_command(home.directory(), &format!("update --disk {disk}"));
         eprintln!(
             "Not ready yet: storage node {node} waits for {disk}. Mount that disk, or accept the empty one: {update}"

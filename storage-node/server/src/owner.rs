@@ -29,7 +29,7 @@ use holdfast_wire::rate_cap::VolumesInUse;
 use parking_lot::Mutex;
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
 /// Approximate limit on the inputs of one slice that one caller handles. They take less time than a sync.

@@ -206,7 +206,7 @@ impl History<'_> {
                 self.write(at, handle, 0)?;
             }
             1 | 2 => {
-                // A restore cannot see a cut within the last used block of a file with holes (docs/guide/backup.md).
+                // A restore cannot see a cut within the last used block of a file with holes (docs/reference/backup.md).
                 let unit = if self.file(volume, inode).has_holes { BLOCK_BYTES } else { 1 };
                 self.truncate(at, within / unit * unit)?;
             }
