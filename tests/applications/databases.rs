@@ -81,7 +81,7 @@ fn postgresql_passes_pgbench_and_its_checks() {
 /// remove it when it is in their way. Here the open policy keeps the servers apart.
 ///
 /// The policy covers only open files, and PostgreSQL keeps none open that a second server needs before it writes. The
-/// first host therefore holds the control file open, as docs/guide/mounting.md advises.
+/// first host therefore holds the control file open, as docs/guide/sharing.md advises.
 #[test]
 fn a_second_postgresql_is_refused_without_its_lock_file() {
     if !can_mount("a_second_postgresql_is_refused_without_its_lock_file", &PROGRAMS) {

@@ -233,7 +233,7 @@ class JobProcess(Process):
         whole = "".join(f"{earlier}\n" for earlier in seen.get(cell, [])).encode("latin-1") + line
         if kind == "mapped":
             self._store(self._mapping(path), whole[:MAPPED_BYTES])
-            # docs/guide/mounting.md asks for this, because the lock is on another file.
+            # docs/guide/sharing.md asks for this, because the lock is on another file.
             linux.msync(self._mapping(path), MAPPED_BYTES)
             return
         target, how, data = {
