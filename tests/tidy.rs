@@ -413,12 +413,11 @@ fn tests_of_promise(page: &str, number: u32) -> Vec<&str> {
 
 #[test]
 fn each_promise_names_a_test() {
-    let page = std::fs::read_to_string(repository().join("docs/reference/semantics.md"))
-        .expect("docs/reference/semantics.md is there");
+    let page = std::fs::read_to_string(repository().join("docs/design/promises.md")).expect("it exists");
     let untested = (1..=10).filter(|number| tests_of_promise(&page, *number).is_empty());
     report(
         &untested
-            .map(|number| format!("docs/reference/semantics.md: list a test under `### P{number}`"))
+            .map(|number| format!("docs/design/promises.md: list a test under `### P{number}`"))
             .collect::<Vec<_>>(),
     );
 }
@@ -426,7 +425,7 @@ fn each_promise_names_a_test() {
 #[test]
 fn the_first_tier_tests_each_promise_and_plugin_with_real_processes() {
     let read = |path| std::fs::read_to_string(repository().join(path)).expect("it exists");
-    let (schedule, promises) = (read(".config/nextest.toml"), read("docs/reference/semantics.md"));
+    let (schedule, promises) = (read(".config/nextest.toml"), read("docs/design/promises.md"));
     // nextest ignores a name that matches nothing, so a renamed test would leave the tier unnoticed.
     let locate = |test: &str| {
         let (module, name) = test.split_once("::").unwrap_or(("main", test));
@@ -469,17 +468,21 @@ fn rows_with_tests(page: &str) -> Vec<(String, Vec<String>)> {
 
 #[test]
 fn each_posix_difference_names_a_test() {
-    let page = std::fs::read_to_string(repository().join("docs/reference/posix.md"))
-        .expect("docs/reference/posix.md is there");
+    let read = |path| std::fs::read_to_string(repository().join(path)).expect("it exists");
+    let (page, differences) = (read("docs/design/promises.md"), read("docs/reference/posix.md"));
     let rows = rows_with_tests(&page);
     assert!(rows.len() > 20, "the table is read: {rows:?}");
     let lines = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| ---")).count();
     let headers = page.matches("\n| --- ").count();
     assert_eq!(rows.len() + headers, lines, "each row has three cells");
+    let first_cells = differences.lines().filter_map(|line| line.strip_prefix("| ")?.split(' ').next());
+    let listed: Vec<&str> = first_cells.filter(|cell| !matches!(*cell, "row" | "---")).collect();
+    let tested: Vec<&str> = rows.iter().map(|(row, _)| row.as_str()).collect();
+    assert_eq!(listed, tested, "docs/design/promises.md has one row for each row of docs/reference/posix.md");
     let mut offences = Vec::new();
     for (difference, tests) in rows {
         if tests.is_empty() {
-            offences.push(format!("docs/reference/posix.md: name the test that shows this: {difference}"));
+            offences.push(format!("docs/design/promises.md: name the test that shows this: {difference}"));
         }
     }
     report(&offences);

@@ -1,4 +1,4 @@
-"""The differences from ext4 that the tester allows. Each function is one rule, which one row of docs/reference/posix.md names.
+"""The differences from ext4 that the tester allows. Each function is one rule, which one row of docs/design/promises.md names.
 
 A new rule needs evidence from the kernel's source that FUSE gives the mount no way to behave as ext4 does, or a promise
 of docs/reference/semantics.md that demands the difference. No other file may skip, prepare or repeat a call for the mount's sake.

@@ -129,7 +129,7 @@ fn every_call_matches_ext4_on_two_hosts() {
 #[test]
 fn each_rule_of_the_oracle_is_one_documented_difference() {
     let read = |path: &str| std::fs::read_to_string(repository().join(path)).expect("readable");
-    let (rules, page) = (read("tests/oracle/rules.py"), read("docs/reference/posix.md"));
+    let (rules, page) = (read("tests/oracle/rules.py"), read("docs/design/promises.md"));
     let defined = rules.lines().filter_map(|line| Some(line.strip_prefix("def ")?.split_once('(')?.0));
     let expected: BTreeMap<&str, u32> = defined.filter(|name| !name.starts_with('_')).map(|name| (name, 1)).collect();
     assert!(!expected.is_empty(), "the rules are read");
@@ -142,5 +142,5 @@ fn each_rule_of_the_oracle_is_one_documented_difference() {
             *rows_by_rule.entry(name).or_default() += 1;
         }
     }
-    assert_eq!(rows_by_rule, expected, "exactly one row of docs/reference/posix.md names each rule");
+    assert_eq!(rows_by_rule, expected, "exactly one row of docs/design/promises.md names each rule");
 }

@@ -98,7 +98,7 @@ mod tests {
     fn each_test_that_is_left_to_long_exists_and_is_not_that_of_a_promise() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
-        let promises = read("docs/reference/semantics.md");
+        let promises = read("docs/design/promises.md");
         for name in ONLY_LONG {
             let (module, test) = name.split_once("::").unwrap_or(("main", name));
             let has_it = |suite: &&str| read(&format!("tests/{suite}/{module}.rs")).contains(&format!("fn {test}"));
