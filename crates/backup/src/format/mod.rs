@@ -1,4 +1,4 @@
-//! The format of a repository, which `docs/reference/formats.md` describes. Nothing here does I/O.
+//! The format of a repository, which `docs/design/formats.md` describes. Nothing here does I/O.
 //!
 //! The serialized types are frozen, and `fixtures/` holds samples. A change needs a new format number.
 
