@@ -7,7 +7,7 @@
 
 name: holdfast
 
-# Docker forbids io_uring unless told otherwise (docs/operations/servers.md): storage nodes then use threads.
+# Docker forbids io_uring unless told otherwise (docs/reference/hosts.md): storage nodes then use threads.
 x-server: &server
   image: holdfast
   restart: always
