@@ -1,6 +1,6 @@
 //! The memory of every command on many files. It is measured in a process that does nothing else.
 //!
-//! `docs/design/benchmarks.md` has the command that runs it with ten million files.
+//! `benches/README.md` has the command that runs it with ten million files.
 
 use super::model::{ROOT, name};
 use crate::bucket::Bucket;

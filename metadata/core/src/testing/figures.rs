@@ -1,4 +1,4 @@
-//! Prints the figures of the tests at scale (docs/design/benchmarks.md). The CI page shows those of the long runs.
+//! Prints the figures of the tests at scale (benches/README.md). The CI page shows those of the long runs.
 
 use std::io::Write as _;
 

@@ -1,5 +1,5 @@
 //! What one volume's load does to another's, in simulated time. With `--nocapture`, the tests print their figures: see
-//! docs/design/benchmarks.md.
+//! benches/README.md.
 
 mod bench;
 mod load;

@@ -1,4 +1,4 @@
-//! The hard scenarios of docs/design/testing.md that need only storage nodes, and a few more.
+//! Hard scenarios that need only storage nodes.
 
 use super::client::Outgoing;
 use super::world::World;
