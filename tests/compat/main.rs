@@ -14,6 +14,7 @@ mod losses;
 mod moved_servers;
 mod moves;
 mod overwrites;
+mod places;
 mod predecessors;
 mod releases;
 mod revalidation;
