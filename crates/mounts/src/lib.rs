@@ -18,8 +18,8 @@ pub use cgroup::{Cgroup, JoinError};
 pub use failure::MountFailure;
 pub use process::{is_served, proc_field, read_proc, sees_all_processes, supervisors, terminate};
 pub use table::{
-    BLOCK_TYPE, Mounted, TYPE, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of,
-    refusal_of_data, seen_through, volume_beneath,
+    BLOCK_TYPE, Mounted, SOURCE_PREFIX, TYPE, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in,
+    place_at, place_of, refusal_of_data, seen_through, volume_beneath,
 };
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
@@ -28,8 +28,6 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// The prefix of a mount's source.
-pub const SOURCE_PREFIX: &str = "holdfast:";
 /// How long [`is_dead`] waits for a mount to respond.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 

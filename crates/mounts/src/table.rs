@@ -10,6 +10,8 @@ pub const TYPE: &str = "fuse.holdfast";
 /// The type of a Holdfast mount over a loop device, on which `sync` and `umount` wait for unflushed writes.
 /// [`Mounted::is_holdfast`] accepts both types.
 pub const BLOCK_TYPE: &str = "fuseblk.holdfast";
+/// The prefix of a mount's source.
+pub const SOURCE_PREFIX: &str = "holdfast:";
 
 /// One entry of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +92,7 @@ pub fn volume_beneath(directory: &Path) -> Option<String> {
         let real = path.ancestors().find_map(|path| path.canonicalize().ok())?;
         let (there, _) = seen_through(&table, &real)?;
         if there.is_holdfast() {
-            return Some(there.source.strip_prefix(crate::SOURCE_PREFIX).unwrap_or(&there.source).to_owned());
+            return Some(there.source.strip_prefix(SOURCE_PREFIX).unwrap_or(&there.source).to_owned());
         }
         let image = std::fs::read_to_string(format!("/sys/dev/block/{}/loop/backing_file", there.device)).ok()?;
         path = image.trim_end_matches('\n').into();

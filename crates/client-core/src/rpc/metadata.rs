@@ -327,9 +327,10 @@ impl<T: Tag> MetadataRpc<T> {
         result: Result<Answer, Failure>,
         is_urgent: impl Fn(&T) -> bool,
     ) -> Result<Option<(MetadataRequest<T>, Answer)>, End> {
-        if let Some(check) = self.checks.iter_mut().find(|check| check.has(ticket)) {
-            if let Some(leader) = check.on_answer(sink, ticket, result) {
-                let shard = check.shard();
+        if let Some(at) = self.checks.iter().position(|check| check.has(ticket)) {
+            let shard = self.checks[at].shard();
+            result.iter().for_each(|answer| self.note_progress(shard, answer));
+            if let Some(leader) = self.checks[at].on_answer(sink, ticket, result) {
                 self.on_leader(sink, shard, leader, is_urgent);
             }
             return Ok(None);
@@ -365,11 +366,7 @@ impl<T: Tag> MetadataRpc<T> {
                 if std::mem::take(&mut self.is_unreachable) {
                     sink.notify(Notice::Reachable { reachable: true, detail: format!("metadata server {}", server.0) });
                 }
-                // Any other refusal may come from a server of another shard.
-                if shard != ShardId::CLUSTER && matches!(answer.result, Ok(_) | Err(MetadataError::Namespace(_))) {
-                    self.seen_term = self.seen_term.max(answer.term);
-                    self.seen_index = self.seen_index.max(answer.applied);
-                }
+                self.note_progress(shard, &answer);
                 let done = self.finish(sink, number, answer)?;
                 let in_flight = |number| self.requests.get(&number).map(|pending| pending.sent.is_some());
                 for next in self.retries.on_answer(sink.now(), Service::Shard(shard), number, in_flight) {
@@ -379,6 +376,15 @@ impl<T: Tag> MetadataRpc<T> {
             }
         }
         Ok(None)
+    }
+
+    /// Records how far the volume's shard has come.
+    fn note_progress(&mut self, shard: ShardId, answer: &Answer) {
+        // Any other refusal may come from a server of another shard.
+        if shard != ShardId::CLUSTER && matches!(answer.result, Ok(_) | Err(MetadataError::Namespace(_))) {
+            self.seen_term = self.seen_term.max(answer.term);
+            self.seen_index = self.seen_index.max(answer.applied);
+        }
     }
 
     fn finish(

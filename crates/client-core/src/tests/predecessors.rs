@@ -18,7 +18,7 @@ fn each_predecessor_is_named_once_and_only_to_servers_that_know_the_request() {
         let mut world = World::with(1, Config { predecessors: predecessors.into(), ..config() }, service);
         world.mount();
         world.run_for(Duration::from_secs(1));
-        assert_eq!(world.service.of_level_5, vec!["EndPredecessor"; requests]);
+        assert_eq!(world.service.of_level_5, vec!["end_predecessor"; requests]);
         assert_eq!(world.core.state().cx.config.predecessors, [], "a resume keeps the configuration");
     }
 }
