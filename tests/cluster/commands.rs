@@ -194,7 +194,6 @@ fn short_and_long_forms_agree_and_a_slip_is_accepted_with_a_warning() {
         ("admin volume limit main --bytes 0", "bytes=0 ", Some("none")),
         ("volume limit main --inodes 0", "inodes=0 ", Some("none")),
         ("volume limit main --write-rate 100Mb/s", "write_rate=100000000 ", Some("12.5MB/s")),
-        ("volume create small --size 500", "created", Some("500 bytes")),
         ("volume retention 7", "7 s", Some("7d")),
         ("volume limit main --size 20G --inodes 1M --read-rate 100MB/s", "inodes=1000000 ", None),
         ("volume retention 7s", "7 s", None),
@@ -206,6 +205,8 @@ fn short_and_long_forms_agree_and_a_slip_is_accepted_with_a_warning() {
         assert_eq!(said.stderr.matches("warning").count(), usize::from(warning.is_some()), "{line}: {said:?}");
         assert!(warning.is_none_or(|text| said.stderr.contains(text)), "{line}: {said:?}");
     }
+    let said = typed_at(&lab, "volume create small --size 500");
+    assert!(said.success && ["500 bytes", "one replica"].iter().all(|text| said.stderr.contains(text)), "{said:?}");
     // The warning comes first, so these need no cluster.
     for (line, advice) in [
         ("admin credential create ci --out ci --expires 90", "90d"),

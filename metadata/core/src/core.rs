@@ -211,6 +211,9 @@ impl MetadataCore {
             Input::ChunkDone { job, result } => self.on_volumes(|lead, cx| lead.chunk_done(cx, job, result)),
         }
         self.run();
+        if self.space.lacks_deletion(&self.cluster.machine) {
+            self.sum_deleted();
+        }
         self.resume_postponed();
         for (asker, shard) in self.replies.take_redirects() {
             self.refuse(asker, shard, MetadataError::NotLeader { hint: self.other_leader(shard) });
@@ -463,7 +466,7 @@ impl MetadataCore {
             self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
         }
         if tick.is_multiple_of(DELETED_TICKS) {
-            self.space.set_deleted(monitor::deleted_replicas(&self.cluster.machine, self.facts()));
+            self.sum_deleted();
         }
         self.space.tick(&self.cluster.machine, self.cluster_lead.heard(), me, tick, &mut self.out);
         self.tick_monitor();
@@ -490,6 +493,11 @@ impl MetadataCore {
             let sources = Sources { cluster: &self.cluster, shards, room: &self.room, clock: self.clock };
             self.monitor.look(seen, sources, &mut self.out);
         }
+    }
+
+    fn sum_deleted(&mut self) {
+        let bytes = monitor::deleted_replicas(&self.cluster.machine, self.facts());
+        self.space.set_deleted(&self.cluster.machine, bytes);
     }
 
     /// Hands over both shards, if this server is about to stop.

@@ -207,13 +207,13 @@ fn judged(mut sim: Sim, run: impl FnOnce(&mut Sim) -> Result<(), String>) -> Res
     });
     let trace = sim.world.trace().hash();
     let tail = if sim.careful { sim.world.trace().to_string() } else { String::new() };
+    if requested_trace().is_some() {
+        eprintln!("{tail}");
+    }
     match result {
         Ok(()) => Ok(Outcome { totals: sim.totals, trace, probes }),
         Err(reason) => {
             let reason = format!("[{:?} at {} in {:?}] {reason}", sim.setup.flavour, sim.world.now(), sim.phase);
-            if requested_trace().is_some() {
-                eprintln!("{tail}");
-            }
             Err(Failure { reason, tail })
         }
     }

@@ -130,6 +130,21 @@ fn retention_counts_elapsed_time_through_elections_restarts_and_clock_jumps() {
 }
 
 #[test]
+fn the_space_of_a_deleted_volume_counts_as_free_at_once() {
+    let mut world = World::formed(3, 3);
+    world.storage.get_mut(&2).unwrap().free = RESERVE + 2 * GIB;
+    world.run(2 * SECOND);
+    for deleted in 1..=5 {
+        fill_and_delete(&mut world, GIB);
+        create(&mut world, &[]);
+        let (session, _) = world.attach();
+        let Ok(Outcome::Usage(usage)) = world.query(session, Query::StatVolume) else { panic!("no usage") };
+        assert_eq!(usage.bytes_available, (2 + deleted) * GIB);
+        world.call(ShardId::VOLUMES, session, Request::Detach).unwrap();
+    }
+}
+
+#[test]
 fn a_filling_pool_purges_the_oldest_volumes_with_data_and_no_more() {
     let mut world = World::formed(3, 3);
     for bytes in [0, GIB / 2, 30 * GIB, 30 * GIB, 30 * GIB] {

@@ -113,6 +113,8 @@ fn append_at_once(sim: &mut Sim) -> Result<(), String> {
 /// [`Failure`]: a kernel lacked a size, a call failed or took too long, or a check has failed.
 pub fn run_turns(seed: u64) -> Result<Outcome, Failure> {
     run_told(seed, OVER_BY, |sim| {
+        // A worker that is replaced during the stall would still be looking for the leader at its end.
+        sim.setup.kills_workers = false;
         sim.clients[1].tune = |config| Config { keeps_journal: true, ..config };
         (0..2).try_for_each(|host| mount(sim, host))?;
         let (first, inode) = create_open(sim, "f")?;

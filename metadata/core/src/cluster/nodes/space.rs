@@ -41,6 +41,8 @@ pub(crate) struct Space {
     measured: RefCell<Vec<(GroupRange, Option<PoolSpace>)>>,
     /// The bytes in all replicas of each pool's deleted volumes.
     deleted: BTreeMap<PoolId, u64>,
+    /// The number of deleted volumes in that sum.
+    deleted_volumes: usize,
 }
 
 impl Space {
@@ -54,8 +56,14 @@ impl Space {
     }
 
     /// Stores the bytes in all replicas of each pool's deleted volumes.
-    pub(crate) fn set_deleted(&mut self, bytes: BTreeMap<PoolId, u64>) {
+    pub(crate) fn set_deleted(&mut self, machine: &Cluster, bytes: BTreeMap<PoolId, u64>) {
         self.deleted = bytes;
+        self.deleted_volumes = machine.deleted.rows().len();
+    }
+
+    /// Whether a volume was deleted since then. Its space must count at once, or the next `fallocate` would fail.
+    pub(crate) fn lacks_deletion(&self, machine: &Cluster) -> bool {
+        machine.deleted.rows().len() > self.deleted_volumes
     }
 
     /// Stores the value sent by shard 0's leader.
