@@ -399,12 +399,13 @@ fn a_silent_idle_primary_stalls_a_writer_only_until_a_prompted_member_reports_it
     assert_within("IdlePrimary", Duration::from_millis(1200), |seed| failover_time(seed, &[LostServer::IdlePrimary]));
 }
 
-/// The election, the eviction and the mount's search for the map overlap.
+/// The election, the eviction and the mount's search for the map overlap. A first overwrite takes longest: it needs a
+/// commit, and thus the election, before it can find its primary silent.
 #[test]
 fn a_silent_host_with_the_leader_stalls_a_writer_little_longer_than_an_election() {
     for node in [LostServer::BusyPrimary, LostServer::IdlePrimary, LostServer::Secondary] {
         let time = |seed| failover_time(seed, &[LostServer::ClusterLeader, node]);
-        assert_within(&format!("ClusterLeader and {node:?}"), Duration::from_millis(1500), time);
+        assert_within(&format!("ClusterLeader and {node:?}"), Duration::from_secs(2), time);
     }
 }
 

@@ -36,11 +36,16 @@ pub(crate) fn run_write_in_old_epoch(seed: u64, bug: Option<InjectedBug>) -> Res
 /// evicted. The `unaware` get no map after the one with the fence.
 fn write_after_eviction(sim: &mut Sim, unaware: Vec<Actor>) -> Result<(), String> {
     let primary_of = |sim: &Sim| sim.leaders_map().and_then(|map| map.view(GROUP).map(|view| view.primary.node));
+    // A new worker would send nothing without a leader.
+    sim.setup.kills_workers = false;
     mount(sim, ZOMBIE)?;
     let file = create_in_group(sim, ZOMBIE)?;
-    let first = sim.record.calls.len();
-    sim.write_at_once(ZOMBIE, file, 0..1);
-    sim.answers(first..first + 2, WITHIN)?;
+    // Nor would the first overwrite, which needs a commit.
+    for _ in 0..2 {
+        let first = sim.record.calls.len();
+        sim.write_at_once(ZOMBIE, file, 0..1);
+        sim.answers(first..first + 2, WITHIN)?;
+    }
 
     let primary = primary_of(sim).ok_or("the pool is not formed")?;
     let session = sim.session_of(ZOMBIE).ok_or("the mount has no session")?;
