@@ -67,7 +67,7 @@ async fn check(process: &mut Process, directory: InodeId, history: &History, los
             Err(stop) => return Err(Stop::Wrong(format!("{when}, the tree cannot be read: {stop:?}"))),
         };
         if let Some(tree) = tree.as_ref().filter(|_| previous.as_ref() == Some(&tree)) {
-            let lost = verdict::judge(history, tree, since, loss, process.round.stage.get() == Stage::Auditing);
+            let lost = verdict::judge(history, tree, since, loss, &process.round);
             let lost = lost.map_err(|faults| Stop::Wrong(format!("{when}:{faults}\n")))?;
             process.round.trees_behind.set(process.round.trees_behind.get() + u64::from(lost > 0));
             return Ok(());

@@ -73,6 +73,8 @@ pub(crate) struct Round {
     /// The simulated time.
     pub(crate) now: Cell<Duration>,
     pub(crate) hosts: [Host; AUDITOR + 1],
+    /// The nanoseconds by which new leaders have set the clock for file times back. The servers' clocks differ by much.
+    pub(crate) clock_set_back: Cell<i128>,
     /// The hosts that take part. The first always suffers the outage.
     pub(crate) cast: Vec<usize>,
     /// Only the first host has the volume mounted when its programs start.

@@ -33,11 +33,13 @@ enum Wait {
 pub(crate) struct Runner {
     round: Rc<Round>,
     tasks: Vec<(Task, Wait)>,
+    /// The last server that has led the volume's shard.
+    leader: Option<usize>,
 }
 
 impl Runner {
     pub(crate) fn new(round: Rc<Round>) -> Self {
-        Self { round, tasks: Vec::new() }
+        Self { round, tasks: Vec::new(), leader: None }
     }
 
     pub(crate) fn spawn(
@@ -92,6 +94,7 @@ impl Runner {
         loop {
             self.round.now.set(sim.world.now().since(WorldTime(0)));
             self.follow_fences(sim);
+            self.follow_leader(sim);
             while self.poll(sim)? {}
             sim.failure.take().map_or(Ok(()), Err)?;
             let now = sim.world.now();
@@ -109,6 +112,14 @@ impl Runner {
                 }
                 None => sim.check_beliefs()?,
             }
+        }
+    }
+
+    fn follow_leader(&mut self, sim: &Sim) {
+        let Some(new) = sim.leader_of(1) else { return };
+        if let Some(old) = self.leader.replace(new).filter(|old| *old != new) {
+            let [old, new] = [old, new].map(|at| sim.world.civil_now(sim.servers[at].actor).as_nanos());
+            self.round.clock_set_back.update(|nanos| nanos + (old - new).max(0));
         }
     }
 

@@ -18,6 +18,7 @@
 use super::content::Content;
 use super::history::{History, Kind, Object, State, Step};
 use super::scan::{Found, Tree};
+use crate::jobs::round::{Round, Stage};
 use holdfast_types::Timestamp;
 use holdfast_wire::namespace::FileKind;
 use std::collections::BTreeMap;
@@ -40,8 +41,10 @@ pub(super) enum Loss {
 }
 
 /// Returns the number of files that lack some of their steps, or an example of each kind of fault. Calls that have
-/// returned after the number `since` count as in flight. With `is_over`, the mount has returned or is fenced.
-pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss, is_over: bool) -> Result<usize, String> {
+/// returned after the number `since` count as in flight.
+pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss, round: &Round) -> Result<usize, String> {
+    let is_over = round.stage.get() == Stage::Auditing;
+    let clocks_differ = CLOCKS_DIFFER_NANOS + round.clock_set_back.get();
     let (objects, mut faults) = (history.objects.borrow(), Faults::default());
     let syncs = history.syncs.borrow();
     let synced = syncs.iter().filter(|(_, returned)| *returned < since).map(|(began, _)| *began).max().unwrap_or(0);
@@ -51,7 +54,7 @@ pub(super) fn judge(history: &History, tree: &Tree, since: u64, loss: Loss, is_o
         let has_first_name = |found: &Found| found.state.look.names == object.steps[0].after.look.names;
         let by_name = || tree.iter().find(|(_, found)| has_first_name(found)).map(|(inode, _)| *inode);
         let found = object.inode.or_else(by_name).and_then(|inode| unclaimed.remove(&inode));
-        let file = File { object, found, since, settled: history.settled.get(), loss, is_over };
+        let file = File { object, found, since, settled: history.settled.get(), loss, is_over, clocks_differ };
         files.push((file, file.fits(&mut faults)));
     }
     for (inode, found) in unclaimed {
@@ -160,7 +163,10 @@ struct File<'a> {
     /// See [`History::settled`].
     settled: u64,
     loss: Loss,
+    /// The mount has returned or is fenced.
     is_over: bool,
+    /// The nanoseconds by which the time of a recovery may precede that of a write.
+    clocks_differ: i128,
 }
 
 impl<'a> File<'a> {
@@ -282,7 +288,7 @@ impl<'a> File<'a> {
             return Some("a time that a program has set is ahead of its writes");
         }
         // A recovery reads the leader's clock, which the mount's may be ahead of.
-        let is_earlier = step.mtime.is_some_and(|own| mtime.as_nanos() < own.as_nanos() - CLOCKS_DIFFER_NANOS);
+        let is_earlier = step.mtime.is_some_and(|own| mtime.as_nanos() < own.as_nanos() - self.clocks_differ);
         // A size commit that leaves before the newest write is stored carries that write's time less 1 ns.
         let is_from = |other: &Step| other.mtime.is_some_and(|own| matches!(own.as_nanos() - mtime.as_nanos(), 0 | 1));
         let is_old = is_earlier || (self.steps()[..last].iter().any(is_from) && !is_from(step));
