@@ -271,6 +271,11 @@ impl<'a> File<'a> {
         if step.mtime == Some(mtime) {
             return None;
         }
+        // A mount that drops writes still commits their time, because a part of them may have landed.
+        let is_dropped = |later: &Step| later.kind == Kind::Write && later.mtime == Some(mtime);
+        if self.loss == Loss::Contents && self.is_open() && self.steps()[last..].iter().any(is_dropped) {
+            return None;
+        }
         if step.kind == Kind::SetTime {
             // An open file that is new or emptied may get its attributes first. Its bytes then move the time.
             let is_recent = |step: &&Step| !matches!(step.kind, Kind::Close | Kind::Fsync);
