@@ -88,7 +88,7 @@ fn table(page: &mut String, source: &str, name: &str) {
 const METADATA: &str = "metadata/server/src/config.rs";
 const STORAGE: &str = "storage-node/server/src/config.rs";
 const FAULTS: &str = "crates/faults/src/plan.rs";
-const CLUSTER: &str = "crates/client/src/cluster_file.rs";
+const CLUSTER: &str = "client/shell/src/cluster_file.rs";
 
 fn page() -> String {
     let mut page = String::from(

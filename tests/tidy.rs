@@ -61,7 +61,7 @@ const PURE: &[(&str, &str)] = &[
     ("types", "crates/types"),
     ("wire", "crates/wire"),
     ("sim", "crates/sim"),
-    ("client-core", "crates/client-core"),
+    ("client-core", "client/core"),
     ("metadata-core", "metadata/core"),
     ("storage-core", "storage-node/core"),
 ];

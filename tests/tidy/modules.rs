@@ -9,7 +9,7 @@ const AROUND: &[&str] = &["tests/", "benches/", "xtask/"];
 
 /// Types that only route inputs to the modules that own the state, each with its crate.
 const ROUTERS: &[(&str, &str)] = &[
-    ("ClientCore", "crates/client-core/"),
+    ("ClientCore", "client/core/"),
     ("MetadataCore", "metadata/core/"),
     ("VolumesContext", "metadata/core/"),
     ("FileSystem", "fuse-client/"),

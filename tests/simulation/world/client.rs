@@ -1,4 +1,4 @@
-//! A simulated client: the real core, and a stand-in for the shell in `crates/client`. Its script chooses the calls.
+//! A simulated client: the real core, and a stand-in for the shell in `client/shell`. Its script chooses the calls.
 
 use super::check_requests::{MountWitness, Sent};
 use super::kernel::Kernel;

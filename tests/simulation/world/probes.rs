@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-const CORES: [&str; 3] = ["crates/client-core", "metadata/core", "storage-node/core"];
+const CORES: [&str; 3] = ["client/core", "metadata/core", "storage-node/core"];
 
 struct Probe {
     /// Its file and line.
