@@ -8,7 +8,7 @@ const INTRODUCTION: &str = "\
 # Commands
 
 This page has the same text as `holdfast help COMMAND`. To change it, edit the help in `cli/src/args` or
-`crates/args`, and then run
+`admin/args`, and then run
 `holdfast reference > docs/reference/commands.md`.
 
 The options of a group, such as `--json` of `holdfast volume`, apply to each of its commands. A command exits with 0 on

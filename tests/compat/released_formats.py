@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Makes samples of a release's stored formats, other than the data sets of released_data.py.
 
-    released_formats.py repository PROGRAM FILE       a backup repository whose key was changed, for crates/backup/fixtures
+    released_formats.py repository PROGRAM FILE       a backup repository whose key was changed, for backup/fixtures
     released_formats.py journal PROGRAM FOLDER        a busy mount's recovery journal, for fixtures/VERSION
     released_formats.py hosts PROGRAM ARCHIVE         the directories of `holdfast host`, as fixtures/VERSION/hosts.tar.xz
     released_formats.py given-up PROGRAM ARCHIVE      a cluster with given-up blocks, as fixtures/VERSION/given-up.tar.xz
@@ -60,7 +60,7 @@ def mount_new_cluster(program: str, point: Path) -> tuple[list[Process], Process
 
 
 def make_repository(program: str, sample: Path) -> None:
-    """Backs up the two states of `released_history` in crates/backup/src/tests/format.rs."""
+    """Backs up the two states of `released_history` in backup/src/tests/format.rs."""
     root, repository = SITE / "main", SITE / "repository"
     mount_new_cluster(program, root)
     file, tree = root / "file", root / "tree"

@@ -1,4 +1,4 @@
-//! Hosts and disks that return after their data was given up. The salvage mirrors `salvage` in `crates/admin`.
+//! Hosts and disks that return after their data was given up. The salvage mirrors `salvage` in `admin/commands`.
 //!
 //! * A disk that has returned deletes or overwrites no block that its group has given up, unless the operator drops it.
 //! * After a salvage, every volume and snapshot equals its model, with the changes made while the blocks were missing.
