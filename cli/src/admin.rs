@@ -7,10 +7,10 @@ use holdfast_admin::{
     admission, authorize, backup, ca, credential, events, holders, in_pods, metadata, schedule, scrub, sessions,
     snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
 };
+use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{Admin, AdminCommand, BackupCommand, CLUSTER_DEFAULT, MetadataCommand};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_setup::layout;
-use holdfast_terminal::error::format_chain;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 

@@ -3,12 +3,12 @@
 use crate::args::{Csi, CsiRole};
 use crate::role::telemetry_field;
 use anyhow::{Context, Result, ensure};
+use holdfast_args::terminal::signals;
 use holdfast_client::Cluster;
 use holdfast_csi_driver::{Config, RUN_DIR, Ready, Role, topology};
 use holdfast_kubernetes::hooks::{self, Kubernetes};
 use holdfast_kubernetes::identity::{Issuer, NodeIdentity, Standing};
 use holdfast_setup::layout;
-use holdfast_terminal::signals;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::Path;

@@ -24,8 +24,8 @@ use args::{Cli, Command};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use holdfast_admin::confirm::Prompt;
+use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{HostArguments, HostCommand};
-use holdfast_terminal::error::format_chain;
 use std::ffi::OsString;
 use std::process::ExitCode;
 

@@ -6,8 +6,8 @@
 use crate::args::Mount;
 use crate::{mount_log, role, runtime};
 use anyhow::{Context, Result, bail};
+use holdfast_args::terminal::signals;
 use holdfast_fuse_client::{Keeper, protection};
-use holdfast_terminal::signals;
 use holdfast_types::escape;
 use holdfast_volume::ZONE_VARIABLE;
 use std::ffi::OsString;

@@ -5,11 +5,11 @@
 
 use crate::role;
 use anyhow::{Context, Result, anyhow, bail};
+use holdfast_args::terminal::signals;
 use holdfast_args::{ConsoleAddress, ConsoleChanges, Up};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_console::Console;
 use holdfast_setup::layout;
-use holdfast_terminal::signals;
 use holdfast_types::InstanceGeneration;
 use std::fs::{File, TryLockError};
 use std::io::Write;

@@ -9,12 +9,12 @@ use anyhow::{Result, bail, ensure};
 use holdfast_admin::common::LEADER_TIMEOUT;
 use holdfast_admin::confirm::Prompt;
 use holdfast_admin::{authorize, names, snapshot, storage, volume, volume_backup};
+use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{
     AdminCommand, BackupCommand, ConsoleChanges, RepositoryArguments, SnapshotCommand, StorageCommand, VolumeCommand,
 };
 use holdfast_backup::{Control, Options, directory_of};
 use holdfast_client::{Cluster, ClusterFile, Schedules};
-use holdfast_terminal::error::format_chain;
 use holdfast_types::readable;
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::scheduler::Target;

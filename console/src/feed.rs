@@ -5,7 +5,7 @@
 //!   answer shows as stale and does not hold a connection.
 
 use anyhow::Result;
-use holdfast_terminal::error::format_chain;
+use holdfast_args::terminal::error::format_chain;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 
 use anyhow::{Result, ensure};
 use holdfast_admin::clock::{date, now};
+use holdfast_args::terminal::error::format_chain;
 use holdfast_backup::{Control, Progress};
-use holdfast_terminal::error::format_chain;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::sync::Arc;

@@ -50,7 +50,7 @@ pub async fn run(
     changes: ConsoleChanges,
     output: Output,
 ) -> Result<ExitCode> {
-    let (_stop, mut stopped) = holdfast_terminal::signals::shutdown()?;
+    let (_stop, mut stopped) = holdfast_args::terminal::signals::shutdown()?;
     let console = Console::start(bind(address, "--listen").await?, file, cluster, changes)?;
     let url = console.url();
     write_line(&if output.json {

@@ -1,6 +1,7 @@
 //! The arguments of the commands that set up and administer a cluster. The doc comments here are the `--help` texts.
 //!
 //! They are below `cli`, because other crates carry the commands out, and the console parses its forms with them.
+//! [`terminal`] has what those crates need to talk to an operator.
 
 mod admin;
 mod backup;
@@ -13,6 +14,7 @@ pub mod hosts;
 mod kubernetes;
 mod snapshot;
 mod standby;
+pub mod terminal;
 mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};

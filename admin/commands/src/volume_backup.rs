@@ -8,13 +8,13 @@ use crate::output::Output;
 use crate::owners::{self, Owner};
 use crate::{holds, last_backup, own_mount, rivals};
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{BackupCommand, BackupOwners, KeepArguments, RepositoryArguments};
 use holdfast_backup::{
     Affected, Backup, BackupId, Control, Copied, Created, Extract, Hold, Keep, Listing, Live, NewBackup, Options,
     Prune, Relation, Repository, Restore, UNREAD_CAUSE, VolumeKey, directory_of,
 };
 use holdfast_client::{Cluster, ClusterFile, Schedules, Snapshots};
-use holdfast_terminal::error::format_chain;
 use holdfast_types::{ClusterId, escape, readable};
 use holdfast_wire::branches::FIRST_BRANCH;
 use holdfast_wire::level::Feature;

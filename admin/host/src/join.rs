@@ -8,10 +8,10 @@ use crate::services::Services;
 use crate::{address, rejoin, restore, seat, servers, start, stores};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::HostJoin;
+use holdfast_args::terminal::error::format_chain;
 use holdfast_rpc::token::Token;
 use holdfast_setup::join::{REGISTRAR_TOKEN, read_token};
 use holdfast_setup::layout;
-use holdfast_terminal::error::format_chain;
 
 /// Holds the resources of a host that joins anew, so that its data does not go to the root file system for lack of --disk.
 const FORMER: &str = "former.json";

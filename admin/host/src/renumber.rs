@@ -82,7 +82,7 @@ impl Moves {
     /// The command that makes these moves on a host.
     pub fn command(&self, home: &Home) -> String {
         let pairs: Vec<String> = self.0.iter().map(|(old, new)| format!("{old}={new}")).collect();
-        let list = holdfast_terminal::shell::quote(&pairs.join(","));
+        let list = holdfast_args::terminal::shell::quote(&pairs.join(","));
         host_command(home.directory(), &format!("update --moved {list}"))
     }
 }

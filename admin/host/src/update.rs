@@ -11,10 +11,10 @@ use crate::renumber::{self, Moves};
 use crate::services::{Service, Services};
 use crate::{address, contact, credential, disks, roster_file, seat, servers, start, stores};
 use anyhow::{Context, Error, Result, bail, ensure};
+use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{HostUpdate, Resources};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::Role;
-use holdfast_terminal::error::format_chain;
 use std::path::PathBuf;
 
 const COPY: &str = "this machine is a copy of a host that runs. To make it a new host, make a token with `holdfast host \

@@ -1,9 +1,9 @@
 //! Lets a standby follow its source, and notes another volume that may have replaced that.
 
 use holdfast_admin::{holds, rivals, standby};
+use holdfast_args::terminal::error::format_chain;
 use holdfast_backup::{Control, Followed, Newer, Obstacle, Relation, Repository};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules};
-use holdfast_terminal::error::format_chain;
 use holdfast_types::escape;
 use holdfast_wire::rival::NEWER_LABEL;
 use holdfast_wire::run_error::RunError;

@@ -1,8 +1,8 @@
 //! Verifies all backups of a target. Damage is a failed run, so it stays a finding until a retry finds it repaired.
 
 use anyhow::{Result, bail};
+use holdfast_args::terminal::error::format_chain;
 use holdfast_backup::{BackupId, Control, Repository};
-use holdfast_terminal::error::format_chain;
 use holdfast_wire::scheduler::Outcome;
 
 const REMEDY: &str = "See `holdfast admin backup verify URL`. A new backup repairs what its volume still has; remove the \

@@ -1,6 +1,7 @@
 //! Which commands belong to which finding. Pure.
 
 use super::runner::Runner;
+use holdfast_args::terminal::shell::quote;
 use holdfast_host::Managed;
 use holdfast_metadata_server::health::{
     AWAITS_HOST, DISK_FIRST, IS_REPLACED, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY,
@@ -8,7 +9,6 @@ use holdfast_metadata_server::health::{
 use holdfast_metadata_server::health::{Code, shard_subject};
 use holdfast_setup::layout::kind_and_id;
 use holdfast_setup::pods::Pods;
-use holdfast_terminal::shell::quote;
 use holdfast_types::ShardId;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_wire::authority::Holder;

@@ -3,7 +3,7 @@
 use super::report::{FindingReport, Report, ShardReport};
 use crate::hosts::HostColumn;
 use crate::pools;
-use holdfast_terminal::shell::quote;
+use holdfast_args::terminal::shell::quote;
 use holdfast_types::{escape, readable};
 use holdfast_wire::health::Severity;
 use std::collections::BTreeMap;
