@@ -117,8 +117,8 @@ pub async fn docker_plugin(plugin: args::DockerPlugin) -> Result<ExitCode> {
 }
 
 /// Runs a replica of the failover controller.
-pub async fn failover_controller(controller: holdfast_args::FailoverController) -> Result<ExitCode> {
-    let holdfast_args::FailoverController { cluster, driver_name, lease, telemetry } = controller;
+pub async fn failover_controller(controller: args::FailoverController) -> Result<ExitCode> {
+    let args::FailoverController { cluster, driver_name, lease, telemetry } = controller;
     let mut file = ClusterFile::load(&cluster)?;
     layout::prefer_admin_certificate(&mut file);
     let volumes = holdfast_csi_driver::volumes(holdfast_client::Cluster::connect(&file)?);

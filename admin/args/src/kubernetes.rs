@@ -1,25 +1,8 @@
-//! The arguments of the failover controller and of the Helm chart's hooks.
+//! The arguments of the Helm chart's hooks.
 
 use clap::{Args, Subcommand};
 use holdfast_config::Size;
 use std::path::PathBuf;
-
-/// `holdfast failover-controller`
-#[derive(Debug, Args)]
-pub struct FailoverController {
-    /// The cluster's cluster.toml.
-    #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE")]
-    pub cluster: PathBuf,
-    /// The name of the CSI driver whose volumes are failed over.
-    #[arg(long, default_value = holdfast_csi_driver::DRIVER_NAME, value_name = "NAME")]
-    pub driver_name: String,
-    /// The Lease, in the controller's namespace, by which its replicas elect a leader.
-    #[arg(long, default_value = "holdfast-failover", value_name = "NAME")]
-    pub lease: String,
-    /// Where to serve /healthz, /readyz and /metrics over plain HTTP, or `off`.
-    #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
-    pub telemetry: String,
-}
 
 /// The hooks of the Helm chart.
 #[derive(Debug, Subcommand)]

@@ -27,7 +27,7 @@ pub use host::{CLUSTER_DEFAULT, DIRECTORY_DEFAULT, REPLICAS_DEFAULT, TOKEN_LIFET
 pub use host::{
     HostArguments, HostCommand, HostJoin, HostRemoval, HostRestore, HostToken, HostUpdate, NewCluster, Resources,
 };
-pub use kubernetes::{FailoverController, HelmHook, HelmRotations, HelmServers, quantity};
+pub use kubernetes::{HelmHook, HelmRotations, HelmServers, quantity};
 pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
 pub use standby::{NewStandby, StandbyCommand};
 pub use volume::{Limit, LimitArguments, MoveArguments, NewVolume, VolumeCommand};

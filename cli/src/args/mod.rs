@@ -14,12 +14,12 @@ mod top;
 pub use definition::{DAILY, definition, summary};
 pub use mount::Mount;
 pub use parse::parse;
-pub use plugins::{Csi, CsiRole, DockerPlugin};
+pub use plugins::{Csi, CsiRole, DockerPlugin, FailoverController};
 pub use slips::warn_of_mount_options;
 pub use top::Top;
 
 use clap::{Parser, Subcommand};
-use holdfast_args::{Admin, FailoverController, HelmHook, HostArguments, Init, Join, Secrets, Server, Storage, Up};
+use holdfast_args::{Admin, HelmHook, HostArguments, Init, Join, Secrets, Server, Storage, Up};
 use std::path::PathBuf;
 
 /// A fault-tolerant distributed POSIX file system for containers.

@@ -1,4 +1,4 @@
-//! The arguments of the Docker plugin and the CSI driver.
+//! The arguments of the Docker plugin, the CSI driver and the failover controller.
 
 use clap::Args;
 use holdfast_volume::Outlive;
@@ -114,4 +114,21 @@ pub enum CsiRole {
     Node,
     /// Offers both services.
     All,
+}
+
+/// `holdfast failover-controller`
+#[derive(Debug, Args)]
+pub struct FailoverController {
+    /// The cluster's cluster.toml.
+    #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE")]
+    pub cluster: PathBuf,
+    /// The name of the CSI driver whose volumes are failed over.
+    #[arg(long, default_value = holdfast_csi_driver::DRIVER_NAME, value_name = "NAME")]
+    pub driver_name: String,
+    /// The Lease, in the controller's namespace, by which its replicas elect a leader.
+    #[arg(long, default_value = "holdfast-failover", value_name = "NAME")]
+    pub lease: String,
+    /// Where to serve /healthz, /readyz and /metrics over plain HTTP, or `off`.
+    #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
+    pub telemetry: String,
 }
