@@ -13,8 +13,27 @@ use std::process::Command;
 
 use holdfast_tests::command::repository;
 
-/// The arrows of ARCHITECTURE.md: a crate may depend on what its row names, and on what those may depend on.
-const ARROWS: &[(&str, &[&str])] = &[
+/// Each may depend on what its row names, and on what those may depend on.
+type Arrows = &'static [(&'static str, &'static [&'static str])];
+
+/// The arrows of ARCHITECTURE.md between the top-level folders.
+const FOLDERS: Arrows = &[
+    ("crates", &[]),
+    ("metadata", &["crates"]),
+    ("storage-node", &["crates"]),
+    ("client", &["crates"]),
+    ("fuse-client", &["client"]),
+    ("csi-driver", &["client"]),
+    ("docker-plugin", &["client"]),
+    ("kubernetes", &["client"]),
+    ("backup", &["client"]),
+    ("admin", &["metadata", "storage-node", "csi-driver", "kubernetes", "backup"]),
+    ("console", &["admin"]),
+    ("cli", &["console", "fuse-client", "docker-plugin"]),
+];
+
+/// The arrows between crates.
+const ARROWS: Arrows = &[
     ("types", &[]),
     ("telemetry", &["wire"]),
     ("config", &["types"]),
@@ -149,17 +168,49 @@ fn short(name: &str) -> String {
 }
 
 /// Everything reachable over the arrows from `from`.
-fn below(from: &str) -> BTreeSet<&'static str> {
+fn below(arrows: Arrows, from: &str) -> BTreeSet<&'static str> {
     let mut reached = BTreeSet::new();
     let mut open: Vec<&str> = vec![from];
     while let Some(name) = open.pop() {
-        for next in ARROWS.iter().filter(|(row, _)| *row == name).flat_map(|(_, next)| next.iter()) {
+        for next in arrows.iter().filter(|(row, _)| *row == name).flat_map(|(_, next)| next.iter()) {
             if reached.insert(*next) {
                 open.push(next);
             }
         }
     }
     reached
+}
+
+/// The top-level folder that contains `path`, which is absolute.
+fn top_folder(path: &str) -> String {
+    let root = repository().canonicalize().expect("it exists");
+    let inside = Path::new(path).strip_prefix(root).expect("it is in the repository");
+    inside.iter().next().expect("a folder").to_string_lossy().into_owned()
+}
+
+#[test]
+fn dependencies_between_folders_point_one_way() {
+    assert!(below(FOLDERS, "crates").is_empty(), "the libraries depend on no other folder");
+    let mut offences = Vec::new();
+    for (name, package) in packages() {
+        let folder = top_folder(package["manifest_path"].as_str().expect("a manifest"));
+        if AROUND.contains(&folder.as_str()) {
+            continue;
+        }
+        if !FOLDERS.iter().any(|(row, _)| *row == folder.as_str()) {
+            offences.push(format!("{folder}/: give it a row in tests/tidy.rs and in ARCHITECTURE.md"));
+        }
+        let allowed = below(FOLDERS, &folder);
+        assert!(!allowed.contains(folder.as_str()), "the arrows from {folder}/ lead back to it");
+        let dependencies = package["dependencies"].as_array().expect("dependencies");
+        // Only the workspace's own crates have a path.
+        for on in dependencies.iter().filter_map(|dependency| dependency["path"].as_str()).map(top_folder) {
+            if on != folder && !allowed.contains(on.as_str()) {
+                offences.push(format!("{name} in {folder}/ depends on a crate in {on}/: no arrow leads there"));
+            }
+        }
+    }
+    report(&offences);
 }
 
 #[test]
@@ -174,7 +225,7 @@ fn dependencies_follow_the_arrows() {
         if name != BINARY && !ARROWS.iter().any(|(row, _)| row == name) {
             offences.push(format!("{name}: give it a row in tests/tidy.rs and in ARCHITECTURE.md"));
         }
-        let allowed = below(name);
+        let allowed = below(ARROWS, name);
         for dependency in package["dependencies"].as_array().expect("dependencies") {
             let on = short(dependency["name"].as_str().expect("name"));
             if !ours.contains(&on) || on == *name {
@@ -368,6 +419,33 @@ fn links(text: &str) -> Vec<String> {
     found
 }
 
+/// A path in backticks names a Rust file, or begins with a top-level folder. It may leave out its first folders, as
+/// `ops/write.rs` does.
+#[test]
+fn source_paths_in_the_design_pages_exist() {
+    let all = files(&[""]);
+    let folders: BTreeSet<&str> = all.iter().filter_map(|(name, _)| name.split_once('/')).map(|(top, _)| top).collect();
+    let is_path = |span: &str| {
+        span.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+            && (span.ends_with(".rs") || span.split_once('/').is_some_and(|(top, _)| folders.contains(top)))
+    };
+    let paths: String = all.iter().flat_map(|(name, _)| ["/", name.as_str(), "/\n"]).collect();
+    let mut offences = Vec::new();
+    for (name, text) in all.iter().filter(|(name, _)| name == "ARCHITECTURE.md" || name.starts_with("docs/design/")) {
+        for span in code_spans(text) {
+            if is_path(span) && !paths.contains(&format!("/{}/", span.trim_end_matches('/'))) {
+                offences.push(format!("{name}: {span} does not exist"));
+            }
+        }
+    }
+    report(&offences);
+}
+
+/// The texts that a page has in backticks.
+fn code_spans(text: &str) -> Vec<&str> {
+    text.lines().flat_map(|line| line.split('`').skip(1).step_by(2)).collect()
+}
+
 #[test]
 fn the_repository_is_self_contained() {
     let words = [concat!("/wo", "rk/"), concat!("../sha", "red"), concat!("/ro", "ot/")];
@@ -400,8 +478,7 @@ fn every_skip_has_a_reason() {
 
 /// The tests that a page names in backticks, as `path/to/file.rs::name`.
 fn tests_named(text: &str) -> Vec<&str> {
-    let spans = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
-    spans.filter(|span| span.contains(".rs::") || span.contains(".py::")).collect()
+    code_spans(text).into_iter().filter(|span| span.contains(".rs::") || span.contains(".py::")).collect()
 }
 
 /// The tests listed under the heading of a promise, such as `### P3`.
