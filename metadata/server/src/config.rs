@@ -51,7 +51,7 @@ pub struct Config {
     /// feature level 3. Set it on every server. Default "30 s", at least "1 s".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_after: Option<Delay>,
-    /// The block cache of the tables. The server needs about 100 MiB more. Default "64 MiB", at least "1 MiB".
+    /// The block cache of the tables. The server needs about 130 MiB more. Default "64 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
     /// The memory that the scheduled backups may use together. Beyond it the largest one fails. Default: half of what

@@ -6,7 +6,7 @@
 //! ```
 //! * A disk is slow if it takes several times as long as its peers, the disks of other nodes in its pool. A uniformly
 //!   slow pool has no better disk to use.
-//! * Reads go only to primaries, so a slow disk loses that role. A write waits for every in-sync member, so a disk with
+//! * Most reads go to primaries, so a slow disk loses that role. A write waits for every in-sync member, so a disk with
 //!   slow writes is removed from the view. Slow reads alone remove no member.
 //! * A disk is never removed from a view that needs it ([`Slow::slow_to_leave`]), or while too many nodes of its
 //!   pool are already out.
