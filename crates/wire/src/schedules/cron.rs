@@ -4,6 +4,10 @@
 //!
 //! Invariant: at a change of daylight saving time, a rule for chosen hours neither skips nor repeats a time. A rule for
 //! every hour keeps its pace.
+//!
+//! `croner` 4 keeps that invariant only for a rule with a single time of day: in Berlin, it skips 02:30 of
+//! `30 2,14 * * *` in March, and runs it twice in October. It also refuses the weekdays `monday` and `5-0`, which
+//! stored rules may have.
 
 use jiff::Timestamp;
 use jiff::civil::Date;
@@ -275,6 +279,8 @@ mod tests {
             ("30 2 * * *", "2027-10-30T00:00", "10-30T00:30 10-31T00:30 11-01T01:30"),
             ("0 2 * * *", "2027-10-29T23:00", "10-30T00:00 10-31T00:00 11-01T01:00"),
             ("0 3 * * *", "2027-10-30T00:00", "10-30T01:00 10-31T02:00 11-01T02:00"),
+            ("30 2,14 * * *", "2027-03-27T20:00", "03-28T01:00 03-28T12:30 03-29T00:30"),
+            ("30 2,14 * * *", "2027-10-30T20:00", "10-31T00:30 10-31T13:30 11-01T01:30"),
             ("0 * * * *", "2027-10-30T23:00", "10-31T00:00 10-31T01:00 10-31T02:00"),
             ("30 * * * *", "2027-03-28T00:00", "03-28T00:30 03-28T01:30 03-28T02:30"),
         ] {
