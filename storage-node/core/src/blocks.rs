@@ -1,4 +1,7 @@
 //! Sets of a chunk's blocks.
+//!
+//! [`BlockSet`] is a vector, because each chunk row that is decoded builds two sets, and most have few ranges or none.
+//! With the tree of `rangemap`, decoding, copying and changing such a set takes two to three times the instructions.
 
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BLOCKS};
 use std::ops::Range;

@@ -9,6 +9,9 @@
 //! ```
 //! * A mount has a block counted ([`Count`]) before it writes there, unless it continues the tail without a gap.
 //! * A mount frees a block only after storage has dropped it. So a crash can only leave too much counted.
+//!
+//! [`RangeSet`] does not use `rangemap`, which needs a second search to keep the number of bytes. With a few ranges,
+//! the set operations of a write would take 40 to 60 % more instructions.
 
 use crate::chunk::ByteRange;
 use holdfast_types::Generation;

@@ -1,6 +1,9 @@
 //! Counts references to blocks of the extent files. Only versions of one chunk share blocks.
 //!
 //! The counts are rebuilt from the index at every start, and never stored.
+//!
+//! With `rangemap`, [`Counts`] would be about as long. That library is faster for a single write, but takes 1.5 to 2.5
+//! times the instructions to count a chunk with 8 to 32 versions, and a fifth more memory for each run.
 
 use super::space::Run;
 use std::collections::BTreeMap;
