@@ -6,11 +6,15 @@ use crate::effect::{Effect, Input, Ticket};
 use crate::error::{ClientError, End};
 use crate::journal::LostFile;
 use crate::lease::{Phase, TurnStage};
-use crate::ops::kernel::{self, PageLease, Privileges};
-use crate::ops::mount::Mount;
-use crate::ops::{
-    answer, atime, chunks, dispatch, end, lease, pause, recover, revalidate, session, settle, sync, turns, waiter,
-};
+use crate::ops::caching::kernel::{self, PageLease, Privileges};
+use crate::ops::caching::revalidate;
+use crate::ops::leases::{lease, turns};
+use crate::ops::ordering::sync;
+use crate::ops::reading::atime;
+use crate::ops::recovery::{end, recover};
+use crate::ops::sessions::{pause, session};
+use crate::ops::state::mount::Mount;
+use crate::ops::{answer, chunks, dispatch, settle, waiter};
 use crate::recovery_journal::JournalRecords;
 use crate::sink::{Service, Timer};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -141,7 +145,7 @@ impl ClientCore {
             Timer::Space => writes.space.request_query(),
             Timer::Leases => lease::release_idle(cx, data, sharing),
             Timer::Turn(inode) => turns::release_if_due(cx, data, inode),
-            Timer::Throttle => crate::ops::throttle::on_timer(&mut cx.sink, throttle),
+            Timer::Throttle => crate::ops::sessions::throttle::on_timer(&mut cx.sink, throttle),
             // The end of the step sends it.
             Timer::Batch => {}
         }

@@ -6,7 +6,7 @@
 use crate::core::ClientCore;
 use crate::file::{Backlog, File, Mode};
 use crate::lease::Cover;
-use crate::ops::mount::Mount;
+use crate::ops::state::mount::Mount;
 use crate::order::{Position, Waiter};
 use crate::sink::WaitFor;
 

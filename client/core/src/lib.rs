@@ -48,6 +48,6 @@ pub use config::Config;
 pub use effect::{Effect, Expired, Failure, GrownFile, Input, Notice, PageState, Reason, Ticket};
 pub use error::ClientError;
 pub use journal::LostFile;
-pub use ops::kernel::{CAPABILITY_XATTR, PageLease, Privileges};
+pub use ops::caching::kernel::{CAPABILITY_XATTR, PageLease, Privileges};
 pub use payload::{ChunkCall, ChunkReply, Distance, Replica, Route};
 pub use recovery_journal::JournalRecords;

@@ -1,13 +1,17 @@
 //! Passes each final answer to the caches, and then to the step that its purpose names.
 
-use super::context::{Context, FileData, PendingWrites};
-use super::mount::Mount;
-use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
-use super::{
-    acquire, append, async_ops, atime, beside_readers, blocks, cache, chunks, close, confirm, copy, declare, dispatch,
-    given_up, growth, guards, lease, leased_outcome, lock, lookup, open, overwrites, pause, prefetch, read, recover,
-    remove, resume, revalidate, seek, session, setattr, size, stage, turns, write, zero,
-};
+use super::caching::{cache, confirm, growth, leased_outcome, prefetch, revalidate};
+use super::leases::{acquire, beside_readers, guards, lease, lock, turns};
+use super::names::{async_ops, lookup, open, remove};
+use super::ordering::stage;
+use super::reading::{atime, read, seek};
+use super::recovery::{recover, resume};
+use super::sessions::{overwrites, pause, session};
+use super::state::context::{Context, FileData, PendingWrites};
+use super::state::mount::Mount;
+use super::state::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
+use super::writing::{append, blocks, close, copy, declare, given_up, setattr, size, write, zero};
+use super::{chunks, dispatch};
 use crate::call::Reply;
 use crate::compat;
 use crate::effect::{Failure, Ticket};
@@ -121,7 +125,7 @@ fn of_session(
         }
         SessionPurpose::LocksRecorded | SessionPurpose::Flushed | SessionPurpose::EndPredecessor => {}
         SessionPurpose::AwaitGrowth => growth::on_answer(&mut cx.sink, &cx.leases, &data.files, growth, answer.result),
-        SessionPurpose::Spent => super::throttle::on_answer(&mut cx.sink, throttle, &answer.result),
+        SessionPurpose::Spent => super::sessions::throttle::on_answer(&mut cx.sink, throttle, &answer.result),
         SessionPurpose::Paused => pause::on_answer(
             &cx.config,
             &mut cx.sink,
@@ -173,7 +177,7 @@ fn of_namespace(
     }
     cache::learn(cx, data, &request, &tag, at, &result, leased.as_ref());
     if let Ok(outcome) = &result {
-        super::footprint::on_answer(&mut cx.requester(), tag.caller(), &request, at, outcome);
+        super::names::footprint::on_answer(&mut cx.requester(), tag.caller(), &request, at, outcome);
     }
     acquire::follow_demand(&mut cx.requester(), &request, result.as_ref().ok());
     turns::follow_demand(&mut cx.requester(), &request, result.as_ref().ok());

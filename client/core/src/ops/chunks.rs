@@ -1,9 +1,9 @@
 //! Sends requests to storage nodes, each under the rules of its file's mode.
 
-use super::confirm;
-use super::context::FileData;
-use super::purpose::StoragePurpose;
-use super::requester::Requester;
+use super::caching::confirm;
+use super::state::context::FileData;
+use super::state::purpose::StoragePurpose;
+use super::state::requester::Requester;
 use crate::call::CallId;
 use crate::file::{File, Question};
 use crate::rpc::StorageRequest;

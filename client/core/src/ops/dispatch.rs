@@ -1,13 +1,16 @@
 //! Starts each call in the module for its kind, and drains the ready queue.
 
-use super::context::FileData;
-use super::mount::Mount;
-use super::purpose::{Purpose, Tagged};
-use super::requester::Requester;
-use super::{
-    acquire, async_ops, atime, barriers, blocks, close, copy, guards, lock, lookup, mappings, open, order, read,
-    remove, repeat, revalidate, session, setattr, small_files, stage, sync, throttle, turns, write, zero,
-};
+use super::caching::revalidate;
+use super::leases::{acquire, guards, lock, mappings, turns};
+use super::names::{async_ops, lookup, open, remove};
+use super::ordering::{barriers, order, stage, sync};
+use super::reading::{atime, read, small_files};
+use super::sessions::{repeat, session, throttle};
+use super::state::context::FileData;
+use super::state::mount::Mount;
+use super::state::purpose::{Purpose, Tagged};
+use super::state::requester::Requester;
+use super::writing::{blocks, close, copy, setattr, write, zero};
 use crate::call::{Call, CallId, Caller, Reply};
 use crate::config::Config;
 use crate::error::ClientError;

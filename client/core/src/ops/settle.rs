@@ -1,14 +1,17 @@
 //! The end of a step: follows up on the ready calls, the touched files and the leases until nothing more is due.
 
-use super::context::FileData;
+use super::caching::{growth, prefetch, revalidate};
 use super::dispatch::{self, drain};
-use super::mount::Mount;
-use super::purpose::Purpose;
-use super::requester::Requester;
-use super::{
-    async_ops, barriers, beside_readers, close, copy, declare, growth, guards, lease, lock, mappings, open, order,
-    pause, prefetch, recover, remove, resume, revalidate, session, size, stage, throttle, write,
-};
+use super::leases::{beside_readers, guards, lease, lock, mappings};
+use super::names::{async_ops, open, remove};
+use super::ordering::{barriers, order, stage};
+use super::recovery::{recover, resume};
+use super::sessions::{pause, session, throttle};
+use super::state::context::FileData;
+use super::state::mount::Mount;
+use super::state::purpose::Purpose;
+use super::state::requester::Requester;
+use super::writing::{close, copy, declare, size, write};
 use crate::call::Reply;
 use crate::file::{File, RECORD_AFTER, Space, Sync, Then};
 use crate::namespace::Staging;

@@ -3,8 +3,8 @@
 //! Any number of calls may wait for a file's flushes and commits, for a listing or for a batch. The newest of them
 //! stands for all, because an older sync may not need the writes that the message carries.
 
-use super::mount::Mount;
-use super::purpose::{ExecuteCall, FilePurpose, ListedPage, OpenCall, Purpose, SessionPurpose, StoragePurpose};
+use super::state::mount::Mount;
+use super::state::purpose::{ExecuteCall, FilePurpose, ListedPage, OpenCall, Purpose, SessionPurpose, StoragePurpose};
 use crate::call::CallId;
 use crate::effect::Ticket;
 use crate::lock::LockCall;

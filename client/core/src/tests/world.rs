@@ -502,7 +502,7 @@ impl World {
         // The fence has settled the session's writes.
         self.writing.clear();
         self.outstanding.clear();
-        crate::ops::end::session(self.core.mount(), crate::error::End::Ended(reason));
+        crate::ops::recovery::end::session(self.core.mount(), crate::error::End::Ended(reason));
     }
 
     pub fn mount(&mut self) {

@@ -1,0 +1,76 @@
+//! Takes a turn at a whole file that other hosts have open and do not read, so that its writes are buffered again.
+//!
+//! ```text
+//! writes wait in a row ──TakeTurn──▶ the readers drop their pages ──▶ buffered ──a read, a close, or idle──▶ released
+//! ```
+//! The turn has the rights of a delegation. It differs in that the file's data stays in use after its removal, and that
+//! the readers' kernels depend on its size commits.
+
+use super::{acquire, lease, mappings};
+use crate::error::ClientError;
+use crate::file::{File, Mappings, Space};
+use crate::ops::state::context::{Context, FileData};
+use crate::ops::state::purpose::Purpose;
+use crate::ops::state::requester::Requester;
+use crate::sink::WaitFor;
+use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::lease::{Grant, Rights, Scope};
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::{Mutation, Outcome};
+use std::time::Duration;
+
+/// The longest that a write stays in the buffer, as in a turn at the end of a file. Until its size commit, a copy on a
+/// reader's host ends at the old size.
+const WRITEBACK_DELAY_MAX: Duration = Duration::from_millis(100);
+/// A turn ends after this long, because the readers may have left, and a stronger lease be possible.
+const TURN_MAX: Duration = Duration::from_secs(30);
+
+/// The write-back delay of a file.
+pub(in crate::ops) fn writeback_delay(cx: &Requester<'_>, inode: InodeId) -> Duration {
+    let delay = cx.config.writeback_delay;
+    if cx.leases.is_beside_readers(inode) { delay.min(WRITEBACK_DELAY_MAX) } else { delay }
+}
+
+/// A write waits for the cluster only because the file has no lease. No write waits for the request that may follow.
+pub(in crate::ops) fn on_write_through(cx: &mut Requester<'_>, file: &mut File) {
+    let inode = file.inode();
+    let is_possible =
+        acquire::is_possible(cx) && cx.metadata.cluster.has(Feature::TurnsBesideReaders) && cx.leases.would_gain(inode);
+    if is_possible && file.streak.on_write(cx.config.writes_before_turn, cx.now()) {
+        cx.mutate(Mutation::TakeTurn { inode, end: None }, Purpose::TurnBesideReaders(inode));
+    }
+}
+
+pub(in crate::ops) fn on_answer(
+    cx: &mut Context,
+    data: &mut FileData,
+    space: &mut Space,
+    inode: InodeId,
+    at: LogIndex,
+    result: &Result<Outcome, ClientError>,
+) {
+    let is_granted = matches!(result, Ok(Outcome::Turn { .. }));
+    cx.sink.calls.wake(&WaitFor::Turn(inode));
+    if let Some(file) = data.files.get_mut(inode) {
+        file.streak.on_answer(is_granted, cx.now());
+    }
+    if !is_granted {
+        return;
+    }
+    let grant = Grant { scope: Scope::Inode(inode), rights: Rights::BESIDE_READERS, seq: at.0 };
+    let is_usable = cx.leases.get(inode).is_none() && data.files.get(inode).is_some_and(|file| file.open.has_writers());
+    if !is_usable || !lease::accept(cx, &mut data.files, space, grant, at) {
+        lease::drain(cx, data, grant.scope, at.0);
+    }
+}
+
+/// Gives up a turn whose file has no writer left, or that has had its time.
+pub(in crate::ops) fn end_if_over(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings, inode: InodeId) {
+    let is_over = |file: &File| !file.open.has_writers() || cx.now().since(file.streak.answered_at()) >= TURN_MAX;
+    if cx.leases.is_beside_readers(inode)
+        && data.files.get(inode).is_some_and(is_over)
+        && !mappings::delay_recall(&mut cx.requester(), &data.files, mappings, inode)
+    {
+        lease::give_up(cx, data, inode);
+    }
+}

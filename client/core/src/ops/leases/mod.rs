@@ -1,0 +1,21 @@
+//! How the mount shares files and directories with other hosts: leases, turns, guards and locks.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | [`acquire`] | chooses the write leases to ask for |
+//! | [`lease`] | accepts, drains and releases leases |
+//! | [`recall`] | carries out the leader's recalls |
+//! | [`turns`] | takes turns on a directory, or on the end of a file |
+//! | [`beside_readers`] | takes a turn at a file that other hosts have open and do not read |
+//! | [`guards`] | takes guards, and keeps the service's record of them in step |
+//! | [`mappings`] | finds and guards the files that programs use as shared memory |
+//! | [`lock`] | lock calls |
+
+pub(super) mod acquire;
+pub(super) mod beside_readers;
+pub(super) mod guards;
+pub(crate) mod lease;
+pub(super) mod lock;
+pub(super) mod mappings;
+pub(super) mod recall;
+pub(crate) mod turns;

@@ -1,0 +1,22 @@
+//! Calls that wait until another host's open of a file is no longer in their way.
+
+use crate::call::{Call, CallId};
+use crate::compat;
+use crate::ops::state::purpose::Purpose;
+use crate::ops::state::requester::Requester;
+use crate::sink::OpenWait;
+use holdfast_types::InodeId;
+use holdfast_wire::guard::Intent;
+
+/// An open policy or a guard has refused a call. It starts again once the other host has closed the file or is fenced,
+/// and fails if that host keeps the file open.
+pub(in crate::ops) fn begin(cx: &mut Requester<'_>, id: CallId, call: Call, inode: InodeId, intent: Intent) {
+    if !cx.sink.calls.is_pending(id) {
+        return;
+    }
+    let since = cx.sink.calls.open_wait(id).map_or(cx.now(), |wait| wait.since);
+    let waited_ms = u32::try_from(cx.now().since(since).as_millis()).unwrap_or(u32::MAX);
+    let query = compat::await_access(inode, intent, waited_ms, cx.metadata.cluster.level());
+    let request = cx.query(query, Purpose::AwaitOpen(id, Box::new(call)));
+    cx.sink.calls.set_open_wait(id, OpenWait { since, request });
+}
