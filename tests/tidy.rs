@@ -420,7 +420,7 @@ fn links(text: &str) -> Vec<String> {
 }
 
 /// A path in backticks names a Rust file, or begins with a top-level folder. It may leave out its first folders, as
-/// `ops/write.rs` does.
+/// `ops/writing/write.rs` does.
 #[test]
 fn source_paths_in_the_design_pages_exist() {
     let all = files(&[""]);
