@@ -7,7 +7,7 @@ use holdfast_args::terminal::signals;
 use holdfast_client::Cluster;
 use holdfast_csi_driver::{Config, RUN_DIR, Ready, Role, topology};
 use holdfast_kubernetes::hooks::{self, Kubernetes};
-use holdfast_kubernetes::identity::{Issuer, NodeIdentity, Standing};
+use holdfast_kubernetes::identity::{IdentityKind, Issuer, NodeIdentity};
 use holdfast_setup::layout;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -37,12 +37,12 @@ async fn run_as_node(csi: &Csi, name: &str) -> Result<ExitCode> {
     let (_stop, mut signalled) = signals::shutdown()?;
     let identity =
         NodeIdentity::connect(name.into(), &std::path::absolute(&csi.state_dir)?, Path::new(RUN_DIR)).await?;
-    let standing = tokio::select! {
+    let identity_kind = tokio::select! {
         obtained = identity.obtain(&csi.telemetry) => obtained?,
         _ = signalled.wait_for(|stop| *stop) => return Ok(ExitCode::SUCCESS),
     };
-    let mut config = configure(csi, &identity.cluster_file(standing))?;
-    config.is_registered = standing == Standing::Own;
+    let mut config = configure(csi, &identity.cluster_file(identity_kind))?;
+    config.is_registered = identity_kind == IdentityKind::Own;
     match Kubernetes::connect().await?.node_labels(&config.node_id).await {
         Ok(labels) => {
             config.zone = config.zone.or_else(|| hooks::zone(&labels));
@@ -58,7 +58,7 @@ async fn run_as_node(csi: &Csi, name: &str) -> Result<ExitCode> {
     let (program, (stop, stopped)) = (config.program.clone(), watch::channel(false));
     let end = async {
         tokio::select! {
-            () = identity.outdated(standing) => {}
+            () = identity.outdated(identity_kind) => {}
             _ = signalled.wait_for(|stop| *stop) => {}
         }
         stop.send_replace(true);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 /// One entry per in-sync member; `None` if the member does not have the version.
 pub(super) type Replicas = BTreeMap<MemberId, Option<ChunkFacts>>;
 /// The kind and description of an inconsistency.
-type Finding = (&'static str, String);
+type Inconsistency = (&'static str, String);
 
 /// What the metadata service knows of an inode.
 #[derive(Default)]
@@ -96,7 +96,7 @@ impl Observation {
     }
 
     /// The inconsistencies, given the group in which the chunk was seen. They are reported only if they persist.
-    pub fn findings(&self, group: GroupId, groups: u32) -> Vec<Finding> {
+    pub fn findings(&self, group: GroupId, groups: u32) -> Vec<Inconsistency> {
         let mut found = Vec::new();
         for it in self.uses.iter().filter(|it| self.is_missing(it)) {
             let place = if self.has_family {
@@ -143,7 +143,7 @@ impl Observation {
     }
 
     /// The finding for a version that has bytes which no file can reach.
-    fn left_over(&self, layer: Layer) -> Option<Finding> {
+    fn left_over(&self, layer: Layer) -> Option<Inconsistency> {
         let length = self.longest(Some(layer));
         if layer.0 > 0 && !self.has_family {
             return Some(("orphan-chunk", "belongs to a snapshot or a clone that does not exist".into()));
@@ -202,9 +202,9 @@ fn uses(readers: &Readers, layers: &[Layer], inodes: &[(Layer, InodeFacts)]) -> 
 }
 
 /// The damage in the replicas of a version, and their differences.
-fn compare(replicas: &Replicas) -> Vec<Finding> {
+fn compare(replicas: &Replicas) -> Vec<Inconsistency> {
     let damaged = replicas.iter().filter(|(_, facts)| facts.is_some_and(|facts| facts.damaged));
-    let mut found: Vec<Finding> =
+    let mut found: Vec<Inconsistency> =
         damaged.map(|(member, _)| ("checksum", format!("a block on {member} fails its checksum"))).collect();
     let contents: BTreeSet<_> =
         replicas.values().map(|facts| facts.map(|facts| (facts.length, facts.digest))).collect();

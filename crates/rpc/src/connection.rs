@@ -5,7 +5,7 @@ use crate::cork::corked;
 use crate::delay::Delay;
 use crate::dial::quic_refused;
 use crate::error::{ConnectError, Refusal};
-use crate::handler::{Handler, Hold, Incoming, Link, Responder};
+use crate::handler::{Handler, HeldBytes, Incoming, Link, Responder};
 use crate::port;
 use crate::reader::{ReadError, Reader};
 use crate::role::{Expect, PeerIdentity, Role};
@@ -331,6 +331,6 @@ fn incoming(shared: &Arc<Shared>, header: &Header, message: Bytes, payload: Byte
         deadline: Instant::now() + left,
         trace: header.trace,
         link: Link { shared: shared.clone() },
-        _hold: Hold::new(shared.clone(), units),
+        _held: HeldBytes::new(shared.clone(), units),
     }
 }

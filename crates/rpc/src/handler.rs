@@ -59,24 +59,24 @@ pub struct Incoming {
     pub trace: TraceContext,
     /// The connection it came over.
     pub link: Link,
-    pub(crate) _hold: Hold,
+    pub(crate) _held: HeldBytes,
 }
 
 /// Counts bytes against the connection's limit until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Hold {
+pub(crate) struct HeldBytes {
     shared: Arc<Shared>,
     units: u64,
 }
 
-impl Hold {
+impl HeldBytes {
     pub fn new(shared: Arc<Shared>, units: u64) -> Self {
         shared.hold(units);
         Self { shared, units }
     }
 }
 
-impl Drop for Hold {
+impl Drop for HeldBytes {
     fn drop(&mut self) {
         self.shared.release(self.units);
     }
@@ -85,7 +85,7 @@ impl Drop for Hold {
 /// A handle for answering one request. Dropping it unanswered sends [`Refusal::Abandoned`].
 #[derive(Debug)]
 pub struct Responder {
-    hold: Hold,
+    held: HeldBytes,
     request: u64,
     kind: u16,
     answered: bool,
@@ -93,7 +93,7 @@ pub struct Responder {
 
 impl Responder {
     pub(crate) fn new(shared: Arc<Shared>, request: u64, kind: u16, units: u64) -> Self {
-        Self { hold: Hold::new(shared, units), request, kind, answered: false }
+        Self { held: HeldBytes::new(shared, units), request, kind, answered: false }
     }
 
     /// Sends the response without blocking. It is queued, or dropped if the caller no longer waits.
@@ -105,30 +105,30 @@ impl Responder {
     pub fn send_timed(mut self, message: impl Into<Bytes>, payload: Bytes, delay: Option<Delay>) {
         self.answered = true;
         let trace = delay.map(Delay::encode).unwrap_or_default();
-        self.hold.shared.answer(self.request, self.kind, message.into(), payload, trace);
+        self.held.shared.answer(self.request, self.kind, message.into(), payload, trace);
     }
 
     /// Refuses the request at the RPC level. Use it only before any work has been done.
     pub fn refuse(mut self, refusal: Refusal) {
         self.answered = true;
-        self.hold.shared.refuse(self.request, refusal);
+        self.held.shared.refuse(self.request, refusal);
     }
 
     /// Whether the caller has cancelled the request or the connection has closed.
     pub fn cancelled(&self) -> bool {
-        !self.hold.shared.is_serving(self.request)
+        !self.held.shared.is_serving(self.request)
     }
 
     /// The connection that the request came over.
     pub fn link(&self) -> Link {
-        Link { shared: self.hold.shared.clone() }
+        Link { shared: self.held.shared.clone() }
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
         if !self.answered {
-            self.hold.shared.refuse(self.request, Refusal::Abandoned);
+            self.held.shared.refuse(self.request, Refusal::Abandoned);
         }
     }
 }

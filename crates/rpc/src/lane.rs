@@ -52,13 +52,13 @@ const INCOMPATIBLE_PAUSE: Duration = Duration::from_secs(5);
 const WARN_AFTER: Duration = Duration::from_secs(5);
 
 /// Cancels its call when dropped, unless it is done.
-pub(crate) struct Ticket {
+pub(crate) struct CancelGuard {
     shared: Arc<Shared>,
     request: u64,
     pub done: bool,
 }
 
-impl Drop for Ticket {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
         if !self.done {
             self.shared.cancel(self.request);
@@ -214,13 +214,13 @@ impl Lane {
         mut draft: Draft,
         mut completion: Completion,
         permit: OwnedSemaphorePermit,
-    ) -> Result<Ticket, (RpcError, Completion)> {
+    ) -> Result<CancelGuard, (RpcError, Completion)> {
         let mut permit = Some(permit);
         loop {
             let shared = self.shared();
             let taken = permit.take().expect("given back by a failed attempt");
             match shared.submit(draft, completion, taken) {
-                Ok(request) => return Ok(Ticket { shared, request, done: false }),
+                Ok(request) => return Ok(CancelGuard { shared, request, done: false }),
                 Err(returned) => {
                     let (error, same, back, given) = *returned;
                     let lost = matches!(error, RpcError::Closed { .. } | RpcError::Unreachable { .. });

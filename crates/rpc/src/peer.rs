@@ -159,12 +159,12 @@ impl Peer {
         let draft = request.draft();
         let permit = lane.room(&draft).await?;
         let (sender, receiver) = oneshot::channel();
-        let mut ticket = match lane.submit(draft, Completion::Channel(sender), permit) {
-            Ok(ticket) => ticket,
+        let mut guard = match lane.submit(draft, Completion::Channel(sender), permit) {
+            Ok(guard) => guard,
             Err((error, _)) => return Err(error),
         };
         let result = receiver.await;
-        ticket.done = true;
+        guard.done = true;
         // The sender is dropped unused only when the runtime shuts down.
         result.unwrap_or_else(|_| Err(lane.stopped(true)))
     }
@@ -204,7 +204,7 @@ impl Peer {
             Err(error) => return completion.run(Err(error)),
         };
         match lane.submit(draft, completion, permit) {
-            Ok(mut ticket) => ticket.done = true,
+            Ok(mut guard) => guard.done = true,
             Err((error, completion)) => completion.run(Err(error)),
         }
     }

@@ -50,7 +50,7 @@ use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use invalidate::UNEXPIRABLE_NAME_TIMEOUT;
-use names::{BLIND_TIMEOUT, GRACE, Names, Under};
+use names::{BLIND_TIMEOUT, EXPIRY_WAIT, Names, Under};
 use pages::Pages;
 use parking_lot::{RwLock, RwLockReadGuard};
 use readers::Readers;
@@ -360,7 +360,7 @@ impl Cache {
                 for inode in inodes {
                     self.invalidate_attributes(inode);
                 }
-                self.drop_listings(self.directories.take_all(), Instant::now() + GRACE);
+                self.drop_listings(self.directories.take_all(), Instant::now() + EXPIRY_WAIT);
             }
         }
     }
@@ -387,7 +387,7 @@ impl Cache {
     }
 
     fn expire_entries(self: &Arc<Self>, entries: &[(InodeId, Option<FileName>)]) {
-        let deadline = Instant::now() + GRACE;
+        let deadline = Instant::now() + EXPIRY_WAIT;
         let mut stale = Vec::new();
         let mut listed = Vec::new();
         for (directory, name) in entries {

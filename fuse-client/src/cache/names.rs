@@ -12,7 +12,7 @@
 //! * While a directory has stale names, its attributes get timeout 0. A name that a local call is changing counts as stale
 //!   until the reply, which updates it.
 //! * A held request waits for nothing but this host's kernel, and at most until the names time out. It waits that long
-//!   only if its caller holds the directory's lock and the mount cannot see that (`callers`). [`GRACE`] and
+//!   only if its caller holds the directory's lock and the mount cannot see that (`callers`). [`EXPIRY_WAIT`] and
 //!   [`CONTENDED`] make that rare.
 //! * The table is bounded. When it is full, names get timeout 0 and need no record.
 
@@ -37,7 +37,7 @@ const NAMES_MAX: usize = 1 << 20;
 const NAMES_SWEPT_MIN: usize = 4096;
 /// How long a recall waits for the expiry before it relies on the barrier. Calls that hold the directory's lock get
 /// past their permission checks meanwhile. A few times the 4 ms after which the kernel hands a lock to a waiter.
-pub const GRACE: Duration = Duration::from_millis(20);
+pub const EXPIRY_WAIT: Duration = Duration::from_millis(20);
 /// The timeout of names if the mount cannot inspect its callers. It bounds the stall of one that holds the lock.
 pub const BLIND_TIMEOUT: Duration = Duration::from_millis(250);
 /// For this long after another host changed one of its cached names, the kernel caches no names of a directory. By eye.

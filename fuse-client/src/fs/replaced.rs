@@ -11,7 +11,7 @@
 
 use super::calls::{Calls, Outcome, Then, unexpected};
 use super::common::Common;
-use super::retries::{Hold, Retries, is_gone};
+use super::retries::{Anchor, Retries, is_gone};
 use super::waiting::Patience;
 use crate::attrs::deleted_file;
 use crate::cache::{Cache, Place};
@@ -96,17 +96,17 @@ impl ReplacedNames {
         let this = self.clone();
         // The caller gets no access by this, so root squash does not apply.
         self.calls.start(reply, call, Patience::Long, move |reply, held| {
-            let hold = match held {
-                Ok(Answered::Opened { handle, .. }) => Some(Hold::Open(handle)),
-                Ok(Answered::Bytes(target)) => Some(Hold::Target(target)),
+            let anchor = match held {
+                Ok(Answered::Opened { handle, .. }) => Some(Anchor::Open(handle)),
+                Ok(Answered::Bytes(target)) => Some(Anchor::Target(target)),
                 Err(error) if is_gone(&error) && tries > 0 => {
                     return this.look_up_and_pin(reply, place, tries - 1, then);
                 }
                 // An open policy may refuse the open. The caller's own request reports that.
                 Ok(_) | Err(_) => None,
             };
-            if let Some(hold) = hold {
-                this.retries.pin(reply.pid(), attributes.clone(), hold);
+            if let Some(anchor) = anchor {
+                this.retries.pin(reply.pid(), attributes.clone(), anchor);
             }
             then(reply, Ok(Answered::Attributes(attributes)));
         });

@@ -39,7 +39,7 @@ pub(super) fn is_gone(error: &ClientError) -> bool {
 
 /// What keeps an inode usable after another host has removed it.
 #[derive(Clone, Debug)]
-pub(super) enum Hold {
+pub(super) enum Anchor {
     /// A regular file is open.
     Open(HandleId),
     /// The target of a symbolic link is in memory.
@@ -71,7 +71,7 @@ impl Lifetime {
 struct Pin {
     thread: u32,
     attributes: Attributes,
-    hold: Hold,
+    anchor: Anchor,
     lifetime: Lifetime,
 }
 
@@ -95,7 +95,7 @@ impl Table {
 
     /// Removes some pins. Returns the handles to release.
     fn unpin(&mut self, is_over: impl FnMut(&mut Pin) -> bool) -> Vec<HandleId> {
-        let handle = |pin: Pin| if let Hold::Open(handle) = pin.hold { Some(handle) } else { None };
+        let handle = |pin: Pin| if let Anchor::Open(handle) = pin.anchor { Some(handle) } else { None };
         self.pins.extract_if(.., is_over).filter_map(handle).collect()
     }
 }
@@ -189,20 +189,20 @@ impl Retries {
         !self.is_retrying(thread) && !self.is_restarted(thread)
     }
 
-    pub fn pin(&self, thread: u32, attributes: Attributes, hold: Hold) {
+    pub fn pin(&self, thread: u32, attributes: Attributes, anchor: Anchor) {
         self.add(|table| {
             if let Some(retry) = table.retries.get_mut(&thread) {
                 *retry = Retry { pins_left: retry.pins_left.saturating_sub(1), lifetime: Lifetime::new(thread) };
             }
-            table.pins.push(Pin { thread, attributes, hold, lifetime: Lifetime::new(thread) });
+            table.pins.push(Pin { thread, attributes, anchor, lifetime: Lifetime::new(thread) });
         });
     }
 
     /// The attributes and the target of a pinned symbolic link.
     pub fn link(&self, inode: InodeId) -> Option<(Attributes, Bytes)> {
-        self.table.lock().pins.iter().find_map(|pin| match &pin.hold {
-            Hold::Target(target) if pin.attributes.inode == inode => Some((pin.attributes.clone(), target.clone())),
-            Hold::Target(_) | Hold::Open(_) => None,
+        self.table.lock().pins.iter().find_map(|pin| match &pin.anchor {
+            Anchor::Target(target) if pin.attributes.inode == inode => Some((pin.attributes.clone(), target.clone())),
+            Anchor::Target(_) | Anchor::Open(_) => None,
         })
     }
 

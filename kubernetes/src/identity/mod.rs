@@ -18,4 +18,4 @@ mod node;
 mod request;
 
 pub use issuer::Issuer;
-pub use node::{NodeIdentity, Standing};
+pub use node::{IdentityKind, NodeIdentity};

@@ -38,7 +38,7 @@ const CHECKS_PER_READ: u64 = 12;
 
 /// Which identity a plugin has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum IdentityKind {
     /// Its node's own.
     Own,
     /// The keys that all nodes shared in release 0.1.0.
@@ -106,19 +106,19 @@ impl NodeIdentity {
     }
 
     /// The cluster file of an identity.
-    pub fn cluster_file(&self, standing: Standing) -> PathBuf {
-        (if standing == Standing::Own { &self.own } else { &self.shared }).join(CLUSTER_FILE)
+    pub fn cluster_file(&self, kind: IdentityKind) -> PathBuf {
+        (if kind == IdentityKind::Own { &self.own } else { &self.shared }).join(CLUSTER_FILE)
     }
 
     /// Waits until the node has an identity, and serves `/healthz` and `/readyz` at `telemetry` meanwhile.
     ///
     /// # Errors
     /// [`Error::Telemetry`].
-    pub async fn obtain(&self, telemetry: &str) -> Result<Standing, Error> {
+    pub async fn obtain(&self, telemetry: &str) -> Result<IdentityKind, Error> {
         let endpoint = http::serve(telemetry, Default::default(), self.waiting.clone()).await?;
-        let standing = loop {
+        let kind = loop {
             match self.attempt().await {
-                Ok(standing) => break standing,
+                Ok(kind) => break kind,
                 Err(error) => self.waiting.set(error),
             }
             tokio::time::sleep(PAUSE).await;
@@ -126,7 +126,7 @@ impl NodeIdentity {
         if let Some(endpoint) = endpoint {
             endpoint.close().await;
         }
-        Ok(standing)
+        Ok(kind)
     }
 
     async fn read(&self) -> Result<Bootstrap, Error> {
@@ -134,7 +134,7 @@ impl NodeIdentity {
         content.ok_or_else(|| failed("the CSI controller has not filled the node plugins' Secret; see its log"))
     }
 
-    async fn attempt(&self) -> Result<Standing, Error> {
+    async fn attempt(&self) -> Result<IdentityKind, Error> {
         let read = self.read().await;
         match &read {
             Ok(bootstrap) => self.follow(bootstrap)?,
@@ -142,20 +142,20 @@ impl NodeIdentity {
             Err(error @ Error::Identity(_)) => return Err(failed(error)),
             Err(_) => {}
         }
-        let has = |standing| self.cluster_file(standing).exists();
-        if has(Standing::Own) {
-            return Ok(Standing::Own);
+        let has = |kind| self.cluster_file(kind).exists();
+        if has(IdentityKind::Own) {
+            return Ok(IdentityKind::Own);
         }
         if self.has_shared_keys() {
-            return Ok(Standing::Shared);
+            return Ok(IdentityKind::Shared);
         }
         read?;
         self.enroll().await?;
-        Ok(Standing::Own)
+        Ok(IdentityKind::Own)
     }
 
     fn has_shared_keys(&self) -> bool {
-        self.cluster_file(Standing::Shared).exists() && SHARED.iter().all(|name| self.shared.join(name).exists())
+        self.cluster_file(IdentityKind::Shared).exists() && SHARED.iter().all(|name| self.shared.join(name).exists())
     }
 
     /// Updates the local files from the Secret, and discards an identity that it has outdated.
@@ -163,14 +163,14 @@ impl NodeIdentity {
         if let Some(texts) = &bootstrap.shared {
             put(&self.shared.join(&bootstrap.cluster.tls.authority), &bootstrap.roots)?;
             SHARED.iter().zip(texts).try_for_each(|(name, text)| put(&self.shared.join(name), text))?;
-            put(&self.cluster_file(Standing::Shared), &bootstrap.cluster.to_toml())?;
+            put(&self.cluster_file(IdentityKind::Shared), &bootstrap.cluster.to_toml())?;
         } else if self.shared.join("admin").exists() {
             // The client's key stays for the mounts that use it.
             std::fs::remove_dir_all(self.shared.join("admin")).map_err(failed)?;
         }
         // The plugin follows a rotation of the authority by itself, unless the node was off.
         let generation = |roots: &str| Trust::parse_roots(roots).0;
-        let is_current = ClusterFile::load(&self.cluster_file(Standing::Own)).is_ok_and(|own| {
+        let is_current = ClusterFile::load(&self.cluster_file(IdentityKind::Own)).is_ok_and(|own| {
             let roots = std::fs::read_to_string(&own.tls.authority).unwrap_or_default();
             own.cluster == bootstrap.cluster.cluster
                 && generation(&roots) >= generation(&bootstrap.roots)
@@ -181,11 +181,11 @@ impl NodeIdentity {
 
     fn describe_cluster(&self, bootstrap: &Bootstrap) -> Result<(), Error> {
         let tls = TlsFiles { authority: "ca.pem".into(), certificate: "cert.pem".into(), key: "key.pem".into() };
-        put(&self.cluster_file(Standing::Own), &ClusterFile { tls, ..bootstrap.cluster.clone() }.to_toml())
+        put(&self.cluster_file(IdentityKind::Own), &ClusterFile { tls, ..bootstrap.cluster.clone() }.to_toml())
     }
 
     fn discard(&self) -> Result<(), Error> {
-        match std::fs::remove_file(self.cluster_file(Standing::Own)) {
+        match std::fs::remove_file(self.cluster_file(IdentityKind::Own)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed(error)),
             _ => Ok(()),
         }
@@ -225,8 +225,8 @@ impl NodeIdentity {
 
     /// Keeps the files current, and returns when the plugin must start again to get another identity: the cluster has
     /// begun to issue credentials, or refuses this one.
-    pub async fn outdated(&self, standing: Standing) {
-        let own = ClusterFile::load(&self.cluster_file(standing)).ok().filter(|_| standing == Standing::Own);
+    pub async fn outdated(&self, kind: IdentityKind) {
+        let own = ClusterFile::load(&self.cluster_file(kind)).ok().filter(|_| kind == IdentityKind::Own);
         let cluster = own.and_then(|file| Cluster::connect(&file).ok());
         for check in 1_u64.. {
             tokio::time::sleep(CHECK).await;
@@ -235,15 +235,15 @@ impl NodeIdentity {
                 && is_refused(cluster).await
             {
                 updated = self.discard();
-            } else if standing == Standing::Shared || check.is_multiple_of(CHECKS_PER_READ) {
+            } else if kind == IdentityKind::Shared || check.is_multiple_of(CHECKS_PER_READ) {
                 updated = self.read().await.and_then(|bootstrap| self.follow(&bootstrap));
             }
             if let Err(error) = updated {
                 tracing::debug!(%error, "cannot update this node's identity");
             }
-            let is_kept = match standing {
-                Standing::Own => self.cluster_file(standing).exists(),
-                Standing::Shared => self.has_shared_keys(),
+            let is_kept = match kind {
+                IdentityKind::Own => self.cluster_file(kind).exists(),
+                IdentityKind::Shared => self.has_shared_keys(),
             };
             if !is_kept {
                 return;

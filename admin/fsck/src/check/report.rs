@@ -9,7 +9,7 @@ use std::process::ExitCode;
 #[derive(Default, Serialize)]
 pub(super) struct Report {
     clean: bool,
-    findings: Vec<Finding>,
+    findings: Vec<ReportedFinding>,
     /// What could not be checked, and why.
     not_checked: Vec<String>,
     /// Suspect chunks that kept changing between rechecks.
@@ -27,7 +27,7 @@ pub(super) struct Report {
 }
 
 #[derive(Serialize)]
-struct Finding {
+struct ReportedFinding {
     /// namespace, lost, orphan-chunk, length, checksum, replicas, placement or leftover-replica.
     kind: &'static str,
     place: String,
@@ -36,7 +36,7 @@ struct Finding {
 
 impl Report {
     pub fn found(&mut self, kind: &'static str, place: String, what: String) {
-        self.findings.push(Finding { kind, place, what });
+        self.findings.push(ReportedFinding { kind, place, what });
     }
 
     pub fn not_checked(&mut self, what: String) {

@@ -33,7 +33,7 @@ const AVOIDED_MAX: Duration = Duration::from_secs(32);
 
 /// What the mount's reads have shown of a node.
 #[derive(Default)]
-struct Standing {
+struct ReadHistory {
     latency: Duration,
     avoided_until: Instant,
     avoided_for: Duration,
@@ -46,7 +46,7 @@ pub(super) struct Routing {
     salt: u64,
     /// Both have an entry for each node of the map at the most.
     distances: BTreeMap<NodeId, Distance>,
-    standings: BTreeMap<NodeId, Standing>,
+    histories: BTreeMap<NodeId, ReadHistory>,
     /// Groups that have acknowledged a change in a newer view than the map's, with its epoch.
     ahead: BTreeMap<GroupId, Epoch>,
     ignores_epochs: bool,
@@ -59,7 +59,7 @@ impl Routing {
             zone: config.zone.clone(),
             salt: config.nonce as u64,
             distances: BTreeMap::new(),
-            standings: BTreeMap::new(),
+            histories: BTreeMap::new(),
             ahead: BTreeMap::new(),
             ignores_epochs: config.bugs.has(InjectedBug::AcknowledgedEpochIgnored),
         }
@@ -67,7 +67,7 @@ impl Routing {
 
     pub fn on_map(&mut self, map: &ClusterMap) {
         self.ahead.retain(|group, epoch| map.view(*group).is_none_or(|view| view.epoch < *epoch));
-        self.standings.retain(|node, _| map.nodes.contains_key(node));
+        self.histories.retain(|node, _| map.nodes.contains_key(node));
         // Without a zone of its own, the mount is in that of the nearest node on its host.
         let neighbours =
             map.nodes.values().filter_map(|node| Some((self.on_this_host(node)?, node.label(ZONE_LABEL)?)));
@@ -109,7 +109,7 @@ impl Routing {
         }
         let is_fit = |node: NodeId| {
             map.nodes.get(&node).is_some_and(|record| record.alive)
-                && self.standings.get(&node).is_none_or(|standing| standing.avoided_until <= now)
+                && self.histories.get(&node).is_none_or(|history| history.avoided_until <= now)
         };
         // A mount reads a chunk from one member, whose page cache then has it.
         let draw = mix(self.salt ^ mix(chunk.inode.0 ^ mix(chunk.index.0)));
@@ -134,22 +134,22 @@ impl Routing {
     pub fn on_read(&mut self, now: Instant, node: NodeId, primary: NodeId, length: u32, took: Duration) {
         let is_local_large = self.distance(node) <= Distance::Host && u64::from(length) >= SPREAD_BYTES_MIN;
         let slow = if is_local_large { SLOW_LARGE } else { SLOW };
-        let usual = self.standings.get(&primary).map_or(Duration::ZERO, |standing| standing.latency);
-        let standing = self.standings.entry(node).or_default();
-        standing.latency = (standing.latency * (SMOOTHING - 1) + took) / SMOOTHING;
-        if node != primary && took.min(standing.latency) > slow.max(usual * SLOW_FACTOR) {
+        let usual = self.histories.get(&primary).map_or(Duration::ZERO, |history| history.latency);
+        let history = self.histories.entry(node).or_default();
+        history.latency = (history.latency * (SMOOTHING - 1) + took) / SMOOTHING;
+        if node != primary && took.min(history.latency) > slow.max(usual * SLOW_FACTOR) {
             self.avoid(now, node);
         }
     }
 
     /// Sends reads elsewhere for a while.
     pub fn avoid(&mut self, now: Instant, node: NodeId) {
-        let standing = self.standings.entry(node).or_default();
-        if standing.avoided_until <= now {
-            let is_relapse = now.since(standing.avoided_until) < AVOIDED_MAX;
-            let doubled = if is_relapse { standing.avoided_for * 2 } else { Duration::ZERO };
-            standing.avoided_for = doubled.clamp(AVOIDED_MIN, AVOIDED_MAX);
-            standing.avoided_until = now + standing.avoided_for;
+        let history = self.histories.entry(node).or_default();
+        if history.avoided_until <= now {
+            let is_relapse = now.since(history.avoided_until) < AVOIDED_MAX;
+            let doubled = if is_relapse { history.avoided_for * 2 } else { Duration::ZERO };
+            history.avoided_for = doubled.clamp(AVOIDED_MIN, AVOIDED_MAX);
+            history.avoided_until = now + history.avoided_for;
         }
     }
 }
