@@ -64,22 +64,35 @@ impl KernelSize {
 mod tests {
     use super::*;
 
+    #[derive(Clone, Copy, Debug)]
+    enum Event {
+        ReplyIgnored,
+        ReplyApplied,
+        Set,
+        Raised,
+    }
+
     /// Tries every sequence of four events, with every choice of the replies that the kernel ignores.
     #[test]
     fn the_bounds_hold_whichever_replies_the_kernel_ignores() {
+        const KINDS: [Event; 4] = [Event::ReplyIgnored, Event::ReplyApplied, Event::Set, Event::Raised];
         const EVENTS: u64 = 4 * 3;
         for mut sequence in 0..EVENTS.pow(4) {
             let (mut bounds, mut kernel) = (KernelSize::exactly(10), 10);
             for _ in 0..4 {
-                let (event, size) = (sequence % 4, sequence / 4 % 3 * 10);
+                let (event, size) = (KINDS[(sequence % 4) as usize], sequence / 4 % 3 * 10);
                 sequence /= EVENTS;
                 match event {
-                    0 | 1 => bounds.told(size),
-                    2 => bounds.set(size),
-                    _ => bounds.raised(size),
+                    Event::ReplyIgnored | Event::ReplyApplied => bounds.told(size),
+                    Event::Set => bounds.set(size),
+                    Event::Raised => bounds.raised(size),
                 }
-                kernel = [kernel, size, size, kernel.max(size)][event as usize];
-                assert!(bounds.may_be(kernel), "{bounds:?} excludes {kernel}");
+                kernel = match event {
+                    Event::ReplyIgnored => kernel,
+                    Event::ReplyApplied | Event::Set => size,
+                    Event::Raised => kernel.max(size),
+                };
+                assert!(bounds.may_be(kernel), "{bounds:?} excludes {kernel} after {event:?}");
             }
         }
     }

@@ -53,44 +53,50 @@ fn shared() -> World {
 
 #[test]
 fn a_request_that_may_unlock_waits_for_the_writes_to_open_files() {
-    for kind in 0..4 {
+    for case in ["unlock", "downgrade", "unlink", "rename"] {
         let mut world = shared();
         let (token, _) = open_file(&mut world, "token");
         let (list, handle) = open_file(&mut world, "list");
         world.ask(flock(token, Some(Exclusive))).expect("locked");
         world.write(handle, 0, "entry").expect("buffered");
-        let call = match kind {
-            0 => flock(token, None),
-            1 => flock(token, Some(Shared)),
-            2 => unlink("token"),
-            _ => rename((ROOT, "token"), (ROOT, "free")),
+        let call = match case {
+            "unlock" => flock(token, None),
+            "downgrade" => flock(token, Some(Shared)),
+            "unlink" => unlink("token"),
+            "rename" => rename((ROOT, "token"), (ROOT, "free")),
+            _ => unreachable!("{case}"),
         };
         let begun = world.now;
         world.start(call);
         world.run_until("it is applied", |world| world.service.locks.len() > 1 || !exists(world, "token"));
-        assert_eq!(world.service.content(list), b"entry", "call {kind}");
-        assert!(world.now.since(begun) < MOMENT, "call {kind} has waited for the write-back delay");
+        assert_eq!(world.service.content(list), b"entry", "{case}");
+        assert!(world.now.since(begun) < MOMENT, "the {case} has waited for the write-back delay");
     }
 }
 
 #[test]
 fn an_asynchronous_removal_commits_after_the_writes_whatever_follows_it() {
-    for next in 0..6 {
+    for next in ["chmod", "truncate", "rename", "unlink", "unmount", "sync"] {
         let mut world = early(1, true);
         let (inode, handle) = open_file(&mut world, "list");
         world.hold_chunks = true;
         world.at_once(write_at(handle, 0, "entry")).expect("buffered");
         world.at_once(unlink("first")).expect("removed");
         let call = world.start(match next {
-            0 => Call::SetAttributes { inode, set: SetAttributes { mode: Some(0o600), ..SetAttributes::default() } },
-            1 => Call::SetAttributes { inode, set: SetAttributes { size: Some(0), ..SetAttributes::default() } },
-            2 => rename((ROOT, "list"), (ROOT, "old")),
-            3 => unlink("list"),
-            4 => Call::Unmount,
-            _ => Call::SyncAll,
+            "chmod" => {
+                Call::SetAttributes { inode, set: SetAttributes { mode: Some(0o600), ..SetAttributes::default() } }
+            }
+            "truncate" => {
+                Call::SetAttributes { inode, set: SetAttributes { size: Some(0), ..SetAttributes::default() } }
+            }
+            "rename" => rename((ROOT, "list"), (ROOT, "old")),
+            "unlink" => unlink("list"),
+            "unmount" => Call::Unmount,
+            "sync" => Call::SyncAll,
+            _ => unreachable!("{next}"),
         });
         world.run_for(MOMENT);
-        assert!(exists(&world, "first") && !world.completed.contains_key(&call), "call {next}");
+        assert!(exists(&world, "first") && !world.completed.contains_key(&call), "{next}");
         world.release_reads();
         world.wait(call).expect("it goes on");
         world.run_until("the removal", |world| !exists(world, "first"));
@@ -111,22 +117,23 @@ fn flushing_file(world: &mut World, text: &str) -> InodeId {
 
 #[test]
 fn a_purge_waits_for_the_writes_in_flight() {
-    for way in 0..3 {
+    for way in ["unlink", "replace", "truncate"] {
         let mut world = early(1, true);
         let inode = flushing_file(&mut world, "list");
         let generation = |world: &World| world.service.inodes.get(&inode).map(|row| row.attributes.generation);
         let written = generation(&world);
         let call = match way {
-            0 => unlink("list"),
-            1 => rename((ROOT, "first"), (ROOT, "list")),
-            _ => {
+            "unlink" => unlink("list"),
+            "replace" => rename((ROOT, "first"), (ROOT, "list")),
+            "truncate" => {
                 world.ask(Call::Open { inode, mode: WRITE }).expect("opened");
                 Call::SetAttributes { inode, set: SetAttributes { size: Some(0), ..SetAttributes::default() } }
             }
+            _ => unreachable!("{way}"),
         };
         let call = world.start(call);
         world.run_for(3 * config().writeback_delay);
-        assert_eq!(generation(&world), written, "way {way}");
+        assert_eq!(generation(&world), written, "{way}");
         world.release_reads();
         world.wait(call).expect("it goes on");
         world.run_until("the purge", |world| generation(world) != written);

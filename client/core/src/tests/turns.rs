@@ -154,19 +154,20 @@ fn a_synchronous_append_succeeds_if_a_fence_took_only_the_answer_to_its_commit()
 #[test]
 fn any_other_call_on_the_data_waits_for_the_end_of_the_turn() {
     let truncation = SetAttributes { size: Some(5), ..SetAttributes::default() };
-    for kind in 0..4 {
-        let mut log = Log::in_turn(kind);
-        let id = log.world.start(match kind {
-            0 => write(log.plain, 2, 5),
-            1 => Call::Read { handle: log.plain, offset: 0, length: 5 },
-            2 => Call::Seek { handle: log.plain, offset: 0, seek: Seek::Hole },
-            _ => Call::SetAttributes { inode: log.inode, set: truncation.clone() },
+    for (seed, call) in [(0, "overwrite"), (1, "read"), (2, "seek"), (3, "truncate")] {
+        let mut log = Log::in_turn(seed);
+        let id = log.world.start(match call {
+            "overwrite" => write(log.plain, 2, 5),
+            "read" => Call::Read { handle: log.plain, offset: 0, length: 5 },
+            "seek" => Call::Seek { handle: log.plain, offset: 0, seek: Seek::Hole },
+            "truncate" => Call::SetAttributes { inode: log.inode, set: truncation.clone() },
+            _ => unreachable!("{call}"),
         });
         while log.has_turn() {
-            assert!(!log.world.completed.contains_key(&id), "call {kind}");
+            assert!(!log.world.completed.contains_key(&id), "{call}");
             log.world.happen();
         }
-        assert_eq!(log.world.service.content(log.inode), [1; 50], "call {kind}");
+        assert_eq!(log.world.service.content(log.inode), [1; 50], "{call}");
         log.world.wait(id).expect("it goes on");
     }
 }
