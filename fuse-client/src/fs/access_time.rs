@@ -48,7 +48,7 @@ impl AccessTimes {
         if file.size <= REREAD_BYTES_MAX && !self.handles.may_be_mapped(file.inode) {
             return OpenHints { keep_pages: false, ..hints };
         }
-        self.cache.invalidate_attributes(file.inode);
+        self.cache.attributes().invalidate(file.inode);
         hints
     }
 

@@ -66,7 +66,7 @@ impl Allocations {
             return reply.error(Errno::FBIG);
         };
         if mode & KEEP_SIZE == 0 {
-            self.cache.writes(inode, end);
+            self.cache.files().writes(inode, end);
             self.cache.known().size_may_rise(inode, end);
         }
         let change = match mode {

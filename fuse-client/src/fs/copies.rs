@@ -82,7 +82,7 @@ impl Copies {
             offset: offset.saturating_add(done),
             length: length - done,
         };
-        self.cache.writes(request.target, 0);
+        self.cache.files().writes(request.target, 0);
         let this = self.clone();
         self.calls.ask_all(reply, call, move |reply, result| match result {
             Ok(Answered::Written { length: copied, .. }) if done + u64::from(copied) < length => {
@@ -98,7 +98,7 @@ impl Copies {
     fn finish(&self, reply: Reply, request: CopyRequest, done: u64, errno: Errno) {
         if errno != Errno::OPNOTSUPP {
             // An interrupted part may be committed all the same.
-            self.cache.invalidate_attributes(request.target);
+            self.cache.attributes().invalidate(request.target);
         }
         if done == 0 { reply.error(errno) } else { self.acknowledge(reply, request, done) }
     }
@@ -106,10 +106,10 @@ impl Copies {
     /// The kernel then drops the target's pages in the range, raises its size, and asks for its times again.
     fn acknowledge(&self, reply: Reply, request: CopyRequest, done: u64) {
         let end = request.range.offset + done;
-        self.cache.writes(request.target, end);
+        self.cache.files().writes(request.target, end);
         self.cache.known().written_to(request.target, end);
         // The kernel does not know that the source's access time may have changed.
-        self.cache.invalidate_attributes(request.source);
+        self.cache.attributes().invalidate(request.source);
         reply.finish(Ok(Answer::Written(done as u32)));
     }
 }

@@ -73,7 +73,7 @@ impl Directories {
     }
 
     fn answer_opened(&self, reply: Reply, inode: InodeId) {
-        let hints = self.cache.open_directory(inode);
+        let hints = self.cache.listings().open(inode);
         // Request ids are never reused, even across a worker restart.
         let handle = if hints.cache_listing { reply.unique() | CACHES } else { reply.unique() };
         reply.finish(Ok(Answer::Opened(handle, hints)));
@@ -148,7 +148,8 @@ impl Directories {
             let Some(further) = listing.with(entry.cookie) else { break };
             let place = Place { parent: inode, name: entry.name };
             let name = place.name.as_bytes();
-            let attributes = entry.attributes.filter(|file| buffer.is_plus() && self.cache.may_skip_pages(file));
+            let attributes =
+                entry.attributes.filter(|file| buffer.is_plus() && self.cache.files().may_skip_pages(file));
             let looked_up = attributes.map(|file| self.replies.entry(&pass, &reply, Naming::UnderLock, &place, file));
             let listed =
                 Listed { name, inode: entry.inode, kind: entry.kind, cookie: entry.cookie, entry: looked_up.as_ref() };
@@ -168,7 +169,11 @@ impl Directories {
     /// `is_end`: the buffer is empty, which tells the kernel that the listing is complete.
     fn send_entries(&self, reply: Reply, read: DirectoryRead, buffer: DirectoryBuffer, is_end: bool) {
         let answer = move || reply.finish(Ok(Answer::Directory(buffer)));
-        if read.handle & CACHES == 0 { answer() } else { self.cache.after_listing(read.inode, is_end, answer) }
+        if read.handle & CACHES == 0 {
+            answer()
+        } else {
+            self.cache.listings().after_listing(read.inode, is_end, answer)
+        }
     }
 }
 

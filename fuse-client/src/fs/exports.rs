@@ -90,7 +90,7 @@ impl Exports {
 
     fn answer(&self, reply: Reply, attributes: Attributes) {
         if attributes.kind == FileKind::Directory {
-            self.cache.expect_directory(attributes.inode, attributes.parent);
+            self.cache.names().expect_directory(attributes.inode, attributes.parent);
         }
         let replies = self.replies.clone();
         self.replies.after_pages(Asked::by(reply.pid(), None), attributes, move |attributes| {

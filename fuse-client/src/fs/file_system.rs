@@ -125,7 +125,7 @@ impl<V: Volume> FileSystem<V> {
     /// Gives the kernel the sizes that other hosts have committed, and then answers the notice with this event.
     pub fn raise_sizes(&self, event: u64, files: Vec<GrownFile>) {
         let volume = self.volume.clone();
-        self.common.cache.announce_sizes(files, move || volume.raised(event));
+        self.common.cache.files().announce_sizes(files, move || volume.raised(event));
     }
 
     /// Forgets which inodes were deleted, after directory operations were dropped with a session.
@@ -170,7 +170,7 @@ impl<V: Volume> FileSystem<V> {
         self.common.handles.remember(store.clone());
         self.locks.remember(store.clone());
         self.appends.remember(store);
-        self.common.cache.remember(store);
+        self.common.cache.names().remember(store);
     }
 
     /// Restores the state of the previous worker.
@@ -196,6 +196,6 @@ impl<V: Volume> FileSystem<V> {
     /// they expire, this worker must not report the kernel's cache as empty. Pages need no such wait: they belong to
     /// open files, which are journalled.
     pub fn told_before(&self) -> Option<Instant> {
-        self.common.cache.told_before()
+        self.common.cache.attributes().told_before()
     }
 }

@@ -54,7 +54,7 @@ impl Files {
     pub fn read(&self, reply: Reply, read: Read) {
         let Read { inode, handle, offset, size, fills } = read;
         let pages = PageRead { inode, offset, request: reply.unique() };
-        let reading = fills.then(|| self.cache.read_pages(&*self.volume, pages, size.into()));
+        let reading = fills.then(|| self.cache.files().read_pages(&*self.volume, pages, size.into()));
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
         let volume = self.volume.clone();
         self.calls.ask(reply, call, move |reply, answered| {
@@ -121,7 +121,7 @@ impl Files {
     /// The last descriptor and the last mapping of an open file are gone.
     pub fn release(&self, reply: Reply, inode: InodeId, number: u64) {
         self.locks.unlock_released(inode, number);
-        self.cache.closed(number);
+        self.cache.files().closed(number);
         self.appends.closed(inode, number);
         for handle in self.handles.closed(number) {
             self.volume.release_handle(handle);

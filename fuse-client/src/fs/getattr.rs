@@ -56,10 +56,10 @@ impl AttributeReads {
     /// `handle` is set when the kernel revalidates an open file before a cached read (see `access_time`). A path walk
     /// waits here until the directory's stale names are gone.
     pub fn get(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>) {
-        let request = self.cache.asks_attributes(inode);
+        let request = self.cache.attributes().begin_request(inode);
         let reply = reply.preceded_by(move || drop(request));
         let this = self.clone();
-        self.cache.after_names(inode, reply.pid(), move || this.fetch(reply, inode, handle, true));
+        self.cache.names().after_names(inode, reply.pid(), move || this.fetch(reply, inode, handle, true));
     }
 
     /// Answers another request with the current attributes.
@@ -74,7 +74,7 @@ impl AttributeReads {
             return self.replies.answer_attributes(reply, last);
         }
         let patience = if inode == self.view.get().root { Patience::LongUnlessUnmounting } else { Patience::Long };
-        let look = self.cache.look(inode);
+        let look = self.cache.files().look(inode);
         let fetch = Fetch { inode, handle, asked: Asked::by(reply.pid(), handle), look };
         let this = self.clone();
         self.calls.ask_all_within(reply, Call::GetAttributes { inode }, patience, move |reply, result| match result {
@@ -120,7 +120,7 @@ impl AttributeReads {
         if let Some(last) = self.cache.known().last_of(inode) {
             return reply.finish(Ok(Answer::AllAttributes(last, Duration::ZERO)));
         }
-        let look = self.cache.look(inode);
+        let look = self.cache.files().look(inode);
         let asked = Asked::by(reply.pid(), None);
         let this = self.clone();
         self.calls.ask_all(reply, Call::GetAttributes { inode }, move |reply, result| match result {

@@ -52,7 +52,7 @@ impl Mappings {
 
     /// Answers `Notice::WriteBackMappings`.
     pub fn write_back(&self, inode: InodeId) {
-        let may_be_dirty = self.handles.may_be_mapped(inode) && self.cache.has_pages(inode);
+        let may_be_dirty = self.handles.may_be_mapped(inode) && self.cache.files().has_pages(inode);
         let volume = self.volume.clone();
         self.after_dropping(Vec::from_iter(may_be_dirty.then_some(inode)), None, move || {
             volume.call(Call::MappingsWrittenBack { inode }, Box::new(drop));
@@ -62,19 +62,21 @@ impl Mappings {
     /// Calls `then` once other hosts can read what programs have stored in their mappings.
     pub fn before_unlock(&self, caller: Option<u32>, then: impl FnOnce() + Send + 'static) {
         let mut files = if self.is_volume_shared() { self.mappable() } else { Vec::new() };
-        files.retain(|inode| self.cache.has_pages(*inode) && self.volume.page_lease(*inode) != PageLease::Exclusive);
+        files.retain(|inode| {
+            self.cache.files().has_pages(*inode) && self.volume.page_lease(*inode) != PageLease::Exclusive
+        });
         self.after_dropping(files, caller, then);
     }
 
     /// Calls `then` once mappings show what other hosts wrote before they released the lock on `locked`.
     pub fn after_lock(&self, locked: InodeId, caller: u32, then: impl FnOnce() + Send + 'static) {
         // A mount that has just become the volume's only one may still have pages that another host has overwritten.
-        let may_be_stale = self.cache.has_any_stale_pages() || self.is_volume_shared();
+        let may_be_stale = self.cache.files().has_any_stale_pages() || self.is_volume_shared();
         let mut files = if may_be_stale { self.mappable() } else { Vec::new() };
         if !files.contains(&locked) && !self.cache.known().is_wal_index(locked) {
             files.push(locked);
         }
-        files.retain(|inode| self.cache.has_stale_pages(*inode));
+        files.retain(|inode| self.cache.files().has_stale_pages(*inode));
         self.after_dropping(files, Some(caller), then);
     }
 
@@ -97,7 +99,7 @@ impl Mappings {
             return then();
         }
         let cache = self.cache.clone();
-        self.after(move || cache.drop_now(&files), caller, then);
+        self.after(move || cache.files().drop_now(&files), caller, then);
     }
 
     /// Calls `then` once `drop_pages` has returned on another thread, or the caller is being killed.

@@ -122,11 +122,11 @@ impl Names {
         call: Call,
         then: impl FnOnce(Reply, Place, Outcome) + Send + 'static,
     ) {
-        let changing = self.cache.changes(&place);
+        let changing = self.cache.names().changes(&place);
         let cache = self.cache.clone();
         self.calls.ask_all(reply, call, move |reply, result| {
             if matches!(result, Err(ClientError::Interrupted | ClientError::TimedOut)) {
-                cache.name_in_doubt(&place);
+                cache.names().name_in_doubt(&place);
             }
             then(reply, place, result);
             drop(changing);
@@ -189,7 +189,7 @@ impl Names {
     }
 
     fn remove(self: &Arc<Self>, reply: Reply, place: &Place, call: Call) {
-        let changing = self.cache.changes(place);
+        let changing = self.cache.names().changes(place);
         let this = self.clone();
         self.ask_to_remove(reply, place, call, move |reply, answered| {
             this.removed(answered, reply.pid());
@@ -234,7 +234,7 @@ impl Names {
         };
         self.retries.end_restart(reply.pid());
         let is_exchange = mode == RenameMode::Exchange;
-        let changing = [self.cache.changes(&from), self.cache.changes(&to)];
+        let changing = [self.cache.names().changes(&from), self.cache.names().changes(&to)];
         let call =
             Call::Rename { from_parent, from_name: from.name.clone(), to_parent, to_name: to.name.clone(), mode };
         let this = self.clone();
@@ -250,7 +250,7 @@ impl Names {
         self.cache.aliases().renamed(from, to, is_exchange);
         // No recall follows if the new name has no lease.
         if self.cache.places().renamed(from, to, is_exchange) && self.volume.cache_ttl().is_zero() {
-            self.cache.doubt_places();
+            self.cache.names().doubt_places();
         }
         let pass = self.replies.pass();
         pass.renamed(from, to);
@@ -274,7 +274,7 @@ impl Names {
         let this = self.clone();
         let record = move |reply: Reply, inode: Option<InodeId>| {
             if let Some(inode) = inode.filter(|inode| this.cache.known().kind(*inode).is_some()) {
-                this.cache.attributes_changed(inode, reply.pid());
+                this.cache.attributes().changed(inode, reply.pid());
                 // The kernel will open the file by its new name without a lookup.
                 if is_wal_index(&place.name) {
                     this.cache.known().set_wal_index(inode);

@@ -177,7 +177,9 @@ impl Opens {
             if flags & FMODE_EXEC == 0 {
                 let file = GrownFile { inode, size: attributes.size };
                 let opens = this.clone();
-                this.cache.after_open(&*this.volume, file, move || opens.answer_opened(reply, &attributes, &opened));
+                this.cache
+                    .files()
+                    .after_open(&*this.volume, file, move || opens.answer_opened(reply, &attributes, &opened));
             } else {
                 this.guard_program(reply, attributes, opened);
             }

@@ -126,7 +126,7 @@ impl PrivilegeRemover {
             let calls = this.calls.clone();
             calls.ask(reply, Call::SetAttributes { inode, set }, move |reply, _| {
                 // The reply to this request does not carry the mode.
-                this.cache.invalidate_attributes(inode);
+                this.cache.attributes().invalidate(inode);
                 this.drop_capability(reply, inode, file.capability, then);
             });
         });

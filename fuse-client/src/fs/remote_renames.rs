@@ -70,7 +70,7 @@ impl RemoteRenames {
         }
         let directory = found.inode;
         let places = self.cache.places();
-        self.cache.detect_inherited(directory);
+        self.cache.attributes().detect_inherited(directory);
         let may_move = match places.knows(directory) {
             true => places.has_other_parent(directory, parent),
             false => self.cache.known().kind(directory).is_some(),
@@ -190,7 +190,7 @@ impl RemoteRenames {
         }
         // The next check repeats a failed walk, and sees whether a late lookup of the old name has undone this one.
         if has_moved || (self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased)) {
-            self.cache.doubt_places();
+            self.cache.names().doubt_places();
         }
         is_followed
     }

@@ -81,7 +81,7 @@ impl Replies {
         }
         let name_valid = pass.name(place, Some(inode), revalidated_by);
         if is_directory && name_valid.is_zero() {
-            self.cache.doubt_places();
+            self.cache.names().doubt_places();
         }
         self.build_entry(attributes, name_valid, attributes_valid)
     }
@@ -116,7 +116,7 @@ impl Replies {
     /// A directory that loses its name by this reply may be a working directory, which needs its new one.
     fn note_no_directory(&self, place: &Place) {
         if self.cache.places().holds_no_directory(place) && self.volume.cache_ttl().is_zero() {
-            self.cache.doubt_places();
+            self.cache.names().doubt_places();
         }
     }
 
@@ -135,7 +135,7 @@ impl Replies {
 
     /// Answers `SETATTR`. The kernel never ignores that reply.
     pub fn answer_set_attributes(&self, reply: Reply, attributes: Attributes) {
-        self.cache.resized(&attributes);
+        self.cache.files().resized(&attributes);
         self.cache.known().set_owner(&attributes);
         self.answer_attributes(reply, attributes);
     }
@@ -153,14 +153,14 @@ impl Replies {
         let thread = reply.pid();
         reply.preceded_by(move || {
             for inode in inodes {
-                cache.attributes_changed(inode, thread);
+                cache.attributes().changed(inode, thread);
             }
         })
     }
 
     /// Calls `tell` to send attributes, once the kernel has no older pages for `read(2)`.
     pub fn after_pages(&self, asked: Asked, attributes: Attributes, tell: impl FnOnce(Attributes) + Send + 'static) {
-        self.cache.after_pages(&*self.volume, asked, attributes, tell);
+        self.cache.files().after_pages(&*self.volume, asked, attributes, tell);
     }
 
     /// Subtracts entries that the kernel has forgotten, or that were not sent after all.

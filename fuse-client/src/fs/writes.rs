@@ -104,7 +104,7 @@ impl Writes {
         if from_cache {
             self.mappings.report_stores(inode, offset, data.len());
         }
-        let fill = fills.then(|| self.cache.fill(&*self.volume, inode, offset, data.len() as u64));
+        let fill = fills.then(|| self.cache.files().fill(&*self.volume, inode, offset, data.len() as u64));
         let mode = open_mode_on(self.view.get(), self.cache.writes_back(), flags);
         let mut write = Write {
             unique,
@@ -164,7 +164,7 @@ impl Writes {
 
     fn remove_privileges(self: &Arc<Self>, reply: Reply, write: Write, target: Target) {
         let inode = write.inode;
-        self.cache.writes(inode, 0);
+        self.cache.files().writes(inode, 0);
         // Writing back a page clears no privileges: `write(2)` has already done so, and a store to a mapping never
         // does.
         let seen = if write.from_cache { None } else { self.volume.privileges(inode) };
@@ -196,7 +196,7 @@ impl Writes {
         let inode = stored.write.inode;
         // A WRITE reply carries no mode.
         if stored.write.clears_set_ids && self.cache.known().set_ids_cleared(inode) {
-            self.cache.invalidate_attributes(inode);
+            self.cache.attributes().invalidate(inode);
         }
         let this = self.clone();
         self.privileges.after_write(reply, inode, change, move |reply| this.sync(reply, stored));
@@ -228,18 +228,18 @@ impl Writes {
         if !is_direct {
             answer();
         } else if !target.appends {
-            self.cache.after_direct_write(inode, at, Some(length), answer);
+            self.cache.files().after_direct_write(inode, at, Some(length), answer);
         } else if at <= offset {
-            self.cache.after_direct_write(inode, at, None, answer);
+            self.cache.files().after_direct_write(inode, at, None, answer);
         } else {
             // The append has landed above the offset that the kernel assumed.
-            self.cache.after_misplaced_append(inode, at + length, answer);
+            self.cache.files().after_misplaced_append(inode, at + length, answer);
         }
     }
 
     /// Replies that all bytes of the request are written.
     fn acknowledge(&self, reply: Reply, write: Write) {
-        self.cache.writes(write.inode, write.end());
+        self.cache.files().writes(write.inode, write.end());
         if !write.from_cache {
             self.cache.known().written_to(write.inode, write.end());
         }

@@ -103,7 +103,7 @@ impl Xattrs {
         let refusal = namespace_refusal(name);
         let is_acl = acl_of(name).is_some();
         if is_acl {
-            self.cache.reads_acl(&*self.volume, inode);
+            self.cache.attributes().reads_acl(&*self.volume, inode);
         }
         let is_access = name == ACCESS;
         let replaced = self.replaced.clone();
