@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | [`write`] | writes, and their flushes to storage |
+//! | [`write`](mod@write) | writes, and their flushes to storage |
 //! | [`append`] | appends to a contended file |
 //! | [`copy`] | `copy_file_range(2)` |
 //! | [`zero`] | punches holes and zeroes ranges |
