@@ -168,8 +168,8 @@ fn check_health(fixtures: &mut Fixtures) {
 
 fn check_credentials(fixtures: &mut Fixtures) {
     use holdfast_wire::credential::{
-        AuditReport, Caller, Credential, CredentialId, MapAccess, NewCredential, Operators, Publication, Role, Scope,
-        Standing,
+        AuditReport, Caller, Credential, CredentialId, CredentialState, MapAccess, NewCredential, Operators,
+        Publication, Role, Scope,
     };
     use holdfast_wire::{map::MapUpdate, metadata::MetadataError, permission::Roles};
     let (id, name, volume) = (CredentialId(1 << 33), || "name".to_owned(), VolumeId(2));
@@ -194,7 +194,8 @@ fn check_credentials(fixtures: &mut Fixtures) {
     ] {
         fixtures.check(&format!("envelope.{label}"), &samples::envelope(request));
     }
-    let (standing, created, seconds_left) = (Standing::Revoked, Some(Timestamp { seconds: 8, nanos: 9 }), Some(3));
+    let (standing, created, seconds_left) =
+        (CredentialState::Revoked, Some(Timestamp { seconds: 8, nanos: 9 }), Some(3));
     let credential =
         Credential { id, name: name(), scope, standing, created, seconds_left, sessions: 4, extensions: extensions() };
     let operators = Operators { issued: [(id, Role::Observer)].into(), revoked: vec![CredentialId::ADMIN] };

@@ -10,7 +10,7 @@ use std::path::Path;
 /// The crates whose types are sent, logged or stored as rows.
 const CRATES: [&str; 3] = ["crates/types", "crates/wire", "metadata/core"];
 /// The enums that were renamed after the previous release: the current name, and the released one.
-const RENAMED: &[(&str, &str)] = &[];
+const RENAMED: &[(&str, &str)] = &[("CredentialState", "Standing")];
 
 /// The text of all Rust files below a folder.
 fn sources(folder: &Path) -> String {

@@ -12,7 +12,7 @@ use holdfast_rpc::PeerIdentity;
 use holdfast_setup::{layout, random, signing};
 use holdfast_types::{ShardId, VolumeId, escape};
 use holdfast_wire::admin::ServerPlace;
-use holdfast_wire::credential::{self, Caller, Credential, CredentialId, Role, Scope, Standing};
+use holdfast_wire::credential::{self, Caller, Credential, CredentialId, CredentialState, Role, Scope};
 use holdfast_wire::metadata::{Request, Response};
 use serde::Serialize;
 use serde_json::json;
@@ -58,7 +58,7 @@ impl CredentialReport {
         report
     }
 
-    fn plain(name: String, role: Role, standing: Standing) -> Self {
+    fn plain(name: String, role: Role, standing: CredentialState) -> Self {
         let role = role.name();
         let state = standing.into();
         let root_squash = false;
@@ -135,7 +135,7 @@ pub(crate) async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> 
     let found = list_credentials(cluster, LEADER_TIMEOUT)
         .await?
         .into_iter()
-        .find(|one| one.name == name && one.standing == Standing::Valid);
+        .find(|one| one.name == name && one.standing == CredentialState::Valid);
     Ok(found
         .with_context(|| format!("there is no valid credential {name:?}; see `holdfast admin credential list`"))?
         .id)
@@ -155,7 +155,7 @@ async fn list(cluster: &Cluster, output: Output) -> Result<()> {
         status.storage.iter().map(|node| (node.id, false)).chain(status.storage_gone.iter().map(|id| (*id, true)));
     for (server, role, is_gone) in metadata.chain(storage.map(|(id, gone)| (Caller::Storage(id), Role::Storage, gone)))
     {
-        let standing = if is_gone { Standing::Revoked } else { Standing::Valid };
+        let standing = if is_gone { CredentialState::Revoked } else { CredentialState::Valid };
         reports.push(CredentialReport::plain(server.certificate_name(), role, standing));
     }
     if output.json {

@@ -4,7 +4,7 @@ use crate::error::VolumeError;
 use holdfast_client::{RequestError, Snapshots, feature_level, has_credentials, list_credentials, list_pools};
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
-use holdfast_wire::credential::{Publication, Scope, Standing};
+use holdfast_wire::credential::{CredentialState, Publication, Scope};
 use holdfast_wire::health::Health;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
@@ -401,7 +401,7 @@ impl Cluster for holdfast_client::Cluster {
         }
         let scope = Scope::Node { node: node.into() };
         let all = list_credentials(self, PATIENCE).await?;
-        Ok(all.iter().any(|known| known.scope == scope && known.standing == Standing::Valid))
+        Ok(all.iter().any(|known| known.scope == scope && known.standing == CredentialState::Valid))
     }
 
     async fn health(&self) -> Result<Option<Health>, Refusal> {

@@ -10,7 +10,7 @@ use holdfast_rpc::signing_request;
 use holdfast_types::ShardId;
 use holdfast_volume::{Cluster as _, VolumeError, Volumes};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder};
-use holdfast_wire::credential::{Credential, NewCredential, Scope, Standing};
+use holdfast_wire::credential::{Credential, CredentialState, NewCredential, Scope};
 use holdfast_wire::metadata::{Request, Response};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
@@ -242,14 +242,14 @@ fn credentials(response: Response) -> Vec<Credential> {
 
 /// The names of this release's valid credentials whose nodes do not exist.
 fn orphans(mut all: Vec<Credential>, suffix: &str, nodes: &BTreeSet<String>) -> BTreeSet<String> {
-    all.retain(|credential| credential.standing == Standing::Valid && credential.name.ends_with(suffix));
+    all.retain(|credential| credential.standing == CredentialState::Valid && credential.name.ends_with(suffix));
     all.retain(|credential| matches!(&credential.scope, Scope::Node { node } if !nodes.contains(node)));
     all.into_iter().map(|credential| credential.name).collect()
 }
 
 /// The nodes that do not exist, and whose credentials an earlier sweep has revoked.
 fn departed(all: &[Credential], suffix: &str, nodes: &BTreeSet<String>) -> BTreeSet<String> {
-    let revoked = all.iter().filter(|known| known.standing != Standing::Valid && known.name.ends_with(suffix));
+    let revoked = all.iter().filter(|known| known.standing != CredentialState::Valid && known.name.ends_with(suffix));
     let missing = |known: &Credential| match &known.scope {
         Scope::Node { node } if !nodes.contains(node) => Some(node.clone()),
         _ => None,
@@ -287,10 +287,10 @@ mod tests {
             extensions: Default::default(),
         };
         let all = vec![
-            credential("node/a@1", "a", Standing::Valid),
-            credential("node/b@1", "b", Standing::Valid),
-            credential("node/c@1", "c", Standing::Revoked),
-            credential("node/d@2", "d", Standing::Valid),
+            credential("node/a@1", "a", CredentialState::Valid),
+            credential("node/b@1", "b", CredentialState::Valid),
+            credential("node/c@1", "c", CredentialState::Revoked),
+            credential("node/d@2", "d", CredentialState::Valid),
         ];
         assert_eq!(departed(&all, "@1", &["a".to_owned()].into()), ["c".to_owned()].into());
         assert_eq!(departed(&all, "@1", &["c".to_owned()].into()), BTreeSet::new(), "it has come back");

@@ -43,7 +43,7 @@ pub(crate) enum Plan {
     /// It is idle, and sends its messages.
     Send,
     /// It is idle, and keeps its messages for a later batch. They all stem from deferred ticks.
-    Hold,
+    Withhold,
 }
 
 /// Whether idle mounts and storage nodes send this request, too. No tick has to be on time for its answer.
@@ -134,7 +134,7 @@ impl Activity {
         let sends = std::mem::take(&mut self.must_send) || self.now >= self.wake_tick;
         let sleep = self.sleeps_until(parts);
         self.wake_tick = sleep.unwrap_or(self.now + 1);
-        sleep.map_or(Plan::Busy, |_| if sends { Plan::Send } else { Plan::Hold })
+        sleep.map_or(Plan::Busy, |_| if sends { Plan::Send } else { Plan::Withhold })
     }
 
     /// The leaders that have missed a heartbeat.
@@ -185,7 +185,7 @@ mod tests {
         let sent = [Effect::Send { to: LEADER, message: raft(ShardId::VOLUMES) }];
         assert_eq!((activity.plan([Leads; 2], &sent), activity.wake_tick()), (Plan::Send, 104));
         activity.ticked(3);
-        assert_eq!((activity.plan([Leads; 2], &sent), activity.wake_tick()), (Plan::Hold, 104));
+        assert_eq!((activity.plan([Leads; 2], &sent), activity.wake_tick()), (Plan::Withhold, 104));
         activity.reacts(&sent);
         assert_eq!((activity.plan([Leads; 2], &sent), activity.wake_tick()), (Plan::Send, 104));
         activity.ticked(1);

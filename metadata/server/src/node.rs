@@ -515,7 +515,7 @@ impl Machine {
             None => Part::Unled,
         });
         let plan = self.activity.plan(parts, &self.effects);
-        self.start_effects(plan == Plan::Hold);
+        self.start_effects(plan == Plan::Withhold);
         if plan == Plan::Busy
             && let Some(workers) = &mut self.workers
         {

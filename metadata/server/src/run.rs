@@ -40,7 +40,7 @@ const LEAVE: Duration = Duration::from_millis(750);
 const OPEN_AGAIN: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long replies in flight may delay a shutdown.
-const GRACE: Duration = Duration::from_millis(500);
+const LAST_REPLIES_GRACE: Duration = Duration::from_millis(500);
 
 /// Why a server does not start, or ended.
 #[derive(Debug, thiserror::Error)]
@@ -286,7 +286,7 @@ async fn run_once(
     }
     tasks.abort_all();
     let ended = end(&node, threads).await;
-    server.shutdown(GRACE).await;
+    server.shutdown(LAST_REPLIES_GRACE).await;
     match node.expelled() {
         Some(Expelled::ForGood(reason)) => Err(Error::Expelled { reason, id: config.id }),
         Some(Expelled::Superseded(reason)) => Err(Error::Superseded(reason)),

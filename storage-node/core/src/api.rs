@@ -1,7 +1,7 @@
 //! The core's interface: its configuration, inputs and effects.
 
 use crate::lineage::Lineage;
-use crate::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
+use crate::local::{CommandTicket, LocalCommand, LocalError, LocalOutcome};
 use crate::low_mark::Leeway;
 use crate::write_queue::Priority;
 use bytes::Bytes;
@@ -221,7 +221,7 @@ pub enum Input {
     /// A command given by [`Effect::Local`] is done.
     LocalDone {
         /// The command's ticket.
-        ticket: Ticket,
+        ticket: CommandTicket,
         /// The command's result.
         result: Result<LocalOutcome, LocalError>,
     },
@@ -304,7 +304,7 @@ pub enum Effect {
         /// Which disk.
         disk: DiskId,
         /// Comes back in [`Input::LocalDone`].
-        ticket: Ticket,
+        ticket: CommandTicket,
         /// What to do.
         command: LocalCommand,
         /// When to store it, if it is an `Apply`.

@@ -4,7 +4,7 @@
 //! * A refusal is never final. The mount repeats its write, so an honest one loses nothing.
 //! * Deletions, cuts and punches always pass.
 
-use crate::local::{KeyRange, Ticket};
+use crate::local::{CommandTicket, KeyRange};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{GroupId, MapVersion, VolumeId};
 use holdfast_wire::audit::{Audit, AuditOrders, AuditReport, Count, OVERFULL};
@@ -20,7 +20,7 @@ pub(crate) struct Progress {
     pub(crate) groups: Vec<GroupId>,
     /// What is left of its keys.
     pub(crate) range: KeyRange,
-    pub(crate) ticket: Option<Ticket>,
+    pub(crate) ticket: Option<CommandTicket>,
     pub(crate) count: Count,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! An audit has one disk command in flight. A group that cannot be counted is left out of the count of groups.
 
-use crate::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
+use crate::local::{CommandTicket, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::replicas::Replicas;
 use holdfast_wire::audit::AuditOrders;
@@ -21,7 +21,7 @@ pub(crate) fn on_orders(replicas: &Replicas, ctx: &mut Ctx<'_>, orders: AuditOrd
 pub(crate) fn on_done(
     replicas: &Replicas,
     ctx: &mut Ctx<'_>,
-    ticket: Ticket,
+    ticket: CommandTicket,
     result: &Result<LocalOutcome, LocalError>,
 ) {
     let mut running = ctx.node_state.audits.running.values_mut();

@@ -345,7 +345,7 @@ impl Change {
 
 /// Identifies a command until it is reported done. Increasing, and never reused by one core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct CommandTicket(pub u64);
 
 /// A command for the store. Each variant names its [`LocalOutcome`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Decides what a disk still takes as its free space falls below the low mark.
 //!
 //! ```text
-//! Ample ──below the mark──▶ Grace ──after GRACE, or the headroom is used up──▶ Low
+//! Ample ──below the mark──▶ Grace ──after FULL_POOL_NEWS_GRACE, or the headroom is used up──▶ Low
 //! ```
 //! A mount answers `close` from its buffer while it believes that the pool has room. The grace lets it learn otherwise
 //! and flush those files, however suddenly the space went.
@@ -11,7 +11,7 @@ use holdfast_types::size::MIB;
 use std::time::Duration;
 
 /// Twice the time that the news of a full pool takes to reach a mount.
-const GRACE: Duration = Duration::from_secs(10);
+const FULL_POOL_NEWS_GRACE: Duration = Duration::from_secs(10);
 /// The part of the mark that the grace never takes from: the ballast, and a few batches in flight.
 const UNTOUCHED_BYTES: u64 = 128 * MIB;
 
@@ -41,7 +41,7 @@ impl LowMark {
             return Leeway::Ample;
         }
         let headroom_bytes = mark_bytes.saturating_sub(UNTOUCHED_BYTES) / 2;
-        let is_recent = self.ample_at.is_some_and(|at| now.since(at) < GRACE);
+        let is_recent = self.ample_at.is_some_and(|at| now.since(at) < FULL_POOL_NEWS_GRACE);
         if is_recent && mark_bytes - free_bytes <= headroom_bytes { Leeway::Grace } else { Leeway::Low }
     }
 }

@@ -12,7 +12,7 @@ use crate::copier::{Asked, Copier};
 use crate::counting;
 use crate::fair::{Fairness, place_of};
 use crate::group::{Group, Role};
-use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
+use crate::local::{CommandTicket, GroupState, LocalError, LocalOutcome};
 use crate::low_mark::Leeway;
 use crate::neighbours;
 use crate::node_state::{Ctx, NodeState};
@@ -465,7 +465,7 @@ impl StorageCore {
     fn local_done(
         &mut self,
         now: Instant,
-        ticket: Ticket,
+        ticket: CommandTicket,
         result: Result<LocalOutcome, LocalError>,
         effects: &mut Vec<Effect>,
     ) {

@@ -6,7 +6,7 @@ use crate::audits::Audits;
 use crate::fair::Fairness;
 use crate::families::Families;
 use crate::kept::Kept;
-use crate::local::{LocalCommand, Ticket};
+use crate::local::{CommandTicket, LocalCommand};
 use crate::low_mark::Leeway;
 use crate::rates::ServedVolumes;
 use crate::scrub::Scrubs;
@@ -43,7 +43,7 @@ pub(crate) struct NodeState {
     pub(crate) fairness: Fairness,
     pub(crate) audits: Audits,
     /// The group and disk of each disk command in flight.
-    pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
+    pub(crate) owners: BTreeMap<CommandTicket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.
     requests: BTreeMap<u64, (GroupId, bool)>,
     /// Groups that want ticks.
@@ -163,16 +163,16 @@ impl Ctx<'_> {
         disk: DiskId,
         command: LocalCommand,
         request: Option<u64>,
-    ) -> Ticket {
+    ) -> CommandTicket {
         let ticket = self.ticket(group, disk);
         self.effects.push(Effect::Local { disk, ticket, command, priority: Priority::Prompt, request });
         ticket
     }
 
     /// Issues the ticket for a group's next command to a disk.
-    pub(crate) fn ticket(&mut self, group: GroupId, disk: DiskId) -> Ticket {
+    pub(crate) fn ticket(&mut self, group: GroupId, disk: DiskId) -> CommandTicket {
         self.node_state.next_ticket += 1;
-        let ticket = Ticket(self.node_state.slice.id(self.node_state.next_ticket));
+        let ticket = CommandTicket(self.node_state.slice.id(self.node_state.next_ticket));
         self.node_state.owners.insert(ticket, (group, disk));
         ticket
     }

@@ -19,7 +19,7 @@ const LIMITED_IN_USE: Duration = Duration::from_secs(600);
 
 /// The time from learning that a volume has limits to enforcing them. Its mounts learn of them with their next renewals,
 /// and until then would use up the slack that their buffers need.
-const GRACE: Duration = SESSION_RENEWAL.saturating_add(Duration::from_secs(2));
+const LIMITS_NEWS_GRACE: Duration = SESSION_RENEWAL.saturating_add(Duration::from_secs(2));
 
 #[derive(Debug)]
 struct Served {
@@ -74,7 +74,7 @@ impl ServedVolumes {
     /// Takes the answer to a heartbeat, and forgets the volumes that are no longer in use.
     pub(crate) fn learn(&mut self, VolumeRates(all): &VolumeRates, now: Instant) {
         self.volumes.retain(|volume, served| {
-            let from = served.rates.map_or(now + GRACE, |(_, from)| from);
+            let from = served.rates.map_or(now + LIMITS_NEWS_GRACE, |(_, from)| from);
             served.rates = all.get(volume).map(|rates| (*rates, from));
             now.since(served.last_request) < if served.rates.is_some() { LIMITED_IN_USE } else { IN_USE }
         });

@@ -19,7 +19,7 @@ use crate::clock::now;
 use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
 use crate::status::Vitals;
-use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
+use holdfast_storage_core::local::{CommandTicket, LocalCommand, LocalError, LocalOp, LocalOutcome};
 use holdfast_storage_core::write_queue::{Priority, WriteQueue};
 use holdfast_storage_core::{Input, Leeway, LowMark};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
@@ -64,7 +64,7 @@ enum Job {
 
 /// A change that the core has given to the disk.
 struct Given {
-    ticket: Ticket,
+    ticket: CommandTicket,
     op: LocalOp,
     trace: TraceContext,
 }
@@ -100,7 +100,7 @@ impl Disk {
     }
 
     /// Queues a command, whose outcome is reported later.
-    pub fn start(&self, ticket: Ticket, command: LocalCommand, priority: Priority, trace: TraceContext) {
+    pub fn start(&self, ticket: CommandTicket, command: LocalCommand, priority: Priority, trace: TraceContext) {
         // Sending fails only after the workers have ended, when the outcome is no longer needed.
         let job = match command {
             LocalCommand::Apply(op) => return self.changes.send(Job::Apply(Given { ticket, op, trace }, priority)),
@@ -221,7 +221,7 @@ fn serve_punches(queue: Receiver<Punch>, results: &Arc<Mailbox<Job>>) {
 struct WriteBatch {
     ops: Vec<LocalOp>,
     /// The ticket and the trace of each operation.
-    tickets: Vec<(Ticket, TraceContext)>,
+    tickets: Vec<(CommandTicket, TraceContext)>,
     /// The bytes that the operations carry.
     bytes: usize,
     /// The disk space that they may take, in bytes.

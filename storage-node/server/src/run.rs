@@ -66,7 +66,7 @@ const SLOW_TICK: Duration = Duration::from_millis(500);
 const OPEN_AGAIN: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long replies in flight may take at a stop.
-const GRACE: Duration = Duration::from_millis(500);
+const LAST_REPLIES_GRACE: Duration = Duration::from_millis(500);
 /// How long a planned stop waits for the leader's reply, and then for the node's removal from its views.
 const LEAVE_HEARD: Duration = Duration::from_secs(1);
 const LEAVE_DONE: Duration = Duration::from_secs(3);
@@ -232,7 +232,7 @@ async fn run_once(
     let watches = watch_missing(paths, &node.shared_status);
     let result = node.serve(config, renewal, said, backoff, shutdown, ready).await;
     drop(watches);
-    server.shutdown(GRACE).await;
+    server.shutdown(LAST_REPLIES_GRACE).await;
     node.end().await;
     result
 }

@@ -9,7 +9,7 @@
 
 use crate::metrics::Metrics;
 use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
-use holdfast_storage_core::local::{LocalCommand, Ticket};
+use holdfast_storage_core::local::{CommandTicket, LocalCommand};
 use holdfast_storage_core::{Awaited, Input};
 use holdfast_telemetry::trace::{self, Kind, Span, TraceContext};
 use holdfast_types::{GroupId, NodeId};
@@ -56,7 +56,7 @@ enum Step {
 pub(crate) struct RequestTimings {
     me: PeerIdentity,
     requests: BTreeMap<u64, InFlight>,
-    tickets: BTreeMap<Ticket, OnDisk>,
+    tickets: BTreeMap<CommandTicket, OnDisk>,
     step: Step,
 }
 
@@ -122,7 +122,7 @@ impl RequestTimings {
     }
 
     /// The core gives a disk a command that `request` waits for. Returns the trace that the disk's work belongs to.
-    pub fn given(&mut self, ticket: Ticket, command: &LocalCommand, request: Option<u64>) -> TraceContext {
+    pub fn given(&mut self, ticket: CommandTicket, command: &LocalCommand, request: Option<u64>) -> TraceContext {
         let span = match (command, &mut self.step) {
             (LocalCommand::Apply(op), Step::Operation(origin, span)) if op.origin == *origin => std::mem::take(span),
             (LocalCommand::Apply(_), _) => Span::default(),
@@ -308,12 +308,14 @@ mod tests {
         // Its turn comes in a later step.
         timings.steps(&Input::Tick, TraceContext::default());
         let op = LocalOp { group: GROUP, number, settled: number, origin, change: Change::DeleteVolume { volume } };
-        assert_eq!(timings.given(Ticket(9), &LocalCommand::Apply(op), Some(5)), TRACE);
+        assert_eq!(timings.given(CommandTicket(9), &LocalCommand::Apply(op), Some(5)), TRACE);
         let change = GroupChange::DeleteVolume { volume };
         let operation = message(GroupBody::Operation { stream: 1, position: 9, number, origin, change });
         assert_eq!(timings.sent(&operation, Some(5)), TRACE);
-        timings
-            .steps(&Input::LocalDone { ticket: Ticket(9), result: Ok(LocalOutcome::Applied) }, TraceContext::default());
+        timings.steps(
+            &Input::LocalDone { ticket: CommandTicket(9), result: Ok(LocalOutcome::Applied) },
+            TraceContext::default(),
+        );
         timings.steps(&acknowledgement(2), TraceContext::default());
         let request = timings.requests.get_mut(&5).expect("in flight");
         request.taken -= LONG;

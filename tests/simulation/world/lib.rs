@@ -102,7 +102,7 @@ use client::Client;
 use faults::{Ambush, DRIFT_PPM_MAX, Waylaid};
 use holdfast_client_core::{CallId, Failure as NoAnswer, GrownFile, Input as ClientInput};
 use holdfast_sim::{Actor, Clock, Event, Latency, World, WorldTime};
-use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
+use holdfast_storage_core::local::{CommandTicket, LocalCommand, LocalError, LocalOutcome};
 use holdfast_types::prng::Prng;
 use holdfast_types::{ChunkKey, GroupId, Instant, ShardId};
 use metadata::Server;
@@ -126,7 +126,7 @@ const VOLUME: &str = "main";
 const AUDITOR: usize = 3;
 
 /// A disk read, with its result if it was executed immediately.
-type ReadDone = (Ticket, LocalCommand, Option<Result<LocalOutcome, LocalError>>);
+type ReadDone = (CommandTicket, LocalCommand, Option<Result<LocalOutcome, LocalError>>);
 
 /// An event local to one actor.
 #[derive(Debug)]

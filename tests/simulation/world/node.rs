@@ -13,7 +13,7 @@ use super::{Local, Phase, Sim};
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_sim::{Actor, Latency, WorldTime};
-use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
+use holdfast_storage_core::local::{CommandTicket, LocalCommand, LocalError, LocalOp, LocalOutcome};
 use holdfast_storage_core::{Config, Effect, Input, Lineage, Scrubbed, Slices, StorageCore};
 use holdfast_storage_server::chunk_store::{CheckpointJob, ChunkStore, DiskIdentity, StoreOptions};
 use holdfast_store::MemoryTable;
@@ -65,8 +65,8 @@ pub(super) struct Process {
     pub(super) cores: Cores,
     pub(super) store: ChunkStore<MemoryDisk>,
     pub(super) incarnation: Incarnation,
-    queue: VecDeque<(Ticket, LocalOp)>,
-    pub(super) writing: Vec<(Ticket, LocalOp)>,
+    queue: VecDeque<(CommandTicket, LocalOp)>,
+    pub(super) writing: Vec<(CommandTicket, LocalOp)>,
     checkpoint: Option<CheckpointJob<MemoryDisk>>,
     checkpoint_every: u32,
     /// Whether a checkpoint has completed, and the chunks changed since it began.
@@ -363,7 +363,7 @@ impl Sim {
     }
 
     /// Schedules a read. It executes now or later, and reports its result later in both cases.
-    fn read_later(&mut self, at: usize, ticket: Ticket, command: LocalCommand) {
+    fn read_later(&mut self, at: usize, ticket: CommandTicket, command: LocalCommand) {
         let met = match &command {
             LocalCommand::Read { group, chunk, .. } => self.late_copy(*group, *chunk),
             _ => Duration::ZERO,
@@ -418,7 +418,7 @@ impl Sim {
     pub(super) fn disk_done(&mut self, at: usize) {
         let now = self.world.local_now(self.nodes[at].actor);
         let Some(process) = &mut self.nodes[at].process else { return };
-        let (tickets, ops): (Vec<Ticket>, Vec<LocalOp>) = process.writing.drain(..).unzip();
+        let (tickets, ops): (Vec<CommandTicket>, Vec<LocalOp>) = process.writing.drain(..).unzip();
         let results = process.store.apply(&ops);
         process.touched.extend(ops.iter().filter_map(|op| op.change.keys().map(|keys| (op.group, keys.first))));
         process.gauges.wrote(now, ops.iter().map(|op| op.change.bytes()).sum());
@@ -439,7 +439,7 @@ impl Sim {
     pub(super) fn read_done(
         &mut self,
         at: usize,
-        (ticket, command, early): (Ticket, LocalCommand, Option<Result<LocalOutcome, LocalError>>),
+        (ticket, command, early): (CommandTicket, LocalCommand, Option<Result<LocalOutcome, LocalError>>),
     ) {
         let Some(process) = &mut self.nodes[at].process else { return };
         let result = early.unwrap_or_else(|| process.store.reader().serve(&command));

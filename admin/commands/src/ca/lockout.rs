@@ -11,7 +11,7 @@ use holdfast_client::{Cluster, list_credentials};
 use holdfast_rpc::PeerIdentity;
 use holdfast_types::{NodeId, escape};
 use holdfast_wire::authority::{Holder, Phase};
-use holdfast_wire::credential::{Credential, Standing};
+use holdfast_wire::credential::{Credential, CredentialState};
 use holdfast_wire::hosts::{Host, Stage};
 use holdfast_wire::scheduler;
 use std::path::Path;
@@ -45,7 +45,7 @@ pub async fn lock_out(path: &Path, id: u64, host: &Host) -> Result<()> {
 
 async fn valid_credentials(cluster: &Cluster) -> Result<Vec<Credential>> {
     let mut all = list_credentials(cluster, LEADER_TIMEOUT).await?;
-    all.retain(|credential| credential.standing == Standing::Valid);
+    all.retain(|credential| credential.standing == CredentialState::Valid);
     Ok(all)
 }
 

@@ -205,7 +205,7 @@ impl Scope {
 /// Whether servers accept a credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum Standing {
+pub enum CredentialState {
     /// They do.
     Valid,
     /// It was revoked.
@@ -237,7 +237,7 @@ pub struct Credential {
     /// What it may do.
     pub scope: Scope,
     /// Whether servers accept it.
-    pub standing: Standing,
+    pub standing: CredentialState,
     /// When it was created. `None` if it is built in.
     pub created: Option<Timestamp>,
     /// The rest of its lifetime. `None` if it does not expire, or is no longer valid.

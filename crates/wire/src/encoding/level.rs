@@ -190,7 +190,7 @@ pub enum Feature {
     LeasedQueries,
     /// A move keeps the old volume and its snapshots for a metadata restore, and records the volume's former place.
     RetiredVolumes,
-    /// A mover or a follower does nothing outside its turn, even where its move or standby has ended.
+    /// A mover or a follower does nothing outside its attempt, even where its move or standby has ended.
     StrictAttempts,
     /// Data that an operator gives up reads as an error.
     GivenUpBlocks,

@@ -31,7 +31,7 @@ impl Recorder {
         &self.current
     }
 
-    pub(super) fn set_standing(&mut self, trust: Trust) {
+    pub(super) fn set_trust(&mut self, trust: Trust) {
         self.current.trust = trust;
     }
 

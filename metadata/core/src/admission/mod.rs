@@ -34,7 +34,7 @@ use crate::api::{Caller, Config, Effect, StartError, ticks};
 use crate::cluster::Cluster;
 use crate::history::History;
 use crate::replica::Replica;
-use crate::replica::gate::LogEnd;
+use crate::replica::filter::LogEnd;
 use crate::report::Report;
 use crate::volumes::Volumes;
 use history::Recorder;
@@ -556,7 +556,7 @@ impl ServerAdmission {
         }
         // The history records a clean stop only until the server takes part in Raft again.
         let keeps = self.phase == Phase::Comparing || rule::is_suspect(self.trust);
-        self.recorder.set_standing(if keeps { self.trust } else { Trust::Unclean });
+        self.recorder.set_trust(if keeps { self.trust } else { Trust::Unclean });
         out.extend(self.recorder.write_due(self.ticks).map(|history| Effect::PersistHistory(Box::new(history))));
     }
 

@@ -10,7 +10,7 @@
 use super::rule::{self, Witness};
 use super::witnesses::{Survivor, Witnesses};
 use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
-use crate::replica::gate::LogEnd;
+use crate::replica::filter::LogEnd;
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId, Term};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{Trust, Watermark};

@@ -7,7 +7,7 @@
 
 use super::rule::{Scope, is_suspect};
 use crate::api::Caller;
-use crate::replica::gate::LogEnd;
+use crate::replica::filter::LogEnd;
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId, Term};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::extensions::Extensions;

@@ -5,7 +5,7 @@ use crate::api::{Config, Counters, Effect};
 use crate::builds::Builds;
 use crate::clock::Clock;
 use crate::health::Observation;
-use crate::replica::gate::LogEnd;
+use crate::replica::filter::LogEnd;
 use crate::replica::{Replica, Token};
 use crate::replies::{self, Asker, Replies};
 use crate::shard_facts::ShardFacts;

@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, snapshots};
 use crate::health::{node_subject, server_subject, shard_subject};
 use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
-use holdfast_wire::credential::{NewCredential, Scope, Standing};
+use holdfast_wire::credential::{CredentialState, NewCredential, Scope};
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::hosts::HostRequest;
 use holdfast_wire::lineage;
@@ -110,7 +110,8 @@ fn credential_changes(request: &HostRequest, cluster: &Cluster) -> Vec<Request> 
 
 /// Whether the state is as the request wants it. True for requests that are no administrative change.
 fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
-    let is_valid = |name| cluster.credentials.named(name).is_some_and(|(_, row)| row.standing == Standing::Valid);
+    let is_valid =
+        |name| cluster.credentials.named(name).is_some_and(|(_, row)| row.standing == CredentialState::Valid);
     match request {
         Request::CreateVolume { name, .. }
         | Request::CreateReplicated { name, .. }

@@ -8,7 +8,7 @@
 
 mod apply;
 mod event;
-pub(crate) mod gate;
+pub(crate) mod filter;
 mod lag;
 mod log;
 pub(crate) mod members;
@@ -28,7 +28,7 @@ use crate::tables::applied::{self, AppliedRow};
 use crate::tables::members::MembersRow;
 use crate::txn::Hot;
 pub(crate) use event::{Event, Outcome, Token};
-use gate::{Gate, LogEnd, Verdict};
+use filter::{LogEnd, MessageFilter, Verdict};
 use holdfast_store::Table;
 use holdfast_types::fault::FaultKind;
 use holdfast_types::prng::Prng;
@@ -83,7 +83,7 @@ pub(crate) struct Replica<M> {
     pub(crate) machine: M,
     config: Config,
     node: RawNode<LogStore>,
-    gate: Gate,
+    filter: MessageFilter,
     lag: Lag,
     table: Arc<dyn Table>,
     hot: Hot,
@@ -143,7 +143,7 @@ impl<M: Machine> Replica<M> {
             machine,
             config: config.clone(),
             node,
-            gate: Gate::default(),
+            filter: MessageFilter::default(),
             lag: Lag::default(),
             table,
             hot,
@@ -291,7 +291,7 @@ impl<M: Machine> Replica<M> {
         if self.is_logging_snapshot() {
             self.node.raft.election_elapsed += 1;
         } else {
-            self.gate.tick(&mut self.node.raft);
+            self.filter.tick(&mut self.node.raft);
         }
         // A learner never campaigns, so it would send callers to a dead leader until another one contacts it.
         let raft = &mut self.node.raft;
@@ -350,12 +350,12 @@ impl<M: Machine> Replica<M> {
         if campaigns_too_soon || self.succession.outranks(&self.node.raft, self.ticks, &message) {
             return;
         }
-        match self.gate.screen(&mut self.node.raft, &mut message) {
+        match self.filter.screen(&mut self.node.raft, &mut message) {
             // An error means that raft ignores the message.
             Verdict::Deliver => drop(self.node.step(message)),
             Verdict::Drop => {}
             Verdict::Diverged(index) => {
-                self.halt(index, &Fail::Broken(gate::diverged(self.config.id, from)));
+                self.halt(index, &Fail::Broken(filter::diverged(self.config.id, from)));
                 self.halt_cause = HaltCause::Diverged;
             }
         }
@@ -364,35 +364,35 @@ impl<M: Machine> Replica<M> {
 
     /// The summary of this log for a history report.
     pub(crate) fn history(&self) -> ShardHistory {
-        gate::describe(&self.node.raft, self.applied.index, self.halted.is_some())
+        filter::describe(&self.node.raft, self.applied.index, self.halted.is_some())
     }
 
     /// Starts to take part in Raft, casting no new vote in any term up to `spent`. `waited` ticks count towards the
     /// election timeout.
     pub(crate) fn admit(&mut self, spent: Term, waited: u64) {
-        self.gate.open(&mut self.node.raft, spent);
+        self.filter.open(&mut self.node.raft, spent);
         self.node.raft.election_elapsed += waited as usize;
         self.draw_election();
     }
 
     /// Whether it takes part in Raft.
     pub(crate) fn is_admitted(&self) -> bool {
-        self.gate.is_open()
+        self.filter.is_open()
     }
 
     /// Stops taking part in Raft until the next `admit`.
     pub(crate) fn exclude(&mut self) {
-        self.gate.close(&mut self.node.raft);
+        self.filter.close(&mut self.node.raft);
     }
 
     /// Sets the floor: this replica helps to elect no candidate whose log ends before it.
     pub(crate) fn set_floor(&mut self, floor: LogEnd) {
-        self.gate.set_floor(floor);
+        self.filter.set_floor(floor);
     }
 
     /// A follower has restarted, and may hold less than it has acknowledged.
     pub(crate) fn probe_again(&mut self, follower: ServerId) {
-        gate::probe_again(&mut self.node.raft, follower);
+        filter::probe_again(&mut self.node.raft, follower);
     }
 
     /// Replaces Raft's random election timeout with one from a seeded generator, so that a run can be repeated.

@@ -103,7 +103,7 @@ impl<M: Machine> Replica<M> {
         counters: &mut Counters,
         events: &mut Vec<Event>,
     ) {
-        if self.halted.is_some() || !self.gate.is_open() || part.term < self.term() {
+        if self.halted.is_some() || !self.filter.is_open() || part.term < self.term() {
             return;
         }
         let shard = self.shard;

@@ -2,7 +2,7 @@
 
 use super::{Key, Row};
 use holdfast_types::{SessionId, Timestamp, VolumeId};
-use holdfast_wire::credential::{CredentialId, Publication, Scope, Standing};
+use holdfast_wire::credential::{CredentialId, CredentialState, Publication, Scope};
 use holdfast_wire::extensions::Extensions;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ pub(crate) const UPTIME: u8 = 0x34;
 pub(crate) struct CredentialRow {
     pub(crate) name: String,
     pub(crate) scope: Scope,
-    pub(crate) standing: Standing,
+    pub(crate) standing: CredentialState,
     /// `None` if it is built in.
     pub(crate) created: Option<Timestamp>,
     /// The [`UptimeRow`] at which it expires.

@@ -7,7 +7,7 @@ use super::sessions::two_sessions;
 use super::{World, create, envelope, name};
 use crate::api::{Caller, Input, ticks};
 use crate::command::VolumesCommand;
-use crate::volumes::GRACE;
+use crate::volumes::OPEN_REPORT_GRACE;
 use holdfast_types::{InodeId, SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::{EndReason, Wanted};
@@ -133,7 +133,7 @@ fn a_dead_reader_keeps_only_older_files_and_only_for_a_minute() {
     hosts.files.extend(new.attributes().map(|attributes| attributes.inode));
     assert_eq!(hosts.left(), 6);
     hosts.remove("new");
-    hosts.pass(GRACE.as_secs() - 5, &[hosts.remover]);
+    hosts.pass(OPEN_REPORT_GRACE.as_secs() - 5, &[hosts.remover]);
     assert_eq!(hosts.left(), 5);
     hosts.pass(8, &[hosts.remover]);
     assert_eq!(hosts.left(), 4);

@@ -524,7 +524,7 @@ fn rows_of_a_replay_keep_their_bytes() {
 fn credentials(lines: &mut Lines) {
     use crate::command::AccessCommand as A;
     use crate::tables::credential as rows;
-    use holdfast_wire::credential::{CredentialId, NewCredential, Publication, Scope, Standing};
+    use holdfast_wire::credential::{CredentialId, CredentialState, NewCredential, Publication, Scope};
     let (by, name, uptime_ms) = (CredentialId(1 << 33), || "name".to_owned(), 12);
     let scope = Scope::Mount { volume: VOLUME, read_only: true, root_squash: false };
     let new = NewCredential { name: name(), scope: scope.clone(), lifetime_seconds: Some(3), nonce: 4 };
@@ -547,7 +547,7 @@ fn credentials(lines: &mut Lines) {
     let attach =
         VolumesCommand::Attach { session: SESSION, volume: record(), client: ClientRecord::default(), read_only: true };
     lines.command(Command::Volumes(VolumesCommand::Squashed { session: SESSION, attach: Box::new(attach) }));
-    let (standing, created, expires_ms) = (Standing::Expired, Some(time(1)), Some(6));
+    let (standing, created, expires_ms) = (CredentialState::Expired, Some(time(1)), Some(6));
     let row = rows::CredentialRow {
         name: name(),
         scope,

@@ -15,8 +15,8 @@
 //! * From feature level 3, a mount that resumes with buffered changes stays watched until it has its write leases back
 //!   (`replays.rs`) or has gone on without them.
 
-use super::findings::{self, Inquiry};
-use super::succession::{self, Facts, Hold};
+use super::inquiry::{self, Inquiry};
+use super::succession::{self, Facts, Involvement};
 use super::unflushed::holds_writable;
 use super::{sharers, strict, traces};
 use crate::compat;
@@ -304,7 +304,9 @@ pub(super) fn may_replay(
     let lock_names = inquiry.lock_names(regain.origin, absent.unapplied_from)?;
     let mut facts = Facts { has_unreported_uses, lock_names, ..Facts::default() };
     for inode in inodes {
-        facts.inodes.push(inquiry.finding(*inode, if shared.contains(inode) { Hold::Shares } else { Hold::Owns })?);
+        facts.inodes.push(
+            inquiry.examine(*inode, if shared.contains(inode) { Involvement::Shares } else { Involvement::Owns })?,
+        );
     }
     if check!("no replay over another host's write", succession::decide(&facts).is_err()) {
         return Ok(false);
@@ -491,8 +493,8 @@ pub(super) fn check(
     let none = Footprint::default();
     let buffered = claim.buffered.iter().copied().collect();
     let inquiry = Inquiry { txn, volume, session: previous, since, footprint: footprint.unwrap_or(&none), buffered };
-    for (inode, hold) in findings::holds(claim, footprint) {
-        facts.inodes.push(inquiry.finding(inode, hold)?);
+    for (inode, hold) in inquiry::involvements(claim, footprint) {
+        facts.inodes.push(inquiry.examine(inode, hold)?);
     }
     for (inode, lock) in &claim.locks {
         let row: UsesRow = txn.get(&absence::uses(volume, *inode))?.unwrap_or_default();
@@ -532,11 +534,11 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim, footprin
     let exists = |inode: &InodeId| gone.binary_search(inode).is_err();
     let opens = claim.open.iter().map(|(inode, access)| (*inode, Mutation::Open { inode: *inode, access: *access }));
     let locks = claim.locks.iter().map(|(inode, lock)| (*inode, Mutation::SetLock { inode: *inode, lock: *lock }));
-    let holds = findings::holds(claim, footprint);
+    let holds = inquiry::involvements(claim, footprint);
     let mut has_all_opens = true;
     for (inode, mutation) in opens.chain(locks).filter(|(inode, _)| exists(inode)) {
         // An attach recalls no lease on a file, so the mount opens this one with a request of its own.
-        if matches!(holds[&inode], Hold::Reads | Hold::Shares) && op.leased_elsewhere(inode)?.is_some() {
+        if matches!(holds[&inode], Involvement::Reads | Involvement::Shares) && op.leased_elsewhere(inode)?.is_some() {
             has_all_opens = false;
             continue;
         }

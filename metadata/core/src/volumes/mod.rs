@@ -12,11 +12,11 @@ mod adoption;
 pub(crate) mod context;
 mod deletion;
 mod families;
-mod findings;
 mod following;
 mod generations;
 pub(crate) mod growth;
 mod holders;
+mod inquiry;
 mod inspections;
 mod kept_files;
 pub(crate) mod lead;
@@ -59,7 +59,7 @@ mod unflushed;
 mod waiting;
 
 #[cfg(test)]
-pub(crate) use leases::GRACE;
+pub(crate) use leases::OPEN_REPORT_GRACE;
 pub(crate) use lengths::groups_of;
 pub(crate) use sessions::make_root;
 

@@ -28,7 +28,7 @@ mod tails;
 
 use self::comparer::Comparer;
 use self::dispatch::{Answered, Dispatcher};
-use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
+use self::jobs::{Job, JobResult, Target, ask_each, purge_job, trim_job, volume_job};
 use self::marker::Marker;
 use self::marks::Requests;
 use super::context::VolumesContext;
@@ -277,7 +277,7 @@ impl Cleaner {
         for (chunk, marks) in requests.into_iter().chain(last.into_values().map(|chunk| (chunk, Marks::NONE))) {
             let group = group_of(&chunk);
             let job =
-                self.jobs.entry(Target::Marks(group.set())).or_insert_with(|| ask_each([], &[], Finding::Nothing));
+                self.jobs.entry(Target::Marks(group.set())).or_insert_with(|| ask_each([], &[], JobResult::Nothing));
             job.left.entry(group).or_default().push_back(ChunkOp::MarkLost { chunk, marks });
         }
     }
@@ -344,10 +344,10 @@ impl Cleaner {
             let (family, layer) = txn.place_of(*volume).ok()?;
             let (asked, op) = lengths::question(family, *inode, &row, *session, groups);
             let file = Measured { volume: *volume, inode: *inode, generation: row.generation, length: row.size };
-            Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &[op], Finding::Measured(file)) }))
+            Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &[op], JobResult::Measured(file)) }))
         });
         let times = self.uncached.iter().filter_map(|file| {
-            let unchanged = Finding::Unchanged(*cx.volumes.machine.untimed().get(file)?);
+            let unchanged = JobResult::Unchanged(*cx.volumes.machine.untimed().get(file)?);
             let (family, layer) = txn.place_of(file.volume).ok()?;
             let job = match txn.get::<InodeRow>(&inode::key(file.volume, file.inode)).ok()? {
                 Some(row) => {
@@ -389,7 +389,7 @@ impl Cleaner {
         let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
             let (survey, ops) = Survey::begin(row, cx.volumes.machine.level(), cx.now, cx.config.bugs);
             let all = GroupRange::of(row.family.id, groups).ids();
-            (Target::Family(row.family.id), ask_each(all, &ops, Finding::Surveyed(survey)))
+            (Target::Family(row.family.id), ask_each(all, &ops, JobResult::Surveyed(survey)))
         });
         let surveys: Vec<_> = surveys.collect();
         let found = self.choose_jobs(purges.chain(volumes).chain(surveys), room);
@@ -456,7 +456,7 @@ impl Cleaner {
         }
         if let Some(ops) = work.left.get_mut(&group) {
             if let Some(op) = ops.pop_front()
-                && let Finding::Surveyed(survey) = &mut work.result
+                && let JobResult::Surveyed(survey) = &mut work.result
                 && let Ok(answer) = result
             {
                 let next = cx.look(|txn| Ok(survey.on_answer(txn, group, &op, answer))).unwrap_or_default();
@@ -467,15 +467,15 @@ impl Cleaner {
             if ops.is_empty() {
                 work.left.remove(&group);
             }
-            if let Finding::Measured(file) = &mut work.result
+            if let JobResult::Measured(file) = &mut work.result
                 && end > file.length
                 && !cx.config.bugs.has(InjectedBug::LengthNotAsked)
             {
                 cx.counters.lengths_found += 1;
                 file.length = end;
             }
-            if matches!(work.result, Finding::Unchanged(covered_below) if end >= covered_below.0.max(1)) {
-                work.result = Finding::Changed;
+            if matches!(work.result, JobResult::Unchanged(covered_below) if end >= covered_below.0.max(1)) {
+                work.result = JobResult::Changed;
                 work.left.clear();
             }
         }
@@ -511,14 +511,14 @@ impl Cleaner {
                 |volume| !cx.look(|txn| txn.place_of(volume)).is_ok_and(|now| branch(now.1) == branch(layer));
             match (target, result) {
                 (Target::Trim(volume, _) | Target::Length(volume, _), _) if is_moved(volume) => {}
-                (Target::Trim(volume, inode), Finding::Trimmed(TrimRow { generation, from, to })) => {
+                (Target::Trim(volume, inode), JobResult::Trimmed(TrimRow { generation, from, to })) => {
                     trimmed.push(Trimmed { volume, inode, generation, from, to });
                 }
                 (Target::Time(file), found) => {
-                    timed.push(Timed { file, is_changed: matches!(found, Finding::Changed) })
+                    timed.push(Timed { file, is_changed: matches!(found, JobResult::Changed) })
                 }
-                (_, Finding::Measured(file)) => measured.push(file),
-                (Target::Family(id), Finding::Surveyed(survey)) => {
+                (_, JobResult::Measured(file)) => measured.push(file),
+                (Target::Family(id), JobResult::Surveyed(survey)) => {
                     leftovers.extend(survey.leftovers());
                     let releases =
                         self.surveys.finish(id, survey, cx.volumes.machine.level(), |id| families.contains_key(id));

@@ -1,5 +1,5 @@
 //! The rule that tells a mount which has only paused from one that another host has replaced: P4 in
-//! `docs/reference/semantics.md`. `absences.rs` and `findings.rs` gather the facts.
+//! `docs/reference/semantics.md`. `absences.rs` and `inquiry.rs` gather the facts.
 //!
 //! Invariant: a fact that is in doubt counts against the mount.
 
@@ -11,7 +11,7 @@ use holdfast_wire::open::OpenRule;
 
 /// What the mount did with an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Hold {
+pub(super) enum Involvement {
     Reads,
     Runs,
     /// It only changed names in the directory, or only appended to a file that it shares or has closed.
@@ -35,9 +35,9 @@ pub(super) enum Change {
 
 /// The facts about one claimed inode.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Finding {
+pub(super) struct ClaimedInode {
     pub(super) inode: InodeId,
-    pub(super) hold: Hold,
+    pub(super) involvement: Involvement,
     pub(super) policy: OpenRule,
     pub(super) change: Change,
 }
@@ -47,7 +47,7 @@ pub(super) struct Finding {
 pub(super) enum LockNames {
     #[default]
     Intact,
-    /// One may have been removed. Only `findings/compat.rs` finds this.
+    /// One may have been removed. Only `inquiry/compat.rs` finds this.
     InDoubt,
     /// Another host has removed one of them and made it again, in this directory.
     Broken(InodeId),
@@ -62,7 +62,7 @@ pub(super) struct Facts {
     pub(super) has_unreported_uses: bool,
     /// The mount has `strict_fence`, and another host may have changed something during its silence.
     pub(super) is_overtaken: bool,
-    pub(super) inodes: Vec<Finding>,
+    pub(super) inodes: Vec<ClaimedInode>,
     /// A file on which another host has taken one of the mount's locks.
     pub(super) lost_lock: Option<InodeId>,
     pub(super) lock_names: LockNames,
@@ -103,20 +103,25 @@ pub(super) fn decide(facts: &Facts) -> Result<(), Replaced> {
     {
         return Err(Replaced::LockName(directory));
     }
-    for finding in &facts.inodes {
-        match (effective_hold(finding, facts.lock_names), finding.change) {
-            (Hold::Runs | Hold::Owns, _) if check!("no resume after unreported uses", facts.has_unreported_uses) => {
+    for claimed in &facts.inodes {
+        match (effective_involvement(claimed, facts.lock_names), claimed.change) {
+            (Involvement::Runs | Involvement::Owns, _)
+                if check!("no resume after unreported uses", facts.has_unreported_uses) =>
+            {
                 return Err(Replaced::Unreported);
             }
-            (Hold::Reads, _) | (_, Change::None) | (Hold::Shares, Change::Added) | (Hold::Runs, Change::Retired) => {}
+            (Involvement::Reads, _)
+            | (_, Change::None)
+            | (Involvement::Shares, Change::Added)
+            | (Involvement::Runs, Change::Retired) => {}
             (_, Change::Unknown) => {
                 if check!("no resume after too many writes") {
-                    return Err(Replaced::Overflow(finding.inode));
+                    return Err(Replaced::Overflow(claimed.inode));
                 }
             }
             (_, Change::Added | Change::Retired | Change::Other) => {
                 if check!("no resume after a write to a claimed file") {
-                    return Err(Replaced::Inode(finding.inode));
+                    return Err(Replaced::Inode(claimed.inode));
                 }
             }
         }
@@ -125,11 +130,11 @@ pub(super) fn decide(facts: &Facts) -> Result<(), Replaced> {
 }
 
 /// A program that counts on an open policy or on a lock name expects no other writer, whatever it does itself.
-fn effective_hold(finding: &Finding, lock_names: LockNames) -> Hold {
-    match (finding.hold, finding.policy) {
-        (_, OpenRule::Exclusive) | (Hold::Shares, OpenRule::SingleWriter) => Hold::Owns,
-        (Hold::Shares, _) if lock_names != LockNames::Intact => Hold::Owns,
-        (hold, _) => hold,
+fn effective_involvement(claimed: &ClaimedInode, lock_names: LockNames) -> Involvement {
+    match (claimed.involvement, claimed.policy) {
+        (_, OpenRule::Exclusive) | (Involvement::Shares, OpenRule::SingleWriter) => Involvement::Owns,
+        (Involvement::Shares, _) if lock_names != LockNames::Intact => Involvement::Owns,
+        (involvement, _) => involvement,
     }
 }
 
@@ -139,31 +144,31 @@ mod tests {
 
     const FILE: InodeId = InodeId(2);
 
-    fn facts(hold: Hold, policy: OpenRule, change: Change) -> Facts {
-        Facts { inodes: vec![Finding { inode: FILE, hold, policy, change }], ..Facts::default() }
+    fn facts(involvement: Involvement, policy: OpenRule, change: Change) -> Facts {
+        Facts { inodes: vec![ClaimedInode { inode: FILE, involvement, policy, change }], ..Facts::default() }
     }
 
     #[test]
     fn each_hold_survives_only_the_changes_that_take_nothing_from_it() {
         let changes = [Change::None, Change::Added, Change::Retired, Change::Other, Change::Unknown];
         let table = [
-            (Hold::Reads, OpenRule::Shared, [true, true, true, true, true]),
-            (Hold::Reads, OpenRule::Exclusive, [true, false, false, false, false]),
-            (Hold::Runs, OpenRule::Shared, [true, false, true, false, false]),
-            (Hold::Shares, OpenRule::Shared, [true, true, false, false, false]),
-            (Hold::Shares, OpenRule::SingleWriter, [true, false, false, false, false]),
-            (Hold::Owns, OpenRule::Shared, [true, false, false, false, false]),
+            (Involvement::Reads, OpenRule::Shared, [true, true, true, true, true]),
+            (Involvement::Reads, OpenRule::Exclusive, [true, false, false, false, false]),
+            (Involvement::Runs, OpenRule::Shared, [true, false, true, false, false]),
+            (Involvement::Shares, OpenRule::Shared, [true, true, false, false, false]),
+            (Involvement::Shares, OpenRule::SingleWriter, [true, false, false, false, false]),
+            (Involvement::Owns, OpenRule::Shared, [true, false, false, false, false]),
         ];
-        for (hold, policy, resumes) in table {
-            let found = changes.map(|change| decide(&facts(hold, policy, change)).is_ok());
-            assert_eq!(found, resumes, "{hold:?} under {policy}");
+        for (involvement, policy, resumes) in table {
+            let found = changes.map(|change| decide(&facts(involvement, policy, change)).is_ok());
+            assert_eq!(found, resumes, "{involvement:?} under {policy}");
         }
     }
 
     #[test]
     fn a_lost_volume_or_lock_keeps_a_mount_out_whatever_became_of_its_files() {
-        let owner = || facts(Hold::Owns, OpenRule::Shared, Change::None);
-        let sharer = facts(Hold::Shares, OpenRule::Shared, Change::Added);
+        let owner = || facts(Involvement::Owns, OpenRule::Shared, Change::None);
+        let sharer = facts(Involvement::Shares, OpenRule::Shared, Change::Added);
         let table = [
             (Facts { is_volume_changed: true, ..owner() }, Ok(())),
             (Facts { had_volume: true, is_volume_changed: true, ..owner() }, Err(Replaced::Volume)),

@@ -40,7 +40,7 @@ impl TakeQueries {
             cx.refuse(waiter.asker, error);
             return None;
         }
-        match leasing.with_leases(cx, |leases, view, out| leases.taking_gate(view).permit(session, inode, out)) {
+        match leasing.with_leases(cx, |leases, view, out| leases.taking_arbiter(view).permit(session, inode, out)) {
             Permit::After(taking) if !is_logged => {
                 // It is asked again afterwards, because a holder may resume ahead of this command.
                 let command = VolumesCommand::of_taking(taking);

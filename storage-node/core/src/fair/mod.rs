@@ -17,7 +17,7 @@ mod window;
 use self::claims::Claims;
 use self::window::{Sample, Window};
 use crate::backlog::{Entered, SMALL_UNITS};
-use crate::local::{LocalOp, Ticket};
+use crate::local::{CommandTicket, LocalOp};
 use crate::shared_limits::SharedLimits;
 use holdfast_types::{DiskId, GroupId, Instant, MemberId, NodeId, OpCount, Sequence, SessionId};
 use holdfast_wire::disk_use::{DiskUse, Tenant};
@@ -106,7 +106,7 @@ pub(crate) struct Fairness {
     /// This node's disks whose use is to be announced.
     news: BTreeSet<Place>,
     /// The changes that count in the queues of this node's disks, with their weights.
-    queued: BTreeMap<Ticket, (DiskId, Tenant, usize)>,
+    queued: BTreeMap<CommandTicket, (DiskId, Tenant, usize)>,
 }
 
 // Who uses which disk.
@@ -137,7 +137,7 @@ impl Fairness {
         &mut self,
         shared: &mut SharedLimits,
         disk: DiskId,
-        ticket: Ticket,
+        ticket: CommandTicket,
         tenant: Tenant,
         bytes: usize,
     ) -> Entered {
@@ -147,7 +147,7 @@ impl Fairness {
     }
 
     /// Handles the end of any disk command.
-    pub(crate) fn on_done(&mut self, shared: &mut SharedLimits, ticket: Ticket) {
+    pub(crate) fn on_done(&mut self, shared: &mut SharedLimits, ticket: CommandTicket) {
         if let Some((disk, tenant, weight)) = self.queued.remove(&ticket) {
             shared.backlog(disk, |backlog| backlog.leave(tenant, weight, self.unit));
         }

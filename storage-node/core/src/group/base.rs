@@ -4,7 +4,7 @@
 
 use crate::api::Effect;
 use crate::fair::place_of;
-use crate::local::{LocalCommand, LocalOp, Ticket};
+use crate::local::{CommandTicket, LocalCommand, LocalOp};
 use crate::node_state::Ctx;
 use crate::write_queue::Priority;
 use bytes::Bytes;
@@ -116,7 +116,7 @@ pub(crate) struct Base {
     pub(crate) settled: OpNumber,
     /// This replica may have given-up blocks.
     pub(crate) has_marks: bool,
-    tickets: BTreeMap<Ticket, Tag>,
+    tickets: BTreeMap<CommandTicket, Tag>,
     /// `Apply`s in flight, from this era and earlier ones.
     pub(crate) applying: usize,
 }
@@ -176,7 +176,7 @@ impl Base {
     }
 
     /// Returns the tag of a finished command, or `None` if the command was abandoned.
-    pub(crate) fn finished(&mut self, ticket: Ticket) -> Option<Tag> {
+    pub(crate) fn finished(&mut self, ticket: CommandTicket) -> Option<Tag> {
         let tag = self.tickets.remove(&ticket)?;
         if tag.is_apply() {
             assert!(self.applying > 0, "more changes finished than were given");

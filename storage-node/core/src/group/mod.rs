@@ -41,7 +41,7 @@ mod versions;
 mod waiting;
 pub(crate) mod watch;
 
-use crate::local::{LocalError, LocalOutcome, Ticket};
+use crate::local::{CommandTicket, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::pace::CopyTicket;
 use base::{Base, Tag};
@@ -319,7 +319,12 @@ impl Group {
     }
 
     /// The disk finished a command.
-    pub(crate) fn local_done(&mut self, ctx: &mut Ctx<'_>, ticket: Ticket, result: Result<LocalOutcome, LocalError>) {
+    pub(crate) fn local_done(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        ticket: CommandTicket,
+        result: Result<LocalOutcome, LocalError>,
+    ) {
         let Some(tag) = self.base.finished(ticket) else { return };
         ctx.node_state.active.insert(self.base.group);
         if let (Role::Outside, Tag::DiscardList) = (&self.role, tag) {

@@ -6,7 +6,7 @@ use super::store::FakeStore;
 use super::world::at;
 use crate::api::{Awaited, Config, Effect, Input, Limits};
 use crate::lineage::Lineage;
-use crate::local::{Change, LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
+use crate::local::{Change, CommandTicket, LocalCommand, LocalError, LocalOp, LocalOutcome};
 use crate::node::StorageCore;
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
@@ -48,7 +48,7 @@ pub(super) struct Rig {
     pub(super) store: FakeStore,
     pub(super) now_ms: u64,
     /// Disk commands that have not finished.
-    pub(super) pending: Vec<(Ticket, LocalCommand)>,
+    pub(super) pending: Vec<(CommandTicket, LocalCommand)>,
     /// Every change that a disk was given.
     pub(super) given: Vec<(DiskId, LocalOp)>,
     pub(super) sent: Vec<GroupMessage>,

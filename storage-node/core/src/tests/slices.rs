@@ -7,7 +7,7 @@ use super::world::at;
 use crate::api::{Config, Effect, Input, Limits};
 use crate::combine::{self, Acknowledgements};
 use crate::lineage::Lineage;
-use crate::local::{GroupState, LocalError, Ticket};
+use crate::local::{CommandTicket, GroupState, LocalError};
 use crate::node::StorageCore;
 use crate::pace::{CopyTicket, Permit};
 use crate::shared_limits::{Next, SharedLimits};
@@ -63,7 +63,7 @@ struct Node {
     acknowledged: MapVersion,
     now_ms: u64,
     store: FakeStore,
-    pending: Vec<Ticket>,
+    pending: Vec<CommandTicket>,
     others: Vec<Effect>,
 }
 
@@ -155,7 +155,7 @@ impl Node {
     }
 
     /// Starts a write. Returns its disk command.
-    fn write(&mut self) -> Ticket {
+    fn write(&mut self) -> CommandTicket {
         self.write_to(GroupId(0), 1);
         *self.pending.first().expect("the write went to the disk")
     }

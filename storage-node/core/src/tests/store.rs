@@ -2,8 +2,8 @@
 
 use crate::blocks::{GIVEN_UP_SUM, ZERO_SUM, touched};
 use crate::local::{
-    BlockSet, Change, Checked, ChunkSummary, ChunkSums, Contenders, Cover, GroupState, KeyRange, LocalCommand,
-    LocalError, LocalOp, LocalOutcome, Ticket, Version, VersionBlocks,
+    BlockSet, Change, Checked, ChunkSummary, ChunkSums, CommandTicket, Contenders, Cover, GroupState, KeyRange,
+    LocalCommand, LocalError, LocalOp, LocalOutcome, Version, VersionBlocks,
 };
 use bytes::Bytes;
 use holdfast_types::checksum::{crc32, piece_sums};
@@ -29,8 +29,8 @@ pub(crate) struct StoredGroup {
 #[derive(Debug, Default)]
 pub(crate) struct FakeStore {
     pub(crate) groups: BTreeMap<GroupId, StoredGroup>,
-    given: BTreeMap<GroupId, VecDeque<(Ticket, LocalCommand)>>,
-    others: BTreeMap<Ticket, LocalCommand>,
+    given: BTreeMap<GroupId, VecDeque<(CommandTicket, LocalCommand)>>,
+    others: BTreeMap<CommandTicket, LocalCommand>,
     /// `Apply`s to refuse with `NoSpace` from now on.
     pub(crate) no_space: usize,
     /// Blocks that fail their checksums. The model still holds their correct content.
@@ -181,7 +181,7 @@ impl FakeStore {
         all.into_iter().filter(|(_, content)| !content.is_empty()).collect()
     }
 
-    pub(crate) fn give(&mut self, ticket: Ticket, command: LocalCommand) {
+    pub(crate) fn give(&mut self, ticket: CommandTicket, command: LocalCommand) {
         if let LocalCommand::ChangesAbove { group, .. } = &command {
             assert!(self.given.get(group).is_none_or(VecDeque::is_empty), "asked while changes are under way");
         }
@@ -193,7 +193,7 @@ impl FakeStore {
     }
 
     /// Finishes a command. For an `Apply`, the group's earlier ones finish first. Returns the results in order.
-    pub(crate) fn finish(&mut self, ticket: Ticket) -> Vec<(Ticket, Result<LocalOutcome, LocalError>)> {
+    pub(crate) fn finish(&mut self, ticket: CommandTicket) -> Vec<(CommandTicket, Result<LocalOutcome, LocalError>)> {
         if let Some(command) = self.others.remove(&ticket) {
             let bad = match &command {
                 LocalCommand::Read { group, chunk, offset, length } if *length > 0 => {

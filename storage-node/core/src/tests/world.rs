@@ -7,7 +7,7 @@ use super::authority::{Authority, DISK};
 use super::client::{Client, Outgoing};
 use super::store::{BLOCK, FakeStore};
 use crate::api::{Config, Effect, Input, Limits, Scrubbed};
-use crate::local::Ticket;
+use crate::local::CommandTicket;
 use crate::node::StorageCore;
 use bytes::Bytes;
 use holdfast_types::prng::Prng;
@@ -34,7 +34,7 @@ pub(crate) enum Event {
     Map { node: usize },
     Deliver { link: (usize, usize), connection: u64, message: GroupMessage, payload: Bytes },
     Connect { link: (usize, usize) },
-    Local { node: usize, ticket: Ticket },
+    Local { node: usize, ticket: CommandTicket },
     Ask { node: usize, token: u64, request: Request },
     Asked { node: usize, token: u64 },
     Authority,

@@ -224,7 +224,7 @@ mod tests {
     use super::*;
     use crate::disk::tests::{LIMIT, Running, read, store, write};
     use holdfast_journal::{Buffers, IoBackend, Part};
-    use holdfast_storage_core::local::{LocalOutcome, Ticket};
+    use holdfast_storage_core::local::{CommandTicket, LocalOutcome};
     use holdfast_store::MemoryTable;
     use std::os::fd::AsFd;
 
@@ -250,7 +250,7 @@ mod tests {
         let (pipe, _writer) = io::pipe().expect("a pipe");
         let part = Part { file: pipe.as_fd(), offset: 0, within: 0..1 };
         let id = ring.start(Buffers::new(0).take(1), &[part]).expect("started");
-        let job = ReadJob { ticket: Ticket(9), command: read(1, 300_000), given: std::time::Instant::now() };
+        let job = ReadJob { ticket: CommandTicket(9), command: read(1, 300_000), given: std::time::Instant::now() };
         let Attempt::Later(later) = disk.reader.attempt(&job.command) else { panic!("a first large read is direct") };
         let since = Instant(now().0 - (OVERDUE * 9 / 10).as_nanos() as u64);
         reads.bytes_in_flight = later.bytes();

@@ -5,7 +5,7 @@ use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
 use crate::status::Vitals;
 use holdfast_storage_core::Input;
-use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
+use holdfast_storage_core::local::{CommandTicket, LocalCommand, LocalError, LocalOutcome};
 use std::sync::Arc;
 
 /// Where outcomes go: the owner's queue.
@@ -13,7 +13,7 @@ pub(crate) type Report = Arc<dyn Fn(Vec<Input>) + Send + Sync>;
 
 /// A command that changes nothing.
 pub(super) struct ReadJob {
-    pub ticket: Ticket,
+    pub ticket: CommandTicket,
     pub command: LocalCommand,
     pub given: std::time::Instant,
 }

@@ -90,7 +90,7 @@ impl Running {
     pub fn all(&self, commands: Vec<LocalCommand>) -> Vec<Result<LocalOutcome, LocalError>> {
         let count = commands.len();
         for (ticket, command) in commands.into_iter().enumerate() {
-            self.disks[0].start(Ticket(ticket as u64), command, Priority::Prompt, Default::default());
+            self.disks[0].start(CommandTicket(ticket as u64), command, Priority::Prompt, Default::default());
         }
         let mut ended = BTreeMap::new();
         while ended.len() < count {
@@ -183,15 +183,15 @@ fn a_hung_index_holds_up_neither_another_disk_nor_cached_reads() {
     let healthy = store(&directory.path().join("0"), IoBackend::IoUring, MemoryTable::new());
     let running = Running::start(vec![healthy, store(&directory.path().join("1"), IoBackend::IoUring, index)], 2);
     let next = || running.reports.recv_timeout(LIMIT).expect("it ends");
-    running.disks[1].start(Ticket(0), read(1, 4096), Priority::Prompt, Default::default());
+    running.disks[1].start(CommandTicket(0), read(1, 4096), Priority::Prompt, Default::default());
     next();
 
     let hung = hang.write();
     for n in 2..20 {
-        running.disks[1].start(Ticket(100 + n), read(n, 4096), Priority::Prompt, Default::default());
+        running.disks[1].start(CommandTicket(100 + n), read(n, 4096), Priority::Prompt, Default::default());
     }
-    running.disks[1].start(Ticket(99), read(1, 4096), Priority::Prompt, Default::default());
-    assert!(matches!(next(), Input::LocalDone { ticket: Ticket(99), result: Ok(_) }), "its row is cached");
+    running.disks[1].start(CommandTicket(99), read(1, 4096), Priority::Prompt, Default::default());
+    assert!(matches!(next(), Input::LocalDone { ticket: CommandTicket(99), result: Ok(_) }), "its row is cached");
     assert!(running.all(vec![write(1, vec![1; 10]), read(2, 4096)]).iter().all(Result::is_ok));
     drop(hung);
     running.end();
@@ -209,7 +209,7 @@ fn timers_fire_while_a_read_task_blocks_its_worker() {
     running.runtime.spawn(async move {
         // The worker that polls the timers continues here, and then runs the read task.
         tokio::time::sleep(Duration::from_millis(20)).await;
-        disk.start(Ticket(1), read(1, 4096), Priority::Prompt, Default::default());
+        disk.start(CommandTicket(1), read(1, 4096), Priority::Prompt, Default::default());
         tokio::time::sleep(Duration::from_millis(20)).await;
         fired.send(()).expect("awaited");
     });
@@ -227,11 +227,11 @@ fn a_small_write_overtakes_bulk_writes_and_a_stop_waits_for_all() {
     // The writer gets no further than its first quantum, which has room for one of these.
     let held = reporting.write();
     for n in 1..=6 {
-        disks[0].start(Ticket(n), write(n, vec![7; 400_000]), Priority::Bulk, Default::default());
+        disks[0].start(CommandTicket(n), write(n, vec![7; 400_000]), Priority::Bulk, Default::default());
     }
     let LocalCommand::Apply(small) = write(7, vec![7; 100]) else { unreachable!("a write") };
     let small = LocalCommand::Apply(LocalOp { group: GroupId(1), ..small });
-    disks[0].start(Ticket(7), small, Priority::Prompt, Default::default());
+    disks[0].start(CommandTicket(7), small, Priority::Prompt, Default::default());
     drop((held, disks));
     threads.join();
     let stored = reports.try_iter().filter_map(|input| match input {

@@ -19,7 +19,7 @@ use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::credential::{
-    CREDENTIALS_MAX, Caller, CredentialId, NewCredential, Operators, Publication, Role, Scope, Standing,
+    CREDENTIALS_MAX, Caller, CredentialId, CredentialState, NewCredential, Operators, Publication, Role, Scope,
 };
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::{Feature, Level};
@@ -50,7 +50,7 @@ impl Default for Credentials {
         let built_in = |caller: Caller, scope| CredentialRow {
             name: caller.certificate_name(),
             scope,
-            standing: Standing::Valid,
+            standing: CredentialState::Valid,
             created: None,
             expires_ms: None,
             nonce: 0,
@@ -93,7 +93,7 @@ impl Credentials {
     /// Adds a credential in memory, or replaces its row.
     fn insert(&mut self, id: CredentialId, row: CredentialRow) {
         self.remove(id);
-        if row.standing == Standing::Valid {
+        if row.standing == CredentialState::Valid {
             let role = row.scope.role();
             if id.is_issued() && matches!(role, Role::Administrator | Role::Observer) {
                 self.operators.insert(id, role);
@@ -112,7 +112,7 @@ impl Credentials {
         Some(row)
     }
 
-    /// A credential, whatever its standing.
+    /// A credential, whatever its state.
     pub(crate) fn get(&self, id: CredentialId) -> Option<&CredentialRow> {
         self.all.get(&id)
     }
@@ -123,7 +123,7 @@ impl Credentials {
     }
 
     fn valid(&self) -> impl Iterator<Item = (CredentialId, &CredentialRow)> {
-        self.all().filter(|(_, row)| row.standing == Standing::Valid)
+        self.all().filter(|(_, row)| row.standing == CredentialState::Valid)
     }
 
     /// The newest credential of a name. No other of that name is valid.
@@ -165,7 +165,7 @@ impl Credentials {
         let built_in = self.all().take_while(|(id, _)| !id.is_issued());
         Operators {
             issued: self.operators.iter().map(|(id, role)| (*id, *role)).collect(),
-            revoked: built_in.filter(|(_, row)| row.standing != Standing::Valid).map(|(id, _)| id).collect(),
+            revoked: built_in.filter(|(_, row)| row.standing != CredentialState::Valid).map(|(id, _)| id).collect(),
         }
     }
 
@@ -195,11 +195,12 @@ impl Credentials {
     ) -> Applied<CredentialId> {
         let NewCredential { name, scope, lifetime_seconds, nonce } = new.clone();
         // A late duplicate must not undo a revocation. The node plugins' issuer draws no nonce.
-        let is_spent = |row: &CredentialRow| row.name == name && row.nonce == nonce && row.standing != Standing::Valid;
+        let is_spent =
+            |row: &CredentialRow| row.name == name && row.nonce == nonce && row.standing != CredentialState::Valid;
         if level.has(Feature::FinalRevocations) && nonce != 0 && self.all().any(|(_, row)| is_spent(row)) {
             return Err(invalid(format!("the credential {name:?} that this request created is no longer valid")));
         }
-        if let Some((id, row)) = self.named(&name).filter(|(_, row)| row.standing == Standing::Valid) {
+        if let Some((id, row)) = self.named(&name).filter(|(_, row)| row.standing == CredentialState::Valid) {
             if row.scope == scope && (row.nonce == nonce || scope.role() == Role::Node) {
                 return Ok(id);
             }
@@ -211,7 +212,7 @@ impl Credentials {
         self.set_uptime(txn, uptime_ms);
         let id = CredentialId::issued(context.index, &scope);
         let expires_ms = lifetime_seconds.map(|seconds| self.uptime_ms.saturating_add(seconds.saturating_mul(1000)));
-        let standing = Standing::Valid;
+        let standing = CredentialState::Valid;
         let created = Some(context.stamp);
         let extensions = Extensions::default();
         let row = CredentialRow { name, scope, standing, created, expires_ms, nonce, extensions };
@@ -230,7 +231,7 @@ impl Credentials {
         let row = CredentialRow {
             name: scheduler::CREDENTIAL.into(),
             scope: Scope::Administrator,
-            standing: Standing::Valid,
+            standing: CredentialState::Valid,
             created: Some(context.stamp),
             expires_ms: None,
             nonce: context.term.0.into(),
@@ -252,7 +253,7 @@ impl Credentials {
                 Some(_) | None => format!("there is no credential {name:?}; see `holdfast admin credential list`"),
             }));
         };
-        if row.standing != Standing::Valid {
+        if row.standing != CredentialState::Valid {
             return Ok(None);
         }
         if !self.withdraw(txn, id) {
@@ -272,9 +273,10 @@ impl Credentials {
                 && row.expires_ms.is_none()
                 && row.name != scheduler::CREDENTIAL
         };
-        let may_go = self.get(id).is_some_and(|row| row.standing == Standing::Valid) && self.valid().any(remains);
+        let may_go =
+            self.get(id).is_some_and(|row| row.standing == CredentialState::Valid) && self.valid().any(remains);
         if may_go {
-            self.retire(txn, id, Standing::Revoked);
+            self.retire(txn, id, CredentialState::Revoked);
         }
         may_go
     }
@@ -285,7 +287,7 @@ impl Credentials {
         let over = self.valid().filter(|(_, row)| row.expires_ms.is_some_and(|at| at <= self.uptime_ms));
         let over: Vec<CredentialId> = over.map(|(id, _)| id).collect();
         for id in &over {
-            self.retire(txn, *id, Standing::Expired);
+            self.retire(txn, *id, CredentialState::Expired);
         }
         over
     }
@@ -296,9 +298,9 @@ impl Credentials {
         txn.put(vec![rows::UPTIME], &UptimeRow(self.uptime_ms));
     }
 
-    fn retire(&mut self, txn: &mut Txn<'_>, id: CredentialId, standing: Standing) {
+    fn retire(&mut self, txn: &mut Txn<'_>, id: CredentialId, standing: CredentialState) {
         // A built-in credential is valid without a row, so its row stays.
-        let retired = || self.all().filter(|(id, row)| id.is_issued() && row.standing != Standing::Valid);
+        let retired = || self.all().filter(|(id, row)| id.is_issued() && row.standing != CredentialState::Valid);
         let oldest = retired().next().map(|(id, _)| id).filter(|_| retired().count() >= RETIRED_KEPT);
         if let Some(oldest) = oldest {
             self.remove(oldest);

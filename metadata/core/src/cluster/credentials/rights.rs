@@ -15,7 +15,7 @@ use crate::tables::credential::{CredentialRow, OwnerRow};
 use crate::txn::Txn;
 use holdfast_types::{MapVersion, SessionId, ShardId, VolumeId};
 use holdfast_wire::credential::{
-    Credential, CredentialId, MapAccess, NODE_VOLUMES_MAX, Role, SESSIONS_MAX, Scope, Standing,
+    Credential, CredentialId, CredentialState, MapAccess, NODE_VOLUMES_MAX, Role, SESSIONS_MAX, Scope,
 };
 use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::level::Feature;
@@ -39,9 +39,9 @@ impl Cluster {
             return Err(denied("the cluster has no credential for this certificate; ask an administrator for one"));
         };
         let what = match row.standing {
-            Standing::Valid => return Ok(row),
-            Standing::Revoked => "was revoked",
-            Standing::Expired => "has expired",
+            CredentialState::Valid => return Ok(row),
+            CredentialState::Revoked => "was revoked",
+            CredentialState::Expired => "has expired",
         };
         Err(denied(format_args!("credential {:?} {what}; ask an administrator for a new one", row.name)))
     }
@@ -268,7 +268,7 @@ impl Cluster {
         let is_idle =
             |id| sessions.keys().all(|at| self.credentials.owner(*at).is_none_or(|owner| owner.credential != id));
         match self.credentials.named(name) {
-            Some((id, row)) if row.standing != Standing::Valid && is_idle(id) => Ok(Response::Done),
+            Some((id, row)) if row.standing != CredentialState::Valid && is_idle(id) => Ok(Response::Done),
             Some(_) | None => {
                 Err(MetadataError::Unavailable { reason: "the credential's sessions are not released yet".into() })
             }
@@ -288,7 +288,7 @@ impl Cluster {
         }
         let wanted = self.credentials.all().filter(|(id, row)| is_wanted(*id, row));
         let describe = |(id, row): (CredentialId, &CredentialRow)| {
-            let expires_ms = row.expires_ms.filter(|_| row.standing == Standing::Valid);
+            let expires_ms = row.expires_ms.filter(|_| row.standing == CredentialState::Valid);
             Credential {
                 id,
                 name: row.name.clone(),

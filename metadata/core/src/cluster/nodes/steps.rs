@@ -93,7 +93,7 @@ impl ViewPlanner {
             self.reforming.remove(&group);
             return Vec::new();
         }
-        let health = standings(live, row);
+        let health = health_of_members(live, row);
         let in_sync = || health.iter().filter(|(member, _)| view.in_sync.contains(member));
         let stays = |health: &DiskHealth| matches!(health, DiskHealth::Serves | DiskHealth::Unknown);
         let mut steps = Vec::new();
@@ -245,7 +245,7 @@ fn is_on_time(live: Liveness<'_>, node: NodeId) -> bool {
 
 /// The health of a view's members. If one has restarted, the others' heartbeats may predate the cause (a power loss
 /// of all nodes), so their health is unknown until their next heartbeat.
-fn standings(live: Liveness<'_>, row: &GroupRow) -> Vec<(MemberId, DiskHealth)> {
+fn health_of_members(live: Liveness<'_>, row: &GroupRow) -> Vec<(MemberId, DiskHealth)> {
     let mut health: Vec<(MemberId, DiskHealth)> = row.view.members().map(|m| (m, live.health(m))).collect();
     let heard = |member: &MemberId| live.heard().get(&member.node);
     let reborn = health.iter().filter(|(_, health)| *health == DiskHealth::OtherIncarnation);
@@ -264,7 +264,7 @@ fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> Verdict {
     let has_ended = |(member, health): (MemberId, DiskHealth)| {
         !row.view.in_sync.contains(&member) || matches!(health, DiskHealth::Gone | DiskHealth::OtherIncarnation)
     };
-    if row.view.is_dormant() || !standings(live, row).into_iter().all(has_ended) {
+    if row.view.is_dormant() || !health_of_members(live, row).into_iter().all(has_ended) {
         return Verdict::Undecided;
     }
     let machine = live.machine;

@@ -19,7 +19,7 @@ use holdfast_wire::scheduler::{Outcome, Run, Task};
 /// The pause after a first failure and the longest pause. It doubles, but never exceeds the shortest interval.
 const RETRY_MS: (u64, u64) = (10_000, 600_000);
 /// A result is overdue after half of the shortest interval, but an election or a slow flush must not cause that.
-const GRACE_MS_MIN: u64 = 30_000;
+const RESULT_GRACE_MS_MIN: u64 = 30_000;
 /// A snapshot's time does not depend on its volume, so a long interval gives it no longer grace than this.
 const SNAPSHOT_GRACE_MS_MAX: u64 = 600_000;
 /// How much the wall clock must be ahead to add a run. It covers what the uptime loses in an ordinary restart.
@@ -131,7 +131,7 @@ pub(super) fn age_ms(row: &ProgressRow, now: Now) -> u64 {
 /// How long ago a result was due, if that is more than a run should take.
 pub(super) fn overdue_ms(row: &ProgressRow, task: Task, rules: &Rules, now: Now) -> Option<u64> {
     let longest_ms = if task == Task::Snapshot { SNAPSHOT_GRACE_MS_MAX } else { u64::MAX };
-    let grace_ms = (rules.shortest_ms() / 2).clamp(GRACE_MS_MIN, longest_ms);
+    let grace_ms = (rules.shortest_ms() / 2).clamp(RESULT_GRACE_MS_MIN, longest_ms);
     let open_ms = row.open.map_or(0, |(run, _)| wall_ms_since(run.began, now.wall));
     // The run for a new setting was due when it began, however old the last result is.
     let began_late = row.open.is_some_and(|(run, _)| row.due_ms < row.origin_ms + run.offset_ms);

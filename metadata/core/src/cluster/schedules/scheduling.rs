@@ -20,7 +20,7 @@ use crate::txn::Txn;
 use holdfast_types::VolumeId;
 use holdfast_types::checksum::crc32;
 use holdfast_wire::codec;
-use holdfast_wire::credential::{CredentialId, Standing};
+use holdfast_wire::credential::{CredentialId, CredentialState};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::rival::{FORK_LABEL, NEWER_LABEL, Rival};
@@ -137,7 +137,7 @@ fn is_purged(machine: &Cluster, volume: VolumeId) -> bool {
 /// The credential of this term's scheduler.
 pub(crate) fn scheduler(replica: &Replica<Cluster>) -> Option<CredentialId> {
     let (id, row) = replica.machine.credentials.named(CREDENTIAL)?;
-    (row.standing == Standing::Valid && row.nonce == u128::from(replica.term().0)).then_some(id)
+    (row.standing == CredentialState::Valid && row.nonce == u128::from(replica.term().0)).then_some(id)
 }
 
 /// The same, if it may have anything to do. A schedule that was cleared can still have a backup to clean up after.

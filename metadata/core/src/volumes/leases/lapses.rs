@@ -6,7 +6,7 @@
 //! ```text
 //! lapse ──the first change waits for `BeginGrace`──▶ grace period ──no lapse is left──▶ `EndGrace` deletes the files
 //! ```
-//! A lapse ends when its mount has had time to report its opens, when it cannot return, or after [`GRACE`].
+//! A lapse ends when its mount has had time to report its opens, when it cannot return, or after [`OPEN_REPORT_GRACE`].
 
 use super::view::View;
 use crate::api::ticks;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// How long removed files are kept for a mount that may have opened them without a report. That is longer than a
 /// failover, and each dead host delays the freeing of space by as much.
-pub(crate) const GRACE: Duration = Duration::from_secs(60);
+pub(crate) const OPEN_REPORT_GRACE: Duration = Duration::from_secs(60);
 
 /// Orphans count against a volume's limits. Above this share of a limit, a removal must free its space at once.
 const FULL_PERCENT: u128 = 80;
@@ -95,7 +95,7 @@ impl Lapses {
             let is_in_use = machine.graces().contains_key(volume)
                 || machine.sessions().of(*volume).any(|(session, _)| is_renewing(session));
             lapses.sessions.retain(|session, end| {
-                *end = end.or(is_in_use.then_some(view.ticks + ticks(GRACE)));
+                *end = end.or(is_in_use.then_some(view.ticks + ticks(OPEN_REPORT_GRACE)));
                 end.is_none_or(|end| view.ticks < end) && !is_settled(*session)
             });
             !lapses.sessions.is_empty()
@@ -109,10 +109,10 @@ impl Lapses {
     }
 }
 
-/// What is left of a [`GRACE`] that began at a time by another server's clock.
+/// What is left of an [`OPEN_REPORT_GRACE`] that began at a time by another server's clock.
 fn grace_left(began: Timestamp, wall: Timestamp) -> Duration {
     let passed = wall.seconds.saturating_sub(began.seconds).max(0).unsigned_abs();
-    GRACE.saturating_sub(Duration::from_secs(passed))
+    OPEN_REPORT_GRACE.saturating_sub(Duration::from_secs(passed))
 }
 
 /// Whether a volume and the metadata servers can afford to keep removed files.

@@ -20,7 +20,7 @@ use super::grants::Grants;
 use super::lapses::Lapses;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
 use super::table::{Lease, LeaseTable, RecallRequest};
-use super::taking_gate::TakingGate;
+use super::taking_arbiter::TakingArbiter;
 use super::takings::Takings;
 use super::turns::{self, Turns};
 use super::view::{Place, View};
@@ -87,8 +87,8 @@ impl LeaseManager {
     }
 
     /// Decides which requests may take their files.
-    pub(crate) fn taking_gate<'a>(&'a mut self, view: &'a View<'a>) -> TakingGate<'a> {
-        TakingGate { takings: &mut self.takings, table: &self.table, view }
+    pub(crate) fn taking_arbiter<'a>(&'a mut self, view: &'a View<'a>) -> TakingArbiter<'a> {
+        TakingArbiter { takings: &mut self.takings, table: &self.table, view }
     }
 
     /// A session has sent a request. Returns whether a taker was waiting for that.
@@ -148,7 +148,7 @@ impl LeaseManager {
             self.screen_turn(view, &mut waiting.request, is_withheld);
             self.drop_contended(view, &mut waiting.request, is_withheld);
             // It asks even if a lease is in the way, so that a fence for that lease records the taking.
-            let takes = self.taking_gate(view).ask(&waiting.request, out);
+            let takes = self.taking_arbiter(view).ask(&waiting.request, out);
             waiting.awaits_holder = takes.is_none();
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
             waiting.blocked_on = self
@@ -159,7 +159,7 @@ impl LeaseManager {
             }
             let Some(takes) = takes else { return self.queue.push_mutation(waiting) };
             let Some(change) = self.describe(view, &waiting.request) else {
-                self.taking_gate(view).pass(&waiting.request, takes, out);
+                self.taking_arbiter(view).pass(&waiting.request, takes, out);
                 let inherited = self.begin_inheriting(view, &waiting.request);
                 return out.push(Decision::Propose(waiting.request, inherited));
             };
@@ -169,7 +169,7 @@ impl LeaseManager {
             ) {
                 return self.queue.push_mutation(waiting);
             }
-            self.taking_gate(view).pass(&waiting.request, takes, out);
+            self.taking_arbiter(view).pass(&waiting.request, takes, out);
             waiting.awaited = self.recall_readers(view, &change, out);
             waiting.recalled_at = view.now;
             waiting.change = Some(change);

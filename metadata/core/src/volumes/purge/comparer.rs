@@ -10,7 +10,7 @@
 
 use super::comparison::{Changes, Comparison};
 use super::dispatch::Dispatcher;
-use super::jobs::{Finding, Job, Target};
+use super::jobs::{Job, JobResult, Target};
 use super::marks::{PAGE_MAX, first_inode};
 use crate::api::{Effect, ticks};
 use crate::command::{FamilyCommand, VolumesCommand};
@@ -76,7 +76,7 @@ impl Comparer {
             for ((group, layer), ops) in walk.advance(cx) {
                 self.last_job += 1;
                 self.asked.insert(self.last_job, group);
-                let job = Job { left: [(group, ops)].into(), result: Finding::Nothing, layer };
+                let job = Job { left: [(group, ops)].into(), result: JobResult::Nothing, layer };
                 jobs.insert(Target::Compare(self.last_job), job);
             }
         }

@@ -44,7 +44,7 @@ impl Target {
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) left: BTreeMap<GroupId, VecDeque<ChunkOp>>,
-    pub(super) result: Finding,
+    pub(super) result: JobResult,
     /// See [`holdfast_wire::chunk::ChunkRequest::snapshot`].
     pub(super) layer: SnapshotNumber,
 }
@@ -57,7 +57,7 @@ impl Job {
 
 /// The result to commit when a job is done.
 #[derive(Debug)]
-pub(super) enum Finding {
+pub(super) enum JobResult {
     Nothing,
     Trimmed(TrimRow),
     Measured(Measured),
@@ -72,11 +72,11 @@ pub(super) fn purge_job(content: Content, row: PurgeRow, groups: u32) -> Job {
     let Content { family: volume, inode, generation } = content;
     let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(0) };
     let touched = groups_of(volume, inode, 0, row.end.div_ceil(CHUNK_BYTES), groups);
-    ask_each(touched, &[op], Finding::Nothing)
+    ask_each(touched, &[op], JobResult::Nothing)
 }
 
 /// A job that sends the same requests to each group.
-pub(super) fn ask_each(groups: impl IntoIterator<Item = GroupId>, ops: &[ChunkOp], result: Finding) -> Job {
+pub(super) fn ask_each(groups: impl IntoIterator<Item = GroupId>, ops: &[ChunkOp], result: JobResult) -> Job {
     Job {
         left: groups.into_iter().map(|group| (group, ops.iter().cloned().collect())).collect(),
         result,
@@ -103,7 +103,7 @@ pub(super) fn trim_job(volume: VolumeId, inode: InodeId, row: TrimRow, groups: u
     for ops in left.values_mut() {
         ops.push_back(nothing_of(volume, inode));
     }
-    Job { left, result: Finding::Trimmed(row), layer: SnapshotNumber(0) }
+    Job { left, result: JobResult::Trimmed(row), layer: SnapshotNumber(0) }
 }
 
 /// A request that removes nothing.
@@ -112,7 +112,7 @@ pub(super) fn nothing_of(volume: VolumeId, inode: InodeId) -> ChunkOp {
 }
 
 pub(super) fn volume_job(volume: VolumeId, groups: u32) -> Job {
-    ask_each(GroupRange::of(volume, groups).ids(), &[ChunkOp::DeleteVolume { volume }], Finding::Nothing)
+    ask_each(GroupRange::of(volume, groups).ids(), &[ChunkOp::DeleteVolume { volume }], JobResult::Nothing)
 }
 
 #[cfg(test)]

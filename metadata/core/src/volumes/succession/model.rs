@@ -9,7 +9,7 @@
 //! Safety: a host that was replaced changes nothing. Progress: each request ends, and a host from which nothing was taken
 //! returns.
 
-use super::{Change, Facts, Finding, Hold, decide};
+use super::{Change, ClaimedInode, Facts, Involvement, decide};
 use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::command::Act;
 use crate::volumes::leases::Place;
@@ -142,18 +142,18 @@ impl State {
     }
 
     fn facts(&self) -> Facts {
-        let hold = match self.role {
-            Role::Follower => Hold::Reads,
-            Role::Appender if self.sharers.has_partner(OLD) => Hold::Shares,
-            Role::Appender | Role::Overwriter | Role::LockHolder => Hold::Owns,
+        let involvement = match self.role {
+            Role::Follower => Involvement::Reads,
+            Role::Appender if self.sharers.has_partner(OLD) => Involvement::Shares,
+            Role::Appender | Role::Overwriter | Role::LockHolder => Involvement::Owns,
         };
         let change = match self.recorded {
             None => Change::None,
-            Some(Act::Append | Act::Extend) if hold == Hold::Shares => Change::Added,
+            Some(Act::Append | Act::Extend) if involvement == Involvement::Shares => Change::Added,
             Some(_) => Change::Other,
         };
-        let finding = Finding { inode: FILE.inode, hold, policy: OpenRule::Shared, change };
-        Facts { inodes: vec![finding], ..Facts::default() }
+        let claimed = ClaimedInode { inode: FILE.inode, involvement, policy: OpenRule::Shared, change };
+        Facts { inodes: vec![claimed], ..Facts::default() }
     }
 }
 
@@ -171,8 +171,8 @@ impl Pause {
     fn advance(&self, state: &mut State) {
         let Some(effect) = state.request else { return };
         let take = Take { taker: NEW, place: FILE, effect };
-        let holds = state.is_attached() && state.role != Role::Follower && self.has(Rule::AskHolders);
-        let holders = if holds { &[OLD][..] } else { &[] };
+        let involvements = state.is_attached() && state.role != Role::Follower && self.has(Rule::AskHolders);
+        let holders = if involvements { &[OLD][..] } else { &[] };
         if state.takings.ask(take, holders, Instant(0), 0) != Verdict::Free || state.lease == Some(OLD) {
             return;
         }

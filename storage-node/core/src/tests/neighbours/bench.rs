@@ -5,7 +5,7 @@
 
 use super::load::Load;
 use crate::api::{Config, Effect, Input, Limits};
-use crate::local::{LocalCommand, LocalOutcome, Ticket};
+use crate::local::{CommandTicket, LocalCommand, LocalOutcome};
 use crate::node::StorageCore;
 use crate::slice::{Route, Slices};
 use crate::tests::authority::{Authority, DISK};
@@ -55,7 +55,7 @@ enum Event {
 }
 
 struct Batch {
-    changes: Vec<(Ticket, usize)>,
+    changes: Vec<(CommandTicket, usize)>,
     begun: Instant,
     joined_after: Option<Duration>,
 }
@@ -63,7 +63,7 @@ struct Batch {
 struct Node {
     cores: Vec<StorageCore>,
     /// The changes that wait for the disk, with their bytes.
-    queue: WriteQueue<(Ticket, usize)>,
+    queue: WriteQueue<(CommandTicket, usize)>,
     is_writing: bool,
 }
 
@@ -255,7 +255,7 @@ impl Bench {
     }
 
     /// The time to stage changes, and to write and sync the large ones.
-    fn data_time(&mut self, changes: &[(Ticket, usize)]) -> Duration {
+    fn data_time(&mut self, changes: &[(CommandTicket, usize)]) -> Duration {
         let large: usize = changes.iter().map(|(_, bytes)| *bytes).filter(|bytes| *bytes > INLINE_BYTES_MAX).sum();
         let sync = if large > 0 { self.sync_time() } else { Duration::ZERO };
         PER_CHANGE * changes.len() as u32 + transfer(large, self.device.bytes_per_second) + sync

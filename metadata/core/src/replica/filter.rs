@@ -2,7 +2,7 @@
 //! acknowledged.
 //!
 //! Invariants:
-//! * While the gate is closed, the node neither receives messages nor counts time.
+//! * While the filter is closed, the node neither receives messages nor counts time.
 //! * The node grants no vote to a log that ends below the floor, and wins no election with such a log.
 //! * A heartbeat commits only entries that are known to match the leader's log.
 //! * A leader does not rely on an acknowledgement that the follower has contradicted since.
@@ -28,13 +28,13 @@ pub(super) enum Verdict {
 
 /// The message filter of one Raft node. It starts closed.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct MessageFilter {
     open: bool,
     /// This server may have acknowledged entries up to here and lost them.
     floor: LogEnd,
 }
 
-impl Gate {
+impl MessageFilter {
     pub(super) fn is_open(&self) -> bool {
         self.open
     }

@@ -4,7 +4,7 @@ mod compat;
 
 use super::sharers::Sharers;
 use super::strict;
-use super::succession::{Change, Finding, Hold, LockNames};
+use super::succession::{Change, ClaimedInode, Involvement, LockNames};
 use super::traces::Trace;
 use crate::error::Applied;
 use crate::ops::remade_names::is_remade;
@@ -21,17 +21,18 @@ use holdfast_wire::resume::{Claim, Use};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How a mount has held each claimed inode.
-pub(super) fn holds(claim: &Claim, footprint: Option<&Footprint>) -> BTreeMap<InodeId, Hold> {
-    let mut holds: BTreeMap<InodeId, Hold> = claim.inodes().map(|inode| (inode, Hold::Owns)).collect();
-    let Some(footprint) = footprint else { return holds };
+pub(super) fn involvements(claim: &Claim, footprint: Option<&Footprint>) -> BTreeMap<InodeId, Involvement> {
+    let mut involvements: BTreeMap<InodeId, Involvement> =
+        claim.inodes().map(|inode| (inode, Involvement::Owns)).collect();
+    let Some(footprint) = footprint else { return involvements };
     // Each of these overrides those before it.
     let read = claim.open.iter().filter(|(_, access)| *access == Access::Read);
-    holds.extend(read.map(|(inode, _)| (*inode, Hold::Reads)));
-    holds.extend(footprint.programs.iter().map(|inode| (*inode, Hold::Runs)));
-    holds.extend(claim.buffered.iter().map(|inode| (*inode, Hold::Owns)));
-    holds.extend(footprint.shared().map(|inode| (inode, Hold::Shares)));
-    holds.extend(claim.locks.iter().map(|(inode, _)| (*inode, Hold::Owns)));
-    holds
+    involvements.extend(read.map(|(inode, _)| (*inode, Involvement::Reads)));
+    involvements.extend(footprint.programs.iter().map(|inode| (*inode, Involvement::Runs)));
+    involvements.extend(claim.buffered.iter().map(|inode| (*inode, Involvement::Owns)));
+    involvements.extend(footprint.shared().map(|inode| (inode, Involvement::Shares)));
+    involvements.extend(claim.locks.iter().map(|(inode, _)| (*inode, Involvement::Owns)));
+    involvements
 }
 
 /// The records of a volume since a session's end.
@@ -47,19 +48,23 @@ pub(super) struct Inquiry<'a> {
 }
 
 impl Inquiry<'_> {
-    pub(super) fn finding(&self, inode: InodeId, hold: Hold) -> Applied<Finding> {
-        let hold = if check!("a sole appender owns its log", hold == Hold::Shares && self.appends_alone(inode)?) {
-            Hold::Owns
-        } else {
-            hold
-        };
+    pub(super) fn examine(&self, inode: InodeId, involvement: Involvement) -> Applied<ClaimedInode> {
+        let involvement =
+            if check!("a sole appender owns its log", involvement == Involvement::Shares && self.appends_alone(inode)?)
+            {
+                Involvement::Owns
+            } else {
+                involvement
+            };
         let uses: UsesRow = self.txn.get(&absence::uses(self.volume, inode))?.unwrap_or_default();
         let is_written = uses.after(inode, self.since).any(|used| used == Use::Write);
         let row = self.inode(inode)?;
         let change = match &row {
             _ if !is_written && uses.evicted_write <= self.since => Change::None,
-            Some(row) if hold == Hold::Shares && row.links > 0 && self.is_only_added_to(inode)? => Change::Added,
-            Some(row) if hold == Hold::Runs && self.is_retired(inode, row)? => Change::Retired,
+            Some(row) if involvement == Involvement::Shares && row.links > 0 && self.is_only_added_to(inode)? => {
+                Change::Added
+            }
+            Some(row) if involvement == Involvement::Runs && self.is_retired(inode, row)? => Change::Retired,
             _ if is_written => Change::Other,
             _ => Change::Unknown,
         };
@@ -67,7 +72,7 @@ impl Inquiry<'_> {
             Some(row) => policy(self.txn, self.volume, &row)?.rule,
             None => OpenRule::Shared,
         };
-        Ok(Finding { inode, hold, policy, change })
+        Ok(ClaimedInode { inode, involvement, policy, change })
     }
 
     /// Whether the mount has a log open that it does not share with those who append to it. A mount without a rule lists

@@ -22,13 +22,13 @@ pub(crate) enum Permit {
 }
 
 /// What the decisions about takings read and change.
-pub(crate) struct TakingGate<'a> {
+pub(crate) struct TakingArbiter<'a> {
     pub(super) takings: &'a mut Takings,
     pub(super) table: &'a LeaseTable,
     pub(super) view: &'a View<'a>,
 }
 
-impl TakingGate<'_> {
+impl TakingArbiter<'_> {
     /// Asks for the files that a mutation changes. Returns them once no holder is in the way.
     pub(super) fn ask(&mut self, request: &MutationRequest, out: &mut Decisions<'_>) -> Option<Vec<Take>> {
         let takes = holds::taken_by(self.view, request);
