@@ -1,9 +1,10 @@
 //! Applies session commands: attaching, the steps of the lease on the volume, parking and ending.
 
+use super::absences::{self, Resumption};
 use super::reply_cache::live;
 use super::resumed::latest;
 use super::rows::others;
-use super::{absences, generations, lengths, possible_writes, sparing, times};
+use super::{generations, lengths, possible_writes, sparing, times};
 use crate::command::LeaseStep;
 use crate::compat;
 use crate::error::{Applied, Fail, ensure};
@@ -96,17 +97,18 @@ pub(super) fn resume(
 ) -> Applied<Response> {
     let Resume { volume: record, client, read_only, claim } = resume;
     let volume = record.id;
+    let resumption = Resumption::new(volume, claim, footprint);
     let is_retry = txn.get_raw(&session::key(session))?.is_some();
     if !is_retry && txn.get_raw(&session::ended(session))?.is_none() {
-        absences::check(txn, volume, client, claim, footprint)?;
+        resumption.check(txn, client)?;
     }
     let attached = attach(txn, context, session, record, client, *read_only)?;
     if !is_retry {
         let mut op = Op::new(txn, volume, session, context);
-        absences::restore(&mut op, context.index, claim, footprint)?;
+        resumption.restore(&mut op, context.index)?;
         possible_writes::granted(txn, context.index, volume)?;
     }
-    absences::answer(txn, volume, claim, attached)
+    resumption.answer(txn, attached)
 }
 
 fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<Response> {

@@ -1,5 +1,5 @@
 //! The rule that tells a mount which has only paused from one that another host has replaced: P4 in
-//! `docs/reference/semantics.md`. `absences.rs` and `inquiry.rs` gather the facts.
+//! `docs/reference/semantics.md`. `absences/` and `inquiry.rs` gather the facts.
 //!
 //! Invariant: a fact that is in doubt counts against the mount.
 

@@ -22,7 +22,7 @@ use crate::report::Report;
 use crate::session_table::{InVolume, SessionTable};
 use crate::tables::session::{Phase, SessionRow, superseding};
 use crate::txn::Txn;
-use crate::volumes::absences;
+use crate::volumes::absences::Resumption;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::following;
 use crate::volumes::generations;
@@ -128,7 +128,7 @@ impl Newcomers {
         };
         // A mount that cannot resume must not disturb other sessions. `apply` makes the decision.
         let is_refused = command.resume().is_some_and(|(resume, footprint)| {
-            cx.look(|txn| absences::check(txn, volume, &client, &resume.claim, footprint)).is_err()
+            cx.look(|txn| Resumption::new(volume, &resume.claim, footprint).check(txn, &client)).is_err()
         });
         let since = cx.ticks;
         let asked = cx.now;

@@ -1,0 +1,171 @@
+//! Checks the claim of a returning mount, and restores its open files and locks under its new session.
+
+use super::watch::Watch;
+use super::{kept, register};
+use crate::compat;
+use crate::error::{Applied, Fail};
+use crate::ops::Op;
+use crate::tables::absence::{self, AbsenceRow, UsesRow};
+use crate::tables::inode;
+use crate::tables::session::{self, EndedRow, Phase, SessionRow};
+use crate::txn::Txn;
+use crate::volumes::inquiry::{self, Inquiry};
+use crate::volumes::succession::{self, Involvement};
+use crate::volumes::{sharers, strict};
+use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, VolumeId, check};
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::footprint::Footprint;
+use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
+use holdfast_wire::namespace::{Mutation, Outcome};
+use holdfast_wire::resume::Claim;
+use std::collections::BTreeSet;
+
+/// One mount's request to resume on a volume.
+pub(crate) struct Resumption<'a> {
+    volume: VolumeId,
+    claim: &'a Claim,
+    /// A mount sends one from feature level 4.
+    footprint: Option<&'a Footprint>,
+}
+
+impl<'a> Resumption<'a> {
+    pub(crate) fn new(volume: VolumeId, claim: &'a Claim, footprint: Option<&'a Footprint>) -> Self {
+        Self { volume, claim, footprint }
+    }
+
+    /// Checks a claim against the uses recorded so far, and against the attached sessions.
+    ///
+    /// # Errors
+    /// `SessionEnded`, with the conflict.
+    pub(crate) fn check(&self, txn: &Txn<'_>, client: &ClientRecord) -> Applied<()> {
+        let Self { volume, claim, footprint } = *self;
+        let previous = claim.previous;
+        let absent = txn.get::<AbsenceRow>(&absence::key(previous))?.filter(|absent| absent.volume == volume);
+        let Some(absent) = absent else {
+            if !check!("no resume after a deliberate fence") {
+                return Ok(());
+            }
+            return Err(match end_reason(txn, previous)?.filter(|reason| !reason.is_silence()) {
+                Some(reason) => refusal(reason),
+                None => refusal(format_args!("session {} was fenced, or is no longer on record", previous.0)),
+            });
+        };
+        let Some(watch) = Watch::of_resumable(txn, &absent)? else {
+            if !check!("no resume from an expired or used absence") {
+                return Ok(());
+            }
+            return Err(refusal(format_args!("session {} ended over a day ago, or has already resumed", previous.0)));
+        };
+        let mut attached = txn.sessions_of(volume)?.into_iter().map(|(_, row)| row);
+        if let Some(row) =
+            attached.find(|row| row.phase == Phase::Attached && (row.client.exclusive || client.exclusive))
+            && check!("no resume beside an exclusive mount")
+        {
+            let ClientRecord { host, mount_point, .. } = &row.client;
+            return Err(refusal(format_args!(
+                "the volume is mounted at {host}:{mount_point}, and one mount is exclusive"
+            )));
+        }
+        if claim.is_too_large() || footprint.is_some_and(Footprint::is_too_large) {
+            return Err(refusal("the mount held too many files and locks"));
+        }
+        let since = absent.since;
+        let mut facts = watch.facts(&absent);
+        let none = Footprint::default();
+        let buffered = claim.buffered.iter().copied().collect();
+        let inquiry =
+            Inquiry { txn, volume, session: previous, since, footprint: footprint.unwrap_or(&none), buffered };
+        for (inode, involvement) in inquiry::involvements(claim, footprint) {
+            facts.inodes.push(inquiry.examine(inode, involvement)?);
+        }
+        for (inode, lock) in &claim.locks {
+            let row: UsesRow = txn.get(&absence::uses(volume, *inode))?.unwrap_or_default();
+            if row.evicted_lock > since || row.after(*inode, since).any(|used| used.takes(lock)) {
+                facts.lost_lock.get_or_insert(*inode);
+            }
+        }
+        facts.lock_names = inquiry.lock_names(previous, absent.unapplied_from)?;
+        facts.is_overtaken = inquiry.is_overtaken(facts.has_unreported_uses)?;
+        succession::decide(&facts).map_err(refusal)
+    }
+
+    /// Gives a session that `txn` has just attached the claimed open files and locks.
+    ///
+    /// # Errors
+    /// `SessionEnded`, if another session holds something that excludes one of them.
+    pub(crate) fn restore(&self, op: &mut Op<'_, '_>, at: LogIndex) -> Applied<()> {
+        let Self { claim, footprint, .. } = *self;
+        let gone = self.gone(op.txn)?;
+        let exists = |inode: &InodeId| gone.binary_search(inode).is_err();
+        let opens =
+            claim.open.iter().map(|(inode, access)| (*inode, Mutation::Open { inode: *inode, access: *access }));
+        let locks = claim.locks.iter().map(|(inode, lock)| (*inode, Mutation::SetLock { inode: *inode, lock: *lock }));
+        let involvements = inquiry::involvements(claim, footprint);
+        let mut has_all_opens = true;
+        for (inode, mutation) in opens.chain(locks).filter(|(inode, _)| exists(inode)) {
+            // An attach recalls no lease on a file, so the mount opens this one with a request of its own.
+            if matches!(involvements[&inode], Involvement::Reads | Involvement::Shares)
+                && op.leased_elsewhere(inode)?.is_some()
+            {
+                has_all_opens = false;
+                continue;
+            }
+            match op.mutate(&mutation, at) {
+                Ok(Outcome::Attributes { .. } | Outcome::Locked { in_the_way: None, .. }) => {}
+                Ok(Outcome::Locked { .. }) if !check!("no resume while another host holds its lock") => {}
+                Ok(Outcome::Locked { .. }) => {
+                    return Err(refusal(format_args!("another host has locked inode {}", inode.0)));
+                }
+                Ok(_) => {
+                    return Err(refusal(format_args!(
+                        "another host has inode {} open, which excludes this mount",
+                        inode.0
+                    )));
+                }
+                Err(Fail::Refused(error)) => return Err(refusal(format_args!("inode {}: {error}", inode.0))),
+                Err(other) => return Err(other),
+            }
+        }
+        kept::resumed(op, claim.previous, has_all_opens)?;
+        if let Some((footprint, rule)) = footprint.and_then(|footprint| Some((footprint, footprint.rule()?))) {
+            let session = op.session;
+            for log in &footprint.logs {
+                sharers::update(op.txn, op.volume, log.inode, |sharers| sharers.on_resume(claim.previous, session))?;
+            }
+            if rule.is_strict {
+                strict::begin(op.txn, op.volume, session)?;
+            }
+        }
+        register::resumed(op.txn, claim, op.session, at)
+    }
+
+    /// Extends the answer to an attach into the answer to a resume.
+    pub(crate) fn answer(&self, txn: &Txn<'_>, attached: Response) -> Applied<Response> {
+        let absent: Option<AbsenceRow> = txn.get(&absence::key(self.claim.previous))?;
+        let unapplied_from = absent.map_or(Sequence(u64::MAX), |absent| absent.unapplied_from);
+        Ok(compat::leases::resumed(attached, unapplied_from, self.gone(txn)?))
+    }
+
+    /// The claimed inodes that do not exist, in order: their creation was not committed, or they had no name.
+    fn gone(&self, txn: &Txn<'_>) -> Applied<Vec<InodeId>> {
+        let mut gone = Vec::new();
+        for inode in self.claim.inodes().collect::<BTreeSet<_>>() {
+            if txn.get_raw(&inode::key(self.volume, inode))?.is_none() {
+                gone.push(inode);
+            }
+        }
+        Ok(gone)
+    }
+}
+
+fn refusal(why: impl std::fmt::Display) -> Fail {
+    Fail::Unkept(MetadataError::SessionEnded { reason: EndReason::Other(format!("cannot resume: {why}")) })
+}
+
+fn end_reason(txn: &Txn<'_>, session: SessionId) -> Applied<Option<EndReason>> {
+    Ok(match txn.get::<SessionRow>(&session::key(session))? {
+        Some(SessionRow { phase: Phase::Ending { reason }, .. }) => Some(reason),
+        Some(_) => None,
+        None => txn.get::<EndedRow>(&session::ended(session))?.map(|row| row.reason),
+    })
+}
