@@ -26,6 +26,8 @@ use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Addressing, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
+use crate::requests::translation::{Translated, translate};
+use crate::requests::volumes::{SessionHeader, SessionRequest, VolumesRequest};
 use crate::screen::Screen;
 use crate::shard_facts::{Reports, ShardFacts};
 use crate::shard_reporter::Reporter;
@@ -528,7 +530,6 @@ impl MetadataCore {
 
     fn request(&mut self, waiter: Waiter, from: Caller, speaks: Level, mut envelope: Envelope) {
         let shard = envelope.shard;
-        let session = envelope.session;
         if self.awaits_successor(shard) {
             return self.postponed.push(Postponed { waiter, from, speaks, envelope });
         }
@@ -552,10 +553,18 @@ impl MetadataCore {
         if !matches!(envelope.request, Request::Query(_) | Request::Mutate(_) | Request::Renew { .. }) {
             self.monitor.request(from, &envelope.request, &self.cluster.machine, self.clock, &mut self.out);
         }
-        if shard == ShardId::CLUSTER {
-            return self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request));
-        }
-        if let Request::Renew { .. } = envelope.request
+        let Envelope { session, sequence, answered_below, term, bypassed, request, .. } = envelope;
+        let request = translate(request);
+        debug_assert_eq!(
+            matches!(request, Translated::Cluster(_)),
+            shard == ShardId::CLUSTER,
+            "admitted for its shard"
+        );
+        let request = match request {
+            Translated::Cluster(request) => return self.on_cluster(|lead, cx| lead.request(cx, waiter, from, request)),
+            Translated::Volumes(request) => request,
+        };
+        if let VolumesRequest::Session(SessionRequest::Renew { .. }) = request
             && let Some(credential) = from.credential()
             && self.cluster.machine.lacks_owner(session)
         {
@@ -566,7 +575,8 @@ impl MetadataCore {
                 &mut self.out,
             );
         }
-        self.on_volumes(|lead, cx| lead.request(cx, waiter, speaks, envelope));
+        let header = SessionHeader { session, sequence, answered_below, term, bypassed, speaks };
+        self.on_volumes(|lead, cx| lead.request(cx, waiter, header, request));
     }
 
     /// Checks that the caller may make a request, and that this server can take it.

@@ -5,7 +5,7 @@ use crate::command::{LeaseStep, VolumesCommand};
 use crate::tables::session::{SessionRow, VolumeLease};
 use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp};
 use holdfast_wire::lease::{Grant, Leased, ReadRecall, Recall, Recalled, Release, Rights, Scope};
-use holdfast_wire::metadata::{Answer, Event, Request, Response};
+use holdfast_wire::metadata::{Answer, Event, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Resumed;
@@ -114,18 +114,13 @@ pub(crate) fn released(mutation: &Mutation, readable: Vec<InodeId>) -> Outcome {
     }
 }
 
-/// The release in a request that is no mutation, if it carries one.
-pub(crate) fn release_in(request: &Request) -> Option<Release> {
-    let Request::ReleaseVolume { event, open } = request else { return None };
-    Some(volume_release(*event, open))
-}
-
 /// The release in a renewal that acknowledges the recalls of read leases up to `recalled`.
 pub(crate) fn release_in_renewal(recalled: u64) -> Release {
     Release { scope: Scope::Volume, rights: Rights::READ, seq: recalled, open: Vec::new() }
 }
 
-fn volume_release(event: u64, open: &[(InodeId, Access)]) -> Release {
+/// The release of the volume lease that answers the recall with this number.
+pub(crate) fn volume_release(event: u64, open: &[(InodeId, Access)]) -> Release {
     Release { scope: Scope::Volume, rights: Rights::VOLUME, seq: event, open: open.to_vec() }
 }
 

@@ -8,8 +8,9 @@
 
 use crate::api::ticks;
 use crate::replies::Waiter;
+use crate::requests::volumes::InspectionRequest;
 use holdfast_types::{Instant, SessionId, Term};
-use holdfast_wire::metadata::{Event, Request};
+use holdfast_wire::metadata::Event;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ const PATIENCE_TICKS: u64 = ticks(Duration::from_secs(1));
 #[derive(Debug)]
 pub(super) struct Inspection {
     pub(super) waiter: Waiter,
-    pub(super) request: Request,
+    pub(super) request: InspectionRequest,
     /// The sessions that may have locks which the tables lack.
     pub(super) unreported: BTreeSet<SessionId>,
 }

@@ -37,18 +37,19 @@ use crate::error::{Applied, Fail};
 use crate::machine::Output;
 use crate::replica::{Event, Outcome, describe};
 use crate::replies::{self, Waiter};
+use crate::requests::volumes::{InspectionRequest, SessionHeader, SessionRequest, VolumesRequest};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
 use holdfast_types::{InjectedBug, InodeId, SessionId, Term, VolumeId, check};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
-use holdfast_wire::level::{Feature, Level};
-use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
-use holdfast_wire::moves::MoveRequest;
+use holdfast_wire::footprint::Footprint;
+use holdfast_wire::level::Feature;
+use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{self, Query};
 use holdfast_wire::peer::PoolSpace;
-use holdfast_wire::snapshot::SnapshotRequest;
+use holdfast_wire::resume::Resume;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -73,24 +74,46 @@ pub(crate) struct VolumesLead {
 
 impl VolumesLead {
     /// Routes a request that the core has admitted.
-    pub(crate) fn request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, speaks: Level, envelope: Envelope) {
-        let Envelope { session, sequence, answered_below, term, request, bypassed, .. } = envelope;
-        if is_inspection(&request) {
-            return cx.read(ReadFor::Inspection(waiter, request));
+    pub(crate) fn request(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        header: SessionHeader,
+        request: VolumesRequest,
+    ) {
+        match request {
+            VolumesRequest::Session(request) => self.session_request(cx, waiter, header, request),
+            VolumesRequest::Inspect(request) => cx.read(ReadFor::Inspection(waiter, request)),
+            VolumesRequest::CreateSnapshot(new) => match cx.require(Feature::Snapshots) {
+                Ok(()) => self.snapshotting.request(cx, waiter, new),
+                Err(error) => cx.refuse(waiter.asker, error),
+            },
+            VolumesRequest::MeasureFamily { family, age_ms_max } => match cx.require(Feature::Snapshots) {
+                Ok(()) => {
+                    let held = self.cleaner.measure(cx, family, Duration::from_millis(age_ms_max));
+                    cx.answer(waiter.asker, None, Ok(Response::Held(held)));
+                }
+                Err(error) => cx.refuse(waiter.asker, error),
+            },
+            VolumesRequest::AcceptZeros { volume, cleared, forked } => {
+                let result = self.cleaner.accept_zeros(cx, volume, cleared, forked).map(|()| Response::Done);
+                cx.answer(waiter.asker, None, result);
+            }
+            VolumesRequest::EndSession { session } => self.end_session(cx, waiter, session),
+            VolumesRequest::RaiseGeneration { volume, instance, generation } => {
+                self.raise_generation(cx, waiter, Superseded { volume, instance, generation });
+            }
         }
-        if let Request::Snapshot(request) = request {
-            return self.snapshot_request(cx, waiter, *request);
-        }
-        if let Request::Loss(request) = request {
-            let result = self.cleaner.accept_zeros(cx, *request).map(|()| Response::Done);
-            return cx.answer(waiter.asker, None, result);
-        }
-        if let Request::EndSession { session } = request {
-            return self.end_session(cx, waiter, session);
-        }
-        if let Request::RaiseGeneration { volume, instance, generation } = request {
-            return self.raise_generation(cx, waiter, Superseded { volume, instance, generation });
-        }
+    }
+
+    fn session_request(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        header: SessionHeader,
+        request: SessionRequest,
+    ) {
+        let SessionHeader { session, sequence, answered_below, term, bypassed, speaks } = header;
         if session == SessionId::NONE || session.is_service() {
             let reason = "a request to a volume needs a session".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
@@ -107,17 +130,14 @@ impl VolumesLead {
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         self.hear(cx, session);
-        if let Some(release) = compat::leases::release_in(&request) {
-            return self.leasing.with_leases(cx, |leases, _, out| leases.release(session, release, waiter, out));
-        }
         if let Err(error) = self.leasing.meters().check_rate_cap(cx, session, &request) {
             return cx.refuse(waiter.asker, error);
         }
-        if let Request::Query(query) = &request {
+        if let SessionRequest::Query(query) = &request {
             self.leasing.with_leases(cx, |leases, view, _| leases.note_query(view, session, query));
         }
         match request {
-            Request::Mutate(mutation) => {
+            SessionRequest::Mutate(mutation) => {
                 if let Err(error) = mutation.features().try_for_each(|feature| cx.require_for_mount(feature)) {
                     return cx.refuse(waiter.asker, error);
                 }
@@ -129,17 +149,17 @@ impl VolumesLead {
                     MutationRequest { session, sequence, command, bypassed, has_rival: false, sender },
                 );
             }
-            Request::Query(Query::Take { inode }) => match cx.require_for_mount(Feature::Takings) {
+            SessionRequest::Query(Query::Take { inode }) => match cx.require_for_mount(Feature::Takings) {
                 Ok(()) => self.take(cx, TakeQuery { waiter, session, term, inode, is_logged: false }),
                 Err(error) => cx.refuse(waiter.asker, error),
             },
-            Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
-            Request::Query(Query::Spent(spent)) => {
+            SessionRequest::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
+            SessionRequest::Query(Query::Spent(spent)) => {
                 let allowed = self.leasing.meters().charge(cx, session, &spent).map(namespace::Outcome::Allowed);
                 cx.answer(waiter.asker, None, allowed.map(Response::Outcome));
             }
-            Request::Query(query) => self.start_query(cx, waiter, session, term, query),
-            Request::Renew { seen, wait, recalled, unused } => {
+            SessionRequest::Query(query) => self.start_query(cx, waiter, session, term, query),
+            SessionRequest::Renew { seen, wait, recalled, unused } => {
                 let release = compat::leases::release_in_renewal(recalled);
                 let renewal = RenewalRequest { waiter, session, release, unused };
                 let knows_leader = self.leasing.renew_leases(cx, &self.lock_waits, term, renewal);
@@ -153,30 +173,42 @@ impl VolumesLead {
                     cx.read(ReadFor::Renewal { waiter, session, seen, wait });
                 }
             }
-            Request::Attach { volume, client, read_only } => {
+            SessionRequest::Attach { volume, client, read_only } => {
                 self.leasing.meters().on_attach(session);
                 self.waiting.attach(cx, waiter, session, VolumesCommand::Attach { session, volume, client, read_only });
             }
-            Request::Resume(resume) => self.waiting.resume(cx, waiter, session, resume),
-            Request::ResumeV2(resume, footprint) => match cx.require_for_mount(footprint.feature()) {
-                Ok(()) => {
-                    self.waiting.attach(cx, waiter, session, VolumesCommand::ResumeV2 { session, resume, footprint })
-                }
-                Err(error) => cx.refuse(waiter.asker, error),
-            },
-            Request::EndPredecessor(predecessor) => {
+            SessionRequest::Resume { resume, footprint } => self.resume(cx, waiter, session, resume, footprint),
+            SessionRequest::EndPredecessor(predecessor) => {
                 let result = self.waiting.end_predecessor(cx, session, predecessor);
                 cx.answer(waiter.asker, None, result.map(|()| Response::Done));
             }
-            Request::ReportUses(report) if is_watched(cx, session) => {
+            SessionRequest::ReportUses(report) if is_watched(cx, session) => {
                 cx.propose(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
             }
-            Request::ReportUses(_) => cx.answer(waiter.asker, None, Ok(Response::Done)),
-            Request::Detach => {
+            SessionRequest::ReportUses(_) => cx.answer(waiter.asker, None, Ok(Response::Done)),
+            SessionRequest::ReleaseVolume(release) => {
+                self.leasing.with_leases(cx, |leases, _, out| leases.release(session, release, waiter, out));
+            }
+            SessionRequest::Detach => {
                 let command = VolumesCommand::End { sessions: vec![(session, EndReason::Detached)] };
                 cx.propose(Purpose::End(Leaving { waiter, session, forced: false }), command);
             }
-            _ => unreachable!("already answered, or never routed to shard 1"),
+        }
+    }
+
+    /// Queues a resume. With a footprint it needs a higher feature level, and has a command of its own.
+    fn resume(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        waiter: Waiter,
+        session: SessionId,
+        resume: Box<Resume>,
+        footprint: Option<Box<Footprint>>,
+    ) {
+        let Some(footprint) = footprint else { return self.waiting.resume(cx, waiter, session, resume) };
+        match cx.require_for_mount(footprint.feature()) {
+            Ok(()) => self.waiting.attach(cx, waiter, session, VolumesCommand::ResumeV2 { session, resume, footprint }),
+            Err(error) => cx.refuse(waiter.asker, error),
         }
     }
 
@@ -219,20 +251,6 @@ impl VolumesLead {
 
     fn answer_take(&mut self, cx: &mut VolumesContext<'_>, TakeQuery { waiter, session, term, inode, .. }: TakeQuery) {
         self.start_query(cx, waiter, session, term, Query::GetAttributes { inode });
-    }
-
-    fn snapshot_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: SnapshotRequest) {
-        if let Err(error) = cx.require(Feature::Snapshots) {
-            return cx.refuse(waiter.asker, error);
-        }
-        match request {
-            SnapshotRequest::Create(new) => self.snapshotting.request(cx, waiter, new),
-            SnapshotRequest::Measure { family, age_ms_max } => {
-                let held = self.cleaner.measure(cx, family, Duration::from_millis(age_ms_max));
-                cx.answer(waiter.asker, None, Ok(Response::Held(held)));
-            }
-            _ => unreachable!("never routed to shard 1"),
-        }
     }
 
     /// Handles shard 0's answer to a seal.
@@ -575,31 +593,27 @@ impl VolumesLead {
             let open_waits = &self.open_waits;
             let inspector = Inspector { cx, leases: self.leasing.manager(), lock_waits, open_waits };
             let result = match request {
-                Request::InspectVersions { inodes } => crate::fsck::inode_versions(&**cx.volumes.table(), &inodes)
+                InspectionRequest::Versions { inodes } => crate::fsck::inode_versions(&**cx.volumes.table(), &inodes)
                     .map(Response::InodeVersions)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
                 // A backup of the metadata asks about no inode, only to learn the leader's log index.
-                Request::InspectInodes { inodes } if !inodes.is_empty() && cx.cluster.machine.has_grown() => {
+                InspectionRequest::Inodes { inodes } if !inodes.is_empty() && cx.cluster.machine.has_grown() => {
                     Err(MetadataError::Invalid { reason: holdfast_wire::compat::OLD_FSCK.into() })
                 }
-                Request::InspectInodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
+                InspectionRequest::Inodes { inodes } => crate::fsck::inodes(&**cx.volumes.table(), &inodes)
                     .map(Response::Inodes)
                     .map_err(|reason| MetadataError::Unavailable { reason }),
-                Request::ListHolders { volume, path } => inspector.holders(volume, &path).map(Response::Holders),
-                Request::ListLocks { volume, after, limit } => {
+                InspectionRequest::Holders { volume, path } => inspector.holders(volume, &path).map(Response::Holders),
+                InspectionRequest::Locks { volume, after, limit } => {
                     inspector.locks(volume, after, limit, &unreported).map(Response::Holders)
                 }
-                Request::Move(request) => match *request {
-                    MoveRequest::Generations { volume } => {
-                        cx.look(|txn| generations::all(txn, volume)).map(Response::Generations)
-                    }
-                    _ => unreachable!("never routed to shard 1"),
-                },
-                Request::ListResumable => cx.look(absences::resumable).map(Response::Resumable),
-                Request::AwaitRevocation { name } => {
+                InspectionRequest::Generations { volume } => {
+                    cx.look(|txn| generations::all(txn, volume)).map(Response::Generations)
+                }
+                InspectionRequest::Resumable => cx.look(absences::resumable).map(Response::Resumable),
+                InspectionRequest::AwaitRevocation { name } => {
                     cx.cluster.machine.is_released(&name, cx.volumes.machine.sessions())
                 }
-                _ => unreachable!("no other request is an inspection"),
             };
             cx.answer(waiter.asker, None, result);
         }
@@ -743,20 +757,6 @@ impl VolumesLead {
     pub(crate) fn session_fenced(&mut self, cx: &VolumesContext<'_>, session: SessionId) {
         self.waiting.session_fenced(cx, session);
     }
-}
-
-/// Whether a request reads the tables for an administrator, outside any session.
-fn is_inspection(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::ListHolders { .. }
-            | Request::ListLocks { .. }
-            | Request::Move(_)
-            | Request::ListResumable
-            | Request::InspectInodes { .. }
-            | Request::InspectVersions { .. }
-            | Request::AwaitRevocation { .. }
-    )
 }
 
 fn lost() -> MetadataError {

@@ -18,10 +18,11 @@ use crate::compat::leases::{Renewal, command_for, has_unseen_event};
 use crate::long_polls::LongPolls;
 use crate::machine::Output;
 use crate::replies::Waiter;
+use crate::requests::volumes::InspectionRequest;
 use crate::tables::session::Phase;
 use holdfast_types::{InodeId, SessionId, Term, Timestamp, check};
 use holdfast_wire::lease::{Grant, Leased, Rights};
-use holdfast_wire::metadata::{Event, Request, Response};
+use holdfast_wire::metadata::{Event, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,10 +67,10 @@ impl Leasing {
     }
 
     /// Queues an administrator's request. If it lists locks, asks the holders of write leases to record theirs.
-    pub(super) fn inspect(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: Request) {
+    pub(super) fn inspect(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: InspectionRequest) {
         let machine = &cx.volumes.machine;
         let mut unreported = match request {
-            Request::ListHolders { volume, .. } | Request::ListLocks { volume, after: InodeId(0), .. } => {
+            InspectionRequest::Holders { volume, .. } | InspectionRequest::Locks { volume, after: InodeId(0), .. } => {
                 self.table().inode_holders(&view(cx), volume, Rights::LOCK)
             }
             _ => BTreeSet::new(),

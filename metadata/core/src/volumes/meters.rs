@@ -5,10 +5,11 @@
 
 use super::context::VolumesContext;
 use crate::api::ticks;
+use crate::requests::volumes::SessionRequest;
 use holdfast_types::bucket::{Bucket, Position};
 use holdfast_types::{Instant, SessionId, VolumeId};
 use holdfast_wire::level::Feature;
-use holdfast_wire::metadata::{Event, MetadataError, Request};
+use holdfast_wire::metadata::{Event, MetadataError};
 use holdfast_wire::namespace::Query;
 use holdfast_wire::rate_cap::{self, RateCaps};
 use holdfast_wire::rates::{Allowance, Rates, Resource, Share, Spent, amount_in};
@@ -138,11 +139,11 @@ impl Meters {
         &mut self,
         cx: &VolumesContext<'_>,
         session: SessionId,
-        request: &Request,
+        request: &SessionRequest,
     ) -> Result<(), MetadataError> {
         let cost = match request {
-            Request::Mutate(mutation) if mutation.changes() > 0 => (Resource::Changes, mutation.changes()),
-            Request::Query(Query::Lookup { .. } | Query::ReadDirectory { .. }) => (Resource::Requests, 1),
+            SessionRequest::Mutate(mutation) if mutation.changes() > 0 => (Resource::Changes, mutation.changes()),
+            SessionRequest::Query(Query::Lookup { .. } | Query::ReadDirectory { .. }) => (Resource::Requests, 1),
             _ => return Ok(()),
         };
         // A mount that does not know of the limits yet would use up the slack that its buffered changes need.

@@ -6,8 +6,8 @@ use super::generations::Superseded;
 use super::leases::{Change, MutationId, MutationRequest};
 use crate::replica::Token;
 use crate::replies::{Asker, Waiter};
+use crate::requests::volumes::InspectionRequest;
 use holdfast_types::{Instant, Sequence, SessionId};
-use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,7 +88,7 @@ pub(super) enum ReadFor {
         wait: bool,
     },
     /// An administrator's query of the tables, outside any session.
-    Inspection(Waiter, Request),
+    Inspection(Waiter, InspectionRequest),
 }
 
 /// A request waiting until a session has ended and its resources are released.

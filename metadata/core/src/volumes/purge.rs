@@ -56,7 +56,7 @@ use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
 use holdfast_wire::level::Feature;
-use holdfast_wire::loss::{ACCEPTED_MAX, LossRequest, Marks};
+use holdfast_wire::loss::{ACCEPTED_MAX, Marks};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet};
@@ -232,10 +232,13 @@ impl Cleaner {
     }
 
     /// Starts to turn given-up blocks into holes, once the marks before them are stored.
-    pub(super) fn accept_zeros(&mut self, cx: &VolumesContext<'_>, request: LossRequest) -> Result<(), MetadataError> {
-        let LossRequest::AcceptZeros { volume, cleared, forked } = request else {
-            unreachable!("only shard 0 gets the other requests")
-        };
+    pub(super) fn accept_zeros(
+        &mut self,
+        cx: &VolumesContext<'_>,
+        volume: VolumeId,
+        cleared: Vec<ChunkKey>,
+        forked: Vec<ChunkKey>,
+    ) -> Result<(), MetadataError> {
         cx.require(Feature::GivenUpBlocks)?;
         let machine = &cx.cluster.machine;
         let invalid = |reason: &str| Err(MetadataError::Invalid { reason: reason.into() });

@@ -1,4 +1,8 @@
-//! Request routing, and the checks that need no state.
+//! Request routing, the checks that need no state, and the translation into the requests that the leaders see.
+
+pub(crate) mod cluster;
+pub(crate) mod translation;
+pub(crate) mod volumes;
 
 use holdfast_types::ShardId;
 use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};

@@ -1,0 +1,102 @@
+//! Passes each part of a storage node's heartbeat to its owner, and builds the reply.
+
+use super::pending::{Pending, Work};
+use super::plan::{Plan, Planned, Read, ReplyExtras};
+use crate::api::Caller;
+use crate::cluster::ceilings::auditor::{Auditor, Setting};
+use crate::cluster::context::ClusterContext;
+use crate::cluster::deleted::retention::Retention;
+use crate::cluster::fences::Fences;
+use crate::cluster::liveness::heard::Extras;
+use crate::cluster::nodes::Nodes;
+use holdfast_types::NodeId;
+use holdfast_wire::audit::AuditOrders;
+use holdfast_wire::deletion::Reclaimable;
+use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::history::Watermark;
+use holdfast_wire::level::Feature;
+use holdfast_wire::metadata::{Heartbeat, MetadataError, Response};
+
+/// The parts of the leader that a heartbeat concerns.
+pub(super) struct Listeners<'a> {
+    pub(super) nodes: &'a mut Nodes,
+    pub(super) fences: &'a mut Fences,
+    pub(super) auditor: &'a mut Auditor,
+    pub(super) pending: &'a mut Pending,
+}
+
+impl Listeners<'_> {
+    /// Handles a heartbeat. At protocol level 1 it has no `extensions`.
+    pub(super) fn hear(
+        &mut self,
+        cx: &mut ClusterContext<'_>,
+        heartbeat: Heartbeat,
+        extensions: Option<Extensions>,
+    ) -> Planned {
+        cx.builds.admit(Caller::Storage(heartbeat.node), cx.replica.machine.level())?;
+        let evidence = match extensions.as_ref().map_or(Ok(None), Extensions::get::<NodeEvidence>) {
+            Ok(Some(evidence)) if cx.replica.machine.is_behind(&evidence) => {
+                return Ok(Plan::Read(Read::Ahead(Box::new((heartbeat, evidence)))));
+            }
+            Ok(evidence) => evidence,
+            Err(error) => return Err(MetadataError::Invalid { reason: error.to_string() }),
+        };
+        let extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
+        let node = heartbeat.node;
+        self.fences.hear(node);
+        self.nodes.hear(cx, heartbeat, evidence, extras)?;
+        let Some(extensions) = extensions else { return Ok(Plan::Read(Read::Heard(None))) };
+        let orders = self.audit(cx, node, &extensions);
+        let in_use = extensions.get().ok().flatten().unwrap_or_default();
+        Ok(Plan::Read(Read::Heard(Some(ReplyExtras { node, in_use, orders }))))
+    }
+
+    /// Handles a heartbeat whose sender seemed to be ahead, now that this server has confirmed that it leads.
+    pub(super) fn hear_again(
+        &mut self,
+        cx: &mut ClusterContext<'_>,
+        heartbeat: Heartbeat,
+        evidence: &NodeEvidence,
+    ) -> Planned {
+        if cx.replica.machine.is_behind(evidence) {
+            return Err(self.nodes.refuse_ahead(&heartbeat, cx.clock.ticks()));
+        }
+        self.hear(cx, heartbeat, Some(Extensions::default().with(evidence)))
+    }
+
+    /// Handles what a heartbeat says about the space of volumes.
+    fn audit(&mut self, cx: &mut ClusterContext<'_>, node: NodeId, extensions: &Extensions) -> AuditOrders {
+        let slack_bytes = cx.config.limits.ceiling_slack_bytes;
+        let setting =
+            Setting { cluster: &cx.replica.machine, term: cx.replica.term(), now: cx.clock.now(), slack_bytes };
+        let orders = self.auditor.hear(setting, node, &extensions.get().ok().flatten().unwrap_or_default());
+        if !self.pending.has(Work::Audit)
+            && let Some(command) = self.auditor.take_command()
+        {
+            self.pending.propose_work(cx, Work::Audit, command);
+        }
+        orders
+    }
+}
+
+/// The reply to a heartbeat, in the form that its sender expects.
+pub(super) fn reply(cx: &ClusterContext<'_>, retention: &Retention, extras: Option<ReplyExtras>) -> Response {
+    let machine = &cx.replica.machine;
+    let (version, now) = (machine.version(), cx.clock.stamp());
+    let Some(ReplyExtras { node, in_use, orders }) = extras else { return Response::Heard { version, now } };
+    let mut extensions = Extensions::default();
+    if orders != AuditOrders::default() {
+        extensions.set(&orders);
+    }
+    if let Some(rates) = machine.rates_of(&in_use) {
+        extensions.set(&rates);
+    }
+    if retention.is_reclaimable(machine, node) {
+        extensions.set(&Reclaimable);
+    }
+    if machine.level().has(Feature::Watermarks) {
+        extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]).within(cx.config.shard));
+    }
+    Response::HeardV2 { version, now, level: machine.level(), extensions }
+}
