@@ -284,8 +284,8 @@ async fn failed_and_abandoned_mounts_leave_no_reference() {
     served.must("Remove", json!({ "Name": "db" })).await;
 
     served.must("Create", json!({ "Name": "db" })).await;
-    let gate = served.memory.mounts_let_through.clone();
-    gate.forget_permits(Semaphore::MAX_PERMITS);
+    let admissions = served.memory.mounts_let_through.clone();
+    admissions.forget_permits(Semaphore::MAX_PERMITS);
     let mut impatient = served.connect().await;
     let asked = request("/VolumeDriver.Mount", &json!({ "Name": "db", "ID": "two" }).to_string());
     impatient.write_all(asked.as_bytes()).await.expect("sent");
@@ -293,7 +293,7 @@ async fn failed_and_abandoned_mounts_leave_no_reference() {
     drop(impatient);
     // The runtime has one thread, so an answer on a later connection proves that it has seen this one close.
     served.must("List", json!({})).await;
-    gate.add_permits(1);
+    admissions.add_permits(1);
     wait_until(|| served.memory.state.lock().done.iter().any(|deed| deed == "unmount db")).await;
     served.must("Remove", json!({ "Name": "db" })).await;
     assert!(served.memory.state.lock().mounted.is_empty());
@@ -337,8 +337,8 @@ async fn calls_are_serialized_per_volume_only() {
     for name in ["slow", "other"] {
         served.must("Create", json!({ "Name": name })).await;
     }
-    let gate = served.memory.mounts_let_through.clone();
-    gate.forget_permits(Semaphore::MAX_PERMITS);
+    let admissions = served.memory.mounts_let_through.clone();
+    admissions.forget_permits(Semaphore::MAX_PERMITS);
     let slow = tokio::spawn({
         let served = Arc::clone(&served);
         async move { served.must("Mount", json!({ "Name": "slow", "ID": "one" })).await }
@@ -350,7 +350,7 @@ async fn calls_are_serialized_per_volume_only() {
     });
     served.must("Remove", json!({ "Name": "other" })).await;
     assert!(!slow.is_finished() && !removal.is_finished());
-    gate.add_permits(1);
+    admissions.add_permits(1);
     assert_eq!(slow.await.expect("mounted")["Mountpoint"], "/memory/slow");
     assert!(removal.await.expect("refused").contains("in use by 1"));
 }
