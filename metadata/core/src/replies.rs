@@ -153,3 +153,8 @@ pub(crate) fn answer<M: Machine>(
     let applied = at.unwrap_or(replica.applied_index());
     Answer { term: replica.term(), applied, result, leased: None, delegated: None }
 }
+
+/// The refusal of a leader that cannot judge a request yet, because it has only just been elected.
+pub(crate) fn leader_is_new() -> MetadataError {
+    MetadataError::Unavailable { reason: "the leader is new; try again".into() }
+}

@@ -29,7 +29,7 @@ use crate::api::{TICK, ticks};
 use crate::command::{Taking, VolumesCommand};
 use crate::long_polls::LongPolls;
 use crate::replica::Outcome;
-use crate::replies::Waiter;
+use crate::replies::{Waiter, leader_is_new};
 use crate::tables::session::{Phase, SessionRow};
 use attaching::Newcomers;
 use endings::Endings;
@@ -200,7 +200,7 @@ impl Waiting {
         let again = |reason: &str| Err(MetadataError::Unavailable { reason: reason.into() });
         cx.require_for_mount(Feature::Predecessors)?;
         if !cx.liveness.is_leading() {
-            return again("the leader is new; try again");
+            return Err(leader_is_new());
         }
         if !predecessors::may_end(cx, by, predecessor) {
             return Ok(());

@@ -4,6 +4,7 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::map::subscribers::Known;
 use crate::cluster::nodes::Nodes;
 use crate::command::{ClusterCommand, ViewChange};
+use crate::replies::leader_is_new;
 use crate::requests::cluster::ReplyForm;
 use holdfast_types::{GroupId, NodeId, VolumeId};
 use holdfast_wire::audit::AuditOrders;
@@ -104,8 +105,4 @@ pub(super) fn require_feature(cx: &ClusterContext<'_>, feature: Feature) -> Resu
         Err(error) if cx.replica.is_ready_to_lead() => Err(error.into()),
         Err(_) => Err(leader_is_new()),
     }
-}
-
-fn leader_is_new() -> MetadataError {
-    MetadataError::Unavailable { reason: "the leader is new; try again".into() }
 }
