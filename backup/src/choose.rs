@@ -5,7 +5,7 @@
 use crate::bucket::Listing;
 use crate::error::{Error, Result};
 use crate::format::{Backup, BackupId, VolumeKey};
-use crate::history::{History, Hold};
+use crate::history::{HeldBackup, History};
 use crate::kinship::Newer;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,7 +94,7 @@ impl Listing {
     }
 
     /// The backups that no rule removes until the operator decides, by volume.
-    pub fn holds(&self) -> Vec<Hold> {
+    pub fn holds(&self) -> Vec<HeldBackup> {
         self.histories().flat_map(|history| history.holds()).collect()
     }
 
@@ -107,7 +107,7 @@ impl Listing {
     }
 
     /// The holds of one volume.
-    pub fn holds_of(&self, volume: VolumeKey) -> Vec<Hold> {
+    pub fn holds_of(&self, volume: VolumeKey) -> Vec<HeldBackup> {
         self.history(volume).holds()
     }
 

@@ -6,7 +6,7 @@
 use crate::bucket::Listing;
 use crate::error::{Error, Result};
 use crate::format::{Backup, VolumeKey};
-use crate::history::Hold;
+use crate::history::HeldBackup;
 use crate::kinship::{Newer, Relation};
 use holdfast_wire::branches::Descent;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// It keeps its point until the operator decides.
-    Held(Hold),
+    Held(HeldBackup),
     /// Another volume has taken its source's place.
     Replaced(Box<Newer>),
     /// Any other reason.

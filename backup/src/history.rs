@@ -30,7 +30,7 @@ impl From<&Backup> for Side {
 
 /// A backup or a standby's point that stays until the operator decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hold {
+pub struct HeldBackup {
     /// The volume that was backed up.
     pub volume: VolumeKey,
     /// The break. `None` if none is recorded, but the ids and the times of the backups disagree.
@@ -215,7 +215,7 @@ impl<'a> History<'a> {
     }
 
     /// The backups that no rule may remove, oldest branch first.
-    pub fn holds(&self) -> Vec<Hold> {
+    pub fn holds(&self) -> Vec<HeldBackup> {
         let Some(newest) = self.backups().next_back() else { return Vec::new() };
         let mut holds = Vec::new();
         for (at, line) in self.lines.iter().enumerate() {
@@ -271,14 +271,14 @@ impl<'a> History<'a> {
     }
 
     /// The newest complete backup that a standby may go on to from its point, and the break at which it then stops.
-    pub fn follow(&self, point: &Backup) -> (Option<&'a Backup>, Option<Hold>) {
+    pub fn follow(&self, point: &Backup) -> (Option<&'a Backup>, Option<HeldBackup>) {
         let own = self.branch_of(point);
         let began = own.map(|branch| branch.began.time);
         let first = (self.lines.iter().position(|line| line.branch == own))
             .or_else(|| self.lines.iter().position(|line| line.began() > began))
             .unwrap_or(self.lines.len().saturating_sub(1));
         let mut next = None;
-        let mut stop: Option<Hold> = None;
+        let mut stop: Option<HeldBackup> = None;
         for line in &self.lines[first..] {
             let Some(tip) = line.complete().next_back() else { continue };
             let reached = next.unwrap_or(point);
@@ -302,6 +302,6 @@ impl<'a> History<'a> {
     }
 }
 
-fn hold(kept: &Backup, cause: Option<Cause>, newest: &Backup) -> Hold {
-    Hold { volume: kept.origin.key(), cause, kept: kept.into(), newest: newest.into() }
+fn hold(kept: &Backup, cause: Option<Cause>, newest: &Backup) -> HeldBackup {
+    HeldBackup { volume: kept.origin.key(), cause, kept: kept.into(), newest: newest.into() }
 }

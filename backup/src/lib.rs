@@ -68,7 +68,7 @@ pub use descent::branch_labels;
 pub use error::{Error, FileError, Result};
 pub use follow::Followed;
 pub use format::{Backup, BackupId, Origin, VolumeKey};
-pub use history::{Hold, Side};
+pub use history::{HeldBackup, Side};
 pub use keep::{Keep, unkept};
 pub use kinship::{Newer, Relation};
 pub use location::{Options, directory_of};

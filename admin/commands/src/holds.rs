@@ -2,13 +2,13 @@
 
 use crate::clock::date;
 use holdfast_args::terminal::shell::quote;
-use holdfast_backup::{BackupId, Hold, Side, VolumeKey};
+use holdfast_backup::{BackupId, HeldBackup, Side, VolumeKey};
 use holdfast_types::readable;
 use holdfast_wire::branches::Cause;
 use holdfast_wire::scheduler::Target;
 
 /// What each side of a break has.
-pub fn sides(hold: &Hold) -> String {
+pub fn sides(hold: &HeldBackup) -> String {
     let kept = side(hold.kept);
     let newest = side(hold.newest);
     let event = match hold.cause {
@@ -30,7 +30,7 @@ fn side(Side { backup, taken, bytes, inodes }: Side) -> String {
 }
 
 /// Like [`sides`], for all holds of one volume.
-pub fn summary(holds: &[Hold]) -> Option<String> {
+pub fn summary(holds: &[HeldBackup]) -> Option<String> {
     let (first, others) = holds.split_first()?;
     Some(match others.len() {
         0 => sides(first),

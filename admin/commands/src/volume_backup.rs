@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{BackupCommand, BackupOwners, KeepArguments, RepositoryArguments};
 use holdfast_backup::{
-    Affected, Backup, BackupId, Control, Copied, Created, Extract, Hold, Keep, Listing, Live, NewBackup, Options,
+    Affected, Backup, BackupId, Control, Copied, Created, Extract, HeldBackup, Keep, Listing, Live, NewBackup, Options,
     Prune, Relation, Repository, Restore, UNREAD_CAUSE, VolumeKey, directory_of,
 };
 use holdfast_client::{Cluster, ClusterFile, Schedules, Snapshots};
@@ -170,7 +170,7 @@ fn choose(
     Ok(id)
 }
 
-fn warn_of(held: &[Hold], at: &RepositoryArguments) {
+fn warn_of(held: &[HeldBackup], at: &RepositoryArguments) {
     let RepositoryArguments { url, endpoint, region, instance_credentials, key_file } = at.clone();
     let key_file = key_file.map(|path| path.display().to_string());
     let target = Target { url, key_file, endpoint, region, instance_credentials };
@@ -181,7 +181,7 @@ fn warn_of(held: &[Hold], at: &RepositoryArguments) {
     }
 }
 
-fn held_ids(held: &[Hold]) -> Vec<String> {
+fn held_ids(held: &[HeldBackup]) -> Vec<String> {
     held.iter().map(|hold| hold.kept.backup.to_string()).collect()
 }
 
@@ -364,7 +364,7 @@ pub struct Made {
     /// What it lacks, if it is partial.
     pub warning: Option<String>,
     /// The older backups of its volume that wait for the operator.
-    pub held: Vec<Hold>,
+    pub held: Vec<HeldBackup>,
     /// A warning, if another site goes on with its volume's history.
     pub fork: Option<String>,
 }
@@ -575,7 +575,7 @@ async fn extract(
     Ok(ExitCode::SUCCESS)
 }
 
-fn preview(listing: &Listing, remove: &[BackupId], held: &[Hold], output: Output) -> Result<ExitCode> {
+fn preview(listing: &Listing, remove: &[BackupId], held: &[HeldBackup], output: Output) -> Result<ExitCode> {
     let lines: Vec<String> =
         remove.iter().map(|id| format!("would remove backup {}", describe(listing, *id))).collect();
     let text = if lines.is_empty() { "would remove no backup".into() } else { lines.join("\n") };
@@ -588,7 +588,7 @@ async fn prune(
     repository: &Repository,
     listing: &Listing,
     wanted: &Prune,
-    held: &[Hold],
+    held: &[HeldBackup],
     output: Output,
 ) -> Result<ExitCode> {
     let pruned = repository.prune(wanted, &control(Some(repository))?).await?;

@@ -63,13 +63,13 @@ fn check_order(Mount { cx, data, .. }: &Mount) {
         assert!(!file.mode().is_through(), "{inode} was closed early without a lease");
         assert!(changed_from(inode) < position, "an operation behind the close of {inode} changes it");
         assert!(cx.log.sent_to() <= position.last_operation(), "a batch has overtaken the close of {inode}");
-        let gate = cx.barriers.gate_of(inode).map_or(Position::END, Position::of_operation);
-        assert!(position < gate, "the close of {inode} waits for a removal that waits for it");
+        let latch = cx.barriers.latch_of(inode).map_or(Position::END, Position::of_operation);
+        assert!(position < latch, "the close of {inode} waits for a removal that waits for it");
     }
     for file in data.files.iter() {
-        let (inode, gate) = (file.inode(), cx.barriers.gate_of(file.inode()));
-        let is_before = |gate| cx.log.last_change_of(inode) < gate;
-        assert!(gate.is_none_or(is_before), "an operation behind a gate changes {inode}, which the gate waits for");
+        let (inode, latch) = (file.inode(), cx.barriers.latch_of(file.inode()));
+        let is_before = |latch| cx.log.last_change_of(inode) < latch;
+        assert!(latch.is_none_or(is_before), "an operation behind a latch changes {inode}, which the latch waits for");
     }
     let oldest = Position::of_operation(cx.log.oldest()).min(cx.closes.oldest());
     for (position, waiter) in cx.waiters.iter() {

@@ -133,9 +133,9 @@ mod tests {
         let (kernel, requests) = channel::<()>();
         let (serves, served) = channel();
         let requests = Mutex::new(requests);
-        let gate = Arc::new(RwLock::new(()));
-        let closed = gate.write();
-        let awaited = gate.clone();
+        let lock = Arc::new(RwLock::new(()));
+        let closed = lock.write();
+        let awaited = lock.clone();
         let work = move |member: &Member| {
             while member.begin_read() {
                 if requests.lock().recv().is_err() {

@@ -41,7 +41,7 @@ pub(crate) fn run(mount: &mut Mount) {
         admit_writers(mount);
         // Whether a refused file may retry depends on the releases that the other files have just begun.
         let holds_up_log =
-            |inode| mount.cx.barriers.gate_of(inode).is_some() || mount.cx.closes.position_of(inode).is_some();
+            |inode| mount.cx.barriers.latch_of(inode).is_some() || mount.cx.closes.position_of(inode).is_some();
         mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now(), holds_up_log);
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);

@@ -8,8 +8,8 @@
 //!
 //! Invariants:
 //! * Barriers pass in order. A barrier waits for at most two syncs of a file, however long the file is written.
-//! * An asynchronous removal or rename is a *gate* in the log: it is not sent until its barrier is stored.
-//! * No operation from a gate on changes a file that the gate waits for. The file's size commit would wait for that
+//! * An asynchronous removal or rename is a *latch* in the log: it is not sent until its barrier is stored.
+//! * No operation from a latch on changes a file that the latch waits for. The file's size commit would wait for that
 //!   operation, and so for itself.
 
 use crate::call::CallId;
@@ -63,7 +63,7 @@ pub(crate) struct Barriers {
     passed: Barrier,
     files: BTreeMap<InodeId, Written>,
     by_first: BTreeSet<(Barrier, InodeId)>,
-    gates: VecDeque<Mark>,
+    latches: VecDeque<Mark>,
     /// The stored barrier that passes once the log is committed up to this operation.
     committing: Option<Mark>,
     /// The numbers of the requests that wait for a barrier to pass.
@@ -130,11 +130,11 @@ impl Barriers {
         }
     }
 
-    /// A file's operation will not commit its content after all. Only the gates after `last_operation`, the newest
+    /// A file's operation will not commit its content after all. Only the latches after `last_operation`, the newest
     /// one that its flush waits for, can wait for it.
     pub fn on_unstaged(&mut self, inode: InodeId, last_operation: u64) {
-        let earlier = self.gates.iter().take_while(|gate| gate.operation <= last_operation);
-        let first = earlier.map(|gate| gate.barrier).fold(self.passed, Barrier::max).next();
+        let earlier = self.latches.iter().take_while(|latch| latch.operation <= last_operation);
+        let first = earlier.map(|latch| latch.barrier).fold(self.passed, Barrier::max).next();
         self.set_first(inode, first);
     }
 
@@ -170,50 +170,50 @@ impl Barriers {
         }
     }
 
-    // ---- gates ----
+    // ---- latches ----
 
-    pub fn add_gate(&mut self, operation: u64, now: Instant) {
+    pub fn add_latch(&mut self, operation: u64, now: Instant) {
         let barrier = self.issue(now);
-        self.gates.push_back(Mark { barrier, operation });
+        self.latches.push_back(Mark { barrier, operation });
     }
 
-    fn gate_from(&self, barrier: Barrier) -> Option<&Mark> {
-        self.gates.get(self.gates.partition_point(|gate| gate.barrier < barrier))
+    fn latch_from(&self, barrier: Barrier) -> Option<&Mark> {
+        self.latches.get(self.latches.partition_point(|latch| latch.barrier < barrier))
     }
 
     /// The first operation that may have to wait for writes.
-    pub fn first_gate(&self) -> Option<u64> {
-        self.gates.front().map(|gate| gate.operation)
+    pub fn first_latch(&self) -> Option<u64> {
+        self.latches.front().map(|latch| latch.operation)
     }
 
     /// The first operation that waits for writes.
-    pub fn closed_gate(&self) -> Option<u64> {
-        self.gate_from(self.stored().next()).map(|gate| gate.operation)
+    pub fn closed_latch(&self) -> Option<u64> {
+        self.latch_from(self.stored().next()).map(|latch| latch.operation)
     }
 
     /// Whether an operation behind `first`, and up to `last`, waits for writes.
-    pub fn has_closed_gate(&self, first: u64, last: u64) -> bool {
-        let from = self.closed_gate().map_or(u64::MAX, |gate| gate.max(first + 1));
-        let next = self.gates.get(self.gates.partition_point(|gate| gate.operation < from));
-        next.is_some_and(|gate| gate.operation <= last)
+    pub fn has_closed_latch(&self, first: u64, last: u64) -> bool {
+        let from = self.closed_latch().map_or(u64::MAX, |latch| latch.max(first + 1));
+        let next = self.latches.get(self.latches.partition_point(|latch| latch.operation < from));
+        next.is_some_and(|latch| latch.operation <= last)
     }
 
     /// The first operation that waits for a file's writes.
-    pub fn gate_of(&self, inode: InodeId) -> Option<u64> {
-        self.gate_from(self.files.get(&inode)?.first).map(|gate| gate.operation)
+    pub fn latch_of(&self, inode: InodeId) -> Option<u64> {
+        self.latch_from(self.files.get(&inode)?.first).map(|latch| latch.operation)
     }
 
-    /// Notes that something waits for all gates so far.
-    pub fn hurry_gates(&mut self) {
-        self.hurry(self.gates.back().map(|gate| gate.barrier).unwrap_or_default());
+    /// Notes that something waits for all latches so far.
+    pub fn hurry_latches(&mut self) {
+        self.hurry(self.latches.back().map(|latch| latch.barrier).unwrap_or_default());
     }
 
-    /// Returns whether a gate that is older than a call waits for the call's file. Newer ones cannot starve the call.
+    /// Returns whether a latch that is older than a call waits for the call's file. Newer ones cannot starve the call.
     pub fn holds_call(&mut self, inode: InodeId, id: CallId) -> bool {
-        let gate = self.files.get(&inode).and_then(|file| self.gate_from(file.first)).copied();
+        let latch = self.files.get(&inode).and_then(|file| self.latch_from(file.first)).copied();
         let Some(file) = self.files.get_mut(&inode) else { return false };
         let arrival = file.calls.remove(&id).unwrap_or(self.issued);
-        let is_held = gate.is_some_and(|gate| gate.barrier <= arrival);
+        let is_held = latch.is_some_and(|latch| latch.barrier <= arrival);
         if is_held {
             file.calls.insert(id, arrival);
             self.hurry(arrival);
@@ -261,7 +261,7 @@ impl Barriers {
     /// A barrier also waits for the operations that were queued while its files were synced, because a truncation or
     /// a removal among them may have dropped the writes.
     pub fn follow_log(&mut self, oldest: u64, newest: u64) -> Option<u64> {
-        self.gates.drain(..self.gates.partition_point(|gate| gate.operation < oldest));
+        self.latches.drain(..self.latches.partition_point(|latch| latch.operation < oldest));
         let stored = self.stored();
         if let Some(committed) = self.committing.take_if(|mark| mark.operation < oldest) {
             self.passed = committed.barrier.min(stored);
@@ -281,6 +281,6 @@ impl Barriers {
         let firsts: BTreeSet<_> = self.files.iter().map(|(inode, file)| (file.first, *inode)).collect();
         assert_eq!(firsts, self.by_first, "the files are listed by their first barriers");
         let is_ordered = |a: &&Mark, b: &&Mark| a.barrier < b.barrier && a.operation < b.operation;
-        assert!(self.gates.iter().is_sorted_by(is_ordered), "gates are out of order");
+        assert!(self.latches.iter().is_sorted_by(is_ordered), "latches are out of order");
     }
 }

@@ -46,7 +46,7 @@ pub(in crate::ops) fn try_answer(
     let follows_close = |inode: &InodeId| cx.closes.position_of(*inode).is_some() && !is_dropped(*inode);
     if check!("a removal waits for bytes that a replay needs", barriers::removed_by(&outcome).is_some_and(is_needed))
         || check!(
-            "no operation queues behind a gate that waits for it",
+            "no operation queues behind a latch that waits for it",
             !barriers::may_queue(cx.barriers, mutation, &outcome, &inodes)
         )
         || check!("no operation queues behind its file's close", inodes.iter().any(follows_close))
@@ -124,8 +124,8 @@ fn enter(
             file.open.expose();
         }
     }
-    if check!("an asynchronous removal waits for earlier writes", barriers::is_gate(&change.mutation)) {
-        cx.barriers.add_gate(number, now);
+    if check!("an asynchronous removal waits for earlier writes", barriers::is_latch(&change.mutation)) {
+        cx.barriers.add_latch(number, now);
     }
     cx.turns.on_mutation(&change.mutation);
     super::footprint::on_mutation(cx, Some(id), &change.mutation, outcome);

@@ -29,7 +29,7 @@ fn directories_of(mutation: &Mutation) -> Option<[InodeId; 2]> {
 }
 
 /// Whether an asynchronous operation waits in the log for the earlier writes.
-pub(in crate::ops) fn is_gate(mutation: &Mutation) -> bool {
+pub(in crate::ops) fn is_latch(mutation: &Mutation) -> bool {
     directories_of(mutation).is_some()
 }
 
@@ -43,22 +43,22 @@ pub(in crate::ops) fn removed_by(outcome: &Outcome) -> Option<InodeId> {
     }
 }
 
-/// Whether an operation that changes `inodes` may be asynchronous: no gate, its own included, may wait for one of them.
+/// Whether an operation that changes `inodes` may be asynchronous: no latch, its own included, may wait for one of them.
 pub(in crate::ops) fn may_queue(
     barriers: &Barriers,
     mutation: &Mutation,
     outcome: &Outcome,
     inodes: &[InodeId],
 ) -> bool {
-    let awaits_itself = |inode| is_gate(mutation) && barriers.has_file(inode) && removed_by(outcome) != Some(inode);
-    !inodes.iter().any(|inode| barriers.gate_of(*inode).is_some() || awaits_itself(*inode))
+    let awaits_itself = |inode| is_latch(mutation) && barriers.has_file(inode) && removed_by(outcome) != Some(inode);
+    !inodes.iter().any(|inode| barriers.latch_of(*inode).is_some() || awaits_itself(*inode))
 }
 
-/// Returns a call that may begin. The requests of a file overtake the gates that wait for it, so a call waits here if
+/// Returns a call that may begin. The requests of a file overtake the latches that wait for it, so a call waits here if
 /// it must be committed after them, or may need the space that they free.
 pub(in crate::ops) fn admit(cx: &mut Context, files: &Files, space: &Space, id: CallId, call: Call) -> Option<Call> {
     let inode = match call {
-        _ if cx.barriers.closed_gate().is_none() => None,
+        _ if cx.barriers.closed_latch().is_none() => None,
         Call::SetAttributes { inode, .. } => Some(inode),
         Call::Zero { handle, .. } | Call::Allocate { handle, .. } | Call::Copy { handle, .. } => {
             files.handle(handle).map(|(inode, _)| inode)
@@ -137,10 +137,10 @@ pub(in crate::ops) fn settle(cx: &mut Context, data: &mut FileData, writes: &mut
     if let Some(operation) = cx.barriers.follow_log(cx.log.oldest(), cx.log.newest()) {
         cx.log.hurry_to(operation);
     }
-    if let Some(gate) = cx.barriers.closed_gate()
-        && (cx.log.is_hurried(gate) || stage::is_log_awaited(&cx.requester(), &data.buffer, &writes.pause))
+    if let Some(latch) = cx.barriers.closed_latch()
+        && (cx.log.is_hurried(latch) || stage::is_log_awaited(&cx.requester(), &data.buffer, &writes.pause))
     {
-        cx.barriers.hurry_gates();
+        cx.barriers.hurry_latches();
     }
     for inode in cx.barriers.take_due(&mut cx.sink) {
         data.files.touch(inode);
@@ -156,8 +156,8 @@ pub(in crate::ops) fn settle(cx: &mut Context, data: &mut FileData, writes: &mut
     }
 }
 
-/// A recovery commits the log before it restores any file, so its gates cannot wait.
-pub(in crate::ops) fn note_recovered_gates(cx: &mut Context, unlocks: &mut EarlyUnlocks) {
+/// A recovery commits the log before it restores any file, so its latches cannot wait.
+pub(in crate::ops) fn note_recovered_latches(cx: &mut Context, unlocks: &mut EarlyUnlocks) {
     let (queued, _) = cx.log.uncommitted();
     for directory in queued.filter_map(|change| directories_of(&change.mutation)).flatten() {
         unlocks.add_directory(directory, &mut cx.sink.journal);

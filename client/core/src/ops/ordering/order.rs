@@ -154,7 +154,7 @@ pub(in crate::ops) fn on_close(
     let inode = file.inode();
     let has_place = cx.closes.position_of(inode).is_some();
     // An earlier removal that waits for the file cannot also precede it, and neither can a change in its queue.
-    let may_queue = has_place || (cx.barriers.gate_of(inode).is_none() && !file.queue.has_change());
+    let may_queue = has_place || (cx.barriers.latch_of(inode).is_none() && !file.queue.has_change());
     let awaited = if is_atomic && may_queue && is_at_risk(cx, file) {
         let overflow = cx.closes.overflow(cx.config.writeback_delay).filter(|_| !has_place);
         if overflow.is_none() {

@@ -68,7 +68,7 @@ fn join_span(cx: &Requester<'_>, staging: &mut Staging, inode: InodeId, written_
     let Some(span) = staging.next_span(inode, written_behind) else { return true };
     // Other files' writes wait for the first of these operations, so no later one can wait for those writes.
     let awaits_writes = cx.closes.newest() > Some(Position::of_operation(span.first))
-        || cx.barriers.has_closed_gate(span.first, span.last);
+        || cx.barriers.has_closed_latch(span.first, span.last);
     !check!("no content is staged across other files' writes", awaits_writes) && staging.extend_span(inode, span)
 }
 
@@ -112,8 +112,8 @@ pub(in crate::ops) fn sendable(cx: &mut Requester<'_>, data: &FileData, staging:
         change.empties().is_none_or(|inode| wait_of(cx, data, staging, pause, inode) == Wait::Nothing)
     };
     let behind_close = cx.closes.oldest().last_operation().saturating_add(1);
-    let ungated = cx.log.queued_before(cx.barriers.closed_gate().unwrap_or(u64::MAX).min(behind_close));
-    let count = cx.log.next_changes().take(ungated).take_while(is_ready).count();
+    let unlatched = cx.log.queued_before(cx.barriers.closed_latch().unwrap_or(u64::MAX).min(behind_close));
+    let count = cx.log.next_changes().take(unlatched).take_while(is_ready).count();
     let blocker = cx.log.next_changes().nth(count).and_then(AsyncOp::empties);
     if let Some(Wait::Close(until)) = blocker.map(|inode| wait_of(cx, data, staging, pause, inode)) {
         cx.sink.timer_at(until, Timer::Batch);

@@ -100,7 +100,7 @@ pub(super) fn queue_changes(log: &mut AsyncLog, journaled: &JournalRecords) -> R
 /// Goes from stage to stage.
 pub(in crate::ops) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, sharing: &mut Sharing) {
     if cx.recovery.is_active() && cx.log.can_send() {
-        barriers::note_recovered_gates(cx, &mut sharing.unlocks);
+        barriers::note_recovered_latches(cx, &mut sharing.unlocks);
     }
     if cx.recovery.stage() == Stage::Begin {
         cx.sink.expire(Expired::All);

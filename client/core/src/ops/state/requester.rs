@@ -126,8 +126,8 @@ impl Requester<'_> {
 
     /// The first place that waits for a file's writes. Its flushes and requests must wait for nothing behind that.
     pub fn limit_of(&self, inode: InodeId) -> Position {
-        let gate = self.barriers.gate_of(inode).map(Position::of_operation);
-        gate.into_iter().chain(self.closes.position_of(inode)).min().unwrap_or(Position::END)
+        let latch = self.barriers.latch_of(inode).map(Position::of_operation);
+        latch.into_iter().chain(self.closes.position_of(inode)).min().unwrap_or(Position::END)
     }
 
     /// Makes something wait for the changes before a place, and has those made safe without delay.
@@ -192,7 +192,7 @@ impl Requester<'_> {
             Purpose::File(inode, _) => self.limit_of(inode),
             // One batch of sizes holds up the next.
             Purpose::SizeBatch(_) => {
-                self.barriers.first_gate().map_or(Position::END, Position::of_operation).min(self.closes.oldest())
+                self.barriers.first_latch().map_or(Position::END, Position::of_operation).min(self.closes.oldest())
             }
             _ => Position::END,
         };
