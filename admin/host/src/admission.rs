@@ -3,7 +3,7 @@
 //! Invariant: the registrar chooses whom each certificate names: the caller's credential, its storage node, or its
 //! candidate.
 
-use crate::protocol::{Applying, Enrolment, Failure, Grant, Joining, Returning, Welcome};
+use crate::protocol::{Applying, Enrolment, Failure, Grant, Joining, Returning, Welcome, check_addresses};
 use crate::registry::{Registry, UNLISTED};
 use anyhow::{Context, Error, Result, ensure};
 use holdfast_client::MetadataAddress;
@@ -21,16 +21,6 @@ use std::collections::BTreeSet;
 fn check_token(registry: &Registry<'_>, from: PeerIdentity, has_servers: bool) -> Result<()> {
     let permit = registry.roster.tokens.get(&from.id).filter(|_| from.role == Role::Client);
     tokens::check(permit.copied(), has_servers, ca::wall_clock()).map_err(Error::msg)
-}
-
-/// Checks that a host's two addresses are ports of one machine.
-pub fn check_addresses(metadata: &str, storage: &str) -> Result<()> {
-    let parse = |address: &str| {
-        let host = address.parse::<holdfast_args::hosts::Host>().ok().filter(|host| host.first_port().is_some());
-        host.with_context(|| format!("{address:?} is not HOST:PORT"))
-    };
-    ensure!(parse(metadata)?.name() == parse(storage)?.name(), "{metadata} and {storage} are not on one host");
-    Ok(())
 }
 
 /// Admits the bearer of a token.

@@ -7,7 +7,7 @@ use crate::caller::{self, Caller};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::Standing;
 use crate::services::{self, Service, Services};
-use crate::{contact, credential, office, registrar, renumber, restore, roster_file, seat, update};
+use crate::{contact, credential, office, reconfigure, registrar, renumber, restore, roster_file, seat};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::terminal::signals;
@@ -87,7 +87,7 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
     let registrar = Caller::of_member(home, before)?;
     // Until its servers are restarted, the host's files may lack the other voters' new addresses.
     if before.is_moving && !before.needs_restart {
-        update::announce(before, &registrar, false).await?;
+        reconfigure::announce(before, &registrar, false).await?;
     }
     let standing = contact::standing(home, before, &registrar, Some(contact::profile(home, before))).await?;
     let is_listed_here = before.offer.as_ref().is_none_or(|offer| offer.storage_address == standing.address);
@@ -102,7 +102,7 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
     let Some(mut record) = member(home)?.filter(|record| record == before) else { return Ok(standing) };
     if let Some(servers) = corrected {
         tracing::warn!("this host had an outdated address of a metadata server; restarting its servers");
-        update::redirect(home, &mut record, &servers)?;
+        reconfigure::redirect(home, &mut record, &servers)?;
     }
     if !before.needs_restart && std::mem::take(&mut record.is_moving) {
         home.save(&record)?;

@@ -1,15 +1,17 @@
-//! A host's calls to the registrars. Every voter has one, and any that answers will do.
+//! A host's calls to the cluster, mostly to the registrars. Every voter has one, and any that answers will do.
 
 use crate::home::{Home, Record};
 use crate::offer::{self, with_machine};
 use crate::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use holdfast_client::ClusterFile;
-use holdfast_metadata_server::hosts::machine_of;
+use holdfast_client::{Cluster, ClusterFile};
+use holdfast_metadata_server::hosts::{View, machine_of};
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, Transport};
 use holdfast_setup::layout;
+use holdfast_types::ShardId;
 use holdfast_wire::kind::Kind;
+use holdfast_wire::metadata::{self, Response};
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -24,6 +26,8 @@ const DISTRUSTED_MAX: Duration = Duration::from_secs(3);
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two rounds, and each registrar's head start on the next.
 const PAUSE: Duration = Duration::from_millis(200);
+/// How long a command waits for a leader that it can do without.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why no registrar has answered. Of several reasons, the greatest is reported.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -198,4 +202,14 @@ pub async fn answers(identity: Identity, who: PeerIdentity, address: &str) -> bo
 /// Whether an error says that the cluster does not list the caller.
 pub fn is_unknown(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(Failure::Unknown))
+}
+
+/// The servers and shards according to a leader. `None` unless one answers soon.
+pub async fn leaders_view(home: &Home) -> Option<View> {
+    let cluster = Cluster::connect(&home.cluster_file().ok()?).ok()?;
+    let answer = cluster.request(ShardId::CLUSTER, metadata::Request::StatusV2, LEADER_TIMEOUT).await;
+    let Ok(Response::StatusV2(status)) = answer else { return None };
+    let mut view = View { shards: status.extensions.get().ok()?.unwrap_or_default(), ..View::of(&status.status) };
+    view.note_replicas(&cluster.map(LEADER_TIMEOUT).await.ok()?);
+    Some(view)
 }

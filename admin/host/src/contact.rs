@@ -5,19 +5,12 @@ use crate::home::{Home, Record};
 use crate::protocol::{Enrolment, Request, Standing};
 use crate::{address, credential, servers};
 use anyhow::Result;
-use holdfast_client::Cluster;
-use holdfast_metadata_server::hosts::View;
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
-use holdfast_types::ShardId;
 use holdfast_wire::hosts::Profile;
-use holdfast_wire::metadata::{self, Response};
-use std::time::Duration;
 
 /// The most bytes of disks' names in a profile, so that it fits into a request.
 const DISKS_BYTES_MAX: usize = 2048;
-/// How long a command waits for a leader that it can do without.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub fn profile(home: &Home, record: &Record) -> Profile {
     let address = match &record.offer {
@@ -64,16 +57,6 @@ pub async fn standing(home: &Home, record: &Record, registrar: &Caller, told: Op
         None => registrar.ask::<()>(&enrol).await?,
     }
     registrar.ask(&poll).await
-}
-
-/// The servers and shards according to a leader. `None` unless one answers soon.
-pub async fn leaders_view(home: &Home) -> Option<View> {
-    let cluster = Cluster::connect(&home.cluster_file().ok()?).ok()?;
-    let answer = cluster.request(ShardId::CLUSTER, metadata::Request::StatusV2, LEADER_TIMEOUT).await;
-    let Ok(Response::StatusV2(status)) = answer else { return None };
-    let mut view = View { shards: status.extensions.get().ok()?.unwrap_or_default(), ..View::of(&status.status) };
-    view.note_replicas(&cluster.map(LEADER_TIMEOUT).await.ok()?);
-    Some(view)
 }
 
 /// Whether this machine has the address of its servers. A host that has moved lacks it, and so does a copy.

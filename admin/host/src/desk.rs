@@ -1,6 +1,6 @@
 //! Routes a registrar's requests, checks who sends them, and answers those about hosts that have joined.
 
-use crate::protocol::{Change, Described, Failure, Order, REGISTRAR, Request, Standing, Ticket};
+use crate::protocol::{Change, Described, Failure, Order, REGISTRAR, Request, Standing, Ticket, check_addresses};
 use crate::registry::Registry;
 use crate::{admission, office};
 use anyhow::{Error, Result, bail, ensure};
@@ -148,7 +148,7 @@ fn standing(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<Standin
 async fn update(registry: &mut Registry<'_>, id: u64, change: Change) -> Result<()> {
     match change {
         Change::Address { metadata, storage, has_former } => {
-            admission::check_addresses(&metadata, &storage)?;
+            check_addresses(&metadata, &storage)?;
             if let Some(node) = registry.view.nodes.get(&id).filter(|node| !has_former && node.address != storage) {
                 let at = &node.address;
                 ensure!(
@@ -218,7 +218,7 @@ async fn invite(registry: &mut Registry<'_>, id: u64, permit: Permit, applicatio
     registry.commit(roster).await?;
     // Release 0.3.0 can still join to mount, and reads only one address.
     for host in registry.roster.hosts.values().filter(|host| host.seat.is_some() && !permit.is_for_clients) {
-        if admission::check_addresses(&host.profile.registrar, &host.storage_address).is_ok()
+        if check_addresses(&host.profile.registrar, &host.storage_address).is_ok()
             && !registrars.contains(&host.profile.registrar)
         {
             registrars.push(host.profile.registrar.clone());

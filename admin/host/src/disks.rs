@@ -7,13 +7,13 @@
 //! * A disk leaves the configuration only if each of its groups has a majority in sync without it.
 //! * Its data is deleted only after no group is placed on it.
 
-use crate::caller::Caller;
+use crate::caller::{self, Caller};
 use crate::home::{Home, Record};
-use crate::leave::STRANDED;
+use crate::last_copy::{self, STRANDED};
 use crate::paths::{host_command, quote};
 use crate::protocol::{Change, Request, Standing};
 use crate::services::{Service, Services};
-use crate::{contact, offer, servers, stores};
+use crate::{offer, servers, stores};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::Resources;
 use holdfast_client::Cluster;
@@ -74,7 +74,7 @@ async fn awaited_at(home: &Home, record: &Record, given: &Resources, directory: 
     if found.iter().any(|(_, owner)| owner.node == config.node_id() && owner.disk == id) {
         return None;
     }
-    let Some(view) = contact::leaders_view(home).await else { return Some(id) };
+    let Some(view) = caller::leaders_view(home).await else { return Some(id) };
     view.nodes.get(&config.id)?.last_replicas.contains(&id).then_some(id)
 }
 
@@ -144,7 +144,7 @@ pub async fn remove(
         "this host would have no disk left; add its replacement with --disk DIR, or run `holdfast host leave`"
     );
     if !leaving.is_empty() {
-        crate::last_copy::refuse_loss(home, config.node_id(), leaving.iter().copied()).await?;
+        last_copy::refuse_loss(home, config.node_id(), leaving.iter().copied()).await?;
     }
     if retired != standing.retired_disks {
         let request = Request::Change { secret: record.secret.clone(), change: Change::RetiredDisks(retired) };

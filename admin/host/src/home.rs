@@ -27,6 +27,9 @@ use std::path::{Path, PathBuf};
 
 /// The units' `StateDirectory`.
 const STATE: &str = "/var/lib/holdfast";
+/// Once the roster is handed over, this file in `host/` exists while the cluster has never held data and has no
+/// other host.
+pub const UNUSED: &str = "unused";
 
 /// How far a host has got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

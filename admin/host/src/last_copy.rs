@@ -12,6 +12,10 @@ use std::time::Duration;
 
 /// Enough for an election.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The way on for groups whose only replica cannot be read.
+pub const STRANDED: &str = "Start its node with that disk, or run `holdfast host join TOKEN --disk DIR` on a machine that has \
+                            it. If it is lost for good, give up its data on a voter: holdfast admin storage recover \
+                            --accept-data-loss";
 
 /// Refuses to let go of a node's disks if one has, or may have, the last copy of a block.
 pub async fn refuse_loss(home: &Home, node: NodeId, disks: impl IntoIterator<Item = DiskId>) -> Result<()> {

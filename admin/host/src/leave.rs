@@ -8,6 +8,7 @@
 
 use crate::caller::{self, Caller, Unanswered};
 use crate::home::{self, Home, Progress, Record};
+use crate::last_copy::{self, STRANDED};
 use crate::paths::host_command;
 use crate::protocol::{Request, Standing};
 use crate::services::{Service, Services};
@@ -24,10 +25,6 @@ const POLL: Duration = Duration::from_millis(250);
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The least time between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// The way on for groups whose only replica cannot be read.
-pub const STRANDED: &str = "Start its node with that disk, or run `holdfast host join TOKEN --disk DIR` on a machine that has \
-                            it. If it is lost for good, give up its data on a voter: holdfast admin storage recover \
-                            --accept-data-loss";
 
 /// States a consequence, and fails unless the user agrees.
 pub type Confirm<'a> = &'a dyn Fn(&str) -> Result<()>;
@@ -113,7 +110,7 @@ async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<
         return Ok(false);
     };
     if let Ok(config) = servers::read_storage(home, record) {
-        crate::last_copy::refuse_loss(home, config.node_id(), config.disks.iter().map(|disk| disk.disk_id())).await?;
+        last_copy::refuse_loss(home, config.node_id(), config.disks.iter().map(|disk| disk.disk_id())).await?;
     }
     let command = |words: &str| host_command(home.directory(), words);
     let standing = match standing {
@@ -170,7 +167,7 @@ pub async fn refuse_needed_copy(home: &Home, record: &Record) -> Result<()> {
 /// Refuses a host whose metadata server a leader lists, because the quorum may need its log.
 pub async fn refuse_voter(home: &Home, record: &Record) -> Result<()> {
     let Some(offer) = record.offer.as_ref().filter(|_| contact::has_address(home, record)) else { return Ok(()) };
-    let Some(view) = contact::leaders_view(home).await else { return Ok(()) };
+    let Some(view) = caller::leaders_view(home).await else { return Ok(()) };
     let own = view.addresses.iter().find(|(id, at)| record.seats.contains(id) && **at == offer.metadata_address);
     let Some((id, _)) = own else { return Ok(()) };
     bail!("metadata server {id} still votes; on a voter, first run: holdfast admin metadata remove {id}")
@@ -199,12 +196,12 @@ pub fn clear(home: &Home, mut record: Record) -> Result<()> {
 fn is_unused(home: &Home, record: &Record) -> Result<bool> {
     let has_only_its_servers = layout::ids(home.directory())?.iter().all(|id| *id == 1);
     let in_file = roster_file::read(home)?.map(|roster| members::is_unused(&roster));
-    Ok(record.replicas > 1 && has_only_its_servers && in_file.unwrap_or_else(|| home.own(roster_file::UNUSED).exists()))
+    Ok(record.replicas > 1 && has_only_its_servers && in_file.unwrap_or_else(|| home.own(home::UNUSED).exists()))
 }
 
 /// Whether a leader says that the pool has formed. The roster misses that if it was restored, or the registrar is down.
 async fn reports_pool(home: &Home) -> bool {
-    contact::leaders_view(home).await.is_some_and(|view| view.is_formed)
+    caller::leaders_view(home).await.is_some_and(|view| view.is_formed)
 }
 
 async fn servers_of_first(

@@ -27,6 +27,7 @@ mod desk;
 mod disks;
 mod drop_in;
 mod findings;
+mod growth;
 mod home;
 mod join;
 mod last_copy;
@@ -35,6 +36,7 @@ mod offer;
 mod office;
 mod paths;
 mod protocol;
+mod reconfigure;
 mod registrar;
 mod registry;
 mod rejoin;
@@ -49,6 +51,7 @@ mod shards;
 mod start;
 mod stores;
 mod succession;
+mod token;
 mod tokens;
 mod update;
 mod updatedb;
@@ -79,7 +82,7 @@ pub async fn run(
     match arguments.command {
         HostCommand::Create(new) => create::run(&home, &new).await,
         HostCommand::Join(join) => join::run(&home, join).await,
-        HostCommand::Token(token) => tokens::run(&home, &token).await,
+        HostCommand::Token(token) => token::run(&home, &token).await,
         HostCommand::Update(update) => update::run(&home, &update).await,
         HostCommand::Leave { yes, force } => leave::this_host(&home, force, &|text| confirm(yes, text)).await,
         HostCommand::Remove(removal) => remove::run(&home, &removal, &|text| confirm(removal.yes, text), rotate).await,

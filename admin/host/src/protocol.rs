@@ -2,7 +2,8 @@
 //!
 //! The registrar proves itself with the administrator's certificate. Fields may only be added, with a default.
 
-use holdfast_rpc::{PeerIdentity, Role};
+use anyhow::{Context, Result, ensure};
+use holdfast_rpc::{PeerIdentity, Role, ca};
 use holdfast_types::{DiskId, ShardId};
 use holdfast_wire::authority::{Application, Certified};
 use holdfast_wire::credential::CredentialId;
@@ -222,6 +223,21 @@ pub enum Failure {
          host join TOKEN"
     )]
     Unknown,
+}
+
+/// Checks that a host's two addresses are ports of one machine.
+pub fn check_addresses(metadata: &str, storage: &str) -> Result<()> {
+    let parse = |address: &str| {
+        let host = address.parse::<holdfast_args::hosts::Host>().ok().filter(|host| host.first_port().is_some());
+        host.with_context(|| format!("{address:?} is not HOST:PORT"))
+    };
+    ensure!(parse(metadata)?.name() == parse(storage)?.name(), "{metadata} and {storage} are not on one host");
+    Ok(())
+}
+
+/// A host's secret as the metadata service has it.
+pub fn digest(secret: &str) -> String {
+    if secret.is_empty() { String::new() } else { ca::sha256(secret.as_bytes()) }
 }
 
 #[cfg(test)]

@@ -14,12 +14,13 @@ use bytes::Bytes;
 use holdfast_args::terminal::error::format_chain;
 use holdfast_client::RequestError;
 use holdfast_metadata_server::hosts::seats::{self, Step};
-use holdfast_rpc::{Handler, Identity, Incoming, Peer, PeerIdentity, PeerOptions, Refusal, Responder, Role};
-use holdfast_rpc::{Server, ServerOptions, Transport};
+use holdfast_rpc::{
+    Handler, Identity, Incoming, Peer, PeerIdentity, PeerOptions, Refusal, Responder, Role, Server, ServerOptions,
+    Transport,
+};
 use holdfast_setup::random;
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, StoragePlace};
-use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::{HostRequest, Purpose};
 use holdfast_wire::kind::Kind;

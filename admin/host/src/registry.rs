@@ -5,13 +5,13 @@
 //! * The first host's file is deleted only after the metadata service has its content.
 
 use crate::home::{self, Home, Record};
-use crate::protocol::Failure;
+use crate::protocol::{Failure, digest};
 use crate::{caller, office, roster_file, succession};
 use anyhow::{Context, Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::Code;
 use holdfast_metadata_server::hosts::{ABSENT_AFTER, View, members, seats};
-use holdfast_rpc::{PeerIdentity, Role, ca};
+use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::layout;
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::authority::{Application, Certified, LIFETIME_DEFAULT, Validity};
@@ -248,7 +248,7 @@ impl<'a> Registry<'a> {
 
     /// Lets `host leave` undo a cluster without data even while its server is down.
     fn note_use(&self, roster: &Roster) -> Result<()> {
-        let marker = self.home.own(roster_file::UNUSED);
+        let marker = self.home.own(home::UNUSED);
         match self.record.is_first && !self.view.is_formed && members::is_unused(roster) {
             true if marker.exists() => Ok(()),
             true => home::write(&marker, &true),
@@ -332,11 +332,6 @@ fn lacks_data(findings: &[Finding]) -> Option<bool> {
         return Some(true);
     }
     findings.iter().all(|found| found.severity < Severity::Degraded).then_some(false)
-}
-
-/// A host's secret as the metadata service has it.
-pub fn digest(secret: &str) -> String {
-    if secret.is_empty() { String::new() } else { ca::sha256(secret.as_bytes()) }
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use crate::caller::{Caller, Unanswered};
 use crate::home::Home;
-use crate::leave::{Confirm, STRANDED, Waiting};
+use crate::last_copy::STRANDED;
+use crate::leave::{Confirm, Waiting};
 use crate::paths::host_command;
 use crate::protocol::{Described, Order, Request};
 use crate::{succession, tokens};

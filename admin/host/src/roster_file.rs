@@ -13,8 +13,6 @@ use std::path::PathBuf;
 
 const ROSTER: &str = "roster.json";
 const TOKENS: &str = "tokens";
-/// Once the roster is handed over, this file exists while the cluster has never held data and has no other host.
-pub const UNUSED: &str = "unused";
 
 pub fn exists(home: &Home) -> bool {
     home.own(ROSTER).exists()
@@ -60,6 +58,12 @@ fn tokens(home: &Home) -> Result<BTreeMap<u64, Permit>> {
         all.extend(id.zip(home::read::<Permit>(&path)?));
     }
     Ok(all)
+}
+
+/// Makes a change of the tokens if they are in this host's files.
+pub fn change_if_present(home: &Home, change: impl FnOnce() -> Result<()>) -> Result<Option<()>> {
+    let _lock = home.lock_own()?;
+    exists(home).then(change).transpose()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `holdfast host shards`: tells the registrar how many metadata shards the hosts are to run.
 
 use crate::caller::Caller;
-use crate::findings::{INVITE, more_hosts};
+use crate::growth::{INVITE, more_hosts};
 use crate::home::Home;
 use crate::protocol::Request;
 use crate::services::Services;

@@ -1,6 +1,6 @@
 //! The end of `create` and `join`, which a repeated command also runs: starts the services, and reports the result.
 
-use crate::findings::Growth;
+use crate::growth::Growth;
 use crate::home::{Home, Record};
 use crate::paths::{host_command, quote};
 use crate::services::{Service, Services};

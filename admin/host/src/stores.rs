@@ -6,7 +6,7 @@
 
 use crate::home::{self, Home, Record};
 use crate::paths::{host_command, quote};
-use crate::{contact, servers};
+use crate::{caller, servers};
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::hosts::{Node, machine_of};
@@ -142,7 +142,7 @@ pub async fn in_place_of_own(home: &Home, record: &Record, given: &[PathBuf]) ->
     if found.is_empty() || found.iter().any(|(_, owner)| owner.node.0 == id) {
         return Vec::new();
     }
-    let view = contact::leaders_view(home).await.unwrap_or_default();
+    let view = caller::leaders_view(home).await.unwrap_or_default();
     found.retain(|(_, owner)| view.nodes.get(&owner.node.0).is_some_and(Node::is_awaited));
     found
 }
@@ -153,7 +153,7 @@ pub async fn refuse_needed(home: &Home, record: &Record, disk: &Path) -> Result<
     let is_of_other =
         |(_, owner): &Store| owner.cluster.to_string() == record.cluster && record.storage != Some(owner.node.0);
     for (path, owner) in places(disk).into_iter().filter_map(store).filter(is_of_other) {
-        let view = contact::leaders_view(home).await.unwrap_or_default();
+        let view = caller::leaders_view(home).await.unwrap_or_default();
         let node = view.nodes.get(&owner.node.0);
         ensure!(
             !node.is_some_and(|node| node.is_awaited() && node.last_replicas.contains(&owner.disk)),
@@ -188,7 +188,7 @@ pub async fn name_unused(home: &Home, record: &Record) {
             ),
             Some(owner) => {
                 if view.is_none() {
-                    view = Some(contact::leaders_view(home).await.unwrap_or_default());
+                    view = Some(caller::leaders_view(home).await.unwrap_or_default());
                 }
                 let node = view.as_ref().and_then(|view| view.nodes.get(&owner.node.0));
                 let remedy = remedy(home, record, &path, owner, node);

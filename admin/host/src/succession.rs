@@ -7,9 +7,8 @@
 
 use crate::caller::{self, Caller, Unanswered};
 use crate::home::{Home, Record};
-use crate::leave::Confirm;
 use crate::protocol::{Failure, Request};
-use crate::{contact, offer, roster_file};
+use crate::{offer, roster_file};
 use anyhow::{Context, Error, Result, bail, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_metadata_server::hosts::{Node, View, members, seats};
@@ -23,10 +22,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 const FIRST: u64 = 1;
 
 /// Begins a file on this host, in which the host called `word` is lost. Returns that host's id.
-pub async fn inherit(home: &Home, record: &Record, word: &str, confirm: Confirm<'_>) -> Result<u64> {
+pub async fn inherit(home: &Home, record: &Record, word: &str, confirm: impl Fn(&str) -> Result<()>) -> Result<u64> {
     ensure!(record.administers, "this host has no vote; run this command on a voter");
     let mut view =
-        contact::leaders_view(home).await.context("no metadata leader answers; see `holdfast admin status`")?;
+        caller::leaders_view(home).await.context("no metadata leader answers; see `holdfast admin status`")?;
     // At this level, the cluster keeps the former address of a server that has moved.
     for listed in home.cluster_file()?.metadata {
         view.addresses.entry(listed.id).and_modify(|address| *address = listed.address);

@@ -1,4 +1,4 @@
-//! `holdfast host token`: the tokens with which hosts join. One admits any number of hosts until it expires.
+//! Makes the tokens with which hosts join. One admits any number of hosts until it expires.
 //!
 //! A token is a [`Token`]: a throw-away certificate that no server gives any right, and the registrars' addresses. Every
 //! registrar accepts it while the roster has its id.
@@ -8,7 +8,6 @@ use crate::home::{Home, Record};
 use crate::protocol::{Order, Request, Ticket};
 use crate::{office, roster_file};
 use anyhow::{Result, ensure};
-use holdfast_args::HostToken;
 use holdfast_config::Span;
 use holdfast_rpc::ca::{self, Applicant};
 use holdfast_rpc::token::Token;
@@ -17,26 +16,6 @@ use holdfast_setup::join::REGISTRAR_TOKEN;
 use holdfast_setup::random;
 use holdfast_wire::authority::TOKEN_LIFETIME_MAX;
 use holdfast_wire::hosts::Permit;
-
-/// Runs `holdfast host token`.
-pub async fn run(home: &Home, token: &HostToken) -> Result<()> {
-    let record = home.member()?;
-    if !token.revoke {
-        return print_join_command(home, &record, token.client, token.expires).await;
-    }
-    if in_file(home, || roster_file::revoke_tokens(home))?.is_none() {
-        let request = Request::Order { secret: record.secret.clone(), order: Order::RevokeTokens };
-        Caller::of_administrator(home, &record)?.ask::<()>(&request).await?;
-    }
-    println!("all tokens are revoked; the hosts that have joined stay");
-    Ok(())
-}
-
-/// Makes a change of the tokens if they are in this host's files.
-fn in_file(home: &Home, change: impl FnOnce() -> Result<()>) -> Result<Option<()>> {
-    let _lock = home.lock_own()?;
-    roster_file::exists(home).then(change).transpose()
-}
 
 /// Makes a token. Standard output gets only the command, so that a script can pass it on.
 pub async fn print_join_command(home: &Home, record: &Record, is_for_clients: bool, lifetime: Span) -> Result<()> {
@@ -61,7 +40,7 @@ async fn create(home: &Home, record: &Record, is_for_clients: bool, lifetime: Sp
     let bearer = Applicant::new()?;
     let application = bearer.application();
     let permit = Permit { is_for_clients, until: ca::wall_clock() + seconds };
-    let ticket = if in_file(home, || roster_file::add_token(home, id, permit))?.is_some() {
+    let ticket = if roster_file::change_if_present(home, || roster_file::add_token(home, id, permit))?.is_some() {
         let certified = office::certify(home, PeerIdentity { role: Role::Client, id }, &application, None)?;
         Ticket { registrars: vec![record.own_registrar()], certified }
     } else {

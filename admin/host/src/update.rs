@@ -6,10 +6,10 @@ use crate::caller::{Caller, Unanswered};
 use crate::home::{Home, Record};
 use crate::offer::Offer;
 use crate::paths::{host_command, quote};
-use crate::protocol::{Change, Request, Standing};
+use crate::protocol::Standing;
 use crate::renumber::{self, Moves};
-use crate::services::{Service, Services};
-use crate::{address, contact, credential, disks, roster_file, seat, servers, start, stores};
+use crate::services::Services;
+use crate::{address, contact, credential, disks, reconfigure, roster_file, seat, servers, start, stores};
 use anyhow::{Context, Error, Result, bail, ensure};
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{HostUpdate, Resources};
@@ -182,7 +182,7 @@ async fn change(home: &Home, record: &mut Record, offer: Offer, contact: &Contac
     let mut servers = is_alone(home, record)?.then(|| listed.clone());
     match contact {
         Contact::Listed(now) if is_moved || !(now.address.is_empty() || now.address == offer.storage_address) => {
-            announce(record, &registrar, has_former).await?;
+            reconfigure::announce(record, &registrar, has_former).await?;
         }
         Contact::Listed(_) => {}
         Contact::Cut => record.is_moving |= is_moved,
@@ -214,9 +214,9 @@ async fn change(home: &Home, record: &mut Record, offer: Offer, contact: &Contac
         report_servers(servers);
     }
     if record.needs_restart {
-        adjust_metadata(home, record, servers.as_deref(), sets_metrics)?;
+        reconfigure::adjust_metadata(home, record, servers.as_deref(), sets_metrics)?;
     }
-    restart(home, record)
+    reconfigure::restart(home, record)
 }
 
 fn report_servers(servers: &[MetadataAddress]) {
@@ -228,49 +228,4 @@ fn report_servers(servers: &[MetadataAddress]) {
 fn find_address(record: &Record, servers: &[MetadataAddress]) -> Result<holdfast_args::hosts::Host> {
     let mut others = servers.iter().filter(|server| Some(server.id) != record.metadata);
     others.find_map(|server| address::towards(&server.address).ok()).map_or_else(address::main, Ok)
-}
-
-/// Tells the cluster the addresses in the record.
-pub async fn announce(record: &Record, registrar: &Caller, has_former: bool) -> Result<()> {
-    let offer = record.offer.clone().context("this host has no servers")?;
-    let change = Change::Address { metadata: offer.metadata_address, storage: offer.storage_address, has_former };
-    registrar.ask(&Request::Change { secret: record.secret.clone(), change }).await
-}
-
-/// Gives this host's files these metadata servers, and restarts its own servers. The caller holds the host's lock.
-pub fn redirect(home: &Home, record: &mut Record, servers: &[MetadataAddress]) -> Result<()> {
-    record.needs_restart = record.storage.is_some();
-    home.save(record)?;
-    adjust_metadata(home, record, Some(servers), false)?;
-    restart(home, record)
-}
-
-/// Changes the metadata server's configuration, and restarts it. With `servers`, all files get their addresses.
-fn adjust_metadata(
-    home: &Home,
-    record: &Record,
-    servers: Option<&[MetadataAddress]>,
-    sets_metrics: bool,
-) -> Result<()> {
-    // `admin metadata remove` may have retired it.
-    let own = record.metadata.and_then(|id| servers::read_metadata(home, id).ok()).zip(record.offer.as_ref());
-    if let Some((mut config, offer)) = own.filter(|_| servers.is_some() || sets_metrics) {
-        servers::point_metadata(&mut config, servers.unwrap_or_default());
-        if sets_metrics {
-            offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
-        }
-        servers::write_config(&home.server("metadata", config.id), &config)?;
-        Services::of(home).restart(Service::Metadata(config.id), &[])?;
-    }
-    servers.map_or(Ok(()), |servers| servers::point_at(home, record, servers))
-}
-
-fn restart(home: &Home, record: &mut Record) -> Result<()> {
-    let services = Services::of(home);
-    if let Some(id) = record.storage.filter(|_| record.needs_restart) {
-        services.restart(Service::Storage(id), &servers::configured_disks(home, record)?)?;
-        record.needs_restart = false;
-        home.save(record)?;
-    }
-    start::services(home, record, &services)
 }

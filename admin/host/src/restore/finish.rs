@@ -4,9 +4,9 @@ use super::pending::{self, Pending};
 use crate::caller::{self, PROBE_TIMEOUT};
 use crate::home::{Home, Record};
 use crate::paths::quote;
-use crate::protocol::Standing;
+use crate::protocol::{Standing, digest};
 use crate::services::{Service, Services};
-use crate::{office, registry, roster_file, servers};
+use crate::{office, roster_file, servers};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use holdfast_args::Sizes;
@@ -177,7 +177,7 @@ async fn write_if_ready(
     let (head, survey, _) = restore::survey(&path, &mut |_| {})?;
     let (volumes, inodes) = survey.totals();
     let amend = |plan: &mut Plan| {
-        let stored = |(id, host): (&u64, &Host)| (*id, Host { secret: registry::digest(&host.secret), ..host.clone() });
+        let stored = |(id, host): (&u64, &Host)| (*id, Host { secret: digest(&host.secret), ..host.clone() });
         plan.hosts = pending.joined.iter().map(stored).collect();
         plan.accept_servers = true;
     };

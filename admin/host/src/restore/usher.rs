@@ -5,8 +5,8 @@
 use super::finish::{self, Facts};
 use super::pending::{self, Pending};
 use crate::home::Home;
-use crate::protocol::{Failure, Grant, Joining, Request, Standing, Welcome};
-use crate::{admission, office, roster_file};
+use crate::protocol::{Failure, Grant, Joining, Request, Standing, Welcome, check_addresses};
+use crate::{office, roster_file};
 use anyhow::{Context, Error, Result, bail, ensure};
 use bytes::Bytes;
 use holdfast_args::terminal::error::format_chain;
@@ -75,7 +75,7 @@ fn admit(home: &Home, facts: &Facts, mut pending: Pending, joining: Joining) -> 
     let Joining { client, server, profile, .. } = joining;
     let server =
         server.with_context(|| format!("{WAITING}; repeat this command once the hosts with disks have joined"))?;
-    admission::check_addresses(&server.metadata_address, &server.storage_address)?;
+    check_addresses(&server.metadata_address, &server.storage_address)?;
     let id = facts.node_among(server.found.iter().copied()).with_context(|| {
         format!("{WAITING}. This host has none of its data: mount its disks and give each with --disk DIR, or join once the cluster runs")
     })?;
