@@ -6,8 +6,11 @@
 use crate::caller::{self, Caller};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::Standing;
-use crate::services::{self, Service, Services};
-use crate::{contact, credential, office, reconfigure, registrar, renumber, restore, roster_file, seat};
+use crate::services::{Service, Services};
+use crate::{
+    contact, credential, office, old_drop_ins, reconfigure, registrar, renumber, restore, roster_file, seat,
+    shared_credential,
+};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::terminal::signals;
@@ -33,7 +36,7 @@ pub async fn run(home: &Home) -> Result<()> {
     caller::identity(&home.cluster_file()?)?;
     let (_stop, mut stopped) = signals::shutdown()?;
     if Services::of(home).has_systemd()
-        && let Err(error) = services::mend_drop_ins()
+        && let Err(error) = old_drop_ins::mend()
     {
         tracing::warn!(error = format_chain(&error), "a failed disk would keep this host's storage node from starting");
     }
@@ -65,12 +68,12 @@ async fn follow_registrar(home: &Home) -> Result<()> {
     while let Some(record) = member(home)? {
         let polled = poll(home, &record, &mut is_stopped).await;
         // Until the upgrade is finalized, no registrar knows a host that only mounts.
-        if record.storage.is_some() || !credential::is_shared(home) {
+        if record.storage.is_some() || !shared_credential::is_shared(home) {
             note(&mut is_failing, &polled, "cannot follow the registrar");
         }
         tokio::time::sleep(match polled {
             Ok(now) if now.is_replicated && now.seat.is_some() && now.admin.is_none() => PAUSE_SHORT,
-            Ok(now) if record.storage.is_none() && now.credential.is_some() && !credential::is_shared(home) => {
+            Ok(now) if record.storage.is_none() && now.credential.is_some() && !shared_credential::is_shared(home) => {
                 PAUSE_LONG
             }
             Ok(_) | Err(_) => PAUSE,

@@ -3,7 +3,7 @@
 use crate::caller::{self, Caller};
 use crate::home::{Home, Record};
 use crate::protocol::{Enrolment, Request, Standing};
-use crate::{address, credential, servers};
+use crate::{address, servers, shared_credential};
 use anyhow::Result;
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
@@ -30,7 +30,7 @@ pub fn profile(home: &Home, record: &Record) -> Profile {
         disks,
         metrics_port: record.offer.as_ref().and_then(|offer| offer.metrics_port),
         version: env!("CARGO_PKG_VERSION").into(),
-        uses_shared: credential::is_shared(home),
+        uses_shared: shared_credential::is_shared(home),
     }
 }
 

@@ -12,7 +12,7 @@ use crate::last_copy::{self, STRANDED};
 use crate::paths::host_command;
 use crate::protocol::{Request, Standing};
 use crate::services::{Service, Services};
-use crate::{contact, credential, roster_file, servers, start};
+use crate::{contact, mount_certificate, roster_file, servers, shared_credential, start};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::hosts::members;
@@ -94,7 +94,7 @@ async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<
     }
     // The departure revokes this key, which would cost a mount its buffered writes.
     let started = Instant::now();
-    while !credential::is_shared(home) && credential::is_in_use(home) {
+    while !shared_credential::is_shared(home) && mount_certificate::is_in_use(home) {
         ensure!(started.elapsed() < UNMOUNT_TIMEOUT, "a volume is mounted with this host's key; unmount it first");
         tokio::time::sleep(POLL).await;
     }
@@ -102,7 +102,7 @@ async fn take_out(home: &Home, record: &Record, confirm: Confirm<'_>) -> Result<
         confirm("This deletes this host's key, so that it can no longer mount.")?;
         match standing {
             Ok(_) => depart(home, record).await?,
-            Err(_) if credential::is_shared(home) => {}
+            Err(_) if shared_credential::is_shared(home) => {}
             Err(_) => {
                 eprintln!("holdfast: warning: the cluster was not told; if it lists this host, remove it on a voter")
             }

@@ -28,12 +28,15 @@ mod disks;
 mod drop_in;
 mod findings;
 mod growth;
+mod handover;
 mod home;
 mod join;
 mod last_copy;
 mod leave;
+mod mount_certificate;
 mod offer;
 mod office;
+mod old_drop_ins;
 mod paths;
 mod protocol;
 mod reconfigure;
@@ -48,6 +51,7 @@ mod seat;
 mod servers;
 mod services;
 mod shards;
+mod shared_credential;
 mod start;
 mod stores;
 mod succession;
@@ -56,10 +60,10 @@ mod tokens;
 mod update;
 mod updatedb;
 
-pub use credential::before_mount;
 pub use findings::{Habit, Managed, explain};
 pub use paths::host_command;
 pub use restore::{explain as explain_restore, run as restore};
+pub use shared_credential::before_mount;
 
 use anyhow::Result;
 use holdfast_args::{HostArguments, HostCommand};
@@ -89,7 +93,7 @@ pub async fn run(
         HostCommand::Shards { count } => shards::run(&home, count).await,
         HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
         HostCommand::Restore(_) => unreachable!("`restore` takes other callbacks"),
-        HostCommand::MendUnits => services::mend_drop_ins(),
+        HostCommand::MendUnits => old_drop_ins::mend(),
         HostCommand::Serve => agent::run(&home).await,
     }?;
     Ok(ExitCode::SUCCESS)

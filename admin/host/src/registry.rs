@@ -6,8 +6,9 @@
 
 use crate::home::{self, Home, Record};
 use crate::protocol::{Failure, digest};
-use crate::{caller, office, roster_file, succession};
-use anyhow::{Context, Result, bail};
+use crate::roster_file::{self, Presence};
+use crate::{caller, handover, office, succession};
+use anyhow::{Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::Code;
 use holdfast_metadata_server::hosts::{ABSENT_AFTER, View, members, seats};
@@ -52,7 +53,7 @@ pub struct Registry<'a> {
     /// `None` while the roster is in the first host's file.
     version: Option<LogIndex>,
     /// When each host of that file last called. Later the leader knows.
-    heard: BTreeMap<u64, Instant>,
+    presence: Presence,
 }
 
 impl<'a> Registry<'a> {
@@ -73,7 +74,7 @@ impl<'a> Registry<'a> {
             changed: Instant::now(),
             nonce,
             version: None,
-            heard: BTreeMap::new(),
+            presence: Presence::default(),
         })
     }
 
@@ -135,7 +136,7 @@ impl<'a> Registry<'a> {
     /// Reads the roster, and then the cluster.
     pub async fn look(&mut self) -> Result<()> {
         let is_replicated = self.is_replicated() || self.has_level().await?;
-        let reading = if is_replicated { self.take_over().await? } else { self.read_file()? };
+        let reading = if is_replicated { self.take_over().await? } else { self.presence.read(self.home)? };
         // The map comes first, or a shard that begins between the two requests would look lost.
         let map = self.cluster.map(LEADER_TIMEOUT).await?;
         let status = self.status().await?;
@@ -186,23 +187,14 @@ impl<'a> Registry<'a> {
     /// Gives up this host's file if a voter has begun another, as it does when it removes this host.
     async fn check_file(&self, roster: &Roster, view: &View, status: &ClusterStatusV2) -> Result<()> {
         let Some(record) = self.home.record()? else { return Ok(()) };
-        let upgraded = status.metadata_builds.iter().filter(|(_, build)| build.knows(Feature::Hosts));
-        let upgraded = upgraded.map(|(id, _)| id.0).collect();
         // Once the upgrade is finalized, the others answer without any file, and this one must be handed over.
-        if succession::is_superseded(self.home, &record, roster, view, &upgraded).await? && !self.has_level().await? {
+        if succession::is_superseded(self.home, &record, roster, view, status).await? && !self.has_level().await? {
             let _lock = self.home.lock_own()?;
             roster_file::remove(self.home)?;
             tracing::warn!("another voter has taken over the list of hosts");
             bail!(Failure::OnlyFirst);
         }
         Ok(())
-    }
-
-    fn read_file(&mut self) -> Result<Reading> {
-        let roster = roster_file::read(self.home)?.ok_or(Failure::OnlyFirst)?;
-        let is_present = |id: &u64| self.heard.entry(*id).or_insert_with(Instant::now).elapsed() < ABSENT_AFTER;
-        let present = roster.hosts.keys().copied().filter(is_present).collect();
-        Ok(Reading { roster, present, has_duty: true, ..Reading::default() })
     }
 
     async fn read(&self) -> Result<Reading> {
@@ -219,31 +211,18 @@ impl<'a> Registry<'a> {
         let reading = self.read().await?;
         if !roster_file::exists(self.home) {
             let may_have_file = reading.version.0 == 0 && !self.is_replicated() && !self.record.is_first;
-            if may_have_file && self.is_known_to_first().await? {
+            if may_have_file && handover::is_known_to_first(&self.file, &self.record, LEADER_TIMEOUT).await? {
                 bail!(Failure::OnlyFirst);
             }
             return Ok(reading);
         }
         let _lock = self.home.lock_own()?;
-        let mut file = roster_file::read(self.home)?.context("roster.json has just been removed")?;
-        for host in file.hosts.values_mut() {
-            // A first host that has given up its servers enrols as one that mounts.
-            let only_mounts = host.secret == self.record.secret && self.record.storage.is_none();
-            host.secret = if only_mounts { String::new() } else { digest(&host.secret) };
-        }
-        let mut merged = reading.roster.clone();
-        members::merge(&mut merged, file);
+        let merged = handover::merged(self.home, &self.record, &reading.roster)?;
         self.version_after(HostRequest::Amend(Amendment::between(reading.version, &reading.roster, &merged).into()))
             .await?;
         roster_file::remove(self.home)?;
         tracing::info!("the metadata service now keeps the list of hosts");
         self.read().await
-    }
-
-    /// Whether the first host still serves from its file. After a restore it may run, but have none.
-    async fn is_known_to_first(&self) -> Result<bool> {
-        let first = caller::Caller::new(caller::identity(&self.file)?, [self.record.registrar.clone()]);
-        Ok(matches!(tokio::time::timeout(LEADER_TIMEOUT, first.poll(&self.record)).await, Ok(Ok(_))))
     }
 
     /// Lets `host leave` undo a cluster without data even while its server is down.
@@ -288,7 +267,7 @@ impl<'a> Registry<'a> {
         match self.version {
             Some(version) if self.version_after(HostRequest::Heard { host }).await? != version => self.look().await?,
             Some(_) => {}
-            None => self.heard.extend(host.map(|id| (id, Instant::now()))),
+            None => self.presence.hear(host),
         }
         self.view.present.extend(host);
         Ok(())

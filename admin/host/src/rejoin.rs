@@ -13,7 +13,9 @@ use crate::caller::{self, Caller, Unanswered};
 use crate::home::{Home, Progress, Record};
 use crate::protocol::{Request, Returning, Welcome};
 use crate::services::{Service, Services};
-use crate::{address, application, contact, credential, disks, leave, offer, restore, servers, start, stores, update};
+use crate::{
+    address, application, contact, disks, leave, mount_certificate, offer, restore, servers, start, stores, update,
+};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
@@ -89,7 +91,7 @@ pub async fn run(home: &Home, mut record: Record, bearer: &Caller, join: &HostJo
 /// Gives up this host's storage node, which has no disk here, for the one whose disks it has. The metadata server stays.
 async fn exchange_node(home: &Home, record: &mut Record, bearer: &Caller, given: &Resources) -> Result<()> {
     ensure!(
-        !credential::is_in_use(home),
+        !mount_certificate::is_in_use(home),
         "this host gets another id and key; unmount its volumes, and repeat this command"
     );
     let (former, before) = record.storage.zip(record.offer.as_ref()).context("this host has no servers")?;
@@ -105,7 +107,7 @@ async fn exchange_node(home: &Home, record: &mut Record, bearer: &Caller, given:
     let admitted = application::send(home, &new, bearer).await?;
     new.storage = admitted.node();
     admitted.write_storage(home, &new)?;
-    credential::replace(home, &admitted.client)?;
+    mount_certificate::replace(home, &admitted.client)?;
     home.save(&new)?;
     if new.storage != Some(former) {
         layout::retire(home.directory(), "storage", former)?;
@@ -116,7 +118,7 @@ async fn exchange_node(home: &Home, record: &mut Record, bearer: &Caller, given:
 }
 
 async fn clear_copy(home: &Home, record: Record) -> Result<Option<Record>> {
-    if credential::is_in_use(home) {
+    if mount_certificate::is_in_use(home) {
         eprintln!("holdfast: warning: its mounts still have the original's credential; mount them again afterwards");
     }
     leave::refuse_needed_copy(home, &record).await?;
@@ -128,7 +130,7 @@ async fn clear_copy(home: &Home, record: Record) -> Result<Option<Record>> {
 /// while a mount needs that, or if the token would not bring it another.
 async fn clear_client(home: &Home, record: Record, bearer: &Caller) -> Result<()> {
     ensure!(
-        !credential::is_in_use(home),
+        !mount_certificate::is_in_use(home),
         "the cluster lists this host at another address. If it has moved, do nothing: its host service reports the new \
          one. If it is a copy, unmount its volumes and repeat this command"
     );
@@ -196,5 +198,5 @@ async fn come_back(home: &Home, record: &mut Record, bearer: &Caller, needs: Nee
         }
         servers::point_at(home, record, &toml::from_str::<Listed>(&welcome.cluster_file)?.metadata)?;
     }
-    if needs.credential { credential::replace(home, &client.complete(welcome.client)) } else { Ok(()) }
+    if needs.credential { mount_certificate::replace(home, &client.complete(welcome.client)) } else { Ok(()) }
 }

@@ -5,11 +5,14 @@
 //! changes the tokens or hands the files over holds [`Home::lock_own`].
 
 use crate::home::{self, Home};
+use crate::protocol::Failure;
 use anyhow::Result;
+use holdfast_metadata_server::hosts::ABSENT_AFTER;
 use holdfast_rpc::ca;
-use holdfast_wire::hosts::{Permit, Roster};
+use holdfast_wire::hosts::{Permit, Reading, Roster};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Instant;
 
 const ROSTER: &str = "roster.json";
 const TOKENS: &str = "tokens";
@@ -64,6 +67,27 @@ fn tokens(home: &Home) -> Result<BTreeMap<u64, Permit>> {
 pub fn change_if_present(home: &Home, change: impl FnOnce() -> Result<()>) -> Result<Option<()>> {
     let _lock = home.lock_own()?;
     exists(home).then(change).transpose()
+}
+
+/// When each host of the file last called. For the replicated roster, the leader keeps this.
+#[derive(Default)]
+pub struct Presence {
+    heard: BTreeMap<u64, Instant>,
+}
+
+impl Presence {
+    /// Records a host's call.
+    pub fn hear(&mut self, host: Option<u64>) {
+        self.heard.extend(host.map(|id| (id, Instant::now())));
+    }
+
+    /// Reads the file, in the form in which the leader sends the replicated roster.
+    pub fn read(&mut self, home: &Home) -> Result<Reading> {
+        let roster = read(home)?.ok_or(Failure::OnlyFirst)?;
+        let is_present = |id: &u64| self.heard.entry(*id).or_insert_with(Instant::now).elapsed() < ABSENT_AFTER;
+        let present = roster.hosts.keys().copied().filter(is_present).collect();
+        Ok(Reading { roster, present, has_duty: true, ..Reading::default() })
+    }
 }
 
 #[cfg(test)]

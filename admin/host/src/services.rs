@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// It exists if systemd manages this host: sd_booted(3).
-const BOOTED: &str = "/run/systemd/system";
-const DROP_INS: &str = "/etc/systemd/system";
-const DROP_IN: &str = "disks.conf";
+pub const BOOTED: &str = "/run/systemd/system";
+pub const DROP_INS: &str = "/etc/systemd/system";
+pub const DROP_IN: &str = "disks.conf";
 
 /// A process of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,25 +134,12 @@ impl<'a> Services<'a> {
     }
 }
 
-/// Takes the disks out of the drop-ins that earlier releases wrote. It restarts nothing.
-pub fn mend_drop_ins() -> Result<()> {
-    let mut is_changed = false;
-    for folder in home::entries(Path::new(DROP_INS), |name| name.starts_with("holdfast-storage@")) {
-        let path = folder.join(DROP_IN);
-        if let Some(text) = DropIn(&std::fs::read_to_string(&path).unwrap_or_default()).mended(&[]) {
-            write_drop_in(&path, &text)?;
-            is_changed = true;
-        }
-    }
-    if is_changed && Path::new(BOOTED).is_dir() { systemctl(&["daemon-reload"]) } else { Ok(()) }
-}
-
-fn write_drop_in(path: &Path, text: &str) -> Result<()> {
+pub fn write_drop_in(path: &Path, text: &str) -> Result<()> {
     std::fs::create_dir_all(path.parent().context("the drop-in has no directory")?)?;
     holdfast_durable::replace(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn systemctl(arguments: &[&str]) -> Result<()> {
+pub fn systemctl(arguments: &[&str]) -> Result<()> {
     run(Command::new("systemctl").args(arguments))
 }
 

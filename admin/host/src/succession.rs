@@ -14,6 +14,8 @@ use holdfast_client::MetadataAddress;
 use holdfast_metadata_server::hosts::{Node, View, members, seats};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::hosts::{Host, Roster, Stage};
+use holdfast_wire::level::Feature;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -72,14 +74,16 @@ async fn refuse_rivals(home: &Home, record: &Record, view: &View) -> Result<()> 
 }
 
 /// Whether a voter answers from a roster, although this host has the file and no vote. If the file does not know that the
-/// vote is gone, this host may have been removed, so each of the `successors` must answer.
+/// vote is gone, this host may have been removed, so each upgraded voter must answer.
 pub async fn is_superseded(
     home: &Home,
     record: &Record,
     roster: &Roster,
     view: &View,
-    successors: &BTreeSet<u64>,
+    cluster: &ClusterStatusV2,
 ) -> Result<bool> {
+    let upgraded = cluster.metadata_builds.iter().filter(|(_, build)| build.knows(Feature::Hosts));
+    let successors: BTreeSet<u64> = upgraded.map(|(id, _)| id.0).collect();
     let seat = record.storage.and_then(|id| roster.hosts.get(&id)?.seat);
     let is_ousted = seat.is_some_and(|seat| view.servers.get(&seat) == Some(&ServerPlace::Gone));
     for (server, address) in view.addresses.iter().filter(|_| !view.lists(record.metadata)) {

@@ -7,7 +7,7 @@ use crate::caller::{self, Caller};
 use crate::home::{Home, Record};
 use crate::protocol::Standing;
 use crate::services::{Service, Services};
-use crate::{address, application, contact, credential, disks, office, roster_file, servers, start};
+use crate::{address, application, contact, disks, mount_certificate, office, roster_file, servers, start};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
@@ -140,7 +140,7 @@ pub(super) fn adopt(
         if let Some((id, issued)) = record.storage.zip(node) {
             layout::write_certificate(&home.server("storage", id), issued)?;
         }
-        credential::replace(home, client)?;
+        mount_certificate::replace(home, client)?;
     }
     // Last, because a repeated command knows a stranded host by its servers.
     if !knows_server {
