@@ -154,6 +154,11 @@ impl Home {
         read(&self.own("record.json"))
     }
 
+    /// The record, unless the host has not finished joining. It may have left since.
+    pub fn record_if_joined(&self) -> Result<Option<Record>> {
+        Ok(self.record()?.filter(|record| record.progress != Progress::Joining))
+    }
+
     /// The record of a host that has joined.
     pub fn member(&self) -> Result<Record> {
         let record = self.record()?.filter(|record| record.progress == Progress::Member);

@@ -1,0 +1,44 @@
+//! `holdfast host serve`: the service on every host that `holdfast host` has set up.
+//!
+//! It keeps the metadata servers in cluster.toml current and the certificate for mounts renewed, and follows the
+//! registrar's decisions about this host. On a voter it also runs a registrar. It ends when the host has left.
+//!
+//! | module | loop |
+//! | --- | --- |
+//! | `poll` | asks a registrar what this host should run |
+//! | `cluster_file` | follows the cluster map |
+//! | `keys` | follows the keys of this host's metadata server |
+//!
+//! `retry` has what the loops share.
+
+mod cluster_file;
+mod keys;
+mod poll;
+mod retry;
+
+use crate::home::Home;
+use crate::services::Services;
+use crate::{caller, old_drop_ins, registrar};
+use anyhow::{Context, Result};
+use holdfast_args::terminal::error::format_chain;
+use holdfast_args::terminal::signals;
+
+/// Runs `holdfast host serve`.
+pub async fn run(home: &Home) -> Result<()> {
+    home.record_if_joined()?.context("this host is in no cluster; run `holdfast host create` or `join` first")?;
+    caller::identity(&home.cluster_file()?)?;
+    let (_stop, mut stopped) = signals::shutdown()?;
+    if Services::of(home).has_systemd()
+        && let Err(error) = old_drop_ins::mend()
+    {
+        tracing::warn!(error = format_chain(&error), "a failed disk would keep this host's storage node from starting");
+    }
+    println!("ready role=host");
+    tokio::select! {
+        ended = registrar::run(home) => ended,
+        ended = poll::follow_registrar(home) => ended,
+        () = cluster_file::follow_servers(home) => Ok(()),
+        () = keys::follow_keys(home) => Ok(()),
+        _ = stopped.wait_for(|stopped| *stopped) => Ok(()),
+    }
+}
