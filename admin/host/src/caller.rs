@@ -1,7 +1,7 @@
 //! A host's calls to the cluster, mostly to the registrars. Every voter has one, and any that answers will do.
 
-use crate::home::{Home, Record};
-use crate::offer::{self, with_machine};
+use crate::local::host_dir::{Home, Record};
+use crate::local::settings::{self, with_machine};
 use crate::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -97,7 +97,7 @@ impl Caller {
 
     fn with_file(file: &ClusterFile, record: &Record) -> Result<Self> {
         let own = record.offer.iter().filter(|_| record.administers).map(|offer| offer.registrar_address.clone());
-        let voters = offer::registrars_beside(&file.metadata);
+        let voters = settings::registrars_beside(&file.metadata);
         // The voters may not have moved with this host after all.
         let former = |at: &String| Some(with_machine(at, record.former_addresses.get(machine_of(at))?));
         let former: Vec<String> = voters.iter().filter(|_| record.is_moving).filter_map(former).collect();

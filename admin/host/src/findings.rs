@@ -1,10 +1,10 @@
 //! What this host adds to the findings of `admin status`: what a cluster that `holdfast host` set up still lacks, which
 //! the leader does not count, and how servers are run here.
 
-use crate::contact;
-use crate::growth::{Growth, INVITE};
-use crate::home::{Home, Record};
-use crate::services::{Service, Services};
+use crate::local::host_dir::{Home, Record};
+use crate::local::services::{Service, Services};
+use crate::membership::contact;
+use crate::membership::growth::{Growth, INVITE};
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::health::Code;
 use holdfast_setup::layout;

@@ -10,65 +10,48 @@
 //! The tokens of `admin token create` cannot serve here: each stands for one known server, and ends with the process that
 //! has made it.
 //!
+//! Each module uses only those below it:
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `commands` | the subcommands that an operator runs |
+//! | `agent` | `holdfast host serve`, the service on every host |
+//! | `registrar` | the part of a voter's agent that answers the hosts |
+//! | `restore` | `holdfast host restore`, and the agent's part in it |
+//! | `findings` | what this host adds to `admin status` |
+//! | `membership` | the steps that those share, such as adding a disk or starting a metadata server |
+//! | `compat` | the code for hosts of earlier releases |
+//! | `caller` | the calls to the registrars |
+//! | `local` | this machine's files, addresses and services |
+//! | `protocol` | the registrar's messages |
+//! | `rules` | the decisions about the roster, free of I/O |
+//!
 //! Invariants:
 //! * No private key crosses the network, except that the voters share the signing key as in any cluster.
 //! * A command can be killed at any point. Its next run finishes the work, and `leave` undoes it.
 //! * Mounts and servers never depend on the registrar or an agent.
 
-mod address;
-mod admission;
 mod agent;
-mod application;
 mod caller;
-mod contact;
-mod create;
-mod credential;
-mod desk;
-mod disks;
-mod drop_in;
+mod commands;
+mod compat;
 mod findings;
-mod growth;
-mod handover;
-mod home;
-mod join;
-mod last_copy;
-mod leave;
-mod mount_certificate;
-mod offer;
-mod office;
-mod old_drop_ins;
-mod paths;
+mod local;
+mod membership;
 mod protocol;
-mod reconfigure;
 mod registrar;
-mod registry;
-mod rejoin;
-mod remove;
-mod renumber;
 mod restore;
-mod roster_file;
-mod seat;
-mod servers;
-mod services;
-mod shards;
-mod shared_credential;
-mod start;
-mod stores;
-mod succession;
-mod token;
-mod tokens;
-mod update;
-mod updatedb;
 
+pub use compat::shared_credential::before_mount;
 pub use findings::{Habit, Managed, explain};
-pub use paths::host_command;
+pub use local::paths::host_command;
 pub use restore::{explain as explain_restore, run as restore};
-pub use shared_credential::before_mount;
 
 use anyhow::Result;
+use commands::{create, join, leave, remove, shards, token, update};
 use holdfast_args::{HostArguments, HostCommand};
 use holdfast_wire::hosts::Host;
-use home::Home;
+use local::host_dir::Home;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -93,7 +76,7 @@ pub async fn run(
         HostCommand::Shards { count } => shards::run(&home, count).await,
         HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
         HostCommand::Restore(_) => unreachable!("`restore` takes other callbacks"),
-        HostCommand::MendUnits => old_drop_ins::mend(),
+        HostCommand::MendUnits => compat::old_drop_ins::mend(),
         HostCommand::Serve => agent::run(&home).await,
     }?;
     Ok(ExitCode::SUCCESS)

@@ -1,7 +1,7 @@
 //! Keeps the metadata servers in cluster.toml current, and the certificate for mounts renewed.
 
 use super::retry::PAUSE;
-use crate::home::Home;
+use crate::local::host_dir::Home;
 use anyhow::Result;
 use holdfast_args::terminal::error::format_chain;
 use holdfast_client::{Cluster, MetadataAddress};

@@ -1,8 +1,8 @@
 //! Keeps a voter's `ca/` and `admin/` in step with the keys of its metadata server.
 
 use super::retry::{PAUSE_SHORT, note};
-use crate::home::{Home, Progress, Record};
-use crate::office;
+use crate::local::admin_keys;
+use crate::local::host_dir::{Home, Progress, Record};
 use anyhow::Result;
 
 /// Never returns. It asks no server, so a voter can administer even if no registrar answers.
@@ -19,10 +19,10 @@ fn take_office(home: &Home) -> Result<()> {
     let Some(record) = home.record_if_joined()?.filter(|record| record.progress == Progress::Member) else {
         return Ok(());
     };
-    let Some(signing) = office::server_keys(home, &record) else { return Ok(()) };
+    let Some(signing) = admin_keys::server_keys(home, &record) else { return Ok(()) };
     if !record.administers {
         home.save(&Record { administers: true, ..record })?;
     }
-    office::copy_key(home, signing)?;
-    if home.directory().join("admin").exists() { Ok(()) } else { office::appoint(home, None) }
+    admin_keys::copy_key(home, signing)?;
+    if home.directory().join("admin").exists() { Ok(()) } else { admin_keys::appoint(home, None) }
 }

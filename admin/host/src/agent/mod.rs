@@ -16,9 +16,10 @@ mod keys;
 mod poll;
 mod retry;
 
-use crate::home::Home;
-use crate::services::Services;
-use crate::{caller, old_drop_ins, registrar};
+use crate::compat::old_drop_ins;
+use crate::local::host_dir::Home;
+use crate::local::services::Services;
+use crate::{caller, registrar};
 use anyhow::{Context, Result};
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::terminal::signals;

@@ -2,10 +2,13 @@
 
 use super::retry::{PAUSE, PAUSE_LONG, PAUSE_SHORT, note};
 use crate::caller::Caller;
-use crate::home::{Home, Record};
+use crate::compat::{roster_file, shared_credential};
+use crate::local::admin_keys;
+use crate::local::host_dir::{Home, Record};
+use crate::local::services::{Service, Services};
+use crate::membership::{contact, credential, metadata_server, reconfigure, renumber};
 use crate::protocol::Standing;
-use crate::services::{Service, Services};
-use crate::{contact, credential, office, reconfigure, renumber, restore, roster_file, seat, shared_credential};
+use crate::restore;
 use anyhow::{Result, ensure};
 use holdfast_wire::hosts::Stage;
 
@@ -58,7 +61,7 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
     if !before.needs_restart && std::mem::take(&mut record.is_moving) {
         home.save(&record)?;
     }
-    seat::follow(home, &mut record, &registrar, &standing).await?;
+    metadata_server::follow(home, &mut record, &registrar, &standing).await?;
     restore::retire_stand_ins(home, &record, &standing)?;
     let services = Services::of(home);
     if let Some(id) = record.metadata.filter(|id| before.metadata != Some(*id) && !services.has_systemd()) {
@@ -72,9 +75,9 @@ async fn poll(home: &Home, before: &Record, is_stopped: &mut bool) -> Result<Sta
     credential::follow(home, &record, &registrar, &standing).await?;
     let has_vote = record.metadata.is_some_and(|id| standing.servers.contains(&id));
     if record.administers && has_vote {
-        office::appoint(home, standing.admin)?;
+        admin_keys::appoint(home, standing.admin)?;
     } else if record.administers && (standing.is_replicated || !(record.is_first || roster_file::exists(home))) {
-        office::resign(home)?;
+        admin_keys::resign(home)?;
         home.save(&Record { administers: false, ..record })?;
     }
     Ok(standing)

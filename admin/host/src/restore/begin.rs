@@ -3,10 +3,12 @@
 use super::finish::{self, Facts};
 use super::member;
 use super::pending::{self, Pending};
-use crate::home::{self, Home, Progress, Record};
-use crate::offer::Offer;
-use crate::services::{Service, Services};
-use crate::{address, contact, office, roster_file, servers, start, stores, tokens};
+use crate::compat::roster_file;
+use crate::local::host_dir::{self, Home, Progress, Record};
+use crate::local::services::{Service, Services};
+use crate::local::settings::Offer;
+use crate::local::{address, admin_keys, servers};
+use crate::membership::{contact, start, stores, tokens};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{HostRestore, RepositoryArguments, Resources, TOKEN_LIFETIME};
 use holdfast_client::{ClusterFile, MetadataAddress};
@@ -45,7 +47,7 @@ pub async fn run(
     };
     let staged = pending::backup(home).with_extension("new");
     layout::create_private(&pending::folder(home))?;
-    home::remove(&staged)?;
+    host_dir::remove(&staged)?;
     let checked = async {
         fetch(&given.backup, cluster, &staged).await?;
         let facts = Facts::read(&staged).map_err(|error| {
@@ -55,7 +57,7 @@ pub async fn run(
         Ok((facts, authority))
     };
     let (facts, authority) = checked.await.inspect_err(|_: &anyhow::Error| {
-        let _ = if pending::is_pending(home) { home::remove(&staged) } else { Pending::remove_backup(home) };
+        let _ = if pending::is_pending(home) { host_dir::remove(&staged) } else { Pending::remove_backup(home) };
     })?;
     let record = set_up(home, member, given, &facts, &authority, &staged).await?;
     start::services(home, &record, &services)?;
@@ -202,7 +204,7 @@ async fn set_up(
     record = Record { progress: Progress::Member, administers: true, ..record };
     home.save(&record)?;
     start::write_cluster_file(home, &record)?;
-    office::appoint(home, facts.before.administrators.first().copied()).map(|()| record)
+    admin_keys::appoint(home, facts.before.administrators.first().copied()).map(|()| record)
 }
 
 /// The record of a host that has only its disks. It names no server that has files yet.
@@ -213,7 +215,7 @@ fn reinstalled(home: &Home, given: &Resources, facts: &Facts) -> Result<Record> 
     let offer = Offer::new(given, address::main, Services::of(home).has_systemd())?;
     offer.check_registrar()?;
     Ok(Record {
-        secret: home::new_secret()?,
+        secret: host_dir::new_secret()?,
         cluster: facts.head.cluster.to_string(),
         replicas: facts.before.formed_with.0,
         storage: own_node(home, &offer.disks, facts),

@@ -2,11 +2,12 @@
 
 use super::pending::{self, Pending};
 use crate::caller::{self, PROBE_TIMEOUT};
-use crate::home::{Home, Record};
-use crate::paths::quote;
+use crate::compat::roster_file;
+use crate::local::host_dir::{Home, Record};
+use crate::local::paths::quote;
+use crate::local::services::{Service, Services};
+use crate::local::{admin_keys, servers};
 use crate::protocol::{Standing, digest};
-use crate::services::{Service, Services};
-use crate::{office, roster_file, servers};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use holdfast_args::Sizes;
@@ -145,7 +146,7 @@ pub async fn attempt(home: &Home, facts: &Facts, lock: Option<&File>) -> Result<
 fn next_administrator(home: &Home, facts: &Facts, refused: &Identity) -> Result<()> {
     let all = &facts.before.administrators;
     let later = all.iter().find(|id| Some(**id) > refused.me().caller().credential());
-    office::appoint(home, later.or(all.first()).copied())
+    admin_keys::appoint(home, later.or(all.first()).copied())
 }
 
 async fn write_if_ready(

@@ -4,10 +4,12 @@
 use super::finish;
 use super::pending::Pending;
 use crate::caller::{self, Caller};
-use crate::home::{Home, Record};
+use crate::compat::roster_file;
+use crate::local::host_dir::{Home, Record};
+use crate::local::services::{Service, Services};
+use crate::local::{address, admin_keys, mount_certificate, servers};
+use crate::membership::{application, contact, disks, start};
 use crate::protocol::Standing;
-use crate::services::{Service, Services};
-use crate::{address, application, contact, disks, mount_certificate, office, roster_file, servers, start};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
@@ -136,7 +138,7 @@ pub(super) fn adopt(
         servers::rewrite_storage(home, &config)?;
     }
     if !is_trusted {
-        office::resign(home)?;
+        admin_keys::resign(home)?;
         if let Some((id, issued)) = record.storage.zip(node) {
             layout::write_certificate(&home.server("storage", id), issued)?;
         }

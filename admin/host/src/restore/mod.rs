@@ -3,7 +3,7 @@
 //! ```text
 //! command ──▶ pending ──every storage node answers──▶ the metadata server's data is written ──▶ it starts
 //!               ▲
-//!   host join ──┘ gets certificates from the usher, and starts its storage node
+//!   host join ──┘ gets certificates from the interim registrar, and starts its storage node
 //! ```
 //! Invariants:
 //! * Nothing serves, and no data changes, before every storage node has answered or the operator has left it out. One
@@ -13,12 +13,12 @@
 
 mod begin;
 mod finish;
+mod interim_registrar;
 mod member;
 mod pending;
-mod usher;
 
 pub use begin::run;
 pub use finish::retire_stand_ins;
+pub use interim_registrar::serve;
 pub use member::{is_awaited, take_back};
 pub use pending::{explain, is_pending, stamp};
-pub use usher::serve;

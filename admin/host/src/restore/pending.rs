@@ -2,8 +2,8 @@
 //! host's lock.
 
 use crate::findings::Managed;
-use crate::home::{self, Home};
-use crate::paths::{host_command, quote};
+use crate::local::host_dir::{self, Home};
+use crate::local::paths::{host_command, quote};
 use anyhow::Result;
 use holdfast_client::{ClusterFile, MetadataAddress};
 use holdfast_metadata_server::health::{Code, OR_RESTORE};
@@ -47,24 +47,24 @@ pub struct Pending {
 
 impl Pending {
     pub fn load(home: &Home) -> Result<Option<Self>> {
-        home::read(&home.own(RECORD))
+        host_dir::read(&home.own(RECORD))
     }
 
     /// Durable on return.
     pub fn save(&self, home: &Home) -> Result<()> {
-        home::write(&home.own(RECORD), self)
+        host_dir::write(&home.own(RECORD), self)
     }
 
     /// Removes the record, and then the copy of the backup.
     pub fn remove(home: &Home) -> Result<()> {
-        home::remove(&home.own(RECORD))?;
+        host_dir::remove(&home.own(RECORD))?;
         std::fs::File::open(home.own(""))?.sync_all()?;
         Self::remove_backup(home)
     }
 
     pub fn remove_backup(home: &Home) -> Result<()> {
-        home::remove(&folder(home))?;
-        home::remove(&home.server("restore", 1))
+        host_dir::remove(&folder(home))?;
+        host_dir::remove(&home.server("restore", 1))
     }
 
     /// The id of the server of shard 1.

@@ -1,0 +1,30 @@
+//! The hand-over of the roster from the first host's file to the metadata service, once that has feature level 4.
+
+use crate::caller::{self, Caller};
+use crate::compat::roster_file;
+use crate::local::host_dir::{Home, Record};
+use crate::protocol::digest;
+use anyhow::{Context, Result};
+use holdfast_client::ClusterFile;
+use holdfast_metadata_server::hosts::members;
+use holdfast_wire::hosts::Roster;
+use std::time::Duration;
+
+/// The `replicated` roster with the content of this host's file. The caller holds [`Home::lock_own`].
+pub fn merged(home: &Home, record: &Record, replicated: &Roster) -> Result<Roster> {
+    let mut file = roster_file::read(home)?.context("roster.json has just been removed")?;
+    for host in file.hosts.values_mut() {
+        // A first host that has given up its servers enrols as one that mounts.
+        let only_mounts = host.secret == record.secret && record.storage.is_none();
+        host.secret = if only_mounts { String::new() } else { digest(&host.secret) };
+    }
+    let mut merged = replicated.clone();
+    members::merge(&mut merged, file);
+    Ok(merged)
+}
+
+/// Whether the first host still serves from its file. After a restore it may run, but have none.
+pub async fn is_known_to_first(file: &ClusterFile, record: &Record, timeout: Duration) -> Result<bool> {
+    let first = Caller::new(caller::identity(file)?, [record.registrar.clone()]);
+    Ok(matches!(tokio::time::timeout(timeout, first.poll(record)).await, Ok(Ok(_))))
+}

@@ -1,0 +1,84 @@
+//! Gives root on a voter the means to administer: `ca/` with the signing key, and `admin/` with a certificate.
+//!
+//! Both come from the keys of the host's own metadata server, which root can read anyway. So this needs no quorum, and
+//! no copy goes stale.
+
+use crate::local::host_dir::{self, Home, Record};
+use crate::protocol::REGISTRAR;
+use anyhow::{Context, Result};
+use holdfast_metadata_server::config::Config;
+use holdfast_metadata_server::signing_keys;
+use holdfast_rpc::ca::{Authority, Issued};
+use holdfast_rpc::files::{self, Files, PRIVATE, PUBLIC};
+use holdfast_rpc::{Identity, PeerIdentity};
+use holdfast_setup::layout;
+use holdfast_wire::authority::{Application, Certified, Signing, Trust, Validity};
+use holdfast_wire::credential::CredentialId;
+
+/// The keys of this host's metadata server. A candidate has none.
+pub fn server_keys(home: &Home, record: &Record) -> Option<Signing> {
+    signing_keys(&Config::read(&home.server("metadata", record.metadata?).join("config.toml")).ok()?.data)
+}
+
+/// Copies the current signing key to `ca/`.
+pub fn copy_key(home: &Home, signing: Signing) -> Result<()> {
+    let folder = home.directory().join("ca");
+    let read = |name| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
+    // `ca finish` may be ahead of the server.
+    if Trust::parse_roots(&read("ca.pem")).0 > signing.trust.generation {
+        return Ok(());
+    }
+    layout::create_private(&folder)?;
+    for (name, text, mode) in [("ca.key", signing.key.0, PRIVATE), ("ca.pem", signing.trust.roots(), PUBLIC)] {
+        if read(name) != text {
+            files::replace(&folder.join(name), text.as_bytes(), mode)?;
+        }
+    }
+    Ok(())
+}
+
+/// The certificate in `admin/`, if this host trusts it.
+fn administrator(home: &Home) -> Option<Identity> {
+    let own = Files::within(&home.directory().join("admin"));
+    Identity::load(&own.certificate, &own.key, &home.cluster_file().ok()?.tls.authority).ok()
+}
+
+/// Puts a certificate for this credential into `admin/`. With `None` any will do, and a new one is for `admin-1`.
+pub fn appoint(home: &Home, credential: Option<CredentialId>) -> Result<()> {
+    let who = PeerIdentity::of_credential(credential.unwrap_or(CredentialId::ADMIN));
+    if administrator(home).is_some_and(|held| credential.is_none() || held.me() == who) {
+        return Ok(());
+    }
+    let staged = home.own("admin");
+    layout::write_certificate(&staged, &authority(home)?.issue(who)?)?;
+    host_dir::replace_directory(&staged, &home.directory().join("admin"))
+}
+
+/// Deletes both directories from a host that no longer votes.
+pub fn resign(home: &Home) -> Result<()> {
+    ["admin", "ca"].iter().try_for_each(|name| host_dir::remove(&home.directory().join(name)))
+}
+
+/// What a registrar proves itself with. Hosts check only the name, so it works even if `admin-1` is revoked.
+pub fn registrar_identity(home: &Home) -> Result<Identity> {
+    let signed = || Ok(Issued::identity(&authority(home)?.issue(REGISTRAR)?)?);
+    signed().or_else(|error| administrator(home).filter(|held| held.me() == REGISTRAR).ok_or(error))
+}
+
+/// Signs with the key in `ca/`.
+pub fn certify(home: &Home, who: PeerIdentity, key: &Application, validity: Option<Validity>) -> Result<Certified> {
+    let authority = authority(home)?;
+    Ok(Certified {
+        certificate: authority.sign(who, &key.public_key, validity)?,
+        roots: authority.certificate().into(),
+    })
+}
+
+/// The key in `ca/`, with the authorities that this host trusts now.
+fn authority(home: &Home) -> Result<Authority> {
+    let file = home.cluster_file()?;
+    let key = home.directory().join("ca/ca.key");
+    let remedy = || format!("cannot use {}; put the cluster's current signing key there", key.display());
+    let roots = std::fs::read_to_string(&file.tls.authority).context("cannot read the cluster's ca.pem")?;
+    Authority::open(file.cluster, roots, &std::fs::read_to_string(&key).with_context(remedy)?).with_context(remedy)
+}

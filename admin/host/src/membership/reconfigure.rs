@@ -1,0 +1,57 @@
+//! Puts new addresses into effect: tells the cluster, rewrites the servers' configurations, and restarts them.
+
+use crate::caller::Caller;
+use crate::local::host_dir::{Home, Record};
+use crate::local::servers;
+use crate::local::services::{Service, Services};
+use crate::membership::start;
+use crate::protocol::{Change, Request};
+use anyhow::{Context, Result};
+use holdfast_client::MetadataAddress;
+use holdfast_rpc::Role;
+
+/// Tells the cluster the addresses in the record.
+pub async fn announce(record: &Record, registrar: &Caller, has_former: bool) -> Result<()> {
+    let offer = record.offer.clone().context("this host has no servers")?;
+    let change = Change::Address { metadata: offer.metadata_address, storage: offer.storage_address, has_former };
+    registrar.ask(&Request::Change { secret: record.secret.clone(), change }).await
+}
+
+/// Gives this host's files these metadata servers, and restarts its own servers. The caller holds the host's lock.
+pub fn redirect(home: &Home, record: &mut Record, servers: &[MetadataAddress]) -> Result<()> {
+    record.needs_restart = record.storage.is_some();
+    home.save(record)?;
+    adjust_metadata(home, record, Some(servers), false)?;
+    restart(home, record)
+}
+
+/// Changes the metadata server's configuration, and restarts it. With `servers`, all files get their addresses.
+pub fn adjust_metadata(
+    home: &Home,
+    record: &Record,
+    servers: Option<&[MetadataAddress]>,
+    sets_metrics: bool,
+) -> Result<()> {
+    // `admin metadata remove` may have retired it.
+    let own = record.metadata.and_then(|id| servers::read_metadata(home, id).ok()).zip(record.offer.as_ref());
+    if let Some((mut config, offer)) = own.filter(|_| servers.is_some() || sets_metrics) {
+        servers::point_metadata(&mut config, servers.unwrap_or_default());
+        if sets_metrics {
+            offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
+        }
+        servers::write_config(&home.server("metadata", config.id), &config)?;
+        Services::of(home).restart(Service::Metadata(config.id), &[])?;
+    }
+    servers.map_or(Ok(()), |servers| servers::point_at(home, record, servers))
+}
+
+/// Restarts the storage node if the record asks for that, and starts what does not run.
+pub fn restart(home: &Home, record: &mut Record) -> Result<()> {
+    let services = Services::of(home);
+    if let Some(id) = record.storage.filter(|_| record.needs_restart) {
+        services.restart(Service::Storage(id), &servers::configured_disks(home, record)?)?;
+        record.needs_restart = false;
+        home.save(record)?;
+    }
+    start::services(home, record, &services)
+}

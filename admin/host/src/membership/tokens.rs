@@ -1,0 +1,52 @@
+//! Makes the tokens with which hosts join. One admits any number of hosts until it expires.
+//!
+//! A token is a [`Token`]: a throw-away certificate that no server gives any right, and the registrars' addresses. Every
+//! registrar accepts it while the roster has its id.
+
+use crate::caller::Caller;
+use crate::compat::roster_file;
+use crate::local::admin_keys;
+use crate::local::host_dir::{Home, Record};
+use crate::protocol::{Order, Request, Ticket};
+use anyhow::{Result, ensure};
+use holdfast_config::Span;
+use holdfast_rpc::ca::{self, Applicant};
+use holdfast_rpc::token::Token;
+use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_setup::join::REGISTRAR_TOKEN;
+use holdfast_setup::random;
+use holdfast_wire::authority::TOKEN_LIFETIME_MAX;
+use holdfast_wire::hosts::Permit;
+
+/// Makes a token. Standard output gets only the command, so that a script can pass it on.
+pub async fn print_join_command(home: &Home, record: &Record, is_for_clients: bool, lifetime: Span) -> Result<()> {
+    let token = create(home, record, is_for_clients, lifetime).await?;
+    if is_for_clients {
+        eprintln!("Within {lifetime}, run this as root on each host that only mounts. Keep it secret:");
+        println!("holdfast host join {token} --client");
+    } else {
+        eprintln!(
+            "Within {lifetime}, run this as root on each new host, and add --disk DIR for each disk. Keep it secret:"
+        );
+        println!("holdfast host join {token}");
+    }
+    Ok(())
+}
+
+async fn create(home: &Home, record: &Record, is_for_clients: bool, lifetime: Span) -> Result<String> {
+    let seconds = lifetime.0.as_secs();
+    ensure!((1..=TOKEN_LIFETIME_MAX).contains(&seconds), "--expires {lifetime}: a token lasts between 1 s and 24 h");
+    // No credential has such an id.
+    let id = random::next_u128()? as u64 | 1 << 63;
+    let bearer = Applicant::new()?;
+    let application = bearer.application();
+    let permit = Permit { is_for_clients, until: ca::wall_clock() + seconds };
+    let ticket = if roster_file::change_if_present(home, || roster_file::add_token(home, id, permit))?.is_some() {
+        let certified = admin_keys::certify(home, PeerIdentity { role: Role::Client, id }, &application, None)?;
+        Ticket { registrars: vec![record.own_registrar()], certified }
+    } else {
+        let order = Order::Invite { id, is_for_clients, seconds, application };
+        Caller::of_administrator(home, record)?.ask(&Request::Order { secret: record.secret.clone(), order }).await?
+    };
+    Ok(Token::encode(REGISTRAR_TOKEN, &ticket.registrars.join(","), &bearer.complete(ticket.certified))?)
+}
