@@ -337,6 +337,24 @@ fn pure_crates_ban_clocks_sockets_files_and_threads() {
     report(&offences);
 }
 
+/// They are a module of a crate that does I/O, so no `clippy.toml` can keep them pure.
+#[test]
+fn the_rules_for_hosts_use_only_pure_code() {
+    let mut rules = rust_files();
+    rules.retain(|(name, _)| name.starts_with("admin/host/src/rules/"));
+    assert!(!rules.is_empty(), "the rules are found");
+    let pure = ["super::", "holdfast_types::", "holdfast_wire::", "std::collections::"];
+    let mut offences = Vec::new();
+    for (name, text) in rules {
+        for path in text.lines().filter_map(|line| line.trim_start().strip_prefix("use ")) {
+            if !pure.iter().any(|start| path.starts_with(start)) {
+                offences.push(format!("{name}: take what it needs as an argument, and drop `use {path}`"));
+            }
+        }
+    }
+    report(&offences);
+}
+
 #[test]
 fn each_file_has_a_module_header() {
     // A `tests.rs` is described by the module that it belongs to.

@@ -3,13 +3,14 @@
 use crate::local::host_dir::{Home, Record};
 use crate::local::settings::{self, with_machine};
 use crate::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
+use crate::rules::View;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_metadata_server::hosts::{View, machine_of};
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, Transport};
 use holdfast_setup::layout;
 use holdfast_types::ShardId;
+use holdfast_wire::hosts::machine_of;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::metadata::{self, Response};
 use serde::de::DeserializeOwned;

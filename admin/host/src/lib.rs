@@ -41,6 +41,7 @@ mod membership;
 mod protocol;
 mod registrar;
 mod restore;
+mod rules;
 
 pub use compat::shared_credential::before_mount;
 pub use findings::{Habit, Managed, explain};

@@ -36,7 +36,6 @@ pub mod fsck;
 mod handover;
 pub mod health;
 mod history;
-pub mod hosts;
 pub mod inspect;
 pub mod invariants;
 mod lead_claims;

@@ -40,6 +40,6 @@ mod timings;
 pub use authority::{SEED, signing_keys};
 pub use holdfast_journal::private::create_files_private;
 pub use holdfast_metadata_core::authority::obstacles;
-pub use holdfast_metadata_core::{health, hosts};
+pub use holdfast_metadata_core::health;
 pub use mandate::Mandate;
 pub use run::{Error, Listening, run};

@@ -4,9 +4,9 @@ use crate::caller::{self, Caller};
 use crate::compat::roster_file;
 use crate::local::host_dir::{Home, Record};
 use crate::protocol::digest;
+use crate::rules::members;
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
-use holdfast_metadata_server::hosts::members;
 use holdfast_wire::hosts::Roster;
 use std::time::Duration;
 

@@ -7,9 +7,8 @@
 use crate::local::host_dir::{self, Home};
 use crate::protocol::Failure;
 use anyhow::Result;
-use holdfast_metadata_server::hosts::ABSENT_AFTER;
 use holdfast_rpc::ca;
-use holdfast_wire::hosts::{Permit, Reading, Roster};
+use holdfast_wire::hosts::{ABSENT_AFTER, Permit, Reading, Roster};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;

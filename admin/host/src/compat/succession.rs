@@ -10,9 +10,9 @@ use crate::compat::roster_file;
 use crate::local::host_dir::{Home, Record};
 use crate::local::settings;
 use crate::protocol::{Failure, Request};
+use crate::rules::{Node, View, members, voters};
 use anyhow::{Context, Error, Result, bail, ensure};
 use holdfast_client::MetadataAddress;
-use holdfast_metadata_server::hosts::{Node, View, members, seats};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::hosts::{Host, Roster, Stage};
 use holdfast_wire::level::Feature;
@@ -44,7 +44,7 @@ pub async fn inherit(home: &Home, record: &Record, word: &str, confirm: impl Fn(
         roster.hosts.insert(id, Host { stage: Stage::Left, has_voted: true, ..Host::default() });
     } else {
         members::presume(&mut roster, id, &view).map_err(Error::msg)?;
-        ensure!(!seats::has_last_vote(&roster, id, &view), "host {id} has the only metadata server of its shard");
+        ensure!(!voters::has_last_vote(&roster, id, &view), "host {id} has the only metadata server of its shard");
         members::remove(&mut roster, id, Stage::Lost, &view);
     }
     roster.last_shard.0 = view.shards.ids().into_iter().max().unwrap_or(roster.last_shard.0);

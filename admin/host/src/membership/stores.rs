@@ -8,13 +8,14 @@ use crate::caller;
 use crate::local::host_dir::{self, Home, Record};
 use crate::local::paths::{host_command, quote};
 use crate::local::servers;
+use crate::rules::Node;
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
-use holdfast_metadata_server::hosts::{Node, machine_of};
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config::{Config, DiskConfig};
 use holdfast_types::MemberId;
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::hosts::machine_of;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -5,9 +5,9 @@
 
 use crate::protocol::{Applying, Enrolment, Failure, Grant, Joining, Returning, Welcome, check_addresses};
 use crate::registrar::registry::{Registry, UNLISTED};
+use crate::rules::{members, tokens, voters};
 use anyhow::{Context, Error, Result, ensure};
 use holdfast_client::MetadataAddress;
-use holdfast_metadata_server::hosts::{members, seats, tokens};
 use holdfast_rpc::{PeerIdentity, Role, ca};
 use holdfast_setup::layout;
 use holdfast_types::NodeId;
@@ -64,7 +64,7 @@ pub async fn readmit(registry: &mut Registry<'_>, from: PeerIdentity, returning:
     let mut roster = registry.roster.clone();
     roster.hosts.insert(id, Host { stage: Stage::Member, ..host.clone() });
     if returning.has_lost_vote {
-        seats::dismiss(&mut roster, id, &registry.view);
+        voters::dismiss(&mut roster, id, &registry.view);
     }
     registry.view.present.insert(id);
     registry.commit(roster).await?;
@@ -139,7 +139,7 @@ pub async fn enrol(registry: &mut Registry<'_>, from: PeerIdentity, enrolment: E
 
 /// The files of a host's candidate.
 pub async fn seat(registry: &Registry<'_>, host: u64, application: Application) -> Result<Grant> {
-    let candidates = || seats::candidates(&registry.roster, &registry.view);
+    let candidates = || voters::candidates(&registry.roster, &registry.view);
     // A server that has voted must not start again without its log.
     let own = candidates().find(|(of, _)| *of == host);
     let (_, new) = own.context("the cluster needs no new metadata server on this host")?;

@@ -5,9 +5,9 @@ use crate::local::admin_keys;
 use crate::protocol::{Change, Described, Failure, Order, REGISTRAR, Request, Standing, Ticket, check_addresses};
 use crate::registrar::admission;
 use crate::registrar::registry::Registry;
+use crate::rules::{members, tokens, voters};
 use anyhow::{Error, Result, bail, ensure};
 use holdfast_client::RequestError;
-use holdfast_metadata_server::hosts::{members, seats, tokens};
 use holdfast_rpc::{PeerIdentity, Role, ca};
 use holdfast_types::{NodeId, ShardId};
 use holdfast_wire::admin::StoragePlace;
@@ -128,12 +128,12 @@ fn standing(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<Standin
         stage: if votes && host.stage == Stage::Left { Stage::Leaving } else { host.stage },
         seat: host.seat,
         servers: view.addresses.keys().copied().collect(),
-        waits_for: seats::waits_for(roster, id, view),
+        waits_for: voters::waits_for(roster, id, view),
         is_replicated: registry.is_replicated(),
         address: if host.has_servers() { &host.storage_address } else { &host.profile.address }.clone(),
         votes,
         is_up: view.nodes.get(&id).is_some_and(|node| node.is_alive),
-        has_heir: seats::hosts_missing(roster, view) == 0,
+        has_heir: voters::hosts_missing(roster, view) == 0,
         credential: host.credential,
         admin: host.admin.filter(|id| !view.revoked.contains(id)),
         is_revoked: is_revoked(registry, host),
@@ -236,7 +236,7 @@ async fn depart(registry: &mut Registry<'_>, id: u64, is_lost: bool) -> Result<(
         return Ok(());
     }
     ensure!(
-        !seats::has_last_vote(&registry.roster, id, &registry.view),
+        !voters::has_last_vote(&registry.roster, id, &registry.view),
         "host {id} has the only metadata server of its shard. Nothing was changed; let hosts join until each shard has three"
     );
     let mut stage = Stage::Leaving;
@@ -270,7 +270,7 @@ async fn set_shards(registry: &mut Registry<'_>, last: ShardId) -> Result<usize>
         registry.status().await?.level.require(Feature::Shards)?;
     }
     let mut roster = registry.roster.clone();
-    seats::set_last_shard(&mut roster, last, &registry.view).map_err(Error::msg)?;
+    voters::set_last_shard(&mut roster, last, &registry.view).map_err(Error::msg)?;
     registry.commit(roster).await?;
-    Ok(seats::hosts_missing(&registry.roster, &registry.view))
+    Ok(voters::hosts_missing(&registry.roster, &registry.view))
 }

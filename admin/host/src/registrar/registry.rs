@@ -10,16 +10,16 @@ use crate::compat::{handover, succession};
 use crate::local::admin_keys;
 use crate::local::host_dir::{self, Home, Record};
 use crate::protocol::{Failure, digest};
+use crate::rules::{View, members, voters};
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::Code;
-use holdfast_metadata_server::hosts::{ABSENT_AFTER, View, members, seats};
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::layout;
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::authority::{Application, Certified, LIFETIME_DEFAULT, Validity};
 use holdfast_wire::health::{Finding, Health, Severity};
-use holdfast_wire::hosts::{Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster};
+use holdfast_wire::hosts::{ABSENT_AFTER, Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::upgrade::ClusterStatusV2;
@@ -239,7 +239,7 @@ impl<'a> Registry<'a> {
 
     /// Stores a changed roster, with the seats that follow from it. Durable on return.
     pub async fn commit(&mut self, mut roster: Roster) -> Result<()> {
-        seats::review(&mut roster, &self.view);
+        voters::review(&mut roster, &self.view);
         if roster == self.roster {
             return Ok(());
         }

@@ -11,11 +11,11 @@ use crate::protocol::{Failure, KIND, Request};
 use crate::registrar::handler::Desk;
 use crate::registrar::registry::Registry;
 use crate::restore;
+use crate::rules::voters::{self, Step};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use holdfast_args::terminal::error::format_chain;
 use holdfast_client::RequestError;
-use holdfast_metadata_server::hosts::seats::{self, Step};
 use holdfast_rpc::{
     Handler, Identity, Incoming, Peer, PeerIdentity, PeerOptions, Refusal, Responder, Role, Server, ServerOptions,
     Transport,
@@ -171,7 +171,7 @@ impl Registrar<'_> {
         // The probes take time, in which another registrar may have changed the roster.
         registry.hear(None).await?;
         let mut refused = Vec::new();
-        for step in seats::steps(&registry.roster, &registry.view) {
+        for step in voters::steps(&registry.roster, &registry.view) {
             match registry.request(request_for(step.clone())).await {
                 Ok(_) => {
                     tracing::info!(?step, "the registrar has changed the cluster");
@@ -180,7 +180,7 @@ impl Registrar<'_> {
                 Err(error) => refused.push(format!("{step:?}: {error}")),
             }
         }
-        let lacking = registry.roster.hosts.iter().find(|(_, host)| seats::lacks_admin(host, &registry.view));
+        let lacking = registry.roster.hosts.iter().find(|(_, host)| voters::lacks_admin(host, &registry.view));
         if let Some((&id, _)) = lacking {
             registry.issue(id, Purpose::Administer).await?;
         }
@@ -227,7 +227,7 @@ fn request_for(step: Step) -> metadata::Request {
 
 async fn probe_candidates(registry: &mut Registry<'_>) -> Result<()> {
     let mut probes = JoinSet::new();
-    for (_, new) in seats::candidates(&registry.roster, &registry.view) {
+    for (_, new) in voters::candidates(&registry.roster, &registry.view) {
         // A candidate has no log, so it knows only the built-in administrator.
         let identity = admin_keys::registrar_identity(registry.home)?;
         probes.spawn(async move { (new.server.0, is_ready(identity, new.server.0, &new.address).await) });

@@ -9,9 +9,17 @@ use crate::shards::HeldShard;
 use holdfast_types::{DiskId, LogIndex, NodeId, ServerId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The number of voters that a shard grows to.
 pub const VOTERS: usize = 3;
+/// A host that has not called for this long gets no seat. Longer than most reboots.
+pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
+
+/// The name or address in `HOST:PORT`.
+pub fn machine_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(name, _)| name)
+}
 
 /// Where a host stands in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]

@@ -6,11 +6,10 @@
 use super::code::Code;
 use super::observation::{Observation, server_subject, some_of};
 use super::servers::shard_subject;
-use crate::hosts::machine_of;
 use holdfast_types::{MemberId, NodeId, ShardId, escape};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, ServerRecord, StorageStatus};
 use holdfast_wire::health::{CLUSTER, Finding};
-use holdfast_wire::hosts::{HostStatus, Stage, VOTERS};
+use holdfast_wire::hosts::{HostStatus, Stage, VOTERS, machine_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

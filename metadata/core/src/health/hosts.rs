@@ -8,7 +8,7 @@ use super::servers::shard_subject;
 use holdfast_types::{NodeId, ServerId, ShardId, escape, readable};
 use holdfast_wire::admin::{ServerPlace, ServerRecord};
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
-use holdfast_wire::hosts::{HostList, HostStatus, Stage, VOTERS};
+use holdfast_wire::hosts::{ABSENT_AFTER, HostList, HostStatus, Stage, VOTERS};
 use holdfast_wire::shards::ShardList;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,7 +110,7 @@ fn obstacle(one: &HostStatus) -> Option<String> {
         return Some(format!("{} does not answer at {} (UDP)", named(one), one.host.metadata_address));
     }
     let silence = readable::seconds(one.silent_seconds);
-    (one.silent_seconds >= crate::hosts::ABSENT_AFTER.as_secs())
+    (one.silent_seconds >= ABSENT_AFTER.as_secs())
         .then(|| format!("{} has not reached a voter's host service (TCP, by default 4300) for {silence}", named(one)))
 }
 

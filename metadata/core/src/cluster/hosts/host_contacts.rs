@@ -5,10 +5,9 @@
 
 use crate::api::ticks;
 use crate::cluster::Cluster;
-use crate::hosts::ABSENT_AFTER;
 use holdfast_types::{ServerId, SessionId};
 use holdfast_wire::credential::CredentialId;
-use holdfast_wire::hosts::{Host, HostList, HostStatus, Reading, Roster, Stage};
+use holdfast_wire::hosts::{ABSENT_AFTER, Host, HostList, HostStatus, Reading, Roster, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Applies the changes of the roster. [`crate::hosts`] decides them.
+//! Stores the roster, and applies its changes. The registrars decide them, with the rules in `admin/host/src/rules`.
 //!
 //! Invariants:
 //! * A change applies only to the version that it was decided on, so registrars on several voters never give one id twice.

@@ -7,10 +7,10 @@
 //! * A host that moves gets a new metadata server, unless it has the only one, or the others were given its address.
 
 use super::view::{Node, View};
-use super::{machine_of, seats};
+use super::voters;
 use holdfast_types::DiskId;
 use holdfast_wire::admin::StoragePlace;
-use holdfast_wire::hosts::{Host, Roster, Stage};
+use holdfast_wire::hosts::{Host, Roster, Stage, machine_of};
 use holdfast_wire::shards::HeldShard;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -137,7 +137,7 @@ pub fn admit(roster: &mut Roster, new: Host, found: &Found, view: &View) -> Resu
     if roster.hosts.values().filter(|host| host.has_servers()).count() >= HOSTS_MAX {
         return Err(format!("{HOSTS_MAX} hosts have joined, which is the limit; use `holdfast admin storage add`"));
     }
-    let id = seats::unused_id(roster, view);
+    let id = voters::unused_id(roster, view);
     forget_secret(roster, &new.secret);
     roster.hosts.insert(id, new);
     Ok(id)
@@ -155,7 +155,7 @@ pub fn lacking_disks(id: u64, found: &Found, view: &View) -> BTreeSet<DiskId> {
 
 /// Takes a host's vote and credentials, because another machine has joined in its place.
 fn displace(roster: &mut Roster, id: u64, view: &View) -> Result<(), String> {
-    if seats::has_last_vote(roster, id, view) {
+    if voters::has_last_vote(roster, id, view) {
         return Err(format!("host {id} has the only metadata server of its shard; let more hosts join first"));
     }
     remove(roster, id, Stage::Lost, view);
@@ -221,10 +221,10 @@ pub fn relocate(roster: &mut Roster, id: u64, metadata: &str, storage: &str, vie
     let host = roster.hosts.get(&id).filter(|host| host.has_servers()).ok_or("this host has no servers")?;
     let is_only_server = host.seat.is_some_and(|seat| view.addresses.keys().eq([&seat]));
     if host.metadata_address != metadata && !is_only_server && !is_expected(host, metadata, view) {
-        if seats::has_last_vote(roster, id, view) {
+        if voters::has_last_vote(roster, id, view) {
             return Err("this host has the only metadata server of its shard; let more hosts join first".into());
         }
-        seats::dismiss(roster, id, view);
+        voters::dismiss(roster, id, view);
     }
     let host = roster.hosts.get_mut(&id).expect("it was just found");
     host.metadata_address = metadata.into();
@@ -290,7 +290,7 @@ pub fn merge(roster: &mut Roster, file: Roster) {
 /// vote at once, because that vote helps no majority.
 pub fn remove(roster: &mut Roster, id: u64, stage: Stage, view: &View) {
     if view.nodes.get(&id).is_some_and(|node| !node.is_alive) {
-        seats::dismiss(roster, id, view);
+        voters::dismiss(roster, id, view);
     }
     if let Some(host) = roster.hosts.get_mut(&id) {
         host.stage = stage;

@@ -8,10 +8,6 @@ use holdfast_wire::hosts::Roster;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::shards::ShardList;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-/// A host that has not called for this long gets no seat. Longer than most reboots.
-pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
 
 /// A storage node as the cluster knows it.
 #[derive(Clone, Debug)]

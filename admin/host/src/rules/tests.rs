@@ -1,7 +1,7 @@
 //! The roster's decisions, against a cluster that carries out each step at once.
 
 use super::members::Found;
-use super::seats::{self, Step};
+use super::voters::{self, Step};
 use super::{Node, View, members, tokens};
 use holdfast_types::{DiskId, ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
@@ -76,8 +76,8 @@ impl World {
     }
 
     fn settle(&mut self) {
-        seats::review(&mut self.roster, &self.view);
-        while let Some(step) = seats::steps(&self.roster, &self.view).pop() {
+        voters::review(&mut self.roster, &self.view);
+        while let Some(step) = voters::steps(&self.roster, &self.view).pop() {
             match step {
                 Step::AddServer { ref new, replaces } => {
                     self.arrive(new);
@@ -88,7 +88,7 @@ impl World {
                 Step::RemoveNode { id } => self.node(id).place = StoragePlace::Gone,
             }
             self.steps.push(step);
-            seats::review(&mut self.roster, &self.view);
+            voters::review(&mut self.roster, &self.view);
         }
     }
 
@@ -107,9 +107,9 @@ impl World {
     }
 
     fn set_shards(&mut self, count: u32) -> Result<usize, String> {
-        seats::set_last_shard(&mut self.roster, ShardId(count), &self.view)?;
+        voters::set_last_shard(&mut self.roster, ShardId(count), &self.view)?;
         self.settle();
-        Ok(seats::hosts_missing(&self.roster, &self.view))
+        Ok(voters::hosts_missing(&self.roster, &self.view))
     }
 
     fn servers(&self, shard: u32) -> Vec<u64> {
@@ -196,7 +196,7 @@ fn a_leaving_voter_waits_for_its_heir_and_is_replaced_in_one_step() {
     world.steps.clear();
     world.leave(2);
     assert_eq!((world.host(2), world.steps.len()), ((Stage::Leaving, Some(2)), 0));
-    assert!(seats::waits_for(&world.roster, 2, &world.view).contains("d:4100"));
+    assert!(voters::waits_for(&world.roster, 2, &world.view).contains("d:4100"));
     world.start(4);
     assert_eq!(world.steps, [add(4, "d", Some(2))]);
     assert_eq!(world.host(2), (Stage::Left, None));
@@ -216,12 +216,12 @@ fn a_cancelled_drain_keeps_the_host() {
 #[test]
 fn the_last_voter_cannot_leave_and_a_formed_cluster_is_never_unused() {
     let mut world = World::with(&[]);
-    assert!(seats::has_last_vote(&world.roster, 1, &world.view) && members::is_unused(&world.roster,));
+    assert!(voters::has_last_vote(&world.roster, 1, &world.view) && members::is_unused(&world.roster,));
     world.view.is_formed = true;
     world.settle();
     assert!(!members::is_unused(&world.roster,));
     let grown = World::with(&["b", "c"]);
-    assert!(!seats::has_last_vote(&grown.roster, 1, &grown.view));
+    assert!(!voters::has_last_vote(&grown.roster, 1, &grown.view));
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn a_shard_begins_once_three_spare_hosts_run_its_servers_and_replaces_its_own_vo
     assert_eq!(world.steps, [Step::AddServer { new: server(2, 7, "g"), replaces: Some(5) }]);
     [4, 6].into_iter().for_each(|id| world.leave(id));
     assert!(
-        seats::has_last_vote(&world.roster, 7, &world.view) && !seats::has_last_vote(&world.roster, 1, &world.view)
+        voters::has_last_vote(&world.roster, 7, &world.view) && !voters::has_last_vote(&world.roster, 1, &world.view)
     );
 }
 
@@ -360,7 +360,10 @@ fn voters_that_were_told_of_each_others_addresses_keep_their_servers() {
     members::relocate(&mut world.roster, 2, "y:4100", "y:4200", &world.view).expect("moved");
     let mut unfinalized = world.view.clone();
     unfinalized.note_moves(&world.roster, false);
-    assert_eq!((unfinalized.addresses[&2].as_str(), seats::steps(&world.roster, &unfinalized)), ("y:4100", Vec::new()));
+    assert_eq!(
+        (unfinalized.addresses[&2].as_str(), voters::steps(&world.roster, &unfinalized)),
+        ("y:4100", Vec::new())
+    );
     world.view.note_moves(&world.roster, true);
     world.settle();
     assert_eq!(world.steps, [Step::MoveServer { id: 2, address: "y:4100".into() }]);
@@ -410,7 +413,7 @@ fn a_removed_host_does_not_become_a_member_by_running_again() {
     world.node(2).is_alive = false;
     members::remove(&mut world.roster, 2, Stage::Lost, &world.view);
     world.node(2).is_alive = true;
-    seats::review(&mut world.roster, &world.view);
+    voters::review(&mut world.roster, &world.view);
     assert_eq!(world.host(2), (Stage::Lost, None));
     assert!(world.roster.hosts[&2].has_voted);
 }

@@ -11,12 +11,11 @@
 //! * A leaving host hands its vote to another in one step, if another can take it.
 //! * A candidate that is prepared to found the shard joins it only as its first server, because it begins a log.
 
-use super::machine_of;
 use super::view::View;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
-use holdfast_wire::hosts::{Host, Roster, Stage, VOTERS};
+use holdfast_wire::hosts::{Host, Roster, Stage, VOTERS, machine_of};
 use holdfast_wire::shards::{HeldShard, NewServer};
 use std::collections::BTreeSet;
 
