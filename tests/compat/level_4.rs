@@ -26,7 +26,7 @@ fn host(stage: Stage) -> Host {
         metadata_address: "a:1".into(),
         storage_address: "a:2".into(),
         stage,
-        seat: Some(2),
+        metadata_id: Some(2),
         shard: HeldShard(ShardId(3)),
         founds: false,
         profile,
@@ -41,7 +41,7 @@ fn host(stage: Stage) -> Host {
 fn roster() -> Roster {
     Roster {
         hosts: (7..).zip([Stage::Member, Stage::Lost, Stage::Leaving, Stage::Left].map(host)).collect(),
-        seats: [11].into(),
+        metadata_ids: [11].into(),
         has_formed: true,
         last_shard: HeldShard(ShardId(12)),
         dismissed: [13].into(),

@@ -225,7 +225,7 @@ fn a_cluster_grows_and_shrinks_with_one_command_on_each_host() -> Result<()> {
     std::thread::scope(|scope| {
         let second = &mut second;
         let leaving = scope.spawn(move || second.must(&["leave"]));
-        until("a seat", LIMIT, || Ok(std::fs::metadata(spare.directory.join("metadata-4/config.toml"))?))?;
+        until("a metadata server", LIMIT, || Ok(std::fs::metadata(spare.directory.join("metadata-4/config.toml"))?))?;
         spare.start(&spare.join(&token)?)?;
         leaving.join().expect("no panic")
     })?;
@@ -553,7 +553,7 @@ fn interrupt(host: &Host) -> Result<()> {
 }
 
 /// Starts what a host's directory calls for, as systemd would.
-fn start_seats(host: &mut Host) -> Result<()> {
+fn start_metadata_servers(host: &mut Host) -> Result<()> {
     for name in host.files()?.iter().filter(|name| name.starts_with("metadata-")) {
         let config = host.directory.join(name).join("config.toml");
         if config.exists() {
@@ -573,7 +573,7 @@ fn lose_metadata(host: &Host) -> Result<()> {
 /// Waits until the hosts run three voters again, and the first has this in its status.
 fn regrow(hosts: &mut [&mut Host], text: &str) -> Result<()> {
     until("three voters", LIMIT, || {
-        hosts.iter_mut().try_for_each(|host| start_seats(host))?;
+        hosts.iter_mut().try_for_each(|host| start_metadata_servers(host))?;
         let said = hosts[0].admin(&["status"])?.stdout;
         ensure!(said.contains(text) && hosts[0].voters()?.len() == 3, "{said}");
         Ok(())

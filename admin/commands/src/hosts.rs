@@ -79,16 +79,16 @@ impl<'a> HostReport<'a> {
             (Stage::Member, Some(node)) if node.alive => "up",
             (Stage::Member, Some(_)) => "down",
         };
-        let server = status.metadata.iter().find(|server| Some(server.id.0) == host.seat);
+        let server = status.metadata.iter().find(|server| Some(server.id.0) == host.metadata_id);
         let vote = match server.map(|server| server.place) {
             Some(ServerPlace::Voter) => "voter",
             Some(ServerPlace::Joining { .. }) => "joining",
             Some(ServerPlace::Leaving) => "leaving",
-            None if host.seat.is_some() => "candidate",
+            None if host.metadata_id.is_some() => "candidate",
             Some(ServerPlace::Gone) | None => "none",
         };
         let first_port = host.profile.metrics_port.filter(|_| host.has_servers());
-        let ports = [host.seat.and(first_port), first_port.and_then(|port| port.checked_add(1))];
+        let ports = [host.metadata_id.and(first_port), first_port.and_then(|port| port.checked_add(1))];
         Self {
             id: one.id,
             name: one.name(),
@@ -96,8 +96,8 @@ impl<'a> HostReport<'a> {
             state,
             disks: &host.profile.disks,
             storage: host.has_servers().then_some(one.id),
-            metadata: host.seat,
-            shard: host.seat.map(|_| host.shard.0.0),
+            metadata: host.metadata_id,
+            shard: host.metadata_id.map(|_| host.shard.0.0),
             vote,
             version: Some(host.profile.version.as_str()).filter(|version| !version.is_empty()),
             last_contact_seconds: one.is_heard.then_some(one.silent_seconds),

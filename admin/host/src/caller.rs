@@ -1,8 +1,8 @@
 //! A host's calls to the cluster, mostly to the registrars. Every voter has one, and any that answers will do.
 
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::settings::{self, with_machine};
-use crate::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
+use crate::protocol::{Failure, HostStatus, KIND, REGISTRAR, Request};
 use crate::rules::View;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -85,19 +85,20 @@ impl Caller {
     }
 
     /// Connects with the certificate of a host that has joined.
-    pub fn of_member(home: &Home, record: &Record) -> Result<Self> {
-        Self::with_file(&home.cluster_file()?, record)
+    pub fn of_member(host_dir: &HostDir, record: &Record) -> Result<Self> {
+        Self::with_file(&host_dir.cluster_file()?, record)
     }
 
     /// Connects with the administrator's certificate, if this host has one.
-    pub fn of_administrator(home: &Home, record: &Record) -> Result<Self> {
-        let mut file = home.cluster_file()?;
+    pub fn of_administrator(host_dir: &HostDir, record: &Record) -> Result<Self> {
+        let mut file = host_dir.cluster_file()?;
         layout::prefer_admin_certificate(&mut file);
         Self::with_file(&file, record)
     }
 
     fn with_file(file: &ClusterFile, record: &Record) -> Result<Self> {
-        let own = record.offer.iter().filter(|_| record.administers).map(|offer| offer.registrar_address.clone());
+        let own =
+            record.settings.iter().filter(|_| record.administers).map(|settings| settings.registrar_address.clone());
         let voters = settings::registrars_beside(&file.metadata);
         // The voters may not have moved with this host after all.
         let former = |at: &String| Some(with_machine(at, record.former_addresses.get(machine_of(at))?));
@@ -110,7 +111,7 @@ impl Caller {
         Self { identity, addresses: self.addresses.clone() }
     }
 
-    pub async fn poll(&self, record: &Record) -> Result<Standing> {
+    pub async fn poll(&self, record: &Record) -> Result<HostStatus> {
         self.ask(&Request::Poll { secret: record.secret.clone(), profile: None }).await
     }
 
@@ -206,8 +207,8 @@ pub fn is_unknown(error: &anyhow::Error) -> bool {
 }
 
 /// The servers and shards according to a leader. `None` unless one answers soon.
-pub async fn leaders_view(home: &Home) -> Option<View> {
-    let cluster = Cluster::connect(&home.cluster_file().ok()?).ok()?;
+pub async fn leaders_view(host_dir: &HostDir) -> Option<View> {
+    let cluster = Cluster::connect(&host_dir.cluster_file().ok()?).ok()?;
     let answer = cluster.request(ShardId::CLUSTER, metadata::Request::StatusV2, LEADER_TIMEOUT).await;
     let Ok(Response::StatusV2(status)) = answer else { return None };
     let mut view = View { shards: status.extensions.get().ok()?.unwrap_or_default(), ..View::of(&status.status) };

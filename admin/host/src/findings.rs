@@ -1,7 +1,7 @@
 //! What this host adds to the findings of `admin status`: what a cluster that `holdfast host` set up still lacks, which
 //! the leader does not count, and how servers are run here.
 
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::services::{Service, Services};
 use crate::membership::contact;
 use crate::membership::growth::{Growth, INVITE};
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 fn record_in(directory: &Path) -> Option<Record> {
-    Home::new(directory).ok()?.record().ok()?
+    HostDir::new(directory).ok()?.record().ok()?
 }
 
 /// A host that `holdfast host` has set up.
@@ -38,8 +38,8 @@ impl Managed {
     pub fn at(directory: &Path) -> Option<Self> {
         let record = record_in(directory)?;
         let mut added_by_hand = layout::ids(directory).unwrap_or_default();
-        added_by_hand.retain(|id| record.storage != Some(*id) && !record.seats.contains(id));
-        let has_address = contact::has_address(&Home::new(directory).ok()?, &record);
+        added_by_hand.retain(|id| record.storage != Some(*id) && !record.metadata_ids.contains(id));
+        let has_address = contact::has_address(&HostDir::new(directory).ok()?, &record);
         Some(Self { directory: directory.into(), own_node: record.storage, added_by_hand, has_address })
     }
 }
@@ -53,7 +53,7 @@ pub struct Habit {
 impl Habit {
     /// Looks at the host that has this directory.
     pub fn of(directory: &Path) -> Self {
-        let has_units = Home::new(directory).is_ok_and(|home| Services::of(&home).has_systemd());
+        let has_units = HostDir::new(directory).is_ok_and(|host_dir| Services::of(&host_dir).has_systemd());
         Self { directory: directory.into(), has_units }
     }
 

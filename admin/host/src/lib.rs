@@ -3,7 +3,7 @@
 //! ```text
 //! every voter                                    any host
 //!   registrar ◀──────── token, public keys ──────── join ──▶ certificates, services
-//!      │      ◀──────── "have I a seat?" ────────── agent ──▶ starts or stops a metadata server
+//!      │      ◀──────── "what should I run?" ────── agent ──▶ starts or stops a metadata server
 //!      └──▶ as administrator: changes the roster in shard 0, adds voters, drains and removes servers
 //! ```
 //!
@@ -52,7 +52,7 @@ use anyhow::Result;
 use commands::{create, join, leave, remove, shards, token, update};
 use holdfast_args::{HostArguments, HostCommand};
 use holdfast_wire::hosts::Host;
-use local::host_dir::Home;
+use local::host_dir::HostDir;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -65,20 +65,22 @@ pub async fn run(
 ) -> Result<ExitCode> {
     // The servers' user must be able to enter the new directories. Those with keys get a mode of their own.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    let home = Home::new(&arguments.directory)?;
+    let host_dir = HostDir::new(&arguments.directory)?;
 
     match arguments.command {
-        HostCommand::Create(new) => create::run(&home, &new).await,
-        HostCommand::Join(join) => join::run(&home, join).await,
-        HostCommand::Token(token) => token::run(&home, &token).await,
-        HostCommand::Update(update) => update::run(&home, &update).await,
-        HostCommand::Leave { yes, force } => leave::this_host(&home, force, &|text| confirm(yes, text)).await,
-        HostCommand::Remove(removal) => remove::run(&home, &removal, &|text| confirm(removal.yes, text), rotate).await,
-        HostCommand::Shards { count } => shards::run(&home, count).await,
+        HostCommand::Create(new) => create::run(&host_dir, &new).await,
+        HostCommand::Join(join) => join::run(&host_dir, join).await,
+        HostCommand::Token(token) => token::run(&host_dir, &token).await,
+        HostCommand::Update(update) => update::run(&host_dir, &update).await,
+        HostCommand::Leave { yes, force } => leave::this_host(&host_dir, force, &|text| confirm(yes, text)).await,
+        HostCommand::Remove(removal) => {
+            remove::run(&host_dir, &removal, &|text| confirm(removal.yes, text), rotate).await
+        }
+        HostCommand::Shards { count } => shards::run(&host_dir, count).await,
         HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
         HostCommand::Restore(_) => unreachable!("`restore` takes other callbacks"),
         HostCommand::MendUnits => compat::old_drop_ins::mend(),
-        HostCommand::Serve => agent::run(&home).await,
+        HostCommand::Serve => agent::run(&host_dir).await,
     }?;
     Ok(ExitCode::SUCCESS)
 }

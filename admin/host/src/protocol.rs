@@ -1,6 +1,7 @@
 //! The registrar's messages: JSON over mutual TLS, with the cluster's certificates.
 //!
 //! The registrar proves itself with the administrator's certificate. Fields may only be added, with a default.
+//! The names in the JSON are those that the releases use, so some differ from the names here.
 
 use anyhow::{Context, Result, ensure};
 use holdfast_rpc::{PeerIdentity, Role, ca};
@@ -19,19 +20,20 @@ pub const REGISTRAR: PeerIdentity = PeerIdentity { role: Role::Admin, id: 1 };
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
-    /// The bearer of a token asks for a certificate for mounts, and maybe for a storage node. Answer: [`Welcome`].
+    /// The bearer of a token asks for a certificate for mounts, and maybe for a storage node. Answer: [`JoinResponse`].
     Join(Joining),
-    /// Answer: [`Standing`].
+    /// Answer: [`HostStatus`].
     Poll { secret: String, profile: Option<Profile> },
-    /// A host asks for the files of the metadata server that its standing names. Answer: [`Grant`].
-    Seat { secret: String, application: Application },
+    /// A host asks for the files of the metadata server that its status names. Answer: [`Grant`].
+    #[serde(rename = "seat")]
+    MetadataServer { secret: String, application: Application },
     /// A host begins to leave. One that `is_lost` may wait for its replacement. Answer: `()`.
     Leave { secret: String, is_lost: bool },
     /// A voter sets the highest shard that the hosts run. Answer: how many more hosts that needs.
     Shards { secret: String, last: ShardId },
 
     // ---- release 0.4.0 ----
-    /// A listed host shows a token, and gets new certificates. Answer: [`Welcome`].
+    /// A listed host shows a token, and gets new certificates. Answer: [`JoinResponse`].
     Return(Returning),
     /// An unlisted host calls with its storage node's certificate, or else with that for mounts. Answer: `()`.
     Enrol(Enrolment),
@@ -40,7 +42,12 @@ pub enum Request {
     /// A host changes its entry. Answer: `()`.
     Change { secret: String, change: Change },
     /// A voter administers.
-    Order { secret: String, order: Order },
+    #[serde(rename = "order")]
+    Admin {
+        secret: String,
+        #[serde(rename = "order")]
+        command: AdminCommand,
+    },
 }
 
 impl Request {
@@ -70,9 +77,10 @@ pub enum Change {
 /// What only a voter may ask for.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Order {
-    /// Makes a token. Answer: [`Ticket`].
-    Invite { id: u64, is_for_clients: bool, seconds: u64, application: Application },
+pub enum AdminCommand {
+    /// Makes a token. Answer: [`IssuedToken`].
+    #[serde(rename = "invite")]
+    CreateToken { id: u64, is_for_clients: bool, seconds: u64, application: Application },
     /// Answer: `()`.
     RevokeTokens,
     /// Finds a host by its id, name or address. Answer: [`Described`].
@@ -83,7 +91,7 @@ pub enum Order {
 
 /// The public parts of a token.
 #[derive(Serialize, Deserialize)]
-pub struct Ticket {
+pub struct IssuedToken {
     pub registrars: Vec<String>,
     pub certified: Certified,
 }
@@ -93,7 +101,8 @@ pub struct Ticket {
 pub struct Described {
     pub id: u64,
     pub host: Host,
-    pub standing: Standing,
+    #[serde(rename = "standing")]
+    pub status: HostStatus,
 }
 
 /// A new host.
@@ -126,7 +135,8 @@ pub struct Enrolment {
     pub profile: Profile,
     pub metadata_address: String,
     /// The ids of all its metadata servers so far.
-    pub seats: Vec<u64>,
+    #[serde(rename = "seats")]
+    pub metadata_ids: Vec<u64>,
 }
 
 /// A host that wants to run servers.
@@ -147,7 +157,7 @@ pub struct Applying {
 
 /// What a new host gets.
 #[derive(Serialize, Deserialize)]
-pub struct Welcome {
+pub struct JoinResponse {
     pub cluster_file: String,
     pub replicas: u32,
     pub client: Certified,
@@ -166,13 +176,16 @@ pub struct Grant {
     pub certified: Certified,
 }
 
-/// What the registrar wants of a host.
+/// A registrar's answer to a poll: the state of one host, and what it should run.
+///
+/// The leader's shorter summary for `admin status` is [`holdfast_wire::hosts::HostStatus`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Standing {
+pub struct HostStatus {
     pub stage: Stage,
     /// The id of the metadata server that it should run.
-    pub seat: Option<u64>,
+    #[serde(rename = "seat")]
+    pub metadata_id: Option<u64>,
     /// The ids of the cluster's metadata servers.
     pub servers: Vec<u64>,
     /// What its departure waits for.
@@ -271,9 +284,9 @@ mod tests {
         check::<Request>(json!({"shards": {"secret": "s", "last": 2}}));
         let certified = json!({"certificate": "c", "roots": "r"});
         let grant = json!({"id": 4, "config": "t", "certified": certified});
-        check::<Welcome>(json!({"cluster_file": "f", "replicas": 3, "client": certified, "storage": grant}));
+        check::<JoinResponse>(json!({"cluster_file": "f", "replicas": 3, "client": certified, "storage": grant}));
         for stage in ["member", "lost", "leaving", "left"] {
-            check::<Standing>(json!({"stage": stage, "seat": 4, "servers": [1], "waits_for": "w"}));
+            check::<HostStatus>(json!({"stage": stage, "seat": 4, "servers": [1], "waits_for": "w"}));
         }
         check::<Failure>(json!({"refused": "why"}));
         check::<Failure>(json!({"busy": "why"}));
@@ -300,13 +313,14 @@ mod tests {
         for change in [address, json!({"retired_disks": [5]})] {
             check::<Request>(json!({"change": {"secret": "s", "change": change}}));
         }
-        let invite = json!({"invite": {"id": 5, "is_for_clients": true, "seconds": 6, "application": key}});
-        for order in [invite, json!("revoke_tokens"), json!({"describe": {"host": "n"}}), json!({"remove": {"id": 5}})]
+        let create_token = json!({"invite": {"id": 5, "is_for_clients": true, "seconds": 6, "application": key}});
+        for command in
+            [create_token, json!("revoke_tokens"), json!({"describe": {"host": "n"}}), json!({"remove": {"id": 5}})]
         {
-            check::<Request>(json!({"order": {"secret": "s", "order": order}}));
+            check::<Request>(json!({"order": {"secret": "s", "order": command}}));
         }
-        check::<Ticket>(json!({"registrars": ["a:3"], "certified": {"certificate": "c", "roots": "r"}}));
-        let standing = json!({
+        check::<IssuedToken>(json!({"registrars": ["a:3"], "certified": {"certificate": "c", "roots": "r"}}));
+        let status = json!({
             "is_replicated": true, "address": "a:2", "votes": true, "is_up": true, "has_heir": true, "credential": 7,
             "is_revoked": true, "admin": 8, "is_shared_revoked": true, "never_shared": true, "retired_disks": [5],
         });
@@ -314,7 +328,7 @@ mod tests {
             "secret": "s", "metadata_address": "a:1", "storage_address": "a:2", "stage": "lost", "seat": 5, "shard": 2,
             "founds": true, "profile": profile, "credential": 7, "admin": 8, "has_voted": true, "retired_disks": [5],
         });
-        check::<Described>(json!({"id": 5, "host": host, "standing": standing}));
+        check::<Described>(json!({"id": 5, "host": host, "standing": status}));
         check::<Failure>(json!("only_first"));
         check::<Failure>(json!("unknown"));
     }

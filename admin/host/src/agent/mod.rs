@@ -17,7 +17,7 @@ mod poll;
 mod retry;
 
 use crate::compat::old_drop_ins;
-use crate::local::host_dir::Home;
+use crate::local::host_dir::HostDir;
 use crate::local::services::Services;
 use crate::{caller, registrar};
 use anyhow::{Context, Result};
@@ -25,21 +25,21 @@ use holdfast_args::terminal::error::format_chain;
 use holdfast_args::terminal::signals;
 
 /// Runs `holdfast host serve`.
-pub async fn run(home: &Home) -> Result<()> {
-    home.record_if_joined()?.context("this host is in no cluster; run `holdfast host create` or `join` first")?;
-    caller::identity(&home.cluster_file()?)?;
+pub async fn run(host_dir: &HostDir) -> Result<()> {
+    host_dir.record_if_joined()?.context("this host is in no cluster; run `holdfast host create` or `join` first")?;
+    caller::identity(&host_dir.cluster_file()?)?;
     let (_stop, mut stopped) = signals::shutdown()?;
-    if Services::of(home).has_systemd()
+    if Services::of(host_dir).has_systemd()
         && let Err(error) = old_drop_ins::mend()
     {
         tracing::warn!(error = format_chain(&error), "a failed disk would keep this host's storage node from starting");
     }
     println!("ready role=host");
     tokio::select! {
-        ended = registrar::run(home) => ended,
-        ended = poll::follow_registrar(home) => ended,
-        () = cluster_file::follow_servers(home) => Ok(()),
-        () = keys::follow_keys(home) => Ok(()),
+        ended = registrar::run(host_dir) => ended,
+        ended = poll::follow_registrar(host_dir) => ended,
+        () = cluster_file::follow_servers(host_dir) => Ok(()),
+        () = keys::follow_keys(host_dir) => Ok(()),
         _ = stopped.wait_for(|stopped| *stopped) => Ok(()),
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::caller::Caller;
 use crate::commands::rejoin;
-use crate::local::host_dir::{self, Home, Progress, Record};
+use crate::local::host_dir::{self, HostDir, Progress, Record};
 use crate::local::services::Services;
-use crate::local::settings::{self, Offer};
+use crate::local::settings::{self, ServerSettings};
 use crate::local::{address, servers, updatedb};
 use crate::membership::application::{self, Admitted};
 use crate::membership::{metadata_server, start, stores};
@@ -21,25 +21,25 @@ const FORMER: &str = "former.json";
 const REMEDY: &str = "`holdfast host token` on a voter prints the whole command";
 
 /// Runs `holdfast host join`.
-pub async fn run(home: &Home, mut join: HostJoin) -> Result<()> {
+pub async fn run(host_dir: &HostDir, mut join: HostJoin) -> Result<()> {
     let token = parse(&join.token.take().map_or_else(read_token, Ok)?)?;
-    let lock = home.lock()?;
-    let services = Services::of(home);
+    let lock = host_dir.lock()?;
+    let services = Services::of(host_dir);
     let cluster = token.bearer.cluster().to_string();
     let via = join.via.as_ref().map(settings::registrar_of).transpose()?;
     let registrars: Vec<String> = via.into_iter().chain(token.address.split(',').map(str::to_owned)).collect();
     let bearer = Caller::new(token.bearer, registrars.clone());
     let mut member = None;
-    if let Some(record) = home.record()?.filter(|record| record.progress != Progress::Joining) {
+    if let Some(record) = host_dir.record()?.filter(|record| record.progress != Progress::Joining) {
         let is_free = record.cluster == cluster || record.progress == Progress::Left;
         ensure!(is_free, "this host belongs to another cluster, {}; run `holdfast host leave` first", record.cluster);
-        let former = record.offer.clone();
-        member = rejoin::run(home, record, &bearer, &join).await?;
+        let former = record.settings.clone();
+        member = rejoin::run(host_dir, record, &bearer, &join).await?;
         if let Some(former) = former.filter(|_| member.is_none()) {
-            host_dir::write(&home.own(FORMER), &former)?;
+            host_dir::write(&host_dir.own(FORMER), &former)?;
         }
     }
-    if let Some(former) = host_dir::read::<Offer>(&home.own(FORMER))? {
+    if let Some(former) = host_dir::read::<ServerSettings>(&host_dir.own(FORMER))? {
         former.fill_in(&mut join.resources);
     }
     let mut lacks_disk = false;
@@ -47,31 +47,31 @@ pub async fn run(home: &Home, mut join: HostJoin) -> Result<()> {
         Some(record) => record,
         None => {
             let blank = Record { cluster, registrar: registrars[0].clone(), ..Record::default() };
-            let (mut record, admitted) = enrol(home, blank, &bearer, &join, &services).await?;
+            let (mut record, admitted) = enrol(host_dir, blank, &bearer, &join, &services).await?;
             lacks_disk = admitted.lacks_disk();
-            start::services(home, &record, &services)?;
+            start::services(host_dir, &record, &services)?;
             // The agent tries again.
             if record.storage.is_some()
-                && let Err(error) = metadata_server::take(home, &mut record, &bearer).await
+                && let Err(error) = metadata_server::follow_now(host_dir, &mut record, &bearer).await
             {
                 eprintln!("holdfast: warning: {}", format_chain(&error));
             }
             record
         }
     };
-    host_dir::remove(&home.own(FORMER))?;
+    host_dir::remove(&host_dir.own(FORMER))?;
     drop(lock);
     if services.has_systemd() && restore::is_awaited(&record, &bearer).await {
-        stores::name_unused(home, &record).await;
+        stores::name_unused(host_dir, &record).await;
         eprintln!("This host has joined the restore. The cluster starts once all its hosts have.");
         return Ok(());
     }
     if lacks_disk {
-        start::describe(home, &record, &services).await;
+        start::describe(host_dir, &record, &services).await;
         return Ok(());
     }
     updatedb::advise();
-    start::report(home, &record, &services).await
+    start::report(host_dir, &record, &services).await
 }
 
 fn parse(text: &str) -> Result<Token> {
@@ -86,29 +86,30 @@ fn parse(text: &str) -> Result<Token> {
 
 /// Gets and writes this host's files. `blank` names the cluster and a registrar.
 async fn enrol(
-    home: &Home,
+    host_dir: &HostDir,
     blank: Record,
     bearer: &Caller,
     join: &HostJoin,
     services: &Services<'_>,
 ) -> Result<(Record, Admitted)> {
-    let is_reinstalled = !stores::of_cluster(home, &join.resources.disks, &blank.cluster).is_empty();
-    let secret = servers::start_over(home, home.record()?, is_reinstalled)?;
-    let offer = || Offer::new(&join.resources, || address::towards(&blank.registrar), services.has_systemd());
-    let offer = (!join.client).then(offer).transpose()?;
-    let mut record = Record { secret, offer, registrar: blank.registrar, ..Record::default() };
-    home.save(&record)?;
+    let is_reinstalled = !stores::of_cluster(host_dir, &join.resources.disks, &blank.cluster).is_empty();
+    let secret = servers::start_over(host_dir, host_dir.record()?, is_reinstalled)?;
+    let settings =
+        || ServerSettings::new(&join.resources, || address::towards(&blank.registrar), services.has_systemd());
+    let settings = (!join.client).then(settings).transpose()?;
+    let mut record = Record { secret, settings, registrar: blank.registrar, ..Record::default() };
+    host_dir.save(&record)?;
 
     record.cluster = blank.cluster;
-    let admitted = application::send(home, &record, bearer).await?;
+    let admitted = application::send(host_dir, &record, bearer).await?;
     record.cluster_file.clone_from(&admitted.cluster_file);
     record.replicas = admitted.replicas;
     record.storage = admitted.node();
-    home.save(&record)?;
+    host_dir.save(&record)?;
 
-    layout::write_certificate(&home.directory().join("client"), &admitted.client)?;
-    admitted.write_storage(home, &record)?;
+    layout::write_certificate(&host_dir.path().join("client"), &admitted.client)?;
+    admitted.write_storage(host_dir, &record)?;
     record.progress = Progress::Member;
-    home.save(&record)?;
+    host_dir.save(&record)?;
     Ok((record, admitted))
 }

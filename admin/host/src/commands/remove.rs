@@ -3,11 +3,11 @@
 use crate::caller::{Caller, Unanswered};
 use crate::commands::leave::{Confirm, Waiting};
 use crate::compat::succession;
-use crate::local::host_dir::Home;
+use crate::local::host_dir::HostDir;
 use crate::local::paths::host_command;
 use crate::membership::last_copy::STRANDED;
 use crate::membership::tokens;
-use crate::protocol::{Described, Order, Request};
+use crate::protocol::{AdminCommand, Described, Request};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::{HostRemoval, TOKEN_LIFETIME};
 use holdfast_client::Cluster;
@@ -18,19 +18,19 @@ use std::path::Path;
 
 /// Runs the command. `rotate` gets the cluster file, and the removed host with its id.
 pub async fn run(
-    home: &Home,
+    host_dir: &HostDir,
     removal: &HostRemoval,
     confirm: Confirm<'_>,
     rotate: impl AsyncFnOnce(&Path, u64, &Host) -> Result<()>,
 ) -> Result<()> {
-    let record = home.member()?;
-    let registrar = Caller::of_administrator(home, &record)?;
-    let request = |order| Request::Order { secret: record.secret.clone(), order };
-    let describe = request(Order::Describe { host: removal.id.clone() });
-    let Described { id, host, standing } = match registrar.ask(&describe).await {
+    let record = host_dir.member()?;
+    let registrar = Caller::of_administrator(host_dir, &record)?;
+    let request = |command| Request::Admin { secret: record.secret.clone(), command };
+    let describe = request(AdminCommand::Describe { host: removal.id.clone() });
+    let Described { id, host, status } = match registrar.ask(&describe).await {
         Err(error) if matches!(error.downcast_ref(), Some(Unanswered::OnlyFirst)) => {
-            let id = succession::inherit(home, &record, &removal.id, confirm).await?;
-            registrar.ask(&request(Order::Describe { host: id.to_string() })).await?
+            let id = succession::inherit(host_dir, &record, &removal.id, confirm).await?;
+            registrar.ask(&request(AdminCommand::Describe { host: id.to_string() })).await?
         }
         answer => answer?,
     };
@@ -39,25 +39,25 @@ pub async fn run(
         "host {id} is this host; run `holdfast host leave`, or remove it on another voter"
     );
     if host.stage == Stage::Member {
-        let label = format!("{} {}", host.profile.name, standing.address);
-        let warning = if standing.is_needed { " It has the only replica of some groups." } else { "" };
+        let label = format!("{} {}", host.profile.name, status.address);
+        let warning = if status.is_needed { " It has the only replica of some groups." } else { "" };
         let label = escape::line(label.trim());
         confirm(&format!("This removes host {id} ({label}) permanently, and ends its mounts.{warning}"))?;
     }
-    registrar.ask::<()>(&request(Order::Remove { id })).await?;
+    registrar.ask::<()>(&request(AdminCommand::Remove { id })).await?;
     if host.credential.is_some() {
-        await_revocation(home, id).await?;
+        await_revocation(host_dir, id).await?;
     }
     let mut waiting = Waiting::new();
-    let Described { host, standing, .. } = loop {
-        let now: Described = registrar.ask(&request(Order::Describe { host: id.to_string() })).await?;
-        let is_cut_off = !now.standing.votes && !now.standing.is_up;
+    let Described { host, status, .. } = loop {
+        let now: Described = registrar.ask(&request(AdminCommand::Describe { host: id.to_string() })).await?;
+        let is_cut_off = !now.status.votes && !now.status.is_up;
         // A rotation does not wait for the rebuild, and a last replica would hold that up for ever.
-        if ((removal.rotate_ca || now.standing.is_needed) && is_cut_off) || waiting.is_over(&now.standing).await? {
+        if ((removal.rotate_ca || now.status.is_needed) && is_cut_off) || waiting.is_over(&now.status).await? {
             break now;
         }
     };
-    match standing.stage {
+    match status.stage {
         Stage::Left => {
             println!("host {id} was removed; if it runs again, `holdfast host leave` there deletes its files")
         }
@@ -66,20 +66,20 @@ pub async fn run(
         }
         Stage::Lost => println!("host {id} was removed; its data is rebuilt once another has joined, at any address"),
     }
-    if standing.is_needed {
+    if status.is_needed {
         println!("Some groups wait, because it has their only replica. {STRANDED}");
     }
     if removal.rotate_ca {
-        if standing.is_up {
+        if status.is_up {
             bail!(
                 "storage node {id} runs, and would get a new certificate; switch host {id} off, and repeat this command"
             );
         }
-        registrar.ask::<()>(&request(Order::RevokeTokens)).await?;
-        rotate(&home.cluster_path(), id, &host).await?;
+        registrar.ask::<()>(&request(AdminCommand::RevokeTokens)).await?;
+        rotate(&host_dir.cluster_path(), id, &host).await?;
     } else {
-        let shares = !standing.is_shared_revoked && !standing.never_shared;
-        let remedy = host_command(home.directory(), &format!("remove {id} --rotate-ca"));
+        let shares = !status.is_shared_revoked && !status.never_shared;
+        let remedy = host_command(host_dir.path(), &format!("remove {id} --rotate-ca"));
         match kept_key(&host, shares) {
             Some(key) => println!("It still has {key}. If it may be in the wrong hands, run: {remedy}"),
             None => {
@@ -90,8 +90,8 @@ pub async fn run(
     if host.has_servers() {
         println!("Its disks may still hold file data, which Holdfast does not encrypt.");
     }
-    if standing.stage == Stage::Lost {
-        tokens::print_join_command(home, &record, false, TOKEN_LIFETIME).await?;
+    if status.stage == Stage::Lost {
+        tokens::print_join_command(host_dir, &record, false, TOKEN_LIFETIME).await?;
     }
     Ok(())
 }
@@ -109,8 +109,8 @@ fn kept_key(host: &Host, shares: bool) -> Option<&'static str> {
 }
 
 /// Waits until the storage nodes refuse the host's mounts.
-async fn await_revocation(home: &Home, id: u64) -> Result<()> {
-    let mut file = home.cluster_file()?;
+async fn await_revocation(host_dir: &HostDir, id: u64) -> Result<()> {
+    let mut file = host_dir.cluster_file()?;
     layout::prefer_admin_certificate(&mut file);
     if let Err(error) = holdfast_client::revoke(&Cluster::connect(&file)?, &Purpose::Mount.name(id)).await {
         eprintln!("holdfast: warning: not all servers have confirmed the end of its mounts: {error}");

@@ -2,21 +2,21 @@
 
 use crate::caller::Caller;
 use crate::compat::roster_file;
-use crate::local::host_dir::Home;
+use crate::local::host_dir::HostDir;
 use crate::membership::tokens;
-use crate::protocol::{Order, Request};
+use crate::protocol::{AdminCommand, Request};
 use anyhow::Result;
 use holdfast_args::HostToken;
 
 /// Runs `holdfast host token`.
-pub async fn run(home: &Home, token: &HostToken) -> Result<()> {
-    let record = home.member()?;
+pub async fn run(host_dir: &HostDir, token: &HostToken) -> Result<()> {
+    let record = host_dir.member()?;
     if !token.revoke {
-        return tokens::print_join_command(home, &record, token.client, token.expires).await;
+        return tokens::print_join_command(host_dir, &record, token.client, token.expires).await;
     }
-    if roster_file::change_if_present(home, || roster_file::revoke_tokens(home))?.is_none() {
-        let request = Request::Order { secret: record.secret.clone(), order: Order::RevokeTokens };
-        Caller::of_administrator(home, &record)?.ask::<()>(&request).await?;
+    if roster_file::change_if_present(host_dir, || roster_file::revoke_tokens(host_dir))?.is_none() {
+        let request = Request::Admin { secret: record.secret.clone(), command: AdminCommand::RevokeTokens };
+        Caller::of_administrator(host_dir, &record)?.ask::<()>(&request).await?;
     }
     println!("all tokens are revoked; the hosts that have joined stay");
     Ok(())

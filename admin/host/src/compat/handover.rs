@@ -2,7 +2,7 @@
 
 use crate::caller::{self, Caller};
 use crate::compat::roster_file;
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::protocol::digest;
 use crate::rules::members;
 use anyhow::{Context, Result};
@@ -10,9 +10,9 @@ use holdfast_client::ClusterFile;
 use holdfast_wire::hosts::Roster;
 use std::time::Duration;
 
-/// The `replicated` roster with the content of this host's file. The caller holds [`Home::lock_own`].
-pub fn merged(home: &Home, record: &Record, replicated: &Roster) -> Result<Roster> {
-    let mut file = roster_file::read(home)?.context("roster.json has just been removed")?;
+/// The `replicated` roster with the content of this host's file. The caller holds [`HostDir::lock_own`].
+pub fn merged(host_dir: &HostDir, record: &Record, replicated: &Roster) -> Result<Roster> {
+    let mut file = roster_file::read(host_dir)?.context("roster.json has just been removed")?;
     for host in file.hosts.values_mut() {
         // A first host that has given up its servers enrols as one that mounts.
         let only_mounts = host.secret == record.secret && record.storage.is_none();

@@ -2,9 +2,9 @@
 //!
 //! They are there only until the metadata service can take them: from `host create` to the first start, or until an
 //! upgrade is finalized. Another voter may [succeed](super::succession) that host meanwhile. A process that
-//! changes the tokens or hands the files over holds [`Home::lock_own`].
+//! changes the tokens or hands the files over holds [`HostDir::lock_own`].
 
-use crate::local::host_dir::{self, Home};
+use crate::local::host_dir::{self, HostDir};
 use crate::protocol::Failure;
 use anyhow::Result;
 use holdfast_rpc::ca;
@@ -16,46 +16,46 @@ use std::time::Instant;
 const ROSTER: &str = "roster.json";
 const TOKENS: &str = "tokens";
 
-pub fn exists(home: &Home) -> bool {
-    home.own(ROSTER).exists()
+pub fn exists(host_dir: &HostDir) -> bool {
+    host_dir.own(ROSTER).exists()
 }
 
 /// The roster with its tokens.
-pub fn read(home: &Home) -> Result<Option<Roster>> {
-    let Some(roster) = host_dir::read(&home.own(ROSTER))? else { return Ok(None) };
-    Ok(Some(Roster { tokens: tokens(home)?, ..roster }))
+pub fn read(host_dir: &HostDir) -> Result<Option<Roster>> {
+    let Some(roster) = host_dir::read(&host_dir.own(ROSTER))? else { return Ok(None) };
+    Ok(Some(Roster { tokens: tokens(host_dir)?, ..roster }))
 }
 
 /// Writes the roster without its tokens. Durable on return.
-pub fn write(home: &Home, roster: &Roster) -> Result<()> {
-    host_dir::write(&home.own(ROSTER), &Roster { tokens: BTreeMap::new(), ..roster.clone() })
+pub fn write(host_dir: &HostDir, roster: &Roster) -> Result<()> {
+    host_dir::write(&host_dir.own(ROSTER), &Roster { tokens: BTreeMap::new(), ..roster.clone() })
 }
 
-pub fn remove(home: &Home) -> Result<()> {
-    revoke_tokens(home)?;
-    host_dir::remove(&home.own(ROSTER))?;
-    Ok(std::fs::File::open(home.own(""))?.sync_all()?)
+pub fn remove(host_dir: &HostDir) -> Result<()> {
+    revoke_tokens(host_dir)?;
+    host_dir::remove(&host_dir.own(ROSTER))?;
+    Ok(std::fs::File::open(host_dir.own(""))?.sync_all()?)
 }
 
 /// Adds a token, and drops those that have expired.
-pub fn add_token(home: &Home, id: u64, permit: Permit) -> Result<()> {
-    for (old, _) in tokens(home)?.into_iter().filter(|(_, old)| old.until < ca::wall_clock()) {
-        host_dir::remove(&token_path(home, old))?;
+pub fn add_token(host_dir: &HostDir, id: u64, permit: Permit) -> Result<()> {
+    for (old, _) in tokens(host_dir)?.into_iter().filter(|(_, old)| old.until < ca::wall_clock()) {
+        host_dir::remove(&token_path(host_dir, old))?;
     }
-    host_dir::write(&token_path(home, id), &permit)
+    host_dir::write(&token_path(host_dir, id), &permit)
 }
 
-pub fn revoke_tokens(home: &Home) -> Result<()> {
-    host_dir::remove(&home.own(TOKENS))
+pub fn revoke_tokens(host_dir: &HostDir) -> Result<()> {
+    host_dir::remove(&host_dir.own(TOKENS))
 }
 
-fn token_path(home: &Home, id: u64) -> PathBuf {
-    home.own(TOKENS).join(format!("{id:x}.json"))
+fn token_path(host_dir: &HostDir, id: u64) -> PathBuf {
+    host_dir.own(TOKENS).join(format!("{id:x}.json"))
 }
 
-fn tokens(home: &Home) -> Result<BTreeMap<u64, Permit>> {
+fn tokens(host_dir: &HostDir) -> Result<BTreeMap<u64, Permit>> {
     let mut all = BTreeMap::new();
-    for path in host_dir::entries(&home.own(TOKENS), |name| name.ends_with(".json")) {
+    for path in host_dir::entries(&host_dir.own(TOKENS), |name| name.ends_with(".json")) {
         let id = path.file_stem().and_then(|stem| u64::from_str_radix(stem.to_str()?, 16).ok());
         all.extend(id.zip(host_dir::read::<Permit>(&path)?));
     }
@@ -63,9 +63,9 @@ fn tokens(home: &Home) -> Result<BTreeMap<u64, Permit>> {
 }
 
 /// Makes a change of the tokens if they are in this host's files.
-pub fn change_if_present(home: &Home, change: impl FnOnce() -> Result<()>) -> Result<Option<()>> {
-    let _lock = home.lock_own()?;
-    exists(home).then(change).transpose()
+pub fn change_if_present(host_dir: &HostDir, change: impl FnOnce() -> Result<()>) -> Result<Option<()>> {
+    let _lock = host_dir.lock_own()?;
+    exists(host_dir).then(change).transpose()
 }
 
 /// When each host of the file last called. For the replicated roster, the leader keeps this.
@@ -81,8 +81,8 @@ impl Presence {
     }
 
     /// Reads the file, in the form in which the leader sends the replicated roster.
-    pub fn read(&mut self, home: &Home) -> Result<Reading> {
-        let roster = read(home)?.ok_or(Failure::OnlyFirst)?;
+    pub fn read(&mut self, host_dir: &HostDir) -> Result<Reading> {
+        let roster = read(host_dir)?.ok_or(Failure::OnlyFirst)?;
         let is_present = |id: &u64| self.heard.entry(*id).or_insert_with(Instant::now).elapsed() < ABSENT_AFTER;
         let present = roster.hosts.keys().copied().filter(is_present).collect();
         Ok(Reading { roster, present, has_duty: true, ..Reading::default() })

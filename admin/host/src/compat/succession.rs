@@ -7,7 +7,7 @@
 
 use crate::caller::{self, Caller, Unanswered};
 use crate::compat::roster_file;
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::settings;
 use crate::protocol::{Failure, Request};
 use crate::rules::{Node, View, members, voters};
@@ -25,12 +25,17 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(8);
 const FIRST: u64 = 1;
 
 /// Begins a file on this host, in which the host called `word` is lost. Returns that host's id.
-pub async fn inherit(home: &Home, record: &Record, word: &str, confirm: impl Fn(&str) -> Result<()>) -> Result<u64> {
+pub async fn inherit(
+    host_dir: &HostDir,
+    record: &Record,
+    word: &str,
+    confirm: impl Fn(&str) -> Result<()>,
+) -> Result<u64> {
     ensure!(record.administers, "this host has no vote; run this command on a voter");
     let mut view =
-        caller::leaders_view(home).await.context("no metadata leader answers; see `holdfast admin status`")?;
+        caller::leaders_view(host_dir).await.context("no metadata leader answers; see `holdfast admin status`")?;
     // At this level, the cluster keeps the former address of a server that has moved.
-    for listed in home.cluster_file()?.metadata {
+    for listed in host_dir.cluster_file()?.metadata {
         view.addresses.entry(listed.id).and_modify(|address| *address = listed.address);
     }
     let mut roster = Roster::default();
@@ -52,21 +57,21 @@ pub async fn inherit(home: &Home, record: &Record, word: &str, confirm: impl Fn(
     let warning = if is_needed { " It has the only replica of some groups." } else { "" };
     confirm(&format!("This removes host {id} permanently, and this host takes over the list of hosts.{warning}"))?;
     view.addresses.retain(|server, _| !roster.dismissed.contains(server) && record.metadata != Some(*server));
-    refuse_rivals(home, record, &view).await?;
-    home.lock_own().and_then(|_lock| roster_file::write(home, &roster))?;
+    refuse_rivals(host_dir, record, &view).await?;
+    host_dir.lock_own().and_then(|_lock| roster_file::write(host_dir, &roster))?;
     // Another voter may have done the same at the same time.
-    if let Err(error) = refuse_rivals(home, record, &view).await {
-        home.lock_own().and_then(|_lock| roster_file::remove(home))?;
+    if let Err(error) = refuse_rivals(host_dir, record, &view).await {
+        host_dir.lock_own().and_then(|_lock| roster_file::remove(host_dir))?;
         return Err(error);
     }
     Ok(id)
 }
 
 /// Fails unless the hosts of all these servers say that they have no roster.
-async fn refuse_rivals(home: &Home, record: &Record, view: &View) -> Result<()> {
+async fn refuse_rivals(host_dir: &HostDir, record: &Record, view: &View) -> Result<()> {
     for (server, address) in &view.addresses {
         ensure!(
-            has_roster(home, record, *server, address).await? == Some(false),
+            has_roster(host_dir, record, *server, address).await? == Some(false),
             "the voter at {address} may have the list of hosts. Upgrade it and start its holdfast-host.service, or remove \
              that host first if it is lost. Then repeat this command"
         );
@@ -77,7 +82,7 @@ async fn refuse_rivals(home: &Home, record: &Record, view: &View) -> Result<()> 
 /// Whether a voter answers from a roster, although this host has the file and no vote. If the file does not know that the
 /// vote is gone, this host may have been removed, so each upgraded voter must answer.
 pub async fn is_superseded(
-    home: &Home,
+    host_dir: &HostDir,
     record: &Record,
     roster: &Roster,
     view: &View,
@@ -85,10 +90,10 @@ pub async fn is_superseded(
 ) -> Result<bool> {
     let upgraded = cluster.metadata_builds.iter().filter(|(_, build)| build.knows(Feature::Hosts));
     let successors: BTreeSet<u64> = upgraded.map(|(id, _)| id.0).collect();
-    let seat = record.storage.and_then(|id| roster.hosts.get(&id)?.seat);
-    let is_ousted = seat.is_some_and(|seat| view.servers.get(&seat) == Some(&ServerPlace::Gone));
+    let metadata_id = record.storage.and_then(|id| roster.hosts.get(&id)?.metadata_id);
+    let is_ousted = metadata_id.is_some_and(|metadata_id| view.servers.get(&metadata_id) == Some(&ServerPlace::Gone));
     for (server, address) in view.addresses.iter().filter(|_| !view.lists(record.metadata)) {
-        match has_roster(home, record, *server, address).await? {
+        match has_roster(host_dir, record, *server, address).await? {
             Some(true) => return Ok(true),
             None if is_ousted && successors.contains(server) => {
                 bail!(Failure::Busy(format!("the voter at {address} may have taken over the list of hosts")))
@@ -100,10 +105,10 @@ pub async fn is_superseded(
 }
 
 /// Asks the registrar beside a metadata server. `None` if that does not tell.
-async fn has_roster(home: &Home, record: &Record, id: u64, address: &str) -> Result<Option<bool>> {
+async fn has_roster(host_dir: &HostDir, record: &Record, id: u64, address: &str) -> Result<Option<bool>> {
     let mut registrars = settings::registrars_beside(&[MetadataAddress { id, address: address.into() }]);
     registrars.retain(|other| *other != record.own_registrar());
-    let registrar = Caller::new(caller::identity(&home.cluster_file()?)?, registrars);
+    let registrar = Caller::new(caller::identity(&host_dir.cluster_file()?)?, registrars);
     let poll = Request::Poll { secret: String::new(), profile: None };
     let answer = tokio::time::timeout(ANSWER_TIMEOUT, registrar.ask_once::<()>(&poll)).await.context("no answer");
     Ok(match answer.and_then(|answer| answer) {

@@ -3,7 +3,7 @@
 //! Both come from the keys of the host's own metadata server, which root can read anyway. So this needs no quorum, and
 //! no copy goes stale.
 
-use crate::local::host_dir::{self, Home, Record};
+use crate::local::host_dir::{self, HostDir, Record};
 use crate::protocol::REGISTRAR;
 use anyhow::{Context, Result};
 use holdfast_metadata_server::config::Config;
@@ -16,13 +16,13 @@ use holdfast_wire::authority::{Application, Certified, Signing, Trust, Validity}
 use holdfast_wire::credential::CredentialId;
 
 /// The keys of this host's metadata server. A candidate has none.
-pub fn server_keys(home: &Home, record: &Record) -> Option<Signing> {
-    signing_keys(&Config::read(&home.server("metadata", record.metadata?).join("config.toml")).ok()?.data)
+pub fn server_keys(host_dir: &HostDir, record: &Record) -> Option<Signing> {
+    signing_keys(&Config::read(&host_dir.server("metadata", record.metadata?).join("config.toml")).ok()?.data)
 }
 
 /// Copies the current signing key to `ca/`.
-pub fn copy_key(home: &Home, signing: Signing) -> Result<()> {
-    let folder = home.directory().join("ca");
+pub fn copy_key(host_dir: &HostDir, signing: Signing) -> Result<()> {
+    let folder = host_dir.path().join("ca");
     let read = |name| std::fs::read_to_string(folder.join(name)).unwrap_or_default();
     // `ca finish` may be ahead of the server.
     if Trust::parse_roots(&read("ca.pem")).0 > signing.trust.generation {
@@ -38,36 +38,41 @@ pub fn copy_key(home: &Home, signing: Signing) -> Result<()> {
 }
 
 /// The certificate in `admin/`, if this host trusts it.
-fn administrator(home: &Home) -> Option<Identity> {
-    let own = Files::within(&home.directory().join("admin"));
-    Identity::load(&own.certificate, &own.key, &home.cluster_file().ok()?.tls.authority).ok()
+fn administrator(host_dir: &HostDir) -> Option<Identity> {
+    let own = Files::within(&host_dir.path().join("admin"));
+    Identity::load(&own.certificate, &own.key, &host_dir.cluster_file().ok()?.tls.authority).ok()
 }
 
 /// Puts a certificate for this credential into `admin/`. With `None` any will do, and a new one is for `admin-1`.
-pub fn appoint(home: &Home, credential: Option<CredentialId>) -> Result<()> {
+pub fn install_certificate(host_dir: &HostDir, credential: Option<CredentialId>) -> Result<()> {
     let who = PeerIdentity::of_credential(credential.unwrap_or(CredentialId::ADMIN));
-    if administrator(home).is_some_and(|held| credential.is_none() || held.me() == who) {
+    if administrator(host_dir).is_some_and(|held| credential.is_none() || held.me() == who) {
         return Ok(());
     }
-    let staged = home.own("admin");
-    layout::write_certificate(&staged, &authority(home)?.issue(who)?)?;
-    host_dir::replace_directory(&staged, &home.directory().join("admin"))
+    let staged = host_dir.own("admin");
+    layout::write_certificate(&staged, &authority(host_dir)?.issue(who)?)?;
+    host_dir::replace_directory(&staged, &host_dir.path().join("admin"))
 }
 
 /// Deletes both directories from a host that no longer votes.
-pub fn resign(home: &Home) -> Result<()> {
-    ["admin", "ca"].iter().try_for_each(|name| host_dir::remove(&home.directory().join(name)))
+pub fn remove(host_dir: &HostDir) -> Result<()> {
+    ["admin", "ca"].iter().try_for_each(|name| host_dir::remove(&host_dir.path().join(name)))
 }
 
 /// What a registrar proves itself with. Hosts check only the name, so it works even if `admin-1` is revoked.
-pub fn registrar_identity(home: &Home) -> Result<Identity> {
-    let signed = || Ok(Issued::identity(&authority(home)?.issue(REGISTRAR)?)?);
-    signed().or_else(|error| administrator(home).filter(|held| held.me() == REGISTRAR).ok_or(error))
+pub fn registrar_identity(host_dir: &HostDir) -> Result<Identity> {
+    let signed = || Ok(Issued::identity(&authority(host_dir)?.issue(REGISTRAR)?)?);
+    signed().or_else(|error| administrator(host_dir).filter(|held| held.me() == REGISTRAR).ok_or(error))
 }
 
 /// Signs with the key in `ca/`.
-pub fn certify(home: &Home, who: PeerIdentity, key: &Application, validity: Option<Validity>) -> Result<Certified> {
-    let authority = authority(home)?;
+pub fn certify(
+    host_dir: &HostDir,
+    who: PeerIdentity,
+    key: &Application,
+    validity: Option<Validity>,
+) -> Result<Certified> {
+    let authority = authority(host_dir)?;
     Ok(Certified {
         certificate: authority.sign(who, &key.public_key, validity)?,
         roots: authority.certificate().into(),
@@ -75,9 +80,9 @@ pub fn certify(home: &Home, who: PeerIdentity, key: &Application, validity: Opti
 }
 
 /// The key in `ca/`, with the authorities that this host trusts now.
-fn authority(home: &Home) -> Result<Authority> {
-    let file = home.cluster_file()?;
-    let key = home.directory().join("ca/ca.key");
+fn authority(host_dir: &HostDir) -> Result<Authority> {
+    let file = host_dir.cluster_file()?;
+    let key = host_dir.path().join("ca/ca.key");
     let remedy = || format!("cannot use {}; put the cluster's current signing key there", key.display());
     let roots = std::fs::read_to_string(&file.tls.authority).context("cannot read the cluster's ca.pem")?;
     Authority::open(file.cluster, roots, &std::fs::read_to_string(&key).with_context(remedy)?).with_context(remedy)

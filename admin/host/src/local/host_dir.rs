@@ -10,7 +10,7 @@
 //! * The record names a server before any of its files exists, so that they can always be removed again.
 //! * No server is started before the record says `Member`.
 
-use crate::local::settings::Offer;
+use crate::local::settings::ServerSettings;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::DIRECTORY_DEFAULT;
 use holdfast_client::ClusterFile;
@@ -60,13 +60,15 @@ pub struct Record {
     /// The number of storage nodes that the pool waits for.
     pub replicas: u32,
     /// `None` on a host that only mounts.
-    pub offer: Option<Offer>,
+    #[serde(rename = "offer")]
+    pub settings: Option<ServerSettings>,
     /// The id of its storage node.
     pub storage: Option<u64>,
     /// The id of the metadata server that it runs.
     pub metadata: Option<u64>,
     /// The ids of all metadata servers that may have files here.
-    pub seats: Vec<u64>,
+    #[serde(rename = "seats")]
+    pub metadata_ids: Vec<u64>,
     /// Whether the agent keeps ca/ and admin/ here, because the host votes.
     #[serde(default)]
     pub administers: bool,
@@ -93,7 +95,7 @@ pub struct Record {
 impl Record {
     /// Where this host's registrar listens, if it has one.
     pub fn own_registrar(&self) -> String {
-        self.offer.as_ref().map_or(&self.registrar, |offer| &offer.registrar_address).clone()
+        self.settings.as_ref().map_or(&self.registrar, |settings| &settings.registrar_address).clone()
     }
 }
 
@@ -103,18 +105,18 @@ pub fn new_secret() -> Result<String> {
 }
 
 /// A host's directory.
-pub struct Home {
+pub struct HostDir {
     directory: PathBuf,
 }
 
-impl Home {
+impl HostDir {
     pub fn new(directory: &Path) -> Result<Self> {
         let absolute = std::path::absolute(directory).context("--directory must not be empty")?;
         ensure!(absolute.to_str().is_some(), "--directory {directory:?}: use a name in UTF-8");
         Ok(Self { directory: absolute })
     }
 
-    pub fn directory(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.directory
     }
 

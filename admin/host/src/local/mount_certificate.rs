@@ -1,6 +1,6 @@
 //! The certificate of this host's mounts in `client/`, its successor in `host/client/`, and whether a mount uses it.
 
-use crate::local::host_dir::{self, Home};
+use crate::local::host_dir::{self, HostDir};
 use anyhow::Result;
 use holdfast_args::CLUSTER_DEFAULT;
 use holdfast_client::ClusterFile;
@@ -10,13 +10,13 @@ use holdfast_wire::credential::CredentialId;
 use std::path::{Path, PathBuf};
 
 /// The directory of the certificate that new mounts use.
-pub fn current(home: &Home) -> PathBuf {
-    home.directory().join("client")
+pub fn current(host_dir: &HostDir) -> PathBuf {
+    host_dir.path().join("client")
 }
 
 /// The directory in which a new certificate waits to replace it.
-pub fn staged(home: &Home) -> PathBuf {
-    home.own("client")
+pub fn staged(host_dir: &HostDir) -> PathBuf {
+    host_dir.own("client")
 }
 
 pub fn credential_in(directory: &Path) -> Option<CredentialId> {
@@ -24,21 +24,21 @@ pub fn credential_in(directory: &Path) -> Option<CredentialId> {
 }
 
 /// The waiting certificate's credential. Nothing renews that certificate, so it counts only until the authorities change.
-pub fn waiting(home: &Home) -> Option<CredentialId> {
+pub fn waiting(host_dir: &HostDir) -> Option<CredentialId> {
     let roots = |directory: PathBuf| std::fs::read(directory.join("ca.pem")).ok();
-    credential_in(&staged(home)).filter(|id| id.is_issued() && roots(staged(home)) == roots(current(home)))
+    credential_in(&staged(host_dir)).filter(|id| id.is_issued() && roots(staged(host_dir)) == roots(current(host_dir)))
 }
 
 /// Replaces a certificate that no longer works.
-pub fn replace(home: &Home, issued: &Issued) -> Result<()> {
-    let _lock = home.lock_own()?;
-    layout::write_certificate(&staged(home), issued)?;
-    host_dir::replace_directory(&staged(home), &current(home))
+pub fn replace(host_dir: &HostDir, issued: &Issued) -> Result<()> {
+    let _lock = host_dir.lock_own()?;
+    layout::write_certificate(&staged(host_dir), issued)?;
+    host_dir::replace_directory(&staged(host_dir), &current(host_dir))
 }
 
 /// Whether a mount has the key in `client/`. A plugin's mounts have a copy, which follows the original.
-pub fn is_in_use(home: &Home) -> bool {
-    let Ok(key) = std::fs::read(current(home).join("key.pem")) else { return false };
+pub fn is_in_use(host_dir: &HostDir) -> bool {
+    let Ok(key) = std::fs::read(current(host_dir).join("key.pem")) else { return false };
     let processes = host_dir::entries(Path::new("/proc"), |name| name.parse::<u32>().is_ok());
     processes.iter().any(|process| key_of_worker(process).as_ref() == Some(&key))
 }

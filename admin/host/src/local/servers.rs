@@ -2,8 +2,8 @@
 //!
 //! A server's config.toml is written last, so a directory that has one is complete.
 
-use crate::local::host_dir::{self, Home, Record};
-use crate::local::settings::Offer;
+use crate::local::host_dir::{self, HostDir, Record};
+use crate::local::settings::ServerSettings;
 use anyhow::{Context, Result, bail};
 use holdfast_client::MetadataAddress;
 use holdfast_config::Checked as _;
@@ -24,12 +24,12 @@ use std::path::{Path, PathBuf};
 const STORE_LOCK: &str = ".lock";
 
 /// The directories that hold the data of a host's storage node. Their names differ from those of any earlier node.
-pub fn disks(home: &Home, record: &Record) -> Vec<PathBuf> {
-    let (Some(offer), Some(id)) = (&record.offer, record.storage) else { return Vec::new() };
-    if offer.disks.is_empty() {
-        return vec![home.data("storage", id)];
+pub fn disks(host_dir: &HostDir, record: &Record) -> Vec<PathBuf> {
+    let (Some(settings), Some(id)) = (&record.settings, record.storage) else { return Vec::new() };
+    if settings.disks.is_empty() {
+        return vec![host_dir.data("storage", id)];
     }
-    offer.disks.iter().map(|disk| disk.join(folder_name(record, id))).collect()
+    settings.disks.iter().map(|disk| disk.join(folder_name(record, id))).collect()
 }
 
 /// The name of a node's directory on each of its disks.
@@ -44,9 +44,9 @@ pub fn as_given<'a>(record: &Record, path: &'a Path) -> &'a Path {
 }
 
 /// The directories in the node's configuration, including those that were added by hand.
-pub fn configured_disks(home: &Home, record: &Record) -> Result<Vec<PathBuf>> {
-    let config = read_storage(home, record)?;
-    Ok(config.disks.iter().map(|disk| home.server("storage", config.id).join(&disk.path)).collect())
+pub fn configured_disks(host_dir: &HostDir, record: &Record) -> Result<Vec<PathBuf>> {
+    let config = read_storage(host_dir, record)?;
+    Ok(config.disks.iter().map(|disk| host_dir.server("storage", config.id).join(&disk.path)).collect())
 }
 
 pub fn has_store(path: &Path) -> bool {
@@ -81,20 +81,22 @@ pub fn declare_new(path: &Path) -> Result<bool> {
 /// Writes the directory of the storage node that the record names. It takes over the stores of that node among `found`.
 /// An empty directory first stands for a `lacking` disk, which the node then waits for.
 pub fn write_storage(
-    home: &Home,
+    host_dir: &HostDir,
     record: &Record,
     mut config: storage::Config,
     issued: &Issued,
     found: &[(PathBuf, DiskIdentity)],
     lacking: &BTreeSet<DiskId>,
 ) -> Result<()> {
-    let offer = record.offer.as_ref().context("this host has no servers")?;
-    layout::write_certificate(&home.server("storage", config.id), issued)?;
+    let settings = record.settings.as_ref().context("this host has no servers")?;
+    layout::write_certificate(&host_dir.server("storage", config.id), issued)?;
     // Of two disks that contain a path, the inner one has it.
     let disk_of = |path: &Path| {
-        (0..offer.disks.len()).filter(|at| path.starts_with(&offer.disks[*at])).max_by_key(|at| &offer.disks[*at])
+        (0..settings.disks.len())
+            .filter(|at| path.starts_with(&settings.disks[*at]))
+            .max_by_key(|at| &settings.disks[*at])
     };
-    let pool = |path: &Path| offer.pool_of(if offer.disks.is_empty() { 0 } else { disk_of(path)? });
+    let pool = |path: &Path| settings.pool_of(if settings.disks.is_empty() { 0 } else { disk_of(path)? });
     config.disks.clear();
     for (path, owner) in found.iter().filter(|(_, owner)| owner.node.0 == config.id) {
         if config.disks.iter().all(|disk| disk.disk_id() != owner.disk) {
@@ -102,7 +104,7 @@ pub fn write_storage(
         }
     }
     let is_reinstalled = !config.disks.is_empty() || !lacking.is_empty();
-    for path in disks(home, record) {
+    for path in disks(host_dir, record) {
         if has_store(&path) || config.disks.iter().any(|disk| disk_of(&disk.path) == disk_of(&path)) {
             continue;
         }
@@ -114,26 +116,26 @@ pub fn write_storage(
         }
         config.disks.push(storage::DiskConfig::new(id, path.clone(), pool(&path)));
     }
-    config.labels.clone_from(&offer.labels);
-    offer.place_metrics(&mut config.telemetry_address, Role::Storage)?;
-    rewrite_storage(home, &config)
+    config.labels.clone_from(&settings.labels);
+    settings.place_metrics(&mut config.telemetry_address, Role::Storage)?;
+    rewrite_storage(host_dir, &config)
 }
 
 pub fn check_storage(config: &storage::Config) -> Result<()> {
     config.validate().or_else(|invalid| bail!("the storage node's {}: {}", invalid.key, invalid.reason))
 }
 
-pub fn rewrite_storage(home: &Home, config: &storage::Config) -> Result<()> {
+pub fn rewrite_storage(host_dir: &HostDir, config: &storage::Config) -> Result<()> {
     check_storage(config)?;
-    write_config(&home.server("storage", config.id), config)
+    write_config(&host_dir.server("storage", config.id), config)
 }
 
-pub fn read_storage(home: &Home, record: &Record) -> Result<storage::Config> {
-    read_config(&home.server("storage", record.storage.context("this host has no servers")?))
+pub fn read_storage(host_dir: &HostDir, record: &Record) -> Result<storage::Config> {
+    read_config(&host_dir.server("storage", record.storage.context("this host has no servers")?))
 }
 
-pub fn read_metadata(home: &Home, id: u64) -> Result<metadata::Config> {
-    read_config(&home.server("metadata", id))
+pub fn read_metadata(host_dir: &HostDir, id: u64) -> Result<metadata::Config> {
+    read_config(&host_dir.server("metadata", id))
 }
 
 /// Its paths stay relative.
@@ -144,12 +146,15 @@ fn read_config<T: DeserializeOwned>(at: &Path) -> Result<T> {
 }
 
 /// Gives the storage node and the cluster file these metadata servers.
-pub fn point_at(home: &Home, record: &Record, servers: &[MetadataAddress]) -> Result<()> {
+pub fn point_at(host_dir: &HostDir, record: &Record, servers: &[MetadataAddress]) -> Result<()> {
     if record.storage.is_some() {
         let metadata = servers.iter().map(|at| storage::MetadataServer { id: at.id, address: at.address.clone() });
-        rewrite_storage(home, &storage::Config { metadata: metadata.collect(), ..read_storage(home, record)? })?;
+        rewrite_storage(
+            host_dir,
+            &storage::Config { metadata: metadata.collect(), ..read_storage(host_dir, record)? },
+        )?;
     }
-    layout::rewrite(&home.cluster_path(), servers)
+    layout::rewrite(&host_dir.cluster_path(), servers)
 }
 
 /// Gives this host's metadata server these addresses of itself and its peers.
@@ -167,21 +172,21 @@ pub fn point_metadata(config: &mut metadata::Config, servers: &[MetadataAddress]
 
 /// Writes the directory of a metadata server that has never run.
 pub fn write_metadata(
-    home: &Home,
-    offer: &Offer,
+    host_dir: &HostDir,
+    settings: &ServerSettings,
     mut config: metadata::Config,
     issued: &Issued,
     start: disk::Start,
 ) -> Result<()> {
-    let at = home.server("metadata", config.id);
+    let at = host_dir.server("metadata", config.id);
     layout::write_certificate(&at, issued)?;
-    config.data = home.data("metadata", config.id);
+    config.data = host_dir.data("metadata", config.id);
     if let Some(reason) = holdfast_mounts::refusal_of_data(&config.data) {
         bail!("{}: {reason}", config.data.display());
     }
     layout::create_private(&config.data)?;
     disk::prepare(&config.data, start).with_context(|| format!("cannot write to {}", config.data.display()))?;
-    offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
+    settings.place_metrics(&mut config.telemetry_address, Role::Metadata)?;
     write_config(&at, &config)
 }
 
@@ -193,16 +198,17 @@ pub fn write_config(at: &Path, config: &impl Serialize) -> Result<()> {
 
 /// Deletes the data and the keys of the servers that a record names. Only their retired configurations stay, from which
 /// a registrar makes those of new servers.
-pub fn wipe(home: &Home, record: &Record) -> Result<()> {
-    for path in disks(home, record).iter().filter(|path| !is_kept(record, path)) {
+pub fn wipe(host_dir: &HostDir, record: &Record) -> Result<()> {
+    for path in disks(host_dir, record).iter().filter(|path| !is_kept(record, path)) {
         host_dir::remove(path)?;
     }
     for (kind, id) in all(record) {
-        if !is_kept(record, &home.data(kind, id)) {
-            host_dir::remove(&home.data(kind, id))?;
+        if !is_kept(record, &host_dir.data(kind, id)) {
+            host_dir::remove(&host_dir.data(kind, id))?;
         }
-        layout::retire(home.directory(), kind, id)?;
-        let files = host_dir::entries(&home.server(kind, id), |name| !["config.toml.removed", "data"].contains(&name));
+        layout::retire(host_dir.path(), kind, id)?;
+        let files =
+            host_dir::entries(&host_dir.server(kind, id), |name| !["config.toml.removed", "data"].contains(&name));
         files.iter().try_for_each(|path| host_dir::remove(path))?;
     }
     Ok(())
@@ -217,38 +223,35 @@ fn is_kept(record: &Record, path: &Path) -> bool {
 }
 
 /// Deletes everything that was written for a record, but not the record.
-pub fn erase(home: &Home, record: &Record) -> Result<()> {
-    wipe(home, record)?;
+pub fn erase(host_dir: &HostDir, record: &Record) -> Result<()> {
+    wipe(host_dir, record)?;
     let mut emptied =
-        all(record).map(|(kind, id)| home.server(kind, id)).filter(|at| !is_kept(record, &at.join("data")));
+        all(record).map(|(kind, id)| host_dir.server(kind, id)).filter(|at| !is_kept(record, &at.join("data")));
     emptied.try_for_each(|at| host_dir::remove(&at))?;
     let of_voter = if record.is_first || record.administers { &["ca", "admin"][..] } else { &[] };
     let of_member = if record.progress == host_dir::Progress::Joining { &[][..] } else { &[layout::CLUSTER_FILE] };
     let of_cluster = if record.cluster.is_empty() { &[][..] } else { &["client"] };
-    [of_voter, of_member, of_cluster]
-        .concat()
-        .iter()
-        .try_for_each(|name| host_dir::remove(&home.directory().join(name)))
+    [of_voter, of_member, of_cluster].concat().iter().try_for_each(|name| host_dir::remove(&host_dir.path().join(name)))
 }
 
 /// Clears away an interrupted attempt to create or join a cluster, and checks that the host is then unused. Returns
 /// the secret to use: that of the attempt, which the registrar may know.
-pub fn start_over(home: &Home, attempt: Option<Record>, is_reinstalled: bool) -> Result<String> {
+pub fn start_over(host_dir: &HostDir, attempt: Option<Record>, is_reinstalled: bool) -> Result<String> {
     let secret = match attempt {
         Some(record) => {
             // An attempt writes no cluster file, so one that exists was put there by hand.
-            if !home.cluster_path().exists() {
-                erase(home, &record)?;
-                home.save(&Record { secret: record.secret.clone(), ..Record::default() })?;
+            if !host_dir.cluster_path().exists() {
+                erase(host_dir, &record)?;
+                host_dir.save(&Record { secret: record.secret.clone(), ..Record::default() })?;
             }
             record.secret
         }
         None => host_dir::new_secret()?,
     };
-    home.refuse_other_cluster(is_reinstalled)?;
+    host_dir.refuse_other_cluster(is_reinstalled)?;
     Ok(secret)
 }
 
 fn all(record: &Record) -> impl Iterator<Item = (&'static str, u64)> {
-    record.seats.iter().map(|id| ("metadata", *id)).chain(record.storage.map(|id| ("storage", id)))
+    record.metadata_ids.iter().map(|id| ("metadata", *id)).chain(record.storage.map(|id| ("storage", id)))
 }

@@ -1,7 +1,7 @@
 //! Starts and stops a host's processes through systemd, or else names the commands that run them.
 
 use crate::local::drop_in::DropIn;
-use crate::local::host_dir::{self, Home};
+use crate::local::host_dir::{self, HostDir};
 use crate::local::paths::{check_reachable, quote};
 use anyhow::{Context, Result, ensure};
 use std::os::unix::fs::MetadataExt;
@@ -38,14 +38,14 @@ impl Service {
 
 /// How a host runs its processes.
 pub struct Services<'a> {
-    home: &'a Home,
+    host_dir: &'a HostDir,
     /// Why systemd cannot run them.
     obstacle: Option<&'static str>,
 }
 
 impl<'a> Services<'a> {
-    pub fn of(home: &'a Home) -> Self {
-        let obstacle = if !home.is_default() {
+    pub fn of(host_dir: &'a HostDir) -> Self {
+        let obstacle = if !host_dir.is_default() {
             Some("the systemd units use only the default --directory")
         } else if !Path::new(BOOTED).is_dir() {
             Some("this host does not run systemd")
@@ -54,7 +54,7 @@ impl<'a> Services<'a> {
         } else {
             None
         };
-        Self { home, obstacle }
+        Self { host_dir, obstacle }
     }
 
     /// Why the operator has to start and stop the processes. `None` with systemd.
@@ -92,8 +92,8 @@ impl<'a> Services<'a> {
     /// Gives a service its directories. Returns whether a running one could not write to all of them.
     fn equip(&self, service: Service, disks: &[PathBuf]) -> Result<bool> {
         let own = match service {
-            Service::Metadata(id) => vec![self.home.server("metadata", id), self.home.data("metadata", id)],
-            Service::Storage(id) => vec![self.home.server("storage", id)],
+            Service::Metadata(id) => vec![self.host_dir.server("metadata", id), self.host_dir.data("metadata", id)],
+            Service::Storage(id) => vec![self.host_dir.server("storage", id)],
             Service::Host => Vec::new(),
         };
         // chown(1) changes the top directory last.
@@ -125,11 +125,11 @@ impl<'a> Services<'a> {
     /// The line of shell that runs a service in the foreground.
     pub fn command(&self, service: Service) -> String {
         let program = quote(&std::env::current_exe().unwrap_or_else(|_| "holdfast".into()));
-        let config = |kind, id| quote(&self.home.server(kind, id).join("config.toml"));
+        let config = |kind, id| quote(&self.host_dir.server(kind, id).join("config.toml"));
         match service {
             Service::Metadata(id) => format!("{program} metadata --config {}", config("metadata", id)),
             Service::Storage(id) => format!("{program} storage --config {}", config("storage", id)),
-            Service::Host => format!("{program} host serve --directory {}", quote(self.home.directory())),
+            Service::Host => format!("{program} host serve --directory {}", quote(self.host_dir.path())),
         }
     }
 }

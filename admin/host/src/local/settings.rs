@@ -20,9 +20,9 @@ const PORTS: [u16; 3] = [4100, 4200, 4300];
 /// The units cannot see these directories: `ProtectHome` and `PrivateTmp`.
 const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
-/// A host's resources.
+/// The addresses, disks and labels of a host's servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Offer {
+pub struct ServerSettings {
     pub metadata_address: String,
     pub storage_address: String,
     /// Used while the host votes.
@@ -37,7 +37,7 @@ pub struct Offer {
     pub metrics_port: Option<u16>,
 }
 
-impl Offer {
+impl ServerSettings {
     /// Checks the arguments, and creates the disks' directories. `host` stands for a missing `--address`.
     pub fn new(given: &Resources, host: impl FnOnce() -> Result<Host>, has_systemd: bool) -> Result<Self> {
         let [metadata_address, storage_address, registrar_address] = match &given.address {
@@ -49,9 +49,10 @@ impl Offer {
         let disks = prepare_disks(given, has_systemd)?;
         let (pools, labels) = (given.pools.clone(), given.labels.clone());
         let metrics_port = given.metrics_port.filter(|port| *port != 0);
-        let offer = Self { metadata_address, storage_address, registrar_address, disks, pools, labels, metrics_port };
-        offer.check_metrics(&[])?;
-        Ok(offer)
+        let settings =
+            Self { metadata_address, storage_address, registrar_address, disks, pools, labels, metrics_port };
+        settings.check_metrics(&[])?;
+        Ok(settings)
     }
 
     /// Supplies the arguments that were not given, except the address.
@@ -73,7 +74,7 @@ impl Offer {
         self.pools.get(disk).or(self.pools.first()).cloned()
     }
 
-    /// The offer with the given address, labels and metrics. `host` stands for a missing `--address` unless the machine
+    /// The settings with the given address, labels and metrics. `host` stands for a missing `--address` unless the machine
     /// still `has_former` one. The ports stay unless one is given.
     pub fn changed(&self, given: &Resources, has_former: bool, host: impl FnOnce() -> Result<Host>) -> Result<Self> {
         let mut new = self.clone();

@@ -8,13 +8,13 @@
 //! * Its data is deleted only after no group is placed on it.
 
 use crate::caller::{self, Caller};
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::{host_command, quote};
 use crate::local::services::{Service, Services};
 use crate::local::{servers, settings};
 use crate::membership::last_copy::{self, STRANDED};
 use crate::membership::stores;
-use crate::protocol::{Change, Request, Standing};
+use crate::protocol::{Change, HostStatus, Request};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::Resources;
 use holdfast_client::Cluster;
@@ -45,16 +45,16 @@ fn is_named(record: &Record, disk: &DiskConfig, given: &Path) -> bool {
 
 /// The resources of a repeated `create` or `join`, without the empty directories of disks that have a last replica. Such
 /// a disk may only not be mounted, so it takes `host update` to give it up.
-pub async fn without_unmounted(home: &Home, record: &Record, given: &Resources) -> Resources {
+pub async fn without_unmounted(host_dir: &HostDir, record: &Record, given: &Resources) -> Resources {
     let mut disks = given.disks.clone();
     let mut pools = given.pools.clone();
     for (position, directory) in given.disks.iter().enumerate().rev() {
-        let Some(DiskId(id)) = awaited_at(home, record, given, directory).await else { continue };
+        let Some(DiskId(id)) = awaited_at(host_dir, record, given, directory).await else { continue };
         eprintln!(
             "holdfast: warning: {} lacks this host's disk {id}, which may have the only replica of some groups. Mount that \
              disk, and repeat this command with it. If it is lost for good, accept the empty one: {}",
             quote(directory),
-            host_command(home.directory(), &format!("update --disk {}", quote(&resolved(directory))))
+            host_command(host_dir.path(), &format!("update --disk {}", quote(&resolved(directory))))
         );
         if pools.len() == disks.len() {
             pools.remove(position);
@@ -66,27 +66,27 @@ pub async fn without_unmounted(home: &Home, record: &Record, given: &Resources) 
 }
 
 /// The node's disk at a directory, if it may have a last replica, and is in none of the given directories.
-async fn awaited_at(home: &Home, record: &Record, given: &Resources, directory: &Path) -> Option<DiskId> {
-    let config = servers::read_storage(home, record).ok()?;
+async fn awaited_at(host_dir: &HostDir, record: &Record, given: &Resources, directory: &Path) -> Option<DiskId> {
+    let config = servers::read_storage(host_dir, record).ok()?;
     let known =
         config.disks.iter().find(|disk| is_named(record, disk, directory) && !servers::has_store(&disk.path))?;
     let id = known.disk_id();
-    let found = stores::of_cluster(home, &given.disks, &record.cluster);
+    let found = stores::of_cluster(host_dir, &given.disks, &record.cluster);
     if found.iter().any(|(_, owner)| owner.node == config.node_id() && owner.disk == id) {
         return None;
     }
-    let Some(view) = caller::leaders_view(home).await else { return Some(id) };
+    let Some(view) = caller::leaders_view(host_dir).await else { return Some(id) };
     view.nodes.get(&config.id)?.last_replicas.contains(&id).then_some(id)
 }
 
 /// Puts the given disks into the configuration. Returns whether a known one is empty, and has been declared new.
-pub async fn add(home: &Home, record: &mut Record, config: &mut Config, given: &Resources) -> Result<bool> {
-    let directories = settings::prepare_disks(given, Services::of(home).has_systemd())?;
+pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, given: &Resources) -> Result<bool> {
+    let directories = settings::prepare_disks(given, Services::of(host_dir).has_systemd())?;
     let before = config.disks.clone();
-    stores::follow(home, config, &directories).await?;
-    let mut offered = record.offer.as_ref().context("this host has no servers")?.disks.clone();
+    stores::follow(host_dir, config, &directories).await?;
+    let mut given_disks = record.settings.as_ref().context("this host has no servers")?.disks.clone();
     let is_used = |disks: &[DiskConfig], directory: &Path| disks.iter().any(|disk| is_named(record, disk, directory));
-    offered.retain(|directory| is_used(&config.disks, directory) || !is_used(&before, directory));
+    given_disks.retain(|directory| is_used(&config.disks, directory) || !is_used(&before, directory));
     let mut is_replaced = false;
     for (position, directory) in directories.into_iter().enumerate() {
         let pool = given.pools.get(position).or(given.pools.first()).cloned();
@@ -97,7 +97,7 @@ pub async fn add(home: &Home, record: &mut Record, config: &mut Config, given: &
                 continue;
             }
         } else {
-            stores::refuse_needed(home, record, &directory).await?;
+            stores::refuse_needed(host_dir, record, &directory).await?;
             let path = directory.join(servers::folder_name(record, config.id));
             ensure!(
                 !servers::has_store(&path),
@@ -109,10 +109,10 @@ pub async fn add(home: &Home, record: &mut Record, config: &mut Config, given: &
                 config.disks.iter().chain(&before).fold(record.last_disk, |most, disk| most.max(disk.id)) + 1;
             config.disks.push(DiskConfig::new(record.last_disk, path, pool));
         }
-        offered.retain(|other| *other != directory);
-        offered.push(directory);
+        given_disks.retain(|other| *other != directory);
+        given_disks.push(directory);
     }
-    record.offer.iter_mut().for_each(|offer| offer.disks.clone_from(&offered));
+    record.settings.iter_mut().for_each(|settings| settings.disks.clone_from(&given_disks));
     if let ([], [pool]) = (given.disks.as_slice(), given.pools.as_slice()) {
         config.disks.iter_mut().for_each(|disk| disk.pool = Some(pool.clone()));
     }
@@ -121,13 +121,13 @@ pub async fn add(home: &Home, record: &mut Record, config: &mut Config, given: &
 
 /// Moves the data off the `removed` disks, and gives them up. It cancels the removal of the `kept` ones.
 pub async fn remove(
-    home: &Home,
+    host_dir: &HostDir,
     record: &mut Record,
-    standing: &Standing,
+    status: &HostStatus,
     kept: &[PathBuf],
     removed: &[PathBuf],
 ) -> Result<()> {
-    let mut config = servers::read_storage(home, record)?;
+    let mut config = servers::read_storage(host_dir, record)?;
     let id_of = |given: &PathBuf| config.disks.iter().find(|disk| is_named(record, disk, given)).map(|disk| disk.id);
     let mut named = Vec::new();
     for given in removed {
@@ -138,39 +138,39 @@ pub async fn remove(
     }
     let leaving: BTreeSet<DiskId> = named.iter().map(|(_, id)| DiskId(*id)).collect();
     let kept: BTreeSet<DiskId> = kept.iter().filter_map(id_of).map(DiskId).collect();
-    let retired = &(&standing.retired_disks - &kept) | &leaving;
+    let retired = &(&status.retired_disks - &kept) | &leaving;
     let staying: Vec<&DiskConfig> = config.disks.iter().filter(|disk| !retired.contains(&disk.disk_id())).collect();
     ensure!(
         !staying.is_empty(),
         "this host would have no disk left; add its replacement with --disk DIR, or run `holdfast host leave`"
     );
     if !leaving.is_empty() {
-        last_copy::refuse_loss(home, config.node_id(), leaving.iter().copied()).await?;
+        last_copy::refuse_loss(host_dir, config.node_id(), leaving.iter().copied()).await?;
     }
-    if retired != standing.retired_disks {
+    if retired != status.retired_disks {
         let request = Request::Change { secret: record.secret.clone(), change: Change::RetiredDisks(retired) };
-        Caller::of_member(home, record)?.ask::<()>(&request).await?;
+        Caller::of_member(host_dir, record)?.ask::<()>(&request).await?;
     }
     let Some((first, _)) = named.first() else { return Ok(()) };
-    let cancel = host_command(home.directory(), &format!("update --disk {}", quote(first)));
+    let cancel = host_command(host_dir.path(), &format!("update --disk {}", quote(first)));
     eprintln!(
         "The data moves to other disks of its pool that have room. To cancel, interrupt this and run `{cancel}`."
     );
     let used: Vec<&DiskConfig> = config.disks.iter().filter(|disk| leaving.contains(&disk.disk_id())).collect();
-    let drain = Drain { cluster: Cluster::connect(&home.cluster_file()?)?, node: config.node_id(), leaving };
-    let services = Services::of(home);
+    let drain = Drain { cluster: Cluster::connect(&host_dir.cluster_file()?)?, node: config.node_id(), leaving };
+    let services = Services::of(host_dir);
     if !used.is_empty() {
         let heirs = staying.iter().filter(|disk| used.iter().all(|old| old.pool == disk.pool));
         drain.wait(&heirs.map(|disk| disk.disk_id()).collect()).await?;
         record.last_disk = config.disks.iter().fold(record.last_disk, |most, disk| most.max(disk.id));
         record.removed_disks.extend(named.clone());
         record.needs_restart = true;
-        home.save(record)?;
+        host_dir.save(record)?;
         config.disks.retain(|disk| !drain.leaving.contains(&disk.disk_id()));
-        servers::rewrite_storage(home, &config)?;
-        services.restart(Service::Storage(config.id), &servers::configured_disks(home, record)?)?;
+        servers::rewrite_storage(host_dir, &config)?;
+        services.restart(Service::Storage(config.id), &servers::configured_disks(host_dir, record)?)?;
         record.needs_restart = false;
-        home.save(record)?;
+        host_dir.save(record)?;
         if !services.has_systemd() {
             eprintln!("Keep the disk until you have done that and have repeated this command, which then clears it.");
             return Ok(());
@@ -188,9 +188,9 @@ pub async fn remove(
         if !is_cleared || servers::has_store(&given) {
             eprintln!("The node's data in {} is no longer needed, but was not deleted.", given.display());
         }
-        record.offer.iter_mut().for_each(|offer| offer.disks.retain(|other| *other != given));
+        record.settings.iter_mut().for_each(|settings| settings.disks.retain(|other| *other != given));
     }
-    home.save(record)
+    host_dir.save(record)
 }
 
 /// The disks of a node that give up their groups.

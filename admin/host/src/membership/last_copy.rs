@@ -1,7 +1,7 @@
 //! Keeps `host leave` and `host update --remove-disk` from deleting blocks that were given up. No group is placed on a
 //! disk for them, so its drain would not wait.
 
-use crate::local::host_dir::Home;
+use crate::local::host_dir::HostDir;
 use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health::{Code, disk_subject, node_subject};
@@ -18,9 +18,9 @@ pub const STRANDED: &str = "Start its node with that disk, or run `holdfast host
                             --accept-data-loss";
 
 /// Refuses to let go of a node's disks if one has, or may have, the last copy of a block.
-pub async fn refuse_loss(home: &Home, node: NodeId, disks: impl IntoIterator<Item = DiskId>) -> Result<()> {
-    let cluster = Cluster::connect(&home.cluster_file()?)?;
-    // Without a leader no drain completes. A host that is out already is judged by its standing.
+pub async fn refuse_loss(host_dir: &HostDir, node: NodeId, disks: impl IntoIterator<Item = DiskId>) -> Result<()> {
+    let cluster = Cluster::connect(&host_dir.cluster_file()?)?;
+    // Without a leader no drain completes. A host that is out already is judged by the registrar's answer.
     let Ok(Response::StatusV2(status)) = cluster.request(ShardId::CLUSTER, Request::StatusV2, LEADER_TIMEOUT).await
     else {
         return Ok(());

@@ -3,10 +3,10 @@
 //! Invariant: a server that the cluster still lists is never stopped, and no server's data is deleted.
 
 use crate::caller::Caller;
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::servers;
 use crate::local::services::{Service, Services};
-use crate::protocol::{Grant, Request, Standing};
+use crate::protocol::{Grant, HostStatus, Request};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::ca::Applicant;
@@ -18,12 +18,12 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(250);
 
 /// Does at once what the agent would do soon, so that a command can report it.
-pub async fn take(home: &Home, record: &mut Record, registrar: &Caller) -> Result<()> {
+pub async fn follow_now(host_dir: &HostDir, record: &mut Record, registrar: &Caller) -> Result<()> {
     let started = Instant::now();
     loop {
-        let standing = registrar.poll(record).await?;
-        follow(home, record, registrar, &standing).await?;
-        if record.metadata == standing.seat || started.elapsed() > REMOVAL_TIMEOUT {
+        let status = registrar.poll(record).await?;
+        follow(host_dir, record, registrar, &status).await?;
+        if record.metadata == status.metadata_id || started.elapsed() > REMOVAL_TIMEOUT {
             return Ok(());
         }
         tokio::time::sleep(POLL).await;
@@ -31,40 +31,42 @@ pub async fn take(home: &Home, record: &mut Record, registrar: &Caller) -> Resul
 }
 
 /// Starts or stops a metadata server. The caller holds the host's lock.
-pub async fn follow(home: &Home, record: &mut Record, registrar: &Caller, standing: &Standing) -> Result<()> {
-    if record.metadata == standing.seat || record.metadata.is_some_and(|id| standing.servers.contains(&id)) {
+pub async fn follow(host_dir: &HostDir, record: &mut Record, registrar: &Caller, status: &HostStatus) -> Result<()> {
+    if record.metadata == status.metadata_id || record.metadata.is_some_and(|id| status.servers.contains(&id)) {
         return Ok(());
     }
-    let services = Services::of(home);
+    let services = Services::of(host_dir);
     if let Some(id) = record.metadata.take() {
         services.stop(Service::Metadata(id))?;
-        layout::retire(home.directory(), "metadata", id)?;
-        home.save(record)?;
+        layout::retire(host_dir.path(), "metadata", id)?;
+        host_dir.save(record)?;
     }
-    let Some(id) = standing.seat else { return Ok(()) };
-    if !record.seats.contains(&id) {
-        record.seats.push(id);
-        home.save(record)?;
+    let Some(id) = status.metadata_id else { return Ok(()) };
+    if !record.metadata_ids.contains(&id) {
+        record.metadata_ids.push(id);
+        host_dir.save(record)?;
     }
-    if !home.server("metadata", id).join("config.toml").exists() {
+    if !host_dir.server("metadata", id).join("config.toml").exists() {
         let applicant = Applicant::new()?;
-        let request = Request::Seat { secret: record.secret.clone(), application: applicant.application() };
+        let request = Request::MetadataServer { secret: record.secret.clone(), application: applicant.application() };
         let grant: Grant = registrar.ask(&request).await?;
         ensure!(grant.id == id, "this host's metadata server has changed meanwhile; repeat this command");
         let (config, start) = layout::parse_joining(&grant.config)?;
-        let offer = record.offer.as_ref().context("this host has no servers")?;
-        servers::write_metadata(home, offer, config, &applicant.complete(grant.certified), start)?;
+        let settings = record.settings.as_ref().context("this host has no servers")?;
+        servers::write_metadata(host_dir, settings, config, &applicant.complete(grant.certified), start)?;
     }
-    list(home, record, id)?;
+    list(host_dir, record, id)?;
     services.start(Service::Metadata(id), &[])?;
     record.metadata = Some(id);
-    home.save(record)
+    host_dir.save(record)
 }
 
 /// Puts the server into cluster.toml before it votes, so that this host can mount without the others from then on.
-fn list(home: &Home, record: &Record, id: u64) -> Result<()> {
-    let mut listed = home.cluster_file()?.metadata;
-    listed.retain(|server| !record.seats.contains(&server.id));
-    listed.extend(record.offer.iter().map(|offer| MetadataAddress { id, address: offer.metadata_address.clone() }));
-    layout::rewrite(&home.cluster_path(), &listed)
+fn list(host_dir: &HostDir, record: &Record, id: u64) -> Result<()> {
+    let mut listed = host_dir.cluster_file()?.metadata;
+    listed.retain(|server| !record.metadata_ids.contains(&server.id));
+    listed.extend(
+        record.settings.iter().map(|settings| MetadataAddress { id, address: settings.metadata_address.clone() }),
+    );
+    layout::rewrite(&host_dir.cluster_path(), &listed)
 }

@@ -4,7 +4,7 @@
 //! its peers. So a wrong address reaches nothing, and the cluster serves only once a majority has found each other.
 
 use crate::caller;
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::host_command;
 use crate::local::settings::with_machine;
 use anyhow::{Result, ensure};
@@ -80,26 +80,26 @@ impl Moves {
     }
 
     /// The command that makes these moves on a host.
-    pub fn command(&self, home: &Home) -> String {
+    pub fn command(&self, host_dir: &HostDir) -> String {
         let pairs: Vec<String> = self.0.iter().map(|(old, new)| format!("{old}={new}")).collect();
         let list = holdfast_args::terminal::shell::quote(&pairs.join(","));
-        host_command(home.directory(), &format!("update --moved {list}"))
+        host_command(host_dir.path(), &format!("update --moved {list}"))
     }
 }
 
 /// What to say when no voter answers. `own` is this host's former and new `HOST:PORT`.
-pub fn advice(home: &Home, own: Option<(&str, &str)>) -> Result<String> {
-    let servers = home.cluster_file()?.metadata;
+pub fn advice(host_dir: &HostDir, own: Option<(&str, &str)>) -> Result<String> {
+    let servers = host_dir.cluster_file()?.metadata;
     let unknown = servers.iter().map(|server| (machine_of(&server.address), "NEW"));
     let all = unknown.chain(own.map(|(old, new)| (machine_of(old), machine_of(new))));
-    let command = Moves(all.map(|(old, new)| (old.into(), new.into())).collect()).command(home);
+    let command = Moves(all.map(|(old, new)| (old.into(), new.into())).collect()).command(host_dir);
     Ok(format!("If most voters have moved, put in their addresses for NEW, and run this on every host: {command}"))
 }
 
 /// Presumes that the whole cluster has moved with this host, if no other metadata server answers where it was. `old` and
 /// `new` are this host's `HOST:PORT`.
-pub async fn presume(home: &Home, record: &Record, old: &str, new: &str) -> Result<Option<Moves>> {
-    let file = home.cluster_file()?;
+pub async fn presume(host_dir: &HostDir, record: &Record, old: &str, new: &str) -> Result<Option<Moves>> {
+    let file = host_dir.cluster_file()?;
     let others = || file.metadata.iter().filter(|server| Some(server.id) != record.metadata);
     let names = others().map(|server| machine_of(&server.address));
     let Some(moves) = Moves::alike(machine_of(old), machine_of(new), names) else { return Ok(None) };
@@ -115,8 +115,8 @@ pub async fn presume(home: &Home, record: &Record, old: &str, new: &str) -> Resu
 
 /// The metadata servers with the addresses that the cluster lists, where only those answer. `None` if that changes
 /// nothing. This host may have been given a wrong address, or none for a voter that has moved.
-pub async fn corrected(home: &Home, listed: &BTreeMap<u64, String>) -> Result<Option<Vec<MetadataAddress>>> {
-    let file = home.cluster_file()?;
+pub async fn corrected(host_dir: &HostDir, listed: &BTreeMap<u64, String>) -> Result<Option<Vec<MetadataAddress>>> {
+    let file = host_dir.cluster_file()?;
     let mut servers = file.metadata.clone();
     for server in &mut servers {
         let Some(address) = listed.get(&server.id).filter(|address| **address != server.address) else { continue };

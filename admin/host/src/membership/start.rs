@@ -1,6 +1,6 @@
 //! The end of `create` and `join`, which a repeated command also runs: starts the services, and reports the result.
 
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::{host_command, quote};
 use crate::local::servers;
 use crate::local::services::{Service, Services};
@@ -29,23 +29,23 @@ pub fn of(record: &Record) -> impl DoubleEndedIterator<Item = Service> + use<> {
 }
 
 /// Finishes an interrupted start, because a command may need this host's own registrar. A copy starts nothing.
-pub fn before_change(home: &Home, record: &Record) -> Result<()> {
-    write_cluster_file(home, record)?;
-    if contact::has_address(home, record) { services(home, record, &Services::of(home)) } else { Ok(()) }
+pub fn before_change(host_dir: &HostDir, record: &Record) -> Result<()> {
+    write_cluster_file(host_dir, record)?;
+    if contact::has_address(host_dir, record) { services(host_dir, record, &Services::of(host_dir)) } else { Ok(()) }
 }
 
 /// Writes the cluster file unless there is one.
-pub fn write_cluster_file(home: &Home, record: &Record) -> Result<()> {
-    if home.cluster_path().exists() {
+pub fn write_cluster_file(host_dir: &HostDir, record: &Record) -> Result<()> {
+    if host_dir.cluster_path().exists() {
         return Ok(());
     }
-    layout::replace_cluster_file(&home.cluster_path(), &record.cluster_file)
+    layout::replace_cluster_file(&host_dir.cluster_path(), &record.cluster_file)
 }
 
 /// Writes the cluster file unless there is one, and starts what does not run.
-pub fn services(home: &Home, record: &Record, services: &Services<'_>) -> Result<()> {
-    write_cluster_file(home, record)?;
-    let disks = servers::configured_disks(home, record).unwrap_or_else(|_| servers::disks(home, record));
+pub fn services(host_dir: &HostDir, record: &Record, services: &Services<'_>) -> Result<()> {
+    write_cluster_file(host_dir, record)?;
+    let disks = servers::configured_disks(host_dir, record).unwrap_or_else(|_| servers::disks(host_dir, record));
     for service in of(record) {
         services.start(service, if matches!(service, Service::Storage(_)) { &disks } else { &[] })?;
     }
@@ -53,17 +53,17 @@ pub fn services(home: &Home, record: &Record, services: &Services<'_>) -> Result
 }
 
 /// Says what this host is, and which data on its disks it does not use. Without systemd, prints its commands.
-pub async fn describe(home: &Home, record: &Record, services: &Services<'_>) {
-    stores::name_unused(home, record).await;
+pub async fn describe(host_dir: &HostDir, record: &Record, services: &Services<'_>) {
+    stores::name_unused(host_dir, record).await;
     let cluster = &record.cluster;
-    match record.offer.as_ref().zip(record.storage) {
-        Some((offer, id)) => {
-            eprintln!("This host is storage node {id} of cluster {cluster}, at {}.", offer.storage_address)
+    match record.settings.as_ref().zip(record.storage) {
+        Some((settings, id)) => {
+            eprintln!("This host is storage node {id} of cluster {cluster}, at {}.", settings.storage_address)
         }
         None => eprintln!("This host can mount the volumes of cluster {cluster}."),
     }
-    if !home.is_default() {
-        eprintln!("Its other commands need: export HOLDFAST_CLUSTER={}", quote(&home.cluster_path()));
+    if !host_dir.is_default() {
+        eprintln!("Its other commands need: export HOLDFAST_CLUSTER={}", quote(&host_dir.cluster_path()));
     }
     if let Some(obstacle) = services.obstacle() {
         eprintln!("Nothing was started: {obstacle}. Keep these commands running, and start them at each boot:");
@@ -72,23 +72,23 @@ pub async fn describe(home: &Home, record: &Record, services: &Services<'_>) {
 }
 
 /// Describes the host. With systemd, also waits until it serves, and says what the cluster still lacks.
-pub async fn report(home: &Home, record: &Record, services: &Services<'_>) -> Result<()> {
-    describe(home, record, services).await;
+pub async fn report(host_dir: &HostDir, record: &Record, services: &Services<'_>) -> Result<()> {
+    describe(host_dir, record, services).await;
     let Some(node) = record.storage.filter(|_| services.has_systemd()) else { return Ok(()) };
     if record.is_moving && !record.former_addresses.is_empty() {
         eprintln!("The cluster serves once most voters know the new addresses; see `holdfast admin status`.");
         return Ok(());
     }
-    let disks = servers::configured_disks(home, record)?;
+    let disks = servers::configured_disks(host_dir, record)?;
     if let Some(disk) = disks.first().filter(|_| disks.iter().all(|disk| servers::is_awaited(disk))) {
         let disk = quote(servers::as_given(record, disk)).to_string();
-        let update = host_command(home.directory(), &format!("update --disk {disk}"));
+        let update = host_command(host_dir.path(), &format!("update --disk {disk}"));
         eprintln!(
             "Not ready yet: storage node {node} waits for {disk}. Mount that disk, or accept the empty one: {update}"
         );
         return Ok(());
     }
-    let status = wait(home, record, node).await?;
+    let status = wait(host_dir, record, node).await?;
     let growth = Growth::of(&status, record.replicas);
     if growth.is_formed {
         eprintln!("The cluster has {} storage nodes, and its volumes are writable.", status.storage.len());
@@ -103,8 +103,8 @@ pub async fn report(home: &Home, record: &Record, services: &Services<'_>) -> Re
     Ok(())
 }
 
-async fn wait(home: &Home, record: &Record, node: u64) -> Result<ClusterStatus> {
-    let cluster = Cluster::connect(&home.cluster_file()?)?;
+async fn wait(host_dir: &HostDir, record: &Record, node: u64) -> Result<ClusterStatus> {
+    let cluster = Cluster::connect(&host_dir.cluster_file()?)?;
     let started = Instant::now();
     let mut registered = None;
     let mut has_complained = false;

@@ -5,7 +5,7 @@
 //! * A command that is given a disk either uses each store on it, or names it. Nothing here deletes one.
 
 use crate::caller;
-use crate::local::host_dir::{self, Home, Record};
+use crate::local::host_dir::{self, HostDir, Record};
 use crate::local::paths::{host_command, quote};
 use crate::local::servers;
 use crate::rules::Node;
@@ -39,9 +39,9 @@ pub fn places(disk: &Path) -> Vec<PathBuf> {
 }
 
 /// Those on these disks, and then those of nodes without disks.
-fn all_places(home: &Home, disks: &[PathBuf]) -> Vec<PathBuf> {
+fn all_places(host_dir: &HostDir, disks: &[PathBuf]) -> Vec<PathBuf> {
     let mut all = Vec::new();
-    for place in disks.iter().flat_map(|disk| places(disk)).chain(home.default_disks()) {
+    for place in disks.iter().flat_map(|disk| places(disk)).chain(host_dir.default_disks()) {
         if !all.contains(&place) {
             all.push(place);
         }
@@ -54,13 +54,13 @@ fn store(path: PathBuf) -> Option<Store> {
 }
 
 /// The stores on these disks, or in the default place.
-pub fn on(home: &Home, disks: &[PathBuf]) -> Vec<Store> {
-    all_places(home, disks).into_iter().filter_map(store).collect()
+pub fn on(host_dir: &HostDir, disks: &[PathBuf]) -> Vec<Store> {
+    all_places(host_dir, disks).into_iter().filter_map(store).collect()
 }
 
 /// Those of one cluster.
-pub fn of_cluster(home: &Home, disks: &[PathBuf], cluster: &str) -> Vec<Store> {
-    on(home, disks).into_iter().filter(|(_, owner)| owner.cluster.to_string() == cluster).collect()
+pub fn of_cluster(host_dir: &HostDir, disks: &[PathBuf], cluster: &str) -> Vec<Store> {
+    on(host_dir, disks).into_iter().filter(|(_, owner)| owner.cluster.to_string() == cluster).collect()
 }
 
 pub fn announce_takeover((path, owner): &Store) {
@@ -68,8 +68,8 @@ pub fn announce_takeover((path, owner): &Store) {
 }
 
 /// Makes a node's configuration follow its stores, which may have moved among its paths, or to the `given` disks.
-pub async fn follow(home: &Home, config: &mut Config, given: &[PathBuf]) -> Result<()> {
-    let base = home.server("storage", config.id);
+pub async fn follow(host_dir: &HostDir, config: &mut Config, given: &[PathBuf]) -> Result<()> {
+    let base = host_dir.server("storage", config.id);
     let own = |path: &Path| {
         let owner = DiskIdentity::of_directory(&base.join(path))?;
         Some(owner).filter(|owner| (owner.cluster, owner.node) == (config.cluster_id(), config.node_id()))
@@ -85,13 +85,13 @@ pub async fn follow(home: &Home, config: &mut Config, given: &[PathBuf]) -> Resu
                 let (new, old) = (quote(&path), quote(used));
                 let both = format!("{new} and {old} are both disk {} of storage node {}", owner.disk.0, owner.node.0);
                 ensure!(
-                    is_awaited(home, &path).await,
+                    is_awaited(host_dir, &path).await,
                     "{both}, and no group is known to wait for the first. Nothing was changed. If its data was given up, take \
                      that back with `holdfast admin storage salvage --disk {new}`. Move it away once the cluster is healthy. \
                      If the other is the old copy, stop the node and move that away. Then repeat this command"
                 );
                 ensure!(
-                    !is_awaited(home, &base.join(&*used)).await,
+                    !is_awaited(host_dir, &base.join(&*used)).await,
                     "{both}, and each has the only replica of some groups. Nothing was changed; keep both. Give up the \
                      first one's groups with `holdfast admin storage recover --accept-data-loss`, and then take their blocks \
                      back: holdfast admin storage salvage --disk {new}"
@@ -106,11 +106,13 @@ pub async fn follow(home: &Home, config: &mut Config, given: &[PathBuf]) -> Resu
 }
 
 /// Whether this store, and no copy that has run since, is the only member in sync of a group.
-async fn is_awaited(home: &Home, path: &Path) -> bool {
+async fn is_awaited(host_dir: &HostDir, path: &Path) -> bool {
     let Some((DiskIdentity { node, disk, .. }, incarnation)) = DiskIdentity::with_incarnation(path) else {
         return false;
     };
-    let Some(cluster) = home.cluster_file().ok().and_then(|file| Cluster::connect(&file).ok()) else { return false };
+    let Some(cluster) = host_dir.cluster_file().ok().and_then(|file| Cluster::connect(&file).ok()) else {
+        return false;
+    };
     let Ok(map) = cluster.map(LEADER_TIMEOUT).await else { return false };
     map.groups().any(|(_, view)| view.in_sync == [MemberId { node, disk, incarnation }])
 }
@@ -136,26 +138,26 @@ fn place(disks: &mut Vec<DiskConfig>, mut found: Vec<Store>) -> Vec<Store> {
 
 /// The stores of other nodes that this host should go on with, because it has none of its own node, and the cluster may
 /// wait for those.
-pub async fn in_place_of_own(home: &Home, record: &Record, given: &[PathBuf]) -> Vec<Store> {
-    let Some((id, offer)) = record.storage.zip(record.offer.as_ref()) else { return Vec::new() };
-    let configured = servers::configured_disks(home, record).unwrap_or_default();
-    let mut found = of_cluster(home, &[given, &offer.disks, &configured].concat(), &record.cluster);
+pub async fn in_place_of_own(host_dir: &HostDir, record: &Record, given: &[PathBuf]) -> Vec<Store> {
+    let Some((id, settings)) = record.storage.zip(record.settings.as_ref()) else { return Vec::new() };
+    let configured = servers::configured_disks(host_dir, record).unwrap_or_default();
+    let mut found = of_cluster(host_dir, &[given, &settings.disks, &configured].concat(), &record.cluster);
     found.retain(|(path, owner)| owner.node.0 == id || !servers::is_open(path));
     if found.is_empty() || found.iter().any(|(_, owner)| owner.node.0 == id) {
         return Vec::new();
     }
-    let view = caller::leaders_view(home).await.unwrap_or_default();
+    let view = caller::leaders_view(host_dir).await.unwrap_or_default();
     found.retain(|(_, owner)| view.nodes.get(&owner.node.0).is_some_and(Node::is_awaited));
     found
 }
 
 /// Refuses a new disk with a last replica of a node that is down. It may have to go to another machine, and would take
 /// this node's groups with it.
-pub async fn refuse_needed(home: &Home, record: &Record, disk: &Path) -> Result<()> {
+pub async fn refuse_needed(host_dir: &HostDir, record: &Record, disk: &Path) -> Result<()> {
     let is_of_other =
         |(_, owner): &Store| owner.cluster.to_string() == record.cluster && record.storage != Some(owner.node.0);
     for (path, owner) in places(disk).into_iter().filter_map(store).filter(is_of_other) {
-        let view = caller::leaders_view(home).await.unwrap_or_default();
+        let view = caller::leaders_view(host_dir).await.unwrap_or_default();
         let node = view.nodes.get(&owner.node.0);
         ensure!(
             !node.is_some_and(|node| node.is_awaited() && node.last_replicas.contains(&owner.disk)),
@@ -163,21 +165,21 @@ pub async fn refuse_needed(home: &Home, record: &Record, disk: &Path) -> Result<
             quote(&path),
             owner.disk.0,
             owner.node.0,
-            remedy(home, record, &path, owner, node)
+            remedy(host_dir, record, &path, owner, node)
         );
     }
     Ok(())
 }
 
 /// Names the stores on this host's disks that no node uses.
-pub async fn name_unused(home: &Home, record: &Record) {
-    let Some(offer) = &record.offer else { return };
-    let used = servers::configured_disks(home, record).unwrap_or_default();
+pub async fn name_unused(host_dir: &HostDir, record: &Record) {
+    let Some(settings) = &record.settings else { return };
+    let used = servers::configured_disks(host_dir, record).unwrap_or_default();
     let used: Vec<PathBuf> = used.iter().filter_map(|path| path.canonicalize().ok()).collect();
     let is_unused =
         |path: &PathBuf| !path.canonicalize().is_ok_and(|real| used.contains(&real)) && !servers::is_open(path);
     let mut view = None;
-    for path in all_places(home, &offer.disks).into_iter().filter(is_unused) {
+    for path in all_places(host_dir, &settings.disks).into_iter().filter(is_unused) {
         let words = match DiskIdentity::of_directory(&path) {
             None if path.join("identity").exists() && path.join("index").is_dir() => {
                 "holds a storage node's data, but its identity file cannot be read. It is left alone".into()
@@ -190,10 +192,10 @@ pub async fn name_unused(home: &Home, record: &Record) {
             ),
             Some(owner) => {
                 if view.is_none() {
-                    view = Some(caller::leaders_view(home).await.unwrap_or_default());
+                    view = Some(caller::leaders_view(host_dir).await.unwrap_or_default());
                 }
                 let node = view.as_ref().and_then(|view| view.nodes.get(&owner.node.0));
-                let remedy = remedy(home, record, &path, owner, node);
+                let remedy = remedy(host_dir, record, &path, owner, node);
                 format!("is disk {} of storage node {}, and is not in use. {remedy}", owner.disk.0, owner.node.0)
             }
         };
@@ -202,19 +204,19 @@ pub async fn name_unused(home: &Home, record: &Record) {
 }
 
 /// What to do about an unused store of this cluster. `node` is its owner, if a leader knows that.
-fn remedy(home: &Home, record: &Record, path: &Path, owner: DiskIdentity, node: Option<&Node>) -> String {
+fn remedy(host_dir: &HostDir, record: &Record, path: &Path, owner: DiskIdentity, node: Option<&Node>) -> String {
     let id = owner.node.0;
-    match (node, &record.offer) {
+    match (node, &record.settings) {
         _ if record.storage == Some(id) => format!(
             "Delete it once the cluster is healthy. If groups wait for it, run: {}",
-            host_command(home.directory(), &format!("update --disk {}", quote(path)))
+            host_command(host_dir.path(), &format!("update --disk {}", quote(path)))
         ),
-        (Some(node), Some(offer)) if node.is_awaited() => {
-            let port = offer.metadata_address.rsplit(':').next().and_then(|port| port.parse::<u64>().ok());
+        (Some(node), Some(settings)) if node.is_awaited() => {
+            let port = settings.metadata_address.rsplit(':').next().and_then(|port| port.parse::<u64>().ok());
             let address =
-                format!("{}:{}", machine_of(&offer.metadata_address), port.unwrap_or(0) + PORT_DISTANCE + 3 * id);
+                format!("{}:{}", machine_of(&settings.metadata_address), port.unwrap_or(0) + PORT_DISTANCE + 3 * id);
             let words = format!("join TOKEN --disk {} --address {}", quote(path), quote(Path::new(&address)));
-            let command = host_command(&home.directory().with_file_name(format!("holdfast-node-{id}")), &words);
+            let command = host_command(&host_dir.path().with_file_name(format!("holdfast-node-{id}")), &words);
             format!(
                 "That node is down, and may have the only replica of some data. Join another machine with this disk, or \
                  make a token with `holdfast host token` on a voter, and run the node as a second host here: {command}"

@@ -6,8 +6,8 @@
 use crate::caller::Caller;
 use crate::compat::roster_file;
 use crate::local::admin_keys;
-use crate::local::host_dir::{Home, Record};
-use crate::protocol::{Order, Request, Ticket};
+use crate::local::host_dir::{HostDir, Record};
+use crate::protocol::{AdminCommand, IssuedToken, Request};
 use anyhow::{Result, ensure};
 use holdfast_config::Span;
 use holdfast_rpc::ca::{self, Applicant};
@@ -19,8 +19,13 @@ use holdfast_wire::authority::TOKEN_LIFETIME_MAX;
 use holdfast_wire::hosts::Permit;
 
 /// Makes a token. Standard output gets only the command, so that a script can pass it on.
-pub async fn print_join_command(home: &Home, record: &Record, is_for_clients: bool, lifetime: Span) -> Result<()> {
-    let token = create(home, record, is_for_clients, lifetime).await?;
+pub async fn print_join_command(
+    host_dir: &HostDir,
+    record: &Record,
+    is_for_clients: bool,
+    lifetime: Span,
+) -> Result<()> {
+    let token = create(host_dir, record, is_for_clients, lifetime).await?;
     if is_for_clients {
         eprintln!("Within {lifetime}, run this as root on each host that only mounts. Keep it secret:");
         println!("holdfast host join {token} --client");
@@ -33,7 +38,7 @@ pub async fn print_join_command(home: &Home, record: &Record, is_for_clients: bo
     Ok(())
 }
 
-async fn create(home: &Home, record: &Record, is_for_clients: bool, lifetime: Span) -> Result<String> {
+async fn create(host_dir: &HostDir, record: &Record, is_for_clients: bool, lifetime: Span) -> Result<String> {
     let seconds = lifetime.0.as_secs();
     ensure!((1..=TOKEN_LIFETIME_MAX).contains(&seconds), "--expires {lifetime}: a token lasts between 1 s and 24 h");
     // No credential has such an id.
@@ -41,12 +46,15 @@ async fn create(home: &Home, record: &Record, is_for_clients: bool, lifetime: Sp
     let bearer = Applicant::new()?;
     let application = bearer.application();
     let permit = Permit { is_for_clients, until: ca::wall_clock() + seconds };
-    let ticket = if roster_file::change_if_present(home, || roster_file::add_token(home, id, permit))?.is_some() {
-        let certified = admin_keys::certify(home, PeerIdentity { role: Role::Client, id }, &application, None)?;
-        Ticket { registrars: vec![record.own_registrar()], certified }
+    let issued = if roster_file::change_if_present(host_dir, || roster_file::add_token(host_dir, id, permit))?.is_some()
+    {
+        let certified = admin_keys::certify(host_dir, PeerIdentity { role: Role::Client, id }, &application, None)?;
+        IssuedToken { registrars: vec![record.own_registrar()], certified }
     } else {
-        let order = Order::Invite { id, is_for_clients, seconds, application };
-        Caller::of_administrator(home, record)?.ask(&Request::Order { secret: record.secret.clone(), order }).await?
+        let command = AdminCommand::CreateToken { id, is_for_clients, seconds, application };
+        Caller::of_administrator(host_dir, record)?
+            .ask(&Request::Admin { secret: record.secret.clone(), command })
+            .await?
     };
-    Ok(Token::encode(REGISTRAR_TOKEN, &ticket.registrars.join(","), &bearer.complete(ticket.certified))?)
+    Ok(Token::encode(REGISTRAR_TOKEN, &issued.registrars.join(","), &bearer.complete(issued.certified))?)
 }

@@ -3,7 +3,7 @@
 //! Invariant: the registrar chooses whom each certificate names: the caller's credential, its storage node, or its
 //! candidate.
 
-use crate::protocol::{Applying, Enrolment, Failure, Grant, Joining, Returning, Welcome, check_addresses};
+use crate::protocol::{Applying, Enrolment, Failure, Grant, JoinResponse, Joining, Returning, check_addresses};
 use crate::registrar::registry::{Registry, UNLISTED};
 use crate::rules::{members, tokens, voters};
 use anyhow::{Context, Error, Result, ensure};
@@ -24,7 +24,7 @@ fn check_token(registry: &Registry<'_>, from: PeerIdentity, has_servers: bool) -
 }
 
 /// Admits the bearer of a token.
-pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Joining) -> Result<Welcome> {
+pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Joining) -> Result<JoinResponse> {
     let Joining { client, server, secret, profile } = joining;
     check_token(registry, from, server.is_some())?;
     let mut roster = registry.roster.clone();
@@ -35,7 +35,7 @@ pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Join
         let id = admitted.transpose().map_err(Error::msg)?;
         registry.commit(roster).await?;
         tracing::info!(id, "a host has joined to mount");
-        return welcome(registry, id, client, None).await;
+        return join_response(registry, id, client, None).await;
     };
     check_addresses(&metadata_address, &storage_address)?;
     for node in registry.view.nodes_at(&storage_address).map(|(id, _)| id).chain(found.iter().copied()) {
@@ -52,11 +52,11 @@ pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Join
     registry.commit(roster).await?;
     tracing::info!(id, "a host has joined");
     let lacking_disks = members::lacking_disks(id, &found, &registry.view);
-    Ok(Welcome { lacking_disks, ..welcome(registry, Some(id), client, Some(application)).await? })
+    Ok(JoinResponse { lacking_disks, ..join_response(registry, Some(id), client, Some(application)).await? })
 }
 
 /// Takes back a listed host that shows a token.
-pub async fn readmit(registry: &mut Registry<'_>, from: PeerIdentity, returning: Returning) -> Result<Welcome> {
+pub async fn readmit(registry: &mut Registry<'_>, from: PeerIdentity, returning: Returning) -> Result<JoinResponse> {
     check_token(registry, from, returning.node.is_some())?;
     let (id, host) = registry.caller(&returning.secret)?;
     check_token(registry, from, host.has_servers())?;
@@ -68,15 +68,15 @@ pub async fn readmit(registry: &mut Registry<'_>, from: PeerIdentity, returning:
     }
     registry.view.present.insert(id);
     registry.commit(roster).await?;
-    welcome(registry, Some(id), returning.client, returning.node.filter(|_| host.has_servers())).await
+    join_response(registry, Some(id), returning.client, returning.node.filter(|_| host.has_servers())).await
 }
 
-async fn welcome(
+async fn join_response(
     registry: &mut Registry<'_>,
     id: Option<u64>,
     client: Application,
     node: Option<Application>,
-) -> Result<Welcome> {
+) -> Result<JoinResponse> {
     registry.hear(id).await?;
     let client = match id.filter(|_| registry.is_replicated()) {
         Some(id) => certify_host(registry, id, client).await?,
@@ -89,12 +89,12 @@ async fn welcome(
         // The registrar's own node is the model for the others, and keeps its configuration.
         let is_other = registry.record.storage != Some(id);
         let config =
-            is_other.then(|| layout::joining_storage(registry.home.directory(), &file, id, &host.storage_address));
+            is_other.then(|| layout::joining_storage(registry.host_dir.path(), &file, id, &host.storage_address));
         let config = config.transpose()?.unwrap_or_default();
         let certified = registry.certify(PeerIdentity { role: Role::Storage, id }, application).await?;
         storage = Some(Grant { id, config, certified });
     }
-    Ok(Welcome {
+    Ok(JoinResponse {
         cluster_file: file.to_toml(),
         replicas: registry.record.replicas,
         client,
@@ -112,7 +112,7 @@ pub async fn certify_host(registry: &mut Registry<'_>, id: u64, application: App
 
 /// Lists a host that has joined before, but that the roster lacks. Its certificate stands in for a token.
 pub async fn enrol(registry: &mut Registry<'_>, from: PeerIdentity, enrolment: Enrolment) -> Result<()> {
-    let Enrolment { secret, profile, metadata_address, seats } = enrolment;
+    let Enrolment { secret, profile, metadata_address, metadata_ids } = enrolment;
     let view = &registry.view;
     let mut roster = registry.roster.clone();
     let new = Host { secret: registry.stored(&secret), profile, ..Host::default() };
@@ -128,7 +128,7 @@ pub async fn enrol(registry: &mut Registry<'_>, from: PeerIdentity, enrolment: E
         let node = view.nodes.get(&from.id).filter(|node| node.place != StoragePlace::Gone).ok_or(Failure::Unknown)?;
         check_addresses(&metadata_address, &node.address)?;
         let new = Host { metadata_address, storage_address: node.address.clone(), ..new };
-        members::enrol(&mut roster, from.id, new, &seats, view);
+        members::enrol(&mut roster, from.id, new, &metadata_ids, view);
     } else {
         ensure!(registry.is_replicated(), UNLISTED);
         ensure!(credential == Some(CredentialId::CLIENT) && !roster.never_shared, Failure::Unknown);
@@ -138,7 +138,7 @@ pub async fn enrol(registry: &mut Registry<'_>, from: PeerIdentity, enrolment: E
 }
 
 /// The files of a host's candidate.
-pub async fn seat(registry: &Registry<'_>, host: u64, application: Application) -> Result<Grant> {
+pub async fn metadata_server(registry: &Registry<'_>, host: u64, application: Application) -> Result<Grant> {
     let candidates = || voters::candidates(&registry.roster, &registry.view);
     // A server that has voted must not start again without its log.
     let own = candidates().find(|(of, _)| *of == host);
@@ -146,7 +146,7 @@ pub async fn seat(registry: &Registry<'_>, host: u64, application: Application) 
     let mut file = registry.host_file();
     // Another candidate may lead by the time that this one is added.
     file.metadata.extend(candidates().map(|(_, other)| MetadataAddress { id: other.server.0, address: other.address }));
-    let config = layout::joining_metadata(registry.home.directory(), &file, &new)?;
+    let config = layout::joining_metadata(registry.host_dir.path(), &file, &new)?;
     let id = new.server.0;
     let certified = registry.certify(PeerIdentity { role: Role::Metadata, id }, application).await?;
     Ok(Grant { id, config, certified })

@@ -2,7 +2,9 @@
 
 use crate::compat::roster_file;
 use crate::local::admin_keys;
-use crate::protocol::{Change, Described, Failure, Order, REGISTRAR, Request, Standing, Ticket, check_addresses};
+use crate::protocol::{
+    AdminCommand, Change, Described, Failure, HostStatus, IssuedToken, REGISTRAR, Request, check_addresses,
+};
 use crate::registrar::admission;
 use crate::registrar::registry::Registry;
 use crate::rules::{members, tokens, voters};
@@ -20,18 +22,18 @@ use serde_json::{Value, json};
 use std::collections::VecDeque;
 
 /// The unknown hosts that are remembered. Each enrols right after its call.
-const STRANGERS_MAX: usize = 256;
+const UNKNOWN_HOSTS_MAX: usize = 256;
 /// Every status carries each host's profile.
 const PROFILE_BYTES_MAX: usize = 4096;
 
 #[derive(Default)]
-pub struct Desk {
+pub struct RequestHandler {
     /// The secrets of unknown hosts that have called with a certificate for mounts. Only they may enrol, because the key
     /// of a storage node that was set up by hand must not lead to a credential.
-    strangers: VecDeque<String>,
+    unknown_hosts: VecDeque<String>,
 }
 
-impl Desk {
+impl RequestHandler {
     pub async fn answer(&mut self, registry: &mut Registry<'_>, from: PeerIdentity, request: Request) -> Result<Value> {
         let profile_bytes = request.profile().map_or(0, |profile| json!(profile).to_string().len());
         ensure!(profile_bytes <= PROFILE_BYTES_MAX, "a host's description has at most {PROFILE_BYTES_MAX} bytes");
@@ -42,19 +44,22 @@ impl Desk {
             Request::Join(joining) => json!(admission::join(registry, from, joining).await?),
             Request::Return(returning) => json!(admission::readmit(registry, from, returning).await?),
             Request::Enrol(enrolment) => {
-                ensure!(registry.takes_enrolments() && self.strangers.contains(&enrolment.secret), Failure::Unknown);
+                ensure!(
+                    registry.takes_enrolments() && self.unknown_hosts.contains(&enrolment.secret),
+                    Failure::Unknown
+                );
                 json!(admission::enrol(registry, from, enrolment).await?)
             }
             Request::Poll { secret, profile } => {
                 let polled = poll(registry, &secret, profile).await;
                 if polled.is_err() && from.caller().credential().is_some_and(|id| !id.is_bearer()) {
-                    self.strangers.push_front(secret);
-                    self.strangers.truncate(STRANGERS_MAX);
+                    self.unknown_hosts.push_front(secret);
+                    self.unknown_hosts.truncate(UNKNOWN_HOSTS_MAX);
                 }
                 json!(polled?)
             }
-            Request::Seat { secret, application } => {
-                json!(admission::seat(registry, entitled(registry, &secret)?, application).await?)
+            Request::MetadataServer { secret, application } => {
+                json!(admission::metadata_server(registry, entitled(registry, &secret)?, application).await?)
             }
             Request::Credential { secret, application } => {
                 json!(admission::certify_host(registry, entitled(registry, &secret)?, application).await?)
@@ -65,9 +70,9 @@ impl Desk {
                 require_voter(registry, from, &secret)?;
                 json!(set_shards(registry, last).await?)
             }
-            Request::Order { secret, order } => {
+            Request::Admin { secret, command } => {
                 require_voter(registry, from, &secret)?;
-                obey(registry, order).await?
+                administer(registry, command).await?
             }
         })
     }
@@ -89,7 +94,7 @@ fn entitled(registry: &Registry<'_>, secret: &str) -> Result<u64> {
 }
 
 fn require_voter(registry: &Registry<'_>, from: PeerIdentity, secret: &str) -> Result<()> {
-    let votes = |host: &Host| host.stage == Stage::Member && registry.view.lists(host.seat);
+    let votes = |host: &Host| host.stage == Stage::Member && registry.view.lists(host.metadata_id);
     let is_administrator = from == REGISTRAR && !registry.view.revoked.contains(&CredentialId::ADMIN);
     if is_administrator
         || secret == registry.record.secret
@@ -101,7 +106,7 @@ fn require_voter(registry: &Registry<'_>, from: PeerIdentity, secret: &str) -> R
     bail!("this host has no vote; run this command on a voter ({})", voters.collect::<Vec<_>>().join(", "))
 }
 
-async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile>) -> Result<Standing> {
+async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile>) -> Result<HostStatus> {
     // A copy of a host that only mounts calls from elsewhere while the original is present.
     let is_original = |(id, host): &(u64, Host)| {
         let has_address = profile.as_ref().is_some_and(|own| own.address == host.profile.address);
@@ -116,17 +121,17 @@ async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile
     {
         registry.amend(id, |host| host.profile = profile).await?;
     }
-    standing(registry, &registry.roster, id)
+    host_status(registry, &registry.roster, id)
 }
 
-fn standing(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<Standing> {
+fn host_status(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<HostStatus> {
     let view = &registry.view;
     let host = roster.hosts.get(&id).ok_or(Failure::Unknown)?;
-    let is_own = |seat| view.addresses.get(seat) == Some(&host.metadata_address);
-    let votes = view.lists(host.seat) || roster.dismissed.iter().any(is_own);
-    Ok(Standing {
+    let is_own = |metadata_id| view.addresses.get(metadata_id) == Some(&host.metadata_address);
+    let votes = view.lists(host.metadata_id) || roster.dismissed.iter().any(is_own);
+    Ok(HostStatus {
         stage: if votes && host.stage == Stage::Left { Stage::Leaving } else { host.stage },
-        seat: host.seat,
+        metadata_id: host.metadata_id,
         servers: view.addresses.keys().copied().collect(),
         waits_for: voters::waits_for(roster, id, view),
         is_replicated: registry.is_replicated(),
@@ -179,25 +184,25 @@ async fn update(registry: &mut Registry<'_>, id: u64, change: Change) -> Result<
     }
 }
 
-async fn obey(registry: &mut Registry<'_>, order: Order) -> Result<Value> {
+async fn administer(registry: &mut Registry<'_>, command: AdminCommand) -> Result<Value> {
     let mut roster = registry.roster.clone();
-    match order {
-        Order::Invite { id, is_for_clients, seconds, application } => {
+    match command {
+        AdminCommand::CreateToken { id, is_for_clients, seconds, application } => {
             let permit = Permit { is_for_clients, until: ca::wall_clock() + seconds.min(TOKEN_LIFETIME_MAX) };
-            Ok(json!(invite(registry, id, permit, &application).await?))
+            Ok(json!(create_token(registry, id, permit, &application).await?))
         }
-        Order::RevokeTokens => {
+        AdminCommand::RevokeTokens => {
             roster.tokens.clear();
-            roster_file::revoke_tokens(registry.home)?;
+            roster_file::revoke_tokens(registry.host_dir)?;
             Ok(json!(registry.commit(roster).await?))
         }
-        Order::Describe { host } => {
+        AdminCommand::Describe { host } => {
             let id = members::named(&roster, &host, &registry.view).map_err(Error::msg)?;
             members::presume(&mut roster, id, &registry.view).map_err(Error::msg)?;
             let host = Host { secret: String::new(), ..roster.hosts[&id].clone() };
-            Ok(json!(Described { id, host, standing: standing(registry, &roster, id)? }))
+            Ok(json!(Described { id, host, status: host_status(registry, &roster, id)? }))
         }
-        Order::Remove { id } => {
+        AdminCommand::Remove { id } => {
             members::presume(&mut roster, id, &registry.view).map_err(Error::msg)?;
             registry.commit(roster).await?;
             Ok(json!(depart(registry, id, true).await?))
@@ -205,28 +210,33 @@ async fn obey(registry: &mut Registry<'_>, order: Order) -> Result<Value> {
     }
 }
 
-async fn invite(registry: &mut Registry<'_>, id: u64, permit: Permit, application: &Application) -> Result<Ticket> {
+async fn create_token(
+    registry: &mut Registry<'_>,
+    id: u64,
+    permit: Permit,
+    application: &Application,
+) -> Result<IssuedToken> {
     ensure!(CredentialId(id).is_bearer(), "{id} is not the id of a token");
     // The key in ca/ follows the end of a rotation within seconds.
-    let certified = admin_keys::certify(registry.home, PeerIdentity { role: Role::Client, id }, application, None)
+    let certified = admin_keys::certify(registry.host_dir, PeerIdentity { role: Role::Client, id }, application, None)
         .map_err(|error| Failure::Busy(error.to_string()))?;
     let mut registrars = vec![registry.record.own_registrar()];
     if !registry.is_replicated() {
-        roster_file::add_token(registry.home, id, permit)?;
-        return Ok(Ticket { registrars, certified });
+        roster_file::add_token(registry.host_dir, id, permit)?;
+        return Ok(IssuedToken { registrars, certified });
     }
     let mut roster = registry.roster.clone();
     tokens::add(&mut roster, id, permit, ca::wall_clock()).map_err(Error::msg)?;
     registry.commit(roster).await?;
     // Release 0.3.0 can still join to mount, and reads only one address.
-    for host in registry.roster.hosts.values().filter(|host| host.seat.is_some() && !permit.is_for_clients) {
+    for host in registry.roster.hosts.values().filter(|host| host.metadata_id.is_some() && !permit.is_for_clients) {
         if check_addresses(&host.profile.registrar, &host.storage_address).is_ok()
             && !registrars.contains(&host.profile.registrar)
         {
             registrars.push(host.profile.registrar.clone());
         }
     }
-    Ok(Ticket { registrars, certified })
+    Ok(IssuedToken { registrars, certified })
 }
 
 /// Begins a host's departure. One that `is_lost` may wait for its replacement.

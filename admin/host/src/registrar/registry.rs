@@ -8,7 +8,7 @@ use crate::caller;
 use crate::compat::roster_file::{self, Presence};
 use crate::compat::{handover, succession};
 use crate::local::admin_keys;
-use crate::local::host_dir::{self, Home, Record};
+use crate::local::host_dir::{self, HostDir, Record};
 use crate::protocol::{Failure, digest};
 use crate::rules::{View, members, voters};
 use anyhow::{Result, bail};
@@ -33,7 +33,7 @@ pub const UNLISTED: &str = "the first host does not know this host; run on a vot
 
 /// The roster and the cluster as they were last seen.
 pub struct Registry<'a> {
-    pub home: &'a Home,
+    pub host_dir: &'a HostDir,
     pub record: Record,
     /// With the administrator's certificate.
     pub file: ClusterFile,
@@ -59,11 +59,11 @@ pub struct Registry<'a> {
 }
 
 impl<'a> Registry<'a> {
-    pub fn connect(home: &'a Home, record: Record, nonce: u64) -> Result<Self> {
-        let mut file = home.cluster_file()?;
+    pub fn connect(host_dir: &'a HostDir, record: Record, nonce: u64) -> Result<Self> {
+        let mut file = host_dir.cluster_file()?;
         layout::prefer_admin_certificate(&mut file);
         Ok(Self {
-            home,
+            host_dir,
             record,
             cluster: Cluster::connect(&file)?,
             connected: file.metadata.iter().map(|at| (at.id, at.address.clone())).collect(),
@@ -83,7 +83,7 @@ impl<'a> Registry<'a> {
     /// Whether the cluster file now has another address for a server that this registry knows.
     pub fn has_outdated_address(&self) -> bool {
         let differs = |at: &MetadataAddress| self.connected.get(&at.id).is_some_and(|known| *known != at.address);
-        self.home.cluster_file().is_ok_and(|file| file.metadata.iter().any(differs))
+        self.host_dir.cluster_file().is_ok_and(|file| file.metadata.iter().any(differs))
     }
 
     pub fn is_replicated(&self) -> bool {
@@ -138,13 +138,13 @@ impl<'a> Registry<'a> {
     /// Reads the roster, and then the cluster.
     pub async fn look(&mut self) -> Result<()> {
         let is_replicated = self.is_replicated() || self.has_level().await?;
-        let reading = if is_replicated { self.take_over().await? } else { self.presence.read(self.home)? };
+        let reading = if is_replicated { self.take_over().await? } else { self.presence.read(self.host_dir)? };
         // The map comes first, or a shard that begins between the two requests would look lost.
         let map = self.cluster.map(LEADER_TIMEOUT).await?;
         let status = self.status().await?;
         let mut view = View::of(&status.status);
         view.note_replicas(&map);
-        view.dialled = self.home.cluster_file()?.metadata.into_iter().map(|at| (at.id, at.address)).collect();
+        view.dialled = self.host_dir.cluster_file()?.metadata.into_iter().map(|at| (at.id, at.address)).collect();
         view.note_moves(&reading.roster, status.level.has(Feature::MovedServers));
         if !is_replicated {
             self.check_file(&reading.roster, &view, &status).await?;
@@ -157,7 +157,7 @@ impl<'a> Registry<'a> {
         let in_use = view.shards.ids();
         view.lost = map.service_terms.iter().map(|(shard, _)| shard).filter(|shard| !in_use.contains(shard)).collect();
         self.lacks_data = status.extensions.get::<Health>()?.and_then(|health| lacks_data(&health.findings));
-        view.prepared = layout::ids(self.home.directory())?;
+        view.prepared = layout::ids(self.host_dir.path())?;
         if reading.roster != self.roster {
             self.changed = Instant::now();
         }
@@ -167,8 +167,11 @@ impl<'a> Registry<'a> {
         self.has_duty = reading.has_duty;
         self.silent.retain(|_, _| reading.has_duty);
         // A candidate behind a firewall must not keep the vote from another host.
-        let is_stalled = |seat| self.silent.get(&seat).is_some_and(|since| since.elapsed() > ABSENT_AFTER);
-        self.view.present.retain(|id| !self.roster.hosts.get(id).and_then(|host| host.seat).is_some_and(is_stalled));
+        let is_stalled =
+            |metadata_id| self.silent.get(&metadata_id).is_some_and(|since| since.elapsed() > ABSENT_AFTER);
+        self.view
+            .present
+            .retain(|id| !self.roster.hosts.get(id).and_then(|host| host.metadata_id).is_some_and(is_stalled));
         self.version = is_replicated.then_some(reading.version);
         self.note_use(&self.roster)
     }
@@ -188,11 +191,11 @@ impl<'a> Registry<'a> {
 
     /// Gives up this host's file if a voter has begun another, as it does when it removes this host.
     async fn check_file(&self, roster: &Roster, view: &View, status: &ClusterStatusV2) -> Result<()> {
-        let Some(record) = self.home.record()? else { return Ok(()) };
+        let Some(record) = self.host_dir.record()? else { return Ok(()) };
         // Once the upgrade is finalized, the others answer without any file, and this one must be handed over.
-        if succession::is_superseded(self.home, &record, roster, view, status).await? && !self.has_level().await? {
-            let _lock = self.home.lock_own()?;
-            roster_file::remove(self.home)?;
+        if succession::is_superseded(self.host_dir, &record, roster, view, status).await? && !self.has_level().await? {
+            let _lock = self.host_dir.lock_own()?;
+            roster_file::remove(self.host_dir)?;
             tracing::warn!("another voter has taken over the list of hosts");
             bail!(Failure::OnlyFirst);
         }
@@ -211,25 +214,25 @@ impl<'a> Registry<'a> {
     /// roster begins empty, and the hosts enrol.
     async fn take_over(&self) -> Result<Reading> {
         let reading = self.read().await?;
-        if !roster_file::exists(self.home) {
+        if !roster_file::exists(self.host_dir) {
             let may_have_file = reading.version.0 == 0 && !self.is_replicated() && !self.record.is_first;
             if may_have_file && handover::is_known_to_first(&self.file, &self.record, LEADER_TIMEOUT).await? {
                 bail!(Failure::OnlyFirst);
             }
             return Ok(reading);
         }
-        let _lock = self.home.lock_own()?;
-        let merged = handover::merged(self.home, &self.record, &reading.roster)?;
+        let _lock = self.host_dir.lock_own()?;
+        let merged = handover::merged(self.host_dir, &self.record, &reading.roster)?;
         self.version_after(HostRequest::Amend(Amendment::between(reading.version, &reading.roster, &merged).into()))
             .await?;
-        roster_file::remove(self.home)?;
+        roster_file::remove(self.host_dir)?;
         tracing::info!("the metadata service now keeps the list of hosts");
         self.read().await
     }
 
     /// Lets `host leave` undo a cluster without data even while its server is down.
     fn note_use(&self, roster: &Roster) -> Result<()> {
-        let marker = self.home.own(host_dir::UNUSED);
+        let marker = self.host_dir.own(host_dir::UNUSED);
         match self.record.is_first && !self.view.is_formed && members::is_unused(roster) {
             true if marker.exists() => Ok(()),
             true => host_dir::write(&marker, &true),
@@ -237,7 +240,7 @@ impl<'a> Registry<'a> {
         }
     }
 
-    /// Stores a changed roster, with the seats that follow from it. Durable on return.
+    /// Stores a changed roster, with the candidates that follow from it. Durable on return.
     pub async fn commit(&mut self, mut roster: Roster) -> Result<()> {
         voters::review(&mut roster, &self.view);
         if roster == self.roster {
@@ -249,7 +252,7 @@ impl<'a> Registry<'a> {
                 let amendment = Amendment::between(version, &self.roster, &roster);
                 self.version = Some(self.version_after(HostRequest::Amend(amendment.into())).await?);
             }
-            None => roster_file::write(self.home, &roster)?,
+            None => roster_file::write(self.host_dir, &roster)?,
         }
         self.roster = roster;
         self.changed = Instant::now();
@@ -301,7 +304,7 @@ impl<'a> Registry<'a> {
         // Without the key in a formed pool, as after a restore, no server could renew the certificate.
         let expires = who.role != Role::Client && !self.view.is_formed;
         let validity = expires.then_some(Validity { issued: 0, lifetime: LIFETIME_DEFAULT, wall: application.wall });
-        admin_keys::certify(self.home, who, &application, validity)
+        admin_keys::certify(self.host_dir, who, &application, validity)
     }
 }
 

@@ -6,9 +6,9 @@
 use crate::caller::{self, PROBE_TIMEOUT};
 use crate::compat::roster_file;
 use crate::local::admin_keys;
-use crate::local::host_dir::Home;
+use crate::local::host_dir::HostDir;
 use crate::protocol::{Failure, KIND, Request};
-use crate::registrar::handler::Desk;
+use crate::registrar::handler::RequestHandler;
 use crate::registrar::registry::Registry;
 use crate::restore;
 use crate::rules::voters::{self, Step};
@@ -61,7 +61,7 @@ impl Handler for Inbox {
 
 struct Registrar<'a> {
     registry: Registry<'a>,
-    desk: Desk,
+    handler: RequestHandler,
     /// Why the last look at the cluster failed.
     obstacle: Option<Failure>,
     /// Since when the cluster refuses this host's administrator.
@@ -71,11 +71,12 @@ struct Registrar<'a> {
 }
 
 /// Serves whenever this host can administer, until it is dropped.
-pub async fn run(home: &Home) -> Result<()> {
+pub async fn run(host_dir: &HostDir) -> Result<()> {
     let nonce = random::next_u128()? as u64;
     let mut problem = None;
     loop {
-        let before = std::mem::replace(&mut problem, serve(home, nonce).await.err().map(|error| format_chain(&error)));
+        let before =
+            std::mem::replace(&mut problem, serve(host_dir, nonce).await.err().map(|error| format_chain(&error)));
         if let Some(error) = problem.as_ref().filter(|_| problem != before) {
             tracing::warn!(error, "this host cannot admit others; retrying");
         }
@@ -84,32 +85,36 @@ pub async fn run(home: &Home) -> Result<()> {
 }
 
 /// What a registrar starts with. A rotation, a new credential or a new address changes it.
-fn outfit(home: &Home) -> impl PartialEq + use<> {
+fn inputs(host_dir: &HostDir) -> impl PartialEq + use<> {
     let files =
-        ["admin/key.pem", "client/ca.pem", "ca/ca.key"].map(|name| std::fs::read(home.directory().join(name)).ok());
-    (files, restore::stamp(home), home.record().ok().flatten().map(|record| (record.own_registrar(), record.storage)))
+        ["admin/key.pem", "client/ca.pem", "ca/ca.key"].map(|name| std::fs::read(host_dir.path().join(name)).ok());
+    (
+        files,
+        restore::stamp(host_dir),
+        host_dir.record().ok().flatten().map(|record| (record.own_registrar(), record.storage)),
+    )
 }
 
-/// Returns when the outfit changes, or the address of a metadata server.
-async fn serve(home: &Home, nonce: u64) -> Result<()> {
-    let first_outfit = outfit(home);
-    let record = home.record()?.filter(|record| record.administers || record.is_first);
-    let Some(record) = record.filter(|_| home.directory().join("admin").exists()) else { return Ok(()) };
+/// Returns when those inputs change, or the address of a metadata server.
+async fn serve(host_dir: &HostDir, nonce: u64) -> Result<()> {
+    let first_inputs = inputs(host_dir);
+    let record = host_dir.record()?.filter(|record| record.administers || record.is_first);
+    let Some(record) = record.filter(|_| host_dir.path().join("admin").exists()) else { return Ok(()) };
     let (inbox, mut calls) = mpsc::channel(QUEUE_MAX);
     let address = record.own_registrar().parse()?;
-    let identity = admin_keys::registrar_identity(home)?;
+    let identity = admin_keys::registrar_identity(host_dir)?;
     let server = Server::bind(Transport::Tls, &address, identity, Arc::new(Inbox(inbox)), ServerOptions::default());
     let server = server.await.context("the registrar cannot listen")?;
     tracing::info!(%address, "the registrar is listening");
-    if restore::is_pending(home) {
-        let served = restore::serve(home, &mut calls).await;
+    if restore::is_pending(host_dir) {
+        let served = restore::serve(host_dir, &mut calls).await;
         server.shutdown(PAUSE_BUSY).await;
         return served;
     }
-    let registry = Registry::connect(home, record, nonce)?;
+    let registry = Registry::connect(host_dir, record, nonce)?;
     let mut registrar =
-        Registrar { registry, desk: Desk::default(), obstacle: None, denied: None, failures: Vec::new() };
-    while outfit(home) == first_outfit && !registrar.registry.has_outdated_address() {
+        Registrar { registry, handler: RequestHandler::default(), obstacle: None, denied: None, failures: Vec::new() };
+    while inputs(host_dir) == first_inputs && !registrar.registry.has_outdated_address() {
         registrar.tend().await;
         registrar.answer(&mut calls).await;
     }
@@ -140,7 +145,7 @@ impl Registrar<'_> {
         self.denied = unseen.filter(is_denial).map(|_| self.denied.unwrap_or_else(Instant::now));
         let outcome = match &self.obstacle {
             Some(Failure::OnlyFirst) => Ok(Vec::new()),
-            Some(obstacle) => self.regain_office().await.map(|()| vec![obstacle.to_string()]),
+            Some(obstacle) => self.fall_back_to_built_in_admin().await.map(|()| vec![obstacle.to_string()]),
             None if self.registry.has_duty => self.take_duty().await,
             None => Ok(Vec::new()),
         };
@@ -152,13 +157,15 @@ impl Registrar<'_> {
     }
 
     /// Falls back to `admin-1` if this host's server runs but its credential is unknown, as after a metadata restore.
-    async fn regain_office(&self) -> Result<()> {
-        let Registry { home, file, .. } = &self.registry;
-        let record = home.record()?.filter(|_| self.denied.is_some_and(|since| since.elapsed() > DENIED_MAX));
-        let Some((id, offer)) = record.and_then(|record| record.metadata.zip(record.offer)) else { return Ok(()) };
+    async fn fall_back_to_built_in_admin(&self) -> Result<()> {
+        let Registry { host_dir, file, .. } = &self.registry;
+        let record = host_dir.record()?.filter(|_| self.denied.is_some_and(|since| since.elapsed() > DENIED_MAX));
+        let Some((id, settings)) = record.and_then(|record| record.metadata.zip(record.settings)) else {
+            return Ok(());
+        };
         let server = PeerIdentity { role: Role::Metadata, id };
-        if caller::answers(caller::identity(file)?, server, &offer.metadata_address).await {
-            admin_keys::appoint(home, Some(CredentialId::ADMIN))?;
+        if caller::answers(caller::identity(file)?, server, &settings.metadata_address).await {
+            admin_keys::install_certificate(host_dir, Some(CredentialId::ADMIN))?;
         }
         Ok(())
     }
@@ -195,11 +202,11 @@ impl Registrar<'_> {
             let until = started + if is_busy { PAUSE_BUSY } else { PAUSE_IDLE };
             let Ok(Some((from, request, respond))) = tokio::time::timeout_at(until, calls.recv()).await else { return };
             let answer = match &self.obstacle {
-                Some(Failure::OnlyFirst) if roster_file::exists(self.registry.home) => {
+                Some(Failure::OnlyFirst) if roster_file::exists(self.registry.host_dir) => {
                     Err(Failure::Busy("this host is taking over the list of hosts".into()))
                 }
                 Some(obstacle) => Err(obstacle.clone()),
-                None => self.desk.answer(&mut self.registry, from, request).await.map_err(|error| failure(&error)),
+                None => self.handler.answer(&mut self.registry, from, request).await.map_err(|error| failure(&error)),
             };
             if let Err(Failure::Refused(reason)) = &answer {
                 tracing::debug!(from = respond.link().remote(), reason, "the registrar has refused a request");
@@ -229,7 +236,7 @@ async fn probe_candidates(registry: &mut Registry<'_>) -> Result<()> {
     let mut probes = JoinSet::new();
     for (_, new) in voters::candidates(&registry.roster, &registry.view) {
         // A candidate has no log, so it knows only the built-in administrator.
-        let identity = admin_keys::registrar_identity(registry.home)?;
+        let identity = admin_keys::registrar_identity(registry.host_dir)?;
         probes.spawn(async move { (new.server.0, is_ready(identity, new.server.0, &new.address).await) });
     }
     let probed = probes.join_all().await;

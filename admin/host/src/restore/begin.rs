@@ -4,9 +4,9 @@ use super::finish::{self, Facts};
 use super::member;
 use super::pending::{self, Pending};
 use crate::compat::roster_file;
-use crate::local::host_dir::{self, Home, Progress, Record};
+use crate::local::host_dir::{self, HostDir, Progress, Record};
 use crate::local::services::{Service, Services};
-use crate::local::settings::Offer;
+use crate::local::settings::ServerSettings;
 use crate::local::{address, admin_keys, servers};
 use crate::membership::{contact, start, stores, tokens};
 use anyhow::{Context, Result, bail, ensure};
@@ -34,54 +34,56 @@ pub async fn run(
     confirm: impl FnOnce(Timestamp, &str) -> Result<()>,
 ) -> Result<()> {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    let home = &Home::new(directory)?;
-    let lock = home.lock()?;
-    let services = Services::of(home);
-    let member = home.record()?.filter(|record| record.progress == Progress::Member);
+    let host_dir = &HostDir::new(directory)?;
+    let lock = host_dir.lock()?;
+    let services = Services::of(host_dir);
+    let member = host_dir.record()?.filter(|record| record.progress == Progress::Member);
     let cluster = match &member {
         Some(record) => {
-            start::write_cluster_file(home, record)?;
-            Some(home.cluster_file()?.cluster)
+            start::write_cluster_file(host_dir, record)?;
+            Some(host_dir.cluster_file()?.cluster)
         }
-        None => only_cluster(home, &given.resources)?,
+        None => only_cluster(host_dir, &given.resources)?,
     };
-    let staged = pending::backup(home).with_extension("new");
-    layout::create_private(&pending::folder(home))?;
+    let staged = pending::backup(host_dir).with_extension("new");
+    layout::create_private(&pending::folder(host_dir))?;
     host_dir::remove(&staged)?;
     let checked = async {
         fetch(&given.backup, cluster, &staged).await?;
         let facts = Facts::read(&staged).map_err(|error| {
             anyhow::anyhow!(error.to_string().replace(&*staged.to_string_lossy(), &given.backup.url))
         })?;
-        let authority = check(home, member.as_ref(), given, &facts, confirm).await?;
+        let authority = check(host_dir, member.as_ref(), given, &facts, confirm).await?;
         Ok((facts, authority))
     };
     let (facts, authority) = checked.await.inspect_err(|_: &anyhow::Error| {
-        let _ = if pending::is_pending(home) { host_dir::remove(&staged) } else { Pending::remove_backup(home) };
+        let _ =
+            if pending::is_pending(host_dir) { host_dir::remove(&staged) } else { Pending::remove_backup(host_dir) };
     })?;
-    let record = set_up(home, member, given, &facts, &authority, &staged).await?;
-    start::services(home, &record, &services)?;
-    let report = finish::attempt(home, &facts, Some(&lock)).await;
+    let record = set_up(host_dir, member, given, &facts, &authority, &staged).await?;
+    start::services(host_dir, &record, &services)?;
+    let report = finish::attempt(host_dir, &facts, Some(&lock)).await;
     drop(lock);
-    stores::name_unused(home, &record).await;
-    tell(home, report).await
+    stores::name_unused(host_dir, &record).await;
+    tell(host_dir, report).await
 }
 
 /// The cluster whose data this host has, unless it has that of several.
-fn only_cluster(home: &Home, given: &Resources) -> Result<Option<ClusterId>> {
+fn only_cluster(host_dir: &HostDir, given: &Resources) -> Result<Option<ClusterId>> {
     ensure!(
-        !home.cluster_path().exists(),
+        !host_dir.cluster_path().exists(),
         "{} is of a cluster that `holdfast host` did not set up; use `holdfast admin metadata restore`",
-        home.cluster_path().display()
+        host_dir.cluster_path().display()
     );
-    let clusters: BTreeSet<ClusterId> = stores::on(home, &given.disks).iter().map(|(_, owner)| owner.cluster).collect();
+    let clusters: BTreeSet<ClusterId> =
+        stores::on(host_dir, &given.disks).iter().map(|(_, owner)| owner.cluster).collect();
     ensure!(!clusters.is_empty(), "this host has no data of a cluster; mount its disks, and give each with --disk DIR");
     Ok(clusters.first().copied().filter(|_| clusters.len() == 1))
 }
 
 /// Changes nothing. Returns the authority of the restored cluster.
 async fn check(
-    home: &Home,
+    host_dir: &HostDir,
     member: Option<&Record>,
     given: &HostRestore,
     facts: &Facts,
@@ -99,22 +101,22 @@ async fn check(
             );
         }
         None => ensure!(
-            own_node(home, &given.resources.disks, facts).is_some(),
+            own_node(host_dir, &given.resources.disks, facts).is_some(),
             "{url} is a backup of cluster {cluster}, and no disk here is of one of its storage nodes; mount this host's \
              disks, and give each with --disk DIR"
         ),
     }
-    let has_key = home.directory().join("ca/ca.key").exists();
+    let has_key = host_dir.path().join("ca/ca.key").exists();
     let authority =
-        if has_key { signing::local_authority(home.directory(), cluster)? } else { Authority::create(cluster)? };
+        if has_key { signing::local_authority(host_dir.path(), cluster)? } else { Authority::create(cluster)? };
     let identity = authority.issue(PeerIdentity { role: Role::Admin, id: 1 })?.identity()?;
-    let mut former = home.cluster_file().map(|file| file.metadata).unwrap_or_default();
-    former.extend(Pending::load(home)?.into_iter().flat_map(|pending| pending.former));
+    let mut former = host_dir.cluster_file().map(|file| file.metadata).unwrap_or_default();
+    former.extend(Pending::load(host_dir)?.into_iter().flat_map(|pending| pending.former));
     let former = former.into_iter().map(|server| (server.server(), server.address));
     finish::ensure_stopped(&identity, former.chain(facts.before.servers.clone())).await?;
     match member {
-        Some(record) => finish::ensure_no_state(home, record.metadata)?,
-        None => finish::ensure_no_state(home, facts.before.servers.keys().map(|id| id.0))?,
+        Some(record) => finish::ensure_no_state(host_dir, record.metadata)?,
+        None => finish::ensure_no_state(host_dir, facts.before.servers.keys().map(|id| id.0))?,
     }
     let keys = if has_key { "" } else { " This host lacks the signing key, so all certificates are replaced." };
     confirm(
@@ -130,103 +132,108 @@ async fn check(
 }
 
 /// The storage node whose data a reinstalled host has.
-fn own_node(home: &Home, disks: &[std::path::PathBuf], facts: &Facts) -> Option<u64> {
-    let found = stores::of_cluster(home, disks, &facts.head.cluster.to_string());
+fn own_node(host_dir: &HostDir, disks: &[std::path::PathBuf], facts: &Facts) -> Option<u64> {
+    let found = stores::of_cluster(host_dir, disks, &facts.head.cluster.to_string());
     facts.node_among(found.iter().map(|(_, owner)| owner.node.0))
 }
 
 /// Writes this host's files, and the record of the restore.
 async fn set_up(
-    home: &Home,
+    host_dir: &HostDir,
     member: Option<Record>,
     given: &HostRestore,
     facts: &Facts,
     authority: &Authority,
     staged: &Path,
 ) -> Result<Record> {
-    let is_key_kept = home.directory().join("ca/ca.key").exists();
+    let is_key_kept = host_dir.path().join("ca/ca.key").exists();
     let (mut record, config) = match member {
         Some(mut record) => {
-            let config = member::resettle(home, &mut record, &given.resources).await?;
+            let config = member::resettle(host_dir, &mut record, &given.resources).await?;
             (record, Some(config))
         }
-        None => (reinstalled(home, &given.resources, facts)?, None),
+        None => (reinstalled(host_dir, &given.resources, facts)?, None),
     };
-    let (id, offer) = record.storage.zip(record.offer.clone()).context("this host has no servers")?;
-    let mut pending = match Pending::load(home)?.filter(|_| config.is_some()) {
+    let (id, settings) = record.storage.zip(record.settings.clone()).context("this host has no servers")?;
+    let mut pending = match Pending::load(host_dir)?.filter(|_| config.is_some()) {
         Some(earlier) => Pending { is_written: false, obstacle: None, ..earlier },
         None => Pending {
-            former: home.cluster_file().map(|file| file.metadata).unwrap_or_default(),
-            former_seat: record.metadata,
-            had_roster: config.is_some() && roster_file::exists(home),
+            former: host_dir.cluster_file().map(|file| file.metadata).unwrap_or_default(),
+            former_metadata_id: record.metadata,
+            had_roster: config.is_some() && roster_file::exists(host_dir),
             ..Pending::default()
         },
     };
-    let seat = pending.servers.get(&1).map(|server| server.id);
-    let seat = seat.or_else(|| former_seat(home, &record, facts).filter(|_| is_key_kept));
-    pending.servers = choose_servers(&record, &offer, facts, seat)?;
+    let metadata_id = pending.servers.get(&1).map(|server| server.id);
+    let metadata_id = metadata_id.or_else(|| former_metadata_id(host_dir, &record, facts).filter(|_| is_key_kept));
+    pending.servers = choose_servers(&record, &settings, facts, metadata_id)?;
     pending.nonce = random::next_u128()? as u64;
     pending.without = given.without_storage.iter().copied().filter(|other| *other != id).collect();
     pending.accept_unknown = given.accept_unknown;
     let listed: Vec<MetadataAddress> = pending.servers.values().cloned().collect();
-    record
-        .seats
-        .extend(listed.iter().map(|server| server.id).filter(|id| !record.seats.contains(id)).collect::<Vec<_>>());
-    record.registrar.clone_from(&offer.registrar_address);
+    record.metadata_ids.extend(
+        listed.iter().map(|server| server.id).filter(|id| !record.metadata_ids.contains(id)).collect::<Vec<_>>(),
+    );
+    record.registrar.clone_from(&settings.registrar_address);
 
     let issue = |role, id| authority.issue(PeerIdentity { role, id });
     let client = authority.issue(PeerIdentity::of_credential(facts.credential_of(id)))?;
     if config.is_none() {
-        install(home, &mut record, facts, (&client, &issue(Role::Storage, id)?), &listed)?;
+        install(host_dir, &mut record, facts, (&client, &issue(Role::Storage, id)?), &listed)?;
     }
-    let Offer { metadata_address, storage_address, .. } = offer;
-    let (secret, profile, seat) = (record.secret.clone(), contact::profile(home, &record), Some(pending.seat()));
-    let own = Host { secret, metadata_address, storage_address, profile, seat, has_voted: true, ..Host::default() };
+    let ServerSettings { metadata_address, storage_address, .. } = settings;
+    let (secret, profile, metadata_id) =
+        (record.secret.clone(), contact::profile(host_dir, &record), Some(pending.metadata_id()));
+    let own =
+        Host { secret, metadata_address, storage_address, profile, metadata_id, has_voted: true, ..Host::default() };
     pending.joined.insert(id, own);
-    std::fs::rename(staged, pending::backup(home)).context("cannot keep the backup")?;
-    std::fs::File::open(pending::folder(home))?.sync_all()?;
-    pending.save(home)?;
+    std::fs::rename(staged, pending::backup(host_dir)).context("cannot keep the backup")?;
+    std::fs::File::open(pending::folder(host_dir))?.sync_all()?;
+    pending.save(host_dir)?;
     if let Some(id) = record.metadata.take() {
-        Services::of(home).stop(Service::Metadata(id))?;
-        layout::retire(home.directory(), "metadata", id)?;
+        Services::of(host_dir).stop(Service::Metadata(id))?;
+        layout::retire(host_dir.path(), "metadata", id)?;
     }
     if config.is_some() {
-        member::adopt(home, &mut record, config, (&client, Some(&issue(Role::Storage, id)?)), &listed)?;
+        member::adopt(host_dir, &mut record, config, (&client, Some(&issue(Role::Storage, id)?)), &listed)?;
     }
-    if !home.directory().join("ca/ca.key").exists() {
-        layout::write_authority(home.directory(), authority)?;
+    if !host_dir.path().join("ca/ca.key").exists() {
+        layout::write_authority(host_dir.path(), authority)?;
     }
-    if !roster_file::exists(home) {
+    if !roster_file::exists(host_dir) {
         let never_shared = !facts.before.hosts.is_empty();
         let last_shard = HeldShard(facts.shards.last().copied().filter(|_| !never_shared).unwrap_or(ShardId::VOLUMES));
-        roster_file::write(home, &Roster { has_formed: true, never_shared, last_shard, ..Roster::default() })?;
+        roster_file::write(host_dir, &Roster { has_formed: true, never_shared, last_shard, ..Roster::default() })?;
     }
     record = Record { progress: Progress::Member, administers: true, ..record };
-    home.save(&record)?;
-    start::write_cluster_file(home, &record)?;
-    admin_keys::appoint(home, facts.before.administrators.first().copied()).map(|()| record)
+    host_dir.save(&record)?;
+    start::write_cluster_file(host_dir, &record)?;
+    admin_keys::install_certificate(host_dir, facts.before.administrators.first().copied()).map(|()| record)
 }
 
 /// The record of a host that has only its disks. It names no server that has files yet.
-fn reinstalled(home: &Home, given: &Resources, facts: &Facts) -> Result<Record> {
-    if let Some(attempt) = home.record()? {
-        servers::erase(home, &Record { progress: Progress::Joining, is_first: false, administers: false, ..attempt })?;
+fn reinstalled(host_dir: &HostDir, given: &Resources, facts: &Facts) -> Result<Record> {
+    if let Some(attempt) = host_dir.record()? {
+        servers::erase(
+            host_dir,
+            &Record { progress: Progress::Joining, is_first: false, administers: false, ..attempt },
+        )?;
     }
-    let offer = Offer::new(given, address::main, Services::of(home).has_systemd())?;
-    offer.check_registrar()?;
+    let settings = ServerSettings::new(given, address::main, Services::of(host_dir).has_systemd())?;
+    settings.check_registrar()?;
     Ok(Record {
         secret: host_dir::new_secret()?,
         cluster: facts.head.cluster.to_string(),
         replicas: facts.before.formed_with.0,
-        storage: own_node(home, &offer.disks, facts),
-        offer: Some(offer),
+        storage: own_node(host_dir, &settings.disks, facts),
+        settings: Some(settings),
         ..Record::default()
     })
 }
 
 /// Writes a reinstalled host's files. The certificates are for its mounts and its node.
 fn install(
-    home: &Home,
+    host_dir: &HostDir,
     record: &mut Record,
     facts: &Facts,
     (client, node): (&holdfast_rpc::ca::Issued, &holdfast_rpc::ca::Issued),
@@ -234,69 +241,69 @@ fn install(
 ) -> Result<()> {
     let cluster = facts.head.cluster;
     record.cluster_file = ClusterFile { cluster, tls: layout::client_files(), metadata: listed.to_vec() }.to_toml();
-    home.save(record)?;
-    layout::write_certificate(&home.directory().join("client"), client)?;
-    let (id, offer) = record.storage.zip(record.offer.as_ref()).context("this host has no servers")?;
+    host_dir.save(record)?;
+    layout::write_certificate(&host_dir.path().join("client"), client)?;
+    let (id, settings) = record.storage.zip(record.settings.as_ref()).context("this host has no servers")?;
     let voters: Vec<Server> = listed.iter().map(|at| Server { id: at.id, address: at.address.clone() }).collect();
-    let config = layout::storage_config(cluster, id.try_into()?, offer.storage_address.clone(), 0, &voters);
-    let found = stores::of_cluster(home, &offer.disks, &record.cluster);
-    servers::write_storage(home, record, config, node, &found, &BTreeSet::new())?;
+    let config = layout::storage_config(cluster, id.try_into()?, settings.storage_address.clone(), 0, &voters);
+    let found = stores::of_cluster(host_dir, &settings.disks, &record.cluster);
+    servers::write_storage(host_dir, record, config, node, &found, &BTreeSet::new())?;
     found.iter().filter(|(_, owner)| owner.node.0 == id).for_each(stores::announce_takeover);
     Ok(())
 }
 
 /// The id of the server of shard 1 that ran on this host, at its present address. If the restored server has that, the
 /// hosts and credentials that trust the authority find it without any change.
-fn former_seat(home: &Home, record: &Record, facts: &Facts) -> Option<u64> {
-    let address = &record.offer.as_ref()?.metadata_address;
+fn former_metadata_id(host_dir: &HostDir, record: &Record, facts: &Facts) -> Option<u64> {
+    let address = &record.settings.as_ref()?.metadata_address;
     let before = &facts.before;
     let is_gone = |id| before.shards.contains_key(&ServerId(id)) && !before.servers.contains_key(&ServerId(id));
     if let Some(id) = record.metadata {
-        let config = servers::read_metadata(home, id).ok()?;
+        let config = servers::read_metadata(host_dir, id).ok()?;
         return (config.shards()[1] == ShardId::VOLUMES && config.address == *address && !is_gone(id)).then_some(id);
     }
-    let id = ServerId(before.hosts.get(&record.storage?)?.seat?);
+    let id = ServerId(before.hosts.get(&record.storage?)?.metadata_id?);
     (before.servers.get(&id) == Some(address) && before.shards[&id] == ShardId::VOLUMES).then_some(id.0)
 }
 
 /// A server for each shard. The stand-ins take the UDP ports after that of shard 1.
 fn choose_servers(
     record: &Record,
-    offer: &Offer,
+    settings: &ServerSettings,
     facts: &Facts,
-    seat: Option<u64>,
+    metadata_id: Option<u64>,
 ) -> Result<BTreeMap<u32, MetadataAddress>> {
-    let used = facts.before.shards.keys().map(|id| id.0).chain(record.seats.iter().copied());
+    let used = facts.before.shards.keys().map(|id| id.0).chain(record.metadata_ids.iter().copied());
     let first = used.max().unwrap_or(0) + IDS_SKIPPED;
-    let (name, port) = offer.metadata_address.rsplit_once(':').context("this host's address has no port")?;
+    let (name, port) = settings.metadata_address.rsplit_once(':').context("this host's address has no port")?;
     let mut servers = BTreeMap::new();
     for (position, ShardId(shard)) in (0..).zip(facts.shards.iter().copied()) {
         let Some(port) = port.parse::<u16>()?.checked_add(position) else {
             bail!("each metadata shard needs a port; give a lower first one with --address")
         };
-        let id = seat.filter(|_| position == 0).unwrap_or(first + u64::from(position));
+        let id = metadata_id.filter(|_| position == 0).unwrap_or(first + u64::from(position));
         servers.insert(shard, MetadataAddress { id, address: format!("{name}:{port}") });
     }
     Ok(servers)
 }
 
 /// Says how far the restore has got. Standard output gets only the command for the other hosts.
-async fn tell(home: &Home, report: Result<Option<Vec<String>>>) -> Result<()> {
-    let record = home.member()?;
-    let services = Services::of(home);
+async fn tell(host_dir: &HostDir, report: Result<Option<Vec<String>>>) -> Result<()> {
+    let record = host_dir.member()?;
+    let services = Services::of(host_dir);
     let report = report?;
     report.iter().flatten().for_each(|line| eprintln!("{line}"));
     if let Some(obstacle) = services.obstacle() {
         eprintln!("Nothing was started: {obstacle}. Keep these commands running, and start them at each boot:");
-        let pending = Pending::load(home)?.into_iter().flat_map(|pending| pending.servers.into_values());
+        let pending = Pending::load(host_dir)?.into_iter().flat_map(|pending| pending.servers.into_values());
         let later: Vec<Service> = pending.map(|server| Service::Metadata(server.id)).collect();
-        let stand_ins = finish::stand_ins(home, &record).into_iter().map(Service::Metadata);
+        let stand_ins = finish::stand_ins(host_dir, &record).into_iter().map(Service::Metadata);
         start::of(&record).chain(stand_ins).for_each(|service| eprintln!("    {}", services.command(service)));
         later.iter().for_each(|service| {
             eprintln!("Once the restore has ended, start this too: {}", services.command(*service))
         });
     }
-    match Pending::load(home)? {
+    match Pending::load(host_dir)? {
         Some(pending) => {
             let nodes: Vec<String> = pending.silent.keys().map(u64::to_string).collect();
             eprintln!(
@@ -308,5 +315,5 @@ async fn tell(home: &Home, report: Result<Option<Vec<String>>>) -> Result<()> {
         None => eprintln!("The metadata is restored. A host that `holdfast status` shows as down must join again."),
     }
     // The agent may have handed the roster over already, and takes a moment to answer.
-    tokens::print_join_command(home, &record, false, TOKEN_LIFETIME).await
+    tokens::print_join_command(host_dir, &record, false, TOKEN_LIFETIME).await
 }

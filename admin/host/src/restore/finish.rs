@@ -3,11 +3,11 @@
 use super::pending::{self, Pending};
 use crate::caller::{self, PROBE_TIMEOUT};
 use crate::compat::roster_file;
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::quote;
 use crate::local::services::{Service, Services};
 use crate::local::{admin_keys, servers};
-use crate::protocol::{Standing, digest};
+use crate::protocol::{HostStatus, digest};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use holdfast_args::Sizes;
@@ -83,13 +83,13 @@ pub async fn ensure_stopped(identity: &Identity, servers: impl Iterator<Item = (
 }
 
 /// Fails if this host has the data of a former server, which may be newer than the backup.
-pub fn ensure_no_state(home: &Home, ids: impl IntoIterator<Item = u64>) -> Result<()> {
+pub fn ensure_no_state(host_dir: &HostDir, ids: impl IntoIterator<Item = u64>) -> Result<()> {
     let has_state = |id: &u64| {
-        let data = home.data("metadata", *id);
+        let data = host_dir.data("metadata", *id);
         data.join("shard-0").exists() && !data.join("RESTORING").exists()
     };
     let Some(id) = ids.into_iter().find(has_state) else { return Ok(()) };
-    let data = home.data("metadata", id);
+    let data = host_dir.data("metadata", id);
     bail!(
         "cannot restore: this host has the data of metadata server {id}, which may be newer than the backup. If most \
          voters have theirs, start them, and nothing is lost. If only this one has, start it, save it with `holdfast admin \
@@ -103,9 +103,9 @@ pub fn ensure_no_state(home: &Home, ids: impl IntoIterator<Item = u64>) -> Resul
 
 /// Finishes the restore if it can, and returns its report. Otherwise it records what the restore waits for. The caller may
 /// hold the host's `lock`.
-pub async fn attempt(home: &Home, facts: &Facts, lock: Option<&File>) -> Result<Option<Vec<String>>> {
-    let Some(asked) = Pending::load(home)? else { return Ok(None) };
-    let mut file = home.cluster_file()?;
+pub async fn attempt(host_dir: &HostDir, facts: &Facts, lock: Option<&File>) -> Result<Option<Vec<String>>> {
+    let Some(asked) = Pending::load(host_dir)? else { return Ok(None) };
+    let mut file = host_dir.cluster_file()?;
     layout::prefer_admin_certificate(&mut file);
     let cluster = Cluster::connect(&file)?;
     let given = asked.joined.iter().map(|(id, host)| (NodeId(*id), host.storage_address.clone())).collect();
@@ -114,9 +114,9 @@ pub async fn attempt(home: &Home, facts: &Facts, lock: Option<&File>) -> Result<
         true => Ok(None),
         false => Nodes::ask(&cluster, &facts.before, &given, &without).await.map(Some),
     };
-    let own_lock = if lock.is_some() { None } else { home.try_lock()? };
+    let own_lock = if lock.is_some() { None } else { host_dir.try_lock()? };
     // A host may have joined meanwhile.
-    if lock.or(own_lock.as_ref()).is_none() || Pending::load(home)?.as_ref() != Some(&asked) {
+    if lock.or(own_lock.as_ref()).is_none() || Pending::load(host_dir)?.as_ref() != Some(&asked) {
         return Ok(None);
     }
     let mut pending = Pending { obstacle: None, silent: Default::default(), ..asked.clone() };
@@ -127,30 +127,30 @@ pub async fn attempt(home: &Home, facts: &Facts, lock: Option<&File>) -> Result<
             // A node that has joined must answer, even if no map names it.
             let joined = given.into_iter().filter(|(id, _)| !nodes.has_answered(*id) && !without.contains(id));
             pending.silent.extend(joined.map(|(id, address)| (id.0, address)));
-            write_if_ready(home, facts, &pending, &nodes, &caller::identity(&file)?).await
+            write_if_ready(host_dir, facts, &pending, &nodes, &caller::identity(&file)?).await
         }
-        Err(error) => next_administrator(home, facts, &caller::identity(&file)?).and(Err(error)),
+        Err(error) => next_administrator(host_dir, facts, &caller::identity(&file)?).and(Err(error)),
     };
     pending.obstacle = written.as_ref().err().map(format_chain);
     pending.is_written |= matches!(written, Ok(Some(_)));
     if pending != asked {
-        pending.save(home)?;
+        pending.save(host_dir)?;
     }
     if pending.is_written {
-        activate(home, facts, &pending)?;
+        activate(host_dir, facts, &pending)?;
     }
     written
 }
 
 /// The nodes may know that this administrator was revoked, so the next attempt is made as another.
-fn next_administrator(home: &Home, facts: &Facts, refused: &Identity) -> Result<()> {
+fn next_administrator(host_dir: &HostDir, facts: &Facts, refused: &Identity) -> Result<()> {
     let all = &facts.before.administrators;
     let later = all.iter().find(|id| Some(**id) > refused.me().caller().credential());
-    admin_keys::appoint(home, later.or(all.first()).copied())
+    admin_keys::install_certificate(host_dir, later.or(all.first()).copied())
 }
 
 async fn write_if_ready(
-    home: &Home,
+    host_dir: &HostDir,
     facts: &Facts,
     pending: &Pending,
     nodes: &Nodes<'_>,
@@ -162,10 +162,10 @@ async fn write_if_ready(
     let former = pending.former.iter().map(|server| (server.server(), server.address.clone()));
     let recorded = nodes.servers().chain([&facts.before.servers]).flat_map(Clone::clone);
     ensure_stopped(identity, former.chain(recorded)).await?;
-    let configs = configs(home, facts, pending)?;
+    let configs = configs(host_dir, facts, pending)?;
     for config in configs.iter().filter(|config| restore::check_directory(config).is_err()) {
         let name = format!("replaced-metadata-{}-{}", config.id, holdfast_rpc::ca::wall_clock());
-        let beside = if home.is_default() { config.data.clone() } else { home.server("metadata", config.id) };
+        let beside = if host_dir.is_default() { config.data.clone() } else { host_dir.server("metadata", config.id) };
         let aside = beside.with_file_name(name);
         std::fs::rename(&config.data, &aside).with_context(|| format!("cannot move {} away", config.data.display()))?;
         eprintln!(
@@ -174,7 +174,7 @@ async fn write_if_ready(
             aside.display()
         );
     }
-    let path = pending::backup(home);
+    let path = pending::backup(host_dir);
     let (head, survey, _) = restore::survey(&path, &mut |_| {})?;
     let (volumes, inodes) = survey.totals();
     let amend = |plan: &mut Plan| {
@@ -190,22 +190,22 @@ async fn write_if_ready(
 }
 
 /// The configurations of this host's servers, with the settings of its former one.
-fn configs(home: &Home, facts: &Facts, pending: &Pending) -> Result<Vec<Config>> {
+fn configs(host_dir: &HostDir, facts: &Facts, pending: &Pending) -> Result<Vec<Config>> {
     let servers: Vec<Server> =
         pending.servers.values().map(|at| Server { id: at.id, address: at.address.clone() }).collect();
     let (replicas, groups) = facts.before.formed_with;
     let sizes = Sizes { metadata: 1, storage: replicas, replicas };
     let plan =
         layout::Plan { sizes: &sizes, groups, out_after: Span(limits::OUT_AFTER), places: layout::Places::Hosts(&[]) };
-    let former = pending.former_seat.map(|id| home.server("metadata", id).join("config.toml.removed"));
+    let former = pending.former_metadata_id.map(|id| host_dir.server("metadata", id).join("config.toml.removed"));
     let former: Option<Config> = former.and_then(|path| toml::from_str(&std::fs::read_to_string(path).ok()?).ok());
-    let offer = home.member()?.offer.context("this host has no servers")?;
+    let settings = host_dir.member()?.settings.context("this host has no servers")?;
     let mut configs = Vec::new();
     for (shard, server) in pending.servers.keys().zip(&servers) {
         let new = layout::metadata_config(facts.head.cluster, server, 0, &servers, &plan);
         let mut config = Config {
             shard: (ShardId(*shard) != ShardId::VOLUMES).then_some(*shard),
-            data: home.data("metadata", server.id),
+            data: host_dir.data("metadata", server.id),
             ..new
         };
         if let Some(former) = &former {
@@ -214,7 +214,7 @@ fn configs(home: &Home, facts: &Facts, pending: &Pending) -> Result<Vec<Config>>
             (config.resume_after, config.slow_operation) = (former.resume_after, former.slow_operation);
         }
         match config.shard {
-            None => offer.place_metrics(&mut config.telemetry_address, Role::Metadata)?,
+            None => settings.place_metrics(&mut config.telemetry_address, Role::Metadata)?,
             Some(_) => layout::choose_port(&mut config.telemetry_address)?,
         }
         configs.push(config);
@@ -223,20 +223,20 @@ fn configs(home: &Home, facts: &Facts, pending: &Pending) -> Result<Vec<Config>>
 }
 
 /// Gives the servers their keys and starts them. The registrar then hands the roster's file over. It can be repeated.
-fn activate(home: &Home, facts: &Facts, pending: &Pending) -> Result<()> {
+fn activate(host_dir: &HostDir, facts: &Facts, pending: &Pending) -> Result<()> {
     {
-        let _lock = home.lock_own()?;
-        if let Some(mut roster) = roster_file::read(home)? {
+        let _lock = host_dir.lock_own()?;
+        if let Some(mut roster) = roster_file::read(host_dir)? {
             roster.hosts.extend(pending.joined.clone());
-            roster.seats.extend(pending.servers.values().map(|server| server.id));
+            roster.metadata_ids.extend(pending.servers.values().map(|server| server.id));
             roster.dismissed.extend(pending.servers.values().skip(1).map(|server| server.id));
-            roster_file::write(home, &roster)?;
+            roster_file::write(host_dir, &roster)?;
         }
     }
-    let authority = signing::local_authority(home.directory(), facts.head.cluster)?;
-    let services = Services::of(home);
-    for config in configs(home, facts, pending)? {
-        let at = home.server("metadata", config.id);
+    let authority = signing::local_authority(host_dir.path(), facts.head.cluster)?;
+    let services = Services::of(host_dir);
+    for config in configs(host_dir, facts, pending)? {
+        let at = host_dir.server("metadata", config.id);
         if !at.join("config.toml").exists() {
             // Without an expiry, because the nodes have counted an age that the backup does not know.
             layout::write_certificate(&at, &authority.issue(PeerIdentity { role: Role::Metadata, id: config.id })?)?;
@@ -249,22 +249,22 @@ fn activate(home: &Home, facts: &Facts, pending: &Pending) -> Result<()> {
         }
         services.start(Service::Metadata(config.id), &[])?;
     }
-    home.save(&Record { metadata: Some(pending.seat()), ..home.member()? })?;
-    Pending::remove(home)
+    host_dir.save(&Record { metadata: Some(pending.metadata_id()), ..host_dir.member()? })?;
+    Pending::remove(host_dir)
 }
 
 /// The servers that this host runs for further shards since a restore.
-pub fn stand_ins(home: &Home, record: &Record) -> Vec<u64> {
-    let runs = |id: &u64| record.metadata != Some(*id) && home.server("metadata", *id).join("config.toml").exists();
-    record.seats.iter().copied().filter(runs).collect()
+pub fn stand_ins(host_dir: &HostDir, record: &Record) -> Vec<u64> {
+    let runs = |id: &u64| record.metadata != Some(*id) && host_dir.server("metadata", *id).join("config.toml").exists();
+    record.metadata_ids.iter().copied().filter(runs).collect()
 }
 
 /// Stops those of them that other hosts have replaced. The caller holds the host's lock.
-pub fn retire_stand_ins(home: &Home, record: &Record, standing: &Standing) -> Result<()> {
-    let is_replaced = |id: &u64| !standing.servers.contains(id) && standing.seat != Some(*id);
-    for id in stand_ins(home, record).into_iter().filter(is_replaced) {
-        Services::of(home).stop(Service::Metadata(id))?;
-        layout::retire(home.directory(), "metadata", id)?;
+pub fn retire_stand_ins(host_dir: &HostDir, record: &Record, status: &HostStatus) -> Result<()> {
+    let is_replaced = |id: &u64| !status.servers.contains(id) && status.metadata_id != Some(*id);
+    for id in stand_ins(host_dir, record).into_iter().filter(is_replaced) {
+        Services::of(host_dir).stop(Service::Metadata(id))?;
+        layout::retire(host_dir.path(), "metadata", id)?;
     }
     Ok(())
 }

@@ -6,8 +6,8 @@ use super::finish::{self, Facts};
 use super::pending::{self, Pending};
 use crate::compat::roster_file;
 use crate::local::admin_keys;
-use crate::local::host_dir::Home;
-use crate::protocol::{Failure, Grant, Joining, Request, Standing, Welcome, check_addresses};
+use crate::local::host_dir::HostDir;
+use crate::protocol::{Failure, Grant, HostStatus, JoinResponse, Joining, Request, check_addresses};
 use crate::rules::tokens;
 use anyhow::{Context, Error, Result, bail, ensure};
 use bytes::Bytes;
@@ -26,20 +26,20 @@ const PAUSE_FAILED: Duration = Duration::from_secs(3);
 const WAITING: &str = "the metadata is being restored, and the cluster does not run yet";
 
 /// Returns when the restore has ended, or the command was repeated.
-pub async fn serve(home: &Home, calls: &mut mpsc::Receiver<(PeerIdentity, Request, Responder)>) -> Result<()> {
-    let stamp = pending::stamp(home);
-    let facts = Facts::read(&pending::backup(home))?;
+pub async fn serve(host_dir: &HostDir, calls: &mut mpsc::Receiver<(PeerIdentity, Request, Responder)>) -> Result<()> {
+    let stamp = pending::stamp(host_dir);
+    let facts = Facts::read(&pending::backup(host_dir))?;
     let answer_calls = async {
         while let Some((from, request, respond)) = calls.recv().await {
             let failure =
                 |error: Error| error.downcast().unwrap_or_else(|error| Failure::Refused(format_chain(&error)));
-            respond.send(json!(answer(home, &facts, from, request).map_err(failure)).to_string(), Bytes::new());
+            respond.send(json!(answer(host_dir, &facts, from, request).map_err(failure)).to_string(), Bytes::new());
         }
     };
     let try_to_finish = async {
         let mut problem = None;
-        while pending::stamp(home) == stamp {
-            let outcome = finish::attempt(home, &facts, None).await;
+        while pending::stamp(host_dir) == stamp {
+            let outcome = finish::attempt(host_dir, &facts, None).await;
             let before = std::mem::replace(&mut problem, outcome.as_ref().err().map(format_chain));
             if let Some(error) = problem.as_ref().filter(|_| problem != before) {
                 tracing::warn!(error, "the restore cannot go on; retrying");
@@ -58,21 +58,21 @@ pub async fn serve(home: &Home, calls: &mut mpsc::Receiver<(PeerIdentity, Reques
     Ok(())
 }
 
-fn answer(home: &Home, facts: &Facts, from: PeerIdentity, request: Request) -> Result<Value> {
+fn answer(host_dir: &HostDir, facts: &Facts, from: PeerIdentity, request: Request) -> Result<Value> {
     let busy = || Failure::Busy(WAITING.into());
-    let permit = roster_file::read(home)?.and_then(|roster| roster.tokens.get(&from.id).copied());
+    let permit = roster_file::read(host_dir)?.and_then(|roster| roster.tokens.get(&from.id).copied());
     ensure!(from.role == Role::Client && from.caller().credential().is_some_and(|id| id.is_bearer()), busy());
     tokens::check(permit, true, ca::wall_clock()).map_err(Error::msg)?;
-    let _lock = home.try_lock()?.ok_or_else(busy)?;
-    let pending = Pending::load(home)?.filter(|pending| !pending.is_written).ok_or_else(busy)?;
+    let _lock = host_dir.try_lock()?.ok_or_else(busy)?;
+    let pending = Pending::load(host_dir)?.filter(|pending| !pending.is_written).ok_or_else(busy)?;
     match request {
-        Request::Join(joining) => Ok(json!(admit(home, facts, pending, joining)?)),
-        Request::Poll { .. } => Ok(json!(Standing { restore: Some(pending.nonce), ..Standing::default() })),
+        Request::Join(joining) => Ok(json!(admit(host_dir, facts, pending, joining)?)),
+        Request::Poll { .. } => Ok(json!(HostStatus { restore: Some(pending.nonce), ..HostStatus::default() })),
         _ => bail!(WAITING),
     }
 }
 
-fn admit(home: &Home, facts: &Facts, mut pending: Pending, joining: Joining) -> Result<Welcome> {
+fn admit(host_dir: &HostDir, facts: &Facts, mut pending: Pending, joining: Joining) -> Result<JoinResponse> {
     let Joining { client, server, profile, .. } = joining;
     let server =
         server.with_context(|| format!("{WAITING}; repeat this command once the hosts with disks have joined"))?;
@@ -80,20 +80,20 @@ fn admit(home: &Home, facts: &Facts, mut pending: Pending, joining: Joining) -> 
     let id = facts.node_among(server.found.iter().copied()).with_context(|| {
         format!("{WAITING}. This host has none of its data: mount its disks and give each with --disk DIR, or join once the cluster runs")
     })?;
-    let record = home.member()?;
+    let record = host_dir.member()?;
     ensure!(record.storage != Some(id), "this host has a copy of the disk of storage node {id}, whose host restores");
     let (secret, metadata_address, storage_address) = (server.secret, server.metadata_address, server.storage_address);
     let metadata = pending.servers.values().cloned().collect();
     let file = ClusterFile { cluster: facts.head.cluster, tls: layout::client_files(), metadata };
-    let config = layout::joining_storage(home.directory(), &file, id, &storage_address)?;
-    let certified = admin_keys::certify(home, PeerIdentity { role: Role::Storage, id }, &server.application, None)?;
-    let client = admin_keys::certify(home, PeerIdentity::of_credential(facts.credential_of(id)), &client, None)?;
+    let config = layout::joining_storage(host_dir.path(), &file, id, &storage_address)?;
+    let certified = admin_keys::certify(host_dir, PeerIdentity { role: Role::Storage, id }, &server.application, None)?;
+    let client = admin_keys::certify(host_dir, PeerIdentity::of_credential(facts.credential_of(id)), &client, None)?;
     pending.joined.insert(id, Host { secret, metadata_address, storage_address, profile, ..Host::default() });
     pending.without.remove(&id);
-    pending.save(home)?;
+    pending.save(host_dir)?;
     tracing::info!(id, "a host has joined the restore");
     let storage = Some(Grant { id, config, certified });
-    Ok(Welcome {
+    Ok(JoinResponse {
         cluster_file: file.to_toml(),
         replicas: record.replicas,
         client,

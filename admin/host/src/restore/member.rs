@@ -5,11 +5,11 @@ use super::finish;
 use super::pending::Pending;
 use crate::caller::{self, Caller};
 use crate::compat::roster_file;
-use crate::local::host_dir::{Home, Record};
+use crate::local::host_dir::{HostDir, Record};
 use crate::local::services::{Service, Services};
 use crate::local::{address, admin_keys, mount_certificate, servers};
 use crate::membership::{application, contact, disks, start};
-use crate::protocol::Standing;
+use crate::protocol::HostStatus;
 use anyhow::{Context, Result, ensure};
 use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
@@ -26,131 +26,133 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether the token's host waits for storage nodes, so that the cluster does not run yet.
 pub async fn is_awaited(record: &Record, bearer: &Caller) -> bool {
-    matches!(tokio::time::timeout(ANSWER_TIMEOUT, bearer.poll(record)).await, Ok(Ok(standing)) if standing.restore.is_some())
+    matches!(tokio::time::timeout(ANSWER_TIMEOUT, bearer.poll(record)).await, Ok(Ok(status)) if status.restore.is_some())
 }
 
 /// Joins a member to a restore, or to a cluster none of whose servers it knows. Returns false if the token is of neither.
 /// The host's own registrar cannot help there, because it waits for the former servers.
-pub async fn take_back(home: &Home, record: &mut Record, bearer: &Caller, join: &HostJoin) -> Result<bool> {
+pub async fn take_back(host_dir: &HostDir, record: &mut Record, bearer: &Caller, join: &HostJoin) -> Result<bool> {
     #[derive(serde::Deserialize)]
     struct Listed {
         metadata: Vec<MetadataAddress>,
     }
-    let own_restore = Pending::load(home)?;
-    let standing = match tokio::time::timeout(ANSWER_TIMEOUT, bearer.poll(record)).await {
-        Ok(Ok(standing)) => standing,
-        Ok(Err(error)) if own_restore.is_some() && caller::is_unknown(&error) => Standing::default(),
+    let own_restore = Pending::load(host_dir)?;
+    let status = match tokio::time::timeout(ANSWER_TIMEOUT, bearer.poll(record)).await {
+        Ok(Ok(status)) => status,
+        Ok(Err(error)) if own_restore.is_some() && caller::is_unknown(&error) => HostStatus::default(),
         Ok(Err(_)) | Err(_) => return Ok(false),
     };
     ensure!(
-        own_restore.as_ref().is_none_or(|own| Some(own.nonce) != standing.restore),
+        own_restore.as_ref().is_none_or(|own| Some(own.nonce) != status.restore),
         "this host restores the metadata; run this command on the other hosts"
     );
-    let known = home.cluster_file()?.metadata;
-    let is_stranded = standing.stage == Stage::Member
-        && !standing.is_up
-        && known.iter().all(|server| !standing.servers.contains(&server.id));
-    if !(standing.restore.is_some() || is_stranded || own_restore.is_some())
+    let known = host_dir.cluster_file()?.metadata;
+    let is_stranded = status.stage == Stage::Member
+        && !status.is_up
+        && known.iter().all(|server| !status.servers.contains(&server.id));
+    if !(status.restore.is_some() || is_stranded || own_restore.is_some())
         || join.client != record.storage.is_none()
-        || contact::is_copy(home, record, bearer, Some(&standing)).await
+        || contact::is_copy(host_dir, record, bearer, Some(&status)).await
     {
         return Ok(false);
     }
-    if standing.restore.is_some() {
-        finish::ensure_no_state(home, record.metadata)?;
+    if status.restore.is_some() {
+        finish::ensure_no_state(host_dir, record.metadata)?;
     }
     let config = match record.storage {
-        Some(_) => Some(resettle(home, record, &join.resources).await?),
+        Some(_) => Some(resettle(host_dir, record, &join.resources).await?),
         None => None,
     };
-    let admitted = application::send(home, record, bearer).await?;
+    let admitted = application::send(host_dir, record, bearer).await?;
     ensure!(admitted.node() == record.storage, "this host's disks are not those of its storage node");
-    own_restore.map_or(Ok(()), |own| abandon(home, record, &own))?;
+    own_restore.map_or(Ok(()), |own| abandon(host_dir, record, &own))?;
     // Without its data it cannot serve, and the restore waits while it answers.
-    if let Some(id) = record.metadata.take_if(|_| standing.restore.is_some()) {
-        Services::of(home).stop(Service::Metadata(id))?;
-        layout::retire(home.directory(), "metadata", id)?;
+    if let Some(id) = record.metadata.take_if(|_| status.restore.is_some()) {
+        Services::of(host_dir).stop(Service::Metadata(id))?;
+        layout::retire(host_dir.path(), "metadata", id)?;
     }
     let listed = toml::from_str::<Listed>(&admitted.cluster_file)?.metadata;
-    adopt(home, record, config, (&admitted.client, admitted.node_certificate()), &listed)?;
-    start::services(home, record, &Services::of(home))?;
+    adopt(host_dir, record, config, (&admitted.client, admitted.node_certificate()), &listed)?;
+    start::services(host_dir, record, &Services::of(host_dir))?;
     Ok(true)
 }
 
 /// Ends this host's own restore, because it joins a cluster that has been restored elsewhere, or has never stopped.
-fn abandon(home: &Home, record: &mut Record, own: &Pending) -> Result<()> {
+fn abandon(host_dir: &HostDir, record: &mut Record, own: &Pending) -> Result<()> {
     eprintln!("This host gives up its own restore.");
-    if let Some(id) = own.former_seat {
-        let config = home.server("metadata", id).join("config.toml");
+    if let Some(id) = own.former_metadata_id {
+        let config = host_dir.server("metadata", id).join("config.toml");
         let _ = std::fs::rename(config.with_extension("toml.removed"), config);
         record.metadata = Some(id);
     }
     if !own.had_roster {
-        let _lock = home.lock_own()?;
-        roster_file::remove(home)?;
+        let _lock = host_dir.lock_own()?;
+        roster_file::remove(host_dir)?;
     }
-    home.save(record)?;
-    Pending::remove(home)
+    host_dir.save(record)?;
+    Pending::remove(host_dir)
 }
 
 /// Puts the given address, disks and labels into the record, and returns the node's configuration with them.
-pub(super) async fn resettle(home: &Home, record: &mut Record, given: &Resources) -> Result<Config> {
-    let before = record.offer.clone().context("this host only mounts; run this command on a host with a data disk")?;
-    let given = &disks::without_unmounted(home, record, given).await;
-    let offer = before.changed(given, contact::has_address(home, record), address::main)?;
-    let mut config = servers::read_storage(home, record)?;
-    if offer.storage_address != before.storage_address {
-        config.address.clone_from(&offer.storage_address);
+pub(super) async fn resettle(host_dir: &HostDir, record: &mut Record, given: &Resources) -> Result<Config> {
+    let before =
+        record.settings.clone().context("this host only mounts; run this command on a host with a data disk")?;
+    let given = &disks::without_unmounted(host_dir, record, given).await;
+    let settings = before.changed(given, contact::has_address(host_dir, record), address::main)?;
+    let mut config = servers::read_storage(host_dir, record)?;
+    if settings.storage_address != before.storage_address {
+        config.address.clone_from(&settings.storage_address);
     }
-    if offer.metrics_port.is_some() && offer != before {
-        offer.place_metrics(&mut config.telemetry_address, Role::Storage)?;
+    if settings.metrics_port.is_some() && settings != before {
+        settings.place_metrics(&mut config.telemetry_address, Role::Storage)?;
     }
     if !given.labels.is_empty() {
         config.labels.clone_from(&given.labels);
     }
-    record.offer = Some(offer);
-    record.needs_restart |= disks::add(home, record, &mut config, given).await?;
+    record.settings = Some(settings);
+    record.needs_restart |= disks::add(host_dir, record, &mut config, given).await?;
     servers::check_storage(&config)?;
     Ok(config)
 }
 
 /// Writes what differs, and restarts the node if that concerns it. The certificates are for the mounts and the node.
 pub(super) fn adopt(
-    home: &Home,
+    host_dir: &HostDir,
     record: &mut Record,
     config: Option<Config>,
     (client, node): (&Issued, Option<&Issued>),
     listed: &[MetadataAddress],
 ) -> Result<()> {
-    let services = Services::of(home);
-    let own = Issued::read(&Files::within(&home.directory().join("client")));
+    let services = Services::of(host_dir);
+    let own = Issued::read(&Files::within(&host_dir.path().join("client")));
     let is_trusted = own.is_ok_and(|own| own.is_signed_by(&client.authority));
-    let known = home.cluster_file()?.metadata;
+    let known = host_dir.cluster_file()?.metadata;
     let knows_server = listed.iter().any(|server| known.contains(server));
-    let is_changed = config.as_ref().is_some_and(|new| servers::read_storage(home, record).ok().as_ref() != Some(new));
+    let is_changed =
+        config.as_ref().is_some_and(|new| servers::read_storage(host_dir, record).ok().as_ref() != Some(new));
     record.needs_restart |= config.is_some() && (is_changed || !is_trusted || !knows_server);
     if !is_trusted && let Some(id) = record.metadata.take() {
         services.stop(Service::Metadata(id))?;
-        layout::retire(home.directory(), "metadata", id)?;
+        layout::retire(host_dir.path(), "metadata", id)?;
     }
-    home.save(record)?;
+    host_dir.save(record)?;
     if let Some(config) = config.filter(|_| is_changed) {
-        servers::rewrite_storage(home, &config)?;
+        servers::rewrite_storage(host_dir, &config)?;
     }
     if !is_trusted {
-        admin_keys::resign(home)?;
+        admin_keys::remove(host_dir)?;
         if let Some((id, issued)) = record.storage.zip(node) {
-            layout::write_certificate(&home.server("storage", id), issued)?;
+            layout::write_certificate(&host_dir.server("storage", id), issued)?;
         }
-        mount_certificate::replace(home, client)?;
+        mount_certificate::replace(host_dir, client)?;
     }
     // Last, because a repeated command knows a stranded host by its servers.
     if !knows_server {
-        servers::point_at(home, record, listed)?;
+        servers::point_at(host_dir, record, listed)?;
     }
     if let Some(id) = record.storage.filter(|_| record.needs_restart) {
-        services.restart(Service::Storage(id), &servers::configured_disks(home, record)?)?;
+        services.restart(Service::Storage(id), &servers::configured_disks(host_dir, record)?)?;
         record.needs_restart = false;
     }
-    home.save(record)
+    host_dir.save(record)
 }

@@ -2,7 +2,7 @@
 //! host's lock.
 
 use crate::findings::Managed;
-use crate::local::host_dir::{self, Home};
+use crate::local::host_dir::{self, HostDir};
 use crate::local::paths::{host_command, quote};
 use anyhow::Result;
 use holdfast_client::{ClusterFile, MetadataAddress};
@@ -29,7 +29,8 @@ pub struct Pending {
     /// The metadata servers that this host's cluster file had.
     pub former: Vec<MetadataAddress>,
     /// The one that this host ran.
-    pub former_seat: Option<u64>,
+    #[serde(rename = "former_seat")]
+    pub former_metadata_id: Option<u64>,
     /// Whether this host had the roster in a file before.
     pub had_roster: bool,
     /// The storage nodes that the operator has left out.
@@ -46,38 +47,38 @@ pub struct Pending {
 }
 
 impl Pending {
-    pub fn load(home: &Home) -> Result<Option<Self>> {
-        host_dir::read(&home.own(RECORD))
+    pub fn load(host_dir: &HostDir) -> Result<Option<Self>> {
+        host_dir::read(&host_dir.own(RECORD))
     }
 
     /// Durable on return.
-    pub fn save(&self, home: &Home) -> Result<()> {
-        host_dir::write(&home.own(RECORD), self)
+    pub fn save(&self, host_dir: &HostDir) -> Result<()> {
+        host_dir::write(&host_dir.own(RECORD), self)
     }
 
     /// Removes the record, and then the copy of the backup.
-    pub fn remove(home: &Home) -> Result<()> {
-        host_dir::remove(&home.own(RECORD))?;
-        std::fs::File::open(home.own(""))?.sync_all()?;
-        Self::remove_backup(home)
+    pub fn remove(host_dir: &HostDir) -> Result<()> {
+        host_dir::remove(&host_dir.own(RECORD))?;
+        std::fs::File::open(host_dir.own(""))?.sync_all()?;
+        Self::remove_backup(host_dir)
     }
 
-    pub fn remove_backup(home: &Home) -> Result<()> {
-        host_dir::remove(&folder(home))?;
-        host_dir::remove(&home.server("restore", 1))
+    pub fn remove_backup(host_dir: &HostDir) -> Result<()> {
+        host_dir::remove(&folder(host_dir))?;
+        host_dir::remove(&host_dir.server("restore", 1))
     }
 
     /// The id of the server of shard 1.
-    pub fn seat(&self) -> u64 {
+    pub fn metadata_id(&self) -> u64 {
         self.servers[&1].id
     }
 
     /// What it waits for, and what the operator does about that.
-    pub fn state(&self, home: &Home) -> (String, String) {
-        let command = |words: &str| host_command(home.directory(), words);
+    pub fn state(&self, host_dir: &HostDir) -> (String, String) {
+        let command = |words: &str| host_command(host_dir.path(), words);
         let without = self.without.iter().chain(self.silent.keys()).map(|id| format!(" --without-storage {id}"));
         let accept = if self.accept_unknown { " --accept-unknown" } else { "" };
-        let again = format!("restore {}{}{accept}", quote(&backup(home)), without.collect::<String>());
+        let again = format!("restore {}{}{accept}", quote(&backup(host_dir)), without.collect::<String>());
         let nodes: Vec<String> = self.silent.iter().map(|(id, address)| format!("{id} ({address})")).collect();
         match &self.obstacle {
             Some(obstacle) => (
@@ -102,29 +103,29 @@ impl Pending {
 }
 
 /// Where the copy of the backup is kept: with the servers' data, because it may be large.
-pub fn folder(home: &Home) -> PathBuf {
-    home.data("restore", 1)
+pub fn folder(host_dir: &HostDir) -> PathBuf {
+    host_dir.data("restore", 1)
 }
 
-pub fn backup(home: &Home) -> PathBuf {
-    folder(home).join("metadata.bak")
+pub fn backup(host_dir: &HostDir) -> PathBuf {
+    folder(host_dir).join("metadata.bak")
 }
 
-pub fn is_pending(home: &Home) -> bool {
-    home.own(RECORD).exists()
+pub fn is_pending(host_dir: &HostDir) -> bool {
+    host_dir.own(RECORD).exists()
 }
 
 /// Changes whenever a restore begins, is repeated, or ends.
-pub fn stamp(home: &Home) -> Option<u64> {
-    Pending::load(home).ok().flatten().map(|pending| pending.nonce)
+pub fn stamp(host_dir: &HostDir) -> Option<u64> {
+    Pending::load(host_dir).ok().flatten().map(|pending| pending.nonce)
 }
 
 /// Rewords the findings of a cluster without a leader, if `holdfast host` wrote its cluster file.
 pub fn explain(findings: &mut Vec<Finding>, file: &ClusterFile) {
     let directory = layout::directory_around(file);
-    let Some(home) = Managed::at(&directory).and_then(|_| Home::new(&directory).ok()) else { return };
-    if let Ok(Some(pending)) = Pending::load(&home) {
-        let (summary, action) = pending.state(&home);
+    let Some(host_dir) = Managed::at(&directory).and_then(|_| HostDir::new(&directory).ok()) else { return };
+    if let Ok(Some(pending)) = Pending::load(&host_dir) {
+        let (summary, action) = pending.state(&host_dir);
         *findings = vec![Code::NoQuorum.finding(CLUSTER, format!("no quorum: {summary}"), action)];
     }
     for finding in findings {

@@ -24,8 +24,8 @@ pub type Found = BTreeMap<u64, BTreeSet<DiskId>>;
 
 /// The roster of a new cluster, whose first host has storage node 1 and metadata server 1.
 pub fn found(first: Host) -> Roster {
-    let hosts = [(1, Host { seat: Some(1), ..first })].into();
-    Roster { hosts, seats: [1].into(), never_shared: true, ..Roster::default() }
+    let hosts = [(1, Host { metadata_id: Some(1), ..first })].into();
+    Roster { hosts, metadata_ids: [1].into(), never_shared: true, ..Roster::default() }
 }
 
 /// The newest host with this secret, and its id.
@@ -204,7 +204,7 @@ fn exchange(roster: &mut Roster, former: u64, id: u64, view: &View) -> Result<()
         None => Stage::Leaving,
     };
     let old = roster.hosts[&former].clone();
-    roster.hosts.insert(former, Host { stage, seat: None, credential: None, admin: None, ..old.clone() });
+    roster.hosts.insert(former, Host { stage, metadata_id: None, credential: None, admin: None, ..old.clone() });
     let has_voted = old.has_voted || roster.hosts[&id].has_voted;
     roster.hosts.insert(id, Host { has_voted, credential: None, admin: None, ..old });
     Ok(())
@@ -219,7 +219,7 @@ pub fn relocate(roster: &mut Roster, id: u64, metadata: &str, storage: &str, vie
         return Err(in_use(storage, other, true));
     }
     let host = roster.hosts.get(&id).filter(|host| host.has_servers()).ok_or("this host has no servers")?;
-    let is_only_server = host.seat.is_some_and(|seat| view.addresses.keys().eq([&seat]));
+    let is_only_server = host.metadata_id.is_some_and(|metadata_id| view.addresses.keys().eq([&metadata_id]));
     if host.metadata_address != metadata && !is_only_server && !is_expected(host, metadata, view) {
         if voters::has_last_vote(roster, id, view) {
             return Err("this host has the only metadata server of its shard; let more hosts join first".into());
@@ -234,7 +234,8 @@ pub fn relocate(roster: &mut Roster, id: u64, metadata: &str, storage: &str, vie
 
 /// Whether the registrar's own host was told that this host's metadata server is now at an address.
 pub fn is_expected(host: &Host, metadata: &str, view: &View) -> bool {
-    view.lists(host.seat) && host.seat.and_then(|seat| view.dialled.get(&seat)).is_some_and(|at| at == metadata)
+    view.lists(host.metadata_id)
+        && host.metadata_id.and_then(|metadata_id| view.dialled.get(&metadata_id)).is_some_and(|at| at == metadata)
 }
 
 /// Lists the host of a storage node that the roster lacks, with the metadata server that has the matching address.
@@ -260,12 +261,14 @@ pub fn presume(roster: &mut Roster, id: u64, view: &View) -> Result<(), String> 
 /// Lists a host that has proved to run storage node `id`, as after a restore of an older roster. `used` are the ids of
 /// all its metadata servers so far.
 pub fn enrol(roster: &mut Roster, id: u64, mut host: Host, used: &[u64], view: &View) {
-    roster.seats.extend(used);
-    let is_taken = |seat| roster.hosts.iter().any(|(other, host)| *other != id && host.seat == Some(seat));
-    let own = view.addresses.iter().find(|(seat, at)| **at == host.metadata_address && !is_taken(**seat));
-    host.seat = own.map(|(seat, _)| *seat);
-    host.shard = host.seat.map(|seat| HeldShard(view.shard_of(seat))).unwrap_or_default();
-    host.has_voted = host.seat.is_some() || used.iter().any(|seat| view.servers.contains_key(seat));
+    roster.metadata_ids.extend(used);
+    let is_taken =
+        |metadata_id| roster.hosts.iter().any(|(other, host)| *other != id && host.metadata_id == Some(metadata_id));
+    let own = view.addresses.iter().find(|(metadata_id, at)| **at == host.metadata_address && !is_taken(**metadata_id));
+    host.metadata_id = own.map(|(metadata_id, _)| *metadata_id);
+    host.shard = host.metadata_id.map(|metadata_id| HeldShard(view.shard_of(metadata_id))).unwrap_or_default();
+    host.has_voted =
+        host.metadata_id.is_some() || used.iter().any(|metadata_id| view.servers.contains_key(metadata_id));
     if view.node_place(id) == Some(StoragePlace::Gone) {
         host.stage = Stage::Leaving;
     }
@@ -279,7 +282,7 @@ pub fn merge(roster: &mut Roster, file: Roster) {
         host.profile.uses_shared = true;
         roster.hosts.entry(id).or_insert(host);
     }
-    roster.seats.extend(file.seats);
+    roster.metadata_ids.extend(file.metadata_ids);
     roster.dismissed.extend(file.dismissed);
     roster.tokens.extend(file.tokens);
     roster.has_formed |= file.has_formed;

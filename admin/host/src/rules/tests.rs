@@ -61,7 +61,7 @@ impl World {
         let host = self.roster.hosts.get(&id).expect("admitted");
         self.view.nodes.entry(id).or_insert(Node::new(&host.storage_address, StoragePlace::In));
         self.view.present.insert(id);
-        self.view.ready.extend(host.seat);
+        self.view.ready.extend(host.metadata_id);
         self.settle();
     }
 
@@ -117,7 +117,7 @@ impl World {
     }
 
     fn host(&self, id: u64) -> (Stage, Option<u64>) {
-        self.roster.hosts.get(&id).map(|host| (host.stage, host.seat)).expect("admitted")
+        self.roster.hosts.get(&id).map(|host| (host.stage, host.metadata_id)).expect("admitted")
     }
 }
 
@@ -148,7 +148,7 @@ fn one_voter_stays_alone_until_two_more_run() {
 }
 
 #[test]
-fn only_three_hosts_get_a_seat_even_if_all_join_at_once() {
+fn only_three_hosts_get_a_metadata_server_even_if_all_join_at_once() {
     let mut world = World::with(&[]);
     let ids = ["b", "c", "d", "e"].map(|name| world.admit(name));
     assert_eq!(ids.map(|id| (id, world.host(id).1)), [(2, Some(2)), (3, Some(3)), (4, None), (5, None)]);
@@ -249,7 +249,7 @@ fn a_shard_begins_once_three_spare_hosts_run_its_servers_and_replaces_its_own_vo
 }
 
 #[test]
-fn a_founder_that_another_has_preceded_loses_its_seat() {
+fn a_founder_that_another_has_preceded_loses_its_metadata_server() {
     let mut silent = World::with(&["b", "c", "d", "e", "f", "g"]);
     silent.set_shards(2).expect("set");
     silent.view.present.remove(&4);
@@ -419,7 +419,7 @@ fn a_removed_host_does_not_become_a_member_by_running_again() {
 }
 
 #[test]
-fn a_host_that_only_mounts_takes_no_seat_and_no_id_of_a_node() {
+fn a_host_that_only_mounts_gets_no_metadata_server_and_no_id_of_a_node() {
     let mut world = World::with(&[]);
     for (secret, id) in [("x", 10_001), ("x", 10_001), ("", 10_002), ("", 10_003)] {
         let new = Host { secret: secret.into(), ..Host::default() };

@@ -103,11 +103,11 @@ impl View {
     /// Takes the new address of each server on which the roster and the registrar's cluster file agree. The roster alone
     /// would not do, because a metadata restore may have brought back an old one.
     pub fn note_moves(&mut self, roster: &Roster, can_record: bool) {
-        for (seat, host) in roster.hosts.values().filter_map(|host| Some((host.seat?, host))) {
-            let Some(listed) = self.addresses.get_mut(&seat) else { continue };
-            if *listed != host.metadata_address && self.dialled.get(&seat) == Some(&host.metadata_address) {
+        for (metadata_id, host) in roster.hosts.values().filter_map(|host| Some((host.metadata_id?, host))) {
+            let Some(listed) = self.addresses.get_mut(&metadata_id) else { continue };
+            if *listed != host.metadata_address && self.dialled.get(&metadata_id) == Some(&host.metadata_address) {
                 listed.clone_from(&host.metadata_address);
-                self.moved.extend(can_record.then_some(seat));
+                self.moved.extend(can_record.then_some(metadata_id));
             }
         }
     }
@@ -119,8 +119,10 @@ impl View {
     }
 
     /// Whether the cluster has this metadata server, which then knows the signing key.
-    pub fn lists(&self, seat: Option<u64>) -> bool {
-        seat.and_then(|seat| self.servers.get(&seat)).is_some_and(|place| *place != ServerPlace::Gone)
+    pub fn lists(&self, metadata_id: Option<u64>) -> bool {
+        metadata_id
+            .and_then(|metadata_id| self.servers.get(&metadata_id))
+            .is_some_and(|place| *place != ServerPlace::Gone)
     }
 
     pub(super) fn shard_of(&self, server: u64) -> ShardId {

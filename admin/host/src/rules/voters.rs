@@ -1,13 +1,13 @@
 //! Which hosts run a metadata server, and the next change of the cluster's servers.
 //!
-//! A host with a *seat* runs a metadata server of one shard. That server is a *candidate* until the cluster has been told
-//! of it.
+//! The roster may assign a host a metadata server of one shard. That server is a *candidate* until the cluster has been
+//! told of it.
 //!
 //! Invariants, for each shard:
 //! * No id is given twice.
 //! * A single voter stays alone until two candidates run, because two voters stop when either fails.
-//! * A host gets a seat only while fewer than three are taken: a voter receives the signing key.
-//! * A free seat goes to the host that shares the fewest failure domains with the other seats.
+//! * A host gets a server only while fewer than three are assigned: a voter receives the signing key.
+//! * A new server goes to the host that shares the fewest failure domains with the other servers.
 //! * A leaving host hands its vote to another in one step, if another can take it.
 //! * A candidate that is prepared to found the shard joins it only as its first server, because it begins a log.
 
@@ -92,55 +92,59 @@ pub fn hosts_missing(roster: &Roster, view: &View) -> usize {
 }
 
 pub(super) fn unused_id(roster: &Roster, view: &View) -> u64 {
-    let ours = roster.hosts.keys().chain(&roster.seats);
+    let ours = roster.hosts.keys().chain(&roster.metadata_ids);
     let used: BTreeSet<&u64> = ours.chain(view.servers.keys()).chain(view.nodes.keys()).chain(&view.prepared).collect();
     (1..).find(|id| !used.contains(id)).expect("ids do not run out")
 }
 
 /// Whether this host is its shard's only voter. It cannot leave, because other hosts may not learn of its successor.
 pub fn has_last_vote(roster: &Roster, id: u64, view: &View) -> bool {
-    let Some(Host { seat: Some(seat), shard: HeldShard(shard), .. }) = roster.hosts.get(&id) else { return false };
-    view.servers.get(seat) == Some(&ServerPlace::Voter) && view.voters(*shard) == 1
+    let Some(Host { metadata_id: Some(metadata_id), shard: HeldShard(shard), .. }) = roster.hosts.get(&id) else {
+        return false;
+    };
+    view.servers.get(metadata_id) == Some(&ServerPlace::Voter) && view.voters(*shard) == 1
 }
 
-/// Takes its seat from a host that can no longer run that server.
+/// Takes its metadata server from a host that can no longer run it.
 pub fn dismiss(roster: &mut Roster, id: u64, view: &View) {
     let Some(host) = roster.hosts.get_mut(&id) else { return };
-    host.has_voted |= view.lists(host.seat);
+    host.has_voted |= view.lists(host.metadata_id);
     host.admin = None;
-    roster.dismissed.extend(host.seat.take());
+    roster.dismissed.extend(host.metadata_id.take());
 }
 
 /// Whether a host has a metadata server, but no administrator's credential.
 pub fn lacks_admin(host: &Host, view: &View) -> bool {
-    host.stage == Stage::Member && view.lists(host.seat) && host.admin.is_none_or(|id| view.revoked.contains(&id))
+    host.stage == Stage::Member
+        && view.lists(host.metadata_id)
+        && host.admin.is_none_or(|id| view.revoked.contains(&id))
 }
 
-/// Follows the cluster's changes, and gives away the free seats. `view` must be newer than the last change here.
+/// Follows the cluster's changes, and assigns the missing servers. `view` must be newer than the last change here.
 pub fn review(roster: &mut Roster, view: &View) {
     roster.has_formed |= view.is_formed;
     // A dismissed candidate stays here, because another registrar may just be adding it.
-    roster.dismissed.retain(|seat| view.servers.get(seat) != Some(&ServerPlace::Gone));
+    roster.dismissed.retain(|metadata_id| view.servers.get(metadata_id) != Some(&ServerPlace::Gone));
     for (id, host) in &mut roster.hosts {
         follow(host, *id, view);
     }
     withdraw(roster, view, |new| view.lost.contains(&new.shard) || (new.founds && !view.is_unfounded(new.shard)));
-    shards(roster, view).for_each(|shard| give_seats(roster, shard, view));
+    shards(roster, view).for_each(|shard| assign_servers(roster, shard, view));
 }
 
-/// Takes their seats from some candidates.
+/// Withdraws some candidates.
 fn withdraw(roster: &mut Roster, view: &View, is_needless: impl Fn(NewServer) -> bool) {
     for host in roster.hosts.values_mut().filter(|host| candidate(host, view).is_some_and(&is_needless)) {
-        host.seat = None;
+        host.metadata_id = None;
     }
 }
 
-fn give_seats(roster: &mut Roster, shard: ShardId, view: &View) {
+fn assign_servers(roster: &mut Roster, shard: ShardId, view: &View) {
     let free = VOTERS.saturating_sub(staying(roster, shard, view));
     if free == 0 {
         return withdraw(roster, view, |new| new.shard == shard);
     }
-    // A candidate whose host is silent keeps its seat, but does not keep others from getting one.
+    // A candidate whose host is silent stays assigned, but does not keep other hosts from getting a server.
     let promised = promised(roster, shard, view);
     let mut lacks_founder = view.is_unfounded(shard) && !promised.iter().any(|new| new.founds);
     let wanted = free.saturating_sub(promised.len()).max(lacks_founder.into());
@@ -155,57 +159,61 @@ fn give_seats(roster: &mut Roster, shard: ShardId, view: &View) {
         let Some(id) = spare_hosts(roster, view).into_iter().min_by_key(|id| crowding(roster, *id, shard, view)) else {
             return;
         };
-        let is_used = roster.seats.contains(&id) || view.servers.contains_key(&id);
-        let seat = if is_used { unused_id(roster, view) } else { id };
-        roster.seats.insert(seat);
+        let is_used = roster.metadata_ids.contains(&id) || view.servers.contains_key(&id);
+        let metadata_id = if is_used { unused_id(roster, view) } else { id };
+        roster.metadata_ids.insert(metadata_id);
         let host = roster.hosts.get_mut(&id).expect("it was just chosen");
-        host.seat = Some(seat);
+        host.metadata_id = Some(metadata_id);
         host.shard = HeldShard(shard);
         host.founds = std::mem::take(&mut lacks_founder);
     }
 }
 
-/// How many of a shard's seats share a host's machine, its zone, and its rack.
+/// How many of a shard's servers share a host's machine, its zone, and its rack.
 fn crowding(roster: &Roster, id: u64, shard: ShardId, view: &View) -> [usize; 3] {
-    let is_seated = |host: &Host| host.stage == Stage::Member && host.seat.is_some() && host.shard.0 == shard;
-    let seated = || roster.hosts.iter().filter(|(_, host)| is_seated(host));
+    let is_assigned = |host: &Host| host.stage == Stage::Member && host.metadata_id.is_some() && host.shard.0 == shard;
+    let assigned = || roster.hosts.iter().filter(|(_, host)| is_assigned(host));
     let machine = machine_of(&roster.hosts[&id].storage_address);
     let sharing = |name: &str| {
         let label = |id: &u64| view.nodes.get(id)?.labels.iter().find(|label| label.0 == name);
-        seated().filter(|(other, _)| label(&id).is_some() && label(other) == label(&id)).count()
+        assigned().filter(|(other, _)| label(&id).is_some() && label(other) == label(&id)).count()
     };
     [
-        seated().filter(|(_, host)| machine_of(&host.storage_address) == machine).count(),
+        assigned().filter(|(_, host)| machine_of(&host.storage_address) == machine).count(),
         sharing("zone"),
         sharing("rack"),
     ]
 }
 
-/// The hosts that can take a seat.
+/// The hosts that can take a metadata server.
 fn spare_hosts(roster: &Roster, view: &View) -> Vec<u64> {
-    let seatless = roster.hosts.iter().filter(|(_, host)| host.stage == Stage::Member && host.seat.is_none());
-    let present = seatless.filter(|(id, host)| host.has_servers() && view.present.contains(id));
+    let unassigned = roster.hosts.iter().filter(|(_, host)| host.stage == Stage::Member && host.metadata_id.is_none());
+    let present = unassigned.filter(|(id, host)| host.has_servers() && view.present.contains(id));
     let mut spare: Vec<(&u64, &Host)> = present.collect();
     // The signing key spreads no further than it must.
     spare.sort_by_key(|(_, host)| !host.has_voted);
     spare.into_iter().map(|(id, _)| *id).collect()
 }
 
-/// The seats of the hosts that are leaving, and the dismissed ones.
+/// The metadata servers of the hosts that are leaving, and the dismissed ones.
 fn vacating(roster: &Roster) -> impl Iterator<Item = u64> {
-    let leaving = roster.hosts.values().filter(|host| host.stage == Stage::Leaving).filter_map(|host| host.seat);
+    let leaving = roster.hosts.values().filter(|host| host.stage == Stage::Leaving).filter_map(|host| host.metadata_id);
     leaving.chain(roster.dismissed.iter().copied())
 }
 
 /// The number of a shard's servers that vote or are about to, and will go on doing so.
 fn staying(roster: &Roster, shard: ShardId, view: &View) -> usize {
-    let is_silent = |seat| roster.hosts.iter().any(|(id, host)| host.seat == Some(seat) && !view.present.contains(id));
+    let is_silent = |metadata_id| {
+        roster.hosts.iter().any(|(id, host)| host.metadata_id == Some(metadata_id) && !view.present.contains(id))
+    };
     let counts = |id: u64, place: &ServerPlace| match place {
         ServerPlace::Voter => true,
         ServerPlace::Joining { .. } => !is_silent(id),
         ServerPlace::Leaving | ServerPlace::Gone => false,
     };
-    view.servers_of(shard).filter(|(id, place)| counts(*id, place) && vacating(roster).all(|seat| seat != *id)).count()
+    view.servers_of(shard)
+        .filter(|(id, place)| counts(*id, place) && vacating(roster).all(|metadata_id| metadata_id != *id))
+        .count()
 }
 
 /// What to ask of the cluster now. It may refuse.
@@ -232,7 +240,7 @@ fn metadata_step(roster: &Roster, shard: ShardId, view: &View) -> Option<Step> {
         if roster.dismissed.contains(&id) {
             return (place != ServerPlace::Leaving).then_some(Step::RemoveServer { id });
         }
-        let (host, entry) = roster.hosts.iter().find(|(_, host)| host.seat == Some(id))?;
+        let (host, entry) = roster.hosts.iter().find(|(_, host)| host.metadata_id == Some(id))?;
         let is_stuck = entry.stage == Stage::Leaving || (!view.present.contains(host) && !ready.is_empty());
         return (is_stuck && place != ServerPlace::Leaving).then_some(Step::RemoveServer { id });
     }
@@ -242,7 +250,9 @@ fn metadata_step(roster: &Roster, shard: ShardId, view: &View) -> Option<Step> {
     {
         return Some(Step::RemoveServer { id });
     }
-    if let Some(id) = vacating(roster).find(|seat| view.servers_of(shard).any(|(voter, _)| voter == *seat)) {
+    if let Some(id) =
+        vacating(roster).find(|metadata_id| view.servers_of(shard).any(|(voter, _)| voter == *metadata_id))
+    {
         let has_heir = !promised(roster, shard, view).is_empty();
         return if has_heir { add(Some(id)) } else { Some(Step::RemoveServer { id }) };
     }
@@ -263,7 +273,7 @@ pub fn waits_for(roster: &Roster, id: u64, view: &View) -> String {
 
 /// A host's server, if the cluster has not been told of that.
 fn candidate(host: &Host, view: &View) -> Option<NewServer> {
-    let server = ServerId(host.seat.filter(|seat| !view.servers.contains_key(seat))?);
+    let server = ServerId(host.metadata_id.filter(|metadata_id| !view.servers.contains_key(metadata_id))?);
     Some(NewServer { server, address: host.metadata_address.clone(), shard: host.shard.0, founds: host.founds })
 }
 
@@ -276,13 +286,15 @@ fn follow(host: &mut Host, id: u64, view: &View) {
         (stage, _) => stage,
     };
     // Release 0.3.0 did not record this. A host's first server has the host's own id.
-    host.has_voted |= host.seat.into_iter().chain([id]).any(|seat| view.servers.contains_key(&seat));
+    host.has_voted |=
+        host.metadata_id.into_iter().chain([id]).any(|metadata_id| view.servers.contains_key(&metadata_id));
     let is_leaving = host.stage == Stage::Leaving;
-    host.seat.take_if(|seat| view.servers.get(seat).map_or(is_leaving, |place| *place == ServerPlace::Gone));
-    if host.seat.is_none() {
+    host.metadata_id
+        .take_if(|metadata_id| view.servers.get(metadata_id).map_or(is_leaving, |place| *place == ServerPlace::Gone));
+    if host.metadata_id.is_none() {
         host.admin = None;
     }
-    if is_leaving && host.seat.is_none() && matches!(place, None | Some(StoragePlace::Gone)) {
+    if is_leaving && host.metadata_id.is_none() && matches!(place, None | Some(StoragePlace::Gone)) {
         host.stage = Stage::Left;
         host.credential = None;
     }

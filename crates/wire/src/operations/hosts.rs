@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The number of voters that a shard grows to.
 pub const VOTERS: usize = 3;
-/// A host that has not called for this long gets no seat. Longer than most reboots.
+/// A host that has not called for this long gets no metadata server. Longer than most reboots.
 pub const ABSENT_AFTER: Duration = Duration::from_secs(60);
 
 /// The name or address in `HOST:PORT`.
@@ -70,7 +70,8 @@ pub struct Host {
     /// Where it stands.
     pub stage: Stage,
     /// The id of its metadata server, which is a *candidate* until the cluster lists it.
-    pub seat: Option<u64>,
+    #[serde(rename = "seat")]
+    pub metadata_id: Option<u64>,
     /// That server's shard.
     pub shard: HeldShard,
     /// Whether that server begins its shard's log.
@@ -137,8 +138,9 @@ pub struct Permit {
 pub struct Roster {
     /// The hosts by id.
     pub hosts: BTreeMap<u64, Host>,
-    /// Every id that a seat has had.
-    pub seats: BTreeSet<u64>,
+    /// Every id that a host's metadata server has had.
+    #[serde(rename = "seats")]
+    pub metadata_ids: BTreeSet<u64>,
     /// Whether the pool has formed, so that the cluster may hold data.
     pub has_formed: bool,
     /// The hosts run the shards up to this one, and one more for each that is lost. Higher ones are the operator's.
@@ -289,7 +291,7 @@ impl HostList {
 
     /// The host that runs a metadata server.
     pub fn of_server(&self, server: ServerId) -> Option<&HostStatus> {
-        self.hosts.iter().find(|one| one.host.seat == Some(server.0))
+        self.hosts.iter().find(|one| one.host.metadata_id == Some(server.0))
     }
 
     /// The host whose credential has opened a session.

@@ -82,7 +82,7 @@ fn votes_on_one_machine(seen: &Observation, subject: &str, voters: &[&ServerReco
     let can_vote = |one: &HostStatus| {
         let runs_apart =
             |node: &StorageStatus| node.id.0 == one.id && node.alive && !machines.contains(machine(&node.address));
-        one.host.stage == Stage::Member && one.host.seat.is_none() && seen.status.storage.iter().any(runs_apart)
+        one.host.stage == Stage::Member && one.host.metadata_id.is_none() && seen.status.storage.iter().any(runs_apart)
     };
     let votes_on = |name: &str| voters.iter().filter(|server| machine(&server.address) == name).count();
     let action = match voters.iter().rfind(|server| votes_on(machine(&server.address)) > 1) {
@@ -109,7 +109,7 @@ fn votes_in_one_domain(seen: &Observation, subject: &str, voters: &[&ServerRecor
     let votes: Vec<(_, &ServerRecord)> =
         voters.iter().filter_map(|server| Some((domain(seen.hosts.of_server(server.id)?.id)?, *server))).collect();
     let count = |value: &(&str, Option<&str>)| votes.iter().filter(|(other, _)| other == value).count();
-    let spare = seen.hosts.hosts.iter().filter(|one| one.host.stage == Stage::Member && one.host.seat.is_none());
+    let spare = seen.hosts.hosts.iter().filter(|one| one.host.stage == Stage::Member && one.host.metadata_id.is_none());
     let unused: BTreeSet<_> = spare.filter_map(|one| domain(one.id)).filter(|value| count(value) == 0).collect();
     let used: BTreeSet<_> = votes.iter().map(|(value, _)| *value).collect();
     if voters.len() < VOTERS || unused.is_empty() || used.len() + unused.len() < VOTERS {
@@ -206,8 +206,8 @@ mod tests {
     fn of_hosts(machines: &[&str]) -> Observation {
         let mut seen = cluster(&machines[..3], machines);
         let host = |node: &StorageStatus| {
-            let seat = Some(node.id.0).filter(|id| *id <= 3);
-            let host = Host { storage_address: node.address.clone(), seat, ..Host::default() };
+            let metadata_id = Some(node.id.0).filter(|id| *id <= 3);
+            let host = Host { storage_address: node.address.clone(), metadata_id, ..Host::default() };
             HostStatus { id: node.id.0, host, ..HostStatus::default() }
         };
         seen.hosts.hosts = seen.status.storage.iter().map(host).collect();
@@ -279,7 +279,7 @@ mod tests {
         assert!(at_least(Severity::Warning, &seen).is_empty());
         seen.status.metadata[0].place = ServerPlace::Gone;
         seen.hosts.hosts[0].host.stage = Stage::Lost;
-        seen.hosts.hosts[0].host.seat = None;
+        seen.hosts.hosts[0].host.metadata_id = None;
         assert_eq!(at_least(Severity::Degraded, &seen), ["voters_missing", "removed_host_runs"]);
     }
 }

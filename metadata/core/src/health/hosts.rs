@@ -22,8 +22,8 @@ pub const LACKS_HOST: &str = "Let another host join, which then gets a vote.";
 
 /// The findings of shard 0's leader.
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
-    let seated = seen.hosts.hosts.iter().filter(|one| one.host.seat.is_some());
-    let shards: BTreeSet<ShardId> = seated.map(|one| one.host.shard.0).collect();
+    let assigned = seen.hosts.hosts.iter().filter(|one| one.host.metadata_id.is_some());
+    let shards: BTreeSet<ShardId> = assigned.map(|one| one.host.shard.0).collect();
     let status = &seen.status;
     // With fewer replicas, the operator has chosen a cluster that stops with any host.
     let is_redundant = status.replicas as usize >= VOTERS;
@@ -43,7 +43,8 @@ fn voters_missing(
     let votes = |server: &&ServerRecord| server.place == ServerPlace::Voter && shards.shard_of(server.id) == shard;
     let voters: BTreeSet<u64> = servers.iter().filter(votes).map(|server| server.id.0).collect();
     let could_vote = |HostStatus { host, .. }: &&HostStatus| {
-        let is_free = host.seat.is_none_or(|seat| host.shard.0 == shard && !voters.contains(&seat));
+        let is_free =
+            host.metadata_id.is_none_or(|metadata_id| host.shard.0 == shard && !voters.contains(&metadata_id));
         host.stage == Stage::Member && host.has_servers() && is_free
     };
     let waiting: Vec<&HostStatus> = hosts.hosts.iter().filter(could_vote).collect();
@@ -155,7 +156,7 @@ pub fn name_hosts(findings: &mut [Finding], hosts: &HostList) {
     for one in hosts.hosts.iter().filter(|one| one.host.has_servers()) {
         let Some(name) = one.name() else { continue };
         names.insert(node_subject(NodeId(one.id)), name);
-        names.extend(one.host.seat.map(|seat| (server_subject(ServerId(seat)), name)));
+        names.extend(one.host.metadata_id.map(|metadata_id| (server_subject(ServerId(metadata_id)), name)));
     }
     for Finding { subject, summary, .. } in findings {
         let of_disk = subject.strip_prefix("disk ").and_then(|rest| rest.split_once(" of "));
@@ -175,7 +176,7 @@ mod tests {
         let host = |id| Host {
             metadata_address: format!("10.0.0.{id}:4100"),
             storage_address: format!("10.0.0.{id}:4200"),
-            seat: Some(id),
+            metadata_id: Some(id),
             profile: Profile { name: format!("db-{id}"), ..Profile::default() },
             ..Host::default()
         };
@@ -230,7 +231,7 @@ mod tests {
     #[test]
     fn a_summary_names_the_host_of_its_server_or_disk() {
         let mut list = hosts(2);
-        list.hosts[0].host.seat = Some(7);
+        list.hosts[0].host.metadata_id = Some(7);
         for (subject, host) in [
             ("storage node 2", " on db-2"),
             ("disk 1 of storage node 2", " on db-2"),

@@ -372,7 +372,7 @@ fn commands_and_rows_of_level_4_keep_their_bytes() {
     }
     let row = hosts::RosterRow { version: LogIndex(9), roster: roster() };
     lines.row("roster", hosts::roster(), row);
-    lines.row("host", hosts::host(11), Host { secret: "secret".into(), seat: Some(12), ..Host::default() });
+    lines.row("host", hosts::host(11), Host { secret: "secret".into(), metadata_id: Some(12), ..Host::default() });
     lines.assert_are(include_str!("fixtures/0.4.0.txt"));
 }
 
@@ -395,7 +395,7 @@ fn commands_of_level_4() -> [Command; 5] {
 }
 
 fn roster() -> Roster {
-    Roster { seats: [12].into(), has_formed: true, ..Roster::default() }
+    Roster { metadata_ids: [12].into(), has_formed: true, ..Roster::default() }
 }
 
 #[test]

@@ -61,13 +61,14 @@ impl HostContacts {
     }
 
     fn status(&self, machine: &Cluster, (id, host): (&u64, &Host), tick: u64) -> HostStatus {
-        let is_silent = |seat| self.silent.contains(&seat) && !machine.servers.contains_key(&ServerId(seat));
+        let is_silent =
+            |metadata_id| self.silent.contains(&metadata_id) && !machine.servers.contains_key(&ServerId(metadata_id));
         HostStatus {
             id: *id,
             host: Host { secret: String::new(), ..host.clone() },
             silent_seconds: self.silence(*id, tick) / ticks(Duration::from_secs(1)),
             is_heard: self.heard.contains_key(id),
-            is_candidate_silent: host.seat.is_some_and(is_silent),
+            is_candidate_silent: host.metadata_id.is_some_and(is_silent),
         }
     }
 

@@ -58,9 +58,11 @@ fn amend(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, am
     for (id, host) in &amendment.changed.hosts {
         // After a metadata restore, a row may still have the backup's address. That must not replace the server's.
         let has_moved = cluster.hosts.all().get(id).is_some_and(|old| old.metadata_address != host.metadata_address);
-        let is_only = |seat: &ServerId| cluster.addresses().keys().eq([seat]);
-        if let Some(seat) = host.seat.map(ServerId).filter(|seat| has_moved && is_only(seat)) {
-            cluster.move_server(txn, context, seat, &host.metadata_address);
+        let is_only = |metadata_id: &ServerId| cluster.addresses().keys().eq([metadata_id]);
+        if let Some(metadata_id) =
+            host.metadata_id.map(ServerId).filter(|metadata_id| has_moved && is_only(metadata_id))
+        {
+            cluster.move_server(txn, context, metadata_id, &host.metadata_address);
         }
     }
     cluster.hosts.amend(txn, context.index, amendment);
