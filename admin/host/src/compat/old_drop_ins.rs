@@ -1,10 +1,9 @@
-//! Rewrites the systemd drop-ins of releases up to 0.4.0, with which a failed disk keeps its storage node from starting.
+//! Rewrites the systemd drop-ins of releases up to 0.4.0, with which a failed disk keeps its node from starting.
 
 use crate::local::drop_in::DropIn;
 use crate::local::host_dir;
 use crate::local::services::{BOOTED, DROP_IN, DROP_INS, systemctl, write_drop_in};
 use anyhow::Result;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// Takes the disks out of the drop-ins that earlier releases wrote. It restarts nothing.

@@ -74,8 +74,8 @@ impl ServerSettings {
         self.pools.get(disk).or(self.pools.first()).cloned()
     }
 
-    /// The settings with the given address, labels and metrics. `host` stands for a missing `--address` unless the machine
-    /// still `has_former` one. The ports stay unless one is given.
+    /// The settings with the given address, labels and metrics. `host` stands for a missing `--address` unless the
+    /// machine still `has_former` one. The ports stay unless one is given.
     pub fn changed(&self, given: &Resources, has_former: bool, host: impl FnOnce() -> Result<Host>) -> Result<Self> {
         let mut new = self.clone();
         let former = [&self.metadata_address, &self.storage_address, &self.registrar_address];

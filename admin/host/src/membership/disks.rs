@@ -84,9 +84,9 @@ pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, g
     let directories = settings::prepare_disks(given, Services::of(host_dir).has_systemd())?;
     let before = config.disks.clone();
     stores::follow(host_dir, config, &directories).await?;
-    let mut given_disks = record.settings.as_ref().context("this host has no servers")?.disks.clone();
+    let mut disk_paths = record.settings.as_ref().context("this host has no servers")?.disks.clone();
     let is_used = |disks: &[DiskConfig], directory: &Path| disks.iter().any(|disk| is_named(record, disk, directory));
-    given_disks.retain(|directory| is_used(&config.disks, directory) || !is_used(&before, directory));
+    disk_paths.retain(|directory| is_used(&config.disks, directory) || !is_used(&before, directory));
     let mut is_replaced = false;
     for (position, directory) in directories.into_iter().enumerate() {
         let pool = given.pools.get(position).or(given.pools.first()).cloned();
@@ -109,10 +109,10 @@ pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, g
                 config.disks.iter().chain(&before).fold(record.last_disk, |most, disk| most.max(disk.id)) + 1;
             config.disks.push(DiskConfig::new(record.last_disk, path, pool));
         }
-        given_disks.retain(|other| *other != directory);
-        given_disks.push(directory);
+        disk_paths.retain(|other| *other != directory);
+        disk_paths.push(directory);
     }
-    record.settings.iter_mut().for_each(|settings| settings.disks.clone_from(&given_disks));
+    record.settings.iter_mut().for_each(|settings| settings.disks.clone_from(&disk_paths));
     if let ([], [pool]) = (given.disks.as_slice(), given.pools.as_slice()) {
         config.disks.iter_mut().for_each(|disk| disk.pool = Some(pool.clone()));
     }

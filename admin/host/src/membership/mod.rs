@@ -6,7 +6,7 @@
 //! | `contact` | reports on this host, and finds out whether the machine is a copy |
 //! | `credential` | fetches the certificate for its mounts |
 //! | `metadata_server` | starts or stops the one that the roster assigns to it |
-//! | `disks`, `stores`, `last_copy` | adds and removes disks, finds the data on them, and keeps the last copy of a block |
+//! | `disks`, `stores`, `last_copy` | adds and removes disks, finds their data, and keeps the last copy of a block |
 //! | `renumber`, `reconfigure` | works out new addresses, and puts them into effect |
 //! | `start`, `growth` | starts the services, and says what the cluster still lacks |
 

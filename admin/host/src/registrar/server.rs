@@ -23,6 +23,7 @@ use holdfast_rpc::{
 use holdfast_setup::random;
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, StoragePlace};
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::{HostRequest, Purpose};
 use holdfast_wire::kind::Kind;
