@@ -1,15 +1,18 @@
-//! A host's calls to the registrars. Every voter has one, and any that answers will do.
+//! A host's calls to the cluster, mostly to the registrars. Every voter has one, and any that answers will do.
 
-use crate::home::{Home, Record};
-use crate::offer::{self, with_machine};
-use crate::protocol::{Failure, KIND, REGISTRAR, Request, Standing};
+use crate::local::host_dir::{HostDir, Record};
+use crate::local::settings::{self, with_machine};
+use crate::protocol::{Failure, HostStatus, KIND, REGISTRAR, Request};
+use crate::rules::View;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use holdfast_client::ClusterFile;
-use holdfast_metadata_server::hosts::machine_of;
+use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Role, RpcError, Transport};
 use holdfast_setup::layout;
+use holdfast_types::ShardId;
+use holdfast_wire::hosts::machine_of;
 use holdfast_wire::kind::Kind;
+use holdfast_wire::metadata::{self, Response};
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -24,6 +27,8 @@ const DISTRUSTED_MAX: Duration = Duration::from_secs(3);
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two rounds, and each registrar's head start on the next.
 const PAUSE: Duration = Duration::from_millis(200);
+/// How long a command waits for a leader that it can do without.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why no registrar has answered. Of several reasons, the greatest is reported.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -80,20 +85,21 @@ impl Caller {
     }
 
     /// Connects with the certificate of a host that has joined.
-    pub fn of_member(home: &Home, record: &Record) -> Result<Self> {
-        Self::with_file(&home.cluster_file()?, record)
+    pub fn of_member(host_dir: &HostDir, record: &Record) -> Result<Self> {
+        Self::with_file(&host_dir.cluster_file()?, record)
     }
 
     /// Connects with the administrator's certificate, if this host has one.
-    pub fn of_administrator(home: &Home, record: &Record) -> Result<Self> {
-        let mut file = home.cluster_file()?;
+    pub fn of_administrator(host_dir: &HostDir, record: &Record) -> Result<Self> {
+        let mut file = host_dir.cluster_file()?;
         layout::prefer_admin_certificate(&mut file);
         Self::with_file(&file, record)
     }
 
     fn with_file(file: &ClusterFile, record: &Record) -> Result<Self> {
-        let own = record.offer.iter().filter(|_| record.administers).map(|offer| offer.registrar_address.clone());
-        let voters = offer::registrars_beside(&file.metadata);
+        let own =
+            record.settings.iter().filter(|_| record.administers).map(|settings| settings.registrar_address.clone());
+        let voters = settings::registrars_beside(&file.metadata);
         // The voters may not have moved with this host after all.
         let former = |at: &String| Some(with_machine(at, record.former_addresses.get(machine_of(at))?));
         let former: Vec<String> = voters.iter().filter(|_| record.is_moving).filter_map(former).collect();
@@ -105,7 +111,7 @@ impl Caller {
         Self { identity, addresses: self.addresses.clone() }
     }
 
-    pub async fn poll(&self, record: &Record) -> Result<Standing> {
+    pub async fn poll(&self, record: &Record) -> Result<HostStatus> {
         self.ask(&Request::Poll { secret: record.secret.clone(), profile: None }).await
     }
 
@@ -198,4 +204,14 @@ pub async fn answers(identity: Identity, who: PeerIdentity, address: &str) -> bo
 /// Whether an error says that the cluster does not list the caller.
 pub fn is_unknown(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(Failure::Unknown))
+}
+
+/// The servers and shards according to a leader. `None` unless one answers soon.
+pub async fn leaders_view(host_dir: &HostDir) -> Option<View> {
+    let cluster = Cluster::connect(&host_dir.cluster_file().ok()?).ok()?;
+    let answer = cluster.request(ShardId::CLUSTER, metadata::Request::StatusV2, LEADER_TIMEOUT).await;
+    let Ok(Response::StatusV2(status)) = answer else { return None };
+    let mut view = View { shards: status.extensions.get().ok()?.unwrap_or_default(), ..View::of(&status.status) };
+    view.note_replicas(&cluster.map(LEADER_TIMEOUT).await.ok()?);
+    Some(view)
 }

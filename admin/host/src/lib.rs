@@ -3,65 +3,56 @@
 //! ```text
 //! every voter                                    any host
 //!   registrar ◀──────── token, public keys ──────── join ──▶ certificates, services
-//!      │      ◀──────── "have I a seat?" ────────── agent ──▶ starts or stops a metadata server
+//!      │      ◀──────── "what should I run?" ────── agent ──▶ starts or stops a metadata server
 //!      └──▶ as administrator: changes the roster in shard 0, adds voters, drains and removes servers
 //! ```
 //!
 //! The tokens of `admin token create` cannot serve here: each stands for one known server, and ends with the process that
 //! has made it.
 //!
+//! Each module uses only those below it:
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `commands` | the subcommands that an operator runs |
+//! | `agent` | `holdfast host serve`, the service on every host |
+//! | `registrar` | the part of a voter's agent that answers the hosts |
+//! | `restore` | `holdfast host restore`, and the agent's part in it |
+//! | `findings` | what this host adds to `admin status` |
+//! | `membership` | the steps that those share, such as adding a disk or starting a metadata server |
+//! | `compat` | the code for hosts of earlier releases |
+//! | `caller` | the calls to the registrars |
+//! | `local` | this machine's files, addresses and services |
+//! | `protocol` | the registrar's messages |
+//! | `rules` | the decisions about the roster, free of I/O |
+//!
 //! Invariants:
 //! * No private key crosses the network, except that the voters share the signing key as in any cluster.
 //! * A command can be killed at any point. Its next run finishes the work, and `leave` undoes it.
 //! * Mounts and servers never depend on the registrar or an agent.
 
-mod address;
-mod admission;
 mod agent;
-mod application;
 mod caller;
-mod contact;
-mod create;
-mod credential;
-mod desk;
-mod disks;
-mod drop_in;
+mod commands;
+mod compat;
 mod findings;
-mod home;
-mod join;
-mod last_copy;
-mod leave;
-mod offer;
-mod office;
-mod paths;
+mod local;
+mod membership;
 mod protocol;
 mod registrar;
-mod registry;
-mod rejoin;
-mod remove;
-mod renumber;
 mod restore;
-mod roster_file;
-mod seat;
-mod servers;
-mod services;
-mod shards;
-mod start;
-mod stores;
-mod succession;
-mod tokens;
-mod update;
-mod updatedb;
+mod rules;
 
-pub use credential::before_mount;
+pub use compat::shared_credential::before_mount;
 pub use findings::{Habit, Managed, explain};
-pub use paths::host_command;
+pub use local::paths::host_command;
 pub use restore::{explain as explain_restore, run as restore};
 
 use anyhow::Result;
+use commands::{create, join, leave, remove, shards, token, update};
 use holdfast_args::{HostArguments, HostCommand};
 use holdfast_wire::hosts::Host;
-use home::Home;
+use local::host_dir::HostDir;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -74,20 +65,22 @@ pub async fn run(
 ) -> Result<ExitCode> {
     // The servers' user must be able to enter the new directories. Those with keys get a mode of their own.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    let home = Home::new(&arguments.directory)?;
+    let host_dir = HostDir::new(&arguments.directory)?;
 
     match arguments.command {
-        HostCommand::Create(new) => create::run(&home, &new).await,
-        HostCommand::Join(join) => join::run(&home, join).await,
-        HostCommand::Token(token) => tokens::run(&home, &token).await,
-        HostCommand::Update(update) => update::run(&home, &update).await,
-        HostCommand::Leave { yes, force } => leave::this_host(&home, force, &|text| confirm(yes, text)).await,
-        HostCommand::Remove(removal) => remove::run(&home, &removal, &|text| confirm(removal.yes, text), rotate).await,
-        HostCommand::Shards { count } => shards::run(&home, count).await,
+        HostCommand::Create(new) => create::run(&host_dir, &new).await,
+        HostCommand::Join(join) => join::run(&host_dir, join).await,
+        HostCommand::Token(token) => token::run(&host_dir, &token).await,
+        HostCommand::Update(update) => update::run(&host_dir, &update).await,
+        HostCommand::Leave { yes, force } => leave::this_host(&host_dir, force, &|text| confirm(yes, text)).await,
+        HostCommand::Remove(removal) => {
+            remove::run(&host_dir, &removal, &|text| confirm(removal.yes, text), rotate).await
+        }
+        HostCommand::Shards { count } => shards::run(&host_dir, count).await,
         HostCommand::List { .. } => unreachable!("`admin::hosts` lists the hosts"),
         HostCommand::Restore(_) => unreachable!("`restore` takes other callbacks"),
-        HostCommand::MendUnits => services::mend_drop_ins(),
-        HostCommand::Serve => agent::run(&home).await,
+        HostCommand::MendUnits => compat::old_drop_ins::mend(),
+        HostCommand::Serve => agent::run(&host_dir).await,
     }?;
     Ok(ExitCode::SUCCESS)
 }

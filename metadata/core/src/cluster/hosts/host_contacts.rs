@@ -5,10 +5,9 @@
 
 use crate::api::ticks;
 use crate::cluster::Cluster;
-use crate::hosts::ABSENT_AFTER;
 use holdfast_types::{ServerId, SessionId};
 use holdfast_wire::credential::CredentialId;
-use holdfast_wire::hosts::{Host, HostList, HostStatus, Reading, Roster, Stage};
+use holdfast_wire::hosts::{ABSENT_AFTER, Host, HostList, HostStatus, Reading, Roster, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -62,13 +61,14 @@ impl HostContacts {
     }
 
     fn status(&self, machine: &Cluster, (id, host): (&u64, &Host), tick: u64) -> HostStatus {
-        let is_silent = |seat| self.silent.contains(&seat) && !machine.servers.contains_key(&ServerId(seat));
+        let is_silent =
+            |metadata_id| self.silent.contains(&metadata_id) && !machine.servers.contains_key(&ServerId(metadata_id));
         HostStatus {
             id: *id,
             host: Host { secret: String::new(), ..host.clone() },
             silent_seconds: self.silence(*id, tick) / ticks(Duration::from_secs(1)),
             is_heard: self.heard.contains_key(id),
-            is_candidate_silent: host.seat.is_some_and(is_silent),
+            is_candidate_silent: host.metadata_id.is_some_and(is_silent),
         }
     }
 

@@ -1,0 +1,72 @@
+//! Makes a host run the metadata server that the registrar wants there.
+//!
+//! Invariant: a server that the cluster still lists is never stopped, and no server's data is deleted.
+
+use crate::caller::Caller;
+use crate::local::host_dir::{HostDir, Record};
+use crate::local::servers;
+use crate::local::services::{Service, Services};
+use crate::protocol::{Grant, HostStatus, Request};
+use anyhow::{Context, Result, ensure};
+use holdfast_client::MetadataAddress;
+use holdfast_rpc::ca::Applicant;
+use holdfast_setup::layout;
+use std::time::{Duration, Instant};
+
+/// How long a command waits for the cluster to remove this host's former server. The agent goes on afterwards.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(250);
+
+/// Does at once what the agent would do soon, so that a command can report it.
+pub async fn follow_now(host_dir: &HostDir, record: &mut Record, registrar: &Caller) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        let status = registrar.poll(record).await?;
+        follow(host_dir, record, registrar, &status).await?;
+        if record.metadata == status.metadata_id || started.elapsed() > REMOVAL_TIMEOUT {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Starts or stops a metadata server. The caller holds the host's lock.
+pub async fn follow(host_dir: &HostDir, record: &mut Record, registrar: &Caller, status: &HostStatus) -> Result<()> {
+    if record.metadata == status.metadata_id || record.metadata.is_some_and(|id| status.servers.contains(&id)) {
+        return Ok(());
+    }
+    let services = Services::of(host_dir);
+    if let Some(id) = record.metadata.take() {
+        services.stop(Service::Metadata(id))?;
+        layout::retire(host_dir.path(), "metadata", id)?;
+        host_dir.save(record)?;
+    }
+    let Some(id) = status.metadata_id else { return Ok(()) };
+    if !record.metadata_ids.contains(&id) {
+        record.metadata_ids.push(id);
+        host_dir.save(record)?;
+    }
+    if !host_dir.server("metadata", id).join("config.toml").exists() {
+        let applicant = Applicant::new()?;
+        let request = Request::MetadataServer { secret: record.secret.clone(), application: applicant.application() };
+        let grant: Grant = registrar.ask(&request).await?;
+        ensure!(grant.id == id, "this host's metadata server has changed meanwhile; repeat this command");
+        let (config, start) = layout::parse_joining(&grant.config)?;
+        let settings = record.settings.as_ref().context("this host has no servers")?;
+        servers::write_metadata(host_dir, settings, config, &applicant.complete(grant.certified), start)?;
+    }
+    list(host_dir, record, id)?;
+    services.start(Service::Metadata(id), &[])?;
+    record.metadata = Some(id);
+    host_dir.save(record)
+}
+
+/// Puts the server into cluster.toml before it votes, so that this host can mount without the others from then on.
+fn list(host_dir: &HostDir, record: &Record, id: u64) -> Result<()> {
+    let mut listed = host_dir.cluster_file()?.metadata;
+    listed.retain(|server| !record.metadata_ids.contains(&server.id));
+    listed.extend(
+        record.settings.iter().map(|settings| MetadataAddress { id, address: settings.metadata_address.clone() }),
+    );
+    layout::rewrite(&host_dir.cluster_path(), &listed)
+}

@@ -1,0 +1,16 @@
+//! The decisions about the hosts of `holdfast host`: ids, tokens, who gets a metadata server, and the next change.
+//!
+//! Each is a function of the [`Roster`](holdfast_wire::hosts::Roster) and a [`View`] of the cluster. A registrar calls
+//! it, and shard 0 stores the result unless the roster has changed meanwhile. Below feature level 4 the first host
+//! stores it in a file, so both use the same rules.
+//!
+//! Invariant: nothing here uses a clock, a file or a socket, so the tests need no cluster.
+
+pub mod members;
+#[cfg(test)]
+mod tests;
+pub mod tokens;
+mod view;
+pub mod voters;
+
+pub use view::{Node, View};
