@@ -2,7 +2,7 @@
 
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::settings::{self, with_machine};
-use crate::protocol::{Failure, HostStatus, KIND, REGISTRAR, Request};
+use crate::protocol::{Failure, KIND, PollResponse, REGISTRAR, Request};
 use crate::rules::View;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
@@ -111,7 +111,7 @@ impl Caller {
         Self { identity, addresses: self.addresses.clone() }
     }
 
-    pub async fn poll(&self, record: &Record) -> Result<HostStatus> {
+    pub async fn poll(&self, record: &Record) -> Result<PollResponse> {
         self.ask(&Request::Poll { secret: record.secret.clone(), profile: None }).await
     }
 

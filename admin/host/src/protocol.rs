@@ -22,7 +22,7 @@ pub const REGISTRAR: PeerIdentity = PeerIdentity { role: Role::Admin, id: 1 };
 pub enum Request {
     /// The bearer of a token asks for a certificate for mounts, and maybe for a storage node. Answer: [`JoinResponse`].
     Join(Joining),
-    /// Answer: [`HostStatus`].
+    /// Answer: [`PollResponse`].
     Poll { secret: String, profile: Option<Profile> },
     /// A host asks for the files of the metadata server that its status names. Answer: [`Grant`].
     #[serde(rename = "seat")]
@@ -102,7 +102,7 @@ pub struct Described {
     pub id: u64,
     pub host: Host,
     #[serde(rename = "standing")]
-    pub status: HostStatus,
+    pub status: PollResponse,
 }
 
 /// A new host.
@@ -177,11 +177,9 @@ pub struct Grant {
 }
 
 /// A registrar's answer to a poll: the state of one host, and what it should run.
-///
-/// The leader's shorter summary for `admin status` is [`holdfast_wire::hosts::HostStatus`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct HostStatus {
+pub struct PollResponse {
     pub stage: Stage,
     /// The id of the metadata server that it should run.
     #[serde(rename = "seat")]
@@ -286,7 +284,7 @@ mod tests {
         let grant = json!({"id": 4, "config": "t", "certified": certified});
         check::<JoinResponse>(json!({"cluster_file": "f", "replicas": 3, "client": certified, "storage": grant}));
         for stage in ["member", "lost", "leaving", "left"] {
-            check::<HostStatus>(json!({"stage": stage, "seat": 4, "servers": [1], "waits_for": "w"}));
+            check::<PollResponse>(json!({"stage": stage, "seat": 4, "servers": [1], "waits_for": "w"}));
         }
         check::<Failure>(json!({"refused": "why"}));
         check::<Failure>(json!({"busy": "why"}));

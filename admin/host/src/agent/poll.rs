@@ -7,7 +7,7 @@ use crate::local::admin_keys;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::services::{Service, Services};
 use crate::membership::{contact, credential, metadata_server, reconfigure, renumber};
-use crate::protocol::HostStatus;
+use crate::protocol::PollResponse;
 use crate::restore;
 use anyhow::{Result, ensure};
 use holdfast_wire::hosts::Stage;
@@ -37,7 +37,7 @@ pub async fn follow_registrar(host_dir: &HostDir) -> Result<()> {
 }
 
 /// Reports on this host, and does what its status calls for. `is_stopped`: it was removed, and its node is stopped.
-async fn poll(host_dir: &HostDir, before: &Record, is_stopped: &mut bool) -> Result<HostStatus> {
+async fn poll(host_dir: &HostDir, before: &Record, is_stopped: &mut bool) -> Result<PollResponse> {
     let remedy = "run `holdfast host update` if it has moved, or `holdfast host join` if it is a copy";
     ensure!(contact::has_address(host_dir, before), "this machine does not have its host's address; {remedy}");
     let registrar = Caller::of_member(host_dir, before)?;

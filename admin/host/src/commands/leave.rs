@@ -14,7 +14,7 @@ use crate::local::services::{Service, Services};
 use crate::local::{mount_certificate, servers};
 use crate::membership::last_copy::{self, STRANDED};
 use crate::membership::{contact, start};
-use crate::protocol::{HostStatus, Request};
+use crate::protocol::{PollResponse, Request};
 use crate::rules::members;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
@@ -285,7 +285,7 @@ impl Waiting {
     }
 
     /// Whether the departure has ended, or needs another host. If not, it reports the progress and pauses.
-    pub async fn is_over(&mut self, status: &HostStatus) -> Result<bool> {
+    pub async fn is_over(&mut self, status: &PollResponse) -> Result<bool> {
         match status.stage {
             Stage::Member => bail!("the host is back in use: an administrator has cancelled the drain"),
             Stage::Left | Stage::Lost if !status.votes => {

@@ -11,7 +11,7 @@ use crate::local::settings::ServerSettings;
 use crate::local::{address, servers};
 use crate::membership::renumber::{self, Moves};
 use crate::membership::{contact, credential, disks, metadata_server, reconfigure, start, stores};
-use crate::protocol::HostStatus;
+use crate::protocol::PollResponse;
 use anyhow::{Context, Error, Result, bail, ensure};
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{HostUpdate, Resources};
@@ -25,7 +25,7 @@ const COPY: &str = "this machine is a copy of a host that runs. To make it a new
 /// What a host knows of its cluster while it changes.
 enum Contact {
     /// A registrar has answered.
-    Listed(Box<HostStatus>),
+    Listed(Box<PollResponse>),
     /// None has.
     Cut,
     /// None can, until enough hosts know of these moves.
@@ -94,7 +94,7 @@ async fn with_moves(host_dir: &HostDir, record: &mut Record, moves: Moves, given
 pub async fn apply(
     host_dir: &HostDir,
     record: &mut Record,
-    status: Result<HostStatus>,
+    status: Result<PollResponse>,
     given: &Resources,
     removed: &[PathBuf],
 ) -> Result<()> {

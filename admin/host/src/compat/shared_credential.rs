@@ -6,7 +6,7 @@
 
 use crate::local::host_dir::{self, HostDir};
 use crate::local::mount_certificate::{credential_in, current, is_in_use, staged, waiting};
-use crate::protocol::HostStatus;
+use crate::protocol::PollResponse;
 use anyhow::Result;
 use holdfast_setup::layout;
 use holdfast_wire::credential::CredentialId;
@@ -18,7 +18,7 @@ pub fn is_shared(host_dir: &HostDir) -> bool {
 }
 
 /// Whether a new certificate must wait, because a mount uses `client-1` and that is still valid.
-pub fn must_wait(host_dir: &HostDir, status: &HostStatus) -> bool {
+pub fn must_wait(host_dir: &HostDir, status: &PollResponse) -> bool {
     is_shared(host_dir) && !status.is_shared_revoked && is_in_use(host_dir)
 }
 

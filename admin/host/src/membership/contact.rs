@@ -4,7 +4,7 @@ use crate::caller::{self, Caller};
 use crate::compat::shared_credential;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::{address, servers};
-use crate::protocol::{Enrolment, HostStatus, Request};
+use crate::protocol::{Enrolment, PollResponse, Request};
 use anyhow::Result;
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
@@ -41,7 +41,7 @@ pub async fn host_status(
     record: &Record,
     registrar: &Caller,
     told: Option<Profile>,
-) -> Result<HostStatus> {
+) -> Result<PollResponse> {
     let secret = record.secret.clone();
     let poll = Request::Poll { secret: secret.clone(), profile: told };
     match registrar.ask(&poll).await {
@@ -78,7 +78,7 @@ fn is_here(host_dir: &HostDir, record: &Record, at: &str) -> bool {
 
 /// Whether this machine is a copy of a host that runs elsewhere. With servers, the original must prove that by
 /// answering, because a copy's data is deleted.
-pub async fn is_copy(host_dir: &HostDir, record: &Record, registrar: &Caller, status: Option<&HostStatus>) -> bool {
+pub async fn is_copy(host_dir: &HostDir, record: &Record, registrar: &Caller, status: Option<&PollResponse>) -> bool {
     let listed = status.map(|status| &status.address).filter(|address| !address.is_empty());
     let Some((id, settings)) = record.storage.zip(record.settings.as_ref()) else {
         return listed.is_some_and(|listed| !address::is_own(&format!("{listed}:0")));

@@ -4,7 +4,7 @@ use crate::caller::Caller;
 use crate::compat::shared_credential;
 use crate::local::host_dir::{self, HostDir, Record};
 use crate::local::mount_certificate::{credential_in, current, staged, waiting};
-use crate::protocol::{HostStatus, Request};
+use crate::protocol::{PollResponse, Request};
 use anyhow::Result;
 use holdfast_rpc::ca::Applicant;
 use holdfast_setup::layout;
@@ -12,7 +12,7 @@ use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::Stage;
 
 /// Gets a certificate for the credential that the status names. The caller holds the host's lock.
-pub async fn follow(host_dir: &HostDir, record: &Record, registrar: &Caller, status: &HostStatus) -> Result<()> {
+pub async fn follow(host_dir: &HostDir, record: &Record, registrar: &Caller, status: &PollResponse) -> Result<()> {
     let is_wanted = |held: Option<CredentialId>| held.is_some() && held == status.credential;
     let is_entitled = status.is_replicated && status.stage == Stage::Member && !status.is_revoked;
     if !is_entitled || is_wanted(credential_in(&current(host_dir))) {

@@ -14,7 +14,7 @@ use crate::local::services::{Service, Services};
 use crate::local::{servers, settings};
 use crate::membership::last_copy::{self, STRANDED};
 use crate::membership::stores;
-use crate::protocol::{Change, HostStatus, Request};
+use crate::protocol::{Change, PollResponse, Request};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::Resources;
 use holdfast_client::Cluster;
@@ -123,7 +123,7 @@ pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, g
 pub async fn remove(
     host_dir: &HostDir,
     record: &mut Record,
-    status: &HostStatus,
+    status: &PollResponse,
     kept: &[PathBuf],
     removed: &[PathBuf],
 ) -> Result<()> {

@@ -6,7 +6,7 @@ use crate::caller::Caller;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::servers;
 use crate::local::services::{Service, Services};
-use crate::protocol::{Grant, HostStatus, Request};
+use crate::protocol::{Grant, PollResponse, Request};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::ca::Applicant;
@@ -31,7 +31,7 @@ pub async fn follow_now(host_dir: &HostDir, record: &mut Record, registrar: &Cal
 }
 
 /// Starts or stops a metadata server. The caller holds the host's lock.
-pub async fn follow(host_dir: &HostDir, record: &mut Record, registrar: &Caller, status: &HostStatus) -> Result<()> {
+pub async fn follow(host_dir: &HostDir, record: &mut Record, registrar: &Caller, status: &PollResponse) -> Result<()> {
     if record.metadata == status.metadata_id || record.metadata.is_some_and(|id| status.servers.contains(&id)) {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 use crate::compat::roster_file;
 use crate::local::admin_keys;
 use crate::protocol::{
-    AdminCommand, Change, Described, Failure, HostStatus, IssuedToken, REGISTRAR, Request, check_addresses,
+    AdminCommand, Change, Described, Failure, IssuedToken, PollResponse, REGISTRAR, Request, check_addresses,
 };
 use crate::registrar::admission;
 use crate::registrar::registry::Registry;
@@ -106,7 +106,7 @@ fn require_voter(registry: &Registry<'_>, from: PeerIdentity, secret: &str) -> R
     bail!("this host has no vote; run this command on a voter ({})", voters.collect::<Vec<_>>().join(", "))
 }
 
-async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile>) -> Result<HostStatus> {
+async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile>) -> Result<PollResponse> {
     // A copy of a host that only mounts calls from elsewhere while the original is present.
     let is_original = |(id, host): &(u64, Host)| {
         let has_address = profile.as_ref().is_some_and(|own| own.address == host.profile.address);
@@ -124,12 +124,12 @@ async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile
     host_status(registry, &registry.roster, id)
 }
 
-fn host_status(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<HostStatus> {
+fn host_status(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<PollResponse> {
     let view = &registry.view;
     let host = roster.hosts.get(&id).ok_or(Failure::Unknown)?;
     let is_own = |metadata_id| view.addresses.get(metadata_id) == Some(&host.metadata_address);
     let votes = view.lists(host.metadata_id) || roster.dismissed.iter().any(is_own);
-    Ok(HostStatus {
+    Ok(PollResponse {
         stage: if votes && host.stage == Stage::Left { Stage::Leaving } else { host.stage },
         metadata_id: host.metadata_id,
         servers: view.addresses.keys().copied().collect(),

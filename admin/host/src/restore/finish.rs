@@ -7,7 +7,7 @@ use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::quote;
 use crate::local::services::{Service, Services};
 use crate::local::{admin_keys, servers};
-use crate::protocol::{HostStatus, digest};
+use crate::protocol::{PollResponse, digest};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use holdfast_args::Sizes;
@@ -260,7 +260,7 @@ pub fn stand_ins(host_dir: &HostDir, record: &Record) -> Vec<u64> {
 }
 
 /// Stops those of them that other hosts have replaced. The caller holds the host's lock.
-pub fn retire_stand_ins(host_dir: &HostDir, record: &Record, status: &HostStatus) -> Result<()> {
+pub fn retire_stand_ins(host_dir: &HostDir, record: &Record, status: &PollResponse) -> Result<()> {
     let is_replaced = |id: &u64| !status.servers.contains(id) && status.metadata_id != Some(*id);
     for id in stand_ins(host_dir, record).into_iter().filter(is_replaced) {
         Services::of(host_dir).stop(Service::Metadata(id))?;

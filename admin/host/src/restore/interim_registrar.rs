@@ -7,7 +7,7 @@ use super::pending::{self, Pending};
 use crate::compat::roster_file;
 use crate::local::admin_keys;
 use crate::local::host_dir::HostDir;
-use crate::protocol::{Failure, Grant, HostStatus, JoinResponse, Joining, Request, check_addresses};
+use crate::protocol::{Failure, Grant, JoinResponse, Joining, PollResponse, Request, check_addresses};
 use crate::rules::tokens;
 use anyhow::{Context, Error, Result, bail, ensure};
 use bytes::Bytes;
@@ -67,7 +67,7 @@ fn answer(host_dir: &HostDir, facts: &Facts, from: PeerIdentity, request: Reques
     let pending = Pending::load(host_dir)?.filter(|pending| !pending.is_written).ok_or_else(busy)?;
     match request {
         Request::Join(joining) => Ok(json!(admit(host_dir, facts, pending, joining)?)),
-        Request::Poll { .. } => Ok(json!(HostStatus { restore: Some(pending.nonce), ..HostStatus::default() })),
+        Request::Poll { .. } => Ok(json!(PollResponse { restore: Some(pending.nonce), ..PollResponse::default() })),
         _ => bail!(WAITING),
     }
 }

@@ -9,7 +9,7 @@ use crate::local::host_dir::{HostDir, Record};
 use crate::local::services::{Service, Services};
 use crate::local::{address, admin_keys, mount_certificate, servers};
 use crate::membership::{application, contact, disks, start};
-use crate::protocol::HostStatus;
+use crate::protocol::PollResponse;
 use anyhow::{Context, Result, ensure};
 use holdfast_args::{HostJoin, Resources};
 use holdfast_client::MetadataAddress;
@@ -39,7 +39,7 @@ pub async fn take_back(host_dir: &HostDir, record: &mut Record, bearer: &Caller,
     let own_restore = Pending::load(host_dir)?;
     let status = match tokio::time::timeout(ANSWER_TIMEOUT, bearer.poll(record)).await {
         Ok(Ok(status)) => status,
-        Ok(Err(error)) if own_restore.is_some() && caller::is_unknown(&error) => HostStatus::default(),
+        Ok(Err(error)) if own_restore.is_some() && caller::is_unknown(&error) => PollResponse::default(),
         Ok(Err(_)) | Err(_) => return Ok(false),
     };
     ensure!(
