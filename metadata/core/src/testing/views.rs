@@ -306,6 +306,23 @@ fn a_planned_stop_leaves_the_views_first() {
     world.check();
 }
 
+#[test]
+fn a_planned_stop_shares_the_primaries_among_the_other_nodes() {
+    let mut world = World::formed(3, 3);
+    let before = world.map().views.clone();
+    world.storage.get_mut(&2).unwrap().leaving = true;
+    assert_eq!(ask(&mut world, 2, Request::LeaveViews { node: NodeId(2) }), Response::Done);
+    world.run(30);
+    let after = world.map().views.clone();
+    let inherited = |heir| {
+        let moved = |(old, new): &(&View, &View)| old.primary == member(2, 1) && new.primary == member(heir, 1);
+        before.iter().zip(&after).filter(moved).count()
+    };
+    let (first, third) = (inherited(1), inherited(3));
+    assert!(first + third >= 2 && first.abs_diff(third) <= 1, "node 1 got {first} groups and node 3 got {third}");
+    world.check();
+}
+
 /// The request of a process that has ended may arrive after its successor's heartbeats.
 #[test]
 fn a_node_that_keeps_running_after_its_planned_stop_returns_to_its_views() {

@@ -401,6 +401,13 @@ impl Slow {
             || (new && said().is_some_and(|us| us > SLOW_US_MIN))
     }
 
+    /// Whether a member serves, is fast and is not about to stop.
+    pub(crate) fn is_fit_to_lead(&self, live: Liveness<'_>, member: MemberId) -> bool {
+        !self.is_slow(home(member))
+            && live.health(member) == DiskHealth::Serves
+            && live.heard().get(&member.node).is_some_and(|heard| !heard.is_leaving())
+    }
+
     /// Hands the primary role to a fast member if a slow or hung disk would have it after `steps`.
     pub(crate) fn lead_elsewhere(&self, live: Liveness<'_>, row: &GroupRow, steps: &[ViewStep]) -> Option<ViewStep> {
         let next = next_view(&row.view, steps, &row.homes);
@@ -408,12 +415,7 @@ impl Slow {
         if !self.is_slow(home(next.primary)) && live.health(next.primary) != DiskHealth::Hangs {
             return None;
         }
-        let fits = |member: &&MemberId| {
-            next.in_sync.contains(member)
-                && !self.is_slow(home(**member))
-                && live.health(**member) == DiskHealth::Serves
-                && live.heard().get(&member.node).is_some_and(|heard| !heard.is_leaving())
-        };
+        let fits = |member: &&MemberId| self.is_fit_to_lead(live, **member);
         let rank = |member: &&MemberId| row.homes.iter().position(|place| *place == home(**member));
         let best = next.in_sync.iter().filter(fits).min_by_key(|member| rank(member).unwrap_or(usize::MAX))?;
         Some(ViewStep::Lead { member: *best })

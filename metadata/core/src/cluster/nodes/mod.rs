@@ -4,6 +4,7 @@
 
 mod formation;
 pub(super) mod growth;
+mod leaving;
 mod progress;
 mod rebuild;
 pub(crate) mod space;
@@ -11,13 +12,13 @@ pub(super) mod status;
 pub(super) mod steps;
 mod watch;
 
+use super::Cluster;
 use super::context::ClusterContext;
 use super::groups::source;
 use super::liveness::gone::DiskIncarnation;
 use super::liveness::heard::{DiskHealth, Extras, Heard};
 use super::liveness::slow::Slow;
 use super::liveness::{Beat, Heartbeats, Liveness};
-use super::{Cluster, members};
 use crate::api::{Caller, ticks};
 use crate::command::{ClusterCommand, NodeChange, SetCommand, ViewChange, ViewStep, home};
 use crate::health::Observation;
@@ -28,6 +29,7 @@ use holdfast_wire::admin::{ClusterStatus, RebuildStatus, StoragePlace};
 use holdfast_wire::evidence::{DiskFaults, NodeEvidence};
 use holdfast_wire::metadata::{Heartbeat, MetadataError};
 use holdfast_wire::reach::PathReport;
+use leaving::{hand_over, views_without};
 use rebuild::Rebuild;
 use status::{observe, with_sessions};
 use std::collections::{BTreeMap, BTreeSet};
@@ -158,7 +160,7 @@ impl Nodes {
     /// Records that a node is about to stop, and returns the changes that remove it from its views.
     pub(super) fn leave(&mut self, cx: &ClusterContext<'_>, node: NodeId) -> Vec<ViewChange> {
         self.heartbeats.leave(node, cx.clock.ticks());
-        views_without(&cx.replica.machine, node)
+        hand_over(self.heartbeats.at(&cx.replica.machine, cx.config, cx.clock), &self.slow, node)
     }
 
     /// Whether a node that is about to stop is still in a view.
@@ -301,19 +303,4 @@ fn node_changes(live: Liveness<'_>, node: NodeId, changes: &mut Vec<NodeChange>)
     if leaves && !live.machine.is_used(node) {
         changes.push(NodeChange::Gone { node });
     }
-}
-
-/// The changes that remove a node from its views, except where it is the last in-sync member.
-fn views_without(machine: &Cluster, node: NodeId) -> Vec<ViewChange> {
-    let Some(record) = machine.nodes.get(&node) else { return Vec::new() };
-    let disks: Vec<MemberId> = members(&record.record).collect();
-    let mut changes = Vec::new();
-    for (group, row) in machine.groups.of(node) {
-        let mine = disks.iter().filter(|member| row.view.has(**member));
-        let steps: Vec<ViewStep> = mine.map(|member| ViewStep::Remove { member: *member }).collect();
-        if !steps.is_empty() {
-            changes.push(ViewChange { group, epoch: row.view.epoch, steps });
-        }
-    }
-    changes
 }
