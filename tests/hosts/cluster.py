@@ -3,13 +3,14 @@
 from collections.abc import Mapping
 from random import Random
 
-from admin import Operator
 from files import MAIN, Files
 from machines import Machine, Rack
 from operators.answer import Problem, Status, describe
 from operators.check import ABOUT_LOST_FILES, Check, compare
 from operators.disks import Synced
 from operators.finding import Finding
+
+from admin import Operator
 
 HOSTS_MIN = 3
 

@@ -9,13 +9,14 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
-from admin import token_in
 from cluster import HOSTS_MIN, Cluster
 from files import MAIN, SCRATCH, mount
 from machines import Machine, Rack
 from operators.answer import Status, describe
 from operators.finding import Finding, attempts
 from reports import METRICS_PORT, check_metrics, check_names
+
+from admin import token_in
 
 HOSTS_MAX = 5
 _METADATA_PORT = 4100
