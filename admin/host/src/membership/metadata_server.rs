@@ -39,6 +39,9 @@ pub async fn follow(host_dir: &HostDir, record: &mut Record, registrar: &Caller,
     if let Some(id) = record.metadata.take() {
         services.stop(Service::Metadata(id))?;
         layout::retire(host_dir.path(), "metadata", id)?;
+        // The first host has `admin/` and `ca/` from `host create`, even if its agent never saw this server's keys. The
+        // agent deletes them only from a host that administers.
+        record.administers |= record.is_first;
         host_dir.save(record)?;
     }
     let Some(id) = status.metadata_id else { return Ok(()) };
