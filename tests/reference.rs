@@ -54,9 +54,9 @@ fn words(kind: &str) -> &str {
     match kind {
         "String" | "Option<String>" => "text",
         "Start" => "\"form\" or \"join\"",
-        "Option<FirstStart>" => "table",
+        "Option<FirstStart>" | "Option<Encryption>" => "table",
         "ClusterId" => "32 hexadecimal digits",
-        "PathBuf" => "path",
+        "PathBuf" | "Option<PathBuf>" => "path",
         "u64" | "u32" | "Option<u32>" => "whole number",
         "bool" => "true or false",
         "Size" | "Option<Size>" => "size, \"64 MiB\"",
@@ -87,6 +87,7 @@ fn table(page: &mut String, source: &str, name: &str) {
 
 const METADATA: &str = "metadata/server/src/config.rs";
 const STORAGE: &str = "storage-node/server/src/config.rs";
+const ENCRYPTION: &str = "crates/datadir/src/source.rs";
 const FAULTS: &str = "crates/faults/src/plan.rs";
 const CLUSTER: &str = "client/shell/src/cluster_file.rs";
 
@@ -119,6 +120,8 @@ fn page() -> String {
     table(&mut page, STORAGE, "DiskConfig");
     page.push_str("### `[[metadata]]`\n\n");
     table(&mut page, STORAGE, "MetadataServer");
+    page.push_str("## Both kinds of server: `[encryption]`\n\n");
+    table(&mut page, ENCRYPTION, "Encryption");
     page.push_str("## Mounts and administrators: `cluster.toml`\n\n");
     table(&mut page, CLUSTER, "ClusterFile");
     page.push_str("### `[tls]`\n\n");

@@ -46,20 +46,22 @@ const ARROWS: Arrows = &[
     ("faults", &["journal", "config"]),
     ("rpc", &["wire", "buffers", "config", "durable"]),
     ("client-core", &["wire"]),
-    ("client", &["client-core", "rpc", "config", "telemetry"]),
+    ("cache", &["client-core", "buffers", "mounts", "telemetry"]),
+    ("client", &["cache", "rpc", "config"]),
     ("mounts", &[]),
+    ("datadir", &["rpc", "mounts"]),
     ("volume", &["client", "mounts"]),
     ("allocator", &["rpc"]),
     ("backup", &["client"]),
     ("metadata-core", &["wire", "store"]),
-    ("metadata-server", &["metadata-core", "journal", "rpc", "telemetry", "config", "mounts"]),
+    ("metadata-server", &["metadata-core", "journal", "telemetry", "datadir"]),
     ("storage-core", &["wire", "store"]),
-    ("storage-server", &["storage-core", "journal", "rpc", "telemetry", "config", "mounts"]),
+    ("storage-server", &["storage-core", "journal", "telemetry", "datadir"]),
     ("fuse-client", &["client", "mounts", "telemetry"]),
     ("csi-driver", &["volume", "telemetry"]),
     ("docker-plugin", &["volume", "telemetry"]),
     ("kubernetes", &["volume", "telemetry"]),
-    ("args", &["volume", "telemetry"]),
+    ("args", &["volume", "telemetry", "datadir"]),
     ("setup", &["args", "metadata-server", "storage-server"]),
     ("host", &["setup"]),
     ("admin", &["host", "backup", "csi-driver"]),
@@ -116,8 +118,13 @@ const IMPURE: &[&str] = &[
 const EXCEPTIONS: &[(&str, &str)] = &[("raft", "rand"), ("raft", "getrandom")];
 
 /// Modules that may contain unsafe code, each with its argument written down.
-const UNSAFE_MODULES: &[&str] =
-    &["crates/journal/src/uring", "fuse-client/src/memfd", "fuse-client/src/device", "crates/allocator/src"];
+const UNSAFE_MODULES: &[&str] = &[
+    "crates/journal/src/uring",
+    "fuse-client/src/memfd",
+    "fuse-client/src/device",
+    "crates/allocator/src",
+    "crates/datadir/src/fscrypt",
+];
 
 /// Fails with all offences, one per line.
 fn report(offences: &[String]) {

@@ -20,8 +20,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      # The tests install Debian 12's packages. A fixed compiler keeps new lints from failing an unrelated change.
-      image: rust:1.95-bookworm
+      # The tests install Debian 12's packages. The compiler is the workspace's `rust-version`, so that new
+      # lints fail no unrelated change.
+      image: rust:1.100-bookworm
       # The tests mount, and create namespaces and loop devices. The volume gives /tmp a real file system.
       options: --privileged --init --volume /dev:/dev --volume /tmp
     steps:
@@ -46,18 +47,3 @@ jobs:
         with:
           name: test-logs
           path: target/test-logs
-
-  oldest-compiler:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    # The workspace's `rust-version`, with which release.yml builds the packages.
-    container: rust:1.90-bookworm
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - name: Check the build
-        run: |
-          apt-get update
-          apt-get install --yes --no-install-recommends cmake
-          cargo check --locked --package holdfast --package xtask

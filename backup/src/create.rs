@@ -34,6 +34,7 @@ use holdfast_client::ClientError;
 use holdfast_types::Timestamp;
 use holdfast_types::prng::mix;
 use holdfast_wire::namespace::FileKind;
+use holdfast_wire::run_error::RunError;
 use holdfast_wire::volume::Labels;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -64,9 +65,7 @@ impl Created {
     /// What a partial backup lacks, and the remedy.
     pub fn warning(&self) -> Option<String> {
         let Self { backup: Backup { id, .. }, unread, .. } = self;
-        (unread.count > 0).then(|| {
-            format!("backup {id} is partial; replace or remove these files, which are damaged in the volume: {unread}")
-        })
+        (unread.count > 0).then(|| RunError::Partial { backup: &id.to_string(), files: &unread.to_string() }.encode())
     }
 }
 

@@ -181,6 +181,6 @@ fn rewritten(outline: &Outline, inode: InodeId) -> Fact {
 }
 
 fn fact(outline: &Outline, kind: &str, value: &impl serde::Serialize) -> Fact {
-    let bytes = postcard::to_stdvec(&(outline.trail().hash(), kind, value)).expect("records can be encoded");
+    let bytes = postcard::to_vec(&(outline.trail().hash(), kind, value)).expect("records can be encoded");
     *blake3::hash(&bytes).as_bytes().first_chunk().expect("a hash has 32 bytes")
 }

@@ -10,6 +10,10 @@ use std::time::Duration;
 
 /// The most characters of a cause that are shown.
 const CAUSE_CHARS_MAX: usize = 400;
+/// A shorter credential is not hidden, because it may be an ordinary word.
+const CREDENTIAL_BYTES_MIN: usize = 8;
+/// The header that carries a session token.
+const TOKEN_HEADER: &str = "x-amz-security-token";
 
 /// A request that took too long.
 #[derive(Debug, thiserror::Error)]
@@ -122,6 +126,30 @@ impl Failure {
     }
 }
 
+/// Hides each word of a text that has a signature or the beginning of a credential. A server or a proxy may repeat a
+/// request's headers, and the end of a long token may have been cut off.
+///
+/// Temporary credentials, such as those of an instance's role, are not among `credentials`. The names in front of them
+/// give them away.
+pub fn without_credentials(text: &str, credentials: &[String]) -> String {
+    let known = credentials.iter().filter_map(|one| one.get(..CREDENTIAL_BYTES_MIN));
+    let beginnings: Vec<&str> = known.chain(["Credential=", "Signature="]).collect();
+    let mut is_token_due = false;
+    let hide = |word| {
+        let names_token = str::to_ascii_lowercase(word).contains(TOKEN_HEADER);
+        // Punctuation or markup may stand between the header's name and its value.
+        let is_token = is_token_due && may_have_token(word);
+        is_token_due = names_token || (is_token_due && !is_token);
+        if names_token || is_token || beginnings.iter().any(|one| word.contains(one)) { "[hidden]" } else { word }
+    };
+    text.split(' ').map(hide).collect::<Vec<_>>().join(" ")
+}
+
+/// Whether a word has a run of base64 that is long enough for a credential.
+fn may_have_token(word: &str) -> bool {
+    word.split(|c: char| !c.is_ascii_alphanumeric() && !"+/".contains(c)).any(|run| run.len() >= CREDENTIAL_BYTES_MIN)
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.remedy {
@@ -184,6 +212,28 @@ mod tests {
         assert!(refused.at(Some("https://s3.test")).ends_with("went to https://s3.test"));
         assert!(refused.at(None).contains("Amazon S3; name another server with --endpoint"));
         assert_eq!(answer(503, "SlowDown").at(None), "SlowDown (no)");
+    }
+
+    #[test]
+    fn a_credential_that_the_server_repeats_is_hidden() {
+        let credentials = ["KEY0123456789", "token-that-is-cut-off", "key"].map(str::to_owned);
+        let text = without_credentials("bad key: Credential=KEY0123456789/s3, Signature=1a token-that-i", &credentials);
+        assert_eq!(text, "bad key: [hidden] [hidden] [hidden]");
+    }
+
+    #[test]
+    fn temporary_credentials_are_hidden_without_being_known() {
+        for repeated in [
+            "Credential=ASIA0123456789/s3,",
+            "x-amz-security-token: IQoJ/0123456789+b3==",
+            "host:s3\nx-amz-security-token:IQoJ/0123456789\n",
+            r#""X-Amz-Security-Token" : [ "IQoJ/0123456789" ]"#,
+            r#"<td>X-AMZ-SECURITY-TOKEN</td> <td class="a">IQoJ/0123456789</td>"#,
+            "SignedHeaders=host;x-amz-security-token, Signature=1a x-amz-security-token: IQoJ/0123456789",
+        ] {
+            let text = without_credentials(&format!("refused: {repeated} ask the proxy"), &[]);
+            assert!(!text.contains("0123") && text.starts_with("refused: ") && text.ends_with("the proxy"), "{text}");
+        }
     }
 
     #[test]

@@ -41,6 +41,7 @@ mod local;
 mod location;
 mod markers;
 mod outline;
+mod owner;
 mod presence;
 mod previous;
 mod prune;
@@ -59,7 +60,7 @@ mod writer;
 
 pub use bucket::{Listing, Traffic};
 pub use choose::Live;
-pub use cluster::{MoveStep, course_of, finish_move, keep_contents, remove_abandoned_snapshots};
+pub use cluster::{MoveStep, course_of, finish_move, keep_contents, remove_abandoned_snapshots, staged_as};
 pub use control::{Control, Phase, Progress};
 pub use copy::{Copied, Extract, extract, import};
 pub use course::{Course, Obstacle};

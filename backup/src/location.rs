@@ -167,8 +167,10 @@ impl Location {
                         .map_err(|e| Error::Invalid(format!("cannot use the S3 settings: {}", Failure::of(&e))))
                 };
                 let endpoint = builder.get_config_value(&Key::S3Endpoint);
+                let sent = [Key::AccessKeyId, Key::Token].iter().filter_map(|key| builder.get_config_value(key));
+                let credentials = sent.collect();
                 let with_checksums = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
-                let remote = Remote::s3(build(builder)?, with_checksums, endpoint, &bucket, &prefix);
+                let remote = Remote::s3(build(builder)?, with_checksums, endpoint, credentials, &bucket, &prefix);
                 remote.probe().await?;
                 Ok(Arc::new(remote))
             }

@@ -5,8 +5,9 @@
 
 use crate::control::joined;
 use crate::error::{Error, Result};
-use crate::failure::Failure;
+use crate::failure::{Failure, without_credentials};
 use crate::format::{CONFIGS, Folder};
+use crate::owner;
 use crate::retry::Retry;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, ready};
@@ -71,11 +72,20 @@ pub struct Remote {
     url: String,
     /// The S3 server, unless it is Amazon's.
     endpoint: Option<String>,
+    /// What requests carry and errors must not repeat.
+    credentials: Vec<String>,
     directory: Option<PathBuf>,
 }
 
 impl Remote {
-    pub fn s3(s3: AmazonS3, with_checksums: AmazonS3, endpoint: Option<String>, bucket: &str, prefix: &str) -> Self {
+    pub fn s3(
+        s3: AmazonS3,
+        with_checksums: AmazonS3,
+        endpoint: Option<String>,
+        credentials: Vec<String>,
+        bucket: &str,
+        prefix: &str,
+    ) -> Self {
         let url = format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned();
         Self {
             objects: Box::new(s3.clone()),
@@ -86,6 +96,7 @@ impl Remote {
             prefix: prefix.into(),
             url,
             endpoint,
+            credentials,
             directory: None,
         }
     }
@@ -116,6 +127,7 @@ impl Remote {
             prefix: String::new(),
             url,
             endpoint: None,
+            credentials: Vec::new(),
             directory: Some(path),
         })
     }
@@ -132,13 +144,15 @@ impl Remote {
     fn failed(&self, action: &'static str, path: &str, error: &(dyn std::error::Error + 'static)) -> Error {
         let failure = Failure::of(error);
         let reason = if self.directory.is_some() { failure.to_string() } else { failure.at(self.endpoint.as_deref()) };
+        let reason = without_credentials(&reason, &self.credentials);
         Error::Store { action, object: format!("{}/{path}", self.url), reason }
     }
 
     fn write_failed(&self, path: &str, error: &object_store::Error) -> Error {
         let failure = Failure::of(error);
         if failure.lacks_space() {
-            Error::Full { object: format!("{}/{path}", self.url), reason: failure.to_string() }
+            let reason = without_credentials(&failure.to_string(), &self.credentials);
+            Error::Full { object: format!("{}/{path}", self.url), reason }
         } else {
             self.failed("write", path, error)
         }
@@ -192,9 +206,19 @@ impl Remote {
             Err(error) if !with_checksum && Failure::of(&error).status() == Some(400) => {
                 put(true).await?;
                 self.demands_checksums.store(true, Relaxed);
-                Ok(())
             }
-            result => result.map(drop),
+            result => drop(result?),
+        }
+        self.give_to_owner(path).await;
+        Ok(())
+    }
+
+    /// Applies [`owner::give`] to an object or a folder, if the store is a directory and this process is root.
+    async fn give_to_owner(&self, path: &str) {
+        let Some(directory) = self.directory.clone().filter(|_| rustix::process::geteuid().is_root()) else { return };
+        let name = path.to_owned();
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || owner::give(&directory, &name)).await {
+            tracing::debug!(%error, path, "cannot give an object to the repository's owner");
         }
     }
 
@@ -315,6 +339,7 @@ impl Store for Remote {
                 };
                 // If it is needed and absent, the write to it reports the cause.
                 _ = self.in_folder(folder, make).await;
+                self.give_to_owner(folder.name()).await;
             }
         }
         .boxed()

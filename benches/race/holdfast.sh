@@ -30,7 +30,7 @@ start)
     done
     wait_for on 4 "$HOLDFAST" admin status
     ;;
-mount) on_client "${2:-$LAB/mnt}" "$HOLDFAST" mount main "${2:-$LAB/mnt}" --background ;;
+mount) on_client "${2:-$LAB/mnt}" "$HOLDFAST" mount main "${2:-$LAB/mnt}" --background ${DISK_CACHE:+-o "disk_cache=$DISK_CACHE,disk_cache_size=100G"} ;;
 snapshots)
     mkdir "$LAB/mnt/history"
     for n in $(seq 100); do

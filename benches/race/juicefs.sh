@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # JuiceFS: one Redis server that syncs each change, and SeaweedFS's S3 with three copies. So the metadata is not
-# replicated, and the data is not synced. Each mount starts with an empty cache.
+# replicated, and the data is not synced. Each mount starts with an empty cache, unless cache.sh names one.
 #   start | mount [DIR]       race.sh runs it, and sets LAB
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
@@ -22,7 +22,7 @@ start)
 mount)
     directory=${2:-$LAB/mnt}
     on_client "$directory" juicefs mount --no-agent --no-usage-report --backup-meta 0 \
-        --cache-dir "$(mktemp -d "$LAB/cache-XXXX")" $metadata "$directory" </dev/null &
+        --cache-dir "${DISK_CACHE:-$(mktemp -d "$LAB/cache-XXXX")}" $metadata "$directory" </dev/null &
     wait_for mountpoint -q "$directory"
     ;;
 esac

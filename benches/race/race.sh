@@ -11,6 +11,7 @@
 # `snapshots` is one-mount on a volume that has 100 snapshots, each with changes of its own. In two-hosts, a second host
 # lists the root and writes in its own directory. The contended rows use that host's mount. A peer gets its second mount
 # just before those rows, and one-mount has none. Six more hosts mount for `eight_create` alone.
+# The workload `disk_cache` runs on one-mount, two-hosts and juicefs.
 #
 # Each system runs in its own mount, network and PID namespaces, on the hosts of hosts.sh, and ends with its benchmark.
 # Its script takes `start` or `mount`, works in the directory $LAB, and mounts on $LAB/mnt unless given a directory.
@@ -67,6 +68,9 @@ measure() {
         bench+=(--second "$LAB/second" --mount-second "${script@Q} mount ${LAB@Q}/second && mountpoint ${LAB@Q}/second")
         bench+=(--further "$LAB/host-%d" --mount-further "${script@Q} mount")
         ;;
+    esac
+    case $name in
+    one-mount | two-hosts | juicefs) bench+=(--cache-control "${here@Q}/cache.sh ${script@Q}") ;;
     esac
     [ -v "packages[$system]" ] || label="$("$HOLDFAST" --version | head -n 1); $label"
     mount -t tmpfs tmpfs /run

@@ -4,8 +4,8 @@ use anyhow::{Context, Result};
 use holdfast_admin::confirm::Prompt;
 use holdfast_admin::output::Output;
 use holdfast_admin::{
-    admission, authorize, backup, ca, credential, events, holders, in_pods, metadata, schedule, scrub, sessions,
-    snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
+    admission, authorize, backup, ca, credential, disk_key, events, holders, in_pods, metadata, schedule, scrub,
+    sessions, snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
 };
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{Admin, AdminCommand, BackupCommand, CLUSTER_DEFAULT, MetadataCommand};
@@ -109,6 +109,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Upgrade(command) => upgrade::run(&cluster, command, prompt, output).await,
         AdminCommand::Token(command) => token::run(&path, &file, &cluster, command, output).await,
+        AdminCommand::DiskKey(command) => disk_key::run(&cluster, command, output).await,
         AdminCommand::Ca(command) => ca::run(&path, &file, &cluster, command, output).await,
     }
 }

@@ -83,6 +83,7 @@ fn configure(csi: &Csi, cluster_file: &Path) -> Result<Config> {
     // The client's certificate, which `init` names in the cluster file, may only mount.
     layout::prefer_admin_certificate(&mut config.cluster);
     config.zone.clone_from(&csi.zone);
+    config.disk_cache = csi.disk_cache.settings()?;
     config.has_cluster_label = !csi.no_cluster_label;
     config.inline_bytes_max = csi.inline_size_max;
     config.name.clone_from(&csi.driver_name);

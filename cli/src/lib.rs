@@ -4,6 +4,7 @@
 
 mod admin;
 mod args;
+mod cache;
 mod claim;
 mod csi;
 mod helper;
@@ -87,7 +88,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             println!("{:#}", holdfast_setup::secrets::pack(&secrets.directory)?);
             Ok(ExitCode::SUCCESS)
         }
-        Command::Metadata(server) => runtime::start(Some("metadata"))?.block_on(role::metadata(&server.config)),
+        Command::Metadata(server) => runtime::start(Some("metadata"))?.block_on(role::metadata(&server)),
         Command::Storage(node) => runtime::start(Some("storage"))?.block_on(role::storage(&node)),
         Command::Mount(mount) if !mount.worker && !mount.cluster.exists() && !names_cluster(arguments) => {
             let message = "no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER\n";
@@ -108,6 +109,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         }
         Command::HelmHook(hook) => runtime::start(None)?.block_on(holdfast_helm_hooks::run(hook)),
         Command::Top(top) => runtime::start(None)?.block_on(top::run(top)),
+        Command::Cache(cache) => runtime::start(None)?.block_on(cache::run(cache)),
         Command::Sync { paths } => sync::run(paths),
         Command::Watchdog { detached } => {
             holdfast_fuse_client::watchdog(detached).context("the mount's watchdog failed")?;

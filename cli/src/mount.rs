@@ -4,23 +4,28 @@
 //! unexpectedly.
 
 use crate::args::Mount;
-use crate::{mount_log, role, runtime};
+use crate::{cache, mount_log, role, runtime};
 use anyhow::{Context, Result, bail};
 use holdfast_args::terminal::signals;
+use holdfast_fuse_client::options::{disk_cache, disk_cache_size};
 use holdfast_fuse_client::{Keeper, protection};
 use holdfast_types::escape;
-use holdfast_volume::ZONE_VARIABLE;
+use holdfast_volume::{DISK_CACHE_SIZE_VARIABLE, DISK_CACHE_VARIABLE, ZONE_VARIABLE};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{ChildStdout, Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 /// The first word of the line that says that the mount is usable.
 const READY: &str = "ready";
+/// How often a background mount that is not ready yet is checked for its exit.
+const EXIT_POLL: Duration = Duration::from_secs(1);
 
 /// Mounts and serves until umount(8), SIGINT or SIGTERM. `arguments` are those of this program.
 pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
@@ -58,9 +63,19 @@ pub fn worker(mount: Mount) -> Result<ExitCode> {
 }
 
 fn options(mount: &Mount) -> Result<holdfast_fuse_client::Options> {
-    let mut options = holdfast_fuse_client::Options::parse(&mount.options)?;
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let mut defaults = holdfast_fuse_client::Options::default();
+    if let Some(directory) = variable(DISK_CACHE_VARIABLE) {
+        defaults.disk_cache = Some(disk_cache(&directory).context(DISK_CACHE_VARIABLE)?);
+    }
+    let mut options = defaults.with(&mount.options)?;
+    if let (Some(_), None, Some(size)) =
+        (&options.disk_cache, options.disk_cache_bytes, variable(DISK_CACHE_SIZE_VARIABLE))
+    {
+        options.disk_cache_bytes = Some(disk_cache_size(&size).context(DISK_CACHE_SIZE_VARIABLE)?);
+    }
     options.exclusive |= mount.exclusive;
-    if let Some(name) = std::env::var(ZONE_VARIABLE).ok().filter(|name| options.zone.is_none() && !name.is_empty()) {
+    if let Some(name) = variable(ZONE_VARIABLE).filter(|_| options.zone.is_none()) {
         options.zone = Some(holdfast_fuse_client::options::zone(&name).context(ZONE_VARIABLE)?);
     }
     Ok(options)
@@ -77,13 +92,9 @@ async fn serve(mount: Mount, keeper: Arc<Keeper>) -> Result<ExitCode> {
     let ready = move |at: &Path, telemetry: Option<SocketAddr>| {
         let mut output = std::io::stdout();
         // A closed stdout is no reason to stop.
-        let _ = writeln!(
-            output,
-            "{READY} mount={} volume={volume}{}",
-            escape::line(&at.to_string_lossy()),
-            role::telemetry_field(telemetry)
-        )
-        .and_then(|()| output.flush());
+        let _ =
+            writeln!(output, "{READY} mount={} volume={volume}{}", escape::path(at), role::telemetry_field(telemetry))
+                .and_then(|()| output.flush());
     };
     holdfast_fuse_client::run_supervised(config, stopped, keeper, Box::new(ready)).await?;
     Ok(ExitCode::SUCCESS)
@@ -101,9 +112,7 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     let cluster = std::path::absolute(&mount.cluster)?;
     let point = std::path::absolute(&mount.directory)?;
     let (mut command, cluster) = match &mount.leave_root {
-        Some(home) => {
-            holdfast_volume::leave_root(home, &cluster, &point, options(mount)?.quarantine.folder().as_deref())?
-        }
+        Some(home) => leave_root(mount, home, &cluster, &point)?,
         None => (Command::new(std::env::current_exe()?), cluster),
     };
     command.arg("mount").arg("--cluster").arg(cluster);
@@ -118,8 +127,7 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     // Use a new process group, so that Ctrl-C at the terminal does not reach the mount.
     command.process_group(0);
     let mut child = command.spawn().context("cannot start the mount's process")?;
-    let output = child.stdout.take().context("cannot read the output of the mount's process")?;
-    let Some(line) = wait_ready(output)? else {
+    let Some(line) = wait_ready(&mut child)? else {
         let status = child.wait()?;
         bail!("the mount did not start ({status}): {}", last_line(logged));
     };
@@ -129,17 +137,46 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Leaves the plugin's container with the host's directories that the mount needs. Returns the command that starts the
+/// program there, and the cluster file's new path.
+fn leave_root(mount: &Mount, home: &Path, cluster: &Path, point: &Path) -> Result<(Command, PathBuf)> {
+    let options = options(mount)?;
+    let mut cache = options.disk_cache;
+    if let Some(directory) = &cache
+        && !cache::check::apart(directory, point)?
+    {
+        eprintln!("holdfast: warning: this mount has no disk cache, because the disk of {directory:?} does not work");
+        cache = None;
+    }
+    let key = cache.as_ref().and_then(|_| holdfast_cache::key_directory());
+    let kept: Vec<_> = [options.quarantine.folder(), cache.clone(), key.clone()].into_iter().flatten().collect();
+    let (mut command, cluster) = holdfast_volume::leave_root(home, cluster, point, &kept)?;
+    command.envs(key.map(|directory| (holdfast_cache::KEY_DIRECTORY_VARIABLE, directory)));
+    if cache.is_none() {
+        // The mount would create the directory in its private root, which is memory.
+        command.env_remove(DISK_CACHE_VARIABLE);
+    }
+    Ok((command, cluster))
+}
+
 /// Waits for the mount's `ready` line. Returns `None` if the mount has exited. The lines before it are notices, such as
 /// what the mount is waiting for. They go to the terminal, because the user is unlikely to read the log.
-fn wait_ready(output: ChildStdout) -> Result<Option<String>> {
-    for line in BufReader::new(output).lines() {
-        let line = line?;
+fn wait_ready(mount: &mut Child) -> Result<Option<String>> {
+    let output = mount.stdout.take().context("cannot read the output of the mount's process")?;
+    let (sender, lines) = mpsc::channel();
+    std::thread::Builder::new().spawn(move || BufReader::new(output).lines().try_for_each(|line| sender.send(line)))?;
+    loop {
+        let line = match lines.recv_timeout(EXIT_POLL) {
+            Ok(line) => line?,
+            // A worker with a thread that hangs in a disk keeps the pipe open after its supervisor has exited.
+            Err(RecvTimeoutError::Timeout) if mount.try_wait()?.is_none() => continue,
+            Err(_) => return Ok(None),
+        };
         if line.split(' ').next() == Some(READY) {
             return Ok(Some(line));
         }
         let _ = writeln!(std::io::stderr(), "{line}");
     }
-    Ok(None)
 }
 
 /// The last line of a log, where a mount that has failed says why.

@@ -27,10 +27,17 @@ fn print_ready(role: &str, id: u64, address: &str, telemetry: Option<SocketAddr>
     let _ = std::io::stdout().flush();
 }
 
+/// The options that a remedy repeats. A key command is not among them, because it may contain a token.
+fn paths_of(server: &holdfast_args::Server) -> Vec<(&str, &Path)> {
+    let key_file = server.encryption.source.disk_key_file.as_deref().map(|path| ("--disk-key-file", path));
+    [("--config", server.config.as_path())].into_iter().chain(key_file).collect()
+}
+
 /// Runs a metadata server.
-pub async fn metadata(path: &Path) -> Result<ExitCode> {
-    let mut config = holdfast_metadata_server::config::Config::read(path)?;
-    config.launched = launch::of_this_process(Holder::Metadata(config.server_id()), &[("--config", path)]);
+pub async fn metadata(server: &holdfast_args::Server) -> Result<ExitCode> {
+    let mut config = holdfast_metadata_server::config::Config::read(&server.config)?;
+    config.encryption = server.encryption.over(config.encryption.as_ref())?;
+    config.launched = launch::of_this_process(Holder::Metadata(config.server_id()), &paths_of(server));
     create_files_private();
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;
@@ -46,7 +53,8 @@ pub async fn metadata(path: &Path) -> Result<ExitCode> {
 /// Runs a storage node.
 pub async fn storage(node: &holdfast_args::Storage) -> Result<ExitCode> {
     let mut config = holdfast_storage_server::config::Config::read(&node.server.config)?;
-    let mut options = vec![("--config", node.server.config.as_path())];
+    config.encryption = node.server.encryption.over(config.encryption.as_ref())?;
+    let mut options = paths_of(&node.server);
     options.extend(node.zone_file.as_deref().map(|path| ("--zone-file", path)));
     config.launched = launch::of_this_process(Holder::Storage(config.node_id()), &options);
     if let Some(path) = &node.zone_file {
@@ -84,6 +92,7 @@ pub async fn docker_plugin(plugin: args::DockerPlugin) -> Result<ExitCode> {
         mount_wait,
         node_id,
         telemetry,
+        disk_cache,
     } = plugin;
     // A managed plugin always has the variable, even if the user has not set it.
     let node_id = node_id.filter(|id| !id.is_empty());
@@ -105,6 +114,7 @@ pub async fn docker_plugin(plugin: args::DockerPlugin) -> Result<ExitCode> {
         telemetry,
         program,
         mounts_outlive: mounts_outlive.into(),
+        disk_cache: disk_cache.settings()?,
     };
     let (_stop, stopped) = signals::shutdown()?;
     let ready = |socket: &Path, telemetry: Option<SocketAddr>| {

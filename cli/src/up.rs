@@ -9,7 +9,7 @@ use holdfast_args::terminal::signals;
 use holdfast_args::{ConsoleAddress, ConsoleChanges, Up};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_console::Console;
-use holdfast_setup::layout;
+use holdfast_setup::{encryption, layout};
 use holdfast_types::InstanceGeneration;
 use std::fs::{File, TryLockError};
 use std::io::Write;
@@ -27,15 +27,25 @@ const GROUPS: u32 = 256;
 
 /// Runs everything until Ctrl-C or SIGTERM.
 pub async fn run(up: Up) -> Result<ExitCode> {
+    let settings = up.encryption.over(None)?;
+    if !layout::exists(&up.data) {
+        encryption::check_new(&up.data, settings.as_ref(), true)?;
+    }
     std::fs::create_dir_all(&up.data).with_context(|| format!("cannot create {}", up.data.display()))?;
     let data = std::path::absolute(&up.data)?;
     let _lock = lock(&data)?;
-    let plan =
-        layout::Plan { sizes: &up.sizes, groups: GROUPS, out_after: OUT_AFTER, places: layout::Places::Hosts(&[]) };
+    let plan = layout::Plan {
+        sizes: &up.sizes,
+        groups: GROUPS,
+        out_after: OUT_AFTER,
+        places: layout::Places::Hosts(&[]),
+        encryption: settings.as_ref(),
+    };
     if !layout::exists(&data) {
         layout::create(&data, &plan)?;
         tracing::info!(directory = %data.display(), "created a new cluster");
     }
+    encryption::apply(layout::servers(&data, "metadata")?, layout::servers(&data, "storage")?, &up.encryption)?;
     let sizes = layout::sizes(&data)?;
     for (flag, asked, is) in up.sizes.differences(&sizes) {
         eprintln!(
@@ -167,7 +177,8 @@ impl Servers {
         let mut storage = JoinSet::new();
         let mut replicas = 1;
         for path in layout::servers(data, "metadata")? {
-            let config = holdfast_metadata_server::config::Config::read(&path)?;
+            let mut config = holdfast_metadata_server::config::Config::read(&path)?;
+            config.encryption.iter_mut().for_each(|settings| settings.allows_key_beside = true);
             replicas = config.replicas;
             // If the receiver is gone, `up` is stopping.
             let stopped = metadata_stopped.clone();
@@ -177,6 +188,7 @@ impl Servers {
         }
         for path in layout::servers(data, "storage")? {
             let mut config = holdfast_storage_server::config::Config::read(&path)?;
+            config.encryption.iter_mut().for_each(|settings| settings.allows_key_beside = true);
             // All nodes stop together. A node that left its views would need a resync at the next start.
             config.leave_on_stop = false;
             let stopped = storage_stopped.clone();

@@ -2,12 +2,14 @@
 //!
 //! Every reply is a [`Reading`]: a value, its age, and the error of the latest query.
 
+use crate::backups;
 use crate::events::{EVENTS_MAX, EventCopy};
 use crate::feed::{Feed, Reading};
 use crate::jobs::Jobs;
 use crate::placement::Placement;
 use crate::protection;
 use crate::rights::Rights;
+use crate::shelf::Shelf;
 use crate::traffic::History;
 use holdfast_admin::common::{LEADER_TIMEOUT, ask_map};
 use holdfast_admin::{deleted, holders, names, sessions, status, volume};
@@ -18,8 +20,8 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The paths whose holders are cached. Each open page shows one.
-const PATHS_MAX: usize = 16;
+/// The queries of one kind, such as for the holders of a path, that are cached. Each open page shows one.
+const QUERIES_MAX: usize = 16;
 /// The events on the overview.
 const LATEST_EVENTS: usize = 6;
 
@@ -31,6 +33,7 @@ pub struct Api {
     events: EventCopy,
     jobs: Jobs,
     rights: Arc<Rights>,
+    shelf: Arc<Shelf>,
     feeds: Feeds,
 }
 
@@ -47,9 +50,13 @@ struct Feeds {
     mounts: Feed,
     events: Feed,
     latest_events: Feed,
-    /// By query string, oldest first.
-    holders: Mutex<VecDeque<(String, Arc<Feed>)>>,
+    holders: FeedsByQuery,
+    backups: FeedsByQuery,
 }
+
+/// The feeds of one name by their query strings, oldest first.
+#[derive(Default)]
+struct FeedsByQuery(Mutex<VecDeque<(String, Arc<Feed>)>>);
 
 impl Api {
     /// Sends nothing to the cluster yet.
@@ -61,7 +68,16 @@ impl Api {
         changes: ConsoleChanges,
     ) -> Self {
         let rights = Arc::new(Rights::new(file.caller(), changes));
-        Self { file, cluster, history, events: EventCopy::default(), jobs, rights, feeds: Feeds::default() }
+        Self {
+            file,
+            cluster,
+            history,
+            events: EventCopy::default(),
+            jobs,
+            rights,
+            shelf: Arc::default(),
+            feeds: Feeds::default(),
+        }
     }
 
     /// The reply to `api/NAME?QUERY`, or `None` if there is no such name.
@@ -87,6 +103,15 @@ impl Api {
                 let targets = async move { names::or_none(Schedules::of(&cluster, LEADER_TIMEOUT).targets().await) };
                 feeds.targets.read(targets).await
             }
+            "backups" => {
+                let (rights, shelf, actions) = (Arc::clone(&self.rights), Arc::clone(&self.shelf), self.jobs.ended());
+                let name = Some(parameter("volume")).filter(|name| !name.is_empty());
+                let backups = async move {
+                    let role = rights.role(&cluster).await?;
+                    backups::gather(&cluster, &shelf, backups::Query { here: file.cluster, role, name, actions }).await
+                };
+                feeds.backups.of(query).read(backups).await
+            }
             "rights" => {
                 let rights = Arc::clone(&self.rights);
                 feeds.rights.read(async move { rights.report(&cluster).await }).await
@@ -99,7 +124,7 @@ impl Api {
             "holders" => {
                 let volume = parameter("volume");
                 let path = parameter("path");
-                let feed = feeds.of_path(query);
+                let feed = feeds.holders.of(query);
                 feed.read(async move { holders::describe(&cluster, &volume, Path::new(&path)).await }).await
             }
             "traffic" => Reading::of(Ok(self.history.window(parameter("seconds").parse().unwrap_or(u32::MAX)))).json(),
@@ -117,13 +142,13 @@ fn brief(mut report: status::Report) -> anyhow::Result<serde_json::Value> {
     Ok(value)
 }
 
-impl Feeds {
-    fn of_path(&self, query: &str) -> Arc<Feed> {
-        let mut feeds = self.holders.lock();
+impl FeedsByQuery {
+    fn of(&self, query: &str) -> Arc<Feed> {
+        let mut feeds = self.0.lock();
         if let Some((_, feed)) = feeds.iter().find(|(known, _)| known == query) {
             return Arc::clone(feed);
         }
-        if feeds.len() == PATHS_MAX {
+        if feeds.len() == QUERIES_MAX {
             feeds.pop_front();
         }
         let feed = Arc::default();

@@ -9,6 +9,7 @@ pub fn find(path: &str) -> Option<(&'static str, &'static str)> {
         "style.css" => ("text/css; charset=utf-8", include_str!("assets/style.css")),
         "icon.svg" => ("image/svg+xml", include_str!("assets/icon.svg")),
         "main.js" => (SCRIPT, include_str!("assets/main.js")),
+        "backups.js" => (SCRIPT, include_str!("assets/backups.js")),
         "charts.js" => (SCRIPT, include_str!("assets/charts.js")),
         "dialog.js" => (SCRIPT, include_str!("assets/dialog.js")),
         "dom.js" => (SCRIPT, include_str!("assets/dom.js")),

@@ -8,6 +8,7 @@
 mod action;
 mod api;
 mod assets;
+mod backups;
 mod changes;
 mod events;
 mod feed;
@@ -16,6 +17,7 @@ mod jobs;
 mod placement;
 mod protection;
 mod rights;
+mod shelf;
 mod token;
 mod traffic;
 
@@ -122,7 +124,7 @@ impl Console {
         format!("http://{}{}", self.endpoint.address(), self.site.token.root())
     }
 
-    /// Stops the listener, cancels the running backups, and lets them clean up in the cluster.
+    /// Stops the listener, cancels the running backups and restores, and lets them clean up in the cluster.
     pub async fn stop(self) {
         let jobs = self.jobs.clone();
         drop(self);

@@ -52,7 +52,13 @@ struct Protected {
     last_backup_at: Option<String>,
     /// If false, it may have a later backup that the credential cannot see.
     is_last_backup_known: bool,
+    /// Whether its schedule's last run has found a held backup.
+    is_backup_held: bool,
+    /// Whether that run has stored a partial backup.
+    is_backup_partial: bool,
     standby: Option<StandbyReport>,
+    /// Both sides of the break, if it is a held standby.
+    standby_held_sides: Option<String>,
 }
 
 /// Asks the leader about all volumes.
@@ -98,8 +104,11 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, role: Role) -> Result
             last_backup_at: last_backup_of(&tasks, unscheduled.as_ref().and_then(|all| all.get(&id).copied()))
                 .map(date),
             is_last_backup_known: unscheduled.is_some(),
+            is_backup_held: tasks.iter().any(|task| task.task == Task::Backup && task.held().is_some()),
+            is_backup_partial: tasks.iter().any(TaskStatus::is_partial),
             schedule: tasks.into_iter().filter(|task| task.task != Task::Follow).map(TaskReport::new).collect(),
             standby: standbys.get(&id).map(StandbyReport::new),
+            standby_held_sides: standbys.get(&id).and_then(StandbyStatus::held).map(|(sides, _)| sides.into()),
             volume,
         }
     };

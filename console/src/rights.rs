@@ -82,7 +82,8 @@ mod tests {
     fn each_role_is_offered_what_its_commands_allow() {
         let denied = |role| Report::of(role).denied;
         assert_eq!(denied(Role::Administrator), [""; 0]);
-        assert_eq!(denied(Role::Provisioner), ["back-up", "drain-node", "undrain-node"]);
+        let of_backups = ["back-up", "restore-backup", "accept-backup", "accept-standby", "promote-standby"];
+        assert_eq!(denied(Role::Provisioner), [&of_backups[..], &["drain-node", "undrain-node"]].concat());
         assert_eq!(denied(Role::Client).len(), Kind::ALL.len() - 1);
         assert_eq!(denied(Role::Observer).len(), Kind::ALL.len());
     }

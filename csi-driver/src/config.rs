@@ -49,6 +49,8 @@ pub struct Config {
     pub node_id: String,
     /// This node's zone. The driver reports it, and its mounts prefer that zone's storage nodes for reads.
     pub zone: Option<String>,
+    /// The disk cache of this node's mounts.
+    pub disk_cache: Option<holdfast_client::DiskCacheSettings>,
     /// Whether this node reports the key `topology.holdfast.io/cluster`, which only one cluster on a node can use.
     pub has_cluster_label: bool,
     /// Whether a controller has registered this node.
@@ -114,6 +116,7 @@ impl Config {
             mounts_outlive: Outlive::default(),
             node_id: node_id.unwrap_or_else(holdfast_volume::host_name),
             zone: None,
+            disk_cache: None,
             has_cluster_label: true,
             is_registered: false,
             state_dir: STATE_DIR.into(),

@@ -113,6 +113,7 @@ impl<C: Cluster> ControllerService<C> {
             open: mutable.opened(parameters.opened(OpenPolicy::default())),
             schedule: schedule.map_err(Status::invalid_argument)?,
             rates: mutable.rates.after(parameters.rates.after(Rates::default())),
+            browse_snapshots: mutable.browse_snapshots.or(parameters.browse_snapshots).unwrap_or(false),
             parameters: parameters.written,
             ephemeral_on: None,
         };
@@ -227,6 +228,9 @@ impl<C: Cluster> ControllerService<C> {
         // First, because these may find the request invalid.
         self.volumes.set_schedule(name, |before| wanted.scheduled(before)).await.map_err(status)?;
         self.volumes.set_rates(name, &wanted.rates).await.map_err(status)?;
+        if let Some(is_on) = wanted.browse_snapshots {
+            self.volumes.set_browsing(name, is_on).await.map_err(status)?;
+        }
         let change = |before: Limits| Limits { inodes: wanted.inodes.unwrap_or(before.inodes), ..before };
         self.volumes.set_limits(name, change).await.map_err(status)?;
         self.volumes.set_open(name, |before| wanted.opened(before)).await.map_err(status)?;

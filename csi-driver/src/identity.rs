@@ -40,6 +40,7 @@ impl Identity for IdentityService {
         // The specification demands the same capabilities from every instance, whichever services it offers.
         let kinds = [
             service(ServiceType::ControllerService),
+            service(ServiceType::GroupControllerService),
             service(ServiceType::VolumeAccessibilityConstraints),
             Type::VolumeExpansion(VolumeExpansion { r#type: ExpansionType::Online.into() }),
         ];

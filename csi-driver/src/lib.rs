@@ -3,9 +3,10 @@
 //!
 //! It only translates: [`holdfast_volume`] defines volumes, and decides which node may mount and which is fenced.
 //!
-//! `identity`, `controller` and `node` are the services, which `run` serves on a socket. `params` validates requests,
-//! `status` maps errors to gRPC codes, `group` applies `fsGroup`, `kept` holds the node's local files, `snapshots` has the
-//! controller's calls about snapshots, `topology` labels the nodes, and `proto` is the generated interface.
+//! `identity`, `controller`, `group_controller` and `node` are the services, which `run` serves on a socket. `params`
+//! validates requests, `status` maps errors to gRPC codes, `group` applies `fsGroup`, `kept` holds the node's local files,
+//! `snapshots` has the controller's calls about snapshots, `topology` labels the nodes, and `proto` is the generated
+//! interface.
 //!
 //! Invariants:
 //! * A call runs to its end even if its caller gives up, so that it is never left half done. The next call for that
@@ -18,6 +19,7 @@
 mod config;
 mod controller;
 mod group;
+mod group_controller;
 mod identity;
 mod kept;
 mod metrics;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The calls that are counted; those that only describe the driver are not.
-const CALLS: [&str; 19] = [
+const CALLS: [&str; 22] = [
     "CreateVolume",
     "DeleteVolume",
     "ControllerPublishVolume",
@@ -19,6 +19,9 @@ const CALLS: [&str; 19] = [
     "CreateSnapshot",
     "DeleteSnapshot",
     "ListSnapshots",
+    "CreateVolumeGroupSnapshot",
+    "DeleteVolumeGroupSnapshot",
+    "GetVolumeGroupSnapshot",
     "NodeStageVolume",
     "NodeUnstageVolume",
     "NodePublishVolume",

@@ -154,6 +154,8 @@ pub(crate) struct Parameters {
     pub(crate) open_wait: Option<u16>,
     /// The rate limits.
     pub(crate) rates: RateChange,
+    /// Whether mounts show the snapshots.
+    pub(crate) browse_snapshots: Option<bool>,
     /// The parameters as given, without those that the orchestrator adds.
     pub(crate) written: BTreeMap<String, String>,
 }
@@ -183,9 +185,13 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
                 Some(wait) => read.open_wait = Some(wait),
                 None => return invalid(format!("parameter openWait: {text:?} is not 0 to {OPEN_WAIT_MAX} seconds")),
             },
+            ("browseSnapshots", text, _) => match holdfast_volume::parse_switch(text) {
+                Ok(is_on) => read.browse_snapshots = Some(is_on),
+                Err(reason) => return invalid(format!("parameter browseSnapshots: {reason}")),
+            },
             (key, ..) if Root::KEYS.contains(&key) || SCHEDULE.contains(&key) || RATES.contains(&key) => {}
             _ => {
-                let more = [&Root::KEYS[..], &SCHEDULE, &RATES].concat().join(", ");
+                let more = [&Root::KEYS[..], &SCHEDULE, &["browseSnapshots"], &RATES].concat().join(", ");
                 return invalid(format!(
                     "unknown parameter {key:?}; the parameters are inodes, open, openWait, pool, replicas, {more}"
                 ));

@@ -2,11 +2,13 @@
 
 use crate::config::Config;
 use crate::controller::{ControllerService, DRIVER};
+use crate::group_controller::GroupControllerService;
 use crate::identity::IdentityService;
 use crate::kept::Kept;
 use crate::metrics::Metrics;
 use crate::node::NodeService;
 use crate::proto::controller_server::ControllerServer;
+use crate::proto::group_controller_server::GroupControllerServer;
 use crate::proto::identity_server::IdentityServer;
 use crate::proto::node_server::NodeServer;
 use crate::readiness::Readiness;
@@ -103,7 +105,8 @@ async fn serve(
     let listener = listen(&config.socket).await?;
     let launcher =
         Launcher::start(config.program.clone(), config.mounts_outlive, &config.state_dir, config.cluster.cluster)?
-            .in_zone(config.zone.clone());
+            .in_zone(config.zone.clone())
+            .with_disk_cache(config.disk_cache.clone());
     let kept = Kept::new(&config.state_dir, Path::new(RUN_DIR), config.cluster.clone(), &config.node_id);
     if config.role.mounts() {
         let registering = tokio::spawn(register(volumes.clone(), config.node_id.clone(), kept.clone(), written));
@@ -121,6 +124,8 @@ async fn serve(
             metrics: metrics.clone(),
         })
     });
+    let groups = GroupControllerService { volumes: volumes.clone(), metrics: metrics.clone() };
+    let groups = config.role.controls().then(|| GroupControllerServer::new(groups));
     let node = config.role.mounts().then(|| {
         let node = config.node_id.clone();
         let mounts = Mounts::new(volumes.clone(), launcher, config.cluster_file.clone(), node.clone());
@@ -137,6 +142,7 @@ async fn serve(
     let router = Server::builder()
         .add_service(IdentityServer::new(identity))
         .add_optional_service(controller)
+        .add_optional_service(groups)
         .add_optional_service(node);
     let mut stop = stopped.clone();
     let served = router.serve_with_incoming_shutdown(UnixListenerStream::new(listener), async move {

@@ -15,7 +15,7 @@ use tonic::Status;
 /// The time between two sweeps of temporary snapshots: far longer than a clone needs one.
 const SWEEP_PAUSE: Duration = Duration::from_secs(300);
 
-fn snapshot(of: &holdfast_volume::Snapshot) -> Snapshot {
+pub(crate) fn snapshot(of: &holdfast_volume::Snapshot) -> Snapshot {
     Snapshot {
         size_bytes: i64::try_from(snapshot_size(of)).unwrap_or(i64::MAX),
         snapshot_id: snapshot_id(of),
@@ -25,7 +25,7 @@ fn snapshot(of: &holdfast_volume::Snapshot) -> Snapshot {
             nanos: i32::try_from(of.created.nanos).unwrap_or(0),
         }),
         ready_to_use: true,
-        group_snapshot_id: String::new(),
+        group_snapshot_id: of.group().map(|group| group.id.into()).unwrap_or_default(),
     }
 }
 

@@ -1,7 +1,7 @@
 # One image for all Holdfast roles; the first argument is the subcommand. Build it from the repository root:
 #   docker build --file deploy/docker/Dockerfile --tag holdfast .
 
-FROM rust:1.90-bookworm AS build
+FROM rust:1.100-bookworm AS build
 # Build dependencies of aws-lc-rs.
 RUN apt-get update && apt-get install --yes --no-install-recommends cmake
 WORKDIR /source

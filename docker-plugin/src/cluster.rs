@@ -27,6 +27,7 @@ const DRIVER: &str = "docker";
 /// Keys of a volume's stored parameters, named after the options.
 const ACCESS: &str = "access";
 const READ_ONLY: &str = "read-only";
+const NOTIFY: &str = "notify";
 const FROM: &str = "from";
 /// A guest's mount waits until the holder has stopped caching. If the holder renews its session but keeps caching for
 /// this long in a healthy cluster, the plugin fences it, because it would block every successor. Slightly below the
@@ -102,10 +103,12 @@ impl<C: Cluster> ClusterVolumes<C> {
             former: FormerPlaces::of(&facts.labels),
             access,
             read_only,
+            notify: kept(NOTIFY) == Some("true"),
             open,
             from,
             schedule,
             rates: Rates::of(&facts.labels).unwrap_or_default(),
+            browse_snapshots: holdfast_wire::browsing::is_on(&facts.labels),
         })
     }
 
@@ -220,9 +223,12 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
             open: OpenPolicy { rule: wanted.open.unwrap_or_default(), ..OpenPolicy::default() },
             schedule: wanted.schedule.clone().unwrap_or_default(),
             rates: wanted.rates.after(Rates::default()),
+            browse_snapshots: wanted.browse_snapshots.unwrap_or(false),
             parameters: parameters
-                .map(|(name, value)| (name.to_owned(), value))
                 .into_iter()
+                // A volume without it keeps the parameters that earlier releases gave it.
+                .chain((wanted.notify == Some(true)).then(|| (NOTIFY, true.to_string())))
+                .map(|(name, value)| (name.to_owned(), value))
                 .collect::<BTreeMap<_, _>>(),
             ..VolumeSpec::default()
         };
@@ -279,7 +285,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let gated = is_guest_of(volume, &attachment);
         if gated { self.gates.close(&known) } else { self.gates.open(&known, attachment.generation) }?;
         // Disabling a plugin hides its mounts, so later containers of this host need a second mount.
-        let options = vec!["noexclusive".into()];
+        let options = ["noexclusive"].into_iter().chain(volume.notify.then_some(NOTIFY)).map(str::to_owned).collect();
         let how = MountHow { read_only: volume.read_only, options, gated, ..MountHow::default() };
         let mut mounting = Box::pin(self.mounts.mount(&facts, &attachment, &point, &how));
         tokio::select! {

@@ -1,6 +1,6 @@
 //! The plugin's configuration.
 
-use holdfast_client::ClusterFile;
+use holdfast_client::{ClusterFile, DiskCacheSettings};
 use holdfast_volume::Outlive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -30,4 +30,6 @@ pub struct Config {
     pub program: PathBuf,
     /// Which part of the plugin may end without ending its mounts.
     pub mounts_outlive: Outlive,
+    /// The disk cache of this host's mounts.
+    pub disk_cache: Option<DiskCacheSettings>,
 }

@@ -35,6 +35,12 @@ pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted, pools: &Pools) -> Res
     if let Some(flag) = wanted.read_only.filter(|flag| present.read_only != *flag) {
         return differs("read-only", present.read_only.to_string(), flag.to_string());
     }
+    if let Some(flag) = wanted.browse_snapshots.filter(|flag| present.browse_snapshots != *flag) {
+        return differs("browse-snapshots", present.browse_snapshots.to_string(), flag.to_string());
+    }
+    if let Some(flag) = wanted.notify.filter(|flag| present.notify != *flag) {
+        return differs("notify", present.notify.to_string(), flag.to_string());
+    }
     if let Some(rule) = wanted.open.filter(|rule| present.open != *rule) {
         return differs("open", present.open.to_string(), rule.to_string());
     }

@@ -44,7 +44,7 @@ pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Re
         read => serde_json::from_slice(&read?).ok(),
     };
     let (number, held) = match before {
-        Some(Kept { number, boot, node }) => (number, Some(node).filter(|_| boot == requests.boot())),
+        Some(Kept { number, boot, node }) => (number, (boot == requests.boot()).then_some(node)),
         None => (std::fs::read_to_string(RANDOM)?.trim().to_owned(), None),
     };
     let node = match given.or(held) {

@@ -15,7 +15,7 @@ use std::fmt;
 fn known() -> Vec<&'static str> {
     let own =
         ["size", "replicas", "pool", "access", "read-only", "open", "from", "snapshots", "backups", "backup-target"];
-    [&own[..], &RATE_OPTIONS].concat()
+    [&own[..], &["browse-snapshots", "notify"], &RATE_OPTIONS].concat()
 }
 
 /// How many hosts may use a volume.
@@ -62,6 +62,8 @@ pub struct Wanted {
     pub access: Option<Access>,
     /// Containers cannot write.
     pub read_only: Option<bool>,
+    /// Other hosts' changes raise inotify events.
+    pub notify: Option<bool>,
     /// The open policy.
     pub open: Option<OpenRule>,
     /// The snapshot to clone, as `VOLUME@NAME`.
@@ -70,6 +72,8 @@ pub struct Wanted {
     pub schedule: Option<Schedule>,
     /// The rate limits.
     pub rates: RateChange,
+    /// Containers find the snapshots in `.snapshots`.
+    pub browse_snapshots: Option<bool>,
 }
 
 /// Why options are refused.
@@ -128,15 +132,13 @@ impl Wanted {
                     let access = Access::parse(value).ok_or_else(|| wrong("access", "\"shared\" or \"single-writer\""));
                     wanted.access = Some(access?);
                 }
-                "read-only" => {
-                    let flag = match value.as_str() {
-                        // `-o read-only` comes without a value.
-                        "" | "true" => true,
-                        "false" => false,
-                        _ => return Err(wrong("read-only", "\"true\" or \"false\"")),
-                    };
-                    wanted.read_only = Some(flag);
+                "browse-snapshots" => {
+                    let flag = if value.is_empty() { Ok(true) } else { holdfast_volume::parse_switch(value) };
+                    wanted.browse_snapshots =
+                        Some(flag.map_err(|_| wrong("browse-snapshots", "\"true\" or \"false\""))?);
                 }
+                "read-only" => wanted.read_only = Some(flag(value).ok_or_else(|| wrong("read-only", FLAG))?),
+                "notify" => wanted.notify = Some(flag(value).ok_or_else(|| wrong("notify", FLAG))?),
                 "open" => wanted.open = Some(value.parse().map_err(|_| wrong("open", OPEN))?),
                 "from" if split_name(value).is_some() => wanted.from = Some(value.clone()),
                 "from" => return Err(wrong("from", FROM)),
@@ -167,8 +169,19 @@ const FROM: &str = "a snapshot, VOLUME@NAME; `holdfast admin snapshot create VOL
 const OPEN: &str = "\"shared\", \"single-writer\" or \"exclusive\"";
 /// The valid values, as an error describes them.
 const SIZE: &str = "a size greater than 0 with its unit, for instance \"20GiB\" or \"500 MB\"";
+/// The valid values, as an error describes them.
+const FLAG: &str = "\"true\" or \"false\"";
 /// A smaller number without a unit lacks it by mistake: such a volume could not hold one block.
 const BARE_BYTES_MIN: u64 = 4096;
+
+fn flag(text: &str) -> Option<bool> {
+    match text {
+        // `-o read-only` comes without a value.
+        "" | "true" => Some(true),
+        "false" => Some(false),
+        _ => None,
+    }
+}
 
 fn size(text: &str) -> Option<u64> {
     let least = if text.contains(char::is_alphabetic) { 1 } else { BARE_BYTES_MIN };
@@ -196,12 +209,14 @@ mod tests {
             ("pool", "hdd"),
             ("access", "single-writer"),
             ("read-only", "true"),
+            ("notify", ""),
             ("open", "exclusive"),
             ("from", "db@nightly"),
             ("snapshots", "hourly=2,daily=7"),
             ("backups", "daily=1"),
             ("backup-target", "far"),
             ("read-rate", "1MiB/s"),
+            ("browse-snapshots", ""),
         ]);
         let wanted = Wanted {
             size_bytes: Some(20 << 30),
@@ -209,10 +224,12 @@ mod tests {
             pool: Some("hdd".into()),
             access: Some(Access::SingleWriter),
             read_only: Some(true),
+            notify: Some(true),
             open: Some(OpenRule::Exclusive),
             from: Some("db@nightly".into()),
             schedule: Schedule::parse(Some("hourly=2,daily=7"), Some("daily=1"), Some("far")).ok(),
             rates: RateChange { limits: [None, Some(Some(1 << 20)), None, None], burst: None },
+            browse_snapshots: Some(true),
         };
         assert_eq!(all, Ok(wanted));
         assert_eq!(parse(&[("read-only", "")]).expect("a flag").read_only, Some(true));

@@ -119,7 +119,8 @@ async fn serve(
     let node = host::node_id(config.node_id, &config.state_dir, &mount_dir, &requests)
         .map_err(|source| RunError::Host { path: config.state_dir.clone(), source })?;
     let listener = listen(&config.socket).await?;
-    let launcher = Launcher::start(config.program, config.mounts_outlive, &config.state_dir, config.cluster.cluster)?;
+    let launcher = Launcher::start(config.program, config.mounts_outlive, &config.state_dir, config.cluster.cluster)?
+        .with_disk_cache(config.disk_cache);
     let volumes = ClusterVolumes::new(cluster, launcher, config.cluster_file, node, mount_dir.clone());
     let gates = volumes.gates().listen().and_then(|gates| {
         gates.set_nonblocking(true)?;

@@ -28,6 +28,9 @@ pub struct Status {
     /// Its rate limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     rates: Option<String>,
+    /// Containers find its snapshots in `.snapshots`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    browse_snapshots: bool,
     /// This host's containers with an open request.
     containers_here: usize,
     /// Its mounts on all hosts.
@@ -82,6 +85,7 @@ impl Status {
             snapshots: volume.schedule.snapshots.as_ref().map(ToString::to_string),
             backups: volume.schedule.backups.as_ref().map(|(rules, _)| rules.to_string()),
             rates: volume.rates.limits_any().then(|| holdfast_volume::describe_rates(&volume.rates)),
+            browse_snapshots: volume.browse_snapshots,
             containers_here,
             mounted_by: usage.users.into_iter().map(by).collect(),
         }

@@ -30,6 +30,8 @@ pub struct Volume {
     pub access: Access,
     /// Containers cannot write.
     pub read_only: bool,
+    /// Other hosts' changes raise inotify events.
+    pub notify: bool,
     /// The default open policy of its files.
     pub open: OpenRule,
     /// The option `from` that it was created with.
@@ -38,6 +40,8 @@ pub struct Volume {
     pub schedule: Schedule,
     /// Its rate limits.
     pub rates: Rates,
+    /// Containers find its snapshots in `.snapshots`.
+    pub browse_snapshots: bool,
 }
 
 /// A mount of a volume, on any host.

@@ -35,6 +35,14 @@ pub enum Error {
         /// The cause.
         reason: String,
     },
+    /// The directory of `disk_cache=` is the wrong place.
+    #[error("mount option disk_cache: {directory:?} is refused: {reason}")]
+    DiskCache {
+        /// The directory.
+        directory: std::path::PathBuf,
+        /// The cause and the remedy.
+        reason: String,
+    },
     /// The FUSE session could not be started.
     #[error(transparent)]
     Session(#[from] SessionError),
@@ -90,6 +98,7 @@ mod tests {
             OptionError::NoWriteBack { other: "a", reason: "b" }.to_string(),
             OptionError::Value { name: "a".into(), value: "b".into(), wanted: "c" }.to_string(),
             Error::Subdir { name, reason: "b".into() }.to_string(),
+            Error::DiskCache { directory: "/a".into(), reason: "b".into() }.to_string(),
         ] {
             assert_eq!(MountFailure::of_output(&output), MountFailure::InvalidOption, "{output}");
         }

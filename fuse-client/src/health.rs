@@ -2,6 +2,8 @@
 
 use crate::activity::{Recorder, Source};
 use crate::callers::Callers;
+use crate::echo::EchoMetrics;
+use crate::refusals::Refusals;
 use holdfast_client::{Client, MountOptions};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::{Gauge, Registry};
@@ -12,6 +14,8 @@ use std::sync::Arc;
 pub(crate) struct MountHealth {
     /// Also what `holdfast top` reads.
     pub activity: Arc<Source>,
+    pub refusals: Refusals,
+    pub echoes: EchoMetrics,
     client: Mutex<Option<Client>>,
     /// Why the session is over, and where lost writes are quarantined.
     over: Mutex<Option<String>>,
@@ -29,8 +33,11 @@ impl MountHealth {
             recorder: Arc::new(Recorder::new(options.traces.clone())),
             metrics: options.metrics.clone(),
             waits: options.waits.subscribe(),
+            disk_cache: options.disk_cache.clone(),
         };
-        Self { activity: Arc::new(activity), client: Mutex::default(), over: Mutex::default() }
+        let refusals = Refusals::register(registry, activity.recorder.clone());
+        let echoes = EchoMetrics::register(registry);
+        Self { activity: Arc::new(activity), refusals, echoes, client: Mutex::default(), over: Mutex::default() }
     }
 
     pub(crate) fn serves(&self, client: Client) {

@@ -8,10 +8,12 @@
 //!   `health`, `error`, `session_record`.
 //! * Kernel caches: `cache` tracks and invalidates them, `syncfs` flushes them.
 //! * Open files and directories: `handles`, `listings`.
+//! * The snapshots in `.snapshots`: `browse`.
 //! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
 //! * Worker restarts: `supervisor`, `survival`, `journal`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
 //! * Traces and `holdfast top`: `activity`.
+//! * inotify events for other hosts' changes: `echo`.
 //! * What FUSE does not say about a calling process: `callers`.
 //! * Utilities: `attrs`, `blocking`, `errno`, `pool`.
 
@@ -20,10 +22,13 @@ mod aftermath;
 pub mod attrs;
 mod barrier;
 mod blocking;
+mod browse;
 mod cache;
 mod callers;
 mod config;
 pub mod device;
+mod disk_cache;
+mod echo;
 pub mod errno;
 mod error;
 pub mod fs;
@@ -40,6 +45,7 @@ mod mounted;
 pub mod options;
 mod pool;
 pub mod protection;
+mod refusals;
 mod run;
 mod session_record;
 mod snapshot;
@@ -54,6 +60,7 @@ mod watchdog;
 pub use aftermath::give_up;
 pub use cache::Invalidator;
 pub use config::Config;
+pub use disk_cache::prepare_disk_cache;
 pub use error::{Error, FLUSH_DEADLINE};
 pub use lost::OnLost;
 pub use mount::{MountError, repair};

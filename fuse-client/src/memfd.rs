@@ -261,8 +261,8 @@ impl Free {
     /// Allocates a block of this order, splitting a larger one if needed.
     fn take(&mut self, order: usize) -> Option<usize> {
         let (found, page) = (order..=ORDER_MAX).find_map(|at| self.blocks[at].pop_first().map(|page| (at, page)))?;
-        for half in order..found {
-            self.blocks[half].insert(page + (1 << half));
+        for (half, free) in (order..).zip(&mut self.blocks[order..found]) {
+            free.insert(page + (1 << half));
         }
         self.mark_allocated(page, order);
         Some(page)

@@ -2,7 +2,8 @@
 
 use crate::activity::{Observer, Recorder};
 use crate::barrier::Barriers;
-use crate::device::{Caching, Keep, Notifier, RequestLog, Session, SessionError};
+use crate::device::{Caching, Keep, Notifier, RequestLog, Service, Session, SessionError};
+use crate::echo::Stage;
 use crate::error::Error;
 use crate::fs::{FileSystem, Shared, View, Volume};
 use crate::gate;
@@ -32,6 +33,8 @@ pub struct Mounted {
     pub(crate) store: Option<Arc<Store>>,
     /// The write buffer's memory, unless that is the heap.
     pub(crate) arena: Option<Arc<Arena>>,
+    /// It answers the echoes of the option `notify`.
+    pub(crate) stage: Option<Arc<Stage>>,
 }
 
 impl Mounted {
@@ -66,6 +69,7 @@ impl Mounted {
             _ => Caching::Shared,
         };
         let arena = surviving.map(|surviving| surviving.store.arena().clone()).or_else(|| new_arena(options));
+        let stage = new_stage(fs, options, surviving.map(|surviving| &surviving.store));
         let served = Session::negotiate(channel, caching).and_then(|mut session| {
             let may_lose = !options.read_only && !options.flush_on_close;
             if let Some(warning) = mount.durability_warning(session.negotiated()).filter(|_| may_lose) {
@@ -80,14 +84,14 @@ impl Mounted {
                 fs.remember(&surviving.store);
                 request_log = Some(surviving.store.clone());
             }
-            let servers = session.servers(service, keep(arena.as_ref()), request_log)?;
+            let servers = session.servers(staged(stage.as_ref(), service), keep(arena.as_ref()), request_log)?;
             session.serve(servers, move || signal.notify_one())?;
             Ok(session)
         });
         match served {
             Ok(session) => {
                 let store = surviving.map(|surviving| surviving.store.clone());
-                Ok(Self { mount, root, session, ended, barriers, store, arena })
+                Ok(Self { mount, root, session, ended, barriers, store, arena, stage })
             }
             Err(error) => {
                 if let Err(error) = mount.unmount_by_force() {
@@ -115,12 +119,23 @@ impl Mounted {
         fs.set_kernel(Notifier::new(&session, root))?;
         fs.take_over(&store);
         let service = barriers.guard(Observer { service: gate::guard(fs.server(), mount.point(), options), recorder });
-        let servers = session.servers(service, keep(Some(store.arena())), Some(store.clone()))?;
+        let stage = new_stage(fs, options, Some(&store));
+        let servers =
+            session.servers(staged(stage.as_ref(), service), keep(Some(store.arena())), Some(store.clone()))?;
         servers.replay(left);
         fs.await_inspections();
         called();
         session.serve(servers, move || signal.notify_one())?;
-        Ok(Self { mount, root, session, ended, barriers, arena: Some(store.arena().clone()), store: Some(store) })
+        Ok(Self {
+            mount,
+            root,
+            session,
+            ended,
+            barriers,
+            arena: Some(store.arena().clone()),
+            store: Some(store),
+            stage,
+        })
     }
 
     /// The mount.
@@ -137,6 +152,15 @@ impl Mounted {
     pub fn join(self) {
         self.session.join();
     }
+}
+
+/// No other host changes the volume of an exclusive mount.
+fn new_stage<V: Volume>(fs: &FileSystem<V>, options: &Options, store: Option<&Arc<Store>>) -> Option<Arc<Stage>> {
+    (options.notify && !options.exclusive).then(|| Stage::new(fs.kernel_view(), store.cloned()))
+}
+
+fn staged(stage: Option<&Arc<Stage>>, service: Arc<dyn Service>) -> Arc<dyn Service> {
+    stage.map_or(service.clone(), |stage| stage.before(service))
 }
 
 fn view(mount: &Mount, root: InodeId, options: &Options) -> View {

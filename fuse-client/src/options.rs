@@ -5,6 +5,7 @@
 //! container runtimes need no special case.
 
 use crate::lost::{self, OnLost};
+use holdfast_cache::{SIZE_BYTES_DEFAULT, SIZE_BYTES_MIN, Settings as DiskCacheSettings};
 use holdfast_client::{Size, Span};
 use holdfast_types::limits::WRITEBACK_DELAY;
 use holdfast_types::{FileName, InstanceGeneration};
@@ -31,6 +32,10 @@ pub struct Options {
     pub soft: Option<Duration>,
     /// Size of the read cache. `None`: the client's default.
     pub cache_bytes: Option<u64>,
+    /// The directory of the host's disk cache.
+    pub disk_cache: Option<PathBuf>,
+    /// Its size. `None`: the default.
+    pub disk_cache_bytes: Option<u64>,
     /// Limit on unflushed writes. `None`: the client's default.
     pub write_buffer_bytes: Option<u64>,
     /// How long a written byte may wait before it is sent. `None`: the client's default, 1 s.
@@ -59,6 +64,8 @@ pub struct Options {
     pub flush_on_close: bool,
     /// After 10 s of silence, any other host's change fences the mount for good.
     pub strict_fence: bool,
+    /// Other hosts' changes raise inotify and fanotify events.
+    pub notify: bool,
     /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
     pub fuseblk: bool,
     /// The option `io_uring` of release 0.2.0 was given. It has no effect.
@@ -114,6 +121,8 @@ impl Default for Options {
             allow_other: None,
             soft: None,
             cache_bytes: None,
+            disk_cache: None,
+            disk_cache_bytes: None,
             write_buffer_bytes: None,
             writeback_delay: None,
             telemetry: None,
@@ -128,6 +137,7 @@ impl Default for Options {
             labels: BTreeMap::new(),
             flush_on_close: false,
             strict_fence: false,
+            notify: false,
             fuseblk: true,
             io_uring: false,
             exclusive: false,
@@ -185,6 +195,8 @@ pub const KNOWN: &[&str] = &[
     "hard",
     "soft=SECONDS",
     "cache=SIZE",
+    "disk_cache=DIRECTORY",
+    "disk_cache_size=SIZE",
     "write_buffer=SIZE",
     "writeback_delay=DURATION",
     "telemetry=HOST:PORT",
@@ -202,6 +214,7 @@ pub const KNOWN: &[&str] = &[
     "dirsync",
     "flush_on_close",
     "strict_fence",
+    "notify",
     "nofuseblk",
     "io_uring",
     "exclusive",
@@ -246,7 +259,15 @@ impl Options {
     /// # Errors
     /// [`OptionError`], which names the invalid option.
     pub fn parse(texts: &[String]) -> Result<Self, OptionError> {
-        let mut options = Self::default();
+        Self::default().with(texts)
+    }
+
+    /// Like [`Self::parse`], with these options as the defaults.
+    ///
+    /// # Errors
+    /// [`OptionError`], which names the invalid option.
+    pub fn with(self, texts: &[String]) -> Result<Self, OptionError> {
+        let mut options = self;
         for given in holdfast_mounts::split_options(texts) {
             options.apply(given)?;
         }
@@ -256,6 +277,13 @@ impl Options {
                 name: "generation".into(),
                 value: options.generation.to_string(),
                 wanted: "valid without instance=NAME; set both options",
+            });
+        }
+        if let (None, Some(bytes)) = (&options.disk_cache, options.disk_cache_bytes) {
+            return Err(OptionError::Value {
+                name: "disk_cache_size".into(),
+                value: holdfast_types::readable::bytes(bytes),
+                wanted: "valid without disk_cache=DIRECTORY; set both options",
             });
         }
         match options {
@@ -269,6 +297,12 @@ impl Options {
             }),
             _ => Ok(options),
         }
+    }
+
+    /// The disk cache, if the mount has one.
+    pub fn disk_cache_settings(&self) -> Option<DiskCacheSettings> {
+        let size_bytes = self.disk_cache_bytes.unwrap_or(SIZE_BYTES_DEFAULT);
+        Some(DiskCacheSettings { directory: self.disk_cache.clone()?, size_bytes })
     }
 
     /// How long a write may stay in each cache. With the kernel's write-back cache, the kernel and the client each get
@@ -307,6 +341,7 @@ impl Options {
                 self.dirsync = true;
             }
             ("strict_fence", None) => self.strict_fence = true,
+            ("notify", None) => self.notify = true,
             ("nofuseblk", None) => self.fuseblk = false,
             ("io_uring", None) => self.io_uring = true,
             ("exclusive", None) => self.exclusive = true,
@@ -328,6 +363,8 @@ impl Options {
             ("quarantine", value) => self.quarantine = quarantine(value.unwrap_or(""))?,
             ("generation", value) => self.generation = generation(value.unwrap_or(""))?,
             ("cache", value) => self.cache_bytes = Some(size(name, value.unwrap_or(""))?),
+            ("disk_cache", value) => self.disk_cache = Some(disk_cache(value.unwrap_or(""))?),
+            ("disk_cache_size", value) => self.disk_cache_bytes = Some(disk_cache_size(value.unwrap_or(""))?),
             ("write_buffer", value) => self.write_buffer_bytes = Some(size(name, value.unwrap_or(""))?),
             _ if is_for_others => {}
             _ => return Err(OptionError::Unknown { given: given.into(), nearest: nearest(name, value.is_some()) }),
@@ -414,6 +451,31 @@ fn quarantine(value: &str) -> Result<Quarantine, OptionError> {
             Err(OptionError::Value { name: "quarantine".into(), value: value.into(), wanted })
         }
     }
+}
+
+/// Parses the directory of a disk cache. The worker may have a different working directory than its caller.
+///
+/// # Errors
+/// [`OptionError::Value`]
+pub fn disk_cache(value: &str) -> Result<PathBuf, OptionError> {
+    (value.starts_with('/') && !value.contains(',')).then(|| value.into()).ok_or_else(|| OptionError::Value {
+        name: "disk_cache".into(),
+        value: value.into(),
+        wanted: "an absolute path without a comma, such as /var/cache/holdfast",
+    })
+}
+
+/// Parses the size of a disk cache.
+///
+/// # Errors
+/// [`OptionError::Value`]
+pub fn disk_cache_size(value: &str) -> Result<u64, OptionError> {
+    let bytes = value.parse().ok().map(|Size(bytes)| bytes);
+    bytes.filter(|bytes| *bytes >= SIZE_BYTES_MIN).ok_or_else(|| OptionError::Value {
+        name: "disk_cache_size".into(),
+        value: value.into(),
+        wanted: "a size of at least 16 MiB, such as 100G, 1.5TiB or 500GB",
+    })
 }
 
 fn generation(value: &str) -> Result<InstanceGeneration, OptionError> {
@@ -532,6 +594,10 @@ mod tests {
             "soft=-1",
             "soft=1x",
             "cache=1X",
+            "disk_cache",
+            "disk_cache=here",
+            "disk_cache_size=1G",
+            "disk_cache=/c,disk_cache_size=100",
             "subdir=",
             "subdir=a/../..",
             "context=",

@@ -12,10 +12,13 @@ use crate::activity;
 use crate::aftermath::Aftermath;
 use crate::barrier::Barriers;
 use crate::blocking::apart;
+use crate::browse::{Settings, SnapshotVolume};
 use crate::cache::{Invalidator, block_inherited_names};
 use crate::callers::Callers;
 use crate::config::Config;
 use crate::device::{Notifier, is_cut_off};
+use crate::disk_cache::prepare_disk_cache;
+use crate::echo::{self, Subscription};
 use crate::error::{Error, FLUSH_DEADLINE};
 use crate::fs::{FileSystem, KernelInvalidator, Shared, Volume};
 use crate::generations::Generations;
@@ -29,13 +32,16 @@ use crate::snapshot;
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, decline_io_uring, reporting};
 use crate::upkeep::{Reserves, sweep};
+use holdfast_cache::DiskCache;
 use holdfast_client::{
     Client, ClientError, Expired, Metrics, MountError as AttachError, MountOptions, Notice, Notices,
 };
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
-use holdfast_types::InodeId;
+use holdfast_types::{FileName, InodeId};
+use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::SetAttributes;
+use rustix::fd::AsRawFd;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
@@ -117,6 +123,10 @@ async fn mount_or_go_on(
     }
     let point = config.mount_point.clone();
     apart(move || mount::prepare(&point)).await??;
+    if let Some(directory) = config.options.disk_cache.clone() {
+        let point = config.mount_point.clone();
+        apart(move || prepare_disk_cache(&directory, &point)).await??;
+    }
     let record = open_record(&config, keeper.clone()).await;
     let (mut options, mut registry, invalidator) = mount_options(&config);
     options.predecessors = record.as_deref().map(SessionRecord::predecessors).unwrap_or_default();
@@ -132,7 +142,7 @@ async fn mount_or_go_on(
     let fs = FileSystem::new(client.clone());
     let root = tokio::select! {
         biased;
-        root = choose_tree(&config, &fs, store.as_deref()) => root,
+        root = choose_tree(&config, &fs, store.as_ref()) => root,
         _ = stopped.wait_for(|stop| *stop) => return Ok(()),
     };
     let surviving = keeper.clone().zip(store).map(|(keeper, store)| {
@@ -157,6 +167,7 @@ async fn mount_or_go_on(
             // The kernel takes tens of milliseconds to list its functions, and the first lookups would wait for that.
             drop(probe.await);
             begin_record(record.clone(), &client, keeper.clone()).await;
+            let _echoes = begin_echoes(&mounted, &client, &health, false).await;
             ready(mounted.mount.point(), telemetry);
             let serving = serve(&config, fs, notices, &health, stopped, mounted, record.clone());
             reporting(&client, keeper.as_deref(), serving).await
@@ -181,14 +192,33 @@ async fn begin_record(record: Record, client: &Client, keeper: Option<Arc<Keeper
 }
 
 /// Finds the directory to mount, and ties the file handles to it.
-async fn choose_tree(config: &Config, fs: &FileSystem<Client>, store: Option<&Store>) -> Result<InodeId, Error> {
+async fn choose_tree(config: &Config, fs: &Shared<Client>, journal: Option<&Arc<Store>>) -> Result<InodeId, Error> {
+    let store = journal.map(Arc::as_ref);
     let root = crate::subdir::resolve(fs.volume(), &config.options.subdir, store).await?;
     let failed = |error| Error::Attach { volume: config.volume.clone(), source: AttachError::Client(error) };
     fs.set_generations(Generations::begin(fs.volume(), config.cluster.cluster, root, store).await.map_err(failed)?);
     if config.adopts_top_directory {
         adopt(fs.volume(), root).await.map_err(failed)?;
     }
+    show_snapshots(config, fs, root, journal.cloned());
     Ok(root)
+}
+
+/// Lets the mount answer for `.snapshots`. Whether it has one is asked only when a program looks for it.
+fn show_snapshots(config: &Config, fs: &Shared<Client>, root: InodeId, store: Option<Arc<Store>>) {
+    let client = ClientRecord { exclusive: false, instance_generation: Default::default(), ..config.client_record() };
+    let mut options = MountOptions::new(config.volume.clone(), client);
+    options.soft = config.options.soft;
+    options.read_cache_bytes = config.options.cache_bytes;
+    options.zone.clone_from(&config.options.zone);
+    let weak = Arc::downgrade(fs);
+    let on_doubt = move |name: &FileName| {
+        let name = name.clone();
+        if let Some(fs) = weak.upgrade() {
+            crate::pool::run(move || fs.expire_snapshot(&name));
+        }
+    };
+    fs.set_snapshots(SnapshotVolume::new(fs.volume().clone(), Settings { root, options, store }, on_doubt));
 }
 
 /// Gives a directory that root owns to this process's user and group.
@@ -200,6 +230,32 @@ async fn adopt(client: &Client, directory: InodeId) -> Result<(), ClientError> {
         client.set_attributes(directory, owner).await?;
     }
     Ok(())
+}
+
+/// Subscribes to other hosts' changes, if the mount has the option `notify`.
+async fn begin_echoes(
+    mounted: &Mounted,
+    client: &Client,
+    health: &MountHealth,
+    is_inherited: bool,
+) -> Option<Subscription> {
+    let parts = echo::Parts {
+        stage: mounted.stage.clone()?,
+        mount: mounted.mount.clone(),
+        channel: mounted.session.channel().descriptor().as_raw_fd(),
+        store: mounted.store.clone(),
+        client: client.clone(),
+        metrics: health.echoes.clone(),
+        is_inherited,
+    };
+    let subscribed = tokio::select! {
+        subscribed = apart(move || echo::subscribe(parts)) => subscribed.ok()?,
+        // The first echo cannot mount the file system again until an `umount` that has begun is answered.
+        () = mounted.barriers.destroyed() => return None,
+    };
+    subscribed
+        .inspect_err(|error| tracing::error!(%error, "the option notify raises no events: cannot start a thread"))
+        .ok()
 }
 
 /// A mount also works without its watchdog.
@@ -280,6 +336,7 @@ async fn go_on(
     health.serves(client.clone());
     let fs = FileSystem::new(client.clone());
     fs.set_generations(generations);
+    show_snapshots(&config, &fs, root, Some(earlier.store.clone()));
     invalidator.set(&fs);
     let mounted = {
         let options = config.options.clone();
@@ -298,6 +355,7 @@ async fn go_on(
     if let Err(error) = &endpoint {
         tracing::warn!(%error, "cannot reopen the telemetry endpoint; the mount continues without it");
     }
+    let _echoes = begin_echoes(&mounted, &client, &health, true).await;
     // The previous worker may have exited before it reported readiness.
     let telemetry = endpoint.as_ref().ok().and_then(Option::as_ref).map(http::Endpoint::address);
     ready(mounted.mount.point(), telemetry);
@@ -320,7 +378,13 @@ async fn end(
     health.ends();
     let barriers = served.as_ref().map_or_else(|_| Arc::default(), |served| served.barriers.clone());
     let deadline = barriers.flush_deadline();
-    let mut flushed = flush(&client, &barriers, deadline).await;
+    // The next mount should find all that this one has read.
+    let drained = async {
+        if let Some(cache) = client.disk_cache() {
+            cache.drain().await;
+        }
+    };
+    let (mut flushed, ()) = tokio::join!(flush(&client, &barriers, deadline), drained);
     if let Ok(Served { heed, aftermath, .. }) = served.as_mut() {
         if !client.is_over() {
             // If anything is still unsent, the cluster is not accepting it. This is the last chance to quarantine it.
@@ -344,8 +408,10 @@ async fn end(
     if let Some(record) = record.filter(|_| client.is_over()) {
         drop(apart(move || record.remove()).await);
     }
-    if let Some(keeper) = keeper {
-        keeper.over();
+    match keeper {
+        Some(keeper) if served.is_ok() && flushed.is_ok() => keeper.done(),
+        Some(keeper) => keeper.over(),
+        None => {}
     }
     served?;
     flushed
@@ -376,6 +442,10 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<KernelInvalida
     options.kernel_write_back = config.options.writeback_cache;
     options.relatime = config.options.relatime;
     options.zone.clone_from(&config.options.zone);
+    options.disk_cache = config.options.disk_cache_settings().and_then(|settings| {
+        let started = DiskCache::start(settings, config.cluster.cluster, &mut registry);
+        started.inspect_err(|error| tracing::error!(%error, "no disk cache: cannot start a thread")).ok().map(Arc::new)
+    });
     options.dirsync = config.options.dirsync;
     options.flush_on_close = config.options.flush_on_close;
     options.strict_fence = config.options.strict_fence;
@@ -420,12 +490,14 @@ async fn serve(
     let trim = tokio::spawn(reserves.trim());
     let top =
         mounted.mount.device().map(|device| tokio::spawn(activity::serve(device.into(), health.activity.clone())));
+    let warm = mounted.mount.device().filter(|_| config.options.disk_cache.is_some());
+    let warm = warm.map(|device| tokio::spawn(activity::serve_warmers(device.into(), fs.volume().clone())));
     tokio::select! {
         // The kernel keeps the connection open, and `umount` waiting, until the flush is over.
         () = barriers.destroyed() => tracing::info!("unmounting"),
         () = disconnected(mounted, &fs, stopped) => {}
     }
-    for task in [sweep, trim, sync, watch].into_iter().chain(top) {
+    for task in [sweep, trim, sync, watch].into_iter().chain(top).chain(warm) {
         task.abort();
     }
     Ok(Served { heed, aftermath, barriers })
@@ -500,8 +572,8 @@ async fn flush(client: &Client, barriers: &Barriers, deadline: Instant) -> Resul
 }
 
 /// Handles the client's notices that concern the whole mount.
-async fn heed<V: Volume>(
-    fs: Shared<V>,
+async fn heed(
+    fs: Shared<Client>,
     mut notices: Notices,
     notifier: Notifier,
     write_back: mpsc::UnboundedSender<u64>,
@@ -524,7 +596,12 @@ async fn heed<V: Volume>(
                 let fs = fs.clone();
                 crate::pool::run(move || fs.write_back_mappings(inode));
             }
+            Notice::Refused { inode, error, waited } => {
+                aftermath.health.refusals.record(fs.volume(), inode, error, waited);
+            }
             Notice::Grown { event, files } => fs.raise_sizes(event, files),
+            // The client gives these to `echo` itself.
+            Notice::Changes(_) => {}
             Notice::VolumeGranted => {
                 tracing::info!("volume lease granted: caching starts");
                 fs.start_caching();

@@ -23,7 +23,7 @@ mod keeper;
 pub use keeper::Keeper;
 
 use crate::device::is_cut_off;
-use keeper::{Begin, Held, Said, receive, send_failure, send_kept};
+use keeper::{Begin, DONE, Held, Said, receive, send_failure, send_kept};
 use rustix::fd::{AsFd, AsRawFd, OwnedFd};
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 use rustix::process::{Pid, Signal, kill_process};
@@ -268,14 +268,21 @@ fn start(program: &Program, arguments: &[OsString], held: &Held, begin: &Begin) 
     Ok((worker, ours))
 }
 
-/// Receives the descriptors that an exited worker had sent.
-fn take_out(socket: &OwnedFd, held: &mut Held) {
+/// Receives the descriptors that an exited worker had sent. Returns whether it has ended the mount without an error.
+fn take_out(socket: &OwnedFd, held: &mut Held) -> bool {
+    let mut is_done = false;
     loop {
         match receive(socket.as_fd(), RecvFlags::DONTWAIT) {
             Ok(Some(Said::Keep(more))) => held.extend(more),
-            Ok(Some(Said::Text(_))) => held.clear(),
-            Ok(None) => return,
-            Err(errno) => return tracing::error!(%errno, "cannot read a message from the worker"),
+            Ok(Some(Said::Text(text))) => {
+                held.clear();
+                is_done = text == DONE;
+            }
+            Ok(None) => return is_done,
+            Err(errno) => {
+                tracing::error!(%errno, "cannot read a message from the worker");
+                return false;
+            }
         }
     }
 }
@@ -330,6 +337,7 @@ impl Signals {
         look.set(begun + LOOK);
         let mut ended = false;
         let mut exiting_since = None;
+        let mut is_done = false;
         loop {
             let told = tokio::select! {
                 status = worker.wait() => return Ok((status?, upgraded)),
@@ -340,12 +348,14 @@ impl Signals {
                     // answer.
                     let before = std::mem::replace(&mut ended, worker.id().is_some_and(has_ended));
                     if before && ended {
-                        take_out(socket, held);
+                        is_done |= take_out(socket, held);
                         // If no worker follows, this one's exit status is the mount's, so it is worth a wait.
                         if held.is_empty() && exiting_since.get_or_insert_with(Instant::now).elapsed() < EXIT_TIMEOUT {
                             continue;
                         }
-                        return Ok((ExitStatus::from_raw(Signal::KILL.as_raw()), upgraded));
+                        // A thread that hangs in the disk cache's disk hides the status, but has lost nothing.
+                        let status = if is_done { 0 } else { Signal::KILL.as_raw() };
+                        return Ok((ExitStatus::from_raw(status), upgraded));
                     }
                     // A worker of any release sends the descriptors back once it has read the recovery journal.
                     let is_silent = || rustix::io::ioctl_fionread(socket) == Ok(0);

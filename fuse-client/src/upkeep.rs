@@ -46,7 +46,7 @@ impl Reserves {
     /// Trims them periodically, until the future is dropped.
     pub async fn trim(self) {
         let reserves = Arc::new(self);
-        for round in 1u64.. {
+        for round in 1..=u64::MAX {
             sleep_until(next_beat(TRIM_INTERVAL)).await;
             let reserves = reserves.clone();
             // Freeing a full write buffer takes tens of milliseconds.

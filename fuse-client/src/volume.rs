@@ -4,6 +4,7 @@
 
 use holdfast_client::{Call, CallId, Client, ClientError, HandleId, PageLease, Privileges, Reply};
 use holdfast_types::{FileName, InodeId, SessionId};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
 
@@ -64,8 +65,16 @@ pub trait Volume: Send + Sync + 'static {
     fn awaits_read(&self, _attributes: &Attributes) -> bool {
         false
     }
+    /// Whether the cluster is known to have a feature's level.
+    fn has_feature(&self, _feature: Feature) -> bool {
+        false
+    }
     /// Whether no other host can mount the volume.
     fn is_exclusive(&self) -> bool {
+        false
+    }
+    /// Whether its files never change. A call that finds one gone has then lost no race that a retry could win.
+    fn is_immutable(&self) -> bool {
         false
     }
     /// Whether the session has ended permanently.
@@ -135,6 +144,10 @@ impl Volume for Client {
 
     fn awaits_read(&self, attributes: &Attributes) -> bool {
         Client::awaits_read(self, attributes)
+    }
+
+    fn has_feature(&self, feature: Feature) -> bool {
+        Client::has_feature(self, feature)
     }
 
     fn is_exclusive(&self) -> bool {

@@ -173,22 +173,22 @@ fn a_retry_after_estale_outlasts_a_stalled_cluster() {
 fn a_file_is_cached_or_bypassed_as_the_volume_allows() {
     everywhere(|mut asker, ttl| {
         let (inode, _, hints) = asker.create(b"f", libc::O_RDWR);
-        assert_eq!(hints, OpenHints { direct: ttl.is_zero(), keep_pages: false, cache_listing: false });
+        assert_eq!(hints, OpenHints { direct: ttl.is_zero(), keep_pages: false, ..OpenHints::default() });
         let open = |asker: &mut Asker| match asker.ask(inode, Operation::Open { flags: 0 }) {
             Ok(Answer::Opened(_, hints)) => hints,
             other => panic!("{other:?}"),
         };
         let caching = !ttl.is_zero();
-        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching, cache_listing: false });
+        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching, ..OpenHints::default() });
         asker.fs.stop_caching();
-        assert_eq!(open(&mut asker), OpenHints { direct: true, keep_pages: false, cache_listing: false });
+        assert_eq!(open(&mut asker), OpenHints { direct: true, keep_pages: false, ..OpenHints::default() });
         asker.fs.start_caching();
         assert_eq!(
             open(&mut asker),
-            OpenHints { direct: !caching, keep_pages: false, cache_listing: false },
+            OpenHints { direct: !caching, keep_pages: false, ..OpenHints::default() },
             "others may have written"
         );
-        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching, cache_listing: false });
+        assert_eq!(open(&mut asker), OpenHints { direct: !caching, keep_pages: caching, ..OpenHints::default() });
     });
 }
 

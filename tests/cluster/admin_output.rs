@@ -47,6 +47,8 @@ fn every_command_prints_json_and_a_terminal_gets_progress_bars() {
     check("volume create db --bytes 1M", "/bytes_used", json!(0));
     check("volume limit db --inodes 7", "/inodes_limit", json!(7));
     check("volume open db --open exclusive", "/open", json!("exclusive"));
+    check("volume browse-snapshots db on", "/browse_snapshots", json!(true));
+    check("volume info db", "/browse_snapshots", json!(true));
     check("volume list", "/1/bytes_limit", json!(1 << 20));
     check("volume info db", "/mounts", json!([]));
     assert_eq!(cluster.admin(&["volume", "list"]).expect("listed"), "main\ndb\n", "scripts get only names");

@@ -116,6 +116,7 @@ fn every_example_of_the_help_works() {
     reader.tries("volume limit", "bytes=53687091200 inodes=1000000");
     reader.tries("volume limit", "write_rate=104857600");
     reader.tries("volume open", "open=single-writer");
+    reader.tries("volume browse-snapshots", "show its snapshots");
     reader.tries("top", "db");
     reader.tries("volume info", "/mnt/db");
     reader.tries("sessions", "/mnt/db");

@@ -148,6 +148,7 @@ fn the_page_works_with_a_keyboard_and_in_a_narrow_window(console: &mut Console) 
         ("volumes", "#panel-volumes td"),
         ("mounts", "#panel-mounts td"),
         ("nodes", "#panel-storage td"),
+        ("nodes", "#panel-directories td"),
         ("overview", ".map"),
     ] {
         console.open(view);

@@ -12,17 +12,22 @@ use holdfast_tests::{Cluster, Options, can_mount, until};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(60);
-const ALLOW: &[&str] = &["--allow-changes"];
+pub const ALLOW: &[&str] = &["--allow-changes"];
 /// The name of a volume and of a snapshot. It looks like an option, markup and a query.
 const ODD: &str = "--from=<img id=injected src=x>&a";
-/// A valid request for each action. The last three need the role administrator.
-const REQUESTS: [&str; 8] = [
+/// A valid request for each action. The last seven need the role administrator.
+const REQUESTS: [&str; 13] = [
     "create-volume?name=refused",
     "resize-volume?volume=db&bytes=1GiB",
     "take-snapshot?volume=db&name=refused",
     "clone-snapshot?volume=db&snapshot=kept&name=refused",
     "delete-snapshot?volume=db&snapshot=kept&confirm=kept",
+    "set-schedule?volume=db&snapshots=hourly%3D1",
     "back-up?volume=db&to=default",
+    "restore-backup?volume=db&target=default&backup=0&name=refused",
+    "accept-backup?volume=db&target=default&volume_id=0&confirm=db",
+    "accept-standby?volume=db&confirm=db",
+    "promote-standby?volume=db&confirm=db",
     "drain-node?node=1&confirm=storage-1",
     "undrain-node?node=1",
 ];
@@ -53,14 +58,14 @@ fn admin(cluster: &Cluster, words: &[&str]) -> Value {
 
 /// Clicks an action's button within an element.
 #[track_caller]
-fn begin(console: &mut Console, within: &str, action: &str) {
+pub fn begin(console: &mut Console, within: &str, action: &str) {
     console.click(&format!("{within} [data-action={action}]"));
     console.shows("dialog[open]", &[]);
 }
 
 /// Fills in the open dialog, and presses Enter.
 #[track_caller]
-fn submit(console: &mut Console, fields: &[(&str, &str)]) {
+pub fn submit(console: &mut Console, fields: &[(&str, &str)]) {
     for (name, value) in fields {
         console.browser.fill(&format!("dialog [name={name}]"), value).expect("filled in");
     }
@@ -69,7 +74,7 @@ fn submit(console: &mut Console, fields: &[(&str, &str)]) {
 
 /// Waits until the dialog has closed and the latest action has succeeded, and closes its notice.
 #[track_caller]
-fn succeeds(console: &mut Console) {
+pub fn succeeds(console: &mut Console) {
     console.holds("!document.querySelector('dialog').open");
     has_outcome(console, "done", "");
     console
@@ -79,7 +84,7 @@ fn succeeds(console: &mut Console) {
 }
 
 #[track_caller]
-fn has_outcome(console: &Console, state: &str, message: &str) {
+pub fn has_outcome(console: &Console, state: &str, message: &str) {
     until("the action's outcome", LIMIT, || {
         let actions = api(&console.url, "actions")?;
         let last = actions.as_array().and_then(|all| all.last()).unwrap_or(&Value::Null);
@@ -93,7 +98,7 @@ fn has_outcome(console: &Console, state: &str, message: &str) {
 }
 
 #[track_caller]
-fn is_refused(console: &Console, request: &str, status: u16, reason: &str) {
+pub fn is_refused(console: &Console, request: &str, status: u16, reason: &str) {
     let reply = post(&console.url, request).expect("answered");
     assert!(
         reply.0 == status && reply.1["error"].as_str().is_some_and(|text| text.contains(reason)),
@@ -283,8 +288,8 @@ fn changes_need_the_token_the_flag_and_the_role() {
 
     console.replace(&cluster, &credential(&cluster, "provisioner"), ALLOW);
     console.open("volumes?name=db");
-    offers(&mut console, "the role provisioner", "Resize,Take snapshot,Clone,Delete");
-    REQUESTS[5..].iter().for_each(|request| is_refused(&console, request, 403, "needs the role administrator"));
+    offers(&mut console, "the role provisioner", "Resize,Take snapshot,Edit,Clone,Delete");
+    REQUESTS[6..].iter().for_each(|request| is_refused(&console, request, 403, "needs the role administrator"));
     begin(&mut console, "main", "take-snapshot");
     submit(&mut console, &[("name", "allowed")]);
     succeeds(&mut console);

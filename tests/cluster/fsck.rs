@@ -125,7 +125,7 @@ fn fsck_finds_a_replica_that_no_view_lists_and_its_node_keeps() {
         .expect("opened");
     let in_other_group = |key: &[u8]| [&key[..1], &999_u32.to_be_bytes(), &key[5..]].concat();
     let mut batch = Batch::new();
-    for pair in [b'c', b's'].into_iter().flat_map(|kind| index.range(KeyRange::prefix(vec![kind]))) {
+    for pair in b"cs".iter().copied().flat_map(|kind| index.range(KeyRange::prefix(vec![kind]))) {
         let (key, value) = pair.expect("read");
         let group = [b"g", &key[1..5]].concat();
         batch.put(in_other_group(&group), index.get(&group).expect("read").expect("its group has a row"));

@@ -7,24 +7,35 @@ use std::process::Command;
 use std::time::Duration;
 
 const LIMIT_PER_SEED: Duration = Duration::from_secs(900);
+const PROGRAMS: [&str; 6] = ["python3", "setpriv", "unshare", "nsenter", "ip", "nft"];
 
-#[test]
-fn printed_advice_repairs_the_loss_of_any_host() {
-    let programs = ["python3", "setpriv", "unshare", "nsenter", "ip", "nft"];
-    if !can_mount("host_operator::printed_advice_repairs_the_loss_of_any_host", &programs) {
-        return;
-    }
-    let (first, seeds) = if long() { (seed(), 40) } else { (seed_given().unwrap_or(1), 1) };
+fn play(first: u64, seeds: u32, options: &[&str]) {
     let mut command = Command::new("python3");
     command.arg("-IB").arg(repository().join("tests/hosts"));
     command.arg("--binary").arg(holdfast().expect("built"));
     command.arg("--out").arg(repository().join("target/hosts"));
-    command.args([format!("--seed={first}"), format!("--seeds={seeds}")]);
-    if long() {
-        command.arg("--jobs=4").arg("--old").arg(releases::previous().program().expect("built"));
-    } else {
-        command.arg("--events=destroy:1,renumber");
-    }
+    command.args([format!("--seed={first}"), format!("--seeds={seeds}")]).args(options);
     let said = run(&mut command, LIMIT_PER_SEED * seeds).expect("ends");
     assert!(said.success, "{command:?}\n{}{}", said.stdout, said.stderr);
+}
+
+#[test]
+fn printed_advice_repairs_the_loss_of_any_host() {
+    if !can_mount("host_operator::printed_advice_repairs_the_loss_of_any_host", &PROGRAMS) {
+        return;
+    }
+    if long() {
+        let old = releases::previous().program().expect("built");
+        play(seed(), 40, &["--jobs=4", &format!("--old={}", old.display())]);
+    } else {
+        play(seed_given().unwrap_or(1), 1, &["--events=destroy:1,renumber,wrong-key"]);
+    }
+}
+
+#[test]
+fn a_conversion_survives_mishaps() {
+    if can_mount("host_operator::a_conversion_survives_mishaps", &PROGRAMS) {
+        play(1, 1, &["--events=convert-without-disk,lose-key"]);
+        play(1, 1, &["--events=convert-with-mishaps"]);
+    }
 }

@@ -79,7 +79,7 @@ fn status_says(cluster: &Cluster, words: &str) {
 }
 
 /// Leaves the first node as the only member of all groups, lets the block rot there, and replaces the other disks.
-fn lose_block(replicas: u32) -> Cluster {
+pub fn lose_block(replicas: u32) -> Cluster {
     let options = Options { metadata: 1, storage: replicas, replicas, groups: Some(4), ..Options::default() };
     let mut cluster = Cluster::start(&options).expect("a healthy cluster");
     let (number, at) = mount(&mut cluster, "main");

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use holdfast_tests::{Cluster, Options, Told, can_mount, note, until};
+use holdfast_tests::process::field;
+use holdfast_tests::{Cluster, Options, Told, can_mount, metrics, note, until};
 use rustix::fs::XattrFlags;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -201,4 +202,36 @@ fn an_open_waits_until_its_timeout_or_a_fence() {
     let third = cluster.mount().expect("mount");
     assert_eq!(std::fs::read_to_string(cluster.mounted(third).path().join("f")).expect("read"), "second");
     cluster.mounted(third).unmount().expect("unmounts");
+}
+
+#[test]
+fn a_wal_index_is_waited_for_and_a_refusal_names_the_file_and_its_holder() {
+    if !can_mount("a_wal_index_is_waited_for_and_a_refusal_names_the_file_and_its_holder", &["python3"]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("cluster");
+    let (first, second) = (cluster.mount().expect("mount"), cluster.mount().expect("mount"));
+    let at = [first, second].map(|number| cluster.mounted(number).path().to_path_buf());
+    let holder = std::fs::File::create(at[0].join("a\ndb-shm")).expect("created");
+    let index = at[1].join("a\ndb-shm");
+    assert_eq!([get(&index, "holdfast.open"), get(&index, "holdfast.open_wait")], ["exclusive", "5"]);
+    set(&index, "holdfast.open_wait", "0");
+    let mut other = Told::new(PROGRAM, &index);
+    assert_eq!(other.ask("open w"), "EBUSY");
+    let line = until("the refusal is logged", LIMIT, || {
+        let log = cluster.mounted(second).process().log();
+        let line = log.lines().find(|line| line.contains("another host uses the file"));
+        line.map(str::to_owned).ok_or_else(|| anyhow::anyhow!("{log}"))
+    })
+    .expect("logged");
+    assert!(line.contains(r"/a\ndb-shm") && line.contains(&format!("{} (session ", at[0].display())), "{line}");
+    let address = field(cluster.mounted(second).ready_line(), "telemetry").expect("an address");
+    let page = metrics::get(address, "/metrics").expect("metrics");
+    assert_eq!(metrics::value(&page, "holdfast_client_open_refusals_total").expect("a value"), 1.0);
+    set(&index, "holdfast.open_wait", "50");
+    other.begin("open w");
+    assert!(other.answers.recv_timeout(Duration::from_secs(1)).is_err(), "it waits");
+    drop(holder);
+    assert_eq!(other.answer(), "ok");
 }

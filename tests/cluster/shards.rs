@@ -15,13 +15,13 @@ use std::time::Duration;
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// Adds and starts a server of shard 2, and waits until it votes.
-fn add_server(cluster: &mut Cluster, id: u64) -> Result<()> {
+pub fn add_server(cluster: &mut Cluster, id: u64) -> Result<()> {
     cluster.admin(&["metadata", "add", &id.to_string(), &free_address()?, "--shard", "2"])?;
     cluster.start_more(&format!("metadata-{id}"), "config.toml")?;
     cluster.wait_healthy(LIMIT)
 }
 
-fn await_second_shard(cluster: &Cluster) -> Result<()> {
+pub fn await_second_shard(cluster: &Cluster) -> Result<()> {
     until("shard 2 takes volumes", LIMIT, || {
         let shards = cluster.status()?["shards"].clone();
         ensure!(shards[1]["takes_volumes"] == true, "{shards}");

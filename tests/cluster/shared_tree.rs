@@ -1,14 +1,16 @@
 //! On a shared volume a warm tree is served from the cache, and another mount's changes are visible at once.
 
 use crate::telemetry::{get, value};
+use holdfast_tests::command::{quote, shell};
 use holdfast_tests::process::field;
 use holdfast_tests::{Cluster, Options, can_mount, note};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+const LIMIT: Duration = Duration::from_secs(120);
 const PER_DIRECTORY: u64 = 100;
 /// The number of changes that are verified from the other mount.
 const CHANGES: u64 = 120;
@@ -99,6 +101,26 @@ fn change(here: &Path, there: &Path, n: u64) {
             assert!(!theirs.exists());
         }
     }
+}
+
+#[test]
+fn walks_with_and_without_attributes_show_the_other_hosts_changes() {
+    if !can_mount("shared_tree::walks_with_and_without_attributes_show_the_other_hosts_changes", &["find"]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let (first, second) = (cluster.mount().expect("mounted"), cluster.mount().expect("mounted"));
+    let [here, there] = [first, second].map(|mount| quote(cluster.mounted(mount).path()));
+    let run = |within: &str, line: &str| shell(&format!("cd {within} && {line}"), LIMIT).expect("it succeeds");
+    run(&here, "for d in $(seq 40); do mkdir -p $d/below; (cd $d/below; touch $(seq $((d * 3)))); done");
+    for (change, test) in [("true", ""), ("find -name 7 -type f -exec chmod 600 {} +", "-perm 600"), ("rm -r 3*", "")] {
+        run(&here, change);
+        for line in ["find | sort".into(), format!("find {test} -printf '%p %m %s\\n' | sort")] {
+            assert_eq!(run(&there, &line), run(&here, &line), "{line}");
+        }
+    }
+    cluster.mounted(second).unmount().expect("unmounts");
+    cluster.mounted(first).unmount().expect("unmounts");
 }
 
 #[test]

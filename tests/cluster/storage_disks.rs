@@ -401,6 +401,10 @@ fn a_new_directory_on_a_volume_is_refused_and_an_existing_one_reported() {
         Ok(())
     })
     .unwrap();
+    // The kernel ends a killed server's io_uring requests after its exit, and their files keep the mount busy.
+    for server in ["storage-1", "metadata-1"] {
+        stop(&mut inner, server);
+    }
     drop(inner);
     outer.mounted(mount).unmount().expect("unmounted");
 }

@@ -58,6 +58,8 @@ def sqlite_in_wal_mode_runs_on_one_host_at_a_time(a, b):
         db.execute("insert into t values(1)")
         return db
 
+    # A wait alone must not lift the guard. This one only saves time.
+    os.setxattr(a, "holdfast.open_wait", b"0")
     # An index that an older mount has left, or that was copied into place.
     put(f"{a}/copy")
     os.rename(f"{a}/copy", f"{a}/copied-shm")

@@ -5,6 +5,10 @@
 //! --test compat` appends the missing line to the file of the current version.
 
 mod authority;
+mod browsing;
+mod changes;
+mod disk_cache;
+mod encryption;
 mod footprints;
 mod leased_queries;
 mod level_2;
@@ -22,6 +26,7 @@ mod samples;
 mod schedules;
 mod sets;
 mod shards;
+mod snapshot_groups;
 mod snapshots;
 mod standby;
 mod takings;

@@ -497,7 +497,7 @@ fn outcomes() -> Named<Outcome> {
         inode: InodeId(500),
         kind: FileKind::Symlink,
         cookie: 3,
-        attributes: Some(attributes()),
+        attributes: Some(attributes().into()),
     };
     let usage = VolumeUsage {
         bytes_used: 1,

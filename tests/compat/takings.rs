@@ -13,6 +13,7 @@ fn takings_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.5.0-takings");
     let inode = InodeId(2);
     fixtures.check("query.take", &Query::Take { inode });
+    fixtures.check("query.reread", &Query::Reread { inode });
     let end = Reservation { generation: Generation(3), bound: 5, least: 4 };
     fixtures.check("mutation.reserve-append", &Mutation::ReserveAppend { inode, end });
     fixtures.check("mutation.fence-strictly", &Mutation::FenceStrictly);

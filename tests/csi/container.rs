@@ -45,6 +45,8 @@ while True:
     if asked == 'end\n': break
 ";
 
+const CACHE: &str = "/var/lib/cache";
+
 /// A node and its kubelet's state.
 struct Node {
     host: Host,
@@ -66,7 +68,11 @@ impl Node {
         let folder = cluster.folder().join("node");
         let host = Host::start(&cluster, "client", &folder).expect("a host");
         host.shell("mount --make-shared /var/lib; mount -o remount,bind,noexec /var/lib").expect("as hosts have it");
-        let set = objects(&[]).into_iter().find(|object| object["kind"] == "DaemonSet").expect("there");
+        let image = quote(folder.join("cache.img"));
+        host.shell(&format!("truncate -s 32M {image}; mkfs.ext4 -q {image}; mount --mkdir -o loop {image} {CACHE}"))
+            .expect("a disk for the cache");
+        let cache = format!("csi.node.diskCache.directory={CACHE}");
+        let set = objects(&["--set", &cache]).into_iter().find(|object| object["kind"] == "DaemonSet").expect("there");
         Self { host, folder, pod: set["spec"]["template"]["spec"].clone(), cluster }
     }
 
@@ -112,12 +118,17 @@ impl Node {
         let mut words = [&[json!("holdfast")], list(&container["args"])].concat();
         words.retain(|word| !word.to_string().contains("--node-identities"));
         words.push(json!("--cluster=/etc/holdfast/cluster.toml"));
+        let variables =
+            list(&container["env"]).iter().filter_map(|it| Some((it["name"].as_str()?, it["value"].as_str()?)));
+        let of_cache =
+            variables.filter(|(name, _)| name.contains("DISK_CACHE")).map(|(name, value)| format!("{name}={value}"));
+        let environment: Vec<_> = of_cache.chain(["PATH=/usr/bin".into(), "NODE_ID=node".into()]).collect();
         json!({
             "ociVersion": "1.0.2",
             "root": {"path": "rootfs"},
             "mounts": mounts,
             "process": {
-                "args": words, "cwd": "/", "env": ["PATH=/usr/bin", "NODE_ID=node"],
+                "args": words, "cwd": "/", "env": environment,
                 "capabilities": {"bounding": rights, "effective": rights, "permitted": rights},
             },
             "linux": {
@@ -175,6 +186,11 @@ impl Node {
         assert_eq!(there("readlink ns/{net,uts,ipc,cgroup}"), there("readlink ../1/ns/{net,uts,ipc,cgroup}"));
         assert_eq!(there("grep -E 'rootfs|secret' mountinfo || true"), "");
         assert_eq!(there("grep ' r-xp .* /' maps | grep -v ' /.holdfast/' || true"), "");
+        // The disk cache and the directory of its key are the host's.
+        for directory in [format!("{CACHE}/holdfast-chunks"), "/run/holdfast/cache".into()] {
+            assert_eq!(there(&format!("stat -c %d:%i root{directory}")), there(&format!("stat -c %d:%i {directory}")));
+        }
+        assert_eq!(there("grep -lx cache-write task/*/comm 2>/dev/null | wc -l"), "1");
     }
 }
 
@@ -188,10 +204,39 @@ impl Drop for Node {
     }
 }
 
+/// The first mount only reads the cache's disk. The check of the second one hangs, because it must create a directory.
+async fn mounts_beside_a_frozen_cache(node: &Node, volume: &mut OnNode, driver: &mut Driver) {
+    for change in ["true", "mv holdfast-chunks former"] {
+        node.run(&format!("cd {CACHE}; {change}"));
+        let _frozen = Frozen::new(node);
+        volume.up(driver).await;
+        node.run(&format!("test -s {}/numbers", quote(&volume.target)));
+        volume.down(driver).await;
+    }
+}
+
+/// Keeps the cache's disk frozen.
+struct Frozen<'a>(&'a Node);
+
+impl<'a> Frozen<'a> {
+    fn new(node: &'a Node) -> Self {
+        node.run(&format!("fsfreeze --freeze {CACHE}"));
+        Self(node)
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        drop(self.0.host.shell(&format!("fsfreeze --unfreeze {CACHE}")));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mount_survives_and_upgrades_with_its_plugin_container() {
     let name = "container::a_mount_survives_and_upgrades_with_its_plugin_container";
-    if !can_mount(name, &["runc", "nsenter", "unshare", "pgrep", "python3"]) || !can_render(name) {
+    if !can_mount(name, &["runc", "nsenter", "unshare", "pgrep", "python3", "mkfs.ext4", "fsfreeze"])
+        || !can_render(name)
+    {
         return;
     }
     let node = Node::start();
@@ -250,6 +295,7 @@ async fn a_mount_survives_and_upgrades_with_its_plugin_container() {
     volume.up(&mut driver).await;
     node.run(&format!("seq {count} | cmp - {numbers}; mountpoint /var/lib/kubelet/pods/other"));
     volume.down(&mut driver).await;
+    mounts_beside_a_frozen_cache(&node, &mut volume, &mut driver).await;
 
     // A path that is not shared with the host is refused, because a mount there would be invisible.
     let attach = crate::orchestrator::publish("kept", "node", volume.mode);

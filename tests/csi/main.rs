@@ -14,6 +14,7 @@ mod life;
 mod many;
 mod orchestrator;
 mod places;
+mod snapshot_groups;
 mod snapshots;
 mod steps;
 mod world;

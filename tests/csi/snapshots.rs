@@ -59,14 +59,14 @@ async fn listed(driver: &mut Driver, request: ListSnapshotsRequest) -> (Vec<Snap
 }
 
 /// Asserts that not even a temporary snapshot is left.
-fn assert_nothing_left(world: &World) {
+pub fn assert_nothing_left(world: &World) {
     let (left, _) = world.cluster.admin_json(&["snapshot", "list", "--json"], LIMIT).expect("listed");
     assert_eq!(left, serde_json::json!([]));
     world.assert_nothing_left(&[]);
 }
 
 /// The file's contents, and the owner and mode of the root, as a pod on node `b` finds them.
-async fn seen(world: &World, volume: &str) -> Result<(String, u32, u32)> {
+pub async fn seen(world: &World, volume: &str) -> Result<(String, u32, u32)> {
     let (mut b, mut pod) = (world.connect("b"), OnNode::new(world, volume, "b", Mode::SingleNodeWriter));
     pod.up(&mut b).await;
     let (text, root) = (std::fs::read_to_string(pod.target.join("file"))?, pod.target.metadata()?);
@@ -195,19 +195,27 @@ async fn a_class_sets_rates_and_schedules_snapshots_that_can_be_restored() -> Re
         return Ok(());
     };
     let mut a = world.connect("a");
-    let parameters = words(&[("snapshotSchedule", "daily=2"), ("writeRate", "1MiB/s"), ("burst", "2s")]);
+    let parameters = words(&[
+        ("snapshotSchedule", "daily=2"),
+        ("writeRate", "1MiB/s"),
+        ("burst", "2s"),
+        ("browseSnapshots", "true"),
+    ]);
     a.controller.create_volume(CreateVolumeRequest { parameters, ..create("scheduled", SIZE) }).await?;
     let name = until("the first snapshot", LIMIT, || {
         let (all, _) = world.cluster.admin_json(&["snapshot", "list", "scheduled", "--json"], LIMIT)?;
         ensure!(all[0]["name"].is_string(), "{all}");
         Ok(format!("scheduled@{}", all[0]["name"].as_str().unwrap_or_default()))
     })?;
-    let mutable_parameters = words(&[("snapshotSchedule", "none"), ("changeRate", "50")]);
+    let is_browsable = || world.cluster.admin(&["volume", "info", "scheduled"]).map(|info| info.contains(".snapshots"));
+    assert!(is_browsable()?);
+    let mutable_parameters = words(&[("snapshotSchedule", "none"), ("changeRate", "50"), ("browseSnapshots", "false")]);
     let request =
         ControllerModifyVolumeRequest { volume_id: "scheduled".into(), mutable_parameters, ..Default::default() };
     a.controller.controller_modify_volume(request).await?;
     let settings = world.cluster.admin(&["volume", "list", "--long"])?;
     assert!(settings.contains(" write_rate=1048576 change_rate=50 burst_ms=2000"), "{settings}");
+    assert!(!is_browsable()?);
     a.controller.create_volume(restore("unscheduled", &name)).await?;
     assert_eq!(code(a.controller.delete_snapshot(deletion(&name)).await), Code::FailedPrecondition);
     assert!(!world.cluster.admin(&["schedule", "list"])?.contains("daily=2"));

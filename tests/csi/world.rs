@@ -1,6 +1,7 @@
 //! One cluster for all tests, and a driver for each of two nodes, `a` and `b`, both on this host.
 
 use holdfast_csi_driver::proto::controller_client::ControllerClient;
+use holdfast_csi_driver::proto::group_controller_client::GroupControllerClient;
 use holdfast_csi_driver::proto::identity_client::IdentityClient;
 use holdfast_csi_driver::proto::node_client::NodeClient;
 use holdfast_tests::command::{holdfast, quote};
@@ -203,11 +204,12 @@ impl World {
     }
 }
 
-/// The three services of a driver.
+/// The services of a driver.
 #[derive(Clone)]
 pub struct Driver {
     pub identity: IdentityClient<Channel>,
     pub controller: ControllerClient<Channel>,
+    pub groups: GroupControllerClient<Channel>,
     pub node: NodeClient<Channel>,
 }
 
@@ -219,6 +221,7 @@ impl Driver {
         Self {
             identity: IdentityClient::new(channel.clone()),
             controller: ControllerClient::new(channel.clone()),
+            groups: GroupControllerClient::new(channel.clone()),
             node: NodeClient::new(channel),
         }
     }

@@ -65,6 +65,41 @@ fn snapshots_are_installed_only_where_their_resources_exist() {
     assert!(reused == objects(&[SNAPSHOT_API]), "`helm upgrade --reuse-values` would give other objects");
 }
 
+#[test]
+fn group_snapshots_get_the_sidecar_class_and_rights_for_the_served_api() {
+    const ENABLED: &str = "--set=csi.groupSnapshots=true";
+    if !can_render("kubernetes::group_snapshots_get_the_sidecar_class_and_rights_for_the_served_api") {
+        return;
+    }
+    let served = |version: &str| format!("--api-versions=groupsnapshot.storage.k8s.io/{version}");
+    assert!(!render(&[SNAPSHOT_API, &served("v1")]).to_lowercase().contains("groupsnapshot"), "it is off by default");
+    for (version, tag) in [("v1beta1", "v8.2.0"), ("v1beta2", "v8.5.0"), ("v1", "v8.6.0")] {
+        let words = [ENABLED, &served("v1beta1"), &served(version)];
+        let text = render(&words);
+        assert!(text.contains(&format!("csi-snapshotter:{tag}")), "{version}");
+        assert_eq!(text.matches("--feature-gates=CSIVolumeGroupSnapshot=true").count(), 1);
+        assert!(text.contains("resources: [volumegroupsnapshotcontents/status]"));
+        let class = objects(&words).into_iter().find(|object| object["kind"] == "VolumeGroupSnapshotClass");
+        let class = class.expect("a class");
+        assert_eq!(class["apiVersion"], format!("groupsnapshot.storage.k8s.io/{version}"));
+        assert_eq!(class["metadata"]["annotations"]["groupsnapshot.storage.kubernetes.io/is-default-class"], "true");
+    }
+}
+
+#[test]
+fn both_kinds_of_server_get_the_operators_disk_key_or_declaration() {
+    if !can_render("kubernetes::both_kinds_of_server_get_the_operators_disk_key_or_declaration") {
+        return;
+    }
+    assert!(!render(&[]).contains("--disk-key-file"), "it is off by default");
+    let keyed = render(&["--set=encryption.secretName=my-disk-key"]);
+    for part in ["--disk-key-file=/disk-key/key", "mountPath: /disk-key,", r#"secretName: "my-disk-key""#] {
+        assert_eq!(keyed.matches(part).count(), 2, "{part}");
+    }
+    assert_eq!(keyed.matches("my-disk-key").count(), 2, "no hook or object manages the Secret");
+    assert_eq!(render(&["--set=encryption.declared=true"]).matches("--disk-encrypted").count(), 2);
+}
+
 /// Asserts that an object round-trips through its declared type. A field unknown to Kubernetes would be lost.
 pub fn assert_known<T: Serialize + DeserializeOwned>(object: &Value) {
     let read: T = serde_json::from_value(object.clone()).unwrap_or_else(|error| panic!("{error}: {object:#}"));
@@ -79,7 +114,7 @@ fn every_object_is_valid_for_kubernetes() {
     }
     let ways: [&[&str]; 3] = [
         &[],
-        &["--set", "servers=false", "--set", "csi.node.hostNetwork=true"],
+        &["--set", "servers=false", "--set", "csi.node.hostNetwork=true,csi.node.diskCache.directory=/cache"],
         &["--set", "storage.replicas=12", "--set", "storage.zones=true"],
     ];
     for way in ways {
@@ -150,6 +185,34 @@ fn the_secrets_for_backups_reach_only_the_metadata_servers() {
     let users: Vec<_> = objects.iter().filter(|object| uses(object) > 0).collect();
     let is_metadata = |name: &str| name.ends_with("-metadata");
     assert!(matches!(users[..], [one] if uses(one) == 3 && one["metadata"]["name"].as_str().is_some_and(is_metadata)));
+}
+
+#[test]
+fn the_console_reads_backups_as_the_metadata_servers_do() {
+    if !can_render("kubernetes::the_console_reads_backups_as_the_metadata_servers_do") {
+        return;
+    }
+    let pod = |part: &str, values: &str| {
+        let all = objects(&[
+            values,
+            r#"--set-json=metadata.extraEnv=[{"name":"AWS_ACCESS_KEY_ID","value":"for-backups"}]"#,
+            r#"--set-json=metadata.extraVolumes=[{"name":"for-backups","secret":{"secretName":"key"}}]"#,
+            r#"--set-json=metadata.extraVolumeMounts=[{"name":"for-backups","mountPath":"/key"}]"#,
+        ]);
+        let is_wanted =
+            |object: &Value| object["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/component"] == part;
+        all.into_iter().find(is_wanted).map(|object| object["spec"]["template"]["spec"].clone())
+    };
+    assert_eq!(pod("console", "--set=console=null"), None);
+    let user = pod("metadata", "--set=console=null").expect("rendered")["securityContext"].take();
+    for allows in [false, true] {
+        let console =
+            pod("console", &format!("--set=console.enabled=true,console.allowChanges={allows}")).expect("rendered");
+        assert_eq!((console.to_string().matches("for-backups").count(), &console["securityContext"]), (3, &user));
+        let args: Vec<String> = serde_json::from_value(console["containers"][0]["args"].clone()).expect("words");
+        assert_eq!(args.contains(&"--allow-changes".into()), allows);
+        assert_taken(&args);
+    }
 }
 
 #[test]

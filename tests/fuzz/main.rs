@@ -114,8 +114,9 @@ fn recorded() -> Vec<(String, Vec<u8>)> {
     let path = "fuse-client/src/device/testdata/requests.txt";
     let text = std::fs::read_to_string(repository().join(path)).expect("it is committed");
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
-    let pairs = lines.chunks_exact(2);
+    let (pairs, _) = lines.as_chunks::<2>();
     pairs
+        .iter()
         .map(|pair| {
             let said = pair[1].split([' ', '(']).next().unwrap_or_default();
             let decoder = match said {

@@ -11,22 +11,32 @@ from pathlib import Path
 sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parents[1])]
 
 from cluster import HOSTS_MIN
+from keys import KEY_EVENTS
 from machines import Rack
 from operators import seeds
-from story import EVENTS, Story
+from operators.finding import Finding
+from operators.images import Image
+from story import CONVERT_WITH_MISHAPS, CONVERT_WITHOUT_DISK, EVENTS, Story
 
 # One in this many seeds begins with a firewall.
 FIREWALL_EVERY = 5
 # All but one in this many seeds also have a volume with one replica.
 ONLY_MAIN_EVERY = 4
+# Of this many seeds, one is encrypted from the start, and one is converted at the first event of a key.
+KEYS_EVERY = 6
+ENCRYPTED, CONVERTED = 2, 4
+WITH_KEYS = [*KEY_EVENTS, CONVERT_WITHOUT_DISK, CONVERT_WITH_MISHAPS]
+ALL_EVENTS = [*EVENTS, *WITH_KEYS]
+# A part of each line in the files of the volume `main`.
+CONTENT = b"-in-main\n"
 
 
 def events(text: str) -> list[tuple[str, int | None, bool]]:
     parsed = []
     for word, separator in re.findall(r"([^,+]+)([,+]?)", text):
         name, _, position = word.strip().partition(":")
-        if name not in EVENTS:
-            raise argparse.ArgumentTypeError(f"there is no event {name!r}; choose from {', '.join(EVENTS)}")
+        if name not in ALL_EVENTS:
+            raise argparse.ArgumentTypeError(f"there is no event {name!r}; choose from {', '.join(ALL_EVENTS)}")
         if position and not 1 <= int(position) <= HOSTS_MIN:
             raise argparse.ArgumentTypeError(f"{word!r}: choose a host from 1 to {HOSTS_MIN}")
         parsed.append((name, int(position) if position else None, separator == "+"))
@@ -39,7 +49,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--events",
         type=events,
-        help=f"draw none, and run these in order: {', '.join(EVENTS)}. destroy:1 destroys the oldest host, and "
+        help=f"draw none, and run these in order: {', '.join(ALL_EVENTS)}. destroy:1 destroys the oldest host, and "
         "wipe+renumber has no check between the two",
     )
     parser.add_argument(
@@ -51,8 +61,23 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def play(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path) -> None:
+    is_asked_for = any(event in WITH_KEYS for event, _, _ in arguments.events or [])
+    if not (is_asked_for or seed % KEYS_EVERY in (ENCRYPTED, CONVERTED)):
+        tell(arguments, seed, directory, logs, has_keys=False)
+        return
+    directory.chmod(0o755)
+    with Image(directory / "rack", "24G").mounted() as image:
+        tell(arguments, seed, image.point, logs, has_keys=True)
+        is_found = bool(image.search({CONTENT}))
+    if is_found == (seed % KEYS_EVERY == ENCRYPTED):
+        raise Finding("the raw disks show the files" if is_found else "the search does not find plain files")
+
+
+def tell(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path, has_keys: bool) -> None:
     with contextlib.closing(Rack(seeds.first_binary(arguments, seed), directory)) as rack:
-        story = Story(rack, seed)
+        story = Story(rack, seed, has_keys)
+        if seed % KEYS_EVERY == ENCRYPTED:
+            story.begin_encrypted()
         try:
             story.found(has_firewall=seed % FIREWALL_EVERY == 0, prefers_first=arguments.first_host)
             if seed % ONLY_MAIN_EVERY != 0:

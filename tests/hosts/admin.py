@@ -141,6 +141,7 @@ class Operator:
             disks = machine.unused_stores() if " salvage " in line else machine.disks
             line = line.replace("--disk DIR", shlex.join(f"--disk={disk}" for disk in disks) or "--disk DIR")
             line = line.replace("ADDRESS", machine.address)
+            line = line.replace("join TOKEN", shlex.join(["join", "TOKEN", *machine.key_options()]))
         return line
 
     def can_paste(self, advice: Advice) -> bool:

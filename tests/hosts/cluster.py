@@ -47,7 +47,8 @@ class Cluster:
 
     def lives_with(self, problem: Problem) -> bool:
         # The disks are directories, so their free space is that of the machine that runs the test.
-        is_of_test = bool(problem["code"] == "pool_nearly_full")
+        # For the same reason, they share a device with the key files.
+        is_of_test = problem["code"] in ("pool_nearly_full", "disk_key_exposed")
         return is_of_test or (problem["code"] in ABOUT_LOST_FILES and self.check.may_have_lost_files())
 
     def challenge(self, status: Status) -> bool:

@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import signal
+import struct
 import subprocess
 import sys
 import tempfile
@@ -20,6 +21,11 @@ from operators.finding import PATIENCE_SECONDS, Finding
 
 _ENVIRONMENT = {"PATH": "/run/bin:/usr/sbin:/usr/bin:/sbin:/bin", "HOLDFAST_LOG_FORMAT": "text"}
 _UNSHARE = ["setpriv", "--pdeathsig=KILL", "unshare", "--net"]
+KEY_FILE = "/etc/disk.key"
+_SERVERS_GROUP = 900
+# From <linux/fscrypt.h>.
+_GET_POLICY_EX = 0xC0096616
+_REMOVE_KEY_ALL_USERS = 0xC0406619
 
 
 def _configure_network(process: int, *commands: str) -> None:
@@ -34,6 +40,8 @@ class Rack:
         # What a machine runs from its next boot.
         self.binary = binary
         self.directory = directory
+        # The disk key that a new system gets.
+        self.key: str | None = None
         self._machines: list[Machine] = []
         self._began = time.monotonic()
         self._addresses = 0
@@ -86,6 +94,14 @@ def _is_locked(file: Path) -> bool:
     return False
 
 
+def _ioctl(directory: Path, request: int, argument: bytearray) -> None:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        fcntl.ioctl(descriptor, request, argument)
+    finally:
+        os.close(descriptor)
+
+
 class Machine:
     def __init__(self, rack: Rack, name: str) -> None:
         self.name = name
@@ -114,6 +130,34 @@ class Machine:
         for name, text in files.items():
             (system / "etc" / name).write_text(f"{text}\n")
         shutil.copy("/etc/ld.so.cache", system / "etc")
+        if self._rack.key:
+            # Only root may read it, until `holdfast host` changes that.
+            (system / KEY_FILE[1:]).touch(0o600)
+            (system / KEY_FILE[1:]).write_text(f"{self._rack.key}\n")
+
+    def put_key(self, key: str | None, former: str | None = None) -> None:
+        for suffix, text in (("", key), (".old", former)):
+            file = self.directory / f"system{KEY_FILE}{suffix}"
+            if text:
+                new = file.with_name("new")
+                new.touch(0o640)
+                new.write_text(text)
+                os.chown(new, 0, _SERVERS_GROUP)
+                new.rename(file)
+            else:
+                file.unlink(missing_ok=True)
+
+    def encrypted_stores(self) -> list[Path]:
+        """Those that its running servers use."""
+        stores = [*self.directory.glob("disks/*/*/encrypted"), *self.directory.glob("system/lib/holdfast/*/encrypted")]
+        return [store for store in stores if _is_locked(store.with_name(".lock"))]
+
+    def forget_keys(self, stores: list[Path]) -> None:
+        """Does what a reboot does to the kernel's keys. The machines share one kernel."""
+        for store in stores:
+            policy = bytearray(struct.pack("Q24x", 24))
+            _ioctl(store, _GET_POLICY_EX, policy)
+            _ioctl(store.parent, _REMOVE_KEY_ALL_USERS, bytearray(struct.pack("II32s24x", 2, 0, bytes(policy[16:]))))
 
     def copy_from(self, original: "Machine") -> None:
         """Takes all that a clone of a virtual machine would, also the machine id. Only the name and address differ."""
@@ -132,7 +176,10 @@ class Machine:
         self.outside(self.disks[-1]).mkdir(parents=True)
 
     def disk_options(self) -> list[str]:
-        return [f"--disk={disk}" for disk in self.disks]
+        return [f"--disk={disk}" for disk in self.disks] + self.key_options()
+
+    def key_options(self) -> list[str]:
+        return [f"--disk-key-file={KEY_FILE}"] if self._rack.key else []
 
     def unused_stores(self) -> list[str]:
         """The directories on its disks that hold the data of a storage node which does not run."""
@@ -172,6 +219,11 @@ class Machine:
             return True
         server = f"{'storage' if role == 'host' else role}-{name}"
         return (self.directory / "system/etc/holdfast" / server / "config.toml").exists()
+
+    def metadata_servers(self) -> list[str]:
+        """The ids of those that have a configuration here."""
+        configs = self.directory.glob("system/etc/holdfast/metadata-*/config.toml")
+        return [config.parent.name.removeprefix("metadata-") for config in configs]
 
     def empty_disk(self, disk: str) -> None:
         shutil.rmtree(self.outside(disk))

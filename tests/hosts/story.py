@@ -11,6 +11,7 @@ from random import Random
 
 from cluster import HOSTS_MIN, Cluster
 from files import MAIN, SCRATCH, mount
+from keys import KEY_EVENTS, Keys
 from machines import Machine, Rack
 from operators.answer import Status, describe
 from operators.finding import Finding, attempts
@@ -19,6 +20,10 @@ from reports import METRICS_PORT, check_metrics, check_names
 from admin import token_in
 
 HOSTS_MAX = 5
+# Never drawn: a disk dies on the last plain host. Its replacement needs the key, which must not wait for the disk.
+CONVERT_WITHOUT_DISK = "convert-without-disk"
+# Never drawn: the last plain host loses its leader, its vote, a disk and its key.
+CONVERT_WITH_MISHAPS = "convert-with-mishaps"
 _METADATA_PORT = 4100
 _FIREWALL = f"""add table inet wall
 add chain inet wall in {{ type filter hook input priority 0; }}
@@ -28,7 +33,7 @@ _UNNOTICED_SECONDS = 10
 
 
 class Story:
-    def __init__(self, rack: Rack, seed: int) -> None:
+    def __init__(self, rack: Rack, seed: int, has_keys: bool) -> None:
         self._rack = rack
         self._random = Random(seed)
         self._cluster = Cluster(rack, seed)
@@ -37,12 +42,20 @@ class Story:
         self._files = self._cluster.files
         self._check = self._cluster.check
         self._is_checked = True
+        self._keys = Keys(rack, self._cluster, self._random)
+        # Each event of a key is drawn twice as often as another.
+        self._events = [*EVENTS, *KEY_EVENTS, *KEY_EVENTS] if has_keys else list(EVENTS)
+
+    def begin_encrypted(self) -> None:
+        self._rack.key = self._keys.new_key()
 
     def found(self, has_firewall: bool, prefers_first: bool) -> None:
         """Sets up three hosts. With a firewall, the third lets no UDP in until status names its port."""
         first, second, third = (self._new_machine() for _ in range(HOSTS_MIN))
         self._draw_interruption()
-        self._operator.achieve(first, ["holdfast", "host", "create", "--groups=8", *first.disk_options()])
+        created = self._operator.achieve(first, ["holdfast", "host", "create", "--groups=8", *first.disk_options()])
+        if "Mount that disk" in created.errors:
+            raise Finding("a new host takes its empty disk for one that is not mounted", created)
         self._hosts.append(first)
         self._operator.preferred = first if prefers_first else None
         self._draw_interruption()
@@ -81,19 +94,30 @@ class Story:
         """
         impossible = {HOSTS_MIN: {"leave"}, HOSTS_MAX: {"join", "clone", "steal", "host-returns"}}
         event = event or self._random.choice(
-            [name for name in EVENTS if name not in impossible.get(len(self._hosts), ())]
+            [name for name in self._events if name not in impossible.get(len(self._hosts), ())]
         )
         # The oldest host is the likeliest to be special.
         host = self._hosts[position - 1] if position else self._random.choice([self._hosts[0], *self._hosts])
         if is_hasty is None:
             is_hasty = self._random.random() < 0.3 and self._is_checked
             self._cluster.is_doubted = self._random.random() < 0.2 and not is_hasty
-        if event in _NEED_WHOLE_CLUSTER and not self._is_checked:
+        if event in _NEED_WHOLE_CLUSTER | set(KEY_EVENTS) and not self._is_checked:
             self._settle()
         self._rack.note(f"EVENT {event}: {host.name}, one of {len(self._hosts)} hosts")
         self._operator.affected = host
         self._draw_interruption()
-        EVENTS[event](self, host)
+        if event in KEY_EVENTS:
+            self._keys.convert()
+            self._operator.affected = host
+            KEY_EVENTS[event](self._keys, host)
+        elif event == CONVERT_WITHOUT_DISK:
+            self._keys.convert(self.lose_disk)
+        elif event == CONVERT_WITH_MISHAPS:
+            self.add_disk(self._hosts[-1])
+            self._cluster.wait_until_healthy()
+            self._keys.convert_with_mishaps()
+        else:
+            EVENTS[event](self, host)
         if is_hasty and not self._operator.finder:
             self._is_checked = False
             self._check.follow_advice(self._lack_of_voters)
@@ -113,6 +137,8 @@ class Story:
         self._check.run()
         check_metrics(self._hosts, scraped)
         check_names(self._hosts)
+        if self._rack.key:
+            self._keys.check()
 
     def _lack_of_voters(self, status: Status) -> str:
         return "" if len(self._operator.voters(status)) >= HOSTS_MIN else "the cluster does not get three voters"

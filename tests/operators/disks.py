@@ -41,14 +41,17 @@ def _pieces(file: Path) -> Iterator[bytes]:
             yield os.pread(opened.fileno(), end - start + MARKER_BYTES, start)
 
 
-def _search(directory: Path, markers: set[bytes]) -> set[bytes]:
+def markers_in(file: Path, markers: set[bytes]) -> set[bytes]:
     found: set[bytes] = set()
-    for file in filter(Path.is_file, directory.rglob("*")):
-        for piece in _pieces(file):
-            # Most of a journal is zeros.
-            if piece != bytes(len(piece)):
-                found.update(marker for marker in markers - found if marker in piece)
+    for piece in _pieces(file):
+        # Most of a journal is zeros.
+        if piece != bytes(len(piece)):
+            found.update(marker for marker in markers - found if marker in piece)
     return found
+
+
+def _search(directory: Path, markers: set[bytes]) -> set[bytes]:
+    return {marker for file in filter(Path.is_file, directory.rglob("*")) for marker in markers_in(file, markers)}
 
 
 class GoneDisks:

@@ -5,6 +5,7 @@ Needs root. Exits with 1 after a finding, and with 2 if it cannot run. docs/desi
 
 import argparse
 import contextlib
+import functools
 import itertools
 import os
 import shutil
@@ -19,12 +20,15 @@ from pathlib import Path
 import linux
 import program
 import ring
+import watches
 from cluster import Cluster
 from draw import FEATURES
 from generate import CALLERS, EVENTS, Limits, generate
 from reference import Ext4
+from results import Finding
 from runner import Runner
 from shrink import shrink
+from watch_cases import CASES
 
 
 def features(text):
@@ -69,6 +73,7 @@ def parse_arguments():
     add("--hosts", type=int, choices=(1, 2, 3), help="the number of hosts in every program")
     add("--options", help="the options of every mount")
     add("--steps", type=int, help="the length of every program")
+    add("--watches", action="store_true", help="compare the inotify events of the option notify instead")
     add("--verbose", action="store_true", help="print a line for each program")
     arguments = parser.parse_args()
     if arguments.minutes is None and arguments.programs is None:
@@ -142,6 +147,29 @@ def search(runner, ext4, directory, arguments):
     return not names_by_signature
 
 
+def search_watches(cluster, ext4, arguments):
+    """Runs the fixed cases of the option notify, and then its programs. Returns whether all passed."""
+    deadline = time.monotonic() + (arguments.minutes or float("inf")) * 60
+    seeds = itertools.islice(itertools.count(arguments.seed), arguments.programs)
+    cases = ((case.__name__, functools.partial(case, cluster)) for case in CASES)
+    programs = ((f"seed-{seed}", functools.partial(watches.compare, seed, cluster, ext4)) for seed in seeds)
+    count = findings = 0
+    for name, run in itertools.chain(cases, itertools.takewhile(lambda _: time.monotonic() < deadline, programs)):
+        count += 1
+        if arguments.verbose:
+            print(name)
+        try:
+            run()
+        except Finding as finding:
+            findings += 1
+            logs = (log.read_text(errors="replace")[-2000:] for log in sorted(cluster.directory.glob("mount-*.log")))
+            print(f"FOUND by {name}: {finding}", *logs, sep="\n")
+            if not arguments.keep_going:
+                break
+    print(f"{count} cases and programs with watches from seed {arguments.seed}: {findings} findings")
+    return not findings
+
+
 def main():
     arguments = parse_arguments()
     if os.geteuid() != 0:
@@ -158,6 +186,8 @@ def main():
         contextlib.closing(Ext4(directory)) as ext4,
         contextlib.closing(Cluster(arguments.binary.resolve(), directory)) as cluster,
     ):
+        if arguments.watches:
+            return search_watches(cluster, ext4, arguments)
         return search(Runner(cluster, ext4), ext4, directory, arguments)
 
 

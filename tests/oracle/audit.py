@@ -8,10 +8,11 @@ import linux
 from results import Attributes, Errno
 
 
-def tree():
-    """A dictionary from each path to its attributes, extended attributes and content."""
+def tree(root="/"):
+    """A dictionary from each path below `root` to its attributes, extended attributes and content."""
     found = {}
-    _visit("/", found)
+    _visit(root, found)
+    found = {"/" + path.removeprefix(root).lstrip("/"): node for path, node in found.items()}
     # File systems number their inodes differently, but must agree on which names share one.
     first_names = {}
     for path, node in found.items():

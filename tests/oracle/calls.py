@@ -442,8 +442,11 @@ class Process:
 
     # ---- for the tester's own use ----
 
-    def audit(self):
-        return audit.tree()
+    def audit(self, root="/"):
+        return audit.tree(root)
+
+    def list_snapshots(self):
+        return sorted(os.listdir("/.snapshots"))
 
     def try_mount(self):
         file = linux.open_nameless("/")

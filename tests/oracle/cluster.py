@@ -2,11 +2,14 @@
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import time
+import urllib.request
 from pathlib import Path
 
+import caches
 import linux
 import rules
 from agent import HANG_SECONDS
@@ -27,8 +30,8 @@ def eventually(condition, seconds=HANG_SECONDS):
     return True
 
 
-def _spawn(command, log, network=None, is_contained=False):
-    """`network` is the descriptor of a namespace. A contained process sees no other in /proc."""
+def _spawn(command, log, network=None, is_contained=False, boot_id=None):
+    """`network` is the descriptor of a namespace. A contained process sees no other in /proc. `boot_id` is a file."""
 
     def prepare():
         linux.die_with_parent()
@@ -36,6 +39,8 @@ def _spawn(command, log, network=None, is_contained=False):
             linux.enter_namespace(network)
         if is_contained:
             linux.mount_own_proc()
+        if boot_id:
+            linux.take_boot_id(boot_id)
 
     # The tester has one thread, so code may run between fork and exec.
     with open(log, "ab") as output, linux.new_namespace("pid") if is_contained else contextlib.nullcontext():
@@ -66,18 +71,31 @@ class Cluster:
         self.network = Network()
         layout = ["--metadata=1", "--storage=1", "--replicas=1", "--groups=8", f"--address={SERVERS}"]
         subprocess.run([binary, "init", self.file.parent, *layout], check=True, capture_output=True)
-        self._servers = {
-            role: _spawn(
-                [binary, role, "--config", self.file.parent / f"{role}-1/config.toml"], directory / f"{role}.log"
-            )
-            for role in ("metadata", "storage")
-        }
+        self._servers = {role: self._start(role) for role in ("metadata", "storage")}
         if not eventually(lambda: self.admin("status").returncode == 0):
             raise RuntimeError(f"the cluster did not start: {self.admin('status')}")
+
+    def _start(self, role):
+        command = [self.binary, role, "--config", self.file.parent / f"{role}-1/config.toml"]
+        return _spawn(command, self.directory / f"{role}.log")
+
+    def restart(self, role):
+        self._servers[role].kill()
+        self._servers[role].wait()
+        self._servers[role] = self._start(role)
 
     def admin(self, *arguments):
         command = [self.binary, "admin", "--cluster", self.file, *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
+
+    def count_recalls(self):
+        """The read leases, write leases and delegations that the metadata server has recalled."""
+        config = (self.file.parent / "metadata-1/config.toml").read_text()
+        address = re.search(r'^telemetry-address = "(.*)"', config, re.MULTILINE)[1]
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}/metrics") as page:
+            metrics = page.read().decode()
+        names = ("recalls", "delegations_recalled")
+        return [int(re.search(rf"^holdfast_metadata_{name}_total (\d+)", metrics, re.MULTILINE)[1]) for name in names]
 
     def new_volume(self, has_links):
         """With `has_links`, each host is behind a link that can be cut."""
@@ -106,7 +124,8 @@ class Volume:
     def __init__(self, cluster, name, has_links):
         self.cluster, self.name, self.has_links = cluster, name, has_links
         self.mounts = {}
-        cluster.admin("volume", "create", name).check_returncode()
+        # The default wait would make each refusal of a call take 5 s.
+        cluster.admin("volume", "create", name, "--open-wait=1").check_returncode()
         for log in cluster.directory.glob("mount-*.log"):
             log.unlink()
 
@@ -119,8 +138,8 @@ class Volume:
         if done.returncode != 0:
             raise Finding("volume limit: fails", done.stderr)
 
-    def mount(self, host, options, contained=None):
-        self.mounts[host] = Mount(self, host, options, contained)
+    def mount(self, host, options, contained=None, cached=False):
+        self.mounts[host] = Mount(self, host, options, contained, cached)
         self.mounts[host].wait_until_ready()
 
     def unmount(self, host):
@@ -142,7 +161,7 @@ class Volume:
 class Mount:
     """One host: a supervisor and its worker. `contained` says who has a PID namespace: the `callers` or the `mount`."""
 
-    def __init__(self, volume, host, options, contained):
+    def __init__(self, volume, host, options, contained, cached):
         self._host, self.contained = host, contained
         self._cluster = volume.cluster
         self._point = volume.root_of(host)
@@ -152,9 +171,16 @@ class Mount:
         self.options = options.split(",") if options else []
         self._point.mkdir(exist_ok=True)
         own = [f"quarantine={self._cluster.directory}/quarantine", f"instance={self._instance}", "generation=1"]
+        boot_id = None
+        if cached:
+            # Reads from a node on the same host would bypass the disk cache, and those from memory would not reach it.
+            boot_id = self._cluster.directory / f"boot-{host}"
+            boot_id.write_text(f"host-{host}\n")
+            own += [f"disk_cache={caches.directory_of(self._cluster, host)}", "disk_cache_size=16M", "cache=16K"]
         command = [self._cluster.binary, "mount", "--cluster", self._cluster.file, "-o", ",".join(own + self.options)]
         network = self._cluster.network.namespace_of(host) if volume.has_links else None
-        self._supervisor = _spawn([*command, volume.name, self._point], self._log, network, contained == "mount")
+        command += [volume.name, self._point]
+        self._supervisor = _spawn(command, self._log, network, contained == "mount", boot_id)
 
     def _output(self):
         return self._log.read_bytes()[self._log_start :].decode(errors="replace")
@@ -172,6 +198,9 @@ class Mount:
         eventually(lambda: is_ready() or self._supervisor.poll() is not None)
         if not is_ready():
             raise Finding("mount: fails", self._output()[-1000:])
+
+    def has_ended(self):
+        return self._supervisor.poll() is not None
 
     def _children(self):
         children = []
@@ -244,7 +273,7 @@ class Mount:
                 if not rules.the_mounts_own_walk_keeps_it_busy(str(finding)) or time.monotonic() > deadline:
                     raise
             time.sleep(0.02)
-        if not eventually(lambda: self._supervisor.poll() is not None):
+        if not eventually(self.has_ended):
             raise Finding("umount: the mount does not end", self._output()[-1000:])
         if self._supervisor.returncode != 0:
             raise Finding("umount: the mount reports a failure", self._output()[-1000:])

@@ -36,6 +36,8 @@ EVENTS = {
     "sections": 0.08,
     "successors": 0.08,
     "interruptions": 0.15,
+    "snapshots": 0.15,
+    "caches": 0.15,
 }
 # The share of programs whose processes differ from plain ones in each way.
 CALLERS = {"signals": 0.2, "rings": 0.2, "containers": 0.1, "sidecars": 0.1}
@@ -126,13 +128,16 @@ class _Generator:
         allowed = [name for name in FEATURES if name not in limits.excluded]
         features = source.sample(allowed, min(len(allowed), source.choice([1, 2, 2, 3, 3, 4, 6, len(allowed)])))
         # Tests name seeds for their programs, so these features have their own sources and shift no other draw.
-        sources = {name: random.Random(f"{name} {seed}") for name in ("successors", "interruptions")}
+        apart = ("successors", "interruptions", "snapshots", "caches")
+        sources = {name: random.Random(f"{name} {seed}") for name in apart}
         events = [name for name, share in (EVENTS | CALLERS).items() if sources.get(name, source).random() < share]
         if {"records", "sections"} & {*events, *limits.required}:
             events += [name for name, share in _WITH_JOBS.items() if source.random() < share]
         self._features = sorted({*features, *events} - set(limits.excluded) | set(limits.required))
+        self._snapshot_source = sources["snapshots"]
+        self._cache_source = sources["caches"]
         self._weights = {}
-        for name in self._features:
+        for name in (name for name in self._features if name not in ("snapshots", "caches")):
             emphasis = source.choice([1, 1, 3])
             for kind, weight in FEATURES.get(name, {}).items():
                 self._weights[kind] = self._weights.get(kind, 0) + weight * emphasis
@@ -192,8 +197,35 @@ class _Generator:
             if number == freeze_at:
                 self._freezes()
             getattr(self, "_" + self._random.choices(list(rates), list(rates.values()))[0])()
+            if self._has("snapshots") and self._snapshot_source.random() < 0.1:
+                self._snapshots()
+            if self._has("caches") and self._cache_source.random() < 0.15:
+                self._caches()
+        if self._has("snapshots"):
+            self._audit_snapshots()
         self._end()
         return self._drawer.steps
+
+    def _snapshots(self):
+        """Takes a snapshot, in place of any that has its name."""
+        called = self._snapshot_source.choice(["monday", "tuesday", "wednesday"])
+        self._add("delete_snapshot", called=called)
+        self._add("snapshot", called=called)
+        if self._snapshot_source.random() < 0.5:
+            self._audit_snapshots()
+
+    def _caches(self):
+        """Reads everything past the kernel's cache, with damage to the disk cache before or in between."""
+        host = self._cache_source.choice(self._mounted)
+        for _ in range(self._cache_source.choice([1, 2])):
+            if self._cache_source.random() < 0.7:
+                self._add("damage_cache", host=host, seed=self._cache_source.randrange(10**6))
+            self._drawer.steps.append(call(f"{host}0", "drop_caches"))
+            self._add("audit", host=host)
+
+    def _audit_snapshots(self):
+        how = self._snapshot_source.choice([None, "kill", "kill", "upgrade"]) if self._has("workers") else None
+        self._add("audit_snapshots", host=self._snapshot_source.choice(self._mounted), how=how)
 
     def _limit(self):
         """Limits that change no result. Only jobs fill a volume, because ext4 counts space differently."""
@@ -247,6 +279,8 @@ class _Generator:
         layouts = [who for name, who in (("containers", "callers"), ("sidecars", "mount")) if self._has(name)]
         if layouts and self._random.random() < 0.8:
             arguments["contained"] = self._random.choice(layouts)
+        if self._has("caches"):
+            arguments["cached"] = True
         self._add("mount", host=host, **arguments)
 
     def _unmount(self, host):

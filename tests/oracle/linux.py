@@ -58,6 +58,22 @@ def rename(old_at, old, new_at, new, flags):
     _invoke("renameat2", old_at, os.fsencode(old), new_at, os.fsencode(new), flags)
 
 
+def inotify():
+    return _invoke("inotify_init1", os.O_CLOEXEC)
+
+
+def add_watch(fd, path, mask):
+    return _invoke("inotify_add_watch", fd, os.fsencode(path), mask)
+
+
+def fanotify(directory, mask):
+    """A fanotify group with an inode mark for the files in a directory. Each event has a readable descriptor."""
+    cloexec, add, on_child = 1, 1, 0x8000000
+    fd = _invoke("fanotify_init", cloexec, os.O_RDONLY)
+    _invoke("fanotify_mark", fd, add, mask | on_child, AT_FDCWD, os.fsencode(directory))
+    return fd
+
+
 def name_to_handle(at, path):
     """The `struct file_handle` of a path, or of the descriptor `at` if the path is empty."""
     handle = ctypes.create_string_buffer(struct.pack("I", HANDLE_BYTES - 8), HANDLE_BYTES)
@@ -182,6 +198,12 @@ def mount_own_proc():
     """Makes /proc show only this process's PID namespace."""
     unshare("mnt")
     _invoke("mount", b"proc", b"/proc", b"proc", 0, 0)
+
+
+def take_boot_id(file):
+    """Makes this process see the boot id in a file, so that it seems to run on another host."""
+    unshare("mnt")
+    _invoke("mount", os.fsencode(file), b"/proc/sys/kernel/random/boot_id", 0, _MS_BIND, 0)
 
 
 def share_mounts_below(path):

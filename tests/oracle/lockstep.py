@@ -29,6 +29,8 @@ class Lockstep:
         self._durations = deque(maxlen=12)
         self._is_new = True
         self._was_shared = False
+        # What ext4 had at each snapshot, by name.
+        self.snapshots = {}
         self.calls_compared = 0
 
     def close(self):
@@ -44,8 +46,8 @@ class Lockstep:
     def hosts(self):
         return sorted(self.volume.mounts)
 
-    def mount(self, host, options="", contained=None):
-        self.volume.mount(host, options, contained)
+    def mount(self, host, options="", contained=None, cached=False):
+        self.volume.mount(host, options, contained, cached)
         self._was_shared |= not self._is_new
         if self._is_new:
             self._is_new = False

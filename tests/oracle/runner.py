@@ -3,11 +3,13 @@
 import contextlib
 import time
 
+import caches
 import failures
 import interruptions
 import races
 import records
 import sections
+import snapshots
 import successors
 import waits
 from lockstep import Lockstep
@@ -59,6 +61,14 @@ def _apply(lockstep, step):
             time.sleep(step.get("seconds"))
         case "limit":
             lockstep.volume.limit(**step.arguments)
+        case "snapshot":
+            snapshots.take(lockstep, step.get("called"))
+        case "delete_snapshot":
+            snapshots.delete(lockstep, step.get("called"))
+        case "audit_snapshots":
+            snapshots.audit(lockstep, **step.arguments)
+        case "damage_cache":
+            caches.damage(lockstep, **step.arguments)
         case "records":
             records.run(lockstep, step.lanes, **step.arguments)
         case "sections":

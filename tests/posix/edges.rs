@@ -149,7 +149,7 @@ fn names_are_any_255_bytes_and_no_more() {
     // Every valid byte at the start, middle and end of a name, and names that a careless program would confuse.
     let any: Vec<u8> = (1..=255).filter(|byte| *byte != b'/').collect();
     let mut names: BTreeSet<OsString> = any.chunks(128).map(|part| OsString::from_vec(part.to_vec())).collect();
-    names.insert(OsString::from_vec(any.iter().rev().copied().chain([b'x']).collect()));
+    names.insert(OsString::from_vec(any.iter().rev().copied().chain(*b"x").collect()));
     for text in ["...", " ", "\n", "A", "a", "\u{e9}", "e\u{301}", "-rf", "*"] {
         names.insert(text.into());
     }

@@ -36,12 +36,12 @@ fn put(mount: &Mount, path: &str) {
     fs::create_dir_all(file.parent().expect("a parent")).and_then(|()| fs::write(&file, path)).expect("written");
 }
 
-fn small_cluster() -> Cluster {
+pub fn small_cluster() -> Cluster {
     Cluster::start(&Options { metadata: 1, storage: 1, replicas: 1, groups: Some(1), ..Options::default() })
         .expect("a healthy cluster")
 }
 
-fn mount(cluster: &Cluster, file: &Path, name: &str, volume: &str, options: &str) -> Mount {
+pub fn mount(cluster: &Cluster, file: &Path, name: &str, volume: &str, options: &str) -> Mount {
     let at = cluster.folder().join(name);
     let log = at.with_extension("log");
     let mut mount = Mount::prepare(Vec::new(), file, volume, &at, &log, cluster.janitor(), None).expect("prepared");

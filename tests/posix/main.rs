@@ -4,6 +4,7 @@
 //! Run them with `cargo xtask posix`, which installs the suites and names them in `$HOLDFAST_TEST_PJDFSTEST` and
 //! `$HOLDFAST_TEST_FSX`.
 
+mod browsing;
 mod containers;
 mod differences;
 mod edges;

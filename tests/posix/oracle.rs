@@ -1,6 +1,6 @@
 //! Runs the oracle in `tests/oracle`, which compares random programs on real mounts with ext4.
 //!
-//! The default run has fixed seeds and takes about a minute in all. `--long` takes 36 minutes, on fresh seeds.
+//! The default run has fixed seeds and takes about a minute in all. `--long` takes 44 minutes, on fresh seeds.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -52,6 +52,26 @@ fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
 fn several_hosts_match_one_ext4() {
     let extent = Extent { programs: 3, first_seed: 1, minutes: 20 };
     compare("oracle::several_hosts_match_one_ext4", &extent, &[]);
+}
+
+#[test]
+fn snapshots_match_copies_of_ext4_while_workers_are_killed() {
+    let arguments = ["--with=snapshots,workers,evictions", "--without=events"];
+    let extent = Extent { programs: 3, first_seed: 1, minutes: 3 };
+    compare("oracle::snapshots_match_copies_of_ext4_while_workers_are_killed", &extent, &arguments);
+}
+
+#[test]
+fn disk_caches_change_no_result_although_they_are_damaged() {
+    let arguments = ["--with=caches,remounts,snapshots", "--without=events"];
+    let extent = Extent { programs: 3, first_seed: 1, minutes: 3 };
+    compare("oracle::disk_caches_change_no_result_although_they_are_damaged", &extent, &arguments);
+}
+
+#[test]
+fn watches_hear_other_hosts_as_on_ext4() {
+    let extent = Extent { programs: 3, first_seed: 1, minutes: 2 };
+    compare("oracle::watches_hear_other_hosts_as_on_ext4", &extent, &["--watches"]);
 }
 
 /// The arguments for programs with little else than jobs.

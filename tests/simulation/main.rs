@@ -3,10 +3,11 @@
 
 use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
-    Failure, HANDOVERS, LostServer, OUTAGES, OVERWRITES, REPLAYS, SlowIn, TakeoverBy, Totals, Unreachable,
-    failover_time, remount_time, return_time_beside_clone, run, run_busy_hosts, run_copies, run_crossing, run_exchange,
-    run_handover, run_host_death, run_outage, run_overwrite, run_publishing, run_replay, run_restore, run_rushes,
-    run_small_files, run_turns, run_upgrade, run_with_one_slow, run_write_after_purge, takeover_time,
+    Failure, HANDOVERS, LostServer, OUTAGES, OVERWRITES, REPLAYS, SUBSCRIPTIONS, SlowIn, TakeoverBy, Totals,
+    Unreachable, failover_time, remount_time, return_time_beside_clone, run, run_busy_hosts, run_cached_reads,
+    run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_overwrite, run_publishing,
+    run_reopening, run_replay, run_restore, run_rushes, run_small_files, run_subscriber, run_turns, run_upgrade,
+    run_with_one_slow, run_write_after_purge, takeover_time,
 };
 use holdfast_types::InjectedBug;
 use std::ops::RangeInclusive;
@@ -63,6 +64,13 @@ fn a_seed_has_enough_calls_and_faults() {
         assert!(totals.stats.calls >= 2_000, "seed {seed} has {} calls", totals.stats.calls);
         assert!(totals.stats.faults >= 20, "seed {seed} has {} faults", totals.stats.faults);
     }
+}
+
+#[test]
+fn a_browser_reads_its_snapshots_bytes_until_the_deletion_ends_it() {
+    let outcome = holdfast_simulation::run_with_browsers(1, None, 0);
+    let stats = outcome.unwrap_or_else(|failure| panic!("{}", failure.reason)).totals.stats;
+    assert!(stats.browsers_ended > 0 && stats.pieces_browsed > 0, "the seed has browsed nothing");
 }
 
 /// Seeds with pauses exist to reach these paths, and a change to the cores or the jobs could lead them elsewhere.
@@ -200,8 +208,17 @@ fn crossing_mkdir_and_unlink_do_not_deadlock() {
 /// A write that extends a file returns once the other writer's kernel has the size. A stalled host delays one write.
 #[test]
 fn hosts_that_write_by_turns_know_the_size() {
-    for seed in 1..=2 {
+    for seed in seeds(4, 40) {
         if let Err(failure) = run_turns(seed) {
+            panic!("seed {seed}: {}", failure.reason);
+        }
+    }
+}
+
+#[test]
+fn a_writer_that_reopens_its_file_keeps_its_turn_and_the_reader_knows_the_size() {
+    for seed in seeds(3, 30) {
+        if let Err(failure) = run_reopening(seed) {
             panic!("seed {seed}: {}", failure.reason);
         }
     }
@@ -271,6 +288,21 @@ fn batched_sizes_survive_recalls_and_worker_restarts() {
     }
 }
 
+/// No fault of a disk cache changes a result, even where the checksums cannot tell old bytes from new ones.
+#[test]
+fn disk_caches_answer_reads_although_they_lose_tear_and_flip_blocks() {
+    let directed = seeds(3, 100).map(|seed| (seed, run_cached_reads(seed, None)));
+    let mut totals = Totals::default();
+    // Random runs have caches with this seed.
+    for (seed, outcome) in directed.chain([(12, run(12, None, 0))]) {
+        totals.add(&outcome.unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason)).totals);
+    }
+    let (hits, damage) = (totals.stats.cache_hits, totals.stats.cache_damage);
+    assert!(hits >= 50 && damage >= 5, "{hits} hits, {damage} damaged");
+    let failure = run_cached_reads(1, Some(InjectedBug::StampIgnored)).expect_err("the bug is caught");
+    assert!(failure.reason.contains("outdated or wrong bytes"), "{}", failure.reason);
+}
+
 /// A copy on the storage nodes stores its source's bytes, or is declined and undone.
 #[test]
 fn copies_are_whole_or_undone_despite_crashes_truncations_and_recalls() {
@@ -323,6 +355,13 @@ fn the_next_holder_of_a_lock_sees_all_that_was_done_under_it() {
     assert!(missed.as_ref().is_some_and(|reason| reason.contains("(true, false)")), "the control: {missed:?}");
 }
 
+#[test]
+fn a_subscriber_hears_each_change_in_order_or_is_told_of_a_gap() {
+    let failed = |seed| Some(format!("seed {seed}: {}", run_subscriber(seed).err()?.reason));
+    let seeds = 0..SUBSCRIPTIONS * if is_long() { 20 } else { 2 };
+    assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
 /// A host that was fenced for a reader commits all its changes when it is back, whatever disturbs that.
 #[test]
 fn a_fenced_host_replays_its_changes_after_readers() {
@@ -337,6 +376,20 @@ fn a_snapshot_goes_without_a_dead_host_and_stays_unchanged_when_that_returns() {
     let failed = |seed| Some(format!("seed {seed}: {}", run_dead_host(seed).err()?.reason));
     let rounds = if is_long() { 20 } else { 1 };
     assert_eq!((0..rounds * DEAD_HOSTS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+#[test]
+fn a_group_snapshot_is_one_instant_whichever_leader_crashes_at_any_stage() {
+    use holdfast_simulation::{GROUP_LAYOUTS, run_group_snapshots};
+    let failed = |seed| Some(format!("seed {seed}: {}", run_group_snapshots(seed, None).err()?.reason));
+    assert_eq!(seeds(GROUP_LAYOUTS, 10 * GROUP_LAYOUTS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+#[test]
+fn the_counters_expose_a_group_that_is_taken_in_turn() {
+    let failure = holdfast_simulation::run_group_snapshots(1, Some(InjectedBug::GroupTakenInTurn)).err();
+    let reason = failure.expect("caught").reason;
+    assert!(reason.contains("is not one instant"), "{reason}");
 }
 
 /// Checks a simulated time on several seeds.

@@ -20,6 +20,7 @@
 //! | `--crashes` | has another host check the files of a host that crashes, pauses or is cut off |
 //! | `--upgrade` | starts with an earlier release, and upgrades it during the faults |
 //! | `--snapshots` | takes snapshots |
+//! | `--browsers` | deletes snapshots while browsers read them |
 //! | `--losses` | lets all replicas of some blocks rot |
 //! | `--shards` | is a life with three metadata shards and storage pools |
 //! | `--swarm` | aims a few kinds of call and fault at a few blocks |
@@ -79,6 +80,7 @@ const SUCCESSORS: Kind = ("--successors", holdfast_simulation::run_successors);
 const CRASHES: Kind = ("--crashes", holdfast_simulation::run_crashes);
 const UPGRADE: Kind = ("--upgrade", run_upgrade);
 const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
+const BROWSERS: Kind = ("--browsers", holdfast_simulation::run_with_browsers);
 const LOSSES: Kind = ("--losses", run_with_losses);
 const SHARDS: Kind = ("--shards", holdfast_simulation::run_with_shards);
 const SWARM: Kind = ("--swarm", run_swarm);
@@ -144,8 +146,8 @@ fn options() -> Result<Options, String> {
             "--notes" => options.notes = true,
             other => {
                 let kind = [
-                    CALLS, PAUSES, SUCCESSORS, CRASHES, UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE,
-                    POOLS,
+                    CALLS, PAUSES, SUCCESSORS, CRASHES, UPGRADE, SNAPSHOTS, BROWSERS, LOSSES, SHARDS, SWARM, RUSH,
+                    RATES, LIFE, POOLS,
                 ]
                 .into_iter()
                 .find(|(flag, _)| *flag == other);

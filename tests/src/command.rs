@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 /// The `holdfast` binary under test: `$HOLDFAST_BIN`, or the one built beside this test program.
 ///
@@ -15,11 +15,20 @@ pub fn holdfast() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("HOLDFAST_BIN") {
         return Ok(path.into());
     }
+    let beside = target_folder()?.join("release/examples/holdfast");
+    ensure!(beside.is_file(), "the holdfast binary is not built (cargo xtask test --only build)");
+    Ok(beside)
+}
+
+/// Cargo's target folder. How deep a program lies below its profile's folder is up to cargo.
+///
+/// # Errors
+/// When this program has been moved out of it.
+pub fn target_folder() -> Result<PathBuf> {
     let here = std::env::current_exe()?;
-    // target/release/deps/test-hash, or target/release/program
-    let beside =
-        here.ancestors().skip(1).take(2).map(|folder| folder.join("examples/holdfast")).find(|path| path.is_file());
-    beside.context("the holdfast binary is not built (cargo xtask test --only build)")
+    let profile = here.ancestors().find(|folder| folder.ends_with("release") || folder.ends_with("debug"));
+    let target = profile.and_then(Path::parent);
+    Ok(target.with_context(|| format!("{} is not in cargo's target folder", here.display()))?.into())
 }
 
 /// The fault-injection build of the binary: `$HOLDFAST_FAULTS_BIN`, or the one beside [`holdfast`].

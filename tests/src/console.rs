@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::command::holdfast;
+use crate::command::{holdfast, quote, shell};
 use crate::process::{Process, field};
 use crate::{Cluster, until};
 
@@ -41,6 +41,31 @@ impl Console {
         assert!(self.process.terminate(LIMIT).expect("it ends").success());
         let (address, _) = split(&self.url).expect("an address");
         (self.process, self.url) = serve(cluster, file, &[&["--listen", address], words].concat()).expect("started");
+    }
+
+    /// Starts the console again after it has ended. The page stays at the old address.
+    pub fn restart(&mut self) {
+        self.url = start(&mut self.process).expect("started");
+    }
+
+    /// Checks that the page and its dialog fit a wide and a narrow window. If `HOLDFAST_TEST_SCREENSHOTS` names a
+    /// directory, it gets a picture of each.
+    #[track_caller]
+    pub fn inspect(&mut self, name: &str) {
+        for (width, height) in [(1280, 1100), (360, 1900)] {
+            let window = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+            self.browser.call("Emulation.setDeviceMetricsOverride", window).expect("resized");
+            self.holds(
+                "[...document.querySelectorAll('#page, dialog, #panel-backups .scroller')].every((one) => one.scrollWidth <= one.clientWidth)",
+            );
+            if let Some(directory) = std::env::var_os("HOLDFAST_TEST_SCREENSHOTS") {
+                let picture = self.browser.call("Page.captureScreenshot", json!({})).expect("taken");
+                let path = Path::new(&directory).join(format!("{name}-{width}"));
+                std::fs::write(&path, picture["data"].as_str().expect("Base64")).expect("written");
+                shell(&format!("base64 -d {0} > {0}.png && rm {0}", quote(&path)), LIMIT).expect("decoded");
+            }
+        }
+        self.browser.call("Emulation.clearDeviceMetricsOverride", json!({})).expect("resized");
     }
 
     /// Opens a view.
@@ -87,9 +112,14 @@ fn serve(cluster: &Cluster, file: &Path, more: &[&str]) -> Result<(Process, Stri
     let words = [&program, "admin", "--cluster", &file, "console"].map(str::to_owned);
     let mut process = Process::new("console", words.into(), &cluster.folder().join("console.log"), cluster.janitor());
     process.add_words(more);
-    process.start()?;
-    let url = field(&process.wait_ready(LIMIT)?, "console").context("no console= in the ready line")?.to_owned();
+    let url = start(&mut process)?;
     Ok((process, url))
+}
+
+/// Starts a console's process, and returns the address that it prints.
+fn start(process: &mut Process) -> Result<String> {
+    process.start()?;
+    Ok(field(&process.wait_ready(LIMIT)?, "console").context("no console= in the ready line")?.to_owned())
 }
 
 /// The `HOST:PORT` and the path of a console's address.

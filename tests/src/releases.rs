@@ -1,7 +1,7 @@
 //! The table of earlier releases, `tests/compat/releases.txt`.
 
-use crate::command::repository;
-use anyhow::{Context, Result, ensure};
+use crate::command::{repository, target_folder};
+use anyhow::{Result, ensure};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -22,9 +22,8 @@ impl Release {
     /// # Errors
     /// When the build fails.
     pub fn program(&self) -> Result<PathBuf> {
-        let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
         let mut script = Command::new(repository().join("tests/compat/release.sh"));
-        let said = script.arg(target).arg(self.version).stderr(Stdio::inherit()).output()?;
+        let said = script.arg(target_folder()?).arg(self.version).stderr(Stdio::inherit()).output()?;
         ensure!(said.status.success(), "cannot build release {}", self.version);
         Ok(String::from_utf8(said.stdout)?.trim_end().into())
     }

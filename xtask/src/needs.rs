@@ -50,6 +50,8 @@ const FURTHER_PROGRAMS: &[(&str, &str)] = &[
     ("getfattr", "attr"),
     ("openssl", "openssl"),
     ("strace", "strace"),
+    ("curl", "curl"),
+    ("jq", "jq"),
     ("cc", "gcc"),
     ("runc", "runc"),
     ("chromium", "chromium"),

@@ -16,12 +16,13 @@ const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19.0" };
 pub const UNDER_TEST: &str = "--example=holdfast";
 
 /// The simulator's kinds of run besides the plain one.
-const KINDS: [&str; 12] = [
+const KINDS: [&str; 13] = [
     "--pauses",
     "--successors",
     "--crashes",
     "--upgrade",
     "--snapshots",
+    "--browsers",
     "--losses",
     "--swarm",
     "--rush",

@@ -125,6 +125,9 @@ pub enum AdminCommand {
     /// Show, renew and rotate certificates and their authority.
     #[command(subcommand)]
     Ca(CaCommand),
+    /// Show, rotate and retire the keys of encrypted data directories.
+    #[command(subcommand)]
+    DiskKey(crate::DiskKeyCommand),
     /// Show the progress of an upgrade, or finalize it.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
@@ -221,6 +224,9 @@ pub enum StorageCommand {
         /// Also read the directory of a disk that no node runs with, such as a removed node's. It can be repeated.
         #[arg(long = "disk", value_name = "DIRECTORY", conflicts_with = "drop")]
         disks: Vec<std::path::PathBuf>,
+        /// The key of those directories, if they are encrypted. Default: this host's.
+        #[command(flatten)]
+        key: crate::DiskKeySource,
         /// Delete the blocks on those disks instead, so that the disks can serve again.
         #[arg(long)]
         drop: bool,
@@ -287,6 +293,9 @@ pub enum MetadataCommand {
         /// The config.toml of the server to restore. Its data directory must be empty. Give one for each shard.
         #[arg(long, value_name = "FILE", required = true)]
         config: Vec<PathBuf>,
+        /// Encryption at rest, if the servers get it on their command line, as in the chart.
+        #[command(flatten)]
+        encryption: crate::DiskEncryption,
         /// The address of a storage node that has moved since the backup. Its map has the others. Can be repeated.
         #[arg(long, value_name = "ID=HOST:PORT", value_parser = node_address)]
         storage: Vec<(u64, String)>,

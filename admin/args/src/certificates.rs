@@ -1,5 +1,6 @@
 //! The arguments of `holdfast admin ca`, `holdfast admin token` and `holdfast join`.
 
+use crate::disk_key::DiskEncryption;
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_config::Span;
 use std::path::PathBuf;
@@ -108,4 +109,7 @@ pub struct Join {
     /// Where this host reaches the token's metadata server, if not at the address in the token.
     #[arg(long, value_name = "HOST:PORT")]
     pub server: Option<String>,
+    /// Encryption at rest, for a server.
+    #[command(flatten)]
+    pub encryption: DiskEncryption,
 }

@@ -1,6 +1,7 @@
 //! The arguments of the subcommands that create a cluster or run its servers.
 
 use crate::console::{ConsoleAddress, ConsoleChanges};
+use crate::disk_key::DiskEncryption;
 use crate::hosts::Host;
 use clap::Args;
 use holdfast_config::Span;
@@ -52,6 +53,9 @@ pub struct Up {
     /// Used only when the data directory is new.
     #[command(flatten)]
     pub sizes: Sizes,
+    /// Encryption at rest.
+    #[command(flatten)]
+    pub encryption: DiskEncryption,
 }
 
 /// `holdfast init`
@@ -76,10 +80,14 @@ pub struct Init {
     pub addresses: Vec<Host>,
     /// Configure the servers as the pods of deploy/kubernetes, in this namespace. Then run `holdfast secrets`.
     #[arg(long, value_name = "NAMESPACE", conflicts_with = "addresses")]
+    #[arg(conflicts_with_all = ["disk_key_file", "disk_key_command", "disk_encrypted"])]
     pub kubernetes: Option<String>,
     /// The prefix of the pods' names.
     #[arg(long, default_value = "holdfast", value_name = "NAME", requires = "kubernetes")]
     pub release: String,
+    /// Encryption at rest.
+    #[command(flatten)]
+    pub encryption: DiskEncryption,
 }
 
 /// `holdfast secrets`
@@ -95,6 +103,9 @@ pub struct Server {
     /// The server's config.toml, as written by `holdfast init`.
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
+    /// Encryption at rest, in place of the settings in config.toml.
+    #[command(flatten)]
+    pub encryption: DiskEncryption,
 }
 
 /// `holdfast storage`

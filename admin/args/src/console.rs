@@ -7,8 +7,8 @@ use std::str::FromStr;
 /// Whether the console may change the cluster.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct ConsoleChanges {
-    /// Let the web console create and resize volumes, take, clone and delete snapshots, start backups and drain nodes.
-    /// Without this it is read-only.
+    /// Let the web console create and resize volumes, take, clone and delete snapshots, make and restore backups, edit
+    /// schedules, decide held backups and standbys, and drain nodes. Without this it is read-only.
     #[arg(long = "allow-changes")]
     pub are_allowed: bool,
 }

@@ -1,5 +1,6 @@
 //! The arguments of `holdfast host`.
 
+use crate::disk_key::DiskEncryption;
 use crate::hosts::Host;
 use clap::{Args, Subcommand};
 use holdfast_config::Span;
@@ -33,7 +34,7 @@ pub enum HostCommand {
     Create(NewCluster),
     /// Join this host to a cluster, and start its services. Also for a host that was reinstalled, cloned or removed.
     Join(HostJoin),
-    /// Give this host another address, more or fewer disks, or other labels. It keeps what is not given.
+    /// Give this host another address, more or fewer disks, other labels, or a disk key. It keeps what is not given.
     Update(HostUpdate),
     /// List the cluster's hosts: their names, addresses, disks, votes, versions and last contacts.
     List {
@@ -94,6 +95,7 @@ pub struct HostJoin {
     pub token: Option<String>,
     /// Only mount volumes, and run no server.
     #[arg(long, conflicts_with_all = ["address", "disks", "pools", "labels", "metrics_port"])]
+    #[arg(conflicts_with_all = ["disk_key_file", "disk_key_command", "disk_encrypted"])]
     pub client: bool,
     /// Join through the voter with this --address, if those that the token names are gone.
     #[arg(long, value_name = "HOST[:PORT]")]
@@ -162,7 +164,7 @@ pub struct HostRemoval {
 }
 
 /// What a host brings to the cluster.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct Resources {
     /// A directory for file data, usually the mount point of a disk. Can be repeated. Default: below /var/lib/holdfast.
     #[arg(long = "disk", visible_alias = "disks", value_name = "DIR", value_delimiter = ',')]
@@ -183,6 +185,9 @@ pub struct Resources {
     /// They need no credential. Default, and with 0: on free loopback ports.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(..65535))]
     pub metrics_port: Option<u16>,
+    /// Encryption at rest.
+    #[command(flatten)]
+    pub encryption: DiskEncryption,
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

@@ -9,6 +9,7 @@ mod certificates;
 mod cluster;
 mod console;
 mod credential;
+mod disk_key;
 mod host;
 pub mod hosts;
 mod kubernetes;
@@ -23,6 +24,7 @@ pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
 pub use console::{ConsoleAddress, ConsoleChanges, Loopback};
 pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
+pub use disk_key::{DiskEncryption, DiskKeyCommand, DiskKeySource};
 pub use host::{CLUSTER_DEFAULT, DIRECTORY_DEFAULT, REPLICAS_DEFAULT, TOKEN_LIFETIME};
 pub use host::{
     HostArguments, HostCommand, HostJoin, HostRemoval, HostRestore, HostToken, HostUpdate, NewCluster, Resources,

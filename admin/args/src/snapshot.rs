@@ -36,6 +36,19 @@ pub enum SnapshotCommand {
         #[arg(long)]
         fence_silent: bool,
     },
+    /// Take a snapshot of up to 32 volumes at one instant, all or none. Each is an ordinary snapshot called NAME.
+    ///
+    /// The volumes must be in one metadata shard. Needs feature level 5.
+    CreateGroup {
+        /// Name of the snapshots.
+        name: String,
+        /// Names of the volumes.
+        #[arg(value_name = "VOLUME", required = true)]
+        volumes: Vec<String>,
+        /// Fence a silent mount that may have unflushed writes, and take the snapshots without those. It can resume.
+        #[arg(long)]
+        fence_silent: bool,
+    },
     /// List the snapshots, oldest first, with the space that each alone holds.
     List {
         /// Only the snapshots of this volume, or only VOLUME@NAME.

@@ -126,6 +126,10 @@ pub struct NewVolume {
     /// When snapshots and backups are made, and which are kept.
     #[command(flatten)]
     pub schedule: ScheduleArguments,
+    /// Show the volume's snapshots in `.snapshots` at the root of each mount. Its users can then read what was removed
+    /// since, under the permissions of that time. Needs feature level 5.
+    #[arg(long)]
+    pub browse_snapshots: bool,
 }
 
 /// `holdfast admin volume move`
@@ -184,6 +188,17 @@ pub enum VolumeCommand {
         /// The open policy.
         #[command(flatten)]
         open: OpenArguments,
+    },
+    /// Show or hide a volume's snapshots in `.snapshots` at the root of each mount.
+    ///
+    /// Takes effect on running mounts within a second. The volume's users can then read what was removed since each
+    /// snapshot, under the permissions of that time. Needs feature level 5.
+    BrowseSnapshots {
+        /// Name of the volume.
+        name: String,
+        /// `on` or `off`.
+        #[arg(value_name = "on|off", action = clap::ArgAction::Set, value_parser = holdfast_volume::parse_switch)]
+        is_on: bool,
     },
     /// Change a volume's limits. Sizes take effect within a second and rates within four; stored data is kept.
     #[command(visible_alias = "resize")]

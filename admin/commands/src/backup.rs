@@ -45,6 +45,7 @@ struct Given {
     addresses: BTreeMap<NodeId, String>,
     lost: BTreeSet<NodeId>,
     accept_unknown: bool,
+    encryption: holdfast_args::DiskEncryption,
 }
 
 /// Runs `backup` or `restore`, which can start without a leader. Returns `None` for any other command.
@@ -58,11 +59,12 @@ pub(crate) async fn run(
         MetadataCommand::Backup { file: to, unconfirmed } => {
             backup(file, cluster, to, unconfirmed.map(ServerId), output).await
         }
-        MetadataCommand::Restore { file: from, config, storage, without_storage, accept_unknown } => {
+        MetadataCommand::Restore { file: from, config, encryption, storage, without_storage, accept_unknown } => {
             let given = Given {
                 addresses: storage.iter().map(|(node, address)| (NodeId(*node), address.clone())).collect(),
                 lost: without_storage.iter().copied().map(NodeId).collect(),
                 accept_unknown: *accept_unknown,
+                encryption: encryption.clone(),
             };
             run_restore(file, cluster, from, config, &given, output).await
         }
@@ -186,7 +188,7 @@ async fn run_restore(
     given: &Given,
     output: Output,
 ) -> Result<ExitCode> {
-    let configs = at.iter().map(|at| read_config(file, at)).collect::<Result<Vec<_>>>()?;
+    let configs = at.iter().map(|at| read_config(file, at, given)).collect::<Result<Vec<_>>>()?;
     ensure_stopped(cluster, cluster.servers()).await?;
     let length = std::fs::metadata(from).map(|meta| meta.len() >> 10).unwrap_or(0);
     let verified = Progress::new("verifying, in KiB");
@@ -242,8 +244,9 @@ async fn run_restore(
 }
 
 /// Reads the configuration of a server to restore, and checks its directory.
-fn read_config(file: &ClusterFile, at: &Path) -> Result<Config> {
-    let config = Config::read(at)?;
+fn read_config(file: &ClusterFile, at: &Path, given: &Given) -> Result<Config> {
+    let mut config = Config::read(at)?;
+    config.encryption = given.encryption.over(config.encryption.as_ref())?;
     ensure!(
         config.cluster_id() == file.cluster,
         "{} belongs to cluster {}, but --cluster names cluster {}; use the files of one cluster",

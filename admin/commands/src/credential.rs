@@ -235,7 +235,7 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
     }
     let report = CredentialReport::new(created, &names);
     let at = out.join(layout::CLUSTER_FILE);
-    let shown = escape::line(&at.to_string_lossy()).into_owned();
+    let shown = escape::path(&at);
     let usage = match &report.volume {
         Some(volume) => format!("holdfast mount --cluster {shown} {} DIRECTORY", escape::name(volume)),
         None => format!("--cluster {shown}"),

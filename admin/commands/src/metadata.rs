@@ -231,6 +231,7 @@ async fn join(
     let here = current(file, cluster).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Metadata, id }).await?;
     let config = layout::add_metadata(directory, &here, &new, &issued)?;
+    holdfast_setup::encryption::write_for_cluster(cluster, &config).await?;
     let at_address = here.metadata.iter().find(|other| other.address == address).map(|other| other.id);
     add(path, here, cluster, new, replaces).await?;
     let config = config.display().to_string();

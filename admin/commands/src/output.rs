@@ -12,7 +12,20 @@ pub struct Output {
     pub json: bool,
 }
 
+/// The result of an operation that the console runs too.
+pub struct Done {
+    /// What the command prints with `--json`.
+    pub value: serde_json::Value,
+    /// The same in words.
+    pub text: String,
+}
+
 impl Output {
+    /// Prints an operation's result.
+    pub(crate) fn done(self, done: Done) -> Result<()> {
+        self.print(&done.value, done.text)
+    }
+
     /// Prints `value`, or else `text` and a newline. Empty text prints nothing.
     pub(crate) fn print(self, value: &impl Serialize, text: impl Display) -> Result<()> {
         let text = if self.json { serde_json::to_string_pretty(value)? } else { text.to_string() };

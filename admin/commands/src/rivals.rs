@@ -3,15 +3,13 @@
 //! [`holdfast_wire::rival`] explains how that becomes a finding.
 
 use crate::clock::date;
-use crate::common::LEADER_TIMEOUT;
 use crate::schedule::{describe, relabel};
+use crate::targets;
 use anyhow::{Context, Result};
-use holdfast_backup::{Backup, Listing, Newer, Options, Relation, Repository};
-use holdfast_client::{Cluster, Schedules};
+use holdfast_backup::{Backup, Listing, Newer, Relation};
+use holdfast_client::Cluster;
 use holdfast_types::VolumeId;
 use holdfast_wire::rival::Rival;
-use holdfast_wire::scheduler::Target;
-use std::path::Path;
 use std::time::Duration;
 
 /// How long a command that does not need the repository waits for its list of backups.
@@ -62,23 +60,8 @@ pub fn words(Newer { backup, relation }: &Newer, it: &str) -> String {
 
 /// Lists a target's backups from this host, which may lack its directory, its key or its credentials.
 pub(crate) async fn list_target(cluster: &Cluster, name: &str) -> Result<Listing> {
-    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
-    let target = schedules.targets().await?.remove(name).context("the target is not defined")?;
-    let expected = schedules.repositories().await?.and_then(|mut all| all.remove(name));
-    let list = async move {
-        // The instance's role is meant for the metadata servers.
-        let Target { url, key_file, endpoint, region, instance_credentials: _ } = target;
-        let mut options = Options { endpoint, region, expected, ..Options::from_environment()? };
-        if let Some(path) = key_file {
-            options.read_key(Path::new(&path))?;
-        }
-        anyhow::Ok(Repository::open(&url, &options).await?.list().await?)
-    };
-    // On a thread of its own, because a runtime does not end while it waits for a directory that hangs.
-    let (sender, listed) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let _ = sender.send(runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(list)));
-    });
-    tokio::time::timeout(LIST_TIMEOUT, listed).await.context("it does not answer")??
+    let mut defined = targets::named(cluster, name).await?;
+    // The instance's role is meant for the metadata servers.
+    defined.target.instance_credentials = false;
+    tokio::time::timeout(LIST_TIMEOUT, defined.list()).await.context("it does not answer")?
 }

@@ -2,7 +2,7 @@
 
 use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, print_table, unexpected_response};
-use crate::output::Output;
+use crate::output::{Done, Output};
 use crate::{names, own_mount};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::{MaybeRules, ScheduleArguments, ScheduleCommand, TargetCommand};
@@ -82,11 +82,12 @@ pub async fn run(cluster: &Cluster, command: ScheduleCommand, output: Output) ->
                 schedule.is_given(),
                 "nothing to set; give --snapshots or --backups, such as hourly=24,daily=7,weekly=4"
             );
-            change(cluster, &volume, &schedule, output).await
+            output.done(change(cluster, &volume, &schedule).await?)
         }
         ScheduleCommand::Clear { volume } => {
             let none = || Some(MaybeRules(None));
-            change(cluster, &volume, &ScheduleArguments { snapshots: none(), backups: none(), to: None }, output).await
+            let cleared = ScheduleArguments { snapshots: none(), backups: none(), to: None };
+            output.done(change(cluster, &volume, &cleared).await?)
         }
         ScheduleCommand::List { volume } => {
             let reports = match volume {
@@ -220,7 +221,13 @@ pub(crate) async fn relabel(cluster: &Cluster, seen: &VolumeFacts, labels: Label
     }
 }
 
-async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments, output: Output) -> Result<()> {
+/// A volume's present schedule.
+pub async fn current(cluster: &Cluster, name: &str) -> Result<Schedule> {
+    Ok(Schedule::of(&describe(cluster, name).await?.labels).unwrap_or_default())
+}
+
+/// Replaces the given settings of a volume's schedule. Defines a target that is given as a URL.
+pub async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments) -> Result<Done> {
     // A leader of release 0.1.0 would store the labels and never act on them.
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
     let mut facts = describe(cluster, name).await?;
@@ -244,7 +251,7 @@ async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments, output
         none if none.is_empty() => "no schedule; its snapshots and backups stay".into(),
         some => some,
     };
-    output.print(&tasks, format!("volume {} has {text}", escape::name(name)))
+    Ok(Done { value: json!(tasks), text: format!("volume {} has {text}", escape::name(name)) })
 }
 
 async fn target(cluster: &Cluster, command: TargetCommand, output: Output) -> Result<()> {

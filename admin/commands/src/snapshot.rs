@@ -12,8 +12,8 @@ use holdfast_types::{VolumeId, escape, readable};
 use holdfast_wire::family::Held;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::scheduler::is_scheduled;
-use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot, split_name};
-use holdfast_wire::volume::Labels;
+use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Membership, Snapshot, check_members, split_name};
+use holdfast_wire::volume::{Labels, VolumeRecord};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,10 +41,17 @@ pub struct SnapshotReport<'a> {
     volume_deleted: bool,
     /// The silent mounts whose unflushed writes it lacks.
     lacks_writes_of: Option<&'a str>,
+    /// The id of the group that it was taken in.
+    group: Option<&'a str>,
+    /// The number of members that its group was taken with.
+    group_size: Option<usize>,
+    /// Another member of its group was deleted.
+    group_incomplete: bool,
 }
 
 impl<'a> SnapshotReport<'a> {
-    /// Leaves out what needs further requests: its exclusive space, and whether its volume is deleted.
+    /// Leaves out what needs further requests: its exclusive space, and whether its volume or a member of its group is
+    /// deleted.
     pub fn new(snapshot: &'a Snapshot) -> Self {
         Self {
             id: snapshot.id.0,
@@ -57,12 +64,17 @@ impl<'a> SnapshotReport<'a> {
             scheduled: is_scheduled(snapshot),
             volume_deleted: false,
             lacks_writes_of: snapshot.lacks_writes_of(),
+            group: snapshot.group().map(|group| group.id),
+            group_size: snapshot.group().map(|group| group.size),
+            group_incomplete: false,
         }
     }
 
     fn row(&self) -> [String; 7] {
         let notes = [(self.scheduled, "scheduled"), (self.volume_deleted, "volume deleted")];
         let notes = notes.into_iter().filter(|(holds, _)| *holds).map(|(_, note)| note.to_owned());
+        let state = if self.group_incomplete { "incomplete " } else { "" };
+        let notes = notes.chain(self.group_size.map(|size| format!("{state}group of {size}")));
         [
             self.volume.into(),
             self.name.into(),
@@ -79,6 +91,11 @@ fn lacking(mounts: &str) -> String {
     format!("lacks the unflushed writes of {mounts}")
 }
 
+fn created(snapshot: &Snapshot) -> String {
+    let note = snapshot.lacks_writes_of().map(|mounts| format!("; it {}", lacking(&escape::name(mounts))));
+    format!("created snapshot {}{}", escape::name(&snapshot.full_name()), note.unwrap_or_default())
+}
+
 /// Runs a snapshot subcommand.
 pub async fn run(
     file: &ClusterFile,
@@ -90,9 +107,12 @@ pub async fn run(
     match command {
         SnapshotCommand::Create { which, fence_silent } => {
             let snapshot = create(cluster, &which, fence_silent).await?;
-            let note = snapshot.lacks_writes_of().map(|mounts| format!("; it {}", lacking(&escape::name(mounts))));
-            let text = format!("created snapshot {}{}", escape::name(&snapshot.full_name()), note.unwrap_or_default());
-            output.print(&SnapshotReport::new(&snapshot), text)
+            output.print(&SnapshotReport::new(&snapshot), created(&snapshot))
+        }
+        SnapshotCommand::CreateGroup { name, volumes, fence_silent } => {
+            let members = create_group(cluster, &name, &volumes, fence_silent).await?;
+            let text = members.iter().map(created).collect::<Vec<_>>().join("\n");
+            output.print(&members.iter().map(SnapshotReport::new).collect::<Vec<_>>(), text)
         }
         SnapshotCommand::List { volume, quick } => list(cluster, volume.as_deref(), quick, output).await,
         SnapshotCommand::Extract { snapshot, what } => {
@@ -125,20 +145,43 @@ pub async fn create(cluster: &Cluster, which: &SnapshotName, fence_silent: bool)
     let (volume, name) = which.split()?;
     let full = format!("{volume}@{name}");
     let known = volumes(cluster).await?;
-    let is_shadowed = known.iter().any(|record| record.name == full);
     ensure!(
-        which.name.is_some() || !is_shadowed,
+        which.name.is_some() || known.iter().all(|record| record.name != full),
         "{full:?} is a volume; give the snapshot's name as a second argument"
     );
+    check_names(&known, volume, name)?;
+    Snapshots::of(cluster, LEADER_TIMEOUT).create(volume, name, labels(fence_silent)).await.map_err(not_taken)
+}
+
+/// Takes a snapshot of each volume at one instant.
+async fn create_group(cluster: &Cluster, name: &str, members: &[String], fence_silent: bool) -> Result<Vec<Snapshot>> {
+    check_members(members).map_err(anyhow::Error::msg)?;
+    let known = volumes(cluster).await?;
+    members.iter().try_for_each(|volume| check_names(&known, volume, name))?;
+    Snapshots::of(cluster, LEADER_TIMEOUT).create_group(members, name, labels(fence_silent)).await.map_err(not_taken)
+}
+
+/// Checks that a volume exists, and that no volume hides its snapshot `name`.
+fn check_names(known: &[VolumeRecord], volume: &str, name: &str) -> Result<()> {
+    let full = format!("{volume}@{name}");
+    let is_shadowed = known.iter().any(|record| record.name == full);
     ensure!(!is_shadowed, "a volume has the name {full:?}, so that snapshot could not be mounted; choose another name");
     ensure!(known.iter().any(|record| record.name == volume), "{}", names::no_volume(volume));
-    let labels: Labels = fence_silent.then(|| (FENCE_SILENT_LABEL.into(), String::new())).into_iter().collect();
-    match Snapshots::of(cluster, LEADER_TIMEOUT).create(volume, name, labels).await {
-        Err(error @ RequestError::Refused(MetadataError::SnapshotExists { .. })) => {
-            bail!("{error}; choose another name, or delete it first")
+    Ok(())
+}
+
+fn labels(fence_silent: bool) -> Labels {
+    fence_silent.then(|| (FENCE_SILENT_LABEL.into(), String::new())).into_iter().collect()
+}
+
+/// Adds the remedy to an error from taking snapshots.
+fn not_taken(error: RequestError) -> anyhow::Error {
+    match error {
+        RequestError::Refused(MetadataError::SnapshotExists { .. }) => {
+            anyhow!("{error}; choose another name, or delete it first")
         }
-        Err(error @ RequestError::Unavailable { .. }) => bail!("{error}; {LIST} shows whether the snapshot was taken"),
-        taken => Ok(taken?),
+        RequestError::Unavailable { .. } => anyhow!("{error}; {LIST} shows whether the snapshot was taken"),
+        other => other.into(),
     }
 }
 
@@ -165,6 +208,7 @@ pub(crate) async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, out
     let known = volumes(cluster).await?;
     let source = known.iter().find(|record| Some(record.name.as_str()) == only).map(|record| record.id);
     let mut snapshots = Snapshots::of(cluster, LEADER_TIMEOUT).list(None).await?;
+    let incomplete = incomplete_groups(&snapshots);
     snapshots.retain(|snapshot| only.is_none_or(|name| snapshot.volume == name) || Some(snapshot.source) == source);
     if let Some(name) = only.filter(|_| snapshots.is_empty() && source.is_none()) {
         let is_deleted = deleted::list(cluster).await?.iter().any(|volume| volume.name == name);
@@ -180,6 +224,7 @@ pub(crate) async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, out
     let reports = snapshots.iter().map(|snapshot| SnapshotReport {
         bytes_exclusive: held.get(&snapshot.family).map(|held| held.get(&snapshot.id).copied().unwrap_or(0)),
         volume_deleted: !in_use.contains(&snapshot.source),
+        group_incomplete: snapshot.group().is_some_and(|group| incomplete.contains(group.id)),
         ..SnapshotReport::new(snapshot)
     });
     let reports: Vec<SnapshotReport<'_>> = reports.collect();
@@ -191,6 +236,15 @@ pub(crate) async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, out
     }
     let head = ["VOLUME", "NAME", "CREATED", "USED", "INODES", "EXCLUSIVE", "NOTE"].map(str::to_owned);
     print_table(&std::iter::once(head).chain(reports.iter().map(SnapshotReport::row)).collect::<Vec<_>>())
+}
+
+/// The ids of the groups that lack a member among all snapshots.
+fn incomplete_groups(all: &[Snapshot]) -> BTreeSet<String> {
+    let mut members = BTreeMap::<Membership<'_>, usize>::new();
+    for group in all.iter().filter_map(Snapshot::group) {
+        *members.entry(group).or_default() += 1;
+    }
+    members.into_iter().filter(|(group, count)| *count < group.size).map(|(group, _)| group.id.into()).collect()
 }
 
 /// The surveys of the families that finish in time.

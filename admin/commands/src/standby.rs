@@ -3,7 +3,7 @@
 use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
 use crate::confirm::Prompt;
-use crate::output::Output;
+use crate::output::{Done, Output};
 use crate::schedule::{describe, relabel, require_target};
 use crate::{holds, lost, rivals};
 use anyhow::{Context, Result, bail, ensure};
@@ -117,8 +117,14 @@ pub async fn run(
             print_table(&std::iter::once(head).chain(reports.into_iter().map(StandbyReport::row)).collect::<Vec<_>>())
         }
         StandbyCommand::Wait { name } => wait(file, cluster, &name, output).await,
-        StandbyCommand::Accept { name } => accept(cluster, &name, prompt, output).await,
-        StandbyCommand::Promote { name } => promote(file, cluster, &name, prompt, output).await,
+        StandbyCommand::Accept { name } => output.done(accept(cluster, &name, prompt).await?),
+        StandbyCommand::Promote { name } => {
+            let confirm = |promotion: &Promotion| {
+                print_warnings(&promotion.warnings);
+                prompt.ask(&promotion.consequence)
+            };
+            output.done(promote(file, cluster, &name, confirm).await?)
+        }
         StandbyCommand::Cancel { name } => cancel(cluster, &name, output).await,
     }
 }
@@ -127,7 +133,8 @@ async fn find(cluster: &Cluster, name: &str) -> Result<Option<StandbyStatus>> {
     Ok(Schedules::of(cluster, LEADER_TIMEOUT).standby(describe(cluster, name).await?.record.id).await?)
 }
 
-async fn get(cluster: &Cluster, name: &str) -> Result<StandbyStatus> {
+/// The status of a volume that must be a standby.
+pub async fn get(cluster: &Cluster, name: &str) -> Result<StandbyStatus> {
     find(cluster, name).await?.with_context(|| format!("{name:?} is not a standby; see `holdfast admin standby list`"))
 }
 
@@ -252,7 +259,9 @@ async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
             let taken = date(point.taken);
             let text = format!("standby {} holds backup {backup} from {taken}", escape::name(name));
             let mut value = json!(StandbyReport::new(&status));
-            warn_of_newer(file, cluster, &status, Occasion::Wait).await.add_to(&mut value);
+            let mut warnings = Vec::new();
+            warn_of_newer(file, cluster, &status, Occasion::Wait, &mut warnings).await.add_to(&mut value);
+            print_warnings(&warnings);
             return output.print(&value, text);
         }
         tokio::time::sleep(POLL).await;
@@ -306,10 +315,22 @@ impl Warned {
     }
 }
 
-/// Warns of the backups that are newer than a standby's point. It never fails, because a promotion must work without the
-/// repository.
-async fn warn_of_newer(file: &ClusterFile, cluster: &Cluster, status: &StandbyStatus, occasion: Occasion) -> Warned {
-    let warn = |text: String| eprintln!("holdfast: warning: {}", escape::line(&text));
+fn print_warnings(warnings: &[String]) {
+    for text in warnings {
+        eprintln!("holdfast: warning: {}", escape::line(text));
+    }
+}
+
+/// Adds warnings of the backups that are newer than a standby's point. It never fails, because a promotion must work
+/// without the repository.
+async fn warn_of_newer(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    status: &StandbyStatus,
+    occasion: Occasion,
+    warnings: &mut Vec<String>,
+) -> Warned {
+    let mut warn = |text: String| warnings.push(text);
     let name = &status.name;
     let target = &status.standby.following.target;
     let looked = async {
@@ -320,7 +341,7 @@ async fn warn_of_newer(file: &ClusterFile, cluster: &Cluster, status: &StandbySt
         Ok(looked) => looked,
         Err(error) => {
             if occasion == Occasion::Promotion {
-                eprintln!("holdfast: cannot look for newer backups from here: {}", format_chain(&error));
+                warn(format!("cannot look for newer backups from here: {}", format_chain(&error)));
             }
             let Ok(Some(rival)) = noted_rival(cluster, name).await else { return Warned::default() };
             warn(format!("the follower has seen a newer backup than its source's. {}", rival.advice(name)));
@@ -342,7 +363,8 @@ async fn warn_of_newer(file: &ClusterFile, cluster: &Cluster, status: &StandbySt
     Warned::of(unapplied.filter(|_| newer.relation < Relation::Heir).unwrap_or(&newer.backup))
 }
 
-async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
+/// Lets a held standby give up its point.
+pub async fn accept(cluster: &Cluster, name: &str, prompt: Prompt) -> Result<Done> {
     let status = get(cluster, name).await?;
     let shown = escape::name(name);
     // The error is that of the last run. The current one may have reached a point that no operator has given up.
@@ -350,7 +372,7 @@ async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -
     let Some(((sides, _), point)) = held.filter(|((sides, _), point)| holds::keeps(sides, BackupId(point.backup)))
     else {
         let text = format!("standby {shown} is not held, so there is nothing to accept");
-        return output.print(&json!({ "volume": name, "accepted": false }), text);
+        return Ok(Done { value: json!({ "volume": name, "accepted": false }), text });
     };
     prompt.ask(&format!("This lets {name:?} give up its point: {sides}."))?;
     let attempt = point.attempt.to_string();
@@ -361,7 +383,7 @@ async fn accept(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -
         facts = relabel(cluster, &facts, labels).await?;
     }
     let text = format!("standby {shown} gives up backup {}, and follows its source again", BackupId(point.backup));
-    output.print(&json!({ "volume": name, "accepted": true }), text)
+    Ok(Done { value: json!({ "volume": name, "accepted": true }), text })
 }
 
 async fn cancel(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
@@ -372,21 +394,48 @@ async fn cancel(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     output.print(&json!({ "volume": name }), text)
 }
 
-async fn promote(file: &ClusterFile, cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
+/// What the operator should know before a standby is promoted.
+pub struct Promotion {
+    /// What the standby lacks.
+    pub warnings: Vec<String>,
+    /// What the promotion does, as a sentence.
+    pub consequence: String,
+    newer: Warned,
+}
+
+impl Promotion {
+    /// Looks for lost data and newer backups. `None` if the standby has no point.
+    pub async fn of(file: &ClusterFile, cluster: &Cluster, status: &StandbyStatus) -> Option<Self> {
+        let point = status.point()?;
+        let name = &status.name;
+        let mut warnings = Vec::new();
+        if point.may_lack_data() || is_damaged(cluster, status).await.unwrap_or(false) {
+            let shown = escape::name(name);
+            warnings
+                .push(format!("{shown} has not fetched its lost data again; `holdfast admin fsck` lists the files"));
+        }
+        let newer = warn_of_newer(file, cluster, status, Occasion::Promotion, &mut warnings).await;
+        let taken = date(point.taken);
+        let lag = readable::seconds(status.lag_ms / 1000);
+        let consequence = format!("This makes {name:?} writable as its source was at {taken}, {lag} ago.");
+        Some(Self { warnings, consequence, newer })
+    }
+}
+
+/// Makes a standby an ordinary volume. If it has a point, `confirm` must agree first.
+pub async fn promote(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    name: &str,
+    confirm: impl FnOnce(&Promotion) -> Result<()>,
+) -> Result<Done> {
     let mut point = None;
     let mut newer = Warned::default();
     let shown = escape::name(name);
     if let Some(status) = find(cluster, name).await? {
-        if let Some(point) = status.point() {
-            let taken = date(point.taken);
-            let lag = readable::seconds(status.lag_ms / 1000);
-            if point.may_lack_data() || is_damaged(cluster, &status).await.unwrap_or(false) {
-                eprintln!(
-                    "holdfast: warning: {shown} has not fetched its lost data again; `holdfast admin fsck` lists the files"
-                );
-            }
-            newer = warn_of_newer(file, cluster, &status, Occasion::Promotion).await;
-            prompt.ask(&format!("This makes {name:?} writable as its source was at {taken}, {lag} ago."))?;
+        if let Some(promotion) = Promotion::of(file, cluster, &status).await {
+            confirm(&promotion)?;
+            newer = promotion.newer;
             keep_contents(cluster, &status).await?;
         }
         point = Schedules::of(cluster, LEADER_TIMEOUT).promote(&status).await?;
@@ -401,5 +450,5 @@ async fn promote(file: &ClusterFile, cluster: &Cluster, name: &str, prompt: Prom
     };
     let mut value = json!({ "volume": name, "backup": backup, "taken_at": taken });
     newer.add_to(&mut value);
-    output.print(&value, text)
+    Ok(Done { value, text })
 }

@@ -99,7 +99,10 @@ pub async fn run(
             return Ok(ExitCode::SUCCESS);
         }
         StorageCommand::Salvage { drop: true, .. } => salvage::drop_kept(cluster).await?,
-        StorageCommand::Salvage { disks, .. } => salvage::take_back(cluster, file.cluster, &disks).await?,
+        StorageCommand::Salvage { disks, key, .. } => {
+            let key = key.settings()?.or_else(|| holdfast_host::disk_key_of(&layout::directory_around(file)));
+            salvage::take_back(cluster, file.cluster, &disks, key.as_ref()).await?
+        }
         StorageCommand::Replace { old, new, address } => {
             let status = ask_status_v2(cluster).await?;
             let (new, address) = successor(&directory, &status.status, old, new, address)?;
@@ -208,7 +211,9 @@ async fn prepare(
 ) -> Result<(Value, String)> {
     check_new(cluster, id, address, replaces).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Storage, id }).await?;
-    let config = layout::add_storage(directory, file, id, address, pools, &issued)?.display().to_string();
+    let config = layout::add_storage(directory, file, id, address, pools, &issued)?;
+    holdfast_setup::encryption::write_for_cluster(cluster, &config).await?;
+    let config = config.display().to_string();
     let holder = |id| Holder::Storage(NodeId(id));
     let at_address =
         ask_status(cluster).await?.storage.into_iter().find(|node| node.address == address).map(|node| node.id.0);

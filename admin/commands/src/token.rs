@@ -9,6 +9,7 @@ use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
+use holdfast_setup::encryption::{self, OPTIONS};
 use holdfast_setup::{layout, signing};
 use holdfast_types::NodeId;
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder, Invitation};
@@ -31,7 +32,8 @@ pub async fn run(
     let (holder, config) = match &joiner {
         Joiner::Storage { id, address } => {
             storage::check_new(cluster, *id, address, None).await?;
-            (Holder::Storage(NodeId(*id)), layout::joining_storage(&directory, &here, *id, address)?)
+            let config = layout::joining_storage(&directory, &here, *id, address)?;
+            (Holder::Storage(NodeId(*id)), encryption::for_cluster(cluster, config).await?)
         }
         Joiner::Metadata { id, address, shard } => {
             let new = joining.insert(metadata::new_server(cluster, &directory, *id, address, *shard).await?);
@@ -41,13 +43,15 @@ pub async fn run(
                 "the first server of metadata shard {} has not joined yet; start it, then run this command again",
                 shard.0
             );
-            (Holder::Metadata(new.server), layout::joining_metadata(&directory, &here, new)?)
+            let config = layout::joining_metadata(&directory, &here, new)?;
+            (Holder::Metadata(new.server), encryption::for_cluster(cluster, config).await?)
         }
         Joiner::Credential { name } => {
             let who = PeerIdentity::of_credential(credential::find(cluster, name).await?);
             (who.into(), credential::cluster_file(file, cluster).await?.to_toml())
         }
     };
+    let lacks_source = encryption::lacks_source(&config)?;
     let bearer = Applicant::new()?;
     let lifetime = expires.0.as_secs();
     let request = AuthorityRequest::Invite {
@@ -65,6 +69,9 @@ pub async fn run(
         metadata::add(path, here.clone(), cluster, new, None).await?;
     }
     eprintln!("holdfast: this token works once, within {expires}; on the new host, give it to: holdfast join DIR");
+    if lacks_source {
+        eprintln!("holdfast: this cluster encrypts its disks, so run that command {OPTIONS}");
+    }
     output.print(&json!({ "token": token, "expires_seconds": lifetime, "server": server.0 }), &token)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -6,7 +6,7 @@ use crate::output::Output;
 use crate::remedies::{self, Known};
 use crate::sessions::SessionReport;
 use crate::status::{FindingReport, finding_lines};
-use crate::{deleted, names, rates, schedule, snapshot};
+use crate::{browsing, deleted, names, rates, schedule, snapshot};
 use anyhow::{Context, Result};
 use holdfast_args::{Limit, LimitArguments, NewVolume, VolumeCommand};
 use holdfast_client::ClusterFile;
@@ -111,6 +111,7 @@ pub async fn run(
             let volume = report(change(cluster, Request::SetOpenPolicy { name, open }).await?).await;
             output.print(&volume, volume.settings())?;
         }
+        VolumeCommand::BrowseSnapshots { name, is_on } => browsing::switch(cluster, &name, is_on, output).await?,
         VolumeCommand::List { deleted: true, .. } => deleted::print_list(cluster, output).await?,
         VolumeCommand::List { long, usage, .. } if usage || output.json || std::io::stdout().is_terminal() => {
             print_usage(&list(cluster).await?, long, output)?;
@@ -161,6 +162,7 @@ pub async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> 
     let mut labels = Labels::new();
     schedule::after(cluster, Schedule::default(), &new.schedule).await?.write(&mut labels);
     rates::after(cluster, Rates::default(), &new.rates.change()).await?.write(&mut labels);
+    browsing::set(cluster, &mut labels, new.browse_snapshots).await?;
     if let Some(origin) = origin {
         return Ok(Snapshots::of(cluster, LEADER_TIMEOUT)
             .clone_volume(origin.id, &new.name, limits, open, labels)
@@ -292,6 +294,8 @@ async fn info(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
     ];
     lines.extend(pool.filter(|_| pools.are_named()).map(|pool| format!("pool      {}", pool.name)));
     lines.extend(volume.rates.filter(Rates::limits_any).map(|rates| format!("rates     {}", describe_rates(&rates))));
+    let is_browsable = browsing::is_on(cluster, name).await;
+    lines.extend((is_browsable == Some(true)).then(|| "browsing  mounts show the snapshots in .snapshots".to_owned()));
     lines.extend(volume.family.map(|id| format!("clone     in the family of the volume with id {id}")));
     lines.extend(tasks.iter().map(|task| format!("schedule  {}", task.summary())));
     lines.push(format!("mounts    {}", mounts.len()));
@@ -302,6 +306,7 @@ async fn info(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
     value["mounts"] = json!(mounts);
     value["findings"] = json!(findings);
     value["snapshots"] = json!(snapshots.iter().map(|one| &one.name).collect::<Vec<_>>());
+    value["browse_snapshots"] = json!(is_browsable);
     value["schedule"] = json!(tasks);
     output.print(&value, lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n"))
 }

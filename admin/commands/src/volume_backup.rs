@@ -4,7 +4,7 @@ use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, ask_map, labelled_volumes, print_table, volumes};
 use crate::confirm::Prompt;
 use crate::copy::{control, print_extracted};
-use crate::output::Output;
+use crate::output::{Done, Output};
 use crate::owners::{self, Owner};
 use crate::{holds, last_backup, own_mount, rivals};
 use anyhow::{Context, Result, bail, ensure};
@@ -99,7 +99,9 @@ pub async fn run(
                 crate::common::warn_of_one_replica(cluster, replicas).await;
             }
             let placement = holdfast_wire::pools::Placement { pool, replicas };
-            restore(file, &repository, &Restore { backup, volume: new_name, placement, salvage }, output).await
+            let wanted = Restore { backup, volume: new_name, placement, salvage };
+            let (done, is_whole) = restore(file, &repository, &wanted, &control(Some(&repository))?).await?;
+            output.done(done).map(|()| ExitCode::from(u8::from(!is_whole)))
         }
         BackupCommand::Extract { repository: at, backup, what, salvage } => {
             let repository = open(&at).await?;
@@ -135,7 +137,12 @@ pub async fn run(
             prune(&repository, &listing, &wanted, &held, output).await
         }
         BackupCommand::Accept { repository, volume } => {
-            accept(&open(&repository).await?, &volume, &live_if_known(cluster).await, prompt, output).await
+            let confirm = |held: &[HeldBackup]| {
+                let summary = holds::summary(held).unwrap_or_default();
+                prompt.ask(&format!("This lets prunes and standbys give up what {volume:?} has lost: {summary}."))
+            };
+            let done = accept(&open(&repository).await?, &volume, &live_if_known(cluster).await, confirm).await?;
+            output.done(done).map(|()| ExitCode::SUCCESS)
         }
         BackupCommand::ChangeKey { repository, new_key_file } => change_key(&repository, &new_key_file, output).await,
     }
@@ -181,24 +188,30 @@ fn warn_of(held: &[HeldBackup], at: &RepositoryArguments) {
     }
 }
 
-fn held_ids(held: &[HeldBackup]) -> Vec<String> {
+/// The ids of the backups that are kept.
+pub fn held_ids(held: &[HeldBackup]) -> Vec<String> {
     held.iter().map(|hold| hold.kept.backup.to_string()).collect()
 }
 
-async fn accept(repository: &Repository, name: &str, live: &Live, prompt: Prompt, output: Output) -> Result<ExitCode> {
+/// Releases a volume's held backups, if there are any and `confirm` agrees to them.
+pub async fn accept(
+    repository: &Repository,
+    name: &str,
+    live: &Live,
+    confirm: impl FnOnce(&[HeldBackup]) -> Result<()>,
+) -> Result<Done> {
     let listing = repository.list().await?;
     let volume = volume_to_change(&listing, name, live, "")?;
     let held = listing.holds_of(volume);
     let ids = held_ids(&held);
-    let text = match holds::summary(&held) {
-        Some(summary) => {
-            prompt.ask(&format!("This lets prunes and standbys give up what {name:?} has lost: {summary}."))?;
-            repository.accept(&listing, volume).await?;
-            format!("no longer held: {}. Schedules and standbys go on at their next run", ids.join(", "))
-        }
-        None => format!("no backup of {} is held, so there is nothing to accept", escape::name(name)),
+    let text = if held.is_empty() {
+        format!("no backup of {} is held, so there is nothing to accept", escape::name(name))
+    } else {
+        confirm(&held)?;
+        repository.accept(&listing, volume).await?;
+        format!("no longer held: {}. Schedules and standbys go on at their next run", ids.join(", "))
     };
-    output.print(&json!({ "accepted": ids }), text).map(|()| ExitCode::SUCCESS)
+    Ok(Done { value: json!({ "accepted": ids }), text })
 }
 
 /// How to open a repository with these arguments, in this process's environment.
@@ -272,7 +285,7 @@ fn describe(listing: &Listing, id: BackupId) -> String {
 }
 
 /// A backup in JSON. Fields may only be added.
-fn report(backup: &Backup) -> Value {
+pub fn report(backup: &Backup) -> Value {
     let branch = backup.branch();
     json!({
         "id": backup.id.to_string(),
@@ -534,8 +547,14 @@ async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Ou
     Ok(ExitCode::SUCCESS)
 }
 
-async fn restore(file: &ClusterFile, repository: &Repository, wanted: &Restore, output: Output) -> Result<ExitCode> {
-    let restored = repository.restore(file, wanted, &control(Some(repository))?).await?;
+/// Restores a backup as a new volume. Also returns whether that is whole, which a salvaged one may not be.
+pub async fn restore(
+    file: &ClusterFile,
+    repository: &Repository,
+    wanted: &Restore,
+    control: &Control,
+) -> Result<(Done, bool)> {
+    let restored = repository.restore(file, wanted, control).await?;
     let backup = &restored.backup;
     let affected = &restored.affected;
     let volume = wanted.volume.as_ref().unwrap_or(&backup.origin.volume);
@@ -555,7 +574,7 @@ async fn restore(file: &ClusterFile, repository: &Repository, wanted: &Restore, 
         "damaged_files": affected.count,
         "damaged_paths": affected.paths,
     });
-    output.print(&value, lines.join("\n")).map(|()| ExitCode::from(u8::from(affected.count > 0)))
+    Ok((Done { value, text: lines.join("\n") }, affected.count == 0))
 }
 
 async fn extract(

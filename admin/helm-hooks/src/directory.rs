@@ -94,7 +94,7 @@ impl<'a> Directory<'a> {
         let sizes =
             Sizes { metadata: wanted.metadata, storage: wanted.storage, replicas: REPLICAS.min(wanted.storage) };
         let places = layout::Places::Pods(&self.pods);
-        let plan = layout::Plan { sizes: &sizes, groups: GROUPS, out_after: OUT_AFTER, places };
+        let plan = layout::Plan { sizes: &sizes, groups: GROUPS, out_after: OUT_AFTER, places, encryption: None };
         layout::create(&self.path, &plan).context("cannot create a cluster with these values")?;
         self.save_authority().await?;
         self.save().await?;
@@ -191,7 +191,13 @@ mod tests {
         let second = tempfile::tempdir().expect("a folder");
         let pods = Pods::new("holdfast", "files").expect("valid names");
         let sizes = Sizes { metadata: 3, storage: 3, replicas: 3 };
-        let plan = layout::Plan { sizes: &sizes, groups: 8, out_after: OUT_AFTER, places: layout::Places::Pods(&pods) };
+        let plan = layout::Plan {
+            encryption: None,
+            sizes: &sizes,
+            groups: 8,
+            out_after: OUT_AFTER,
+            places: layout::Places::Pods(&pods),
+        };
         layout::create(first.path(), &plan).expect("create the cluster");
         let file = ClusterFile::load(&first.path().join(layout::CLUSTER_FILE)).expect("a cluster file");
         let add = |directory: &Path, id, ordinal| {

@@ -45,6 +45,7 @@ mod rules;
 
 pub use compat::shared_credential::before_mount;
 pub use findings::{Habit, Managed, explain};
+pub use local::disk_key::of_host as disk_key_of;
 pub use local::paths::host_command;
 pub use restore::{explain as explain_restore, run as restore};
 

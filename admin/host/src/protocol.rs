@@ -153,6 +153,9 @@ pub struct Applying {
     /// Which of their disks it has.
     #[serde(default)]
     pub found_disks: Vec<(u64, DiskId)>,
+    /// Whether its data directories would all be encrypted.
+    #[serde(default)]
+    pub is_encrypted: bool,
 }
 
 /// What a new host gets.
@@ -214,6 +217,8 @@ pub struct PollResponse {
     pub is_needed: bool,
     /// Whether the cluster lacks blocks, which the disks of a removed host may have. `None` if that is unknown.
     pub lacks_data: Option<bool>,
+    /// Whether the cluster is encrypted, but still has a plain directory.
+    pub is_half_encrypted: bool,
     /// The nonce of a restore that waits for storage nodes. The other fields then say nothing.
     pub restore: Option<u64>,
 }

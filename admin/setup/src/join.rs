@@ -1,14 +1,15 @@
 //! `holdfast join`: trades a token for this host's certificate and configuration. The private key never leaves the host.
 
+use crate::encryption::{self, OPTIONS};
 use crate::layout;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use holdfast_args::Join;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
 use holdfast_rpc::{ConnectError, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Certified, Invitation};
+use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Certified, Holder, Invitation};
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use std::io::{BufRead, IsTerminal, Read};
@@ -36,10 +37,15 @@ pub async fn run(join: Join) -> Result<ExitCode> {
     let token = Token::parse(&join.token.map_or_else(read_token, Ok)?)?;
     ensure!(token.server != REGISTRAR_TOKEN, "this token is for `holdfast host join`; give it to that command");
     let directory = std::path::absolute(&join.directory)?;
+    encryption::check_new(&directory, join.encryption.over(None)?.as_ref(), true)?;
     prepare(&directory)?;
     let cluster = token.bearer.cluster();
     let applicant = Applicant::new()?;
-    let (invitation, certified) = redeem(token, join.server, &applicant).await?;
+    let (mut invitation, certified) = redeem(token, join.server, &applicant).await?;
+    if matches!(invitation.holder, Holder::Metadata(_) | Holder::Storage(_)) {
+        let spent = |error| anyhow!("{error}. The token is used up; {REMEDY}, and repeat this command {OPTIONS}");
+        invitation.config = encryption::for_joining(&directory, &invitation.config, &join.encryption).map_err(spent)?;
+    }
     let command = layout::write_joined(&directory, &invitation, &applicant.complete(certified))?;
     println!("joined cluster {cluster} as {}; next, run:\n{command}", invitation.holder);
     Ok(ExitCode::SUCCESS)

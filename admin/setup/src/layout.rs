@@ -14,7 +14,7 @@
 //! `init` can be repeated.
 
 use crate::pods::{self, Pods};
-use crate::{ports, random, signing};
+use crate::{encryption, ports, random, signing};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::Sizes;
 use holdfast_args::hosts::{self, Addresses, Host};
@@ -56,6 +56,8 @@ pub struct Plan<'a> {
     pub out_after: Span,
     /// Where the servers run.
     pub places: Places<'a>,
+    /// How their data directories are encrypted.
+    pub encryption: Option<&'a storage::Encryption>,
 }
 
 /// Where the servers of a new cluster are.
@@ -202,6 +204,7 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
         let address = storage_addresses[n as usize - 1].clone();
         let telemetry = ports.telemetry[(plan.sizes.metadata + n) as usize - 1].1;
         let mut config = storage_config(cluster, n, address, telemetry, &servers);
+        config.encryption = plan.encryption.cloned();
         // Placement takes each node without this label for a machine of its own.
         if (2..plan.sizes.storage as usize).contains(&plan.machines()) {
             config.labels = vec![("host".into(), machine_of(&config.address).into())];
@@ -259,6 +262,7 @@ pub fn metadata_config(
         slow_operation: SLOW_OPERATION,
         test_skip_sync: false,
         launched: None,
+        encryption: plan.encryption.cloned(),
         listen_address: None,
         first_start: None,
         servers: servers.to_vec(),
@@ -288,6 +292,7 @@ pub fn storage_config(
         leave_on_stop: true,
         test_skip_sync: false,
         launched: None,
+        encryption: None,
         labels: Vec::new(),
         scrub: storage::ScrubConfig::default(),
         rebuild: storage::RebuildConfig::default(),
@@ -408,7 +413,9 @@ pub fn add_metadata(directory: &Path, file: &ClusterFile, new: &NewServer, issue
         "{} belongs to a server that has already run; choose another id",
         at.display()
     );
-    write_metadata(&at, &joining_metadata(directory, file, new)?, issued)
+    let (mut config, start) = parse_joining(&joining_metadata(directory, file, new)?)?;
+    config.encryption = encryption::inherited(&template(directory, "metadata", id)?)?;
+    write_metadata(&at, (config, start), issued)
 }
 
 /// Parses the result of [`joining_metadata`]: the configuration to write, and the kind of the first start.
@@ -419,8 +426,11 @@ pub fn parse_joining(text: &str) -> Result<(holdfast_metadata_server::config::Co
     Ok((config, start))
 }
 
-fn write_metadata(at: &Path, joining: &str, issued: &Issued) -> Result<PathBuf> {
-    let (mut config, start) = parse_joining(joining)?;
+fn write_metadata(
+    at: &Path,
+    (mut config, start): (holdfast_metadata_server::config::Config, disk::Start),
+    issued: &Issued,
+) -> Result<PathBuf> {
     write_certificate(at, issued)?;
     if Pods::of_address(&config.address).is_none() {
         choose_port(&mut config.telemetry_address)?;
@@ -441,7 +451,7 @@ pub fn choose_port(telemetry_address: &mut String) -> Result<()> {
 pub(crate) fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issued: &Issued) -> Result<String> {
     Ok(match holder {
         Holder::Metadata(_) => {
-            format!("holdfast metadata --config {}", write_metadata(at, config, issued)?.display())
+            format!("holdfast metadata --config {}", write_metadata(at, parse_joining(config)?, issued)?.display())
         }
         Holder::Storage(_) => {
             format!("holdfast storage --config {}", write_storage(at, toml::from_str(config)?, issued)?.display())
@@ -469,6 +479,7 @@ pub fn joining_metadata(directory: &Path, file: &ClusterFile, new: &NewServer) -
     config.authority = "ca.pem".into();
     config.certificate = "cert.pem".into();
     config.key = "key.pem".into();
+    config.encryption = config.encryption.take().map(encryption::for_sending);
     config.listen_address = None;
     let how = if new.founds { disk::Start::Form } else { disk::Start::Join };
     // This permission has expired. It only tells the host that writes the directory how to prepare it.
@@ -500,6 +511,7 @@ pub fn add_storage(
     let at = directory.join(format!("storage-{id}"));
     ensure!(!at.join("data").exists(), "{} belongs to a server that has already run; choose another id", at.display());
     let mut config: storage::Config = toml::from_str(&joining_storage(directory, file, id, address)?)?;
+    config.encryption = encryption::inherited(&template(directory, "storage", id)?)?;
     config.disks[0].pool = pools.first().cloned();
     let further =
         |(id, pool): (u32, &String)| storage::DiskConfig::new(id, format!("data-{id}").into(), Some(pool.clone()));
@@ -525,6 +537,7 @@ pub fn joining_storage(directory: &Path, file: &ClusterFile, id: u64, address: &
     config.authority = "ca.pem".into();
     config.certificate = "cert.pem".into();
     config.key = "key.pem".into();
+    config.encryption = config.encryption.take().map(encryption::for_sending);
     // The template's labels and disks do not apply to the new node. The operator sets them in this file.
     config.labels = Vec::new();
     config.disks = vec![storage::DiskConfig::new(1, "data".into(), None)];

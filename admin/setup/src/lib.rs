@@ -1,5 +1,7 @@
 //! Creates and updates a cluster's directory: configuration, certificates and Kubernetes Secrets.
 
+pub mod directories;
+pub mod encryption;
 pub mod init;
 pub mod join;
 pub mod layout;

@@ -126,7 +126,13 @@ mod tests {
         let pods = Pods::new("holdfast", "files").expect("valid names");
         let sizes = Sizes { metadata: 3, storage: 3, replicas: 3 };
         let places = layout::Places::Pods(&pods);
-        let plan = layout::Plan { sizes: &sizes, groups: 8, out_after: Span(Duration::from_secs(600)), places };
+        let plan = layout::Plan {
+            sizes: &sizes,
+            groups: 8,
+            out_after: Span(Duration::from_secs(600)),
+            places,
+            encryption: None,
+        };
         layout::create(folder.path(), &plan).expect("create the cluster");
         let file = ClusterFile::load(&folder.path().join(layout::CLUSTER_FILE)).expect("a valid cluster file");
         let authority = crate::signing::local_authority(folder.path(), file.cluster).expect("opened");

@@ -16,4 +16,4 @@ mod staging;
 pub use follower::{Attempt, course_of, keep_contents};
 pub use mover::{MoveStep, finish_move};
 pub use reading::{Purpose, Reading, remove_abandoned_snapshots};
-pub use staging::Staging;
+pub use staging::{Staging, staged_as};

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 /// The label of a temporary snapshot. Its value is the process id and the [`process_table`] of its backup.
-pub const TEMPORARY_LABEL: &str = "holdfast.io/temporary";
+pub use holdfast_wire::snapshot::TEMPORARY_LABEL;
 /// How long a backup's session may be absent or silent before the backup counts as killed. If it is alive, it fails.
 const SILENT_SECONDS_MAX: i64 = 120;
 

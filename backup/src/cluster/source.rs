@@ -68,7 +68,7 @@ impl SnapshotSource {
 }
 
 fn hash(hasher: &mut blake3::Hasher, value: &impl serde::Serialize) {
-    hasher.update(&postcard::to_stdvec(value).expect("numbers can be encoded"));
+    hasher.update(&postcard::to_vec(value).expect("numbers can be encoded"));
 }
 
 impl Source for SnapshotSource {
@@ -83,7 +83,7 @@ impl Source for SnapshotSource {
                 let (entries, is_end) = self.client.read_directory(directory, after, PAGE).await?;
                 for entry in entries {
                     let attributes = match entry.attributes {
-                        Some(attributes) => attributes,
+                        Some(attributes) => *attributes,
                         None => self.client.attributes(entry.inode).await?,
                     };
                     found(entry.name, self.stat(&attributes));

@@ -45,7 +45,7 @@ impl<'a> Staging<'a> {
         let mut is_taken = false;
         for volume in volumes(&cluster).await? {
             is_taken |= volume.record.name == wanted;
-            if is_staging(&volume, wanted) {
+            if staged_as(&volume) == Some(wanted) {
                 discard(&cluster, &volume).await?;
             }
         }
@@ -117,8 +117,9 @@ impl<'a> Staging<'a> {
                 Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => self.describe().await?.record.id,
                 Err(error) => return Err(error.into()),
             };
+        let level = ask_map(&self.cluster).await?.level();
         let session = self.session.insert(Session::open(self.file, &self.temporary, id, false).await?);
-        Ok(Arc::new(VolumeSink::new(session)))
+        Ok(Arc::new(VolumeSink::new(session, level)))
     }
 
     async fn describe(&self) -> Result<VolumeFacts, RequestError> {
@@ -156,10 +157,11 @@ fn prefix(wanted: &str) -> String {
     format!("{}.incomplete-restore-", wanted.chars().take(NAME_CHARS_MAX).collect::<String>())
 }
 
-/// The name counts too, because an operator may have undeleted the volume under another to keep it.
-fn is_staging(volume: &VolumeFacts, wanted: &str) -> bool {
-    volume.labels.get(STAGING_LABEL).is_some_and(|name| name == wanted)
-        && volume.record.name.starts_with(&prefix(wanted))
+/// The name that a volume is to get, if a restore or an import is filling it or has left it. Its present name counts
+/// too, because an operator may have undeleted the volume under another to keep it.
+pub fn staged_as(volume: &VolumeFacts) -> Option<&str> {
+    let wanted = volume.labels.get(STAGING_LABEL)?;
+    volume.record.name.starts_with(&prefix(wanted)).then_some(wanted)
 }
 
 async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>, RequestError> {

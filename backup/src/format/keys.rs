@@ -79,7 +79,7 @@ impl Keys {
 
     /// Seals a value so that it is valid only under this name.
     pub fn seal_object(&self, name: &str, value: &impl Serialize) -> Bytes {
-        let mut sealed = self.seal(&postcard::to_stdvec(value).expect("the format's types can be encoded"));
+        let mut sealed = self.seal(&postcard::to_vec(value).expect("the format's types can be encoded"));
         let hash = self.object_hash(name, &sealed);
         sealed.extend_from_slice(hash.as_bytes());
         sealed.into()

@@ -41,7 +41,7 @@ impl TreeBuilder {
         if self.leaf.is_empty() {
             self.leaf.extend_from_slice(&key.to_le_bytes());
         }
-        postcard::to_io(value, &mut self.leaf).expect("the format's types can be encoded");
+        postcard::to_extend(value, &mut self.leaf).expect("the format's types can be encoded");
         (mix(key).is_multiple_of(self.values) || self.leaf.len() >= LEAF_BYTES).then(|| self.end_leaf())
     }
 

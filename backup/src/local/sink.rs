@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
 use holdfast_wire::namespace::NewNode;
-use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR};
+use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR, OWN_OPEN_XATTR, OpenPolicy};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, RenameFlags, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
@@ -167,12 +167,8 @@ fn create(path: PathBuf, entry: &Entry) -> io::Result<Made> {
 
 fn complete(made: &Made, entry: &Entry, atime: Timestamp) -> io::Result<()> {
     let directory = (entry.node == NewNode::Directory).then(|| File::open(&made.path)).transpose()?;
-    for name in [OPEN_XATTR, OPEN_WAIT_XATTR] {
-        // Only a mounted volume knows these.
-        if let Some(value) = entry.open.and_then(|policy| policy.attribute(name)) {
-            let set = rustix::fs::lsetxattr(&made.path, name, &Bytes::from(value), XattrFlags::empty());
-            is_set(set.map_err(Into::into))?;
-        }
+    if let Some(policy) = entry.open {
+        set_policy(&made.path, policy)?;
     }
     if !matches!(entry.node, NewNode::Symlink(_)) {
         let mode = if made.has_owner { entry.mode } else { entry.mode & !SET_IDS };
@@ -182,6 +178,27 @@ fn complete(made: &Made, entry: &Entry, atime: Timestamp) -> io::Result<()> {
     let times = Timestamps { last_access: time(atime), last_modification: time(entry.mtime) };
     rustix::fs::utimensat(CWD, &made.path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
     made.file.as_ref().or(directory.as_ref()).map_or(Ok(()), File::sync_all)
+}
+
+/// Only a mounted volume knows open policies. Below feature level 5 it adds its rule to a wait that has none, which could
+/// lift the guard on shared memory. Such a wait is removed again.
+fn set_policy(path: &Path, policy: OpenPolicy) -> io::Result<()> {
+    let must_stay_without_rule = policy.own_rule().is_none() && !has_own_rule(path);
+    for name in [OPEN_XATTR, OPEN_WAIT_XATTR] {
+        if let Some(value) = policy.attribute(name) {
+            is_set(rustix::fs::lsetxattr(path, name, value.as_bytes(), XattrFlags::empty()).map_err(Into::into))?;
+        }
+    }
+    if must_stay_without_rule && has_own_rule(path) {
+        rustix::fs::lremovexattr(path, OPEN_WAIT_XATTR)?;
+    }
+    Ok(())
+}
+
+fn has_own_rule(path: &Path) -> bool {
+    let mut value = [0; 32];
+    let length = rustix::fs::lgetxattr(path, OWN_OPEN_XATTR, &mut value[..]).unwrap_or(0);
+    OpenPolicy::from_own_attribute(&value[..length]).and_then(OpenPolicy::own_rule).is_some()
 }
 
 impl Made {

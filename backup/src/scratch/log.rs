@@ -34,7 +34,7 @@ impl<T: Serialize + DeserializeOwned> Log<T> {
 
     /// Returns the value's position.
     pub fn push(&self, value: &T) -> u64 {
-        let bytes = postcard::to_stdvec(value).expect("these types can be encoded");
+        let bytes = postcard::to_vec(value).expect("these types can be encoded");
         let Content { space, end } = &mut *self.content.lock();
         space.write(*end, &(bytes.len() as u32).to_le_bytes());
         space.write(*end + LENGTH_BYTES, &bytes);

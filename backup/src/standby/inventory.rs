@@ -13,6 +13,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::NewNode;
+use postcard::{DecodeError, DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -61,7 +62,7 @@ impl Rows {
             let mut piece = Vec::new();
             while piece.len() < PIECE_BYTES {
                 let Some(row) = self.0.next(&mut at) else { break };
-                postcard::to_io(&row, &mut piece).expect("rows can be encoded");
+                postcard::to_extend(&row, &mut piece).expect("rows can be encoded");
             }
             (!piece.is_empty()).then(|| piece.into())
         })
@@ -88,7 +89,7 @@ impl Decoder {
                     self.inventory.add(&row);
                     rest = after;
                 }
-                Err(postcard::Error::DeserializeUnexpectedEnd) => break,
+                Err(DeserializerError::Decode(DecodeError::Pop(UnexpectedEnd))) => break,
                 Err(_) => return false,
             }
         }

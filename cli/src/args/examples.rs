@@ -19,6 +19,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("Copy a local directory into a new volume", "holdfast volume import uploads /srv/uploads"),
     ("Keep two replicas from now on", "holdfast volume move uploads --replicas 2"),
     ("Let only one host at a time have a file open for writing", "holdfast volume open db --open single-writer"),
+    ("Let the volume's users read its snapshots in .snapshots", "holdfast volume browse-snapshots db on"),
     ("Discard every change since a snapshot", "holdfast volume rollback db@monday"),
     ("Delete a volume that is not mounted", "holdfast volume delete staging"),
     ("Bring a deleted volume back", "holdfast volume undelete staging"),

@@ -2,6 +2,7 @@
 //!
 //! The arguments that other crates read are in `holdfast_args`.
 
+mod cache;
 mod definition;
 mod examples;
 mod guesses;
@@ -11,6 +12,7 @@ mod plugins;
 mod slips;
 mod top;
 
+pub use cache::Cache;
 pub use definition::{DAILY, definition, summary};
 pub use mount::Mount;
 pub use parse::parse;
@@ -58,6 +60,9 @@ pub enum Command {
     Mount(Mount),
     /// Show a mount's operations, throughput, latency, cache hits and busiest files, live.
     Top(Top),
+    /// Fill, inspect or empty this host's disk cache.
+    #[command(subcommand)]
+    Cache(Cache),
     /// Serve volumes to this host's Docker engine, in the foreground.
     DockerPlugin(DockerPlugin),
     /// Serve volumes to Kubernetes or another orchestrator over the Container Storage Interface.

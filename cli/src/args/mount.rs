@@ -26,12 +26,15 @@ subdir=PATH                  Mount this existing directory of the volume. Defaul
 context=LABEL                The SELinux label of all files; quote it if it has a comma. Ignored without SELinux.
 zone=NAME                    Prefer storage nodes with this zone label for reads. Default: $HOLDFAST_ZONE.
 cache=SIZE                   Memory for cached file data. Default: 64M.
+disk_cache=DIRECTORY         Keep what is read from other hosts there, for all mounts. Default: $HOLDFAST_DISK_CACHE.
+disk_cache_size=SIZE         The most space that the disk cache takes. Default: $HOLDFAST_DISK_CACHE_SIZE, else 10G.
 write_buffer=SIZE            Memory for unflushed writes; writers wait when it is full. Default: 256M.
 writeback_delay=DURATION     How long a write may stay in the buffer. Default: 1s.
 sync, async                  Whether each write is durable when its call returns; sync implies dirsync. Default: async.
 dirsync                      Each namespace change is durable when its call returns. Default: off.
 flush_on_close               Closing a file that is open for writing waits as fsync does; implies dirsync. Default: off.
 strict_fence                 After 10 s of silence, any other host's change fences the mount for good. Default: off.
+notify                       Other hosts' changes raise inotify events. Default: off.
 nofuseblk                    Mount as plain fuse.holdfast, which sync and umount may not wait for. Default: off.
 io_uring                     Accepted, and has no effect.
 exclusive, noexclusive       Whether to refuse other mounts of the volume. Default: noexclusive.

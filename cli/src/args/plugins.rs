@@ -1,7 +1,8 @@
 //! The arguments of the Docker plugin, the CSI driver and the failover controller.
 
 use clap::Args;
-use holdfast_volume::Outlive;
+use holdfast_fuse_client::options::{self, OptionError};
+use holdfast_volume::{DISK_CACHE_SIZE_VARIABLE, DISK_CACHE_VARIABLE, Outlive};
 use std::path::PathBuf;
 
 /// What a plugin's mounts outlive.
@@ -23,6 +24,28 @@ impl From<MountsOutlive> for Outlive {
             MountsOutlive::Cgroup => Self::Cgroup,
             MountsOutlive::Container => Self::Container,
         }
+    }
+}
+
+/// The disk cache of a plugin's mounts.
+#[derive(Debug, Args)]
+pub struct PluginDiskCache {
+    /// Keep what the mounts read from other hosts in this directory. By default there is no disk cache.
+    #[arg(long, env = DISK_CACHE_VARIABLE, value_name = "DIR")]
+    disk_cache: Option<String>,
+    /// The most space that the disk cache takes; by default 10GiB.
+    #[arg(long, env = DISK_CACHE_SIZE_VARIABLE, value_name = "SIZE")]
+    disk_cache_size: Option<String>,
+}
+
+impl PluginDiskCache {
+    /// The settings, if a directory is named. A managed plugin always has the variables, so an empty value counts as none.
+    pub fn settings(&self) -> Result<Option<holdfast_cache::Settings>, OptionError> {
+        let given = |value: &Option<String>| value.clone().filter(|value| !value.is_empty());
+        let Some(directory) = given(&self.disk_cache) else { return Ok(None) };
+        let size = given(&self.disk_cache_size).as_deref().map(options::disk_cache_size).transpose()?;
+        let size_bytes = size.unwrap_or(holdfast_cache::SIZE_BYTES_DEFAULT);
+        Ok(Some(holdfast_cache::Settings { directory: options::disk_cache(&directory)?, size_bytes }))
     }
 }
 
@@ -60,6 +83,8 @@ pub struct DockerPlugin {
     /// Where to serve /healthz, /readyz and /metrics over plain HTTP, or `off`.
     #[arg(long, default_value = holdfast_docker_plugin::config::TELEMETRY_DEFAULT, value_name = "HOST:PORT")]
     pub telemetry: String,
+    #[command(flatten)]
+    pub disk_cache: PluginDiskCache,
 }
 
 /// `holdfast csi`
@@ -103,6 +128,8 @@ pub struct Csi {
     /// Where to serve /healthz, /readyz and /metrics over plain HTTP, or `off`.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
     pub telemetry: String,
+    #[command(flatten)]
+    pub disk_cache: PluginDiskCache,
 }
 
 /// Services of `holdfast csi`.

@@ -30,7 +30,7 @@ pub struct Top {
     ///
     /// Counts cover the report's `seconds`. The other fields are `volume`, `requests`, `cache_hits`, `read_bytes`,
     /// `written_bytes`, `calls_waiting`, and the lists `waiting_for`, `operations` and `files`. `files` is null for a
-    /// user who may not see them.
+    /// user who may not see them, and `disk_cache` for a mount that has none.
     #[arg(long)]
     pub json: bool,
 }

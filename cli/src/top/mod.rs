@@ -44,12 +44,12 @@ pub async fn run(top: Top) -> Result<ExitCode> {
 }
 
 fn unmounted(mounted: &Mounted) -> ExitCode {
-    eprintln!("holdfast: {} was unmounted", holdfast_types::escape::line(&mounted.point.to_string_lossy()));
+    eprintln!("holdfast: {} was unmounted", holdfast_types::escape::path(&mounted.point));
     ExitCode::SUCCESS
 }
 
 /// Finds the mount of a path in the mount table. Resolves the path only if its text is not enough.
-fn find(path: &Path) -> Result<Mounted> {
+pub fn find(path: &Path) -> Result<Mounted> {
     let table = holdfast_mounts::mounted();
     let ours = |path: &Path| {
         holdfast_mounts::seen_through(&table, path).map(|(mounted, _)| mounted.clone()).filter(Mounted::is_holdfast)
@@ -73,7 +73,7 @@ fn find(path: &Path) -> Result<Mounted> {
 }
 
 /// Connects to the mount's worker. Returns `None` if the mount is gone.
-async fn connect(mounted: &Mounted) -> Result<Option<Watcher>, WatchError> {
+pub async fn connect(mounted: &Mounted) -> Result<Option<Watcher>, WatchError> {
     let begun = Instant::now();
     // A later mount may get the same device number.
     while holdfast_mounts::mounted()

@@ -1,6 +1,6 @@
 //! Lays out a mount's report as lines of text. Every name in it is escaped.
 
-use holdfast_fuse_client::activity::{FileReport, OperationReport, Report};
+use holdfast_fuse_client::activity::{DiskCacheReport, FileReport, OperationReport, Report};
 use holdfast_types::{escape, readable};
 use std::path::Path;
 
@@ -44,6 +44,17 @@ pub fn lines(report: &Report, point: &Path, screen: Option<(usize, usize)>) -> V
             bytes(report.written_bytes),
         ),
     ];
+    if let Some(DiskCacheReport { counts, status }) = &report.disk_cache {
+        lines.push(format!(
+            "disk cache: {} hits, {}/s from it, {}/s from the cluster; {} of {} used",
+            percent(counts.hits, counts.hits + counts.misses),
+            bytes(counts.hit_bytes),
+            bytes(counts.miss_bytes),
+            readable::bytes(status.used_bytes),
+            readable::bytes(status.size_bytes),
+        ));
+        lines.extend(status.problem.iter().map(|problem| format!("DISK CACHE: {}", escape::line(problem))));
+    }
     lines.extend(
         report.waiting_for.iter().map(|wait| format!("WAITING {} s for {}", wait.seconds, escape::line(&wait.what))),
     );

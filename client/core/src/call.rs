@@ -424,6 +424,9 @@ pub enum Call {
     StatVolume,
     /// Flushes everything, then ends the session. Later calls fail with `SessionOver`. Reply: `Done`.
     Unmount,
+    /// Reads without a lease, so other hosts' buffered changes may be missing. Needs feature level 5. Reply: `Attributes`
+    /// or `Directory`.
+    Peek(holdfast_wire::changes::Peek),
 }
 
 impl Call {
@@ -466,6 +469,7 @@ impl Call {
             | Self::SetLock { .. }
             | Self::TestLock { .. }
             | Self::StatVolume
+            | Self::Peek(_)
             | Self::Unmount => false,
         }
     }

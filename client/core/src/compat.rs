@@ -36,6 +36,8 @@ pub(crate) struct Renewal {
     pub pause: Option<u64>,
     /// Empty if the volume has no rate limit.
     pub allowance: Allowance,
+    /// A mount has subscribed to the volume's changes.
+    pub is_watched: bool,
     pub time: Timestamp,
 }
 
@@ -100,11 +102,13 @@ impl Adapter {
         let mut flush = None;
         let mut pause = None;
         let mut allowance = Allowance::new();
+        let mut is_watched = false;
         for (number, event) in events {
             match event {
                 Event::Flush => flush = flush.max(Some(number)),
                 Event::Pause => pause = pause.max(Some(number)),
                 Event::Limited(shares) => allowance = shares,
+                Event::Watched => is_watched = true,
                 Event::RecordLocks => directives.push(Directive::RecordLocks(number)),
                 _ if !self.see(number) => {}
                 Event::GrantVolume => {
@@ -125,7 +129,7 @@ impl Adapter {
         } else if holds_volume && volume.is_none() && sent_at > self.volume_released_at {
             directives.push(Directive::Grant(self.volume_grant()));
         }
-        Some(Renewal { directives, flush, pause, allowance, time: now })
+        Some(Renewal { directives, flush, pause, allowance, is_watched, time: now })
     }
 
     /// A renewal that acknowledges the recalls of read leases up to `recalled`, and offers to return `unused`.

@@ -4,6 +4,7 @@ use holdfast_types::limits::WRITEBACK_DELAY;
 use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{InjectedBugs, ServerId};
 use holdfast_wire::async_ops::ASYNC_OPS_MAX;
+use holdfast_wire::browsing::Browse;
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::predecessor::Predecessor;
 use std::time::Duration;
@@ -21,6 +22,8 @@ pub struct Config {
     pub nonce: u128,
     /// The dead mounts of this volume on this host. Their sessions are ended at the start.
     pub predecessors: Vec<Predecessor>,
+    /// Makes this a browser, which opens that snapshot in place of `volume`. It never resumes: its owner opens another.
+    pub browse: Option<Browse>,
     /// Metadata servers; at least one.
     pub servers: Vec<ServerId>,
     /// `None`: calls wait for the cluster for ever (`hard`). Otherwise they time out after this long (`soft`).
@@ -44,7 +47,7 @@ pub struct Config {
     pub read_ahead_bytes: u64,
     /// Bytes of one data request at the most; a stream is cut at multiples of it. A power of two, at most a chunk.
     pub request_bytes: u64,
-    /// The writes in a row that must wait for the cluster before the mount asks for a turn beside a file's readers. The
+    /// The fewest writes that must wait for the cluster before the mount asks for a turn beside a file's readers. The
     /// grant and the release cost about as much as two of them.
     pub writes_before_turn: u32,
     /// How long a written byte may wait before it is sent.
@@ -63,7 +66,8 @@ pub struct Config {
     /// The kernel caches answers on a shared volume too, and the shell carries out [`crate::Effect::Expire`].
     pub expires_kernel_cache: bool,
     /// Listings come from the kernel, which asks for attributes in every first page, and in later pages only if the
-    /// program has used them. The first page of a large directory may then be short.
+    /// program has used them. The first page of a large directory may then be short, and a walk's pages may lack
+    /// attributes.
     pub lists_adaptively: bool,
     /// Programs may map files, and the shell carries out [`crate::Notice::WriteBackMappings`].
     pub writes_back_mappings: bool,
@@ -77,6 +81,8 @@ pub struct Config {
     pub host_epoch: Option<holdfast_types::Timestamp>,
     /// The mount's zone. Reads then prefer storage nodes with this `zone` label.
     pub zone: Option<String>,
+    /// The shell has a [disk cache](crate::disk_cache).
+    pub has_disk_cache: bool,
     /// Empty outside tests.
     pub bugs: InjectedBugs,
 }
@@ -90,6 +96,7 @@ impl Config {
             read_only: false,
             nonce,
             predecessors: Vec::new(),
+            browse: None,
             servers,
             soft: None,
             write_buffer_bytes: 256 * MIB,
@@ -101,7 +108,7 @@ impl Config {
             async_ops_max: ASYNC_OPS_MAX,
             read_ahead_bytes: 8 * MIB,
             request_bytes: 1024 * KIB,
-            writes_before_turn: 12,
+            writes_before_turn: 4,
             writeback_delay: WRITEBACK_DELAY,
             flush_on_close: false,
             strict_fence: false,
@@ -116,6 +123,7 @@ impl Config {
             kernel: None,
             host_epoch: None,
             zone: None,
+            has_disk_cache: false,
             bugs: InjectedBugs::default(),
         }
     }

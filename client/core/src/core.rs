@@ -4,6 +4,7 @@ use crate::call::{CallId, Reopened};
 use crate::config::Config;
 use crate::effect::{Effect, Input, Ticket};
 use crate::error::{ClientError, End};
+use crate::feed::WriteReports;
 use crate::journal::LostFile;
 use crate::lease::{Phase, TurnStage};
 use crate::ops::caching::kernel::{self, PageLease, Privileges};
@@ -21,6 +22,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{FileName, GroupId, InodeId, Instant, NodeId, SessionId};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::namespace::Attributes;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -106,6 +108,7 @@ impl ClientCore {
                 pause::flush(&mut mount.data.files, &mut mount.data.buffer.snapshot_flush, event)
             }
             Input::Raised { event } => mount.growth.on_raised(event),
+            Input::AwaitChanges { after } => mount.sharing.feed.subscription.want(after),
             Input::Stopping => mount.throttle.on_stopping(),
             Input::Tick => {}
         }
@@ -141,6 +144,8 @@ impl ClientCore {
             Timer::RecoveryRenew => recover::renew(cx, &writes.staging),
             Timer::ReportPause => writes.pause.repeat_report(),
             Timer::AwaitGrowth => growth.on_timer(),
+            Timer::AwaitChanges => sharing.feed.subscription.ask_again(),
+            Timer::ReportWrites => sharing.feed.reports.iter_mut().for_each(WriteReports::on_timer),
             Timer::Revalidate => revalidate::drop_overdue(cx),
             Timer::Space => writes.space.request_query(),
             Timer::Leases => lease::release_idle(cx, data, sharing),
@@ -164,9 +169,20 @@ impl ClientCore {
         self.mount.cx.session.is_live()
     }
 
+    /// The cluster's feature level, once a map has arrived.
+    pub fn level(&self) -> Option<Level> {
+        let cluster = &self.mount.cx.metadata.cluster;
+        cluster.has_map().then(|| cluster.level())
+    }
+
     /// Whether the session is over for good.
     pub fn is_over(&self) -> bool {
         matches!(self.mount.cx.session.phase(), Phase::Over { .. })
+    }
+
+    /// Whether the cluster is known to have a feature's level.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        self.mount.cx.metadata.cluster.has(feature)
     }
 
     /// Whether the session keeps all other sessions off its volume.
@@ -185,6 +201,11 @@ impl ClientCore {
     /// Evicts the cached file data that has not been used since the last call.
     pub fn trim_read_cache(&mut self) {
         self.mount.data.files.uncache_unused();
+    }
+
+    /// Evicts all cached file data.
+    pub fn clear_read_cache(&mut self) {
+        self.mount.data.files.uncache_all();
     }
 
     // ---- the kernel cache ----
@@ -285,6 +306,11 @@ impl ClientCore {
     /// The number of the newest asynchronous directory operation (0: none), and how many are uncommitted.
     pub fn async_ops(&self) -> (u64, usize) {
         (self.mount.cx.log.newest(), self.mount.cx.log.len())
+    }
+
+    /// Whether the cluster has everything that the mount has acknowledged.
+    pub fn is_flushed(&self) -> bool {
+        self.mount.cx.log.is_empty() && self.buffered_bytes() == 0
     }
 
     /// Whether an uncommitted asynchronous directory operation changes an inode.

@@ -7,6 +7,8 @@ use crate::payload::{ChunkCall, ChunkReply};
 use crate::recovery_journal::Change;
 use holdfast_types::{FileName, InodeId, Instant, ServerId, SessionId};
 use holdfast_wire::metadata::{Answer, Envelope};
+use holdfast_wire::namespace::NamespaceError;
+use std::time::Duration;
 
 /// Names one message that was sent; its answer, or its failure, comes back with it. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,6 +72,11 @@ pub enum Input {
     WrittenBack {
         /// Of which notice.
         event: u64,
+    },
+    /// Asks for one `Notice::Changes`, which subscribes the mount to its volume's changes.
+    AwaitChanges {
+        /// The position that the last notice has named.
+        after: Option<holdfast_wire::changes::Cursor>,
     },
     /// The kernel has the sizes that `Notice::Grown` with this event named.
     Raised {
@@ -205,6 +212,9 @@ pub enum Notice {
         /// The files.
         files: Vec<GrownFile>,
     },
+    /// The answer to `Input::AwaitChanges`. `None`: the cluster's feature level is too low, and the answer follows once it
+    /// has risen.
+    Changes(Option<holdfast_wire::changes::Changes>),
     /// The session is over, for ever. All calls fail from now on.
     SessionOver {
         /// Why, for the log.
@@ -244,6 +254,15 @@ pub enum Notice {
         reachable: bool,
         /// What is missing.
         detail: String,
+    },
+    /// A call has failed because another host uses its file: for the log.
+    Refused {
+        /// The file.
+        inode: InodeId,
+        /// `Busy` or `TextBusy`.
+        error: NamespaceError,
+        /// How long the call has waited for that host.
+        waited: Duration,
     },
     /// Buffered bytes of a file could not be stored and are lost; the file's next write, fsync or close reports it.
     WriteLost {

@@ -17,6 +17,8 @@
 
 pub mod call;
 pub mod config;
+pub mod disk_cache;
+pub mod echo;
 pub mod effect;
 pub mod error;
 pub mod invariants;
@@ -25,6 +27,7 @@ pub mod recovery_journal;
 
 mod compat;
 mod core;
+mod feed;
 mod file;
 mod journal;
 mod lease;
@@ -49,5 +52,5 @@ pub use effect::{Effect, Expired, Failure, GrownFile, Input, Notice, PageState, 
 pub use error::ClientError;
 pub use journal::LostFile;
 pub use ops::caching::kernel::{CAPABILITY_XATTR, PageLease, Privileges};
-pub use payload::{ChunkCall, ChunkReply, Distance, Replica, Route};
+pub use payload::{Caching, ChunkCall, ChunkReply, Distance, Replica, Route};
 pub use recovery_journal::JournalRecords;

@@ -22,7 +22,7 @@ pub(crate) use atime::AccessTimes;
 pub(crate) use attributes::{committed, provisional};
 pub(crate) use cache::NameCache;
 pub(crate) use changes::{Changed, Changes};
-pub(crate) use directory::Found;
+pub(crate) use directory::{Found, Subdirectory};
 pub(crate) use neighbours::{Neighbours, Origin};
 pub(crate) use predict::{Create, Predictor, is_ordinary_xattr};
 pub(crate) use small_files::{FirstRead, SmallFiles};

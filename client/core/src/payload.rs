@@ -42,6 +42,15 @@ pub struct Route {
     pub replica: Replica,
 }
 
+/// How a disk cache stores its entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caching {
+    /// As they are.
+    Plain,
+    /// Encrypted, because a storage node of the cluster asks for encryption.
+    Encrypted,
+}
+
 /// A request to a storage node, its sums not yet computed.
 #[derive(Clone, Debug)]
 pub struct ChunkCall {
@@ -51,6 +60,8 @@ pub struct ChunkCall {
     pub address: String,
     /// Set if it is a read.
     pub route: Option<Route>,
+    /// Set if it is a read that goes through the [disk cache](crate::disk_cache).
+    pub caching: Option<Caching>,
     /// It is a read that no call has asked for yet, so it may share a call with reads of other groups.
     pub is_prefetch: bool,
     /// It only prompts a member to probe its primary. No call waits for it, and a refusal is the expected answer.
@@ -61,12 +72,17 @@ pub struct ChunkCall {
 
 impl ChunkCall {
     pub(crate) fn new(node: NodeId, address: String, request: ChunkRequest, payload: Vec<Bytes>) -> Self {
-        Self { node, address, route: None, is_prefetch: false, is_prompt: false, request, payload }
+        Self { node, address, route: None, caching: None, is_prefetch: false, is_prompt: false, request, payload }
     }
 
     /// The request, without sums.
     pub fn request(&self) -> &ChunkRequest {
         &self.request
+    }
+
+    /// The same call with another operation.
+    pub(crate) fn with_op(&self, op: ChunkOp) -> Self {
+        Self { request: ChunkRequest { op, ..self.request.clone() }, ..self.clone() }
     }
 
     /// The request with the sums of its payload, and the payload in consecutive pieces (none for anything but a write).
@@ -133,7 +149,8 @@ impl ChunkReply {
     /// Damaged or overlong bytes are remembered as such, and the core asks again.
     pub fn check(request: &ChunkRequest, answer: ChunkAnswer, payload: Bytes) -> Self {
         let intact = match (&request.op, &answer) {
-            (ChunkOp::Read { offset, length, .. }, ChunkAnswer::Data { sums }) => {
+            (ChunkOp::Read { offset, length, .. }, ChunkAnswer::Data { sums })
+            | (ChunkOp::ReadUnless { offset, length, .. }, ChunkAnswer::Stamped { sums, .. }) => {
                 payload.len() as u64 <= u64::from(*length) && piece_sums(*offset, &payload) == *sums
             }
             _ => payload.is_empty(),

@@ -75,6 +75,14 @@ impl Key {
     pub const METADATA_SERVERS: Self = Self(Kind::Mount, 1, 0);
     /// With an inode as the second number: its append of several requests. Releases 0.1 and 0.2 ignore it.
     pub const SPLIT_APPENDS: Self = Self(Kind::Mount, 20, 0);
+    /// With a slot as the second number: the snapshot that has it in `.snapshots`. Releases before 0.5 ignore it.
+    pub const SNAPSHOT_SLOTS: Self = Self(Kind::Mount, 30, 0);
+    /// The threads that have repeated other hosts' changes, for the option `notify`.
+    pub const ECHO_THREADS: Self = Self(Kind::Mount, 40, 0);
+    /// The position up to which they have.
+    pub const ECHO_CURSOR: Self = Self(Kind::Mount, 41, 0);
+    /// With a group of inodes as the second number: those that the kernel has, for the option `notify`.
+    pub const ECHO_INODES: Self = Self(Kind::Mount, 42, 0);
     /// This and all higher keys of its kind: names that the kernel caches. Release 0.1 neither writes nor reads them.
     pub const CACHED_NAMES: Self = Self(Kind::Mount, 1 << 32, 0);
 

@@ -56,6 +56,10 @@ pub(crate) enum Timer {
     ReportPause,
     /// A server has refused to announce file sizes.
     AwaitGrowth,
+    /// A server has refused to tell the volume's changes.
+    AwaitChanges,
+    /// A write has waited long enough for its close.
+    ReportWrites,
     /// The query about suspended pages is to be repeated, or its answer is overdue.
     Revalidate,
     /// A batch has lingered long enough.

@@ -91,6 +91,12 @@ impl Cluster {
         Ok(Self { transport: transport.into(), servers, addresses, favourites: Arc::default() })
     }
 
+    /// Uses a mount's connections.
+    pub(crate) fn over(transport: Arc<dyn Transport>) -> Self {
+        let servers = Arc::new(RwLock::new(transport.servers()));
+        Self { transport, servers, addresses: Arc::default(), favourites: Arc::default() }
+    }
+
     /// Waits up to 15 s for the first lookup of the servers' names. Each request does so before its timeout begins. A
     /// caller that sets a limit around its requests does it first, because one dead name server costs 5 s.
     pub async fn until_looked_up(&self) {

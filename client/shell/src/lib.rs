@@ -5,6 +5,8 @@
 //! * [`Cluster`] is a plain connection for requests outside a session (`holdfast admin`).
 //! * [`ClusterFile`] is `cluster.toml`: the metadata servers' addresses, and the certificate to present to them.
 
+mod browsing;
+mod cached_reads;
 mod clock;
 mod cluster;
 mod cluster_file;
@@ -27,17 +29,19 @@ mod traces;
 mod transport;
 mod waits;
 
+pub use browsing::Browsing;
 pub use cluster::{Asked, Cluster, RequestError};
 pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles};
 pub use credentials::{feature_level, has_credentials, list_credentials};
+pub use holdfast_cache::Settings as DiskCacheSettings;
 pub use holdfast_client_core::{
     CAPABILITY_XATTR, Call, CallId, ClientError, Config, Data, Durability, Expired, GrownFile, HandleId, LostFile,
-    Notice, OpenMode, PageLease, PageState, Privileges, Reopened, Reply, Seek, ZeroMode, recovery_journal,
+    Notice, OpenMode, PageLease, PageState, Privileges, Reopened, Reply, Seek, ZeroMode, echo, recovery_journal,
 };
 pub use holdfast_config::{Size, Span, nearest, port};
 pub use holdfast_rpc::{Timer, next_beat, shift_beats};
 pub use metrics::Metrics;
-pub use mount::{Client, Notices, Pending};
+pub use mount::{Client, Notices, Pending, Subscriber};
 pub use moves::Moves;
 pub use operations::Opened;
 pub use options::{CacheInvalidator, MountError, MountOptions, RecoveryJournal};

@@ -123,6 +123,7 @@ fn inode_of_query(query: &Query) -> Option<InodeId> {
         Query::Lookup { parent: inode, .. }
         | Query::GetAttributes { inode }
         | Query::Take { inode }
+        | Query::Reread { inode }
         | Query::ReadDirectory { inode, .. }
         | Query::ReadLink { inode }
         | Query::GetXattr { inode, .. }

@@ -10,6 +10,7 @@ mod servers;
 mod setup;
 mod timer;
 
+use crate::cached_reads::CachedReads;
 use crate::clock::now;
 use crate::cluster_file::ClusterFile;
 use crate::first_contact;
@@ -21,19 +22,23 @@ use crate::traces::RequestTraces;
 use crate::transport::{Boxed, ChunkSend, Outcome, Transport};
 use crate::waits::{self, Waits};
 use expiries::Expiries;
+use holdfast_cache::DiskCache;
 use holdfast_client_core::{
-    Call, CallId, ClientCore, ClientError, Effect, Failure, Input, JournalRecords, LostFile, Notice, PageLease, Reason,
-    Reopened, Reply, Ticket,
+    Call, CallId, ClientCore, ClientError, Config, Effect, Failure, Input, JournalRecords, LostFile, Notice, PageLease,
+    Reason, Reopened, Reply, Ticket,
 };
 use holdfast_rpc::{Cork, Role};
 use holdfast_types::{FileName, InodeId, SessionId};
 use holdfast_wire::admin::AdminRequest;
+use holdfast_wire::browsing::Browse;
+use holdfast_wire::changes::{Changes, Cursor};
 use holdfast_wire::extensions::Extensions;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{Answer, Response};
 use holdfast_wire::namespace::Attributes;
 use servers::RecordedServers;
-use setup::{prepare, random_u128};
+use setup::{configure, prepare, random_u128};
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -44,6 +49,9 @@ use tokio::task::AbortHandle;
 
 /// Events that concern the whole mount, in order. The owner must read them: `VolumeRecalled` waits for an answer.
 pub type Notices = mpsc::UnboundedReceiver<Notice>;
+
+/// Receives the content of each `Notice::Changes`.
+pub type Subscriber = std::sync::mpsc::Sender<Option<Changes>>;
 
 type Done = Box<dyn FnOnce(Result<Reply, ClientError>) + Send>;
 
@@ -56,7 +64,8 @@ pub struct Client {
 struct Shared {
     /// The standard library's mutex, whose poisoning keeps every thread away from a core that has panicked.
     state: Mutex<State>,
-    transport: Box<dyn Transport>,
+    transport: Arc<dyn Transport>,
+    cached_reads: Option<CachedReads>,
     metrics: Arc<Metrics>,
     traces: Arc<RequestTraces>,
     /// It locks `state` to ask the core, so a thread that holds `state` must not use it.
@@ -77,6 +86,8 @@ struct State {
     call_next: u64,
     timer: Timer,
     notices: mpsc::UnboundedSender<Notice>,
+    /// It gets `Notice::Changes` instead.
+    subscriber: Option<Subscriber>,
     effects: Vec<Effect>,
     /// Long-polling requests, which are aborted when the core no longer needs the answer.
     held: HashMap<Ticket, AbortHandle>,
@@ -103,7 +114,27 @@ impl Client {
     /// # Errors
     /// [`MountError`] if the certificate is unusable or the cluster refuses (no such volume, superseded instance).
     pub async fn connect(cluster: &ClusterFile, options: MountOptions) -> Result<(Self, Notices), MountError> {
-        let (mut config, transport) = prepare(cluster, &options)?;
+        let (config, transport) = prepare(cluster, &options)?;
+        Self::open_session(config, transport, options).await
+    }
+
+    /// Like [`Self::connect`], for a browser that shares this mount's connections and disk cache.
+    pub(crate) async fn connect_browser(
+        &self,
+        browse: Browse,
+        options: MountOptions,
+    ) -> Result<(Self, Notices), MountError> {
+        let transport = self.transport();
+        let options = MountOptions { disk_cache: self.disk_cache(), ..options };
+        let config = Config { browse: Some(browse), ..configure(transport.servers(), &options) };
+        Self::open_session(config, transport, options).await
+    }
+
+    async fn open_session(
+        mut config: Config,
+        transport: Arc<dyn Transport>,
+        options: MountOptions,
+    ) -> Result<(Self, Notices), MountError> {
         let first = first_contact::choose(0, config.servers.len(), |at| transport.connect(config.servers[at])).await;
         config.servers.rotate_left(first);
         let core = ClientCore::new(config, now(), random_u128() as u64);
@@ -141,18 +172,15 @@ impl Client {
     }
 
     #[cfg(test)]
-    pub(crate) async fn start(
-        config: holdfast_client_core::Config,
-        transport: Box<dyn Transport>,
-    ) -> Result<(Self, Notices), MountError> {
+    pub(crate) async fn start(config: Config, transport: Box<dyn Transport>) -> Result<(Self, Notices), MountError> {
         let options = MountOptions::new(config.volume.clone(), config.client.clone());
         let core = ClientCore::new(config, now(), random_u128() as u64);
-        let (client, notices) = Self::begin(core, transport, options);
+        let (client, notices) = Self::begin(core, transport.into(), options);
         client.ask(Call::Mount).await?;
         Ok((client, notices))
     }
 
-    fn begin(core: ClientCore, transport: Box<dyn Transport>, options: MountOptions) -> (Self, Notices) {
+    fn begin(core: ClientCore, transport: Arc<dyn Transport>, options: MountOptions) -> (Self, Notices) {
         let (sender, notices) = mpsc::unbounded_channel();
         let state = State {
             core,
@@ -161,16 +189,20 @@ impl Client {
             call_next: 1,
             timer: Timer::default(),
             notices: sender,
+            subscriber: None,
             effects: Vec::new(),
             held: HashMap::new(),
         };
+        let runtime = tokio::runtime::Handle::current();
+        let cached_reads = |cache| CachedReads { cache, transport: transport.clone(), runtime: runtime.clone() };
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
+            cached_reads: options.disk_cache.map(cached_reads),
             transport,
             metrics: options.metrics,
             traces: options.traces,
             waits: Arc::default(),
-            runtime: tokio::runtime::Handle::current(),
+            runtime,
             timer_changed: Notify::new(),
             journal: options.journal,
             invalidator: options.invalidator,
@@ -285,6 +317,11 @@ impl Client {
         self.shared.lock().core.awaits_read(now(), attributes)
     }
 
+    /// Whether the cluster is known to have a feature's level.
+    pub fn has_feature(&self, feature: Feature) -> bool {
+        self.shared.lock().core.has_feature(feature)
+    }
+
     /// Whether the session keeps all other sessions off its volume.
     pub fn is_exclusive(&self) -> bool {
         self.shared.lock().core.is_exclusive()
@@ -304,6 +341,18 @@ impl Client {
     /// Answers `Notice::Grown`: the kernel has the sizes.
     pub fn raised(&self, event: u64) {
         self.shared.step(self.shared.lock(), Input::Raised { event });
+    }
+
+    /// Asks for the volume's changes after a position. `subscriber` gets them once there are any, or after a while.
+    pub fn await_changes(&self, after: Option<Cursor>, subscriber: Subscriber) {
+        let mut state = self.shared.lock();
+        state.subscriber = Some(subscriber);
+        self.shared.step(state, Input::AwaitChanges { after });
+    }
+
+    /// Whether the cluster has everything that the mount has acknowledged.
+    pub fn is_flushed(&self) -> bool {
+        self.shared.lock().core.is_flushed()
     }
 
     /// The mount is about to be taken down within a deadline. The kernel's dirty pages then pass the rate limits.
@@ -347,6 +396,16 @@ impl Client {
         self.shared.lock().core.trim_read_cache();
     }
 
+    /// Evicts all cached file data.
+    pub fn clear_read_cache(&self) {
+        self.shared.lock().core.clear_read_cache();
+    }
+
+    /// The disk cache, if the mount has one.
+    pub fn disk_cache(&self) -> Option<Arc<DiskCache>> {
+        self.shared.cached_reads.as_ref().map(|reads| reads.cache.clone())
+    }
+
     /// Sends a report on this mount to every metadata server, without waiting for answers.
     pub fn report(&self, report: &Extensions, timeout: Duration) {
         for server in self.shared.transport.servers() {
@@ -358,6 +417,14 @@ impl Client {
     /// The session, once it is known.
     pub fn session(&self) -> Option<SessionId> {
         self.shared.lock().core.session()
+    }
+
+    pub(crate) fn level(&self) -> Option<Level> {
+        self.shared.lock().core.level()
+    }
+
+    pub(crate) fn transport(&self) -> Arc<dyn Transport> {
+        self.shared.transport.clone()
     }
 }
 
@@ -439,6 +506,9 @@ impl Shared {
                         self.timer_changed.notify_one();
                     }
                 }
+                Effect::Notify(Notice::Changes(changes)) => {
+                    state_ref.subscriber.take_if(|subscriber| subscriber.send(changes).is_err());
+                }
                 Effect::Notify(notice) => {
                     // The receiver is gone only while the mount shuts down.
                     let _ = state_ref.notices.send(notice);
@@ -499,6 +569,10 @@ impl Shared {
         self.transport.learn_nodes(update);
         if let MapUpdate::Full(map) = update {
             self.transport.learn(&map.servers);
+            // A cluster that is not formed yet has no level.
+            if let Some(reads) = self.cached_reads.as_ref().filter(|_| map.feature_level > 0) {
+                reads.cache.learn_level(map.level());
+            }
             if let Some(journal) = &self.journal {
                 self.servers.record(map, &**journal);
             }
@@ -562,7 +636,10 @@ impl Shared {
             }
         }
         // The transport computes checksums when it seals the calls, which is here, outside the lock.
-        self.transport.chunks_then(&self.runtime, chunks);
+        match &self.cached_reads {
+            Some(reads) => reads.send(chunks),
+            None => self.transport.chunks_then(&self.runtime, chunks),
+        }
     }
 
     /// Records a message's outcome, and gives it to the core.

@@ -3,6 +3,7 @@
 use crate::metrics::Metrics;
 use crate::traces::RequestTraces;
 use crate::waits::Wait;
+use holdfast_cache::DiskCache;
 use holdfast_client_core::recovery_journal::Change;
 use holdfast_client_core::{ClientError, Expired};
 use holdfast_wire::codec::CodecError;
@@ -47,6 +48,8 @@ pub struct MountOptions {
     pub kernel_write_back: bool,
     /// See [`crate::Config::zone`].
     pub zone: Option<String>,
+    /// The host's disk cache. `None`: every read goes to a storage node.
+    pub disk_cache: Option<Arc<DiskCache>>,
     /// Where calls and messages are counted.
     pub metrics: Arc<Metrics>,
     /// The traces that calls join.
@@ -93,6 +96,7 @@ impl MountOptions {
             strict_fence: false,
             kernel_write_back: false,
             zone: None,
+            disk_cache: None,
             metrics: Arc::new(Metrics::unseen()),
             traces: Arc::default(),
             waits: watch::Sender::default(),

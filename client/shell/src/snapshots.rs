@@ -1,11 +1,13 @@
 //! Takes, lists and deletes snapshots, and makes clones and rollbacks from them.
 
 use crate::cluster::{Cluster, RequestError};
-use holdfast_types::{ShardId, VolumeId};
+use holdfast_types::{ShardId, VolumeId, escape};
 use holdfast_wire::family::Held;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::open::OpenPolicy;
-use holdfast_wire::snapshot::{FLUSH_TIMEOUT, NewSnapshot, PAUSE_TIMEOUT, Snapshot, SnapshotRequest};
+use holdfast_wire::snapshot::{
+    FLUSH_TIMEOUT, NewGroup, NewSnapshot, PAUSE_TIMEOUT, Snapshot, SnapshotRequest, check_members,
+};
 use holdfast_wire::volume::{Labels, Limits, VolumeFacts, VolumeRecord};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -30,14 +32,40 @@ impl<'a> Snapshots<'a> {
     pub async fn create(self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, RequestError> {
         let new =
             NewSnapshot { volume: self.volume(volume).await?.record.id, name: name.into(), labels, nonce: nonce() };
-        new.check().map_err(|reason| RequestError::Refused(MetadataError::Invalid { reason }))?;
+        new.check().map_err(invalid)?;
         // The service would find that out only after it has paused the writers.
         if let Some(found) = self.find(volume, name).await? {
             return Err(RequestError::Refused(MetadataError::SnapshotExists { name: found.full_name() }));
         }
+        Ok(self.take(SnapshotRequest::Create(new), 1).await?.remove(0))
+    }
+
+    /// Takes a snapshot of each volume at one instant, all or none, and returns them in the order of the volumes. No
+    /// writer pauses for a group that the cluster would refuse as it is now.
+    pub async fn create_group(
+        self,
+        volumes: &[String],
+        name: &str,
+        labels: Labels,
+    ) -> Result<Vec<Snapshot>, RequestError> {
+        check_members(volumes).map_err(invalid)?;
+        let mut records = Vec::new();
+        for volume in volumes {
+            records.push(self.volume(volume).await?.record);
+        }
+        require_one_shard(&records)?;
+        let volumes = records.iter().map(|record| record.id).collect();
+        let new = NewGroup { volumes, name: name.into(), labels, nonce: nonce() };
+        new.check().map_err(invalid)?;
+        self.ask(SnapshotRequest::CheckGroup(new.clone())).await?;
+        self.take(SnapshotRequest::CreateGroup(new), records.len()).await
+    }
+
+    /// Sends a request for `count` snapshots, and allows for the mounts' time to flush and pause.
+    async fn take(self, request: SnapshotRequest, count: usize) -> Result<Vec<Snapshot>, RequestError> {
         let patient = Self { timeout: self.timeout + FLUSH_TIMEOUT + PAUSE_TIMEOUT, ..self };
-        match patient.ask(SnapshotRequest::Create(new)).await? {
-            Response::Snapshots(mut one) if one.len() == 1 => Ok(one.remove(0)),
+        match patient.ask(request).await? {
+            Response::Snapshots(taken) if taken.len() == count => Ok(taken),
             other => Err(unexpected(&other)),
         }
     }
@@ -139,6 +167,26 @@ impl<'a> Snapshots<'a> {
     async fn ask(self, request: SnapshotRequest) -> Result<Response, RequestError> {
         self.cluster.request(request.shard(), Request::Snapshot(Box::new(request)), self.timeout).await
     }
+}
+
+/// Refuses volumes of several shards, with the fewest moves that join them.
+fn require_one_shard(volumes: &[VolumeRecord]) -> Result<(), RequestError> {
+    let count = |shard: &ShardId| volumes.iter().filter(|volume| volume.shard == *shard).count();
+    let Some(shard) = volumes.iter().rev().map(|volume| volume.shard).max_by_key(count) else { return Ok(()) };
+    let moves: Vec<String> = volumes
+        .iter()
+        .filter(|volume| volume.shard != shard)
+        .map(|volume| format!("`holdfast volume move --shard {} {}`", shard.0, escape::argument(&volume.name)))
+        .collect();
+    if moves.is_empty() {
+        return Ok(());
+    }
+    let reason = format!("a group's volumes must be in one metadata shard. To join them, run {}", moves.join(" and "));
+    Err(RequestError::Refused(MetadataError::SnapshotFailed { reason }))
+}
+
+fn invalid(reason: String) -> RequestError {
+    RequestError::Refused(MetadataError::Invalid { reason })
 }
 
 pub(crate) fn nonce() -> u128 {

@@ -85,6 +85,7 @@ impl<'a, C: Cluster> Clones<'a, C> {
         let former = FormerPlaces::of(&snapshot.labels);
         self.check_placement(SetId::of(snapshot.family), &former, spec).await?;
         self.volumes.check_rates(&spec.rates).await?;
+        self.volumes.check_browsing(spec.browse_snapshots).await?;
         let mut labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();
         former.write(&mut labels);
         let limits = Limits { bytes, inodes: spec.inodes };

@@ -139,6 +139,14 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         labels: Labels,
     ) -> impl Future<Output = Result<Snapshot, Refusal>> + Send;
 
+    /// Takes a snapshot of each volume at one instant, all or none.
+    fn snapshot_group(
+        &self,
+        volumes: &[String],
+        name: &str,
+        labels: Labels,
+    ) -> impl Future<Output = Result<Vec<Snapshot>, Refusal>> + Send;
+
     /// The next snapshots after an id that have these names, oldest first. Empty at the end.
     fn snapshots(
         &self,
@@ -242,6 +250,13 @@ async fn volume(cluster: &holdfast_client::Cluster, request: Request) -> Result<
     }
 }
 
+/// The labels of a snapshot that fences silent mounts. An orchestrator promises only crash consistency, and would retry
+/// for as long as a dead host's session lasts.
+fn fencing(mut labels: Labels) -> Labels {
+    labels.insert(FENCE_SILENT_LABEL.into(), String::new());
+    labels
+}
+
 /// Converts the error of a request that needs a finalized upgrade.
 async fn refusal(cluster: &holdfast_client::Cluster, error: RequestError) -> Refusal {
     if !matches!(error, RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) {
@@ -323,13 +338,16 @@ impl Cluster for holdfast_client::Cluster {
         }
     }
 
-    async fn snapshot(&self, volume: &str, name: &str, mut labels: Labels) -> Result<Snapshot, Refusal> {
-        // An orchestrator promises only crash consistency, and would retry for as long as a dead host's session lasts.
-        labels.insert(FENCE_SILENT_LABEL.into(), String::new());
-        match Snapshots::of(self, PATIENCE).create(volume, name, labels).await {
+    async fn snapshot(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
+        match Snapshots::of(self, PATIENCE).create(volume, name, fencing(labels)).await {
             Ok(snapshot) => Ok(snapshot),
             Err(error) => Err(refusal(self, error).await),
         }
+    }
+
+    async fn snapshot_group(&self, volumes: &[String], name: &str, labels: Labels) -> Result<Vec<Snapshot>, Refusal> {
+        self.level().await?.require(Feature::GroupSnapshots).map_err(|error| Refusal::NotTaken(error.to_string()))?;
+        Ok(Snapshots::of(self, PATIENCE).create_group(volumes, name, fencing(labels)).await?)
     }
 
     async fn snapshots(

@@ -14,7 +14,7 @@ use holdfast_wire::lineage::{self, SNAPSHOT_LABEL, VOLUME_LABEL};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::places::FormerPlaces;
 use holdfast_wire::pools::{Placement, PoolStatus, Pools};
-use holdfast_wire::snapshot::{NewSnapshot, Snapshot};
+use holdfast_wire::snapshot::{NewGroup, NewSnapshot, Snapshot};
 use holdfast_wire::volume::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -159,6 +159,31 @@ impl FakeCluster {
 }
 
 impl State {
+    fn take_snapshot(&mut self, volume: &str, name: &str, labels: &Labels) -> Result<Snapshot, Refusal> {
+        let VolumeFacts { record, labels: of_volume, .. } = self.volume(volume)?.clone();
+        let mut labels = lineage::inherit(labels, &of_volume);
+        FormerPlaces::of(&of_volume).write(&mut labels);
+        if self.snapshots.values().any(|other| other.volume == volume && other.name == name) {
+            return Err(Refusal::Exists);
+        }
+        self.newest += 1;
+        let snapshot = Snapshot {
+            id: VolumeId(self.newest),
+            source: record.id,
+            volume: volume.into(),
+            name: name.into(),
+            family: record.family(),
+            created: Timestamp::default(),
+            bytes: SNAPSHOT_BYTES,
+            inodes: 1,
+            limits: record.limits(),
+            open: record.open,
+            labels,
+        };
+        self.snapshots.insert(snapshot.id, snapshot.clone());
+        Ok(snapshot)
+    }
+
     fn advance_move(&mut self) {
         let Some(mut moving) = self.moving.take() else { return };
         let Some(facts) = self.volumes.get_mut(&moving.name) else { return };
@@ -337,31 +362,23 @@ impl Cluster for FakeCluster {
     }
 
     async fn snapshot(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
+        NewSnapshot { volume: VolumeId(0), name: name.into(), labels: labels.clone(), nonce: 0 }
+            .check()
+            .map_err(Refusal::Invalid)?;
+        self.ask(|state| state.take_snapshot(volume, name, &labels)).await
+    }
+
+    async fn snapshot_group(&self, volumes: &[String], name: &str, labels: Labels) -> Result<Vec<Snapshot>, Refusal> {
         self.ask(|state| {
-            let VolumeFacts { record, labels: of_volume, .. } = state.volume(volume)?.clone();
-            let mut labels = lineage::inherit(&labels, &of_volume);
-            FormerPlaces::of(&of_volume).write(&mut labels);
-            let new = NewSnapshot { volume: record.id, name: name.into(), labels, nonce: 0 };
+            let ids =
+                volumes.iter().map(|volume| Ok(state.volume(volume)?.record.id)).collect::<Result<_, Refusal>>()?;
+            let new = NewGroup { volumes: ids, name: name.into(), labels, nonce: state.newest.into() };
             new.check().map_err(Refusal::Invalid)?;
-            if state.snapshots.values().any(|other| other.volume == volume && other.name == name) {
+            if state.snapshots.values().any(|other| volumes.contains(&other.volume) && other.name == name) {
                 return Err(Refusal::Exists);
             }
-            state.newest += 1;
-            let snapshot = Snapshot {
-                id: VolumeId(state.newest),
-                source: record.id,
-                volume: volume.into(),
-                name: new.name,
-                family: record.family(),
-                created: Timestamp::default(),
-                bytes: SNAPSHOT_BYTES,
-                inodes: 1,
-                limits: record.limits(),
-                open: record.open,
-                labels: new.labels,
-            };
-            state.snapshots.insert(snapshot.id, snapshot.clone());
-            Ok(snapshot)
+            let labels = new.labelled().labels;
+            volumes.iter().map(|volume| state.take_snapshot(volume, name, &labels)).collect()
         })
         .await
     }

@@ -60,6 +60,7 @@ impl Ledger {
         labels.insert(PARAMETERS.into(), parameters_text(&spec.parameters));
         spec.schedule.write(&mut labels);
         spec.rates.write(&mut labels);
+        holdfast_wire::browsing::set(&mut labels, spec.browse_snapshots);
         if let Some(node) = &spec.ephemeral_on {
             labels.insert(INLINE_LABEL.into(), node.clone());
         }

@@ -3,6 +3,7 @@
 //! * [`Volumes`] creates, finds, expands and deletes volumes, and attaches them to nodes: [`Volumes::attach`] gives a
 //!   node the right to mount, and [`Volumes::detach`] revokes it and *fences* the remaining mounts.
 //! * [`Snapshots`] takes, lists and deletes snapshots, and [`Clones`] creates volumes from them or from other volumes.
+//!   [`SnapshotGroups`] takes snapshots of several volumes at one instant.
 //! * [`Mounts`] mounts volumes on this host. Each mount is a separate process that outlives the plugin, and with
 //!   [`Launcher`] also the plugin's cgroup or container.
 //! * [`listen`] binds the socket on which a plugin serves its orchestrator.
@@ -40,6 +41,7 @@ mod publications;
 mod publish;
 mod rates;
 mod scratch;
+mod snapshot_groups;
 mod snapshots;
 mod socket;
 mod space;
@@ -65,8 +67,12 @@ pub use ledger::digest;
 pub use lifecycle::{Managed, Volumes};
 pub use locks::VolumeLock;
 pub use mount::{Amounts, MountHow, Mounts, PathUsage};
-pub use outlive::{Launcher, Outlive, OutliveError, ZONE_VARIABLE, leave_cgroup, leave_root};
+pub use outlive::{
+    DISK_CACHE_SIZE_VARIABLE, DISK_CACHE_VARIABLE, Launcher, Outlive, OutliveError, ZONE_VARIABLE, leave_cgroup,
+    leave_root,
+};
 pub use rates::{RATE_OPTIONS, RateChange, describe_rates, parse_burst, parse_rate};
+pub use snapshot_groups::{SnapshotGroup, SnapshotGroups};
 pub use snapshots::{Snapshots, snapshot_id, snapshot_size};
 pub use socket::{ListenError, listen};
-pub use spec::{BYTES_MAX, Capacity, Source, VolumeSpec, volume_name};
+pub use spec::{BYTES_MAX, Capacity, Source, VolumeSpec, parse_switch, volume_name};

@@ -10,6 +10,7 @@ use crate::rates::RateChange;
 use crate::space;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use holdfast_wire::admin::SessionStatus;
+use holdfast_wire::browsing;
 use holdfast_wire::level::Feature;
 use holdfast_wire::moves::COPY_LABEL;
 use holdfast_wire::open::OpenPolicy;
@@ -155,6 +156,7 @@ impl<C: Cluster> Volumes<C> {
             }
             self.check_schedule(&spec.schedule).await?;
             self.check_rates(&spec.rates).await?;
+            self.check_browsing(spec.browse_snapshots).await?;
             let labels = Ledger::new(&name, self.driver, spec).into_labels();
             let placement = self.own_placement(spec).await?;
             if spec.placement.replicas == Some(1) {
@@ -383,11 +385,34 @@ impl<C: Cluster> Volumes<C> {
 
     /// Refuses limits that the cluster would store but not enforce.
     pub(crate) async fn check_rates(&self, rates: &Rates) -> Result<(), VolumeError> {
-        if !rates.limits_any() {
-            return Ok(());
+        if rates.limits_any() { self.require(Feature::RateLimits).await } else { Ok(()) }
+    }
+
+    /// Makes a volume's mounts show or hide its snapshots.
+    ///
+    /// # Errors
+    /// [`VolumeError::NoVolume`], [`VolumeError::Invalid`] before the upgrade is finalized.
+    pub async fn set_browsing(&self, name: &str, is_on: bool) -> Result<(), VolumeError> {
+        let _lock = self.lock_volume(name).await?;
+        self.check_browsing(is_on).await?;
+        loop {
+            let mut facts = self.get(name).await?;
+            let was_on = browsing::is_on(&facts.labels);
+            browsing::set(&mut facts.labels, is_on);
+            if was_on == is_on || self.relabel(&facts, Ledger::of(&facts)).await? {
+                return Ok(());
+            }
         }
+    }
+
+    /// Refuses a switch that the cluster would store but not act on.
+    pub(crate) async fn check_browsing(&self, is_on: bool) -> Result<(), VolumeError> {
+        if is_on { self.require(Feature::Browsing).await } else { Ok(()) }
+    }
+
+    async fn require(&self, feature: Feature) -> Result<(), VolumeError> {
         let level = self.cluster.level().await.map_err(|refusal| refusal.about(""))?;
-        level.require(Feature::RateLimits).map_err(|error| VolumeError::Invalid { reason: error.to_string() })
+        level.require(feature).map_err(|error| VolumeError::Invalid { reason: error.to_string() })
     }
 
     /// Refuses a schedule that the cluster would store but not run.

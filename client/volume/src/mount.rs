@@ -48,7 +48,7 @@ pub(crate) const LAYERS_MAX: usize = 16;
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MOST: Duration = Duration::from_millis(500);
 /// Mount options that only the plugin may set.
-const OURS: [&str; 4] = ["instance", "generation", "quarantine", "gate"];
+const OURS: [&str; 6] = ["instance", "generation", "quarantine", "gate", "disk_cache", "disk_cache_size"];
 
 /// The settings of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn identity_options_are_refused_and_others_pass_through() {
-        for text in ["instance=x", "ro,generation=3", "soft=3, quarantine=off"] {
+        for text in ["instance=x", "ro,generation=3", "soft=3, quarantine=off", "disk_cache=/etc"] {
             assert!(matches!(check(&options(text)), Err(VolumeError::Invalid { .. })), "{text}");
         }
         assert!(check(&options("soft=3,noexec")).is_ok() && check(&[]).is_ok());

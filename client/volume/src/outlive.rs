@@ -25,6 +25,7 @@ pub use root::leave_root;
 
 use error::cannot;
 use files::check_own_mounts;
+use holdfast_client::DiskCacheSettings;
 use holdfast_mounts::Cgroup;
 use holdfast_types::ClusterId;
 use std::path::{Path, PathBuf};
@@ -38,6 +39,11 @@ const UNSHARE: [&str; 4] = ["unshare", "--mount", "--propagation=unchanged", "--
 /// The environment variable with a mount's default zone. A plugin passes no mount option instead, because after a
 /// rollback its mounts run release 0.1.0, which refuses unknown options.
 pub const ZONE_VARIABLE: &str = "HOLDFAST_ZONE";
+
+/// The environment variables with a mount's default `disk_cache` and `disk_cache_size`, for the same reason.
+pub const DISK_CACHE_VARIABLE: &str = "HOLDFAST_DISK_CACHE";
+/// See [`DISK_CACHE_VARIABLE`].
+pub const DISK_CACHE_SIZE_VARIABLE: &str = "HOLDFAST_DISK_CACHE_SIZE";
 
 /// Which part of a plugin may end without ending its mounts. Each level includes the earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -65,6 +71,7 @@ pub struct Launcher {
     program: PathBuf,
     leaves: Leaves,
     zone: Option<String>,
+    disk_cache: Option<DiskCacheSettings>,
 }
 
 #[derive(Clone, Debug)]
@@ -78,7 +85,7 @@ enum Leaves {
 impl Launcher {
     /// A launcher whose mounts outlive only this process. `program` is the `holdfast` binary.
     pub fn new(program: PathBuf) -> Self {
-        Self { program, leaves: Leaves::Nothing, zone: None }
+        Self { program, leaves: Leaves::Nothing, zone: None, disk_cache: None }
     }
 
     /// A launcher whose mounts outlive what `outlive` names. Blocks briefly. Call it within a runtime, and only after
@@ -101,13 +108,19 @@ impl Launcher {
                 Leaves::Container(home)
             }
         };
-        Ok(Self { program, leaves, zone: None })
+        Ok(Self { program, leaves, zone: None, disk_cache: None })
     }
 
     /// Tells the mounts their zone.
     #[must_use]
     pub fn in_zone(self, zone: Option<String>) -> Self {
         Self { zone, ..self }
+    }
+
+    /// Gives the mounts a disk cache.
+    #[must_use]
+    pub fn with_disk_cache(self, disk_cache: Option<DiskCacheSettings>) -> Self {
+        Self { disk_cache, ..self }
     }
 
     /// The command `holdfast mount --background`, to which the caller adds arguments.
@@ -117,6 +130,9 @@ impl Launcher {
             Leaves::Container(_) => on_the_host(&self.program).into(),
         };
         command.args(["mount", "--background"]).envs(self.zone.iter().map(|zone| (ZONE_VARIABLE, zone)));
+        if let Some(DiskCacheSettings { directory, size_bytes }) = &self.disk_cache {
+            command.env(DISK_CACHE_VARIABLE, directory).env(DISK_CACHE_SIZE_VARIABLE, size_bytes.to_string());
+        }
         match &self.leaves {
             Leaves::Nothing => &mut command,
             Leaves::Cgroup => command.arg("--leave-cgroup"),

@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, Refusal};
 use crate::error::VolumeError;
 use crate::ledger::{DRIVER, Ledger, digest};
 use crate::lifecycle::Volumes;
+use crate::locks::VolumeLock;
 use crate::spec::volume_name;
 use holdfast_types::VolumeId;
 use holdfast_wire::deletion::NAME_LABEL;
@@ -17,8 +18,7 @@ use holdfast_wire::snapshot::{Snapshot, split_name};
 use holdfast_wire::volume::Labels;
 use std::collections::BTreeMap;
 
-/// The label of a temporary snapshot, which names the clone that it was taken for.
-pub(crate) const TEMPORARY: &str = "holdfast.io/for-clone";
+pub(crate) use holdfast_wire::snapshot::CLONE_LABEL as TEMPORARY;
 
 /// An orchestrator's id for a snapshot. The digest keeps an id from another cluster from matching. A move of the
 /// snapshot's volume does not change it.
@@ -61,8 +61,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
     /// [`VolumeError::Unfinalized`].
     pub async fn take(&self, volume: &str, asked: &str) -> Result<Snapshot, VolumeError> {
         let name = volume_name(asked)?;
-        // No volume's name contains a slash.
-        let _lock = self.volumes.lock_volume(&format!("snapshot/{name}")).await?;
+        let _lock = self.lock_name(&name).await?;
         let exists = |difference: String| VolumeError::SnapshotExists { name: asked.into(), difference };
         let mut taken = None::<VolumeId>;
         let mut was_refused = false;
@@ -70,12 +69,16 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
             let named = self.all(None, Some(&name)).await?;
             let source = self.volumes.usable(volume).await?.map(|facts| facts.first_id());
             if let Some(first) = named.iter().find(|snapshot| self.is_own(snapshot)) {
-                if source.map_or(first.volume == volume, |source| source == first.first_source()) {
+                let is_same = source.map_or(first.volume == volume, |source| source == first.first_source());
+                if is_same && first.group().is_none() {
                     return Ok(first.clone());
                 }
                 // Another process has used the name for another volume at the same time.
                 if let Some(surplus) = taken.filter(|taken| *taken != first.id) {
                     self.volumes.cluster().delete_snapshot(surplus).await.map_err(|refusal| refusal.about(volume))?;
+                }
+                if first.group().is_some() {
+                    return Err(exists("is a group snapshot".into()));
                 }
                 let which = if first.volume == volume { "an earlier volume" } else { "volume" };
                 return Err(exists(format!("was taken of {which} {:?}", first.volume)));
@@ -86,8 +89,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
             if named.iter().any(|snapshot| snapshot.volume == volume) {
                 return Err(exists(format!("was not taken by {}", self.volumes.driver())));
             }
-            let labels = [(DRIVER.into(), self.volumes.driver().into()), (NAME_LABEL.into(), asked.into())].into();
-            match self.create(volume, &name, labels).await {
+            match self.create(volume, &name, self.labels(asked)).await {
                 Ok(snapshot) => taken = Some(snapshot.id),
                 Err(Refusal::Exists) if was_refused => {
                     let reason = format!("a volume has the name \"{volume}@{name}\"; choose another for the snapshot");
@@ -98,6 +100,17 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
                 Err(refusal) => return Err(refusal.about(volume)),
             }
         }
+    }
+
+    /// Keeps this process's other requests from using a name for a snapshot or a group.
+    pub(crate) async fn lock_name(&self, name: &str) -> Result<VolumeLock, VolumeError> {
+        // No volume's name contains a slash.
+        self.volumes.lock_volume(&format!("snapshot/{name}")).await
+    }
+
+    /// The labels of a snapshot that the orchestrator has asked for under this name.
+    pub(crate) fn labels(&self, asked: &str) -> Labels {
+        [(DRIVER.into(), self.volumes.driver().into()), (NAME_LABEL.into(), asked.into())].into()
     }
 
     /// Asks the cluster for a snapshot of the volume with this name.
@@ -156,7 +169,7 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
         Ok(())
     }
 
-    async fn delete_found(&self, snapshot: &Snapshot) -> Result<(), VolumeError> {
+    pub(crate) async fn delete_found(&self, snapshot: &Snapshot) -> Result<(), VolumeError> {
         let kept = |reason: String| Err(VolumeError::SnapshotKept { name: snapshot.full_name(), reason });
         if !self.is_own(snapshot) {
             return kept("an administrator or a schedule took it; use `holdfast admin snapshot delete`".into());
@@ -236,12 +249,12 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
         page.map_err(|refusal| refusal.about(volume.unwrap_or_default()))
     }
 
-    fn is_own(&self, snapshot: &Snapshot) -> bool {
+    pub(crate) fn is_own(&self, snapshot: &Snapshot) -> bool {
         taker(snapshot) == Some(self.volumes.driver())
     }
 
     /// The orchestrator that took a snapshot or manages its volume, if it is another one.
-    async fn other_driver(&self, snapshot: &Snapshot) -> Result<Option<String>, VolumeError> {
+    pub(crate) async fn other_driver(&self, snapshot: &Snapshot) -> Result<Option<String>, VolumeError> {
         let driver = match taker(snapshot) {
             Some(driver) => Some(driver.to_owned()),
             None => {

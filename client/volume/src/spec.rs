@@ -98,6 +98,8 @@ pub struct VolumeSpec {
     pub schedule: Schedule,
     /// Its rate limits.
     pub rates: Rates,
+    /// Its mounts show its snapshots in `.snapshots`.
+    pub browse_snapshots: bool,
     /// The orchestrator's further parameters. A repeated request must match them.
     pub parameters: BTreeMap<String, String>,
     /// For an inline volume, the node of its pod.
@@ -108,6 +110,18 @@ impl VolumeSpec {
     /// The limits of the new volume.
     pub fn limits(&self) -> Limits {
         Limits { bytes: self.capacity.chosen(), inodes: self.inodes }
+    }
+}
+
+/// Reads a setting that is on or off.
+///
+/// # Errors
+/// A message that states the valid values.
+pub fn parse_switch(text: &str) -> Result<bool, String> {
+    match text.trim().to_lowercase().as_str() {
+        "on" | "true" | "yes" => Ok(true),
+        "off" | "false" | "no" => Ok(false),
+        _ => Err(format!("{text:?} is not on, off, true or false")),
     }
 }
 

@@ -38,9 +38,11 @@ export function obstacleNote(...kinds) {
 
 /**
  * A button that opens an action's dialog. `form()` returns its `title`, a `note`, the label of its `submit` button, the
- * `fixed` values, the `fields` to fill in and, if it is destructive, the name to `confirm`.
+ * `fixed` values, the `fields` to fill in and, if it is destructive, the name to `confirm`. It may have
+ * `toSend(values)`, which returns the values that are sent.
  *
  * A field has a `title`, a `key`, a `hint`, further attributes of its input, and may have `choices()` to suggest.
+ * With `options()`, one of those must be chosen, at first `value`.
  */
 export function actionButton(kind, label, form) {
   const onclick = () => {
@@ -55,13 +57,16 @@ export function actionButton(kind, label, form) {
   return h("button", { type: "button", "data-action": kind, onclick, disabled: why && "", title: why }, label);
 }
 
-function field({ title, key, hint, choices, ...more }) {
+function field({ title, key, hint, choices, options, ...more }) {
   const list = choices && `choices-${key}`;
+  const option = (value) => h("option", { value, selected: value === more.value ? "" : null }, name(value));
   return h(
     "label",
     {},
     h("span", {}, title),
-    h("input", { name: key, list, autocomplete: "off", spellcheck: false, ...more }),
+    options
+      ? h("select", { name: key }, options().map(option))
+      : h("input", { name: key, list, autocomplete: "off", spellcheck: false, ...more }),
     hint && h("small", {}, hint),
     choices && h("datalist", { id: list }, choices()),
   );
@@ -100,7 +105,7 @@ async function onsubmit(event) {
   const values = { ...sent.form.fixed, ...Object.fromEntries(new FormData(event.currentTarget)) };
   Object.assign(sent, { isSending: true, error: null });
   redraw();
-  const answer = await send(sent.kind, values);
+  const answer = await send(sent.kind, sent.form.toSend?.(values) ?? values);
   sent.isSending = false;
   const error = answer.error ?? (answer.state === "failed" ? answer.message : null);
   if (error === null) {

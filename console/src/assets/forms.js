@@ -3,7 +3,7 @@
 import { actionButton } from "./dialog.js";
 import { h, name } from "./dom.js";
 import { read } from "./feeds.js";
-import { bytes, count, time } from "./format.js";
+import { ago, bytes, count, sentence, time } from "./format.js";
 
 const NAME = { title: "Name", key: "name", required: "" };
 
@@ -84,12 +84,112 @@ export function backUpButton(volume, mayListTargets) {
     title: `Back up ${name(volume.name)}`,
     note:
       "The console process makes the backup on its own host, with the S3 keys and the encryption key of its " +
-      "environment. You can close this page meanwhile.",
+      "environment. You can close this page meanwhile. The console lists and restores only the backups in targets.",
     fixed: { volume: volume.name },
     fields: [field],
     submit: "Start backup",
   }));
 }
+
+export function scheduleButton(volume) {
+  // The dialog may open before the targets are known.
+  const targets = () => Object.keys(read("targets").value ?? {});
+  const [snapshots, backups] = ["snapshot", "backup"].map((kind) => volume.schedule.find(({ task }) => task === kind));
+  const old = { snapshots: snapshots?.rules ?? "", backups: backups?.rules ?? "", to: backups?.target };
+  const rules = (title, key, hint) => ({ title, key, hint, value: old[key], placeholder: "none" });
+  const target = {
+    title: "Target of the backups",
+    key: "to",
+    options: () => [...new Set([...(backups ? [old.to] : []), ...targets()])],
+    value: old.to ?? "default",
+    hint: "An administrator defines targets with: holdfast admin schedule target set NAME URL",
+  };
+  // What is left as it was is not sent, so that it does not undo a change that was made elsewhere meanwhile.
+  const toSend = ({ snapshots, backups, to, ...rest }) => ({
+    ...rest,
+    ...(snapshots !== old.snapshots && { snapshots }),
+    ...(backups !== old.backups && { backups }),
+    ...(backups.trim() !== "" && to !== old.to && { to }),
+  });
+  return actionButton("set-schedule", "Edit", () => ({
+    title: `Schedules of ${name(volume.name)}`,
+    note:
+      "A rule says how often, and how many to keep; the cluster deletes the older ones. New rules run at once. " +
+      "An empty field ends that schedule, and keeps what it has made until you enter rules again.",
+    fixed: { volume: volume.name },
+    fields: [
+      rules("Snapshots", "snapshots", "Such as hourly=24,daily=7,weekly=4 or 15min=8."),
+      rules("Backups", "backups", "Such as daily=7,weekly=4, or a time as for cron: 30 2 * * * Europe/Berlin=7."),
+      target,
+    ],
+    toSend,
+    submit: "Save",
+  }));
+}
+
+export const restoreButton = (volume, of, backup) =>
+  actionButton("restore-backup", "Restore", () => ({
+    title: `Restore ${name(of.name)} as a new volume`,
+    note:
+      `The backup was taken at ${time(Date.parse(backup.taken_at))}, ${ago(backup.taken_at)}, and has ` +
+      `${bytes(backup.bytes)}. No volume is overwritten, and the new one appears once it is complete. ` +
+      "You can close this page meanwhile, but not stop the console.",
+    fixed: { volume, target: of.target, backup: backup.id },
+    fields: [
+      { ...NAME, title: "Name of the new volume", value: of.free_name },
+      { title: "Replicas", key: "replicas", inputmode: "numeric", placeholder: "as it had" },
+      { title: "Pool", key: "pool", placeholder: "as it had, or else the default" },
+      {
+        title: "Salvage",
+        key: "salvage",
+        type: "checkbox",
+        hint: [
+          "Leave holes where data is damaged, instead of failing.",
+          backup.partial && " This backup is partial, so it needs this.",
+        ],
+      },
+    ],
+    submit: "Restore",
+  }));
+
+/** Several volumes may have had one name. */
+const ORIGINS = { live: "this cluster's volume", deleted: "a deleted volume", foreign: "another cluster's volume" };
+
+export const acceptBackupButton = (volume, { target, volume_id, state, held, held_sides }) =>
+  actionButton("accept-backup", "Accept the loss", () => ({
+    title: `Give up what ${name(volume)} has lost`,
+    note:
+      `These are the backups of ${ORIGINS[state]}, with the id ${volume_id}, in the target ${name(target)}. ` +
+      `${sentence(held_sides)}. The held backups then expire by the usual rules, and standbys go on to the newest ` +
+      "backup. This cannot be undone.",
+    fixed: { volume, target, volume_id, seen: held.join() },
+    confirm: volume,
+    submit: "Accept the loss",
+  }));
+
+const heldPoint = (volume) => ({ volume: volume.name, seen: volume.standby.backup });
+
+export const acceptStandbyButton = (volume) =>
+  actionButton("accept-standby", "Follow again", () => ({
+    title: `Let ${name(volume.name)} follow its source again`,
+    note:
+      `${sentence(volume.standby_held_sides)}. The standby gives up its present files for those of the newest ` +
+      "backup. This cannot be undone.",
+    fixed: heldPoint(volume),
+    confirm: volume.name,
+    submit: "Give up its files",
+  }));
+
+// The console process answers the first request with the command's warnings, and asks for the name.
+export const promoteButton = (volume) =>
+  actionButton("promote-standby", "Promote", () => ({
+    title: `Promote ${name(volume.name)}`,
+    note:
+      "It keeps its present files, stops following and becomes writable. This does not stop the writers at the other " +
+      "site. The console first looks for what the standby lacks, and then asks you to confirm.",
+    fixed: heldPoint(volume),
+    submit: "Promote",
+  }));
 
 const fullName = (snapshot) => `${name(snapshot.volume)}@${snapshot.name}`;
 const which = (snapshot) => ({ volume: snapshot.volume, snapshot: snapshot.name });

@@ -1,9 +1,9 @@
 // The cluster's state with its findings and their remedies, and the figures at the top of the overview.
 
-import { h, redraw } from "./dom.js";
+import { h, name, redraw } from "./dom.js";
 import { UNKNOWN, bytes, count, duration, sentence, time } from "./format.js";
 import { hasLeader } from "./nodes.js";
-import { linkWith, setting } from "./route.js";
+import { linkTo, linkWith, setting } from "./route.js";
 import { badge } from "./widgets.js";
 
 export const SEVERITY_TONES = { notice: "plain", warning: "warn", degraded: "warn", unavailable: "bad" };
@@ -17,6 +17,8 @@ const STATES = {
 const BACKUPS_FAILING = { title: "Backups are failing", tone: "warn", meaning: "The cluster serves normally." };
 /** The findings that are listed before the user asks for all. */
 const FINDINGS_BRIEF = 5;
+/** The findings that are decided on the page of their volume. */
+const HELD = ["backup_held", "standby_held"];
 const COPIED_MS = 2000;
 /** A command in a remedy. It ends with its sentence, but not within quotes, so no name can start another one. */
 const COMMAND = /(?<=: )((?:holdfast|systemctl|journalctl|kubectl|helm) (?:'[^']*'|\\'|[^'.]|\.(?! ))+)/;
@@ -50,7 +52,12 @@ export function healthPanel(status) {
   );
 }
 
-export function finding({ code, severity, summary, effect, action, since }) {
+export function finding({ code, subject, severity, summary, effect, action, since }) {
+  const of = subject.replace(/^volume /, "");
+  const decide =
+    HELD.includes(code) &&
+    setting("name") !== of &&
+    h("a.decide", { href: linkTo("volumes", { name: of }) }, `Decide on the page of ${name(of)}`);
   return h(
     "li",
     {},
@@ -65,6 +72,7 @@ export function finding({ code, severity, summary, effect, action, since }) {
         {},
         action.split(COMMAND).map((part, at) => (at % 2 === 1 ? command(part) : part)),
       ),
+      decide,
     ),
   );
 }

@@ -1,5 +1,6 @@
 // Draws the frame and the current view, after each answer and once a second.
 
+import { backupsView } from "./backups.js";
 import { trafficPanel } from "./charts.js";
 import { drawDialog, isReadOnly } from "./dialog.js";
 import { drawWith, h, patchChildren, redraw } from "./dom.js";
@@ -19,6 +20,7 @@ const VIEWS = [
   { name: "nodes", title: "Nodes", draw: nodesView },
   { name: "volumes", title: "Volumes", draw: volumesView },
   { name: "snapshots", title: "Snapshots", draw: snapshotsView },
+  { name: "backups", title: "Backups", draw: backupsView },
   { name: "mounts", title: "Mounts", draw: mountsView },
   { name: "holders", title: "Holders", draw: holdersView },
   { name: "events", title: "Events", draw: eventsView },

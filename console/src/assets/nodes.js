@@ -131,7 +131,24 @@ export function nodesView(status) {
   return [
     panel("metadata", "Metadata servers", status, servers),
     panel("storage", "Storage nodes", status, nodes, filterBox("Filter nodes")),
+    directoriesPanel(status),
   ];
+}
+
+function directoriesPanel(status) {
+  const encryption = (directory) => [
+    badge(["plain", "unknown"].includes(directory.encryption) ? "plain" : "good", directory.encryption),
+    directory.locked && badge("bad", "locked"),
+  ];
+  const columns = [
+    { title: "Server", cell: (directory) => `${directory.role} ${directory.id}` },
+    { title: "Directory", cell: (directory) => name(directory.path) },
+    { title: "Encryption", cell: encryption },
+    { title: "Key fingerprints", cell: (directory) => directory.keys.join(", ") || "none" },
+  ];
+  const body = ({ directories }) =>
+    directories?.length ? table("data directories", columns, directories) : empty("No server has reported any.");
+  return panel("directories", "Encryption at rest", status, body);
 }
 
 function diskLine(node, disk) {

@@ -1,5 +1,6 @@
 // The list of volumes, the page of one volume, and the list of snapshots.
 
+import { backupsPanel, heldStandby } from "./backups.js";
 import { isOffered, obstacleNote } from "./dialog.js";
 import { h, name } from "./dom.js";
 import { read } from "./feeds.js";
@@ -12,7 +13,7 @@ import { badge, bar, compare, empty, filterBox, listing, names, numbers, panel, 
 
 /** From the best to the worst. */
 const HEALTH_TONES = { healthy: "good", warning: "warn", degraded: "warn", unavailable: "bad" };
-const TASK_TONES = { waiting: "good", running: "busy", overdue: "warn", failed: "bad" };
+const TASK_TONES = { waiting: "good", running: "busy", overdue: "warn", held: "warn", partial: "warn", failed: "bad" };
 const STANDBY_TONES = { following: "good", starting: "busy", behind: "warn", held: "warn", failed: "bad", stopped: "bad" };
 
 const muted = (text) => h("span.muted", {}, text);
@@ -54,11 +55,19 @@ function lastBackup(volume) {
   return muted(volume.is_last_backup_known ? "none" : "unknown");
 }
 
+/** A volume's tasks. A run reports an error for a held or a partial backup too, although it has stored its own. */
+const tasks = ({ schedule, is_backup_held, is_backup_partial }) =>
+  schedule.map((task) => {
+    if (task.task !== "backup") return task;
+    if (is_backup_held) return { ...task, state: "held", error: "at its last run" };
+    return is_backup_partial ? { ...task, state: "partial" } : task;
+  });
+
 function schedules(volume) {
   const breakable = (rules) => rules.split(/(?<=,)/).map((part) => [part, h("wbr")]);
   const line = ({ task, rules, state }) =>
     h("div", {}, muted(`${task}s `), breakable(rules), " ", state !== "waiting" && badge(TASK_TONES[state], state));
-  return volume.schedule.length === 0 ? muted("none") : volume.schedule.map(line);
+  return volume.schedule.length === 0 ? muted("none") : tasks(volume).map(line);
 }
 
 function lag({ standby }) {
@@ -98,7 +107,7 @@ function allVolumes() {
 
 function deletedPanel() {
   const columns = [
-    names("Volume", (volume) => volume.name),
+    { ...names("Volume", (volume) => volume.name), cell: (volume) => link(volume.name) },
     numbers("Id", (volume) => volume.id, String),
     numbers("Used", (volume) => volume.bytes_used, bytes),
     { title: "Deleted", cell: (volume) => time(Date.parse(volume.deleted_at)) },
@@ -112,7 +121,11 @@ function oneVolume(wanted) {
   const feed = read("protection");
   const title = [h("a", { href: "#volumes" }, "Volumes"), muted(" / "), name(wanted)];
   const volume = feed.value?.volumes.find((volume) => volume.name === wanted);
-  if (!volume) return [panel("volume", title, feed, () => empty("There is no volume of this name."))];
+  const backups = backupsPanel(wanted);
+  if (!volume) {
+    const missing = "There is no volume of this name. If one had it, its backups are listed below.";
+    return [panel("volume", title, feed, () => empty(missing)), backups, jobsPanel(wanted)];
+  }
   const buttons = h(
     "div.controls",
     {},
@@ -120,18 +133,21 @@ function oneVolume(wanted) {
     forms.takeSnapshotButton(volume),
     forms.backUpButton(volume, isOffered("back-up")),
   );
+  const isNotDecidedHere = ({ code }) => code !== "standby_held";
   const body = ({ findings }) => [
     facts(volume),
+    volume.standby_held_sides !== null && heldStandby(volume),
     h(
       "ul.findings",
       {},
-      volume.findings.map((at) => finding(findings[at])),
+      volume.findings.map((at) => findings[at]).filter(isNotDecidedHere).map(finding),
     ),
     obstacleNote("resize-volume", "take-snapshot", "back-up"),
   ];
   return [
     panel("volume", title, feed, body, buttons),
-    panel("schedules", "Schedules", feed, () => scheduleTable(volume.schedule)),
+    panel("schedules", "Schedules", feed, () => scheduleTable(tasks(volume)), forms.scheduleButton(volume)),
+    backups,
     snapshotsPanel(wanted),
     jobsPanel(wanted),
   ];
@@ -162,11 +178,8 @@ function facts(volume) {
   );
 }
 
-function scheduleTable(tasks) {
-  if (tasks.length === 0) {
-    const how = h("code", {}, "holdfast admin schedule set");
-    return empty(["No snapshots or backups are scheduled. Set a schedule with ", how, "."]);
-  }
+function scheduleTable(rows) {
+  if (rows.length === 0) return empty("No snapshots or backups are scheduled.");
   const columns = [
     { title: "Task", cell: ({ task }) => `${task}s` },
     { title: "Rules", wide: true, cell: ({ rules }) => rules },
@@ -175,7 +188,7 @@ function scheduleTable(tasks) {
     { title: "Next in", cell: (task) => duration(task.next_in_seconds) },
     { title: "State", wide: true, cell: ({ state, error }) => [badge(TASK_TONES[state], state), " ", error] },
   ];
-  return table("schedules", columns, tasks);
+  return table("schedules", columns, rows);
 }
 
 export const snapshotsView = () => [snapshotsPanel(null)];

@@ -75,30 +75,34 @@ export function filterBox(label) {
 }
 
 /** A table with a filter on `text(row)`, pages, and sorting by each column that has a `key(row)`. */
-export function listing(label, columns, rows, text) {
-  const words = setting("q").toLowerCase().split(" ");
+export function listing(label, columns, rows, text, prefix = "") {
+  // A second listing of a view has a prefix, and so settings of its own.
+  const own = (key) => setting(prefix + key);
+  const linkWithOwn = (changes) =>
+    linkWith(Object.fromEntries(Object.entries(changes).map(([key, value]) => [prefix + key, value])));
+  const words = own("q").toLowerCase().split(" ");
   const found = rows.filter((row) => {
     const haystack = text(row).toLowerCase();
     return words.every((word) => haystack.includes(word));
   });
   if (found.length === 0) return empty(rows.length === 0 ? `There are no ${label}.` : `No ${label} match the filter.`);
 
-  const sorted = columns.find((column) => column.key && column.title === setting("sort"));
-  const isDescending = setting("order") === "descending";
+  const sorted = columns.find((column) => column.key && column.title === own("sort"));
+  const isDescending = own("order") === "descending";
   if (sorted) found.sort((a, b) => compare(sorted.key(a), sorted.key(b)) * (isDescending ? -1 : 1));
   const head = (column) => {
     if (!column.key) return cell("th", column, { scope: "col" }, column.title);
     const order = (column === sorted ? !isDescending : column.numeric) ? "descending" : "";
     const state = column !== sorted ? null : isDescending ? "descending" : "ascending";
-    const link = h("a", { href: linkWith({ sort: column.title, order, page: "" }) }, column.title);
+    const link = h("a", { href: linkWithOwn({ sort: column.title, order, page: "" }) }, column.title);
     return cell("th", column, { scope: "col", "aria-sort": state }, link);
   };
 
   const pages = Math.ceil(found.length / PAGE_ROWS);
-  const page = Math.min(Math.max(Number.parseInt(setting("page"), 10) || 1, 1), pages);
+  const page = Math.min(Math.max(Number.parseInt(own("page"), 10) || 1, 1), pages);
   const [first, end] = [(page - 1) * PAGE_ROWS, Math.min(page * PAGE_ROWS, found.length)];
   const turn = (title, to) =>
-    h("a.button", to < 1 || to > pages ? { "aria-disabled": true } : { href: linkWith({ page: to }) }, title);
+    h("a.button", to < 1 || to > pages ? { "aria-disabled": true } : { href: linkWithOwn({ page: to }) }, title);
   const all = found.length < rows.length ? ` (${count(rows.length)} in all)` : "";
   return [
     table(label, columns, found.slice(first, end), head),

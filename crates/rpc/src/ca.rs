@@ -22,6 +22,11 @@ const WALL: RangeInclusive<u64> = 1_577_836_800..=61_000_000_000;
 /// The length of an uncompressed point on the curve P-256.
 const PUBLIC_KEY_BYTES: usize = 65;
 
+/// Makes a key on the curve P-256, the only one that an authority of any release signs.
+pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// A cluster's authority, with its key.
 pub struct Authority {
     cluster: ClusterId,
@@ -52,7 +57,7 @@ impl Applicant {
     /// # Errors
     /// [`IdentityError::Issue`] when the system has no randomness.
     pub fn new() -> Result<Self, IdentityError> {
-        Self::with_key(KeyPair::generate()?.serialize_pem(), wall_clock())
+        Self::with_key(new_key()?.serialize_pem(), wall_clock())
     }
 
     pub(crate) fn with_key(key: String, wall: u64) -> Result<Self, IdentityError> {
@@ -125,7 +130,7 @@ impl Authority {
     /// # Errors
     /// [`IdentityError::Issue`] when the system has no randomness.
     pub fn create(cluster: ClusterId) -> Result<Self, IdentityError> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let params = authority_params(cluster);
         let certificate = params.self_signed(&key)?.pem();
         Ok(Self { cluster, certificate, issuer: Issuer::new(params, key) })
@@ -183,7 +188,7 @@ impl Authority {
     #[cfg(test)]
     pub(crate) fn issue_expired(&self, who: PeerIdentity) -> Result<Issued, IdentityError> {
         let mut params = CertificateParams::new(who.names(self.cluster))?;
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         params.not_before = rcgen::date_time_ymd(2001, 1, 1);
         params.not_after = rcgen::date_time_ymd(2002, 1, 1);
         let certificate = params.signed_by(&key, &self.issuer)?.pem();

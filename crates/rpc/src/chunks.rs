@@ -10,6 +10,7 @@ use crate::error::{Refusal, RpcError};
 use crate::peer::{Peer, Request};
 use crate::table::Response;
 use bytes::Bytes;
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
 use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed, EnvelopeError};
@@ -57,13 +58,39 @@ pub fn send<C: Caller>(peer: &Peer, requests: impl IntoIterator<Item = Outgoing<
     }
 }
 
-fn send_single<C: Caller>(peer: &Peer, Outgoing { enclosed, pieces, timeout, caller }: Outgoing<C>) {
+impl<C> Outgoing<C> {
+    /// The bytes of its payload and of its answer's. A request counts as a block at least.
+    fn bytes(&self) -> u64 {
+        let read = self.enclosed.request.op.read_range().map_or(0, |(.., length)| u64::from(length));
+        (read + self.pieces.iter().map(|piece| piece.len() as u64).sum::<u64>()).max(BLOCK_BYTES)
+    }
+}
+
+/// Sends a frame on the lane that suits a transfer of `bytes`.
+fn transfer(
+    peer: &Peer,
+    frame: Request,
+    pieces: Vec<Bytes>,
+    bytes: u64,
+    then: impl FnOnce(Result<Response, RpcError>) + Send + 'static,
+) {
+    let transfer = peer.transfer(bytes);
+    peer.request_pieces_then(Request { lane: Some(transfer.number), ..frame }, pieces, move |reply| {
+        // First, because `then` may send the next request.
+        drop(transfer);
+        then(reply);
+    });
+}
+
+fn send_single<C: Caller>(peer: &Peer, one: Outgoing<C>) {
+    let bytes = one.bytes();
+    let Outgoing { enclosed, pieces, timeout, caller } = one;
     let trace = enclosed.trace();
     let request = enclosed.request;
     let kind = Kind::Chunk as u16;
     let message = codec::encode(&request);
     let frame = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
-    peer.request_pieces_then(frame, pieces, move |reply| match reply {
+    transfer(peer, frame, pieces, bytes, move |reply| match reply {
         Ok(reply) => match codec::decode(&reply.message) {
             Ok(answer) => caller.answered(&request, answer, reply.payload, reply.delay),
             Err(error) => caller.malformed(&error),
@@ -81,7 +108,7 @@ fn send_together<C: Caller>(peer: &Peer, call: Vec<Outgoing<C>>) {
     let frame = Request { kind, message, payload: Bytes::new(), deadline, trace: TraceContext::default(), lane: None };
     let again = peer.clone();
     let sent = Instant::now();
-    peer.request_pieces_then(frame, pieces, move |reply| match reply {
+    transfer(peer, frame, pieces, call.iter().map(Outgoing::bytes).sum(), move |reply| match reply {
         Ok(reply) => match answers_in(&reply, &call) {
             Ok(answers) => {
                 for (one, (answer, payload)) in call.into_iter().zip(answers) {

@@ -92,7 +92,7 @@ impl Delay {
 
     /// Reads a frame's header. `None` if it has a trace context, nothing, or a stage that this build does not know.
     pub fn decode(header: TraceContext) -> Option<Self> {
-        let bits = Some(header.trace).filter(|_| header.span == 0)?;
+        let bits = (header.span == 0).then_some(header.trace)?;
         let time = |shift: u32| Duration::from_micros((((bits >> shift) & UNITS_MAX) * UNIT_MICROS) as u64);
         let server = PeerIdentity { role: Role::from_u16(u16::from((bits >> 64) as u8))?, id: bits as u64 };
         let stage = Stage::ALL.into_iter().find(|stage| *stage as u8 == (bits >> 72) as u8)?;

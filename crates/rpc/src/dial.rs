@@ -137,8 +137,12 @@ pub(crate) fn transport_config(round_trip: Duration) -> Arc<quinn::TransportConf
     // lost without an error.
     mtu.upper_bound(6000);
     let idle = Duration::from_secs(5).try_into().expect("five seconds fit into a QUIC timeout");
+    // quinn's ten packets would cost a new mount a further round trip for its first listing of a thousand names.
+    let mut congestion = quinn::congestion::CubicConfig::default();
+    congestion.initial_window(64 << 10);
     config
         .initial_rtt(round_trip)
+        .congestion_controller_factory(Arc::new(congestion))
         .mtu_discovery_config(Some(mtu))
         .max_concurrent_bidi_streams(1u32.into())
         .max_concurrent_uni_streams(0u32.into())

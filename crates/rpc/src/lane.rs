@@ -102,6 +102,8 @@ pub(crate) struct Lane {
     pub target: Arc<Target>,
     current: Mutex<Arc<Shared>>,
     pub units: Arc<Semaphore>,
+    /// The bytes of its [`crate::peer::Transfer`]s.
+    pub transfer_bytes: AtomicU64,
     dropped_casts: Arc<AtomicU64>,
     stopping: AtomicBool,
     stop: Notify,
@@ -116,6 +118,7 @@ impl Lane {
             target,
             current: Mutex::new(first),
             units,
+            transfer_bytes: AtomicU64::new(0),
             dropped_casts,
             stopping: AtomicBool::new(false),
             stop: Notify::new(),

@@ -23,8 +23,8 @@ pub(crate) fn beat_of(heartbeat: Duration) -> Duration {
 /// Connection options of a [`crate::Peer`].
 #[derive(Clone)]
 pub struct PeerOptions {
-    /// Most connections. A further one is opened only when each open one has a call in flight. Frames are ordered within
-    /// a lane, but not across lanes. Default: 1.
+    /// Most connections. A further one is opened only when each open one has a call in flight, or for
+    /// [`crate::chunks`] 128 KiB. Frames are ordered within a lane, but not across lanes. Default: 1.
     pub lanes: usize,
     /// Connect and reconnect immediately, without waiting for a call. Default: false.
     pub keep_connected: bool,

@@ -20,6 +20,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
+/// A lane takes further transfers until it has this many bytes in flight, which are 0.1 ms at 10 Gbit/s. The small reads
+/// of several threads then share packets, system calls and wake-ups.
+const SHARED_LANE_BYTES: u64 = 128 << 10;
+
+/// The bytes that one call moves in both directions. They weigh on its lane until this is dropped.
+pub(crate) struct Transfer {
+    /// The number of the lane.
+    pub number: usize,
+    lane: Arc<Lane>,
+    bytes: u64,
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.lane.transfer_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 /// A call with all its options.
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -260,6 +278,17 @@ impl Peer {
             lane.stop("the peer was closed");
             lane.ended().await;
         }
+    }
+
+    /// Chooses the lane for a call whose size is known: the first open one that carries little, or else the least loaded.
+    pub(crate) fn transfer(&self, bytes: u64) -> Transfer {
+        let rank = |(_, lane): &(usize, &Arc<Lane>)| {
+            let in_flight = lane.transfer_bytes.load(Ordering::Relaxed);
+            (if in_flight < SHARED_LANE_BYTES { 0 } else { in_flight }, !lane.is_up())
+        };
+        let (number, lane) = self.inner.lanes.iter().enumerate().min_by_key(rank).expect("a peer has lanes");
+        lane.transfer_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Transfer { number, lane: lane.clone(), bytes }
     }
 
     /// Among equally loaded lanes, takes the first open one. So a further lane opens only when the open ones are busy,

@@ -149,7 +149,7 @@ impl Renewal {
         if !is_due && self.held.is_signed_by(trust.signer(holder)) {
             return Ok(None);
         }
-        let key = if holder.is_server() { rcgen::KeyPair::generate()?.serialize_pem() } else { self.held.key.clone() };
+        let key = if holder.is_server() { ca::new_key()?.serialize_pem() } else { self.held.key.clone() };
         Applicant::with_key(key, validity.map_or(wall, |validity| validity.next_wall(*age, wall))).map(Some)
     }
 
@@ -287,7 +287,7 @@ mod tests {
         let sign = |request| async move {
             let AuthorityRequest::Renew(application) = request else { panic!("not a renewal") };
             let validity = Validity { issued: age, lifetime: 9000, wall: application.wall };
-            let validity = Some(validity).filter(|_| Holder::from(me).is_server());
+            let validity = Holder::from(me).is_server().then_some(validity);
             Ok(Certified { certificate: signer.sign(me, &application.public_key, validity).expect("signed"), roots })
         };
         renewal.follow(&Bulletin { trust, age }, sign).await

@@ -36,7 +36,7 @@ fn counter(table: &FjallTable) -> u64 {
 fn child() {
     let Some(directory) = std::env::var_os(CHILD_DIRECTORY) else { return };
     let table = open(Path::new(&directory));
-    for n in counter(&table) + 1.. {
+    for n in counter(&table) + 1..=u64::MAX {
         commit(&table, n);
         if n % 100 == 0 {
             table.persist().expect("persists");

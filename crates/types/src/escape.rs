@@ -1,6 +1,7 @@
 //! Makes names safe to print: no name may end a line, move the cursor or reorder the text around it.
 
 use std::borrow::Cow;
+use std::path::Path;
 
 /// Control characters, line separators, and the invisible characters that change the direction of text.
 fn is_unsafe(c: char) -> bool {
@@ -32,6 +33,11 @@ pub fn line(text: &str) -> Cow<'_, str> {
 pub fn name(text: &str) -> Cow<'_, str> {
     let inner = text.len() - text.trim_start().len()..text.trim_end().len();
     escape(text, |at, c| is_unsafe(c) || !inner.contains(&at))
+}
+
+/// Like [`line()`] for a path. Bytes that are not UTF-8 become U+FFFD.
+pub fn path(path: &Path) -> String {
+    line(&path.to_string_lossy()).into_owned()
 }
 
 /// A name as the last argument of a command that the operator pastes into a shell.

@@ -55,47 +55,58 @@ impl fmt::Display for ClusterId {
 
 number!(
     /// A metadata server. Never reused: a server with a new, empty log gets a new id. 0 means none.
-    ServerId(u64), "m"
+    ServerId(u64),
+    "m"
 );
 number!(
     /// A storage node. 0 means none.
-    NodeId(u64), "s"
+    NodeId(u64),
+    "s"
 );
 number!(
     /// A disk of a storage node, unique within the node.
-    DiskId(u32), "d"
+    DiskId(u32),
+    "d"
 );
 number!(
     /// One start of a disk's store. It rises with each start, so peers never rely on state that a restart lost.
-    Incarnation(u64), "i"
+    Incarnation(u64),
+    "i"
 );
 number!(
     /// One mount of one volume by one client. Ids rise and are never reused; 0 is "no session".
-    SessionId(u64), "c"
+    SessionId(u64),
+    "c"
 );
 number!(
     /// A volume: one file tree with its own root. Never reused. The upper bits may name its [groups](crate::sets).
-    VolumeId(u64), "v"
+    VolumeId(u64),
+    "v"
 );
 number!(
     /// An inode, unique in its volume, never reused, equal to the FUSE node id. The root is 1.
-    InodeId(u64), "ino"
+    InodeId(u64),
+    "ino"
 );
 number!(
     /// A group: the unit of placement and failover of chunks, from 0 to N-1 within the pool.
-    GroupId(u32), "g"
+    GroupId(u32),
+    "g"
 );
 number!(
     /// One Raft group of the metadata service. Shard 0 holds the cluster's state, shard 1 the volumes.
-    ShardId(u32), "shard"
+    ShardId(u32),
+    "shard"
 );
 number!(
     /// Position of a request within its session, from 1. 0 is "not numbered" (reads).
-    Sequence(u64), "#"
+    Sequence(u64),
+    "#"
 );
 number!(
     /// Position of a chunk within a file, from 0.
-    ChunkIndex(u64), "chunk"
+    ChunkIndex(u64),
+    "chunk"
 );
 
 impl InodeId {

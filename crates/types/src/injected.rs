@@ -112,6 +112,8 @@ pub enum InjectedBug {
     MovePurgesSharedChunks,
     /// A restore takes the snapshots from the backup, although the storage nodes know that some are gone.
     RestoreTrustsBackup,
+    /// The leader takes the snapshots of a group one after another, each in a pause of its own.
+    GroupTakenInTurn,
     /// The chunks of a file that was open without a name stay in the snapshots that left it out, and in their clones.
     LeftoversKept,
     /// The simulated disk ignores syncs of the Raft log.
@@ -173,6 +175,9 @@ pub enum InjectedBug {
     OverwriteBeforeDurable,
     /// A repair overwrites a block without checking its checksum, even if the block was rewritten meanwhile.
     RepairUnchecked,
+    // Disk cache
+    /// The client adds blocks to an entry that has another stamp, so the entry's old blocks pass for current ones.
+    StampIgnored,
 }
 
 /// The bugs that are switched on. The default is none.

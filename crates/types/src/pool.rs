@@ -17,7 +17,8 @@ const NAME_BYTES_MAX: usize = 32;
 
 number!(
     /// A pool that has groups. It gets its number with its first volume.
-    PoolId(u32), "p"
+    PoolId(u32),
+    "p"
 );
 
 impl PoolId {

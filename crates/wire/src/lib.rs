@@ -25,12 +25,15 @@ mod volumes;
 pub use access::{authority, credential, refusals};
 pub use cluster::{family, history, pools, reach};
 pub use encoding::{build, codec, extensions, frame, kind, level};
-pub use files::{acl, allocation, async_ops, blocks, leased_query, lost_tail, namespace, rate_cap, resume, squash};
-pub use operations::{admin, events, health, hosts, launch, shards, traffic, upgrade};
+pub use files::{
+    acl, allocation, async_ops, blocks, changes, leased_query, lost_tail, namespace, rate_cap, resume, squash,
+};
+pub use operations::{admin, encryption, events, health, hosts, launch, shards, traffic, upgrade};
 pub use schedules::{rival, run_error, schedule, scheduler, standby};
 pub use service::{compat, control, metadata, outside_writer, peer, permission, referral};
 pub use sessions::{end_reason, footprint, growth, guard, lease, lock, open, overwrites, predecessor, replay};
 pub use storage::{
-    audit, chunk, copy, disk_use, envelope, evidence, fences, group, inventory, loss, map, patch, quorum, service_terms,
+    audit, chunk, copy, disk_use, envelope, evidence, fences, group, inventory, loss, map, patch, quorum,
+    service_terms, stamp,
 };
-pub use volumes::{branches, deletion, lineage, moves, places, rates, snapshot, volume};
+pub use volumes::{branches, browsing, deletion, lineage, moves, places, rates, snapshot, volume};

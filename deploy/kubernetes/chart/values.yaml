@@ -24,6 +24,14 @@ servers: true
 # release is impossible. See docs/operations/upgrading.md.
 finalizeUpgrade: ""
 
+# Encryption at rest. See docs/operations/encryption.md.
+encryption:
+  # The name of an existing Secret whose entry `key` encrypts the servers' data. The chart never creates or deletes it.
+  # An earlier release cannot run on encrypted data, so finalize an upgrade before you set this.
+  secretName: ""
+  # Declares that the servers' storage classes encrypt.
+  declared: false
+
 # Rotates the certificate authority. Rotations are numbered from 1, and each happens once. See docs/guide/kubernetes.md.
 ca:
   # The last rotation to begin. Both authorities are then trusted.
@@ -68,8 +76,8 @@ metadata:
   podLabels: {}
   podAnnotations: {}
   podSecurityContext: {}
-  # For the metadata servers alone, which make the scheduled backups: S3 keys, a key file, a CA bundle or a directory. As
-  # in a pod's `env`, `volumes` and `volumeMounts`. See docs/guide/backup.md.
+  # For the metadata servers, which make the scheduled backups, and the console: S3 keys, a key file, a CA bundle or a
+  # directory. As in a pod's `env`, `volumes` and `volumeMounts`. See docs/guide/backup.md.
   extraEnv: []
   extraVolumes: []
   extraVolumeMounts: []
@@ -139,6 +147,14 @@ monitoring:
   # Where you publish docs/operations/runbooks.md. The alerts link to it.
   runbookUrl: ""
 
+# The web console, for `kubectl port-forward`. Its pod has the administrator's key, and the metadata servers' pod values,
+# variables and volumes, so that it can read their backups. See docs/operations/monitoring.md.
+console:
+  enabled: false
+  # Without this it is read-only.
+  allowChanges: false
+  resources: {}
+
 csi:
   driverName: csi.holdfast.io
   # Whether nodes get the label topology.holdfast.io/cluster. Set it to false for a second Holdfast cluster on the same nodes.
@@ -149,6 +165,8 @@ csi:
   volumeAttributesClasses: true
   # The snapshotter sidecar and the volumeSnapshotClasses: true, false, or auto if the cluster has the snapshot CRDs.
   snapshots: auto
+  # Serves VolumeGroupSnapshot, and adds a VolumeGroupSnapshotClass for each of the volumeSnapshotClasses. Needs those CRDs.
+  groupSnapshots: false
   # Volumes that a pod declares itself. No ResourceQuota covers them. See docs/reference/chart.md.
   inline:
     enabled: true
@@ -175,6 +193,11 @@ csi:
       requests: { cpu: 100m, memory: 256Mi }
     # How many plugins an upgrade replaces at once: a number or a percentage.
     maxUnavailable: 1
+    # Keeps what a node's mounts read from other hosts on its disk. See docs/guide/mounting.md.
+    diskCache:
+      # A directory of the node, such as /var/cache/holdfast. Empty: no cache.
+      directory: ""
+      size: 10Gi
     nodeSelector: {}
     # A pod can use a volume only on a node that runs the plugin.
     tolerations:
@@ -191,8 +214,8 @@ csi:
     # If empty, the chart chooses the versions that fit the API server. docs/reference/chart.md lists them.
     provisioner: ""
     resizer: ""
+    snapshotter: ""
     attacher: registry.k8s.io/sig-storage/csi-attacher:v4.8.0
-    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
 
 # A claim's access modes, not its class, decide whether one node or many can use it.

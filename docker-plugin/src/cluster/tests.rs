@@ -29,10 +29,12 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         pool: Some("hdd".into()),
         access: Some(Access::SingleWriter),
         read_only: Some(true),
+        notify: Some(true),
         open: Some(OpenRule::Exclusive),
         from: None,
         schedule: Schedule::parse(Some("daily=7"), None, None).ok(),
         rates: holdfast_volume::RateChange { limits: [Some(Some(1 << 20)), None, None, None], burst: None },
+        browse_snapshots: Some(true),
     };
     assert_eq!(host.create("db", &wanted).await.expect("answered"), Created::New);
     // An identical request also succeeds: it may be a retry after a lost answer, or a race with another host.
@@ -46,10 +48,12 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         former: Default::default(),
         access: Access::SingleWriter,
         read_only: true,
+        notify: true,
         open: OpenRule::Exclusive,
         from: None,
         schedule: wanted.schedule.clone().expect("read"),
         rates: Rates::default().with(holdfast_volume::Resource::WriteBytes, Some(1 << 20)),
+        browse_snapshots: true,
     };
     assert_eq!(host.find("db").await.expect("answered"), Some(volume.clone()));
     assert_eq!(host.list().await.expect("answered"), [volume]);
@@ -73,10 +77,12 @@ async fn admin_volumes_are_shared_and_other_orchestrators_volumes_are_foreign() 
         former: Default::default(),
         access: Access::Shared,
         read_only: false,
+        notify: false,
         open: OpenRule::Shared,
         from: None,
         schedule: Schedule::default(),
         rates: Rates::default(),
+        browse_snapshots: false,
     };
     assert_eq!(host.list().await.expect("answered"), [made]);
     let error = host.find("pvc").await.expect_err("not ours").to_string();

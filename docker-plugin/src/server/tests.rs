@@ -175,10 +175,12 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
         former: Default::default(),
         access: Access::Shared,
         read_only: false,
+        notify: false,
         open: OpenRule::Shared,
         from: None,
         schedule: Default::default(),
         rates: Default::default(),
+        browse_snapshots: false,
     };
     served.memory.state.lock().volumes.insert("made".into(), made);
     served.must("Create", json!({ "Name": "made" })).await;

@@ -95,10 +95,12 @@ impl Volumes for Memory {
             former: Default::default(),
             access: wanted.access.unwrap_or(Access::Shared),
             read_only: wanted.read_only.unwrap_or(false),
+            notify: wanted.notify.unwrap_or(false),
             open: wanted.open.unwrap_or_default(),
             from: wanted.from.clone(),
             schedule: wanted.schedule.clone().unwrap_or_default(),
             rates: wanted.rates.after(holdfast_volume::Rates::default()),
+            browse_snapshots: wanted.browse_snapshots.unwrap_or(false),
         };
         let mut state = self.call("create", name)?;
         if state.volumes.contains_key(name) {

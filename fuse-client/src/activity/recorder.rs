@@ -32,6 +32,11 @@ impl Recorder {
         self.paths.lock()
     }
 
+    /// The path under which the kernel has last seen an inode.
+    pub fn path(&self, inode: InodeId) -> Option<String> {
+        self.paths().path(inode)
+    }
+
     pub(super) fn is_watched(&self) -> bool {
         self.is_watched.load(Ordering::Relaxed)
     }
@@ -64,7 +69,7 @@ impl Watch<'_> {
         let window = self.recorder.windows.lock().insert(self.id, Window::new());
         let mut report = window.map(|window| window.report(files)).unwrap_or_default();
         for file in report.files.iter_mut().flatten() {
-            file.path = self.recorder.paths().path(InodeId(file.inode));
+            file.path = self.recorder.path(InodeId(file.inode));
         }
         report
     }

@@ -1,5 +1,6 @@
 //! What a mount tells `holdfast top`, which prints it as it is with `--json`. Fields may be added, but never removed.
 
+use holdfast_cache::{Counts, Status};
 use serde::{Deserialize, Serialize};
 
 /// A mount's activity during one interval.
@@ -26,6 +27,20 @@ pub struct Report {
     pub operations: Vec<OperationReport>,
     /// The busiest files first. `None` if the watcher may not see them.
     pub files: Option<Vec<FileReport>>,
+    /// `None` if the mount has no disk cache.
+    pub disk_cache: Option<DiskCacheReport>,
+}
+
+/// A mount's use of its disk cache.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskCacheReport {
+    /// During the interval.
+    #[serde(flatten)]
+    pub counts: Counts,
+    /// At its end.
+    #[serde(flatten)]
+    pub status: Status,
 }
 
 /// Something that a mount is waiting for.

@@ -9,7 +9,8 @@
 //! * Any process can take an abstract name, so a watcher believes only root and the mount's owner.
 
 use super::recorder::Recorder;
-use super::report::{Report, WaitReport};
+use super::report::{DiskCacheReport, Report, WaitReport};
+use holdfast_cache::DiskCache;
 use holdfast_client::{Metrics, Wait};
 use holdfast_mounts::Mounted;
 use std::io;
@@ -25,9 +26,9 @@ use tokio::task::JoinSet;
 /// Limit on watchers that may see files, and a separate one on the others. Each adds to the cost of a request.
 const WATCHERS_MAX: usize = 8;
 /// The pause after a failure to bind or accept. The previous worker may still hold the name.
-const RETRY: Duration = Duration::from_millis(250);
+pub(super) const RETRY: Duration = Duration::from_millis(250);
 /// How long a watcher waits for a report.
-const PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 
 fn address(device: &str) -> String {
     format!("\0holdfast-top-{device}")
@@ -39,11 +40,12 @@ pub(crate) struct Source {
     pub recorder: Arc<Recorder>,
     pub metrics: Arc<Metrics>,
     pub waits: watch::Receiver<Vec<Wait>>,
+    pub disk_cache: Option<Arc<DiskCache>>,
 }
 
 /// Serves the watchers of the mount with this device number, until the future is dropped.
 pub(crate) async fn serve(device: String, source: Arc<Source>) {
-    let listener = bind(&device).await;
+    let listener = bind(&address(&device), "`holdfast top` cannot watch this mount for now").await;
     let slots = [(); 2].map(|()| Arc::new(Semaphore::new(WATCHERS_MAX)));
     let mut watchers = JoinSet::new();
     loop {
@@ -64,12 +66,13 @@ pub(crate) async fn serve(device: String, source: Arc<Source>) {
     }
 }
 
-async fn bind(device: &str) -> UnixListener {
+/// Binds an abstract name, and logs `warning` if that takes long.
+pub(super) async fn bind(address: &str, warning: &str) -> UnixListener {
     let mut failures = 0u64;
     loop {
-        match UnixListener::bind(address(device)) {
+        match UnixListener::bind(address) {
             Ok(listener) => return listener,
-            Err(error) if failures == 20 => tracing::warn!(%error, "`holdfast top` cannot watch this mount for now"),
+            Err(error) if failures == 20 => tracing::warn!(%error, "{warning}"),
             Err(_) => {}
         }
         failures += 1;
@@ -82,17 +85,28 @@ fn may_see_files(peer: UCred, device: &str) -> bool {
         let table = holdfast_mounts::mounted_in(pid.to_string().as_ref());
         table.iter().any(|mounted| mounted.device == device && mounted.root == Path::new("/"))
     };
-    [0, rustix::process::geteuid().as_raw()].contains(&peer.uid()) && peer.pid().is_some_and(has_whole_mount)
+    is_root_or_owner(peer) && peer.pid().is_some_and(has_whole_mount)
+}
+
+pub(super) fn is_root_or_owner(peer: UCred) -> bool {
+    [0, rustix::process::geteuid().as_raw()].contains(&peer.uid())
 }
 
 async fn answer(mut stream: UnixStream, source: &Source, sees_files: bool) -> io::Result<()> {
     let watch = source.recorder.watch();
+    let cache_status = || source.disk_cache.as_deref().map(DiskCache::status);
+    let mut reported = cache_status().unwrap_or_default().total;
     loop {
         let files = stream.read_u8().await?;
         let counted = watch.report(if sees_files { files.into() } else { 0 });
         let wait = |wait: &Wait| WaitReport { what: wait.what.clone(), seconds: wait.since.elapsed().as_secs() };
         let waiting_for = source.waits.borrow().iter().map(wait).collect();
+        let disk_cache = cache_status().map(|status| {
+            let counts = status.total.since(std::mem::replace(&mut reported, status.total));
+            DiskCacheReport { counts, status }
+        });
         let report = Report {
+            disk_cache,
             volume: source.volume.clone(),
             calls_waiting: source.metrics.calls_waiting(),
             waiting_for,

@@ -228,6 +228,11 @@ impl FileCache {
         }
     }
 
+    /// The size in these attributes, unless the kernel has got a later one since it asked.
+    pub fn latest_size(&self, asked: Asked, attributes: &Attributes) -> u64 {
+        self.readers.latest_size(asked, attributes)
+    }
+
     /// Whether attributes may be sent without [`Self::after_pages`].
     pub fn may_skip_pages(&self, attributes: &Attributes) -> bool {
         !self.readers.grows(attributes)

@@ -5,6 +5,7 @@
 //! * A reply is recorded before it is sent. So [`Known::expire_all`] misses no attributes that the kernel may cache.
 
 use super::delivery::Delivery;
+use super::inode_log::InodeLog;
 use super::invalidate::{TIMEOUT_MARGIN, TIMEOUT_MAX};
 use super::overtaken::{LastChange, Recipient};
 use super::size::KernelSize;
@@ -13,6 +14,7 @@ use foldhash::HashMap;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// The kernel's copy of an inode's ACLs. It has no timeout: the kernel drops it before it asks for the attributes, but not
@@ -84,13 +86,19 @@ pub struct Known {
     inodes: Mutex<HashMap<InodeId, Inode>>,
     /// The last attributes of removed inodes that the kernel has not forgotten, because they are in use on this host.
     gone: Mutex<HashMap<InodeId, Box<Attributes>>>,
+    /// It changes only under the lock of `inodes`.
+    log: OnceLock<Mutex<InodeLog>>,
 }
 
 impl Default for Known {
     fn default() -> Self {
         // The kernel knows the root without having looked it up, and never forgets it.
         let root = Inode { lookups: 1, kind: FileKind::Directory, ..UNKNOWN };
-        Self { inodes: Mutex::new(HashMap::from_iter([(InodeId::ROOT, root)])), gone: Mutex::default() }
+        Self {
+            inodes: Mutex::new(HashMap::from_iter([(InodeId::ROOT, root)])),
+            gone: Mutex::default(),
+            log: OnceLock::new(),
+        }
     }
 }
 
@@ -113,6 +121,7 @@ impl Known {
         }
         known.lookups += 1;
         known.kind = kind;
+        self.log_lookup(attributes.inode, kind);
         if !valid.is_zero() {
             known.last_lookup = Some(reply);
         }
@@ -140,6 +149,64 @@ impl Known {
     /// Records that the kernel has an inode from a previous worker.
     pub(super) fn inherited(&self, inode: InodeId) {
         self.change(inode, |_| ());
+    }
+
+    // ---- echoes ----
+
+    pub(super) fn set_log(&self, log: InodeLog) {
+        let _ = self.log.set(Mutex::new(log));
+    }
+
+    fn log_lookup(&self, inode: InodeId, kind: FileKind) {
+        if let Some(log) = self.log.get() {
+            log.lock().add(inode, kind);
+        }
+    }
+
+    /// The directories or the regular files, with those that the previous worker has recorded. Some may appear twice.
+    pub fn of_kind(&self, kind: FileKind) -> Vec<InodeId> {
+        let inodes = self.inodes.lock();
+        let own = inodes.iter().filter(|(_, known)| known.kind == kind).map(|(inode, _)| *inode);
+        let log = self.log.get().map(Mutex::lock);
+        own.chain(log.iter().flat_map(|log| log.inherited(kind))).collect()
+    }
+
+    /// Forgets the previous worker's inodes that the kernel lacks.
+    pub fn sift_inherited(&self, is_in_kernel: impl Fn(InodeId) -> bool) {
+        let Some(log) = self.log.get() else { return };
+        for kind in [FileKind::Directory, FileKind::File] {
+            let inherited: Vec<InodeId> = log.lock().inherited(kind).collect();
+            for evicted in inherited.into_iter().filter(|inode| !is_in_kernel(*inode)) {
+                let _inodes = self.inodes.lock();
+                log.lock().remove_inherited(evicted);
+            }
+        }
+    }
+
+    /// Counts a lookup for a reply whose attributes are made up. The kernel takes them only for an inode that it lacks.
+    pub fn count_lookup(&self, inode: InodeId, kind: FileKind) {
+        self.change(inode, |known| {
+            known.lookups += 1;
+            known.kind = kind;
+            self.log_lookup(inode, kind);
+            known.size.told(0);
+            known.owner = None;
+        });
+    }
+
+    /// The file type, unless that is only a guess about an inode from a previous worker.
+    pub fn told_kind(&self, inode: InodeId) -> Option<FileKind> {
+        let inodes = self.inodes.lock();
+        let told = inodes.get(&inode).filter(|known| known.lookups > 0 || known.ctime.is_some());
+        told.map(|known| known.kind).or_else(|| {
+            let log = self.log.get()?.lock();
+            [FileKind::Directory, FileKind::File].into_iter().find(|kind| log.is_inherited(inode, *kind))
+        })
+    }
+
+    /// The change time that was sent last.
+    pub fn told_ctime(&self, inode: InodeId) -> Option<Timestamp> {
+        self.inodes.lock().get(&inode)?.ctime
     }
 
     // ---- local changes ----
@@ -265,6 +332,9 @@ impl Known {
             if known.lookups == 0 {
                 inodes.remove(&inode);
                 self.gone.lock().remove(&inode);
+                if let Some(log) = self.log.get() {
+                    log.lock().remove(inode);
+                }
             }
         }
         !inodes.contains_key(&inode)

@@ -23,7 +23,8 @@ impl ListingCache {
     /// Decides how the kernel caches the listing of a directory being opened.
     pub fn open(&self, directory: InodeId) -> OpenHints {
         let cache_listing = self.attributes.known().has_attributes(directory);
-        OpenHints { direct: false, keep_pages: cache_listing && self.directories.may_keep(directory), cache_listing }
+        let keep_pages = cache_listing && self.directories.may_keep(directory);
+        OpenHints { keep_pages, cache_listing, ..OpenHints::default() }
     }
 
     /// Calls `answer` to send entries to a handle that caches them. `is_end`: there are no more.

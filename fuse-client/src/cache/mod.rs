@@ -5,7 +5,7 @@
 //!
 //! | owner | caches | its records |
 //! | --- | --- | --- |
-//! | [`AttributeCache`] | attributes and ACLs | `inodes`, `overtaken`, `size`, `acls` |
+//! | [`AttributeCache`] | attributes and ACLs | `inodes`, `overtaken`, `size`, `acls`, `inode_log` |
 //! | [`NameCache`] | names, and where directories are | `names`, `name_log`, `places` |
 //! | [`ListingCache`] | listings | `directories` |
 //! | [`FileCache`] | pages and sizes | `pages`, `readers`, `growth`, `ends` |
@@ -26,6 +26,7 @@ mod directories;
 mod ends;
 mod file_cache;
 mod growth;
+mod inode_log;
 mod inodes;
 mod invalidate;
 mod link;
@@ -52,11 +53,13 @@ pub use places::{Place, Places};
 pub use readers::Asked;
 
 use crate::device::KernelCache;
+use crate::journal::Store;
 use crate::volume::Volume;
 use attribute_cache::AttributeCache;
 use file_cache::FileCache;
 use holdfast_client::{Expired, PageState};
 use holdfast_types::InodeId;
+use inode_log::InodeLog;
 use link::KernelLink;
 use listing_cache::ListingCache;
 use name_cache::NameCache;
@@ -149,6 +152,11 @@ impl Cache {
     /// The names under which the kernel got its inodes.
     pub fn aliases(&self) -> &Aliases {
         &self.aliases
+    }
+
+    /// Keeps the kernel's inodes in the recovery journal from now on. Call this before any request is served.
+    pub(crate) fn record_inodes(&self, store: Arc<Store>) {
+        self.known().set_log(InodeLog::open(store));
     }
 
     /// Begins a reply.

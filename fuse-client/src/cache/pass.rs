@@ -179,7 +179,7 @@ impl<'a> Pass<'a> {
         let hints = if writes_back || self.has_volume_lease() {
             let direct = (appends || wants_direct) && !writes_back && !self.volume.is_exclusive();
             let keep_pages = (files.open_pages(file.inode) && keep) || writes_back;
-            OpenHints { direct, keep_pages, cache_listing: false }
+            OpenHints { direct, keep_pages, ..OpenHints::default() }
         } else {
             let is_unshared = match self.volume.page_lease(file.inode) {
                 // Under the volume lease, this pass has found that caching has stopped.
@@ -194,7 +194,7 @@ impl<'a> Pass<'a> {
             let uses_ring = || Callers::host().is_ring_worker(thread) == Ok(true);
             let direct = appends || wants_direct || (may_bypass && !may_cache && !uses_ring());
             let keep_pages = is_unshared && keep && files.has_had_pages(file.inode) && files.open_pages(file.inode);
-            OpenHints { direct, keep_pages, cache_listing: false }
+            OpenHints { direct, keep_pages, ..OpenHints::default() }
         };
         let reads_pages = !hints.direct && access != libc::O_WRONLY;
         files.opened(handle, file, reads_pages);

@@ -171,6 +171,11 @@ impl Places {
         self.0.lock().places.get(&directory).cloned()
     }
 
+    /// All directories that the kernel has got from this worker.
+    pub fn directories(&self) -> Vec<InodeId> {
+        self.0.lock().parents.keys().copied().collect()
+    }
+
     /// The directory that the kernel has at a place.
     pub fn at(&self, place: &Place) -> Option<InodeId> {
         self.0.lock().directories.get(place).copied()

@@ -116,10 +116,14 @@ impl File {
         all.filter(move |rival| rival.thread != asked.thread && rival.at + APPLY_TIME_MAX >= asked.at)
     }
 
+    /// The later version that a concurrent request has brought.
+    fn overtaking(&self, asked: Asked, file: &Attributes) -> Option<Version> {
+        self.latest.filter(|(latest, at)| asked.at <= *at && file.ctime < latest.ctime).map(|(latest, _)| latest)
+    }
+
     fn plan(&self, asked: Asked, reads: bool, file: &Attributes) -> Step {
         let is_new = self.version != Some(Version::of(file));
-        if self.latest.is_some_and(|(latest, at)| asked.at <= at && file.ctime < latest.ctime) {
-            // A concurrent request has brought a later version.
+        if self.overtaking(asked, file).is_some() {
             Step::Nothing
         } else if file.size < self.size_max {
             // A request that arrives after the drop may have been sent before it, unless its thread got a reply since.
@@ -240,6 +244,12 @@ impl Readers {
         self.0.lock().files.entry(inode).and_modify(|file| file.version = None);
     }
 
+    /// The size in these attributes, or that of a later version which a concurrent request has brought.
+    pub fn latest_size(&self, asked: Asked, attributes: &Attributes) -> u64 {
+        let later = self.0.lock().files.get(&attributes.inode).and_then(|file| file.overtaking(asked, attributes));
+        later.map_or(attributes.size, |version| version.size)
+    }
+
     /// Records a `SETATTR` reply, which the kernel never ignores.
     pub fn resized(&self, inode: InodeId, size: u64) {
         self.0.lock().files.entry(inode).and_modify(|file| file.size_max = size);
@@ -342,5 +352,26 @@ impl Readers {
 
     fn with<T>(&self, inode: InodeId, change: impl FnOnce(&mut File) -> T) -> T {
         change(self.0.lock().files.get_mut(&inode).expect("a file stays while it has a queue"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::attrs::deleted_file;
+
+    fn file(size: u64, seconds: i64) -> Attributes {
+        Attributes { size, links: 1, ..deleted_file(InodeId(7), Timestamp { seconds, nanos: 0 }) }
+    }
+
+    #[test]
+    fn an_overtaken_reply_keeps_the_size_that_a_reader_has_got() {
+        let readers = Readers::default();
+        readers.opened(1, InodeId(7), Some(&file(100, 1)));
+        let early = Asked::by(10, None);
+        assert!(readers.reply(Asked::by(11, Some(1)), file(300, 3), false, Box::new(drop)));
+        readers.work(InodeId(7), |_| ());
+        assert_eq!(readers.latest_size(early, &file(200, 2)), 300);
+        assert_eq!(readers.latest_size(early, &file(50, 4)), 50, "a later truncation counts");
     }
 }

@@ -85,6 +85,8 @@ pub const FOPEN_DIRECT_IO: u32 = 1;
 pub const FOPEN_KEEP_CACHE: u32 = 1 << 1;
 /// The kernel may cache the listing of this directory.
 pub const FOPEN_CACHE_DIR: u32 = 1 << 3;
+/// No flush at `close`.
+pub const FOPEN_NOFLUSH: u32 = 1 << 5;
 /// OPEN reply: direct writes that do not extend the file may run in parallel.
 pub const FOPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 
@@ -94,5 +96,7 @@ pub const NOTIFY_INVAL_INODE: i32 = 2;
 pub const NOTIFY_INVAL_ENTRY: i32 = 3;
 /// Stores data in the page cache, and raises the size to its end.
 pub const NOTIFY_STORE: i32 = 4;
+/// Drops the unused names of inodes (Linux 6.18).
+pub const NOTIFY_PRUNE: i32 = 9;
 /// INVAL_ENTRY: expire the name instead of dropping it.
 pub const EXPIRE_ONLY: u32 = 1;

@@ -77,6 +77,9 @@ impl Writer {
         if mode.keep_pages {
             flags |= abi::FOPEN_KEEP_CACHE;
         }
+        if mode.skips_flush {
+            flags |= abi::FOPEN_NOFLUSH;
+        }
         if mode.cache_listing {
             flags |= abi::FOPEN_CACHE_DIR;
         }
@@ -298,6 +301,16 @@ impl DirectoryBuffer {
 pub fn inval_inode(inode: u64, offset: i64, length: u64) -> Vec<u8> {
     let mut w = Writer::default();
     w.u64(inode).u64(offset.cast_unsigned()).u64(length);
+    w.0
+}
+
+/// The body of a notification that drops the unused names of these nodes.
+pub fn prune(nodes: &[u64]) -> Vec<u8> {
+    let mut w = Writer::default();
+    w.u32(nodes.len() as u32).u32(0).u64(0);
+    for node in nodes {
+        w.u64(*node);
+    }
     w.0
 }
 

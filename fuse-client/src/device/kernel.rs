@@ -92,6 +92,13 @@ pub fn this_thread() -> u32 {
     unsafe { libc::gettid() }.cast_unsigned()
 }
 
+/// Whether a thread of a process has not exited yet.
+pub fn has_thread(process: u32, thread: u32) -> bool {
+    // SAFETY: signal 0 is not sent, and the call touches no memory of ours.
+    let result = unsafe { libc::syscall(libc::SYS_tgkill, process, thread, 0) };
+    result == 0 || io::Error::last_os_error().raw_os_error() != Some(libc::ESRCH)
+}
+
 /// Fills `buffer` from another thread's memory, up to the first byte that the thread could not read. Returns the count.
 pub fn read_memory(thread: u32, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
     let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };

@@ -4,7 +4,7 @@
 //! wait for one of our replies, so only threads that serve no request make these calls (see `cache`).
 
 use super::Channel;
-use super::abi::{self, NOTIFY_INVAL_ENTRY, NOTIFY_INVAL_INODE, NOTIFY_STORE};
+use super::abi::{self, NOTIFY_INVAL_ENTRY, NOTIFY_INVAL_INODE, NOTIFY_PRUNE, NOTIFY_STORE};
 use super::encode;
 use super::session::{Negotiated, Session};
 use super::transport::Transport;
@@ -48,6 +48,12 @@ pub trait KernelCache: Send + Sync + 'static {
     fn forget_name(&self, parent: InodeId, name: &[u8]);
     /// Removes a name at once, and detaches what is mounted there. May block.
     fn drop_name(&self, _parent: InodeId, _name: &[u8]) {}
+    /// Drops those names of the inodes that nothing uses, and then the inodes unless they are watched (Linux 6.18).
+    fn prune(&self, _inodes: &[InodeId]) {}
+    /// Like [`Self::forget_name`]. Returns false if the kernel is sure not to have the name.
+    fn may_have_name(&self, _parent: InodeId, _name: &[u8]) -> bool {
+        true
+    }
 }
 
 /// The kernel behind a mount.
@@ -152,6 +158,17 @@ impl<T: Transport> KernelCache for Notifier<T> {
         if let Err(errno) = self.notify(NOTIFY_INVAL_ENTRY, &encode::expire_entry(self.node(parent), name)) {
             tracing::warn!(%parent, name = %name.escape_ascii(), %errno, "kernel did not invalidate a name");
         }
+    }
+
+    fn prune(&self, inodes: &[InodeId]) {
+        let nodes: Vec<u64> = inodes.iter().map(|inode| self.node(*inode)).collect();
+        // An older kernel refuses it, and keeps the names.
+        let _ = self.channel.send_message(0, NOTIFY_PRUNE, &encode::prune(&nodes), &[]);
+    }
+
+    fn may_have_name(&self, parent: InodeId, name: &[u8]) -> bool {
+        !self.expires_names()
+            || self.notify(NOTIFY_INVAL_ENTRY, &encode::expire_entry(self.node(parent), name)) != Ok(false)
     }
 
     fn drop_name(&self, parent: InodeId, name: &[u8]) {

@@ -253,6 +253,8 @@ pub struct OpenHints {
     pub keep_pages: bool,
     /// For a directory: its entries are cached in its pages.
     pub cache_listing: bool,
+    /// Closing it neither writes the file's pages back nor consumes their errors (Linux 5.16).
+    pub skips_flush: bool,
 }
 
 /// One entry to be added to a [`super::DirectoryBuffer`].

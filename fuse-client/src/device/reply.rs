@@ -46,6 +46,14 @@ impl Reply {
         self
     }
 
+    /// A reply that hands its result to `step`, with this one to send it through. `step` must not block.
+    #[must_use]
+    pub fn intercepted_by(self, step: impl FnOnce(Self, Result<Answer, Errno>) + Send + 'static) -> Self {
+        let Self { unique, caller, asked, .. } = self;
+        let sink = Interceptor(parking_lot::Mutex::new(Some(move |result| step(self, result))));
+        Self { unique, caller, asked, sink: Some(Arc::new(sink)), before_sending: None }
+    }
+
     /// When the request arrived.
     pub fn asked(&self) -> Instant {
         self.asked
@@ -89,6 +97,17 @@ impl Reply {
     /// Discards the reply of a request that expects none (`FORGET`, `INTERRUPT`).
     pub fn unneeded(mut self) {
         self.sink = None;
+    }
+}
+
+struct Interceptor<F>(parking_lot::Mutex<Option<F>>);
+
+impl<F: FnOnce(Result<Answer, Errno>) + Send> Sink for Interceptor<F> {
+    fn send(&self, _: u64, result: Result<Answer, Errno>) {
+        let step = self.0.lock().take();
+        if let Some(step) = step {
+            step(result);
+        }
     }
 }
 

@@ -16,8 +16,9 @@ fn bytes_of(hex: &str) -> Vec<u8> {
 /// Each request's bytes, its expected decoding, and whether `SETXATTR_EXT` was negotiated.
 fn all_recorded() -> Vec<(Vec<u8>, &'static str, bool)> {
     let lines: Vec<&str> = RECORDED.lines().filter(|line| !line.starts_with('#')).collect();
-    let pairs = lines.chunks_exact(2);
+    let (pairs, _) = lines.as_chunks::<2>();
     pairs
+        .iter()
         .map(|pair| match pair[1].strip_prefix("long ") {
             Some(text) => (bytes_of(pair[0]), text, true),
             None => (bytes_of(pair[0]), pair[1], false),

@@ -139,7 +139,7 @@ impl Calls {
         patience: Patience,
         then: impl FnOnce(Reply, Outcome) + Send + 'static,
     ) {
-        let if_gone = self.retries.if_gone(&call, reply.pid());
+        let if_gone = if self.volume.is_immutable() { IfGone::Stale } else { self.retries.if_gone(&call, reply.pid()) };
         self.send(reply, call, patience, if_gone, then);
     }
 

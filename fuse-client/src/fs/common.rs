@@ -20,7 +20,11 @@ pub(super) struct Common {
 
 impl Common {
     pub fn new(volume: Arc<dyn Volume>) -> Self {
-        let view = Arc::<MountView>::default();
+        Self::with_view(volume, Arc::default())
+    }
+
+    /// For a second volume in the same mount.
+    pub fn with_view(volume: Arc<dyn Volume>, view: Arc<MountView>) -> Self {
         let cache = Arc::<Cache>::default();
         let retries = Retries::new(&volume, &cache);
         let calls = Calls::new(&volume, &view, &cache, &retries);

@@ -21,9 +21,9 @@ use std::sync::Arc;
 /// Position after `.`.
 const AFTER_SELF: u64 = 1;
 /// Position after `..`.
-const AFTER_PARENT: u64 = 2;
+pub(super) const AFTER_PARENT: u64 = 2;
 /// The most entries fetched by one call.
-const ENTRIES_MAX: u32 = 10_000;
+pub(super) const ENTRIES_MAX: u32 = 10_000;
 
 /// Marks the handles through which the kernel caches entries. Handles are request ids, which are even.
 const CACHES: u64 = 1;
@@ -135,12 +135,9 @@ impl Directories {
         entries: Vec<DirectoryEntry>,
     ) {
         let DirectoryRead { inode, handle, offset, .. } = read;
-        let dots = [(&b"."[..], inode, AFTER_SELF), (&b".."[..], parent, AFTER_PARENT)];
-        for (name, inode, cookie) in dots.into_iter().filter(|(_, _, cookie)| *cookie > offset) {
-            if !buffer.add(&Listed { name, inode, kind: FileKind::Directory, cookie, entry: None }) {
-                self.listings.put(handle, listing);
-                return self.send_entries(reply, read, buffer, false);
-            }
+        if !add_dots(&mut buffer, read, parent) {
+            self.listings.put(handle, listing);
+            return self.send_entries(reply, read, buffer, false);
         }
         let pass = self.replies.pass();
         let mut is_end = offset >= AFTER_PARENT;
@@ -150,7 +147,7 @@ impl Directories {
             let name = place.name.as_bytes();
             let attributes =
                 entry.attributes.filter(|file| buffer.is_plus() && self.cache.files().may_skip_pages(file));
-            let looked_up = attributes.map(|file| self.replies.entry(&pass, &reply, Naming::UnderLock, &place, file));
+            let looked_up = attributes.map(|file| self.replies.entry(&pass, &reply, Naming::UnderLock, &place, *file));
             let listed =
                 Listed { name, inode: entry.inode, kind: entry.kind, cookie: entry.cookie, entry: looked_up.as_ref() };
             if !buffer.add(&listed) {
@@ -175,6 +172,13 @@ impl Directories {
             self.cache.listings().after_listing(read.inode, is_end, answer)
         }
     }
+}
+
+/// Adds `.` and `..`, unless the read begins after them. Returns whether they fit.
+pub(super) fn add_dots(buffer: &mut DirectoryBuffer, read: DirectoryRead, parent: InodeId) -> bool {
+    let dots = [(&b"."[..], read.inode, AFTER_SELF), (&b".."[..], parent, AFTER_PARENT)];
+    let mut due = dots.into_iter().filter(|(_, _, cookie)| *cookie > read.offset);
+    due.all(|(name, inode, cookie)| buffer.add(&Listed { name, inode, kind: FileKind::Directory, cookie, entry: None }))
 }
 
 /// A directory that another host removed after it was opened gives `ENOENT`, as after a local removal. readdir(3)

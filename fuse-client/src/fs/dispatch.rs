@@ -14,6 +14,7 @@ use super::names::{Creation, Names, Rename};
 use super::opens::Opens;
 use super::replies::Replies;
 use super::setattr::AttributeChanges;
+use super::snapshots::Snapshots;
 use super::view::MountView;
 use super::write_back::WriteBack;
 use super::writes::{WriteRequest, Writes};
@@ -44,6 +45,7 @@ pub struct Server {
     copies: Arc<Copies>,
     locks: Arc<Locks>,
     write_back: Arc<WriteBack>,
+    snapshots: Option<Arc<Snapshots>>,
 }
 
 impl Server {
@@ -52,6 +54,7 @@ impl Server {
         locks: &Arc<Locks>,
         appends: &Arc<Appends>,
         write_back: &Arc<WriteBack>,
+        snapshots: Option<Arc<Snapshots>>,
     ) -> Self {
         Self {
             view: common.view.clone(),
@@ -71,6 +74,7 @@ impl Server {
             copies: Copies::new(common),
             locks: locks.clone(),
             write_back: write_back.clone(),
+            snapshots,
         }
     }
 
@@ -101,6 +105,37 @@ impl Server {
 
 impl Service for Server {
     fn serve(&self, request: Request<'_>, reply: Reply) {
+        let Some(snapshots) = &self.snapshots else { return self.serve_live(request, reply) };
+        match request.operation {
+            _ if Snapshots::serves(&request) => {
+                let reply = reply.to(request.caller);
+                snapshots.serve(request, reply);
+            }
+            Operation::Lookup { name } if Snapshots::is_entrance(request.inode, name) => {
+                let snapshots = snapshots.clone();
+                let enter = move |_: &Names, reply, place| snapshots.enter(reply, place);
+                self.names.lookup_or(reply.to(request.caller), self.view.get().root, name, enter);
+            }
+            Operation::RemoveDirectory { name } | Operation::Rename { name, .. }
+                if Snapshots::is_entrance(request.inode, name) =>
+            {
+                self.serve_live(request, Snapshots::read_only_if_absent(reply));
+            }
+            Operation::Rename { to_parent, to_name, .. } if Snapshots::is_entrance(to_parent, to_name) => {
+                snapshots.replaced();
+                self.serve_live(request, reply);
+            }
+            Operation::Interrupt { unique } => {
+                snapshots.calls().interrupted(unique);
+                self.serve_live(request, reply);
+            }
+            _ => self.serve_live(request, reply),
+        }
+    }
+}
+
+impl Server {
+    fn serve_live(&self, request: Request<'_>, reply: Reply) {
         let inode = self.view.inode_of(request.inode);
         let caller = request.caller;
         let reply = self.prepare(reply.to(caller), inode, &request.operation);

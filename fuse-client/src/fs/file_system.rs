@@ -2,22 +2,27 @@
 //! client's notices, the periodic sweeps, and the takeover from a previous worker.
 
 use super::appends::Appends;
+use super::calls::Calls;
 use super::common::Common;
 use super::dispatch::Server;
+use super::kernel_view::KernelView;
 use super::locks::Locks;
 use super::mappings::Mappings;
 use super::remote_renames::RemoteRenames;
+use super::snapshots::Snapshots;
 use super::view::View;
 use super::write_back::WriteBack;
+use crate::browse::nodes::TOP;
 use crate::cache::Name;
 use crate::device::KernelCache;
 use crate::generations::Generations;
 use crate::journal::Store;
 use crate::volume::Volume;
 use holdfast_client::{Expired, GrownFile, HandleId};
-use holdfast_types::InodeId;
+use holdfast_types::{FileName, InodeId};
+use holdfast_wire::browsing::DIRECTORY;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 /// The file system of one mounted volume.
@@ -29,6 +34,7 @@ pub struct FileSystem<V> {
     write_back: Arc<WriteBack>,
     mappings: Arc<Mappings>,
     remote_renames: Arc<RemoteRenames>,
+    snapshots: OnceLock<Arc<Snapshots>>,
 }
 
 /// A file system that several tasks use.
@@ -46,18 +52,24 @@ impl<V: Volume> FileSystem<V> {
             write_back: WriteBack::new(&common),
             mappings: Mappings::new(&common),
             remote_renames: RemoteRenames::new(&common),
+            snapshots: OnceLock::new(),
             common,
         })
     }
 
     /// Builds the service for the kernel's requests. A mount has one.
     pub fn server(&self) -> Server {
-        Server::new(&self.common, &self.locks, &self.appends, &self.write_back)
+        Server::new(&self.common, &self.locks, &self.appends, &self.write_back, self.snapshots.get().cloned())
     }
 
     /// The volume.
     pub fn volume(&self) -> &V {
         &self.volume
+    }
+
+    /// What the echoes of the option `notify` may read.
+    pub(crate) fn kernel_view(&self) -> KernelView {
+        KernelView::new(&self.common)
     }
 
     /// The kernel's dirty pages.
@@ -76,6 +88,24 @@ impl<V: Volume> FileSystem<V> {
         self.common.view.set_generations(generations);
     }
 
+    /// Sets what `.snapshots` shows. Call this once, before [`Self::server`]. Tests may run without it.
+    pub(crate) fn set_snapshots(&self, snapshots: impl Volume) {
+        self.snapshots.get_or_init(|| Snapshots::new(&self.common, Arc::new(snapshots)));
+    }
+
+    /// Makes the kernel look `.snapshots` and a name in it up again. May block.
+    pub(crate) fn expire_snapshot(&self, name: &FileName) {
+        if let Some(kernel) = self.common.cache.kernel().filter(|kernel| kernel.expires_names()) {
+            kernel.forget_name(TOP, name.as_bytes());
+            kernel.forget_name(self.common.view.get().root, DIRECTORY.as_bytes());
+        }
+    }
+
+    /// The calls to the volume, and those to its snapshots.
+    fn all_calls(&self) -> impl Iterator<Item = &Arc<Calls>> {
+        std::iter::once(&self.common.calls).chain(self.snapshots.get().map(|snapshots| snapshots.calls()))
+    }
+
     /// Sets the kernel cache to invalidate. Tests may run without one.
     ///
     /// # Errors
@@ -91,7 +121,7 @@ impl<V: Volume> FileSystem<V> {
 
     /// The number of requests that are waiting for a call.
     pub fn waiting_count(&self) -> usize {
-        self.common.calls.count()
+        self.all_calls().map(|calls| calls.count()).sum()
     }
 
     // ---- the client's notices ----
@@ -147,18 +177,22 @@ impl<V: Volume> FileSystem<V> {
     /// Cancels waiting calls that are overdue: the caller is being killed, was asked to terminate or was interrupted
     /// long ago, or the call has a short deadline. Call this a few times a second.
     pub fn sweep_interrupted(&self) {
-        self.common.calls.cancel_overdue();
+        self.all_calls().for_each(|calls| calls.cancel_overdue());
     }
 
     /// Whether the two sweeps have something urgent to watch.
     pub fn needs_sweep(&self) -> bool {
-        self.common.calls.is_watching() || self.common.cache.needs_sweep() || self.common.retries.is_used()
+        self.all_calls().any(|calls| calls.is_watching())
+            || self.common.cache.needs_sweep()
+            || self.common.retries.is_used()
     }
 
     /// Waits until [`Self::needs_sweep`] may have become true.
     pub async fn sweep_requested(&self) {
+        let of_snapshots = self.snapshots.get().map_or(&self.common.calls, |snapshots| snapshots.calls());
         tokio::select! {
             () = self.common.calls.watch_begun() => {}
+            () = of_snapshots.watch_begun() => {}
             () = self.common.cache.gone_stale.notified() => {}
         }
     }

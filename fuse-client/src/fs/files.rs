@@ -71,20 +71,9 @@ impl Files {
     /// `lseek(2)` with `SEEK_DATA` or `SEEK_HOLE`; the kernel handles the other kinds. Dirty mapped pages are not
     /// holes.
     pub fn seek(&self, reply: Reply, inode: InodeId, handle: u64, offset: u64, whence: u32) {
-        let seek = match whence.cast_signed() {
-            libc::SEEK_DATA => Seek::Data,
-            libc::SEEK_HOLE => Seek::Hole,
-            _ => return reply.error(Errno::INVAL),
-        };
-        let call = Call::Seek { handle: HandleId(handle), offset, seek };
+        let Some(call) = seek_call(HandleId(handle), offset, whence) else { return reply.error(Errno::INVAL) };
         let calls = self.calls.clone();
-        self.mappings.after_mapped_stores(inode, reply.pid(), move || {
-            calls.ask(reply, call, |reply, answered| match answered {
-                Answered::Position(Some(at)) => reply.finish(Ok(Answer::Offset(at))),
-                Answered::Position(None) => reply.error(Errno::NXIO),
-                _ => unexpected(reply),
-            });
-        });
+        self.mappings.after_mapped_stores(inode, reply.pid(), move || calls.ask(reply, call, answer_position));
     }
 
     pub fn fsync(&self, reply: Reply, inode: InodeId, handle: u64, data_only: bool) {
@@ -127,6 +116,25 @@ impl Files {
             self.volume.release_handle(handle);
         }
         reply.done();
+    }
+}
+
+/// The call for an LSEEK. `None` if `whence` is neither `SEEK_DATA` nor `SEEK_HOLE`.
+pub(super) fn seek_call(handle: HandleId, offset: u64, whence: u32) -> Option<Call> {
+    let seek = match whence.cast_signed() {
+        libc::SEEK_DATA => Seek::Data,
+        libc::SEEK_HOLE => Seek::Hole,
+        _ => return None,
+    };
+    Some(Call::Seek { handle, offset, seek })
+}
+
+/// Answers an LSEEK.
+pub(super) fn answer_position(reply: Reply, answered: Answered) {
+    match answered {
+        Answered::Position(Some(at)) => reply.finish(Ok(Answer::Offset(at))),
+        Answered::Position(None) => reply.error(Errno::NXIO),
+        _ => unexpected(reply),
     }
 }
 

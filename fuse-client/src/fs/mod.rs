@@ -9,9 +9,11 @@
 //! | --- | --- |
 //! | `names`, `directories`, `getattr`, `setattr`, `xattrs` | requests on names and attributes |
 //! | `exports` | the lookups that resolve file handles |
+//! | `snapshots` | the requests on `.snapshots` and all that is in it |
 //! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
 //! | `locks`, `appends`, `write_back` | lock owners, appends in progress, the kernel's dirty pages |
 //! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
+//! | `kernel_view` | what the echoes of the option `notify` may read |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
 //! | `calls`, `waiting`, `squash`, `retries` | calls to the volume, their cancellation, and `ESTALE` |
 //!
@@ -34,6 +36,7 @@ mod file_system;
 mod files;
 mod getattr;
 mod invalidator;
+mod kernel_view;
 mod lockers;
 mod locks;
 mod mappings;
@@ -48,6 +51,7 @@ mod replaced;
 mod replies;
 mod retries;
 mod setattr;
+mod snapshots;
 mod split;
 mod squash;
 mod view;
@@ -63,4 +67,7 @@ pub use crate::volume::{Done, Volume};
 pub use dispatch::Server;
 pub use file_system::{FileSystem, Shared};
 pub use invalidator::KernelInvalidator;
+pub(crate) use kernel_view::KernelView;
+pub(crate) use opens::FMODE_EXEC;
+pub(crate) use retries::is_gone;
 pub use view::View;

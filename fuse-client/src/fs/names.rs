@@ -89,6 +89,17 @@ impl Names {
     }
 
     pub fn lookup(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
+        self.lookup_or(reply, parent, name, |this, reply, place| this.replies.answer_absent(reply, &place));
+    }
+
+    /// Like `lookup`, but `if_absent` answers if there is no such name.
+    pub fn lookup_or(
+        self: &Arc<Self>,
+        reply: Reply,
+        parent: InodeId,
+        name: &[u8],
+        if_absent: impl FnOnce(&Self, Reply, Place) + Send + 'static,
+    ) {
         let Some((place, reply)) = place_of(parent, name, reply) else { return };
         let asked = Asked::by(reply.pid(), None);
         let this = self.clone();
@@ -98,7 +109,7 @@ impl Names {
             Err(ClientError::Namespace(NamespaceError::NotFound)) => {
                 // No lookup of a rename follows an absent name.
                 this.retries.end_restart(reply.pid());
-                this.replies.answer_absent(reply, &place);
+                if_absent(&this, reply, place);
             }
             Err(error) => reply.error(errno::of_client(&error)),
         });

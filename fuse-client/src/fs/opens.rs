@@ -26,7 +26,7 @@ use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, NewNode};
 use std::sync::Arc;
 
 /// The kernel's `__FMODE_EXEC`, which `execve` adds to the flags of its open. `open(2)` cannot pass it.
-const FMODE_EXEC: u32 = 0x20;
+pub(crate) const FMODE_EXEC: u32 = 0x20;
 
 /// A file that the client has opened for a request.
 struct Opened {

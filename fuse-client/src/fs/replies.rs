@@ -113,6 +113,16 @@ impl Replies {
         reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
     }
 
+    /// Answers such a lookup with an entry that is not the volume's, if there is one. The kernel keeps it no longer than
+    /// it could keep the absence, so a new entry of that name replaces it at once.
+    pub fn answer_in_place_of_absent(&self, reply: Reply, place: &Place, entry: Option<Entry>) {
+        let pass = self.pass();
+        self.note_no_directory(place);
+        let Some(entry) = entry else { return reply.error(Errno::NOENT) };
+        let name_valid = pass.name(place, None, Some(reply.pid())).min(entry.name_valid);
+        reply.finish(Ok(Answer::Entry(Entry { name_valid, ..entry })));
+    }
+
     /// A directory that loses its name by this reply may be a working directory, which needs its new one.
     fn note_no_directory(&self, place: &Place) {
         if self.cache.places().holds_no_directory(place) && self.volume.cache_ttl().is_zero() {
@@ -138,6 +148,12 @@ impl Replies {
         self.cache.files().resized(&attributes);
         self.cache.known().set_owner(&attributes);
         self.answer_attributes(reply, attributes);
+    }
+
+    /// Answers a `SETATTR` that has changed nothing. An outdated size would cut off what a reader has seen meanwhile.
+    pub fn answer_unchanged(&self, reply: Reply, asked: Asked, attributes: Attributes) {
+        let size = self.cache.files().latest_size(asked, &attributes);
+        self.answer_set_attributes(reply, Attributes { size, ..attributes });
     }
 
     /// Records attributes that are about to be sent. Returns their cache timeout.

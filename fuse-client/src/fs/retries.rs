@@ -33,7 +33,7 @@ pub(super) enum IfGone {
     Stale,
 }
 
-pub(super) fn is_gone(error: &ClientError) -> bool {
+pub(crate) fn is_gone(error: &ClientError) -> bool {
     matches!(error, ClientError::Stale | ClientError::Namespace(NamespaceError::Stale))
 }
 

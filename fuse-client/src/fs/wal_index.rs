@@ -3,8 +3,8 @@
 //! SQLite's connections coordinate through a shared mapping of that file. Mappings on two hosts are not coherent, so
 //! each host would commit using a stale index and overwrite the other's transactions. The mount gives such a file
 //! `holdfast.open=exclusive` when it creates the file. It does the same before it opens an existing one for writing,
-//! unless `shared` was set on that file. The metadata service then refuses the second host with `EBUSY`, for reading
-//! too.
+//! unless `shared` was set on that file. The metadata service then makes the second host wait, and refuses it with
+//! `EBUSY`, for reading too.
 
 use super::calls::Calls;
 use super::common::Common;
@@ -14,8 +14,9 @@ use crate::volume::Volume;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, HandleId, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, XattrMode};
-use holdfast_wire::open::{OPEN_XATTR, OpenRule};
+use holdfast_wire::open::{OPEN_XATTR, OpenRule, WAL_INDEX_XATTR};
 use std::sync::Arc;
 
 /// Whether SQLite would use a file of this name as a WAL index.
@@ -23,10 +24,10 @@ pub(super) fn is_wal_index(name: &FileName) -> bool {
     name.as_bytes().ends_with(b"-shm")
 }
 
-/// The call that makes a file exclusive.
-fn make_exclusive(inode: InodeId, mode: XattrMode) -> Call {
-    let value = OpenRule::Exclusive.to_string().into();
-    Call::SetXattr { inode, name: Bytes::from_static(OPEN_XATTR), value, mode }
+/// The call that makes a file exclusive. From feature level 5, the file also gets the default wait.
+fn make_exclusive(volume: &dyn Volume, inode: InodeId, mode: XattrMode) -> Call {
+    let name = if volume.has_feature(Feature::GuardWaits) { WAL_INDEX_XATTR } else { OPEN_XATTR };
+    Call::SetXattr { inode, name: Bytes::from_static(name), value: OpenRule::Exclusive.to_string().into(), mode }
 }
 
 /// Sets the open policy of WAL indexes.
@@ -42,7 +43,7 @@ impl WalIndexes {
 
     /// Makes an index that was just created and opened as `handle` exclusive, then calls `then`.
     pub fn guard_new(&self, reply: Reply, inode: InodeId, handle: HandleId, then: impl FnOnce(Reply) + Send + 'static) {
-        let call = make_exclusive(inode, XattrMode::Set);
+        let call = make_exclusive(&*self.volume, inode, XattrMode::Set);
         if !self.volume.cache_ttl().is_zero() {
             // The volume's only mount need not wait for the commit. A host that arrives before the commit sets the rule
             // itself before it opens the file.
@@ -62,6 +63,7 @@ impl WalIndexes {
     /// Makes an existing index exclusive, unless `shared` was set on it; then calls `then`.
     pub fn guard_existing(&self, reply: Reply, inode: InodeId, then: impl FnOnce(Reply) + Send + 'static) {
         let calls = self.calls.clone();
+        let volume = self.volume.clone();
         let call = Call::GetXattr { inode, name: Bytes::from_static(OPEN_XATTR) };
         self.calls.ask(reply, call, move |reply, answered| {
             let is = |rule: OpenRule| matches!(&answered, Answered::Bytes(value) if *value == rule.to_string());
@@ -70,7 +72,7 @@ impl WalIndexes {
             }
             // `single-writer` is not enough, because SQLite opens the index read-only if it cannot write to it.
             let mode = if is(OpenRule::SingleWriter) { XattrMode::Set } else { XattrMode::Create };
-            calls.ask_all(reply, make_exclusive(inode, mode), |reply, result| match result {
+            calls.ask_all(reply, make_exclusive(&*volume, inode, mode), |reply, result| match result {
                 Ok(_) | Err(ClientError::Namespace(NamespaceError::Exists)) => then(reply),
                 Err(error) => reply.error(errno::of_client(&error)),
             });

@@ -16,7 +16,7 @@ use holdfast_types::InodeId;
 use holdfast_types::limits::{XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use holdfast_wire::acl::{ACCESS, Acl, DEFAULT};
 use holdfast_wire::namespace::{NamespaceError, XattrMode};
-use holdfast_wire::open::{OPEN_WAIT_MAX, OPEN_WAIT_XATTR, XATTR_PREFIX};
+use holdfast_wire::open::{HELD_BY_XATTR, OPEN_WAIT_MAX, OPEN_WAIT_XATTR, WAL_INDEX_XATTR, XATTR_PREFIX};
 use rustix::io::Errno;
 use std::sync::Arc;
 
@@ -209,8 +209,9 @@ fn errno_of_xattr(error: &ClientError, refusal: Option<Errno>) -> Errno {
 }
 
 /// Replies `EOPNOTSUPP` for `system.*` names other than ACLs, because storing them would suggest they are enforced.
+/// The same goes for the attributes that only the mount itself uses.
 fn xattr_name_allowed(name: &[u8], reply: Reply) -> Option<Reply> {
-    if name.starts_with(b"system.") && acl_of(name).is_none() {
+    if (name.starts_with(b"system.") && acl_of(name).is_none()) || [HELD_BY_XATTR, WAL_INDEX_XATTR].contains(&name) {
         reply.error(Errno::OPNOTSUPP);
         return None;
     }

@@ -14,6 +14,7 @@
 mod block;
 mod error;
 mod helper;
+mod read_only;
 mod selinux;
 
 pub(crate) use block::{device_number, namespace};
@@ -223,7 +224,7 @@ fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Opt
     if options.allow_other.unwrap_or(user.is_root()) {
         data.push_str(",allow_other");
     }
-    data.push_str(&selinux::options(&options.labels));
+    let labels = selinux::options(&options.labels);
     let text = |data: String| CString::new(data).expect("numbers and words hold no zero byte");
     let source = holdfast_mounts::source_of(volume);
     let plain_because = if options.read_only {
@@ -232,13 +233,19 @@ fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Opt
     } else if !options.fuseblk {
         "mounted with nofuseblk".to_owned()
     } else {
-        match block::mount(&source, point, flags(options), &text(format!("{data},blksize=4096"))) {
+        match block::mount(&source, point, flags(options), &text(format!("{data}{labels},blksize=4096"))) {
             Ok(()) => return Ok((channel, None)),
             Err(error) => error.to_string(),
         }
     };
-    rustix::mount::mount(source.as_str(), point, TYPE, flags(options), text(data).as_c_str())
-        .map_err(|errno| MountError::Refused { point: point.into(), errno })?;
+    let is_mounted = options.notify
+        && options.read_only
+        && read_only::mount(&source, point, options, &data, !labels.is_empty()).is_ok();
+    if !is_mounted {
+        data.push_str(&labels);
+        rustix::mount::mount(source.as_str(), point, TYPE, flags(options), text(data).as_c_str())
+            .map_err(|errno| MountError::Refused { point: point.into(), errno })?;
+    }
     Ok((channel, Some(plain_because)))
 }
 

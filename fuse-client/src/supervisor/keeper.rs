@@ -4,7 +4,7 @@
 //! ```text
 //! supervisor ── "keep NAME…" with the previous worker's descriptors, "begin …" ──▶ worker
 //! supervisor ── "failed REASON" when an upgrade has failed; release 0.1.0 never reads it ──▶ worker
-//! supervisor ◀── "keep NAME…" with descriptors, "over" ── worker
+//! supervisor ◀── "keep NAME…" with descriptors, "over" or "done" ── worker
 //! ```
 //! Descriptors are safe once sent, all of one message or none. Queued messages outlive the worker, and the supervisor
 //! reads them after it has exited.
@@ -22,6 +22,8 @@ use tokio::io::unix::AsyncFd;
 
 /// The mount has ended, so the supervisor can drop its descriptors.
 const OVER: &str = "over";
+/// The same, and the worker exits with 0. Releases up to 0.4.0 take any text for [`OVER`].
+pub(super) const DONE: &str = "done";
 /// An upgrade has failed, for the reason that follows.
 const FAILED: &str = "failed ";
 /// Longest text, in bytes.
@@ -227,7 +229,16 @@ impl Keeper {
 
     /// Tells the supervisor that the mount has ended, so that it starts no further worker.
     pub(crate) fn over(&self) {
-        if let Err(errno) = send(self.socket.as_fd(), OVER, &[]) {
+        self.say_last(OVER);
+    }
+
+    /// Like [`Self::over`], for a mount that has ended without an error.
+    pub(crate) fn done(&self) {
+        self.say_last(DONE);
+    }
+
+    fn say_last(&self, text: &str) {
+        if let Err(errno) = send(self.socket.as_fd(), text, &[]) {
             tracing::debug!(%errno, "the supervisor has already exited");
         }
     }

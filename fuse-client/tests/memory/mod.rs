@@ -240,6 +240,7 @@ fn name(call: &Call) -> &'static str {
         Call::SetLock { .. } => "set-lock",
         Call::TestLock { .. } => "test-lock",
         Call::StatVolume => "stat-volume",
+        Call::Peek(_) => "peek",
         Call::Unmount => "unmount",
     }
 }

@@ -152,6 +152,7 @@ impl Tree {
             | Call::MappedStore { .. }
             | Call::MappingsWrittenBack { .. }
             | Call::Flush { .. } => Ok(Reply::Done),
+            Call::Peek(_) => unreachable!("no mount subscribes"),
             Call::Lookup { parent, name } => self.entry(parent, &name).and_then(|inode| self.attributes(inode)),
             Call::GetAttributes { inode } => self.attributes(inode),
             Call::SetAttributes { inode, set } => self.set_attributes(inode, &set),
@@ -412,7 +413,7 @@ impl Tree {
                     inode: *inode,
                     kind: attributes.kind,
                     cookie: *cookie,
-                    attributes: plus.then(|| attributes.clone()),
+                    attributes: plus.then(|| attributes.clone().into()),
                 }
             })
             .collect();

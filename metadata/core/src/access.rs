@@ -14,6 +14,7 @@ use crate::tables::credential::{CredentialRow, OwnerRow};
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::authority::{AuthorityRequest, Holder};
+use holdfast_wire::browsing;
 use holdfast_wire::credential::{Caller, CredentialId, Role, Scope};
 use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::end_reason::EndReason;
@@ -153,6 +154,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
             door.require_current()?;
             from.credential().map_or(Ok(()), |id| machine.may_mount(id, id_of(volume), client, *read_only))
         }
+        Request::Browse(request) => door.require_current().and_then(|()| door.session(request.parent())).map(drop),
         Request::Attach { volume, client, read_only } => door.attach(session, volume, client, read_only),
         Request::Resume(resume) | Request::ResumeV2(resume, _) => {
             door.attach(session, &mut resume.volume, &resume.client, &mut resume.read_only)?;
@@ -323,6 +325,17 @@ impl Door<'_> {
         *read_only |= owner.read_only;
         if let Some(record) = snapshots::record(machine, owner.volume) {
             *volume = record;
+        }
+        // A browser has its parent's right, which allows it to keep no other session out.
+        let parent = machine.live.get(&session).and_then(|row| machine.parent_of(row));
+        let is_modest = !client.exclusive && client.instance_generation.0 == 0;
+        match browsing::parent_of(&client.instance) {
+            Some(claimed) if parent == Some(claimed) && is_modest => return Ok(()),
+            // Its snapshot may just have been deleted, which is no matter for the audit.
+            Some(_) if !machine.live.contains_key(&session) => {
+                return Err(MetadataError::SessionEnded { reason: EndReason::Fenced });
+            }
+            Some(_) | None => {}
         }
         machine.may_mount(owner.credential, Some(owner.volume), client, *read_only)
     }

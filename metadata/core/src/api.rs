@@ -434,6 +434,8 @@ pub enum Input {
     },
     /// What the shell knows about the servers' certificates, for the health model.
     Certificates(Box<crate::health::Certificates>),
+    /// Each server's last report on its data directories, for the health model.
+    Directories(Vec<holdfast_wire::encryption::Directories>),
     /// A `Chunk` effect is done.
     ChunkDone {
         /// The effect's job id.

@@ -202,6 +202,10 @@ pub(crate) enum FamilyCommand {
     Cleaned { purged: Vec<(Content, SnapshotNumber)>, swept: Vec<(VolumeId, u64)>, rest: VolumesCommand },
     /// Queues the purges of what a survey has found left over. Then applies `rest`. Feature level 3.
     Reclaim { leftovers: Vec<crate::leftovers::Leftover>, rest: VolumesCommand },
+
+    // ---- feature level 5 ----
+    /// Like `Take`, for the snapshots of one pause: all or none.
+    TakeGroup(Vec<TakeSnapshot>),
 }
 
 /// A version of a family, with the records of the volumes that are new to shard 1.
@@ -223,7 +227,7 @@ pub(crate) struct TakeSnapshot {
     pub(crate) writers: Vec<SessionId>,
 }
 
-/// Shard 0's commands about snapshots. Feature level 2. All but `Settle` are those of the requests.
+/// Shard 0's commands about snapshots. Feature level 2. All but `Settle` and `SettleGroup` are those of the requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SnapshotCommand {
     /// Moves a volume to a new layer, and keeps the old one for a pending snapshot.
@@ -236,6 +240,12 @@ pub(crate) enum SnapshotCommand {
     Clone { snapshot: VolumeId, name: String, limits: Limits, open: OpenPolicy, labels: Labels, nonce: u128 },
     /// Starts a snapshot's volume from it again.
     Rollback { snapshot: VolumeId, labels_version: u64, nonce: u128 },
+
+    // ---- feature level 5 ----
+    /// Like `Seal`, for the volumes of one pause: all or none.
+    SealGroup(Vec<Seal>),
+    /// Like `Settle`, for the snapshots of one pause. It lists all or none.
+    SettleGroup(Vec<(VolumeId, Option<(u64, u64)>)>),
 }
 
 /// A byte range that was trimmed from a file.
@@ -497,6 +507,10 @@ pub(crate) enum AccessCommand {
     },
     /// Records the owner of a session that has none.
     Bind { session: SessionId, credential: CredentialId },
+
+    // ---- feature level 5 ----
+    /// Opens a browser, which belongs to the credential of its parent.
+    OpenBrowser { by: CredentialId, browse: holdfast_wire::browsing::Browse, nonce: u128 },
 }
 
 /// Moves one home of a group to another disk. Refused if `from` is no longer a home or `to` may not be one.

@@ -179,6 +179,7 @@ impl MetadataCore {
             Input::Disks { from, reports } => {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
             }
+            Input::Directories(reports) => self.monitor.hear_directories(reports),
             Input::Certificates(certificates) => self.monitor.hear_certificates(*certificates),
             Input::Audited { from, change } => {
                 self.monitor.audited(from, change, &self.cluster.machine, self.clock, &mut self.out);
@@ -382,6 +383,11 @@ impl MetadataCore {
     /// The rows that scans in memory have visited. It restarts when a snapshot is installed.
     pub fn rows_visited(&self) -> u64 {
         self.cluster.machine.visited() + self.volumes.machine.sessions().visited() + self.volumes.hot().visited()
+    }
+
+    /// The names of the stages of the snapshots that this leader is taking, so that a test can aim a fault at one.
+    pub fn snapshot_stages(&self) -> Vec<&'static str> {
+        self.volumes_lead.snapshot_stages()
     }
 
     /// The sessions that this leader waits to hear before another takes a file from them.
@@ -765,7 +771,7 @@ impl MetadataCore {
         // The other results become visible when this server's replica of shard 0 applies them.
         match (self.forwards.answered(id, answer), &answer.result) {
             (Some(ShardRequest::Fence(session)), _) => self.on_volumes(|lead, cx| lead.session_fenced(cx, session)),
-            (Some(ShardRequest::Seal(seal)), result) => self.volumes_lead.seal_answered(seal.pause, result),
+            (Some(ShardRequest::Seal(pause, _)), result) => self.volumes_lead.seal_answered(pause, result),
             _ => {}
         }
     }

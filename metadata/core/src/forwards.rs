@@ -28,8 +28,8 @@ pub(crate) enum ShardRequest {
     Arrived(ServerId, ServerPlace),
     /// Record which credential uses a session that has no owner.
     Bind(SessionId, CredentialId),
-    /// End a volume's layer for a snapshot. A refusal ends this request too.
-    Seal(Box<Seal>),
+    /// End the layers of the volumes of this pause for their snapshots. A refusal ends this request too.
+    Seal(u64, Vec<Seal>),
     /// Let groups of one set serve again, which the sender has marked in this term.
     Marked(Term, Vec<(GroupId, Epoch)>),
 }
@@ -52,7 +52,7 @@ impl ShardRequest {
             Self::Lead(term) => Subject::Lead(*term),
             Self::Arrived(server, _) => Subject::Server(*server),
             Self::Bind(session, credential) => Subject::Bind(*session, *credential),
-            Self::Seal(seal) => Subject::Pause(seal.pause),
+            Self::Seal(pause, _) => Subject::Pause(*pause),
             Self::Marked(_, groups) => Subject::Marked(groups.first().map(|(group, _)| *group)),
         }
     }
@@ -60,7 +60,11 @@ impl ShardRequest {
     fn envelope(self) -> Envelope {
         let request = match self {
             Self::Fence(session) => Request::FenceSession { session },
-            Self::Seal(seal) => Request::Snapshot(Box::new(SnapshotRequest::Seal(*seal))),
+            // One volume needs no feature level 5.
+            Self::Seal(_, seals) => Request::Snapshot(Box::new(match <[Seal; 1]>::try_from(seals) {
+                Ok([seal]) => SnapshotRequest::Seal(seal),
+                Err(seals) => SnapshotRequest::SealGroup(seals),
+            })),
             Self::Marked(term, groups) => Request::Loss(Box::new(LossRequest::Marked { term, groups })),
             Self::Lead(term) => Request::LeadVolumes { term },
             Self::Arrived(server, place) => Request::ServerArrived { server, place },
@@ -150,7 +154,7 @@ impl Forwards {
     pub(crate) fn answered(&mut self, id: u64, answer: &Answer) -> Option<ShardRequest> {
         match (&self.waiting.get(&id)?.request, &answer.result) {
             (_, Err(MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. })) => None,
-            (ShardRequest::Seal(_), _)
+            (ShardRequest::Seal(..), _)
             | (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
             | (
                 ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..) | ShardRequest::Marked(..),

@@ -202,6 +202,10 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         VolumesCommand::Family(command) => match *command {
             FamilyCommand::Cleaned { rest, .. } | FamilyCommand::Reclaim { rest, .. } => return entry_of(rest, only),
             FamilyCommand::Take(take) => VolumesEntry::Snapshot { volume: take.volume.id, snapshot: take.snapshot.id },
+            FamilyCommand::TakeGroup(takes) => match takes.iter().find(|take| counts(take.volume.id)) {
+                Some(take) => VolumesEntry::Snapshot { volume: take.volume.id, snapshot: take.snapshot.id },
+                None => VolumesEntry::Other,
+            },
             FamilyCommand::Follow(_) | FamilyCommand::Sweep { .. } => VolumesEntry::Other,
         },
         VolumesCommand::Squashed { attach, .. } => return entry_of(*attach, only),

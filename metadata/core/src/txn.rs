@@ -14,7 +14,8 @@ use crate::tables::versions::{self, MemberRow};
 use crate::tables::{Row, number_at};
 use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
-use holdfast_types::{SessionId, SnapshotNumber, VolumeId};
+use holdfast_types::{Sequence, SessionId, SnapshotNumber, VolumeId};
+use holdfast_wire::changes::{Action, Node};
 use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -73,6 +74,33 @@ impl Hot {
     }
 }
 
+/// How the leader knows of a change.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Source {
+    Mutation,
+    /// The asynchronous operation with this number.
+    Operation(u64),
+    /// A size commit, a close or a release suggests it. A session's own reports are better.
+    Inference,
+}
+
+/// A change for the subscribers of a volume. It is no part of the replicated state.
+#[derive(Debug)]
+pub(crate) struct Observed {
+    pub(crate) node: Node,
+    pub(crate) action: Action,
+    pub(crate) source: Source,
+}
+
+/// The changes of one applied mutation.
+#[derive(Debug)]
+pub(crate) struct Observation {
+    pub(crate) volume: VolumeId,
+    pub(crate) session: SessionId,
+    pub(crate) sequence: Sequence,
+    pub(crate) changes: Vec<Observed>,
+}
+
 /// A command's reads and changes.
 pub(crate) struct Txn<'a> {
     view: &'a dyn View,
@@ -83,12 +111,51 @@ pub(crate) struct Txn<'a> {
     own: Batch,
     /// Removals by stored key, which the command does not read again.
     stored: Batch,
+    /// `Some` while the changes are described for subscribers.
+    observed: Option<Vec<Observed>>,
+    /// The number of the asynchronous operation that is being applied.
+    operation: Option<u64>,
 }
 
 impl<'a> Txn<'a> {
     /// Starts a transaction over a table and the uncommitted changes of earlier commands.
     pub(crate) fn new(view: &'a dyn View, hot: &'a Hot, earlier: &'a Batch) -> Self {
-        Self { view, hot, earlier, settled: Batch::new(), own: Batch::new(), stored: Batch::new() }
+        Self {
+            view,
+            hot,
+            earlier,
+            settled: Batch::new(),
+            own: Batch::new(),
+            stored: Batch::new(),
+            observed: None,
+            operation: None,
+        }
+    }
+
+    /// Has the operations describe their changes from now on.
+    pub(crate) fn begin_observing(&mut self) {
+        self.observed = Some(Vec::new());
+    }
+
+    pub(crate) fn is_observed(&self) -> bool {
+        self.observed.is_some()
+    }
+
+    /// The changes from now on are those of this asynchronous operation.
+    pub(crate) fn begin_operation(&mut self, number: u64) {
+        self.operation = Some(number);
+    }
+
+    /// Records a change of an operation that has succeeded.
+    pub(crate) fn observe(&mut self, mut change: Observed) {
+        if let (Source::Mutation, Some(number)) = (change.source, self.operation) {
+            change.source = Source::Operation(number);
+        }
+        self.observed.get_or_insert_default().push(change);
+    }
+
+    pub(crate) fn take_observed(&mut self) -> Vec<Observed> {
+        self.observed.take().unwrap_or_default()
     }
 
     /// Returns all of the transaction's changes, with stored keys.
@@ -251,7 +318,10 @@ impl<'a> Txn<'a> {
         if limit == 0 || range.is_empty() {
             return Ok(Vec::new());
         }
-        let is_within = |row: &Result<Pair, StoreError>| row.as_ref().map_or(true, |(key, _)| key.starts_with(prefix));
+        // glibc's `memcmp` is slow for the dangling address of an empty slice, and this runs for each row.
+        let is_within = |row: &Result<Pair, StoreError>| {
+            prefix.is_empty() || row.as_ref().map_or(true, |(key, _)| key.starts_with(prefix))
+        };
         let member = match &range.start {
             Bound::Included(key) | Bound::Excluded(key) => self.member_in(key)?.map(|member| (key[0], member)),
             Bound::Unbounded => None,

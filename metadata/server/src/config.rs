@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use holdfast_config::ConfigError;
+pub use holdfast_datadir::Encryption;
 
 /// `config.toml` of a metadata server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +76,9 @@ pub struct Config {
     /// Allows a first start without the file `START`, for a `data` volume that is created when the server starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_start: Option<FirstStart>,
+    /// Encryption at rest. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
     /// All metadata servers, including this one.
     pub servers: Vec<Server>,
 }
@@ -128,6 +132,7 @@ impl Config {
         for entry in [&mut config.data, &mut config.authority, &mut config.certificate, &mut config.key] {
             *entry = base.join(&*entry);
         }
+        config.encryption.iter_mut().for_each(|encryption| encryption.resolve(path));
         Ok(config)
     }
 
@@ -159,6 +164,7 @@ impl Config {
 
 impl Checked for Config {
     fn validate(&self) -> Result<(), Nonsense> {
+        self.encryption.as_ref().map_or(Ok(()), Encryption::validate)?;
         if self.cluster.len() != 32 || !self.cluster.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return nonsense("cluster", format!("{:?} is not 32 hexadecimal digits", self.cluster));
         }
@@ -254,6 +260,7 @@ mod tests {
             slow_operation: default_slow_operation(),
             test_skip_sync: false,
             launched: None,
+            encryption: None,
             shard: None,
             listen_address: None,
             first_start: None,

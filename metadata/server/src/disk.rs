@@ -6,6 +6,7 @@
 //! data/IDENTITY         cluster, server, format and the logs' incarnation (`incarnation`); written at the first start
 //! data/HISTORY          the progress of this server and its peers, and how it stopped (`history`)
 //! data/LAUNCHES         how each server was last started (`launches`)
+//! data/DIRECTORIES      how each server's directories are encrypted (`directories`)
 //! data/shard-0/log/     journal of shard 0        data/shard-0/table/   its table
 //! data/shard-N/log/     that of its other shard   data/shard-N/table/
 //! ```
@@ -18,6 +19,7 @@
 //! * Each log and each table's OWNER file repeat the incarnation from IDENTITY, so the server detects a missing or
 //!   foreign log and a foreign table. The core detects a table that is behind the base of its log. A missing table is
 //!   rebuilt from a complete log.
+//! * In an encrypted directory, all of this is in the store below it (`encryption`).
 //! * Nothing is written to a directory that is refused as empty, incomplete or another server's.
 
 use crate::config::Config;
@@ -57,6 +59,9 @@ pub enum DiskError {
         /// The cause.
         source: std::io::Error,
     },
+    /// The directory is locked, or cannot be encrypted.
+    #[error(transparent)]
+    Encryption(#[from] holdfast_datadir::Error),
     /// The directory belongs to another server.
     #[error("{path} holds {found}, this server is {expected}; point `data` at this server's own directory")]
     Foreign {
@@ -273,6 +278,14 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
         _ => Ok((birth, shards)),
     }
+}
+
+/// Whether a plain directory has this server's data, or may get a first start. Writes nothing.
+pub(crate) fn may_start(config: &Config) -> Result<bool, DiskError> {
+    let io = |source| DiskError::Io { path: config.data.clone(), source };
+    let is_new = read_start(&config.data).map_err(io)?.or_else(|| still_allowed(config)).is_some();
+    let may_be_born = || is_new && refuse_volume(&config.data).is_ok();
+    Ok(!config.data.join(RESTORING).exists() && (identity(config)?.is_some() || may_be_born()))
 }
 
 /// Refuses a new data directory that a Holdfast volume stores.

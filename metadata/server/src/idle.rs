@@ -116,7 +116,8 @@ impl Activity {
             | Input::ServerExited { .. }
             | Input::Paths { .. }
             | Input::Disks { .. }
-            | Input::Certificates(_) => {}
+            | Input::Certificates(_)
+            | Input::Directories(_) => {}
             _ => self.works(),
         }
     }
@@ -153,7 +154,7 @@ impl Activity {
             Part::Follows(shard, leader) => self.peers.get(&(shard, leader)).map(|heard| heard + LEADER_LATE_TICKS),
             Part::Unled => None,
         });
-        Some(first?.min(second?)).filter(|_| self.now >= self.worked + BUSY_TICKS)
+        (self.now >= self.worked + BUSY_TICKS).then_some(first?.min(second?))
     }
 }
 

@@ -13,6 +13,7 @@
 use crate::backup::{BackupError, Head, Reader, Totals};
 use crate::config::Config;
 use crate::disk::{self, DiskError, RESTORING, START};
+use crate::encryption;
 use crate::format::{NEWEST, OLDEST};
 use crate::log_store::Birth;
 use holdfast_journal::Syncing;
@@ -117,9 +118,19 @@ pub fn survey(path: &Path, progress: Progress<'_>) -> Result<(Head, Survey, Tota
 /// Checks that a backup can be restored into the data directory. Call this before any slow step.
 ///
 /// # Errors
-/// [`RestoreError::NotEmpty`], or an I/O error.
+/// [`RestoreError::NotEmpty`], a directory that is locked or cannot be encrypted, or an I/O error.
 pub fn check_directory(config: &Config) -> Result<(), RestoreError> {
-    let path = &config.data;
+    holdfast_datadir::unlock(&config.data, config.encryption.as_ref()).map_err(DiskError::from)?;
+    check_empty(config)?;
+    if let Some(settings) = &config.encryption {
+        settings.fingerprint().map_err(DiskError::from)?;
+        holdfast_datadir::check(&config.data, &encryption::layout(""), settings).map_err(DiskError::from)?;
+    }
+    Ok(())
+}
+
+fn check_empty(config: &Config) -> Result<(), RestoreError> {
+    let path = &holdfast_datadir::store_of(&config.data);
     let io = |source| DiskError::Io { path: path.clone(), source };
     let cut_short = path.join(RESTORING).exists();
     let entries = match std::fs::read_dir(path) {
@@ -129,9 +140,9 @@ pub fn check_directory(config: &Config) -> Result<(), RestoreError> {
     };
     for entry in entries {
         let entry = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
-        let may_be_there = [START, RESTORING, "lost+found"].contains(&&*entry);
+        let may_be_there = [START, RESTORING, "lost+found"].contains(&&*entry) || holdfast_datadir::is_leftover(&entry);
         if !(may_be_there || cut_short && ours(config).contains(&entry)) {
-            return Err(RestoreError::NotEmpty { path: path.clone(), entry });
+            return Err(RestoreError::NotEmpty { path: config.data.clone(), entry });
         }
     }
     Ok(())
@@ -170,8 +181,9 @@ pub fn restore(
     }
     plan(&mut decided);
     let mut restoration = survey.plan(&decided).map_err(core)?;
+    let opened = configs.iter().map(open_store).collect::<Result<Vec<_>, _>>()?;
     let mut targets = BTreeMap::new();
-    for config in configs {
+    for (config, _keeper) in &opened {
         let shard = config.shards()[1];
         targets.insert(shard, Target::begin(config, decided.servers[&shard].incarnation)?);
     }
@@ -181,6 +193,14 @@ pub fn restore(
     // Shard 1 comes last: the other servers wait for it, so none can serve before all directories are whole.
     targets.into_values().rev().try_for_each(Target::release)?;
     Ok(restoration.outcome().clone())
+}
+
+/// Encrypts the directory if that is due. Returns the configuration whose `data` is the store, and what holds it open.
+fn open_store(config: &Config) -> Result<(Config, std::sync::Arc<holdfast_datadir::Keeper>), DiskError> {
+    disk::refuse_volume(&config.data).map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
+    let keeper = encryption::keeper(config);
+    keeper.unlock()?;
+    Ok((Config { data: keeper.open(None)?, ..config.clone() }, keeper))
 }
 
 fn server_of(config: &Config) -> Result<core::Server, RestoreError> {
@@ -223,9 +243,7 @@ struct Target<'a> {
 
 impl<'a> Target<'a> {
     fn begin(config: &'a Config, incarnation: u64) -> Result<Self, DiskError> {
-        disk::refuse_volume(&config.data)
-            .and_then(|()| begin(config))
-            .map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
+        begin(config).map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
         let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
         let [cluster, volumes] = config.shards().map(|shard| disk::open_shard(config, shard, syncing));
         Ok(Self { config, incarnation, shards: [cluster?, volumes?] })

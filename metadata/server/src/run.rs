@@ -3,7 +3,9 @@
 use crate::authority::{Keeper, RENEWED};
 use crate::check::Checks;
 use crate::config::Config;
+use crate::directories::Register;
 use crate::disk::{self, DiskError, Shard};
+use crate::encryption;
 use crate::failure::Verdict;
 use crate::free_space;
 use crate::history;
@@ -16,6 +18,7 @@ use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
 use crate::peers::Peers;
 use crate::service::{Parts, Service};
 use crate::snapshots::Snapshots;
+use holdfast_datadir::Keeper as DiskKeeper;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_metadata_core::{Config as CoreConfig, Input, MetadataCore, Recovered, RecoveredShard, StartError};
 use holdfast_rpc::files::Files;
@@ -172,13 +175,18 @@ async fn run_lives(
     holdfast_journal::shortage::record_table_errors();
     let mut again = None;
     let mut backoff = RestartBackoff::default();
+    let disk_keeper = encryption::keeper(&config);
+    if !open_directory(&config, &disk_keeper, shutdown.clone()).await? {
+        return Ok(());
+    }
+    let config = encryption::of_store(&config);
     loop {
         let say = |listening| {
             if let Some(ready) = ready.take() {
                 ready(listening);
             }
         };
-        match run_once(config.clone(), backoff, shutdown.clone(), mandates.clone(), say).await {
+        match run_once(config.clone(), &disk_keeper, backoff, shutdown.clone(), mandates.clone(), say).await {
             Ok(Ended::Asked) => return Ok(()),
             Ok(Ended::ShortageOver) => {
                 backoff.restarted(Instant::now());
@@ -195,6 +203,40 @@ async fn run_lives(
             }
             Err(error) => return Err(error),
         }
+    }
+}
+
+/// Waits for the directory's key, and encrypts the directory if that is due. Returns false on shutdown.
+async fn open_directory(
+    config: &Config,
+    keeper: &Arc<DiskKeeper>,
+    shutdown: watch::Receiver<bool>,
+) -> Result<bool, Error> {
+    let identity = certificate(&encryption::of_store(config))?.identity().clone();
+    // Kubernetes would end a server that has no probes while it waits or converts.
+    let address = if config.encryption.is_some() { config.telemetry_address.as_str() } else { http::OFF };
+    let endpoint = http::serve(address, Registry::default(), Arc::new(Opening)).await?;
+    if !keeper.await_key(|| encryption::others(config, &identity), shutdown.clone()).await {
+        return Ok(false);
+    }
+    let config = config.clone();
+    let opened = keeper.opening(shutdown, move |keeper| encryption::open(&config, keeper)).await;
+    if let Some(endpoint) = endpoint {
+        endpoint.close().await;
+    }
+    Ok(opened.map_err(|_| Error::Died)?.transpose()?.is_some())
+}
+
+/// The health of a server that has yet to open its directory.
+struct Opening;
+
+impl http::Health for Opening {
+    fn alive(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        Err("waiting for the disk key, or encrypting the data directory".into())
     }
 }
 
@@ -219,6 +261,7 @@ enum Ended {
 
 async fn run_once(
     config: Config,
+    disk_keeper: &Arc<DiskKeeper>,
     backoff: RestartBackoff,
     mut shutdown: watch::Receiver<bool>,
     mandates: watch::Sender<Option<Mandate>>,
@@ -228,8 +271,9 @@ async fn run_once(
     let identity = renewal.identity().clone();
     // Opening replays the logs and may take a while, so it must not block the runtime's threads.
     let opening = config.clone();
-    let (birth, shards) =
-        tokio::task::spawn_blocking(move || disk::open(&opening)).await.map_err(|_| Error::Died)??;
+    let looking = Arc::clone(disk_keeper);
+    let open = move || disk::open(&opening).inspect(|_| looking.look());
+    let (birth, shards) = tokio::task::spawn_blocking(open).await.map_err(|_| Error::Died)??;
     let mut registry = Registry::default();
     let metrics = Arc::new(Metrics::register(&mut registry, config.shards(), config.slow_operation.0));
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;
@@ -243,6 +287,7 @@ async fn run_once(
     }
     let keeper = Keeper::new(&config, &renewal, &node);
     let launches = Launches::open(&config.data, config.launched.clone());
+    let register = Register::open(&config.data);
     let handler = Arc::new(Service(Arc::new(Parts {
         keeper: Arc::clone(&keeper),
         inlet: inlet.clone(),
@@ -250,6 +295,8 @@ async fn run_once(
         snapshots,
         mounts: node.mounts(),
         launches: Arc::clone(&launches),
+        register: Arc::clone(&register),
+        disk_keeper: Arc::clone(disk_keeper),
         level: node.level(),
         metrics: Arc::clone(&metrics),
         runtime: tokio::runtime::Handle::current(),
@@ -268,6 +315,7 @@ async fn run_once(
     let health = inlet.clone();
     tasks.spawn(Arc::clone(&node).keep_time());
     tasks.spawn(launches.run(Arc::downgrade(&node)));
+    report_directories(&mut tasks, disk_keeper, register, &node, inlet.clone());
     tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
     tasks.spawn(mandate::follow(config.clone(), node.overview(), Arc::clone(&keeper), mandates));
     tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
@@ -304,6 +352,22 @@ async fn run_once(
             }
         },
     }
+}
+
+/// Starts the tasks that report this server's directory to the others, and give all reports to the health model.
+fn report_directories(
+    tasks: &mut tokio::task::JoinSet<()>,
+    keeper: &Arc<DiskKeeper>,
+    register: Arc<Register>,
+    node: &Arc<Node>,
+    inlet: Inlet,
+) {
+    tasks.spawn(register.run(keeper.reports(), move |all| inlet.send(Arrival::Input(Input::Directories(all)))));
+    let node = Arc::downgrade(node);
+    // A process that the cluster refuses never has a leader, and must not speak for its server.
+    let admitted = move || node.upgrade().filter(|node| node.leader().is_some());
+    let members = move || admitted().iter().flat_map(|node| node.members()).map(|(_, peer)| peer).collect();
+    tasks.spawn(Arc::clone(keeper).run(members));
 }
 
 /// Records a clean stop, so that the next start needs only a quorum of servers that also stopped cleanly.

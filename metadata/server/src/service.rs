@@ -5,6 +5,7 @@
 use crate::authority::Keeper;
 use crate::check::Checks;
 use crate::compat;
+use crate::directories::Register;
 use crate::launches::Launches;
 use crate::metrics::Metrics;
 use crate::mounts::Mounts;
@@ -17,6 +18,7 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
 use holdfast_wire::codec;
 use holdfast_wire::control::ControlMessage;
+use holdfast_wire::encryption::DiskKeyRequest;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
@@ -43,6 +45,10 @@ pub struct Parts {
     pub mounts: Arc<Mounts>,
     /// How the servers were started.
     pub(crate) launches: Arc<Launches>,
+    /// How the servers' directories are encrypted.
+    pub(crate) register: Arc<Register>,
+    /// This server's own directory.
+    pub(crate) disk_keeper: Arc<holdfast_datadir::Keeper>,
     /// The feature level that this server has applied.
     pub level: watch::Receiver<Level>,
     /// What this server has counted.
@@ -69,6 +75,21 @@ impl Parts {
             }
             respond.send(AdminAnswer::Authority(answer).encode(), bytes::Bytes::new());
         });
+    }
+
+    fn about_disk_keys(&self, request: DiskKeyRequest, respond: Responder) {
+        let answer = match request {
+            DiskKeyRequest::Report(report) => {
+                self.register.hear(respond.link().peer().into(), *report);
+                AdminAnswer::Noted
+            }
+            DiskKeyRequest::List => AdminAnswer::Directories(self.register.all()),
+            DiskKeyRequest::Keys(action) => {
+                let keeper = Arc::clone(&self.disk_keeper);
+                return self.in_the_background(respond, move || keeper.act(action));
+            }
+        };
+        respond.send(answer.encode(), bytes::Bytes::new());
     }
 
     fn noted(&self, input: Input) -> AdminAnswer {
@@ -109,6 +130,7 @@ impl Desk for Parts {
                 AdminAnswer::Noted
             }
             AdminRequest::Launches(servers) => AdminAnswer::Launches(self.launches.of(&servers)),
+            AdminRequest::DiskKeys(request) => return self.about_disk_keys(request, respond),
             // The core has done all that these ask for.
             AdminRequest::Authorize { .. } | AdminRequest::ReportAudit(_) => AdminAnswer::Noted,
             AdminRequest::Admission => AdminAnswer::Admission { waiting: core.waiting() },

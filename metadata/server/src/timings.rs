@@ -78,6 +78,7 @@ fn waits_by_design(request: &Request) -> bool {
                     | Query::AwaitLock { .. }
                     | Query::AwaitAccess { .. }
                     | Query::AwaitGrowth { .. }
+                    | Query::AwaitChanges { .. }
             )
     )
 }

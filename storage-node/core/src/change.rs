@@ -60,6 +60,7 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         | ChunkOp::List { .. }
         | ChunkOp::Copy { .. }
         | ChunkOp::Read { .. }
+        | ChunkOp::ReadUnless { .. }
         | ChunkOp::Made { .. }
         | ChunkOp::Highest { .. }
         | ChunkOp::Allocated { .. }

@@ -50,11 +50,12 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Generation, GroupId, InodeId, OpNumber, Sequence, SessionId, SnapshotNumber, VolumeId,
 };
-use holdfast_wire::chunk::ByteRange;
+use holdfast_wire::chunk::{ByteRange, ChunkAnswer};
 use holdfast_wire::family::Ancestry;
 use holdfast_wire::group::SharedBlocks;
 pub use holdfast_wire::group::{KeyRange, Origin};
 use holdfast_wire::loss::Marks;
+use holdfast_wire::stamp::Stamp;
 use std::ops::Range;
 
 /// A numbered change of one group.
@@ -363,6 +364,19 @@ pub enum LocalCommand {
         /// Bytes wanted.
         length: u32,
     },
+    /// Like `Read`, but reads no bytes if the chunk has this stamp. Outcome: `Unchanged` then, and otherwise `Stamped`.
+    ReadUnless {
+        /// Which group.
+        group: GroupId,
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// First byte.
+        offset: u32,
+        /// Bytes wanted.
+        length: u32,
+        /// The stamp that the reader knows.
+        stamp: Option<Stamp>,
+    },
     /// The first chunks in a range of keys, in key order. Outcome: `Chunks`.
     List {
         /// Which group.
@@ -486,8 +500,8 @@ pub enum LocalCommand {
         /// The first key to consider.
         from: ChunkKey,
     },
-    /// A `Read`, `Contended`, `Cover`, `End`, `LastChange`, `Highest` or `Allocated` of the versions that a member of a
-    /// family reads. Outcome: that command's, or `Damaged` in place of the error `BadBlock`.
+    /// A `Read`, `ReadUnless`, `Contended`, `Cover`, `End`, `LastChange`, `Highest` or `Allocated` of the versions that a
+    /// member of a family reads. Outcome: that command's, or `Damaged` in place of the error `BadBlock`.
     Through {
         /// The member's path.
         path: Ancestry,
@@ -546,6 +560,20 @@ pub enum LocalOutcome {
         /// As many as were asked for, or fewer where the chunk ends.
         bytes: Bytes,
         /// Their sums (`piece_sums(offset, bytes)`), derived from verified blocks.
+        sums: Vec<u32>,
+    },
+    /// Like `Data`.
+    Stamped {
+        /// As in `Data`.
+        bytes: Bytes,
+        /// As in `Data`.
+        sums: Vec<u32>,
+        /// The chunk's stamp. It may be older than the bytes, if a change overlaps the read, but never newer.
+        stamp: Stamp,
+    },
+    /// As [`ChunkAnswer::Unchanged`].
+    Unchanged {
+        /// The checksums in the index.
         sums: Vec<u32>,
     },
     /// Chunks in key order.
@@ -638,6 +666,18 @@ pub enum LocalOutcome {
         /// The count covers the range up to this key.
         through: ChunkKey,
     },
+}
+
+impl LocalOutcome {
+    /// The answer and the payload for a client's read of bytes.
+    pub(crate) fn into_read_answer(self) -> (ChunkAnswer, Bytes) {
+        match self {
+            Self::Data { bytes, sums } => (ChunkAnswer::Data { sums }, bytes),
+            Self::Stamped { bytes, sums, stamp } => (ChunkAnswer::Stamped { sums, stamp }, bytes),
+            Self::Unchanged { sums } => (ChunkAnswer::Unchanged { sums }, Bytes::new()),
+            other => unreachable!("a read ended in {other:?}"),
+        }
+    }
 }
 
 /// The stored state of a group, passed to the core at start.

@@ -56,7 +56,7 @@ impl ServedVolumes {
                 &[request_itself, (Resource::WriteBytes, payload_bytes as u64)]
             }
             // A copy comes here again as a write.
-            ChunkOp::Read { length, .. } | ChunkOp::Copy { length, .. } => {
+            ChunkOp::Read { length, .. } | ChunkOp::ReadUnless { length, .. } | ChunkOp::Copy { length, .. } => {
                 &[request_itself, (Resource::ReadBytes, length.into())]
             }
             // One call can cause any number of the others, such as one for each chunk of a hole.

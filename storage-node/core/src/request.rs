@@ -44,6 +44,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         return Err(Refusal::NotServing { reason: "the data that the group has lost is being marked".into() });
     }
     let lacks_level = (matches!(request.op, ChunkOp::Patch { .. }) && !ctx.has(Feature::Patches))
+        || (matches!(request.op, ChunkOp::ReadUnless { .. }) && !ctx.has(Feature::DiskCaches))
         || (request.tracking == Tracking::Overwrite && !ctx.has(Feature::TrackedOverwrites));
     if lacks_level {
         // The client may have learned of the level first. A final refusal would lose its acknowledged writes.
@@ -60,7 +61,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         ChunkOp::Write { chunk, .. } => here(*chunk),
         ChunkOp::Patch { chunk, runs } => here(*chunk) && patch::is_valid(runs, payload.len()),
         ChunkOp::Zero { chunk, .. } | ChunkOp::Cut { chunk, .. } | ChunkOp::Allocate { chunk, .. } => here(*chunk),
-        ChunkOp::Read { chunk, offset, length } => {
+        ChunkOp::Read { chunk, offset, length } | ChunkOp::ReadUnless { chunk, offset, length, .. } => {
             here(*chunk) && within_chunk(*offset, u64::from(*length)) && payload.is_empty()
         }
         ChunkOp::Copy { chunk, offset, source, source_offset, length } => {

@@ -119,7 +119,7 @@ impl SharedLimits {
         let add = |held: usize| Some(held + bytes).filter(|sum| *sum <= bytes_max);
         let fits = match &self.node {
             Node::Own(_) => add(self.bytes_here).is_some(),
-            Node::Shared(shared) => shared.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok(),
+            Node::Shared(shared) => shared.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok(),
         };
         if fits {
             self.bytes_here += bytes;

@@ -41,7 +41,7 @@ pub(crate) async fn refused(
     let doubtful: Vec<&DiskConfig> = config.disks.iter().filter(|disk| is_doubtful(disk)).collect();
     let Some(first) = doubtful.first() else { return Ok(Some(BTreeMap::new())) };
     tracing::info!(path = %first.path.display(), "the directory holds no data: asking the metadata leader whether it is a new disk");
-    let kept = ServersFile::new(config.disks.iter().map(|disk| disk.path.clone()).collect()).with_spare(config);
+    let kept = ServersFile::new(config.disks.iter().map(|disk| disk.store()).collect()).with_spare(config);
     let control = Control::new(identity, &config.metadata, kept)?;
     let map = tokio::select! {
         map = fetch_map(&control, config.node_id()) => Some(map),
@@ -85,7 +85,8 @@ async fn fetch_map(control: &Control, node: NodeId) -> ClusterMap {
 pub(crate) fn is_doubtful(disk: &DiskConfig) -> bool {
     // Only absence matters here. Opening the disk reports any other error.
     let is_missing = |name| matches!(disk.path.join(name).try_exists(), Ok(false));
-    is_missing(IDENTITY_FILE) && is_missing(CONSENT) && !is_on_empty_file_system(&disk.path)
+    let has_no_store = is_missing(IDENTITY_FILE) && !holdfast_datadir::is_encrypted(&disk.path);
+    has_no_store && is_missing(CONSENT) && !is_on_empty_file_system(&disk.path)
 }
 
 /// Whether an operator has declared the disk new.
@@ -146,7 +147,8 @@ fn holds_only(directory: &Path, child: Option<&OsStr>) -> io::Result<bool> {
         let name = entry.file_name();
         // A running node goes on saving its small files at the path of a failed disk, and so on that disk's replacement.
         let is_kept_file = child.is_none() && name.as_encoded_bytes().starts_with(b".") && entry.file_type()?.is_file();
-        if !is_kept_file && name != "lost+found" && Some(name.as_os_str()) != child {
+        let is_leftover = child.is_none() && holdfast_datadir::is_leftover(&name.to_string_lossy());
+        if !is_kept_file && !is_leftover && name != "lost+found" && Some(name.as_os_str()) != child {
             return Ok(false);
         }
     }

@@ -47,7 +47,11 @@ impl Closer {
         if let Some(file) = self.damage.get(&id) {
             file.close();
         }
-        tokio::task::spawn_blocking(move || drop_last(id, reader));
+        let keeper = Arc::clone(&self.status.keeper);
+        tokio::task::spawn_blocking(move || {
+            keeper.close(Some(id));
+            drop_last(id, reader);
+        });
     }
 }
 

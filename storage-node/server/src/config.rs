@@ -2,18 +2,20 @@
 //!
 //! Relative paths are relative to the directory of the file, so that the directory can be copied to its host as it is.
 
+use crate::chunk_store::DiskIdentity;
 use holdfast_config::{Checked, Nonsense, Size, Span, nonsense, port};
 use holdfast_storage_core::Slices;
 use holdfast_telemetry::http::OFF;
 use holdfast_types::pool::parse_pool;
 use holdfast_types::{ClusterId, DiskId, NodeId};
-use holdfast_wire::map::KERNEL_LABEL;
+use holdfast_wire::map::{ENCRYPTED_LABEL, KERNEL_LABEL};
 use holdfast_wire::pools::{POOL_LABEL, pool_label};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use holdfast_config::ConfigError;
+pub use holdfast_datadir::Encryption;
 pub use holdfast_journal::IoChoice;
 
 /// The least `capacity` of a disk. Its journal, ballast and reserve leave most of that for data.
@@ -73,6 +75,9 @@ pub struct Config {
     /// Limits on copying data to replicas that are new or were away.
     #[serde(default)]
     pub rebuild: RebuildConfig,
+    /// Encryption at rest. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
     /// This node's disks, at least one.
     pub disks: Vec<DiskConfig>,
     /// The metadata servers, at least one.
@@ -260,6 +265,7 @@ impl Config {
         for disk in &mut config.disks {
             disk.path = base.join(&disk.path);
         }
+        config.encryption.iter_mut().for_each(|encryption| encryption.resolve(path));
         Ok(config)
     }
 
@@ -278,23 +284,30 @@ impl Config {
         NodeId(self.id)
     }
 
+    /// What the store of one of its disks must say of itself.
+    pub fn owner_of(&self, disk: &DiskConfig) -> DiskIdentity {
+        DiskIdentity { cluster: self.cluster_id(), node: self.node_id(), disk: disk.disk_id() }
+    }
+
     /// The node's slices: as configured, or the default for this host.
     pub(crate) fn slices(&self) -> Slices {
         let default = || Slices::for_processors(std::thread::available_parallelism().map_or(1, usize::from));
         self.slices.map_or_else(default, |count| Slices::new(count).expect("checked by validate"))
     }
 
-    /// The labels in its heartbeats: the configured ones, the one by which mounts on its host recognize it, and the
-    /// pools of its disks.
+    /// The labels in its heartbeats: the configured ones, the one by which mounts on its host recognize it, whether it
+    /// asks for encryption, and the pools of its disks.
     pub(crate) fn announced_labels(&self) -> Vec<(String, String)> {
         let kernel = holdfast_rpc::kernel_label().map(|value| (KERNEL_LABEL.to_owned(), value));
         let pools = self.disks.iter().filter_map(|disk| Some(pool_label(disk.disk_id(), disk.pool.as_ref()?)));
-        self.labels.iter().cloned().chain(kernel).chain(pools).collect()
+        let encrypted = self.encryption.as_ref().map(|_| (ENCRYPTED_LABEL.to_owned(), "yes".to_owned()));
+        self.labels.iter().cloned().chain(kernel).chain(encrypted).chain(pools).collect()
     }
 }
 
 impl Checked for Config {
     fn validate(&self) -> Result<(), Nonsense> {
+        self.encryption.as_ref().map_or(Ok(()), Encryption::validate)?;
         if self.cluster.len() != 32 || !self.cluster.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return nonsense("cluster", format!("{:?} is not 32 hexadecimal digits", self.cluster));
         }
@@ -374,6 +387,11 @@ impl DiskConfig {
     pub fn disk_id(&self) -> DiskId {
         DiskId(self.id)
     }
+
+    /// The directory of its store, which is below `path` if that is encrypted. Blocks on I/O.
+    pub fn store(&self) -> PathBuf {
+        holdfast_datadir::store_of(&self.path)
+    }
 }
 
 #[cfg(test)]
@@ -396,6 +414,7 @@ mod tests {
             leave_on_stop: true,
             test_skip_sync: false,
             launched: None,
+            encryption: None,
             labels: Vec::new(),
             scrub: ScrubConfig::default(),
             rebuild: RebuildConfig::default(),

@@ -8,11 +8,11 @@ use crate::audit::Audit;
 use crate::chunk_store::Reader;
 use crate::compat;
 use crate::disk::Disk;
-use crate::kept::families::FamiliesFile;
 use crate::kept::map::MapFile;
 use crate::medium::Medium;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
+use crate::status::SharedStatus;
 use holdfast_rpc::Responder;
 use holdfast_storage_core::local::{ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome, Version};
 use holdfast_storage_core::{Input, NotPermitted};
@@ -20,6 +20,7 @@ use holdfast_types::{ChunkKey, DiskId, GroupId, Incarnation, MemberId, NodeId, O
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::Caller;
+use holdfast_wire::encryption::DiskKeyRequest;
 use holdfast_wire::loss::LISTED_MAX;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
@@ -38,7 +39,7 @@ pub(crate) struct Inspector {
     one_at_a_time: Mutex<()>,
     owner: Arc<OnceLock<Weak<Owner>>>,
     map_file: Arc<MapFile>,
-    families: Arc<FamiliesFile>,
+    status: Arc<SharedStatus>,
     metrics: Arc<Metrics>,
     audit: Arc<Audit>,
     runtime: tokio::runtime::Handle,
@@ -51,7 +52,7 @@ impl Inspector {
         disks: &[Disk],
         owner: Arc<OnceLock<Weak<Owner>>>,
         map_file: Arc<MapFile>,
-        families: Arc<FamiliesFile>,
+        status: Arc<SharedStatus>,
         metrics: Arc<Metrics>,
         audit: Arc<Audit>,
     ) -> Self {
@@ -61,7 +62,7 @@ impl Inspector {
             one_at_a_time: Mutex::new(()),
             owner,
             map_file,
-            families,
+            status,
             metrics,
             audit,
             runtime: tokio::runtime::Handle::current(),
@@ -127,6 +128,10 @@ impl Inspector {
         match request {
             // It reads no disk, so it need not wait for a running check.
             AdminRequest::Traffic => send(&self.answer(&request), respond),
+            AdminRequest::DiskKeys(DiskKeyRequest::Keys(action)) => {
+                let keeper = Arc::clone(&self.status.keeper);
+                self.runtime.spawn_blocking(move || send(&keeper.act(action), respond));
+            }
             _ => {
                 let inspector = Arc::clone(self);
                 self.runtime.spawn_blocking(move || {
@@ -192,7 +197,7 @@ impl Inspector {
                 };
                 Ok(AdminAnswer::Versions(Version::listing(&versions, through)))
             }),
-            AdminRequest::HeldFamilies => AdminAnswer::Families(self.families.newest()),
+            AdminRequest::HeldFamilies => AdminAnswer::Families(self.status.families.newest()),
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::ListDamage => {
                 AdminAnswer::Damage(self.disks().iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
@@ -242,6 +247,7 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::DropKept
             | AdminRequest::ListIntact { .. }
             | AdminRequest::ReadBlocks { .. }
+            | AdminRequest::DiskKeys(DiskKeyRequest::Keys(_))
             | AdminRequest::ListNumberedChunks { .. }
     )
 }

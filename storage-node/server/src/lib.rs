@@ -7,6 +7,7 @@
 
 pub mod chunk_store;
 pub mod config;
+pub mod encryption;
 pub mod unused_disk;
 
 mod arrival;

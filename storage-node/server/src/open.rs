@@ -7,6 +7,7 @@ use crate::disk::Store;
 use crate::error::Error;
 use crate::medium;
 use crate::metrics::Metrics;
+use holdfast_datadir::Keeper;
 use holdfast_journal::io_backend::{self, Chosen};
 use holdfast_journal::volatile::in_memory_warning;
 use holdfast_journal::{DirectoryDisk, Disk as _, IoBackend, Syncing};
@@ -17,6 +18,7 @@ use holdfast_wire::health::MisplacedDisks;
 use rustix::process::{Resource, getrlimit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -28,6 +30,7 @@ const ROW_CACHE_PART: u64 = 4;
 /// Opens all disks except the `refused` ones, whose reasons it logs. A `needed` disk must open.
 pub(crate) fn open_disks(
     config: &Config,
+    keeper: &Keeper,
     metrics: &Metrics,
     needed: &BTreeSet<DiskId>,
     refused: &BTreeMap<DiskId, String>,
@@ -41,12 +44,14 @@ pub(crate) fn open_disks(
         for (disk, &backend) in config.disks.iter().zip(&backends) {
             let open = move || match refused.get(&disk.disk_id()) {
                 Some(reason) => Err(DiskFault::other(reason.clone())),
-                None => open_disk(config, disk, backend).map_err(|error| error.to_fault()),
+                None => prepare(config, disk, keeper)
+                    .and_then(|store| open_disk(config, disk, &store, backend).map_err(|error| error.to_fault())),
             };
             threads.push(std::thread::Builder::new().name(format!("open-{}", disk.id)).spawn_scoped(scope, open)?);
         }
         threads.into_iter().map(|thread| thread.join().map_err(|_| Error::Died)).collect()
     })?;
+    keeper.look();
     for ((disk, backend), opened) in config.disks.iter().zip(backends).zip(results) {
         match opened {
             Ok(store) => {
@@ -55,6 +60,7 @@ pub(crate) fn open_disks(
             }
             Err(DiskFault { reason, kind }) => {
                 tracing::error!(disk = disk.id, path = %disk.path.display(), reason, "cannot open the disk");
+                keeper.close(Some(disk.disk_id()));
                 let error = Error::Disk { id: disk.id, path: disk.path.clone(), reason, kind };
                 if needed.contains(&disk.disk_id()) {
                     return Err(error);
@@ -111,20 +117,31 @@ fn allotment(disk: &DiskConfig, total: u64) -> Result<Allotment, OpenError> {
 }
 
 fn is_new(disk: &DiskConfig) -> bool {
-    matches!(disk.path.join(IDENTITY_FILE).try_exists(), Ok(false))
+    matches!(disk.store().join(IDENTITY_FILE).try_exists(), Ok(false))
 }
 
-fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<Store, OpenError> {
+/// Unlocks or encrypts a disk's directory, and returns that of its store.
+fn prepare(config: &Config, disk: &DiskConfig, keeper: &Keeper) -> Result<PathBuf, DiskFault> {
+    let has_identity = disk.path.join(IDENTITY_FILE).exists();
+    let is_encrypted = holdfast_datadir::is_encrypted(&disk.path);
+    if !(has_identity || is_encrypted)
+        && let Some(reason) = holdfast_mounts::refusal_of_data(&disk.path)
+    {
+        return Err(OpenError::Unfit(reason).to_fault());
+    }
+    // The store refuses what is damaged or another disk's, and that must stay as it is.
+    if has_identity && !is_encrypted && DiskIdentity::of_directory(&disk.path) != Some(config.owner_of(disk)) {
+        return Ok(disk.path.clone());
+    }
+    keeper.open(Some(disk.disk_id())).map_err(|error| DiskFault::caused_by(&error, error.to_string()))
+}
+
+fn open_disk(config: &Config, disk: &DiskConfig, path: &Path, backend: IoBackend) -> Result<Store, OpenError> {
     let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
     if config.test_skip_sync {
         tracing::warn!("test-skip-sync is set: NOTHING IS DURABLE, a power cut loses data");
     }
-    if is_new(disk)
-        && let Some(reason) = holdfast_mounts::refusal_of_data(&disk.path)
-    {
-        return Err(OpenError::Unfit(reason));
-    }
-    let directory = DirectoryDisk::open_with(&disk.path, syncing, backend)?;
+    let directory = DirectoryDisk::open_with(path, syncing, backend)?;
     if let Some(warning) = in_memory_warning(&disk.path) {
         tracing::warn!(disk = disk.id, "{warning}");
     }
@@ -137,11 +154,11 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
     drop(Ballast::open(directory.clone(), options.ballast_bytes));
     let tables =
         FjallConfig { cache_bytes: config.cache.0 - row_cache_bytes, caches_rows: false, ..FjallConfig::default() };
-    let table = Arc::new(FjallTable::open(&disk.path.join(INDEX), tables)?);
+    let table = Arc::new(FjallTable::open(&path.join(INDEX), tables)?);
     if let Err(error) = holdfast_journal::private::make_private(&disk.path) {
         tracing::warn!(%error, "other local users may be able to read this disk; give it to the node's user");
     }
-    let owner = DiskIdentity { cluster: config.cluster_id(), node: config.node_id(), disk: disk.disk_id() };
+    let owner = config.owner_of(disk);
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let options = options.made(since_1970).drawn(RandomState::new().hash_one(since_1970));
     let store = Store::open(medium::of(directory, disk.disk_id()), table, owner, options)?;

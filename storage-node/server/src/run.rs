@@ -15,6 +15,7 @@ use crate::closer::Closer;
 use crate::config::Config;
 use crate::control::Control;
 use crate::disk::{self, Report, Store, Threads};
+use crate::encryption;
 use crate::error::Error;
 use crate::heartbeat::{Beat, Contact};
 use crate::inspect::Inspector;
@@ -37,6 +38,7 @@ use crate::shell::Shell;
 use crate::status::{Missing, SharedStatus};
 use crate::timings::RequestTimings;
 use crate::verdict::{self, Verdict};
+use holdfast_datadir::Keeper;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
@@ -111,7 +113,8 @@ async fn run_lives(
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
     let mut ready = Some(ready);
     let mut again = None;
-    let mut disks = KnownDisks::default();
+    let mut disks =
+        KnownDisks { keeper: encryption::keeper(&config), opened: BTreeSet::new(), broken: BTreeMap::new() };
     holdfast_journal::shortage::record_table_errors();
     let mut backoff = RestartBackoff::default();
     loop {
@@ -175,8 +178,9 @@ enum Ended {
 }
 
 /// What the runs of the node in this process have found.
-#[derive(Default)]
 struct KnownDisks {
+    /// Holds the keys of the encrypted ones.
+    keeper: Arc<Keeper>,
     /// The disks that the last run opened.
     opened: BTreeSet<DiskId>,
     /// The disks that have failed for good and stay closed, with the reasons.
@@ -188,11 +192,15 @@ async fn run_once(
     config: &Config,
     metrics: &Arc<Metrics>,
     needed: BTreeSet<DiskId>,
-    KnownDisks { opened, broken }: &mut KnownDisks,
+    KnownDisks { keeper, opened, broken }: &mut KnownDisks,
     backoff: RestartBackoff,
     shutdown: watch::Receiver<bool>,
     ready: impl FnOnce(String) + Send,
 ) -> Result<Ended, Error> {
+    if !await_key(config, keeper, shutdown.clone()).await? {
+        return Ok(Ended::Asked);
+    }
+    // Only now can a renewed certificate on an encrypted disk be read.
     let mut renewal = certificate(config)?;
     let identity = renewal.identity().clone();
     let paths = config.disks.iter().filter(|disk| !broken.contains_key(&disk.disk_id())).map(PathWatch::new).collect();
@@ -204,14 +212,13 @@ async fn run_once(
         let config = config.clone();
         let metrics = Arc::clone(metrics);
         // Opening replays journals and may take a while: not on the runtime's threads.
-        tokio::task::spawn_blocking(move || open_disks(&config, &metrics, &needed, &refused))
-            .await
-            .map_err(|_| Error::Died)??
+        keeper.opening(shutdown.clone(), move |keeper| open_disks(&config, keeper, &metrics, &needed, &refused))
     };
+    let Some(stores) = stores.await.map_err(|_| Error::Died)?.transpose()? else { return Ok(Ended::Asked) };
     *opened = stores.iter().map(|(disk, _)| *disk).collect();
     let open = config.disks.iter().filter(|disk| opened.contains(&disk.disk_id()));
-    renewal.keep_in(open.map(|disk| disk.path.join(RENEWED)).collect());
-    let node = Node::assemble(config, &identity, stores, missing, Arc::clone(metrics))?;
+    renewal.keep_in(open.map(|disk| disk.store().join(RENEWED)).collect());
+    let node = Node::assemble(config, &identity, stores, missing, Arc::clone(metrics), Arc::clone(keeper))?;
     let address: Address = config.listens_on().parse()?;
     let service = Service {
         owner: Arc::clone(&node.owner),
@@ -229,7 +236,7 @@ async fn run_once(
         }
     };
     let said = said_address(&config.address, &server);
-    let watches = watch_missing(paths, &node.shared_status);
+    let watches = watch_missing(paths, keeper, &node.shared_status);
     let result = node.serve(config, renewal, said, backoff, shutdown, ready).await;
     drop(watches);
     server.shutdown(LAST_REPLIES_GRACE).await;
@@ -237,15 +244,28 @@ async fn run_once(
     result
 }
 
+/// Waits until the disks' key is there, if they need one. Returns false on shutdown.
+async fn await_key(config: &Config, keeper: &Arc<Keeper>, shutdown: watch::Receiver<bool>) -> Result<bool, Error> {
+    let identity = certificate(config)?.identity().clone();
+    let connect = || Control::new(&identity, &config.metadata, ServersFile::new(Vec::new()).with_spare(config));
+    Ok(keeper.await_key(|| connect().map(|control| control.peers()).unwrap_or_default(), shutdown).await)
+}
+
 /// Watches the paths of the missing disks until the result is dropped.
-fn watch_missing(paths: Vec<PathWatch>, status: &Arc<SharedStatus>) -> JoinSet<()> {
+fn watch_missing(paths: Vec<PathWatch>, keeper: &Keeper, status: &Arc<SharedStatus>) -> JoinSet<()> {
     let mut watches = JoinSet::new();
     for path in paths {
         let Some(&why) = status.missing.get(&path.disk_id()) else { continue };
         let status = Arc::clone(status);
+        let disk = path.disk_id();
+        let unlocked = encryption::unlocked(keeper, disk);
         watches.spawn(async move {
+            tokio::select! {
+                _ = path.arrival(why == Missing::New) => {}
+                () = unlocked => {}
+            }
             // The restart for the first disk tries all of them.
-            let _ = status.arrived.set(path.arrival(why == Missing::New).await);
+            let _ = status.arrived.set(disk);
         });
     }
     watches
@@ -253,7 +273,7 @@ fn watch_missing(paths: Vec<PathWatch>, status: &Arc<SharedStatus>) -> JoinSet<(
 
 fn certificate(config: &Config) -> Result<Renewal, Error> {
     let files = Files::new(&config.certificate, &config.key, &config.authority);
-    let renewal = Renewal::of_server(files, config.disks.iter().map(|disk| disk.path.join(RENEWED)).collect())?;
+    let renewal = Renewal::of_server(files, config.disks.iter().map(|disk| disk.store().join(RENEWED)).collect())?;
     let identity = renewal.identity();
     let me = identity.me();
     if me.role != Role::Storage || me.id != config.id || identity.cluster() != config.cluster_id() {
@@ -300,6 +320,7 @@ impl Node {
         stores: Vec<(DiskId, Store)>,
         mut missing: BTreeMap<DiskId, Missing>,
         metrics: Arc<Metrics>,
+        keeper: Arc<Keeper>,
     ) -> Result<Self, Error> {
         let incarnations = stores.iter().map(|(id, store)| (*id, store.incarnation())).collect();
         let groups: Vec<(DiskId, GroupState)> =
@@ -314,9 +335,9 @@ impl Node {
             })
         };
         let open = config.disks.iter().filter(|disk| stores.iter().any(|(id, _)| *id == disk.disk_id()));
-        let scrubs = Arc::new(ScrubFile::open(open.clone().map(|disk| (disk.disk_id(), disk.path.clone())).collect()));
+        let scrubs = Arc::new(ScrubFile::open(open.clone().map(|disk| (disk.disk_id(), disk.store())).collect()));
         let damage = damage_files(config, &stores);
-        let directories: Vec<PathBuf> = open.map(|disk| disk.path.clone()).collect();
+        let directories: Vec<PathBuf> = open.map(|disk| disk.store()).collect();
         let map_file = Arc::new(MapFile::new(directories.clone()));
         let watermark_file = Arc::new(WatermarkFile::open(directories.clone()));
         let map = map_file.read();
@@ -335,15 +356,6 @@ impl Node {
         let control = Arc::new(Control::new(identity, &config.metadata, servers_file)?);
         let audit = Arc::new(Audit::new(Arc::clone(&control)));
 
-        let inspector = Arc::new(Inspector::new(
-            config.node_id(),
-            &disks,
-            late.clone(),
-            map_file.clone(),
-            families.clone(),
-            metrics.clone(),
-            audit.clone(),
-        ));
         let shared_status = Arc::new(SharedStatus {
             families,
             map_version: AtomicU64::new(0),
@@ -351,6 +363,7 @@ impl Node {
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),
             missing,
             misplaced,
+            keeper,
             arrived: OnceLock::new(),
             leaving: AtomicBool::new(false),
             halted: OnceLock::new(),
@@ -358,6 +371,15 @@ impl Node {
             shared_views: watch::channel(0).0,
             readiness: Mutex::default(),
         });
+        let inspector = Arc::new(Inspector::new(
+            config.node_id(),
+            &disks,
+            late.clone(),
+            map_file.clone(),
+            shared_status.clone(),
+            metrics.clone(),
+            audit.clone(),
+        ));
         metrics.stands(Arc::clone(&shared_status));
         let requests = Arc::new(Requests::default());
         let fetching = Arc::new(AtomicBool::new(false));
@@ -461,6 +483,12 @@ impl Node {
         if let Some(launched) = config.launched.clone() {
             tasks.spawn(crate::launch::announce(Arc::clone(&self.control), launched, contacts.clone()));
         }
+        let (keeper, control, mut heard) = (self.shared_status.keeper.clone(), self.control.clone(), contacts.clone());
+        tasks.spawn(async move {
+            // A copy that the leader refuses must not speak for this node.
+            let _ = heard.wait_for(|contact| *contact == Contact::Heard).await.is_ok();
+            keeper.run(move || control.peers()).await;
+        });
         tasks.spawn(keep_records(Arc::clone(&self.scrubs), Arc::clone(&self.damage)));
         tasks.spawn(self.closer().run());
         let mut dead = self.owner.dead();

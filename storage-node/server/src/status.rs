@@ -29,6 +29,8 @@ pub(crate) struct SharedStatus {
     pub missing: BTreeMap<DiskId, Missing>,
     /// Open disks in places that a new one would not get.
     pub misplaced: MisplacedDisks,
+    /// Holds the keys of the encrypted disks.
+    pub keeper: Arc<holdfast_datadir::Keeper>,
     /// A missing disk that may open now, and waits for the node to restart.
     pub arrived: OnceLock<DiskId>,
     /// A planned stop is in progress.

@@ -24,11 +24,12 @@ pub struct UnusedDisk {
 }
 
 impl UnusedDisk {
-    /// Opens the store of `owner` in a directory.
+    /// Opens the store of `owner` in a directory, which must not be locked.
     ///
     /// # Errors
     /// [`OpenError`], also if another process has it open.
     pub fn open(path: &Path, owner: DiskIdentity) -> Result<Self, OpenError> {
+        let path = &holdfast_datadir::store_of(path);
         let directory = DirectoryDisk::open_with(path, Syncing::Real, IoBackend::Threads)?;
         let ownership = Ownership { directory: path.to_owned(), owner: path.join("identity").metadata()? };
         let options = StoreOptions::for_disk(directory.space()?).drawn(RandomState::new().hash_one(path));

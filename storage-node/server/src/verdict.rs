@@ -76,6 +76,6 @@ pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: Res
 
 /// Whether a trial write in the disk's directory succeeds.
 async fn takes_data(config: &Config, disk: DiskId) -> bool {
-    let directory = config.disks.iter().find(|known| known.disk_id() == disk).map(|known| known.path.clone());
-    tokio::task::spawn_blocking(move || directory.is_some_and(|path| can_write(&path))).await.unwrap_or(false)
+    let directory = config.disks.iter().find(|known| known.disk_id() == disk).cloned();
+    tokio::task::spawn_blocking(move || directory.is_some_and(|disk| can_write(&disk.store()))).await.unwrap_or(false)
 }

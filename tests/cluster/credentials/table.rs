@@ -10,8 +10,10 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{AdminRequest, ServerPlace, StoragePlace};
 use holdfast_wire::authority::{Application, AuthorityRequest, Change, Holder, Invitation, Secret};
+use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::credential::{AuditReport, Caller, CredentialId, NewCredential, Scope};
+use holdfast_wire::encryption::{DiskKeyRequest, KeyAction};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::group::{CopyRun, KeyRange};
 use holdfast_wire::level::Level;
@@ -60,6 +62,7 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
     let new = NewCredential { name: "new".into(), scope: Scope::Observer, lifetime_seconds: None, nonce: 1 };
     vec![
         ("apnmc", Request::OpenSession { volume: name(), client: Default::default(), read_only: false, nonce: 7 }),
+        ("apnmc", Request::Browse(BrowseRequest::List { parent: SessionId::NONE })),
         ("aM", Request::FenceSession { session }),
         ("aopnmcMS", Request::GetMap { have, wait: false }),
         ("S", Request::GetMapV2 { have, wait: false }),
@@ -131,6 +134,8 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
             }),
         ),
         ("a", snapshots(SnapshotRequest::Rollback { snapshot: volume, labels_version: 0, nonce: 1 })),
+        ("ap", snapshots(SnapshotRequest::CheckGroup(new_snapshot(record).into()))),
+        ("M", snapshots(SnapshotRequest::SealGroup(Vec::new()))),
         ("M", snapshots(SnapshotRequest::Seal(Seal { new: new_snapshot(record), pause: 1, writers: Vec::new() }))),
         ("aopc", schedules(ScheduleRequest::List { after: volume })),
         ("aop", schedules(ScheduleRequest::Targets)),
@@ -183,6 +188,7 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::Loss(Box::new(LossRequest::AcceptZeros { volume, cleared: Vec::new(), forked: Vec::new() }))),
         ("ao", Request::ListResumable),
         ("ap", snapshots(SnapshotRequest::Create(new_snapshot(record)))),
+        ("ap", snapshots(SnapshotRequest::CreateGroup(new_snapshot(record).into()))),
         ("aopc", snapshots(SnapshotRequest::Measure { family: volume, age_ms_max: 0 })),
     ]
 }
@@ -197,6 +203,8 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("aopc", "-", AdminRequest::Findings),
         ("aopc", "-", AdminRequest::Launches(Vec::new())),
         ("MS", "-", AdminRequest::ReportLaunches(Vec::new())),
+        ("aopc", "-", AdminRequest::DiskKeys(DiskKeyRequest::List)),
+        ("a", "a", AdminRequest::DiskKeys(DiskKeyRequest::Keys(KeyAction::Check))),
         ("aopc", "-", AdminRequest::Usage { name: None }),
         ("ao", "-", AdminRequest::Events { after: u64::MAX }),
         ("ao", "ao", AdminRequest::Traffic),
@@ -267,6 +275,7 @@ pub fn to_chunks(chunk: ChunkKey, data: &[u8]) -> Vec<ChunkOp> {
         ChunkOp::Allocated { volume, inode, generation, from, upto: from },
         ChunkOp::End { volume, inode, generation, from, session: SessionId(1) },
         ChunkOp::LastChange { volume, inode, generation, from, upto: from, session: SessionId(1) },
+        ChunkOp::ReadUnless { chunk, offset: 0, length: 4096, stamp: None },
         ChunkOp::Allocate { chunk, offset: 0, length: 4096 },
         ChunkOp::Survey { range: KeyRange::versions(chunk) },
         ChunkOp::Collect { range: KeyRange::versions(chunk) },

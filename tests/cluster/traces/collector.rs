@@ -113,9 +113,12 @@ impl Collector {
         std::fs::write(folder.join("key.pem"), made.signing_key.serialize_pem()).expect("written");
         let mut roots = rustls::RootCertStore::empty();
         roots.add(made.cert.der().clone()).expect("valid");
-        let clients = rustls::server::WebPkiClientVerifier::builder(roots.into()).build().expect("a verifier");
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let clients = rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+        let clients = clients.build().expect("a verifier");
         let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-        let config = rustls::ServerConfig::builder().with_client_cert_verifier(clients);
+        let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let config = config.expect("the provider has them").with_client_cert_verifier(clients);
         let config = config.with_single_cert(vec![made.cert.der().clone()], key.into()).expect("a matching key");
         let (acceptor, (listener, address)) =
             (tokio_rustls::TlsAcceptor::from(Arc::new(config)), listen(&self.runtime));

@@ -25,7 +25,7 @@ struct Append<'a> {
 
 /// Length in bytes of the common prefix of two slices, rounded down to whole words.
 fn common(one: &[u8], other: &[u8]) -> usize {
-    one.chunks_exact(WORD).zip(other.chunks_exact(WORD)).take_while(|(a, b)| a == b).count() * WORD
+    one.as_chunks::<WORD>().0.iter().zip(other.as_chunks::<WORD>().0).take_while(|(a, b)| a == b).count() * WORD
 }
 
 impl Sim {

@@ -129,7 +129,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         }
         Outcome::Directory { mut entries, end, parent } => {
             for entry in &mut entries {
-                entry.attributes = entry.attributes.take().map(timeless);
+                entry.attributes = entry.attributes.take().map(|shown| timeless(*shown).into());
             }
             Outcome::Directory { entries, end, parent }
         }
@@ -158,6 +158,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::Staged { .. }
         | Outcome::Leases(_)
         | Outcome::Grown(_)
+        | Outcome::Changes(_)
         | Outcome::Allowed(_)
         | Outcome::Unpaused { .. }
         | Outcome::Aborted) => other,
@@ -190,6 +191,7 @@ impl Sim {
         let mut timeline = Timeline::default();
         timeline.names.admitted = self.admitted();
         timeline.names.delegations = self.truth[1].delegations.clone();
+        timeline.names.released_unseen = self.truth[1].released_unseen.clone();
         let mut last = 0;
         for (index, committed) in &self.truth[1].entries {
             if *index != last + 1 {

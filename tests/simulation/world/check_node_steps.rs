@@ -81,7 +81,7 @@ impl NodeWitness {
     fn arrival(&self, request: &ChunkRequest, has_other_epoch: bool) -> Arrival {
         let ChunkRequest { group, session, .. } = *request;
         let mut arrival = Arrival { group, session, has_other_epoch, confirmations: None, shows: None };
-        if let ChunkOp::Read { chunk, offset, length } = request.op {
+        if let Some((chunk, offset, length)) = request.op.read_range() {
             let overlaps = |write: &&StoredWrite| {
                 (write.group, write.chunk) == (group, chunk)
                     && write.bytes.start < offset + length

@@ -7,10 +7,11 @@ use super::pages::Pages;
 use super::script::{Script, State};
 use super::slots::slot_of;
 use super::{Local, Phase, Sim, VOLUME};
+use holdfast_client_core::disk_cache::CachedRead;
 use holdfast_client_core::recovery_journal::{Change, JournalRecords, Key, Kind};
 use holdfast_client_core::{
-    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Expired, Failure, GrownFile, HandleId, Input,
-    LostFile, Notice, OpenMode, Reopened, Reply, Ticket,
+    Call, CallId, ChunkCall, ChunkReply, ClientCore, ClientError, Config, Effect, Expired, Failure, GrownFile,
+    HandleId, Input, LostFile, Notice, OpenMode, Reopened, Reply, Ticket,
 };
 use holdfast_sim::{Actor, Latency, WorldTime};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -36,6 +37,8 @@ pub(super) struct Client {
     pub(super) predecessors: Vec<Predecessor>,
     /// A scenario's changes to the configuration of its mounts.
     pub(super) tune: fn(Config) -> Config,
+    /// The answer to a scenario's `Input::AwaitChanges`.
+    pub(super) changes: Option<holdfast_wire::changes::Changes>,
 }
 
 /// The state of one mount.
@@ -134,6 +137,8 @@ struct Asked {
     to: Actor,
     what: What,
     sent: Sent,
+    /// For a read through the disk cache, with its timeout.
+    cached: Option<(CachedRead, Duration)>,
 }
 
 enum What {
@@ -177,6 +182,7 @@ impl Sim {
             read_only: self.clients[at].script.is_read_only(),
             writes_back_mappings: self.setup.runs_programs,
             kernel: Some(format!("{}/1", self.clients[at].host)),
+            has_disk_cache: self.setup.has_caches && !self.setup.directed,
             bugs: InjectedBugs::of(self.setup.bug),
             ..Config::new(VOLUME, record, servers, nonce)
         };
@@ -346,7 +352,8 @@ impl Sim {
                 if matches!(envelope.request, Request::Query(Query::Paused { .. })) {
                     self.pausing(at);
                 }
-                let call = self.enter(at, Asked { ticket, to, what, sent: Sent::of(&envelope, self.world.now()) });
+                let call = self
+                    .enter(at, Asked { ticket, to, what, sent: Sent::of(&envelope, self.world.now()), cached: None });
                 let patience = deadline.since(now);
                 if !self.loses(&envelope.request, is_first) {
                     self.send(actor, to, Body::Ask { call, envelope: Box::new(envelope), patience });
@@ -354,19 +361,8 @@ impl Sim {
                 self.after_local(actor, patience, Local::CallTimeout { call });
             }
             Effect::SendChunk { ticket, call, deadline } => {
-                let to = self.nodes[call.node.0 as usize - 1].actor;
-                let (request, pieces) = call.seal();
-                self.stats.patches += u64::from(matches!(request.op, ChunkOp::Patch { .. }));
-                let payload = holdfast_client_core::Data { pieces }.into_bytes();
-                let request = Box::new(request);
-                let checked = self.check_chunk_request(at, &request);
-                self.require_rule(checked);
-                let what = What::Chunk(request.clone(), payload.len());
-                let name = self.enter(at, Asked { ticket, to, what, sent: Sent::default() });
-                let patience = deadline.since(now);
-                self.changing(at, to, &request, payload.len());
-                self.send(actor, to, Body::Chunk { call: name, request, payload, patience });
-                self.after_local(actor, patience, Local::CallTimeout { call: name });
+                let read = self.caches.look_up(self.clients[at].host, &call);
+                self.send_chunk(at, ticket, read.as_ref().map_or(call, CachedRead::call), read, deadline.since(now));
             }
             Effect::Expire(expired) => {
                 mount.kernel.expire(&expired);
@@ -412,6 +408,23 @@ impl Sim {
         }
     }
 
+    fn send_chunk(&mut self, at: usize, ticket: Ticket, call: ChunkCall, read: Option<CachedRead>, patience: Duration) {
+        let actor = self.clients[at].actor;
+        let to = self.nodes[call.node.0 as usize - 1].actor;
+        let (request, pieces) = call.seal();
+        self.stats.patches += u64::from(matches!(request.op, ChunkOp::Patch { .. }));
+        let payload = holdfast_client_core::Data { pieces }.into_bytes();
+        let request = Box::new(request);
+        let checked = self.check_chunk_request(at, &request);
+        self.require_rule(checked);
+        let what = What::Chunk(request.clone(), payload.len());
+        let name = self
+            .enter(at, Asked { ticket, to, what, sent: Sent::default(), cached: read.map(|read| (read, patience)) });
+        self.changing(at, to, &request, payload.len());
+        self.send(actor, to, Body::Chunk { call: name, request, payload, patience });
+        self.after_local(actor, patience, Local::CallTimeout { call: name });
+    }
+
     /// In the home workload, loses some commits of asynchronous operations, so that recalls meet uncommitted ones. Some
     /// runs lose each first request for the leases of a replay, so that other hosts write between a resume and its replay.
     fn loses(&mut self, request: &Request, is_first: bool) -> bool {
@@ -440,6 +453,7 @@ impl Sim {
             }
             // Their answers are advisory, and not linearizable reads.
             Request::Query(Query::AwaitGrowth { .. } | Query::Spent(_)) => What::Other,
+            Request::Query(Query::AwaitChanges { .. } | Query::ReportWrites(_) | Query::Peek(_)) => What::Other,
             // The model of the page cache checks its answer.
             Request::Query(Query::Revalidate { .. }) => What::Other,
             Request::Query(query) => {
@@ -530,7 +544,8 @@ impl Sim {
                 self.stats.lost_bytes += lost.iter().map(LostFile::bytes).sum::<u64>();
                 self.stats.early_lost += changes as u64;
             }
-            Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Resumed { .. } => {}
+            Notice::Changes(changes) => self.clients[at].changes = changes,
+            Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Refused { .. } | Notice::Resumed { .. } => {}
             // Only a core with an injected bug says so, and the checkers must find that bug by its effect.
             Notice::InvariantBroken { .. } => {}
         }
@@ -572,7 +587,13 @@ impl Sim {
                     self.logs.store(chunk.inode, start, start + *bytes as u64);
                     self.outdate_pages(at, chunk.inode, call);
                 }
-                let reply = ChunkReply::check(request, answer, payload);
+                let mut reply = ChunkReply::check(request, answer, payload);
+                if let Some((read, patience)) = asked.cached {
+                    reply = match self.caches.on_reply(self.clients[at].host, read, reply, &mut self.stats) {
+                        Ok(reply) => reply,
+                        Err(again) => return self.send_chunk(at, asked.ticket, again.call(), Some(*again), patience),
+                    };
+                }
                 self.client_input(at, Input::ChunkAnswer { ticket: asked.ticket, result: Ok(reply) });
             }
             Body::Peer { .. } | Body::Ask { .. } | Body::Chunk { .. } | Body::Cancel { .. } | Body::Group { .. } => {

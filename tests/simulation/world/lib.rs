@@ -13,6 +13,7 @@ mod appends;
 mod audit;
 mod blocks;
 mod bugs;
+mod caches;
 mod check_appends;
 mod check_beliefs;
 mod check_calls;
@@ -67,10 +68,12 @@ pub use life::catalogue::Issued;
 pub use probes::Probes;
 pub use run::bounds::{LostServer, TakeoverBy, failover_time, remount_time, return_time_beside_clone, takeover_time};
 pub use run::busy_hosts::{run_busy_hosts, run_rushes};
+pub use run::cached::run_cached_reads;
 pub use run::copies::run_copies;
 pub use run::crossing::run_crossing;
 pub use run::dead_host::{DEAD_HOSTS, run_dead_host};
 pub use run::exchange::run_exchange;
+pub use run::group_snapshots::{GROUP_LAYOUTS, run_group_snapshots};
 pub use run::handover::{HANDOVERS, run_handover};
 pub use run::host_death::run_host_death;
 pub use run::late_write::run_write_after_purge;
@@ -91,9 +94,10 @@ pub use run::sets::run_with_replicas;
 pub use run::shards::run_with_shards;
 pub use run::slow::{SlowIn, run_with_one_slow};
 pub use run::small_files::run_small_files;
-pub use run::snapshots::run_with_snapshots;
+pub use run::snapshots::{run_with_browsers, run_with_snapshots};
+pub use run::subscriber::{SUBSCRIPTIONS, run_subscriber};
 pub use run::swarm::run_swarm;
-pub use run::turns::run_turns;
+pub use run::turns::{run_reopening, run_turns};
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run, run_any};
 pub use stats::{DISKS_RESTORED, Stats, Totals};
@@ -262,6 +266,7 @@ struct Sim {
     /// When an injected assertion last halted a replica. Unlike other faults, these go on until the run ends.
     halted_at: WorldTime,
     losses: losses::Losses,
+    caches: caches::Caches,
     calls_left: u32,
     calls_next: u64,
     /// Of shard 0, and of the shard of the clients' volume.
@@ -334,6 +339,7 @@ impl Sim {
             host: if setup.directed { 0 } else { Prng::new(seed).fork(600 + at).below(6) },
             predecessors: Vec::new(),
             tune: std::convert::identity,
+            changes: None,
         });
         let clients = clients.collect();
         let director = world.add_actor(Clock::exact());
@@ -341,6 +347,7 @@ impl Sim {
         let mut sim = Self {
             seed,
             calls_left: setup.calls,
+            caches: caches::Caches::new(seed, holdfast_types::InjectedBugs::of(setup.bug)),
             truth: [ShardId::CLUSTER, setup.main_shard].map(Truth::new),
             setup,
             world,

@@ -57,9 +57,9 @@ struct Refused {
 impl Extent {
     pub(super) fn of(op: &ChunkOp, payload_bytes: usize) -> Option<Self> {
         let (chunk, offset, length) = match *op {
-            ChunkOp::Read { chunk, offset, length } | ChunkOp::Zero { chunk, offset, length } => {
-                (chunk, offset, length)
-            }
+            ChunkOp::Read { chunk, offset, length }
+            | ChunkOp::ReadUnless { chunk, offset, length, .. }
+            | ChunkOp::Zero { chunk, offset, length } => (chunk, offset, length),
             ChunkOp::Patch { chunk, ref runs } => {
                 let last = &runs[runs.len() - 1];
                 (chunk, runs[0].offset, last.offset + last.length - runs[0].offset)

@@ -548,9 +548,8 @@ impl Sim {
                     return self.fail(reason);
                 }
             }
-            // No mount can end a delegation before some server has applied its grant.
             if truth.newest() > newest && shard == self.setup.main_shard {
-                truth.delegations.extend(delegations(&tables[slot]).into_iter().map(|index| index.0));
+                truth.observe_delegations(newest + 1, delegations(&tables[slot]));
             }
             // The other servers repeat these steps, and the final check compares their tables.
             if truth.newest() / CHECKED_EVERY > newest / CHECKED_EVERY

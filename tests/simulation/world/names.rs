@@ -323,6 +323,9 @@ pub(super) struct Names {
     /// The indexes of the opens that brought a delegation. From level 5 the service withholds one that would keep an
     /// absent mount out, which the jobs judge by who comes back.
     pub(super) delegations: BTreeSet<u64>,
+    /// The indexes and files whose delegations ended too soon to be listed there. The model assumes that only a lock
+    /// withheld those.
+    pub(super) released_unseen: BTreeSet<(u64, InodeId)>,
     /// The sessions that held the volume lease at their end.
     ended_alone: BTreeSet<SessionId>,
     /// The inodes that each session's replay touches.
@@ -897,9 +900,12 @@ impl Names {
             && file.kind == FileKind::File
             && file.openers.len() == 1
             && file.delegated.is_none()
-            && (!self.level_5 || self.delegations.contains(&by.1))
         {
-            file.delegated = Some(by);
+            let is_locked_elsewhere = file.locks.iter().any(|(_, (holder, _), ..)| *holder != by.0);
+            let is_assumed = self.released_unseen.contains(&(by.1, opened.inode)) && !is_locked_elsewhere;
+            if !self.level_5 || self.delegations.contains(&by.1) || is_assumed {
+                file.delegated = Some(by);
+            }
         }
     }
 
@@ -1553,9 +1559,10 @@ impl Names {
                 let attributes = self.attributes(session, inode).ok_or(NamespaceError::Stale)?;
                 Ok(Outcome::Entry { attributes })
             }
-            Query::GetAttributes { inode } | Query::Take { inode } | Query::AwaitTrim { inode } => {
-                self.answer(session, *inode)
-            }
+            Query::GetAttributes { inode }
+            | Query::Take { inode }
+            | Query::Reread { inode }
+            | Query::AwaitTrim { inode } => self.answer(session, *inode),
             // The model tracks whether a conflicting lock exists, not which one is reported.
             Query::TestLock { inode, lock } => {
                 let conflict = find(inode)?.locked_against((session, lock.owner), lock);
@@ -1583,7 +1590,7 @@ impl Names {
                         kind: self.inodes[inode].kind,
                         cookie: *cookie,
                         attributes: (*plus && !self.is_in_recovery(*inode) && !self.is_elsewhere(session, *inode))
-                            .then(|| describe(session, *inode, &self.inodes[inode])),
+                            .then(|| describe(session, *inode, &self.inodes[inode]).into()),
                     })
                     .collect();
                 entries.sort_by_key(|entry| entry.cookie);
@@ -1608,6 +1615,9 @@ impl Names {
             Query::ListXattrs { inode } => Ok(Outcome::Names(find(inode)?.xattrs.keys().cloned().collect())),
             Query::StatVolume
             | Query::AwaitGrowth { .. }
+            | Query::AwaitChanges { .. }
+            | Query::ReportWrites(_)
+            | Query::Peek(_)
             | Query::Spent(_)
             | Query::Revalidate { .. }
             | Query::LocksRecorded { .. }

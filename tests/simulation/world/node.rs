@@ -444,7 +444,9 @@ impl Sim {
         let Some(process) = &mut self.nodes[at].process else { return };
         let result = early.unwrap_or_else(|| process.store.reader().serve(&command));
         let rotten = match &command {
-            LocalCommand::Read { group, chunk, .. } => self.nodes[at].rotten.contains(&rot_key(*group, *chunk)),
+            LocalCommand::Read { group, chunk, .. } | LocalCommand::ReadUnless { group, chunk, .. } => {
+                self.nodes[at].rotten.contains(&rot_key(*group, *chunk))
+            }
             _ => false,
         };
         if result == Err(LocalError::BadBlock) && !rotten {

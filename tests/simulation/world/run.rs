@@ -2,6 +2,7 @@
 
 pub(super) mod bounds;
 pub(super) mod busy_hosts;
+pub(super) mod cached;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod copies;
 pub(super) mod crossing;
@@ -11,6 +12,7 @@ pub(super) mod evicted;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod exchange;
 pub(super) mod forks;
+pub(super) mod group_snapshots;
 pub(super) mod handover;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod host_death;
@@ -40,6 +42,8 @@ pub(super) mod slow;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod small_files;
 pub(super) mod snapshots;
+#[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod subscriber;
 pub(super) mod swarm;
 pub(super) mod timing;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]

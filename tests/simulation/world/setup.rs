@@ -84,6 +84,8 @@ pub(super) struct Setup {
     pub(super) extends: bool,
     /// Clients also run files as programs, and use them as shared memory.
     pub(super) runs_programs: bool,
+    /// Hosts have disk caches, unless the run is directed.
+    pub(super) has_caches: bool,
     /// Clients write until the volume's size limit refuses them.
     pub(super) fills_volume: bool,
     pub(super) metadata_limits: metadata::Limits,
@@ -184,6 +186,8 @@ impl Setup {
             records_servers: false,
             extends: false,
             runs_programs: false,
+            // The period shares no factor with the others, and the regression seeds in `main.rs` have other residues.
+            has_caches: bug.is_none() && [12, 15, 16, 18, 19, 22].contains(&(seed % 23)),
             fills_volume: false,
             metadata_limits,
             storage_limits,

@@ -2,7 +2,7 @@
 //! of its family, all during the faults.
 //!
 //! Its work is written as `async` tasks (`plan`), which ask the simulator for one thing at a time (`port`). This module
-//! carries that out. The operator has an actor for administration and one for its mount (`visitor`).
+//! carries that out. The operator has an actor for administration and one for each mount (`visitor`).
 
 pub(super) mod album;
 mod direct;
@@ -43,7 +43,11 @@ pub(super) struct Operator {
     pub(super) sessions: BTreeSet<SessionId>,
     /// The earliest time for the next writes that are aimed at a resync.
     pub(super) forks_after: WorldTime,
-    visitor: Visitor,
+    /// The host of the mount that the tasks share.
+    usual_host: Actor,
+    /// The host of each task that has chosen another.
+    chosen_hosts: BTreeMap<u64, Actor>,
+    visitors: BTreeMap<Actor, Visitor>,
     tasks: BTreeMap<u64, Task>,
     /// Unanswered requests by call id, each with its task and its server.
     asked: BTreeMap<u64, (u64, Actor)>,
@@ -53,6 +57,11 @@ impl Operator {
     /// The number of unfinished tasks.
     pub(super) fn tasks(&self) -> usize {
         self.tasks.len()
+    }
+
+    /// The actor of the mount that a task uses.
+    fn visitor_of(&self, task: u64) -> Actor {
+        self.chosen_hosts.get(&task).copied().unwrap_or(self.usual_host)
     }
 }
 
@@ -67,7 +76,9 @@ impl Sim {
             prng: Prng::new(self.seed).fork(0x5a90),
             sessions: BTreeSet::new(),
             forks_after: self.world.now(),
-            visitor: Visitor::new(visitor),
+            usual_host: visitor,
+            chosen_hosts: BTreeMap::new(),
+            visitors: BTreeMap::new(),
             tasks: BTreeMap::new(),
             asked: BTreeMap::new(),
         });
@@ -121,7 +132,12 @@ impl Sim {
                 self.send(admin, to, Body::Chunk { call, request, payload, patience: PATIENCE });
                 self.world.after(admin, PATIENCE, Local::CallTimeout { call });
             }
+            Step::Wants(Want::Host(actor)) => {
+                operator.chosen_hosts.insert(task, actor);
+                self.wake(task, Duration::ZERO, Got::Nothing);
+            }
             Step::Wants(Want::Mount { name, read_only, attempt }) => self.visit(task, name, read_only, attempt),
+            Step::Wants(Want::Browse(browse)) => self.browse(task, browse),
             Step::Wants(Want::Call(call)) => self.visitor_call(task, call),
         }
     }
@@ -136,6 +152,11 @@ impl Sim {
                 self.ask_as_admin(self.setup.main_shard, Request::EndSession { session });
             }
         }
+    }
+
+    /// The sessions of the clients that are running.
+    fn live_sessions(&self) -> Vec<SessionId> {
+        self.record.mounts.iter().filter(|mount| !mount.over).filter_map(|mount| mount.session).collect()
     }
 
     fn call_returned(&mut self, task: u64, result: Result<Reply, ClientError>) {
@@ -164,7 +185,7 @@ impl Sim {
                     if matches!(answer, ChunkAnswer::Done { .. }) { Got::Done } else { Got::Nothing },
                 );
             }
-            body => self.visitor_message(body),
+            body => self.visitor_message(to, body),
         }
     }
 
@@ -172,14 +193,14 @@ impl Sim {
         match what {
             Local::Task { task } => self.run_task(task),
             Local::CallTimeout { call } if actor == self.operator().admin => self.admin_answered(call, Got::Nothing),
-            what => self.visitor_local(what),
+            what => self.visitor_local(actor, what),
         }
     }
 
     pub(super) fn operator_broken(&mut self, actor: Actor, peer: Actor) {
         let operator = self.operator();
         if actor != operator.admin {
-            return self.visitor_broken(peer);
+            return self.visitor_broken(actor, peer);
         }
         let lost: Vec<u64> = operator.asked.iter().filter(|(_, (_, to))| *to == peer).map(|(call, _)| *call).collect();
         lost.into_iter().for_each(|call| self.admin_answered(call, Got::Nothing));

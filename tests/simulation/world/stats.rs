@@ -42,6 +42,10 @@ pub struct Stats {
     pub staged: u64,
     /// Attempts to write several ranges in one request.
     pub patches: u64,
+    /// Reads that a disk cache has answered.
+    pub cache_hits: u64,
+    /// Reads that have found their cached bytes damaged.
+    pub cache_damage: u64,
     /// Closes that carried a size commit.
     pub sized_closes: u64,
     /// Turns that were granted in directories.
@@ -131,6 +135,10 @@ pub struct Stats {
     pub rollbacks: u64,
     /// Snapshots and volumes deleted.
     pub members_deleted: u64,
+    /// Pieces of files that browsers have read while their snapshots were being deleted.
+    pub pieces_browsed: u64,
+    /// Browsers that have read until the cluster ended them.
+    pub browsers_ended: u64,
     /// Counters of the storage cores, summed over all nodes and restarts.
     pub storage: holdfast_storage_core::Counters,
     /// Virtual seconds.
@@ -231,6 +239,8 @@ impl Totals {
             (&mut mine.size_batches, theirs.size_batches),
             (&mut mine.staged, theirs.staged),
             (&mut mine.patches, theirs.patches),
+            (&mut mine.cache_hits, theirs.cache_hits),
+            (&mut mine.cache_damage, theirs.cache_damage),
             (&mut mine.sized_closes, theirs.sized_closes),
             (&mut mine.directory_turns, theirs.directory_turns),
             (&mut mine.append_turns, theirs.append_turns),
@@ -300,6 +310,8 @@ impl Totals {
             (&mut mine.clones_changed, theirs.clones_changed),
             (&mut mine.rollbacks, theirs.rollbacks),
             (&mut mine.members_deleted, theirs.members_deleted),
+            (&mut mine.pieces_browsed, theirs.pieces_browsed),
+            (&mut mine.browsers_ended, theirs.browsers_ended),
         ] {
             *mine += theirs;
         }
@@ -439,6 +451,10 @@ impl fmt::Display for Totals {
         self.coverage()
             .into_iter()
             .chain(self.snapshot_coverage())
+            .chain([("pieces that browsers read", self.stats.pieces_browsed)])
+            .chain([("browsers that the cluster ended", self.stats.browsers_ended)])
+            .chain([("reads that a disk cache answered", self.stats.cache_hits)])
+            .chain([("reads that found their cached bytes damaged", self.stats.cache_damage)])
             .chain(self.rush_coverage())
             .chain(self.pause_coverage())
             .chain(self.succession_coverage())

@@ -6,7 +6,8 @@
 use holdfast_metadata_core::LogEntry;
 use holdfast_metadata_core::inspect::{VolumesEntry, volumes_entry};
 use holdfast_sim::WorldTime;
-use holdfast_types::{InodeId, InstanceGeneration, ServerId, SessionId, ShardId, Term, VolumeId};
+use holdfast_types::{InodeId, InstanceGeneration, LogIndex, ServerId, SessionId, ShardId, Term, VolumeId};
+use holdfast_wire::namespace::Mutation;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A committed entry.
@@ -35,6 +36,9 @@ pub(super) struct Truth {
     pub(super) released: Vec<SessionId>,
     /// The indexes of the opens that have brought a delegation.
     pub(super) delegations: BTreeSet<u64>,
+    /// Files that were released in the step of a server that applied an earlier index. A delegation from that index
+    /// was in no table that the simulator saw.
+    pub(super) released_unseen: BTreeSet<(u64, InodeId)>,
     /// File lengths measured by storage since this list was last drained.
     pub(super) measured: Vec<(InodeId, u64)>,
     /// Snapshots committed since this list was last drained.
@@ -54,9 +58,25 @@ impl Truth {
             ended_at: BTreeMap::new(),
             released: Vec::new(),
             delegations: BTreeSet::new(),
+            released_unseen: BTreeSet::new(),
             measured: Vec::new(),
             snapshots: Vec::new(),
             instances: BTreeMap::new(),
+        }
+    }
+
+    /// Records the delegations that are in the table after a step that applied the entries from `first` on. A mount
+    /// may release a file before its open is answered, so that one step grants and ends a delegation.
+    pub(super) fn observe_delegations(&mut self, first: u64, lasting: Vec<LogIndex>) {
+        self.delegations.extend(lasting.into_iter().map(|index| index.0));
+        for (index, committed) in self.entries.range(first + 1..) {
+            if let Some(VolumesEntry::Mutate { mutation: Mutation::Release { inodes }, .. }) =
+                volumes_entry(&committed.entry.data)
+            {
+                for (inode, _) in inodes {
+                    self.released_unseen.extend((first..*index).map(|earlier| (earlier, inode)));
+                }
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use super::runner::Runner;
 use holdfast_args::terminal::shell::quote;
 use holdfast_host::Managed;
 use holdfast_metadata_server::health::{
-    AWAITS_HOST, DISK_FIRST, IS_REPLACED, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY,
+    AWAITS_HOST, DISK_FIRST, IS_REPLACED, KEY_FIRST, LACKS_HOST, SPREAD_VOTES, WITHOUT_MAJORITY,
 };
 use holdfast_metadata_server::health::{Code, shard_subject};
 use holdfast_setup::layout::kind_and_id;
@@ -128,11 +128,14 @@ enum Task {
     AddMetadataServer,
     AddVoter,
     LimitDisks,
+    Encrypt,
 }
 
 fn tasks(finding: &Finding) -> &'static [Task] {
     let is_minor = finding.severity <= Severity::Warning;
     match Code::named(&finding.code) {
+        Some(Code::NodeDown | Code::MetadataServerDown) if finding.action == KEY_FIRST => &[Task::ReadLog, Task::Start],
+        Some(Code::DirectoryPlain) => &[Task::Encrypt],
         Some(Code::NodeDown) if finding.action == AWAITS_HOST => &[Task::AddNode],
         Some(Code::VotersMissing) if finding.action.starts_with(LACKS_HOST) => &[Task::AddNode],
         Some(Code::RemovedHostRuns) if !is_minor => &[Task::AddNode],
@@ -194,6 +197,9 @@ impl Remedies {
                         "update --disk DIR",
                     ));
                     steps.extend(self.on_host(server, "Or go on without the disk at DIR", "update --remove-disk DIR"));
+                }
+                Task::Encrypt => {
+                    steps.extend(self.on_host(server, "With the key in FILE", "update --disk-key-file FILE"))
                 }
                 Task::LimitDisks => steps.extend(self.limit_disks()),
                 Task::StartUnjoined => steps.extend(self.start_unjoined()),

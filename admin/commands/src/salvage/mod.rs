@@ -45,10 +45,15 @@ const CHUNKS_AT_ONCE: usize = 8;
 type Replicas = BTreeSet<(GroupId, MemberId)>;
 
 /// Takes back all that the kept replicas and the `disks` have. Returns the report, as JSON and as text.
-pub(crate) async fn take_back(cluster: &Cluster, id: ClusterId, disks: &[PathBuf]) -> Result<(Value, String)> {
+pub(crate) async fn take_back(
+    cluster: &Cluster,
+    id: ClusterId,
+    disks: &[PathBuf],
+    key: Option<&holdfast_datadir::Encryption>,
+) -> Result<(Value, String)> {
     let map = ask_map(cluster).await?;
     map.level().require(Feature::TakingBack)?;
-    let disks = disks.iter().map(|path| source::open(path, id)).collect::<Result<Vec<_>>>()?;
+    let disks = disks.iter().map(|path| source::open(path, id, key)).collect::<Result<Vec<_>>>()?;
     let unused: Vec<_> = disks.iter().flat_map(Source::of_unused).collect();
     for node in map.nodes.values().filter(|node| !node.alive) {
         eprintln!(

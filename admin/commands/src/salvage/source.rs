@@ -4,6 +4,7 @@ use crate::common::SERVER_TIMEOUT;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use holdfast_client::Cluster;
+use holdfast_datadir::Encryption;
 use holdfast_metadata_server::health::disk_subject;
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::unused_disk::{DiskReader, UnusedDisk};
@@ -22,7 +23,7 @@ pub(super) enum Source {
 }
 
 /// Opens the store of this cluster in a directory, or the only one directly below it. Returns its node too.
-pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(NodeId, UnusedDisk)> {
+pub(super) fn open(path: &Path, cluster: ClusterId, key: Option<&Encryption>) -> Result<(NodeId, UnusedDisk)> {
     let failed = || format!("cannot read the disk {}", path.display());
     let below = std::fs::read_dir(path).with_context(failed)?.flatten().map(|entry| entry.path());
     let store = |path: PathBuf| Some((DiskIdentity::of_directory(&path)?, path));
@@ -33,6 +34,10 @@ pub(super) fn open(path: &Path, cluster: ClusterId) -> Result<(NodeId, UnusedDis
         failed()
     );
     let own: Vec<_> = stores.iter().filter(|(identity, _)| identity.cluster == cluster).collect();
+    for (_, path) in own.iter().filter(|(_, path)| !holdfast_datadir::is_readable(path)) {
+        holdfast_datadir::unlock(path, key)
+            .context("give the disk's key with --disk-key-file or --disk-key-command")?;
+    }
     match own.as_slice() {
         [] => bail!("{}: it belongs to another cluster", failed()),
         [(identity, path)] => UnusedDisk::open(path, *identity)

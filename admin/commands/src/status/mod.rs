@@ -7,6 +7,7 @@ pub use report::{FindingReport, Report};
 pub(crate) use text::finding_lines;
 
 use crate::common::{PROBE_TIMEOUT, ask_status_v2};
+use crate::disk_key::{self, DirectoryReport};
 use crate::output::Output;
 use crate::remedies::{self, Known};
 use crate::upgrade::Survey;
@@ -15,13 +16,17 @@ use anyhow::Result;
 use holdfast_args::CLUSTER_DEFAULT;
 use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::{self, Code, Observation, Probe};
+use holdfast_setup::directories::{members, recorded};
 use holdfast_types::ShardId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
+use holdfast_wire::authority::Holder;
+use holdfast_wire::encryption::Directories;
 use holdfast_wire::health::{Finding, Health};
 use holdfast_wire::level::Feature;
 use holdfast_wire::shards::ShardList;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use report::ShardReport;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -57,6 +62,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
     let (probes, own) = probed;
     let mut findings = health::merge(own, health::of_probes(&probes, Some(&error)));
     holdfast_host::explain_restore(&mut findings, file);
+    explain_locks(file, cluster, &probes, &mut findings).await;
     let remedies = remedies::gather(file, cluster, Known::Listed(&listed), &findings).await;
     Ok(Report::without_leader(&probes, findings, &remedies))
 }
@@ -103,13 +109,31 @@ async fn with_leader(
         let _ = lost::explain(cluster, &mut health.findings).await;
     }
     holdfast_host::explain(&mut health.findings, file, &status);
+    let reports = explain_locks(file, cluster, &probes, &mut health.findings).await;
+    let directories = DirectoryReport::all(members(&status.status).into_keys(), &reports);
     let standbys = match status.level.has(Feature::Standbys) {
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),
     };
     let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &health.findings).await;
     let shards = shards.0.iter().map(ShardReport::of).collect();
-    Ok(Report { standbys, shards, ..Report::new(&probes, &status, health, survey, &remedies) })
+    Ok(Report { standbys, shards, directories, ..Report::new(&probes, &status, health, survey, &remedies) })
+}
+
+/// Replaces the advice about servers that only lack their key. Returns each server's report on its directories.
+async fn explain_locks(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    probes: &[Probe],
+    findings: &mut Vec<Finding>,
+) -> BTreeMap<Holder, Directories> {
+    let ids = |answers| probes.iter().filter(move |it| it.status.is_some() == answers).map(|it| it.record.id);
+    let reports = recorded(cluster, ids(true)).await;
+    let locks = disk_key::locks(file, &reports, &ids(false).collect::<Vec<_>>());
+    *findings = health::merge(std::mem::take(findings), locks);
+    health::note_locks(findings);
+    disk_key::warn_of_restore(file, findings);
+    reports
 }
 
 /// Asks the servers concurrently. Also returns what they find wrong with themselves. Without the leader's list of

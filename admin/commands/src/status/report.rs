@@ -2,6 +2,7 @@
 //! number is null.
 
 use crate::clock::date;
+use crate::disk_key::DirectoryReport;
 use crate::pools::PoolReport;
 use crate::remedies::{Remedies, Step};
 use crate::sessions::seconds_since;
@@ -34,6 +35,8 @@ pub struct Report {
     /// Empty without a leader, and while the cluster has one shard of volumes.
     pub(crate) shards: Vec<ShardReport>,
     pub(crate) storage: Vec<StorageReport>,
+    /// How each data directory is encrypted. Empty without a leader.
+    pub(crate) directories: Vec<DirectoryReport>,
     /// The default pool, in bytes of file data.
     pub(crate) pool: Option<PoolSpace>,
     pub(crate) pools: Vec<PoolReport>,
@@ -192,6 +195,7 @@ impl Report {
             metadata: probes.iter().map(|probe| MetadataReport::of(probe, &HostList::default())).collect(),
             shards: Vec::new(),
             storage: Vec::new(),
+            directories: Vec::new(),
             pool: None,
             pools: Vec::new(),
             groups: GroupsReport::default(),

@@ -1,6 +1,7 @@
 //! The text of `admin status`.
 
 use super::report::{FindingReport, Report, ShardReport};
+use crate::disk_key::DirectoryReport;
 use crate::hosts::HostColumn;
 use crate::pools;
 use holdfast_args::terminal::shell::quote;
@@ -108,6 +109,7 @@ fn leader_lines(report: &Report, column: HostColumn) -> Option<Vec<String>> {
         "groups    {} in all, {} degraded, {} waiting",
         groups.total?, groups.degraded?, groups.waiting?
     ));
+    lines.extend(DirectoryReport::lines(&report.directories));
     lines.push(format!("version   {}", report.upgrade.as_ref()?.summary()));
     if let Some(standbys) = report.standbys.as_ref().filter(|all| !all.is_empty()) {
         lines.push(format!("standbys  {}", standbys.len()));

@@ -5,6 +5,7 @@ use holdfast_client::{Cluster, Member};
 use holdfast_metadata_server::health::Code;
 use holdfast_types::{NodeId, ServerId, SessionId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, SessionStatus, StoragePlace};
+use holdfast_wire::browsing;
 use holdfast_wire::build::Build;
 use holdfast_wire::health::{CLUSTER, Finding};
 use holdfast_wire::hosts::{HostList, Stage};
@@ -77,7 +78,10 @@ impl Survey {
     pub async fn take(cluster: &Cluster, cluster_status: &ClusterStatusV2, probe: Probe) -> Self {
         let (servers, builds) =
             tokio::join!(servers(cluster, cluster_status, probe), mount_builds(cluster, &cluster_status.status));
-        let mounts = cluster_status.status.sessions.iter().map(|session| Mount::new(session, builds.get(&session.id)));
+        // A browser is part of a mount that is listed.
+        let sessions =
+            cluster_status.status.sessions.iter().filter(|session| browsing::parent_of(&session.instance).is_none());
+        let mounts = sessions.map(|session| Mount::new(session, builds.get(&session.id)));
         Self::new(cluster_status.level, servers, mounts.collect())
     }
 

@@ -59,7 +59,12 @@ async fn poll(host_dir: &HostDir, before: &Record, is_stopped: &mut bool) -> Res
     if !before.needs_restart && std::mem::take(&mut record.is_moving) {
         host_dir.save(&record)?;
     }
-    metadata_server::follow(host_dir, &mut record, &registrar, &status).await?;
+    if record.storage.is_some() && record.is_half_encrypted != status.is_half_encrypted {
+        record.is_half_encrypted = status.is_half_encrypted;
+        host_dir.save(&record)?;
+    }
+    // A server that must wait for a disk key does not hold up the host's certificates.
+    let followed = metadata_server::follow(host_dir, &mut record, &registrar, &status).await;
     restore::retire_stand_ins(host_dir, &record, &status)?;
     let services = Services::of(host_dir);
     if let Some(id) = record.metadata.filter(|id| before.metadata != Some(*id) && !services.has_systemd()) {
@@ -78,5 +83,5 @@ async fn poll(host_dir: &HostDir, before: &Record, is_stopped: &mut bool) -> Res
         admin_keys::remove(host_dir)?;
         host_dir.save(&Record { administers: false, ..record })?;
     }
-    Ok(status)
+    followed.map(|()| status)
 }

@@ -6,7 +6,7 @@ use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Progress, Record};
 use crate::local::services::Services;
 use crate::local::settings::ServerSettings;
-use crate::local::{address, servers, updatedb};
+use crate::local::{address, disk_key, servers, updatedb};
 use crate::membership::{contact, disks, start, tokens};
 use crate::rules::members;
 use anyhow::{Result, bail, ensure};
@@ -58,6 +58,7 @@ fn is_as_created(host_dir: &HostDir, record: &Record, new: &NewCluster) -> bool 
         (given.disks.is_empty() || given.disks == settings.disks)
             && (given.pools.is_empty() || given.pools == settings.pools)
             && settings.changed(given, true, address::main).is_ok_and(|changed| changed == *settings)
+            && given.encryption.over(settings.encryption.as_ref()).is_ok_and(|new| new == settings.encryption)
     };
     roster_file::exists(host_dir)
         && !record.needs_restart
@@ -87,11 +88,18 @@ fn found(host_dir: &HostDir, attempt: Option<Record>, new: &NewCluster, services
     let replicas = new.replicas.unwrap_or(REPLICAS_DEFAULT);
     let sizes = Sizes { metadata: 1, storage: replicas, replicas };
     let places = layout::Places::Hosts(&[]);
-    let plan = layout::Plan { sizes: &sizes, groups: new.groups, out_after: Span(limits::OUT_AFTER), places };
+    let plan = layout::Plan {
+        sizes: &sizes,
+        groups: new.groups,
+        out_after: Span(limits::OUT_AFTER),
+        places,
+        encryption: None,
+    };
     plan.check()?;
     let secret = servers::start_over(host_dir, attempt, false)?;
     let settings = ServerSettings::new(&new.resources, address::main, services.has_systemd())?;
     settings.check_registrar()?;
+    disk_key::check_new(host_dir, &settings, std::iter::empty())?;
 
     let cluster = ClusterId(random::next_u128()?);
     let metadata = vec![MetadataAddress { id: 1, address: settings.metadata_address.clone() }];

@@ -5,7 +5,7 @@ use crate::commands::rejoin;
 use crate::local::host_dir::{self, HostDir, Progress, Record};
 use crate::local::services::Services;
 use crate::local::settings::{self, ServerSettings};
-use crate::local::{address, servers, updatedb};
+use crate::local::{address, disk_key, servers, updatedb};
 use crate::membership::application::{self, Admitted};
 use crate::membership::{metadata_server, start, stores};
 use crate::restore;
@@ -97,6 +97,10 @@ async fn enrol(
     let settings =
         || ServerSettings::new(&join.resources, || address::towards(&blank.registrar), services.has_systemd());
     let settings = (!join.client).then(settings).transpose()?;
+    if let Some(settings) = &settings {
+        let found = stores::of_cluster(host_dir, &settings.disks, &blank.cluster);
+        disk_key::check_new(host_dir, settings, found.into_iter().map(|(path, _)| path))?;
+    }
     let mut record = Record { secret, settings, registrar: blank.registrar, ..Record::default() };
     host_dir.save(&record)?;
 

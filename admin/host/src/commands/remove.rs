@@ -88,7 +88,7 @@ pub async fn run(
         }
     }
     if host.has_servers() {
-        println!("Its disks may still hold file data, which Holdfast does not encrypt.");
+        println!("Its disks may still hold file data, which is readable unless they are encrypted.");
     }
     if status.stage == Stage::Lost {
         tokens::print_join_command(host_dir, &record, false, TOKEN_LIFETIME).await?;

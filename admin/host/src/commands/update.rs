@@ -8,9 +8,9 @@ use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::{host_command, quote};
 use crate::local::services::Services;
 use crate::local::settings::ServerSettings;
-use crate::local::{address, servers};
+use crate::local::{address, disk_key, servers};
 use crate::membership::renumber::{self, Moves};
-use crate::membership::{contact, credential, disks, metadata_server, reconfigure, start, stores};
+use crate::membership::{contact, conversion, credential, disks, metadata_server, reconfigure, start, stores};
 use crate::protocol::PollResponse;
 use anyhow::{Context, Error, Result, bail, ensure};
 use holdfast_args::terminal::error::format_chain;
@@ -70,6 +70,8 @@ pub async fn own_host(host_dir: &HostDir, record: &mut Record, given: &Resources
 /// Follows `--moved`, without asking a registrar.
 async fn with_moves(host_dir: &HostDir, record: &mut Record, moves: Moves, given: &Resources) -> Result<()> {
     let listed = host_dir.cluster_file()?.metadata;
+    ensure!(!given.encryption.is_given(), "give --moved first, and the disk key in a command of its own");
+    disk_key::refuse_lost_key(host_dir, record)?;
     ensure!(
         listed.iter().any(|server| moves.target(&server.address, record).is_some()),
         "--moved names the former address of no voter. {}",
@@ -98,6 +100,8 @@ pub async fn apply(
     given: &Resources,
     removed: &[PathBuf],
 ) -> Result<()> {
+    conversion::apply(host_dir, record, &given.encryption).await?;
+    disk_key::refuse_lost_key(host_dir, record)?;
     let Some(before) = record.settings.clone() else {
         return start::services(host_dir, record, &Services::of(host_dir));
     };

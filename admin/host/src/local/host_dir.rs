@@ -90,6 +90,10 @@ pub struct Record {
     /// The disks that were removed, with their ids, so that the command can be repeated.
     #[serde(default)]
     pub removed_disks: BTreeMap<PathBuf, u32>,
+    /// Whether its cluster was encrypted at the last poll, but had a plain directory. The host then refuses a new plain
+    /// one even while no metadata server answers.
+    #[serde(default)]
+    pub is_half_encrypted: bool,
 }
 
 impl Record {

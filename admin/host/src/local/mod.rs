@@ -11,6 +11,7 @@
 
 pub mod address;
 pub mod admin_keys;
+pub mod disk_key;
 pub mod drop_in;
 pub mod host_dir;
 pub mod mount_certificate;

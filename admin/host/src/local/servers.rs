@@ -117,6 +117,7 @@ pub fn write_storage(
         config.disks.push(storage::DiskConfig::new(id, path.clone(), pool(&path)));
     }
     config.labels.clone_from(&settings.labels);
+    config.encryption = settings.encryption_for(config.encryption.as_ref());
     settings.place_metrics(&mut config.telemetry_address, Role::Storage)?;
     rewrite_storage(host_dir, &config)
 }
@@ -181,6 +182,7 @@ pub fn write_metadata(
     let at = host_dir.server("metadata", config.id);
     layout::write_certificate(&at, issued)?;
     config.data = host_dir.data("metadata", config.id);
+    config.encryption = settings.encryption_for(config.encryption.as_ref());
     if let Some(reason) = holdfast_mounts::refusal_of_data(&config.data) {
         bail!("{}: {reason}", config.data.display());
     }

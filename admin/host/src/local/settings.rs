@@ -2,9 +2,10 @@
 
 use crate::local::paths;
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_args::Resources;
 use holdfast_args::hosts::Host;
+use holdfast_args::{DiskEncryption, DiskKeySource, Resources};
 use holdfast_client::MetadataAddress;
+use holdfast_datadir::Encryption;
 use holdfast_rpc::Role;
 use holdfast_setup::layout;
 use holdfast_storage_server::chunk_store::DiskIdentity;
@@ -18,7 +19,7 @@ use std::path::{Path, PathBuf};
 /// The default ports of the metadata server, the storage node and the registrar. The first two are those of the chart.
 const PORTS: [u16; 3] = [4100, 4200, 4300];
 /// The units cannot see these directories: `ProtectHome` and `PrivateTmp`.
-const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+pub const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
 /// The addresses, disks and labels of a host's servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +36,9 @@ pub struct ServerSettings {
     pub labels: Vec<(String, String)>,
     /// The port of the metadata server's metrics. The storage node has the next. `None`: free ports on loopback.
     pub metrics_port: Option<u16>,
+    /// How the data directories are encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
 }
 
 impl ServerSettings {
@@ -49,8 +53,17 @@ impl ServerSettings {
         let disks = prepare_disks(given, has_systemd)?;
         let (pools, labels) = (given.pools.clone(), given.labels.clone());
         let metrics_port = given.metrics_port.filter(|port| *port != 0);
-        let settings =
-            Self { metadata_address, storage_address, registrar_address, disks, pools, labels, metrics_port };
+        let encryption = given.encryption.over(None)?;
+        let settings = Self {
+            metadata_address,
+            storage_address,
+            registrar_address,
+            disks,
+            pools,
+            labels,
+            metrics_port,
+            encryption,
+        };
         settings.check_metrics(&[])?;
         Ok(settings)
     }
@@ -67,6 +80,15 @@ impl ServerSettings {
             given.labels = self.labels;
         }
         given.metrics_port = given.metrics_port.or(self.metrics_port);
+        if let Some(former) = self.encryption.filter(|_| !given.encryption.is_given()) {
+            let source = DiskKeySource { disk_key_file: former.key_file, disk_key_command: former.key_command };
+            given.encryption = DiskEncryption { source, disk_encrypted: former.declared };
+        }
+    }
+
+    /// The settings of a new server here. Of a registrar's, it keeps only that no directory may be plain.
+    pub fn encryption_for(&self, of_registrar: Option<&Encryption>) -> Option<Encryption> {
+        self.encryption.clone().or_else(|| of_registrar.map(|_| Encryption::default()))
     }
 
     /// The pool of the disk at this position.

@@ -3,7 +3,7 @@
 use crate::caller::Caller;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::{host_command, quote};
-use crate::local::servers;
+use crate::local::{disk_key, servers};
 use crate::membership::contact;
 use crate::membership::stores::{self, Store};
 use crate::protocol::{Applying, JoinResponse, Joining, Request};
@@ -40,6 +40,7 @@ pub async fn send(host_dir: &HostDir, record: &Record, bearer: &Caller) -> Resul
         application: node.application(),
         found: found.iter().map(|(_, owner)| owner.node.0).collect(),
         found_disks: found.iter().map(|(_, owner)| (owner.node.0, owner.disk)).collect(),
+        is_encrypted: disk_key::is_covered(host_dir, settings),
     });
     let profile = contact::profile(host_dir, record);
     let joining = Joining { client: client.application(), server, secret: record.secret.clone(), profile };

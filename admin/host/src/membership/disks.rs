@@ -11,7 +11,7 @@ use crate::caller::{self, Caller};
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::{host_command, quote};
 use crate::local::services::{Service, Services};
-use crate::local::{servers, settings};
+use crate::local::{disk_key, servers, settings};
 use crate::membership::last_copy::{self, STRANDED};
 use crate::membership::stores;
 use crate::protocol::{Change, PollResponse, Request};
@@ -61,8 +61,7 @@ pub async fn without_unmounted(host_dir: &HostDir, record: &Record, given: &Reso
         }
         disks.remove(position);
     }
-    let Resources { address, labels, metrics_port, .. } = given;
-    Resources { disks, pools, address: address.clone(), labels: labels.clone(), metrics_port: *metrics_port }
+    Resources { disks, pools, ..given.clone() }
 }
 
 /// The node's disk at a directory, if it may have a last replica, and is in none of the given directories.
@@ -82,6 +81,14 @@ async fn awaited_at(host_dir: &HostDir, record: &Record, given: &Resources, dire
 /// Puts the given disks into the configuration. Returns whether a known one is empty, and has been declared new.
 pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, given: &Resources) -> Result<bool> {
     let directories = settings::prepare_disks(given, Services::of(host_dir).has_systemd())?;
+    let encryption = disk_key::as_servers(host_dir, record.settings.as_ref())
+        .or_else(|| config.encryption.as_ref().map(|_| Default::default()));
+    for (path, owner) in stores::of_cluster(host_dir, &directories, &record.cluster) {
+        // Only its key tells which of two copies of a disk is the one that groups wait for.
+        if owner.node == config.node_id() && config.disks.iter().all(|disk| disk.path != path) {
+            disk_key::unlock(&path, encryption.as_ref())?;
+        }
+    }
     let before = config.disks.clone();
     stores::follow(host_dir, config, &directories).await?;
     let mut disk_paths = record.settings.as_ref().context("this host has no servers")?.disks.clone();
@@ -92,6 +99,9 @@ pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, g
         let pool = given.pools.get(position).or(given.pools.first()).cloned();
         if let Some(known) = config.disks.iter_mut().find(|disk| is_named(record, disk, &directory)) {
             known.pool = pool.or(known.pool.take());
+            if servers::is_awaited(&known.path) {
+                disk_key::check_new_disk(host_dir, record, &known.path, encryption.as_ref()).await?;
+            }
             is_replaced |= servers::declare_new(&known.path)?;
             if before.iter().any(|disk| disk.path == known.path) {
                 continue;
@@ -104,6 +114,7 @@ pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, g
                 "{} holds the data of another storage node; move it away",
                 quote(&path)
             );
+            disk_key::check_new_disk(host_dir, record, &path, encryption.as_ref()).await?;
             servers::declare_new(&path)?;
             record.last_disk =
                 config.disks.iter().chain(&before).fold(record.last_disk, |most, disk| most.max(disk.id)) + 1;

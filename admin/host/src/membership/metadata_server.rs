@@ -4,8 +4,8 @@
 
 use crate::caller::Caller;
 use crate::local::host_dir::{HostDir, Record};
-use crate::local::servers;
 use crate::local::services::{Service, Services};
+use crate::local::{disk_key, servers};
 use crate::protocol::{Grant, PollResponse, Request};
 use anyhow::{Context, Result, ensure};
 use holdfast_client::MetadataAddress;
@@ -35,21 +35,14 @@ pub async fn follow(host_dir: &HostDir, record: &mut Record, registrar: &Caller,
     if record.metadata == status.metadata_id || record.metadata.is_some_and(|id| status.servers.contains(&id)) {
         return Ok(());
     }
-    let services = Services::of(host_dir);
-    if let Some(id) = record.metadata.take() {
-        services.stop(Service::Metadata(id))?;
-        layout::retire(host_dir.path(), "metadata", id)?;
-        // The first host has `admin/` and `ca/` from `host create`, even if its agent never saw this server's keys. The
-        // agent deletes them only from a host that administers.
-        record.administers |= record.is_first;
-        host_dir.save(record)?;
-    }
+    retire(host_dir, record)?;
     let Some(id) = status.metadata_id else { return Ok(()) };
     if !record.metadata_ids.contains(&id) {
         record.metadata_ids.push(id);
         host_dir.save(record)?;
     }
     if !host_dir.server("metadata", id).join("config.toml").exists() {
+        disk_key::check_new_server(host_dir, record, id).await?;
         let applicant = Applicant::new()?;
         let request = Request::MetadataServer { secret: record.secret.clone(), application: applicant.application() };
         let grant: Grant = registrar.ask(&request).await?;
@@ -59,8 +52,19 @@ pub async fn follow(host_dir: &HostDir, record: &mut Record, registrar: &Caller,
         servers::write_metadata(host_dir, settings, config, &applicant.complete(grant.certified), start)?;
     }
     list(host_dir, record, id)?;
-    services.start(Service::Metadata(id), &[])?;
+    Services::of(host_dir).start(Service::Metadata(id), &[])?;
     record.metadata = Some(id);
+    host_dir.save(record)
+}
+
+/// Stops this host's metadata server for good, if it has one.
+fn retire(host_dir: &HostDir, record: &mut Record) -> Result<()> {
+    let Some(id) = record.metadata.take() else { return Ok(()) };
+    Services::of(host_dir).stop(Service::Metadata(id))?;
+    layout::retire(host_dir.path(), "metadata", id)?;
+    // The first host has `admin/` and `ca/` from `host create`, even if its agent never saw this server's keys. The
+    // agent deletes them only from a host that administers.
+    record.administers |= record.is_first;
     host_dir.save(record)
 }
 
@@ -72,4 +76,22 @@ fn list(host_dir: &HostDir, record: &Record, id: u64) -> Result<()> {
         record.settings.iter().map(|settings| MetadataAddress { id, address: settings.metadata_address.clone() }),
     );
     layout::rewrite(&host_dir.cluster_path(), &listed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_first_host_that_loses_its_vote_is_marked_for_the_deletion_of_its_keys() {
+        for is_first in [true, false] {
+            let directory = tempfile::tempdir().expect("made");
+            let host_dir = HostDir::new(directory.path()).expect("valid");
+            std::fs::create_dir(host_dir.own("")).expect("made");
+            let mut record = Record { is_first, metadata: Some(1), administers: false, ..Record::default() };
+            retire(&host_dir, &mut record).expect("retired");
+            let saved = host_dir.record().expect("read").expect("saved");
+            assert_eq!((saved.metadata, saved.administers), (None, is_first));
+        }
+    }
 }

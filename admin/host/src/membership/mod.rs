@@ -12,6 +12,7 @@
 
 pub mod application;
 pub mod contact;
+pub mod conversion;
 pub mod credential;
 pub mod disks;
 pub mod growth;

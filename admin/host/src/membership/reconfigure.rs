@@ -2,8 +2,8 @@
 
 use crate::caller::Caller;
 use crate::local::host_dir::{HostDir, Record};
-use crate::local::servers;
 use crate::local::services::{Service, Services};
+use crate::local::{disk_key, servers};
 use crate::membership::start;
 use crate::protocol::{Change, Request};
 use anyhow::{Context, Result};
@@ -19,6 +19,7 @@ pub async fn announce(record: &Record, registrar: &Caller, has_former: bool) -> 
 
 /// Gives this host's files these metadata servers, and restarts its own servers. The caller holds the host's lock.
 pub fn redirect(host_dir: &HostDir, record: &mut Record, servers: &[MetadataAddress]) -> Result<()> {
+    disk_key::refuse_lost_key(host_dir, record)?;
     record.needs_restart = record.storage.is_some();
     host_dir.save(record)?;
     adjust_metadata(host_dir, record, Some(servers), false)?;

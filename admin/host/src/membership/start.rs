@@ -11,6 +11,7 @@ use holdfast_client::Cluster;
 use holdfast_setup::layout;
 use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::hosts::VOTERS;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// How long a storage node may take to register: it first writes its journals.
@@ -80,15 +81,14 @@ pub async fn report(host_dir: &HostDir, record: &Record, services: &Services<'_>
         return Ok(());
     }
     let disks = servers::configured_disks(host_dir, record)?;
-    if let Some(disk) = disks.first().filter(|_| disks.iter().all(|disk| servers::is_awaited(disk))) {
-        let disk = quote(servers::as_given(record, disk)).to_string();
+    let Some(status) = wait(host_dir, record, node, &disks).await? else {
+        let disk = quote(servers::as_given(record, &disks[0])).to_string();
         let update = host_command(host_dir.path(), &format!("update --disk {disk}"));
         eprintln!(
             "Not ready yet: storage node {node} waits for {disk}. Mount that disk, or accept the empty one: {update}"
         );
         return Ok(());
-    }
-    let status = wait(host_dir, record, node).await?;
+    };
     let growth = Growth::of(&status, record.replicas);
     if growth.is_formed {
         eprintln!("The cluster has {} storage nodes, and its volumes are writable.", status.storage.len());
@@ -103,20 +103,30 @@ pub async fn report(host_dir: &HostDir, record: &Record, services: &Services<'_>
     Ok(())
 }
 
-async fn wait(host_dir: &HostDir, record: &Record, node: u64) -> Result<ClusterStatus> {
+/// `None` if the node waits for one of its `disks` to be mounted.
+async fn wait(host_dir: &HostDir, record: &Record, node: u64, disks: &[PathBuf]) -> Result<Option<ClusterStatus>> {
     let cluster = Cluster::connect(&host_dir.cluster_file()?)?;
     let started = Instant::now();
     let mut registered = None;
     let mut has_complained = false;
     loop {
-        let problem = match holdfast_volume::Cluster::status(&cluster).await {
+        let status = holdfast_volume::Cluster::status(&cluster).await;
+        // A new node's directories are empty too, until a leader has told it that it is new.
+        let has_run = match &status {
+            Ok(status) => status.storage.iter().any(|other| other.id.0 == node),
+            Err(_) => started.elapsed() > PATIENCE,
+        };
+        if has_run && !disks.is_empty() && disks.iter().all(|disk| servers::is_awaited(disk)) {
+            return Ok(None);
+        }
+        let problem = match status {
             Ok(status) if status.storage_gone.iter().any(|id| id.0 == node) => {
                 bail!("storage node {node} was removed from the cluster; run `holdfast host leave`, then join again")
             }
             Ok(status) if status.storage.iter().any(|other| other.id.0 == node && other.alive) => {
                 let waited = registered.get_or_insert_with(Instant::now).elapsed();
                 if Growth::of(&status, record.replicas).is_settled() || waited > SETTLE_TIMEOUT {
-                    return Ok(status);
+                    return Ok(Some(status));
                 }
                 None
             }

@@ -9,6 +9,7 @@ use crate::rules::{members, tokens, voters};
 use anyhow::{Context, Error, Result, ensure};
 use holdfast_client::MetadataAddress;
 use holdfast_rpc::{PeerIdentity, Role, ca};
+use holdfast_setup::encryption::OPTIONS;
 use holdfast_setup::layout;
 use holdfast_types::NodeId;
 use holdfast_wire::admin::StoragePlace;
@@ -30,7 +31,9 @@ pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Join
     let mut roster = registry.roster.clone();
     roster.never_shared &= registry.is_replicated();
     let mut new = Host { secret: registry.stored(&secret), profile, ..Host::default() };
-    let Some(Applying { secret, metadata_address, storage_address, application, found, found_disks }) = server else {
+    let Some(Applying { secret, metadata_address, storage_address, application, found, found_disks, is_encrypted }) =
+        server
+    else {
         let admitted = registry.is_replicated().then(|| members::admit_client(&mut roster, new, &registry.view));
         let id = admitted.transpose().map_err(Error::msg)?;
         registry.commit(roster).await?;
@@ -38,6 +41,10 @@ pub async fn join(registry: &mut Registry<'_>, from: PeerIdentity, joining: Join
         return join_response(registry, id, client, None).await;
     };
     check_addresses(&metadata_address, &storage_address)?;
+    ensure!(
+        is_encrypted || !registry.wants_encryption().await,
+        "this cluster encrypts its disks, and this host's would be plain. Repeat this command {OPTIONS}"
+    );
     for node in registry.view.nodes_at(&storage_address).map(|(id, _)| id).chain(found.iter().copied()) {
         registry.runs(node).await?;
     }

@@ -149,6 +149,7 @@ fn host_status(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<Poll
         addresses: view.addresses.clone(),
         is_needed: view.nodes.get(&id).is_some_and(|node| node.is_awaited() && !node.last_replicas.is_empty()),
         lacks_data: registry.lacks_data,
+        is_half_encrypted: view.is_half_encrypted,
     })
 }
 

@@ -7,8 +7,8 @@
 use crate::caller;
 use crate::compat::roster_file::{self, Presence};
 use crate::compat::{handover, succession};
-use crate::local::admin_keys;
 use crate::local::host_dir::{self, HostDir, Record};
+use crate::local::{admin_keys, servers};
 use crate::protocol::{Failure, digest};
 use crate::rules::{View, members, voters};
 use anyhow::{Result, bail};
@@ -17,9 +17,11 @@ use holdfast_metadata_server::health::Code;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::layout;
 use holdfast_types::{LogIndex, ServerId, ShardId};
-use holdfast_wire::authority::{Application, Certified, LIFETIME_DEFAULT, Validity};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::authority::{Application, Certified, Holder, LIFETIME_DEFAULT, Validity};
+use holdfast_wire::encryption::DiskKeyRequest;
 use holdfast_wire::health::{Finding, Health, Severity};
-use holdfast_wire::hosts::{ABSENT_AFTER, Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster};
+use holdfast_wire::hosts::{ABSENT_AFTER, Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster, Stage};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::upgrade::ClusterStatusV2;
@@ -90,6 +92,21 @@ impl<'a> Registry<'a> {
         self.version.is_some()
     }
 
+    /// Whether this voter's servers, or by their reports any others, refuse plain directories.
+    pub async fn wants_encryption(&self) -> bool {
+        let record = self.host_dir.record().ok().flatten().unwrap_or_default();
+        if servers::read_storage(self.host_dir, &record).is_ok_and(|config| config.encryption.is_some()) {
+            return true;
+        }
+        let Some(own) = record.metadata.map(ServerId) else { return false };
+        let is_member = |server| matches!(server, Holder::Storage(id) if self.roster.hosts.get(&id.0).is_some_and(|host| host.stage == Stage::Member));
+        let list = AdminRequest::DiskKeys(DiskKeyRequest::List);
+        match self.cluster.ask_server(own, list, caller::PROBE_TIMEOUT).await {
+            Some(AdminAnswer::Directories(all)) => all.iter().any(|it| it.wants_encryption && is_member(it.server)),
+            _ => false,
+        }
+    }
+
     /// Whether the roster may lack hosts. The first host's own file has them all.
     pub fn takes_enrolments(&self) -> bool {
         self.is_replicated() || !self.record.is_first
@@ -156,7 +173,9 @@ impl<'a> Registry<'a> {
         view.shards = status.extensions.get()?.unwrap_or_default();
         let in_use = view.shards.ids();
         view.lost = map.service_terms.iter().map(|(shard, _)| shard).filter(|shard| !in_use.contains(shard)).collect();
-        self.lacks_data = status.extensions.get::<Health>()?.and_then(|health| lacks_data(&health.findings));
+        let findings = status.extensions.get::<Health>()?.map(|health| health.findings);
+        self.lacks_data = findings.as_deref().and_then(lacks_data);
+        view.is_half_encrypted = findings.iter().flatten().any(|finding| Code::DirectoryPlain.matches(finding));
         view.prepared = layout::ids(self.host_dir.path())?;
         if reading.roster != self.roster {
             self.changed = Instant::now();

@@ -7,7 +7,7 @@ use crate::compat::roster_file;
 use crate::local::host_dir::{self, HostDir, Progress, Record};
 use crate::local::services::{Service, Services};
 use crate::local::settings::ServerSettings;
-use crate::local::{address, admin_keys, servers};
+use crate::local::{address, admin_keys, disk_key, servers};
 use crate::membership::{contact, start, stores, tokens};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{HostRestore, RepositoryArguments, Resources, TOKEN_LIFETIME};
@@ -115,8 +115,8 @@ async fn check(
     let former = former.into_iter().map(|server| (server.server(), server.address));
     finish::ensure_stopped(&identity, former.chain(facts.before.servers.clone())).await?;
     match member {
-        Some(record) => finish::ensure_no_state(host_dir, record.metadata)?,
-        None => finish::ensure_no_state(host_dir, facts.before.servers.keys().map(|id| id.0))?,
+        Some(record) => finish::ensure_no_state(host_dir, record.metadata, &given.resources)?,
+        None => finish::ensure_no_state(host_dir, facts.before.servers.keys().map(|id| id.0), &given.resources)?,
     }
     let keys = if has_key { "" } else { " This host lacks the signing key, so all certificates are replaced." };
     confirm(
@@ -221,6 +221,8 @@ fn reinstalled(host_dir: &HostDir, given: &Resources, facts: &Facts) -> Result<R
     }
     let settings = ServerSettings::new(given, address::main, Services::of(host_dir).has_systemd())?;
     settings.check_registrar()?;
+    let found = stores::of_cluster(host_dir, &settings.disks, &facts.head.cluster.to_string());
+    disk_key::check_new(host_dir, &settings, found.into_iter().map(|(path, _)| path))?;
     Ok(Record {
         secret: host_dir::new_secret()?,
         cluster: facts.head.cluster.to_string(),

@@ -6,17 +6,18 @@ use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::paths::quote;
 use crate::local::services::{Service, Services};
-use crate::local::{admin_keys, servers};
+use crate::local::{admin_keys, disk_key, servers};
 use crate::protocol::{PollResponse, digest};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use holdfast_args::Sizes;
 use holdfast_args::terminal::error::format_chain;
+use holdfast_args::{Resources, Sizes};
 use holdfast_client::Cluster;
 use holdfast_config::Span;
 use holdfast_metadata_server::backup::Head;
 use holdfast_metadata_server::config::{Config, Server};
-use holdfast_metadata_server::restore::{self, Before, Plan};
+use holdfast_metadata_server::disk::DiskError;
+use holdfast_metadata_server::restore::{self, Before, Plan, RestoreError};
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
 use holdfast_setup::restore::{Backup, Nodes, report};
 use holdfast_setup::{layout, signing};
@@ -83,9 +84,12 @@ pub async fn ensure_stopped(identity: &Identity, servers: impl Iterator<Item = (
 }
 
 /// Fails if this host has the data of a former server, which may be newer than the backup.
-pub fn ensure_no_state(host_dir: &HostDir, ids: impl IntoIterator<Item = u64>) -> Result<()> {
+pub fn ensure_no_state(host_dir: &HostDir, ids: impl IntoIterator<Item = u64>, given: &Resources) -> Result<()> {
+    let ids: Vec<u64> = ids.into_iter().collect();
+    let encryption = given.encryption.over(disk_key::of_host(host_dir.path()).as_ref())?;
+    ids.iter().try_for_each(|id| disk_key::unlock(&host_dir.data("metadata", *id), encryption.as_ref()))?;
     let has_state = |id: &u64| {
-        let data = host_dir.data("metadata", *id);
+        let data = holdfast_datadir::store_of(&host_dir.data("metadata", *id));
         data.join("shard-0").exists() && !data.join("RESTORING").exists()
     };
     let Some(id) = ids.into_iter().find(has_state) else { return Ok(()) };
@@ -163,7 +167,13 @@ async fn write_if_ready(
     let recorded = nodes.servers().chain([&facts.before.servers]).flat_map(Clone::clone);
     ensure_stopped(identity, former.chain(recorded)).await?;
     let configs = configs(host_dir, facts, pending)?;
-    for config in configs.iter().filter(|config| restore::check_directory(config).is_err()) {
+    for config in &configs {
+        // A directory that is locked, or cannot be encrypted, must stay where it is.
+        match restore::check_directory(config) {
+            Ok(()) => continue,
+            Err(RestoreError::Disk(DiskError::Encryption(error))) => return Err(error.into()),
+            Err(_) => {}
+        }
         let name = format!("replaced-metadata-{}-{}", config.id, holdfast_rpc::ca::wall_clock());
         let beside = if host_dir.is_default() { config.data.clone() } else { host_dir.server("metadata", config.id) };
         let aside = beside.with_file_name(name);
@@ -193,13 +203,19 @@ async fn write_if_ready(
 fn configs(host_dir: &HostDir, facts: &Facts, pending: &Pending) -> Result<Vec<Config>> {
     let servers: Vec<Server> =
         pending.servers.values().map(|at| Server { id: at.id, address: at.address.clone() }).collect();
+    let settings = host_dir.member()?.settings.context("this host has no servers")?;
+    let encryption = disk_key::as_servers(host_dir, Some(&settings));
     let (replicas, groups) = facts.before.formed_with;
     let sizes = Sizes { metadata: 1, storage: replicas, replicas };
-    let plan =
-        layout::Plan { sizes: &sizes, groups, out_after: Span(limits::OUT_AFTER), places: layout::Places::Hosts(&[]) };
+    let plan = layout::Plan {
+        sizes: &sizes,
+        groups,
+        out_after: Span(limits::OUT_AFTER),
+        places: layout::Places::Hosts(&[]),
+        encryption: encryption.as_ref(),
+    };
     let former = pending.former_metadata_id.map(|id| host_dir.server("metadata", id).join("config.toml.removed"));
     let former: Option<Config> = former.and_then(|path| toml::from_str(&std::fs::read_to_string(path).ok()?).ok());
-    let settings = host_dir.member()?.settings.context("this host has no servers")?;
     let mut configs = Vec::new();
     for (shard, server) in pending.servers.keys().zip(&servers) {
         let new = layout::metadata_config(facts.head.cluster, server, 0, &servers, &plan);

@@ -7,7 +7,7 @@ use crate::caller::{self, Caller};
 use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Record};
 use crate::local::services::{Service, Services};
-use crate::local::{address, admin_keys, mount_certificate, servers};
+use crate::local::{address, admin_keys, disk_key, mount_certificate, servers};
 use crate::membership::{application, contact, disks, start};
 use crate::protocol::PollResponse;
 use anyhow::{Context, Result, ensure};
@@ -57,7 +57,7 @@ pub async fn take_back(host_dir: &HostDir, record: &mut Record, bearer: &Caller,
         return Ok(false);
     }
     if status.restore.is_some() {
-        finish::ensure_no_state(host_dir, record.metadata)?;
+        finish::ensure_no_state(host_dir, record.metadata, &join.resources)?;
     }
     let config = match record.storage {
         Some(_) => Some(resettle(host_dir, record, &join.resources).await?),
@@ -98,7 +98,7 @@ pub(super) async fn resettle(host_dir: &HostDir, record: &mut Record, given: &Re
     let before =
         record.settings.clone().context("this host only mounts; run this command on a host with a data disk")?;
     let given = &disks::without_unmounted(host_dir, record, given).await;
-    let settings = before.changed(given, contact::has_address(host_dir, record), address::main)?;
+    let mut settings = before.changed(given, contact::has_address(host_dir, record), address::main)?;
     let mut config = servers::read_storage(host_dir, record)?;
     if settings.storage_address != before.storage_address {
         config.address.clone_from(&settings.storage_address);
@@ -109,6 +109,15 @@ pub(super) async fn resettle(host_dir: &HostDir, record: &mut Record, given: &Re
     if !given.labels.is_empty() {
         config.labels.clone_from(&given.labels);
     }
+    settings.encryption = given.encryption.over(before.encryption.as_ref())?;
+    if given.encryption.is_given() {
+        disk_key::check_source(host_dir, &settings)?;
+        config.encryption.clone_from(&settings.encryption);
+    }
+    let encryption = disk_key::as_servers(host_dir, Some(&settings));
+    servers::configured_disks(host_dir, record)?
+        .iter()
+        .try_for_each(|disk| disk_key::unlock(disk, encryption.as_ref()))?;
     record.settings = Some(settings);
     record.needs_restart |= disks::add(host_dir, record, &mut config, given).await?;
     servers::check_storage(&config)?;

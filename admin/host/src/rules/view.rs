@@ -44,6 +44,8 @@ impl Node {
 pub struct View {
     /// Whether the pool has formed.
     pub is_formed: bool,
+    /// Whether the cluster is encrypted, but still has a plain directory.
+    pub is_half_encrypted: bool,
     /// The metadata servers by id, including the removed ones.
     pub servers: BTreeMap<u64, ServerPlace>,
     /// The addresses of the metadata servers that are not removed.

@@ -13,6 +13,7 @@ use super::queue::{Sync, Then};
 use super::reads::{Fetch, Read, ReadCall, Reads, UnsentFetch, View, WHOLE_BYTES};
 use super::snapshot::Snapshots;
 use super::state::File;
+use super::streak::ClosedStreaks;
 use super::stream::Stream;
 use super::writeback::Flush;
 use crate::call::{CallId, HandleId, OpenMode, Reopened, Reply};
@@ -55,6 +56,7 @@ pub(crate) struct Files {
     /// Files that were closed while creates were in flight. A create's answer may show an open that the close has
     /// ended.
     closed_during_create: BTreeSet<InodeId>,
+    closed_streaks: ClosedStreaks,
     versions: u64,
     request_bytes: u64,
     /// The cluster has feature level 2.
@@ -73,6 +75,7 @@ impl Files {
             touched: BTreeSet::new(),
             opening: BTreeMap::new(),
             closed_during_create: BTreeSet::new(),
+            closed_streaks: ClosedStreaks::default(),
             versions: 0,
             request_bytes: config.request_bytes,
             counts_blocks: false,
@@ -140,6 +143,7 @@ impl Files {
         self.files.entry(base.inode).or_insert_with(|| {
             self.versions += 1;
             let mut file = File::new(base.clone(), at, self.versions, cover, self.request_bytes, now);
+            file.streak = self.closed_streaks.take(base.inode, now);
             if self.counts_blocks {
                 file.blocks.enable();
             }
@@ -174,7 +178,9 @@ impl Files {
     }
 
     pub fn remove(&mut self, inode: InodeId) {
-        self.files.remove(&inode);
+        if let Some(file) = self.files.remove(&inode) {
+            self.closed_streaks.put(inode, file.streak);
+        }
     }
 
     /// Takes the service's attributes.
@@ -380,6 +386,9 @@ impl Files {
     /// Does nothing unless the file is in use.
     pub fn add_handle(&mut self, Reopened { handle, inode, mode }: Reopened, now: Instant) -> Option<&mut File> {
         let file = self.files.get_mut(&inode)?;
+        if mode.write && !file.open.has_writers() {
+            file.streak.on_first_writer(now);
+        }
         file.open.add(mode.write, now);
         self.handles.insert(handle, Handle { inode, mode, stream: Stream::default() });
         Some(file)
@@ -389,6 +398,9 @@ impl Files {
         let open = self.handles.remove(&handle).ok_or(ClientError::BadHandle)?;
         let file = self.touch(open.inode).expect("a handle keeps its file");
         file.open.remove(open.mode.write, now);
+        if open.mode.write && !file.open.has_writers() {
+            file.streak.on_last_writer_closed(now);
+        }
         file.losses.forget(handle);
         Ok(())
     }

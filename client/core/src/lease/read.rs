@@ -106,6 +106,7 @@ impl ReadLeases {
             Query::Lookup { parent: asked, .. }
             | Query::GetAttributes { inode: asked }
             | Query::Take { inode: asked }
+            | Query::Reread { inode: asked }
             | Query::ReadDirectory { inode: asked, .. },
         ) = request
         else {

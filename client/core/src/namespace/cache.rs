@@ -5,7 +5,7 @@
 //! * The least recently used inode is evicted first, but never one that an uncommitted operation has changed.
 
 use super::attributes::{CachedAttributes, Commit, PROVISIONAL, ParentChange};
-use super::directory::{Directory, Found, Target};
+use super::directory::{Directory, Found, Subdirectory, Target};
 use bytes::Bytes;
 use holdfast_types::{FileName, InodeId, LogIndex};
 use holdfast_wire::acl::{ACCESS, Acl};
@@ -145,6 +145,18 @@ impl NameCache {
         children.map(|(_, inode, kind)| (inode, kind))
     }
 
+    /// The known subdirectories among the first `limit` names of a directory.
+    pub fn subdirectories(&self, parent: InodeId, limit: usize) -> impl Iterator<Item = Subdirectory> {
+        let children = self.nodes.get(&parent).into_iter().flat_map(|node| node.directory.children(None)).take(limit);
+        let found = children.filter(|(.., kind)| *kind == FileKind::Directory);
+        found.map(move |(name, inode, _)| Subdirectory { parent, name: name.clone(), inode })
+    }
+
+    /// Whether a name is known to refer to a directory.
+    pub fn is_subdirectory(&self, parent: InodeId, name: &FileName) -> bool {
+        self.nodes.get(&parent).and_then(|node| node.directory.kind_of(name)) == Some(FileKind::Directory)
+    }
+
     /// The name of an inode, if it is among the first `limit` known entries of a directory.
     pub(super) fn name_in(&self, directory: InodeId, inode: InodeId, limit: usize) -> Option<&FileName> {
         let mut entries = self.nodes.get(&directory)?.directory.children(None).take(limit);
@@ -166,7 +178,7 @@ impl NameCache {
     ) -> Option<(Vec<DirectoryEntry>, bool)> {
         let (mut entries, end) = self.used(inode)?.directory.list(after, limit)?;
         for entry in entries.iter_mut().filter(|_| plus) {
-            entry.attributes = Some(self.peek(entry.inode)?.clone());
+            entry.attributes = Some(self.peek(entry.inode)?.clone().into());
         }
         Some((entries, end))
     }

@@ -20,11 +20,25 @@ impl Found {
     }
 }
 
+/// A directory, and the entry that leads to it.
+#[derive(Clone)]
+pub(crate) struct Subdirectory {
+    pub parent: InodeId,
+    pub name: FileName,
+    pub inode: InodeId,
+}
+
 /// What a name refers to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Target {
     pub inode: InodeId,
     pub kind: FileKind,
+}
+
+impl Target {
+    fn of(entry: &DirectoryEntry) -> Self {
+        Self { inode: entry.inode, kind: entry.kind }
+    }
 }
 
 struct Entry {
@@ -38,7 +52,8 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Directory {
     entries: BTreeMap<FileName, Entry>,
-    by_cookie: BTreeMap<u64, FileName>,
+    /// The present entries that have a position.
+    by_cookie: BTreeMap<u64, (FileName, Target)>,
     present: usize,
     /// `prune` waits for this many entries, because those that it left may all be provisional.
     prune_at: usize,
@@ -76,6 +91,11 @@ impl Directory {
         }
     }
 
+    /// The type of what a name is known to refer to.
+    pub fn kind_of(&self, name: &FileName) -> Option<FileKind> {
+        Some(self.entries.get(name)?.target?.kind)
+    }
+
     /// The present entries in the order of their names, starting with `from` and wrapping around.
     pub fn children(&self, from: Option<&FileName>) -> impl Iterator<Item = (&FileName, InodeId, FileKind)> {
         let later =
@@ -102,11 +122,10 @@ impl Directory {
     pub fn list(&self, after: u64, limit: usize) -> Option<(Vec<DirectoryEntry>, bool)> {
         let known_to = if self.is_listed() { u64::MAX } else { self.listed_to()? };
         let known = self.by_cookie.range(after.saturating_add(1)..).take_while(|(cookie, _)| **cookie <= known_to);
-        let page = known.take(limit + 1).filter_map(|(cookie, name)| {
-            let Target { inode, kind } = self.entries.get(name)?.target?;
-            Some(DirectoryEntry { name: name.clone(), inode, kind, cookie: *cookie, attributes: None })
-        });
-        let mut entries: Vec<DirectoryEntry> = page.collect();
+        let mut entries = Vec::with_capacity(self.by_cookie.len().min(limit + 1));
+        for (&cookie, (name, Target { inode, kind })) in known.take(limit + 1) {
+            entries.push(DirectoryEntry { name: name.clone(), inode: *inode, kind: *kind, cookie, attributes: None });
+        }
         let end = entries.len() <= limit;
         entries.truncate(limit);
         (!end || self.is_listed()).then_some((entries, end))
@@ -125,19 +144,45 @@ impl Directory {
         }
         self.present += usize::from(target.is_some());
         let cookie = cookie.filter(|_| target.is_some());
-        self.by_cookie.extend(cookie.map(|cookie| (cookie, name.clone())));
+        self.by_cookie.extend(cookie.zip(target).map(|(cookie, target)| (cookie, (name.clone(), target))));
         self.entries.insert(name.clone(), Entry { target, cookie, at });
     }
 
     /// Adds the page that follows the cookie `after`.
     pub fn put_page(&mut self, after: u64, entries: &[DirectoryEntry], end: bool, at: LogIndex) {
         self.is_unordered &= after > 0;
+        let is_bulk = entries.len() >= self.entries.len();
+        let mut unknown = Vec::with_capacity(if is_bulk { entries.len() } else { 0 });
         for entry in entries {
-            self.put(&entry.name, Some(Target { inode: entry.inode, kind: entry.kind }), Some(entry.cookie), at);
+            if is_bulk && !self.entries.contains_key(&entry.name) {
+                unknown.push(entry);
+            } else {
+                self.put(&entry.name, Some(Target::of(entry)), Some(entry.cookie), at);
+            }
         }
+        self.put_unknown(&unknown, at);
         if after == 0 || self.listed_to.is_some_and(|to| after <= to) {
             self.listed_to = (!end).then(|| entries.last().map_or(after, |entry| entry.cookie));
             self.is_complete |= end;
+        }
+    }
+
+    /// Adds listed names that have no entry yet. A tree is built from many keys far faster than by a search for each, so
+    /// the fewer old entries move into new trees.
+    fn put_unknown(&mut self, listed: &[&DirectoryEntry], at: LogIndex) {
+        if listed.is_empty() {
+            return;
+        }
+        let entry =
+            |listed: &DirectoryEntry| Entry { target: Some(Target::of(listed)), cookie: Some(listed.cookie), at };
+        let entries: BTreeMap<_, _> = listed.iter().map(|one| (one.name.clone(), entry(one))).collect();
+        let by_cookie = listed.iter().map(|one| (one.cookie, (one.name.clone(), Target::of(one)))).collect();
+        self.present += entries.len();
+        let old = std::mem::replace(&mut self.entries, entries);
+        self.entries.extend(old);
+        // A rename may have given an old entry's position to a listed name.
+        for (cookie, old) in std::mem::replace(&mut self.by_cookie, by_cookie) {
+            self.by_cookie.entry(cookie).or_insert(old);
         }
     }
 

@@ -2,7 +2,10 @@
 //!
 //! A program *visits* a directory by listing it, or by a few lookups in a row. Each visit of a walk pays for a few
 //! listings, so prefetching stops soon after the walk does. All limits were chosen by eye.
+//!
+//! A walk *only lists* until a program looks up anything but a directory. `find` never does, and needs only names.
 
+use super::directory::Subdirectory;
 use super::recent::Recent;
 use super::series::Series;
 use super::stats::Stats;
@@ -34,7 +37,11 @@ pub(crate) struct Walk {
     /// The directories of the last lookups, each with their number.
     runs: VecDeque<(InodeId, u32)>,
     /// Subdirectories that the walk may reach, the likeliest first.
-    ahead: VecDeque<InodeId>,
+    ahead: VecDeque<Subdirectory>,
+    /// Those that were last listed ahead without attributes, the newest first.
+    named: VecDeque<Subdirectory>,
+    uses_files: bool,
+    descends: bool,
     credit: usize,
     in_flight: BTreeSet<InodeId>,
 }
@@ -42,6 +49,30 @@ pub(crate) struct Walk {
 impl Walk {
     pub fn is_active(&self, now: Instant) -> bool {
         self.visited.len() >= VISITS_MIN && now.since(self.visited_at) <= GAP
+    }
+
+    pub fn only_lists(&self, now: Instant) -> bool {
+        self.is_active(now) && !self.uses_files && !self.stats.are_expected(now)
+    }
+
+    /// A program looks up what is not known to be a directory. The listings ahead of it then need attributes after all.
+    pub fn on_file_lookup(&mut self) {
+        self.uses_files = true;
+        for directory in self.named.drain(..).filter(|directory| !self.visited.contains(directory.inode)) {
+            self.ahead.push_front(directory);
+            self.credit = CREDIT_MAX.min(self.credit + 1);
+        }
+        self.ahead.truncate(AHEAD_MAX);
+    }
+
+    /// Whether the walk has looked a subdirectory up itself. A few listings side by side, as for a shell's `*/*`, do not.
+    pub fn descends(&self) -> bool {
+        self.descends
+    }
+
+    /// A program looks a subdirectory up. Returns whether that is the walk's first.
+    pub fn on_descent(&mut self) -> bool {
+        !std::mem::replace(&mut self.descends, true)
     }
 
     /// A program begins to list a directory. Returns whether that is a new visit.
@@ -82,13 +113,13 @@ impl Walk {
     }
 
     /// Adds a directory's subdirectories. A walk goes depth first, so those of the last visit come first.
-    pub fn add_ahead(&mut self, directory: InodeId, mut subdirectories: Vec<InodeId>) {
+    pub fn add_ahead(&mut self, directory: InodeId, mut subdirectories: Vec<Subdirectory>) {
         // Listings are in the order of creation, as inode numbers mostly are.
-        subdirectories.sort_unstable();
+        subdirectories.sort_unstable_by_key(|directory| directory.inode);
         subdirectories.truncate(AHEAD_MAX);
         if self.visited.iter().next() == Some(directory) {
-            for inode in subdirectories.into_iter().rev() {
-                self.ahead.push_front(inode);
+            for subdirectory in subdirectories.into_iter().rev() {
+                self.ahead.push_front(subdirectory);
             }
         } else {
             self.ahead.extend(subdirectories);
@@ -97,16 +128,22 @@ impl Walk {
     }
 
     /// The next directory to list ahead, of those that are `is_wanted`.
-    pub fn next_ahead(&mut self, now: Instant, is_wanted: impl Fn(InodeId) -> bool) -> Option<InodeId> {
+    pub fn next_ahead(&mut self, now: Instant, is_wanted: impl Fn(&Subdirectory) -> bool) -> Option<Subdirectory> {
         if self.credit == 0 || self.in_flight.len() >= IN_FLIGHT_MAX || !self.is_active(now) {
             return None;
         }
         let mut ahead = std::iter::from_fn(|| self.ahead.pop_front());
-        let next = ahead
-            .find(|inode| !self.in_flight.contains(inode) && !self.visited.contains(*inode) && is_wanted(*inode))?;
+        let is_new = |inode| !self.in_flight.contains(&inode) && !self.visited.contains(inode);
+        let next = ahead.find(|directory| is_new(directory.inode) && is_wanted(directory))?;
         self.credit -= 1;
-        self.listed.add(next);
+        self.listed.add(next.inode);
         Some(next)
+    }
+
+    /// The mount fetches only the names of a directory ahead.
+    pub fn on_named(&mut self, directory: Subdirectory) {
+        self.named.push_front(directory);
+        self.named.truncate(CREDIT_MAX);
     }
 
     /// Whether a walk is under way, and has listed this directory.

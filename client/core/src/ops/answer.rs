@@ -2,11 +2,11 @@
 
 use super::caching::{cache, confirm, growth, leased_outcome, prefetch, revalidate};
 use super::leases::{acquire, beside_readers, guards, lease, lock, turns};
-use super::names::{async_ops, lookup, open, remove};
+use super::names::{async_ops, lookup, open, open_wait, remove};
 use super::ordering::stage;
 use super::reading::{atime, read, seek};
 use super::recovery::{recover, resume};
-use super::sessions::{overwrites, pause, session};
+use super::sessions::{feed, overwrites, pause, session};
 use super::state::context::{Context, FileData, PendingWrites};
 use super::state::mount::Mount;
 use super::state::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
@@ -125,6 +125,12 @@ fn of_session(
         }
         SessionPurpose::LocksRecorded | SessionPurpose::Flushed | SessionPurpose::EndPredecessor => {}
         SessionPurpose::AwaitGrowth => growth::on_answer(&mut cx.sink, &cx.leases, &data.files, growth, answer.result),
+        SessionPurpose::AwaitChanges => feed::on_changes(&mut cx.sink, &mut sharing.feed, answer.result),
+        // After a refusal, the leader finds a number missing.
+        SessionPurpose::ReportWrites => sharing.feed.is_reporting = false,
+        SessionPurpose::Peek(id) => {
+            lookup::reply(&mut cx.requester(), data, &mut writes.space, id, outcome_of(answer.result));
+        }
         SessionPurpose::Spent => super::sessions::throttle::on_answer(&mut cx.sink, throttle, &answer.result),
         SessionPurpose::Paused => pause::on_answer(
             &cx.config,
@@ -138,6 +144,18 @@ fn of_session(
     Ok(())
 }
 
+fn outcome_of(result: Result<Response, MetadataError>) -> Result<Outcome, ClientError> {
+    match result {
+        Ok(Response::Outcome(outcome)) => Ok(outcome),
+        Ok(_) => Err(ClientError::Protocol { detail: "the reply does not match the request" }),
+        Err(MetadataError::Namespace(error)) => Err(error.into()),
+        Err(MetadataError::StaleSequence) => {
+            Err(ClientError::Protocol { detail: "the request's sequence number is stale" })
+        }
+        Err(other) => Err(ClientError::Refused { reason: other.to_string() }),
+    }
+}
+
 fn of_namespace(
     mount: &mut Mount,
     request: Request,
@@ -149,15 +167,7 @@ fn of_namespace(
     let at = answer.applied;
     let is_mutation = matches!(request, Request::Mutate(_));
     let delegation = compat::delegation_in(&answer);
-    let mut result = match answer.result {
-        Ok(Response::Outcome(outcome)) => Ok(outcome),
-        Ok(_) => Err(ClientError::Protocol { detail: "the reply does not match the request" }),
-        Err(MetadataError::Namespace(error)) => Err(error.into()),
-        Err(MetadataError::StaleSequence) => {
-            Err(ClientError::Protocol { detail: "the request's sequence number is stale" })
-        }
-        Err(other) => Err(ClientError::Refused { reason: other.to_string() }),
-    };
+    let mut result = outcome_of(answer.result);
     cx.log.saw_answer(at);
     if let Ok(outcome) = &mut result {
         if !is_mutation
@@ -214,6 +224,9 @@ fn continue_with(
     let answered = open::Answered { at, cache_epoch: tag.cache_epoch };
     match (tag.purpose, result) {
         (Purpose::Session(_) | Purpose::Prefetch, _) => {}
+        (Purpose::Listing(inode, _), _) if matches!(request, Request::Query(Query::Lookup { .. })) => {
+            prefetch::on_looked_up(&mut cx.requester(), walk, inode)
+        }
         (Purpose::Listing(inode, after), _) => prefetch::on_listed(&mut cx.requester(), walk, inode, after),
         (Purpose::Turn(directory), result) => {
             turns::on_directory_answered(cx, data, &mut writes.space, directory, at, result)
@@ -221,6 +234,7 @@ fn continue_with(
         (Purpose::TurnBesideReaders(inode), result) => {
             beside_readers::on_answer(cx, data, &mut writes.space, inode, at, &result)
         }
+        (Purpose::TurnPolicy(inode), result) => beside_readers::on_policy(&mut data.files, inode, at, &result),
         (Purpose::TurnListing(page), result) => turns::on_listed(&mut cx.requester(), page, at, result),
         (Purpose::File(inode, purpose), result) => {
             if matches!(purpose, FilePurpose::ReserveEnd) {
@@ -268,7 +282,7 @@ fn continue_with(
             remove::on_removed(&mut cx.requester(), data, &mut writes.space, id, guarded, at, result)
         }
         (Purpose::ReadCheck(number), result) => read::on_checked(&mut cx.requester(), data, number, result.map(drop)),
-        (Purpose::SeekCheck(number), result) => seek::on_checked(&mut cx.sink, data, number, result.map(drop)),
+        (Purpose::SeekCheck(number), result) => seek::on_checked(&mut cx.requester(), data, number, result.map(drop)),
         (Purpose::Lock(call), result) => lock::on_answer(&mut cx.requester(), data, &mut sharing.locks, call, result),
         (Purpose::AwaitLock(call), result) => {
             sharing.locks.cancel(call.caller);
@@ -304,12 +318,10 @@ fn continue_with(
             writes.space.on_answer(&mut cx.sink, &mut data.files, usage, cx.leases.cache_epoch());
         }
         // The rest are queries that a call needed before it could go on.
-        (
-            Purpose::AwaitOpen(id, _) | Purpose::Size(id, _) | Purpose::Truncate(id, _) | Purpose::LockTarget(id, _),
-            Err(error),
-        ) => {
+        (Purpose::Size(id, _) | Purpose::Truncate(id, _) | Purpose::LockTarget(id, _), Err(error)) => {
             cx.sink.fail(id, error);
         }
+        (Purpose::AwaitOpen(id, _), Err(error)) => open_wait::fail(&mut cx.sink, id, error),
         (Purpose::AwaitOpen(id, call), Ok(_)) => cx.sink.calls.restart(id, *call),
         (Purpose::Size(id, call), Ok(_)) => read::on_size(&mut cx.requester(), data, id, *call),
         (Purpose::Truncate(id, set), Ok(Outcome::Attributes { attributes })) if cx.sink.calls.is_pending(id) => {

@@ -5,7 +5,7 @@ use super::leases::{acquire, guards, lock, mappings, turns};
 use super::names::{async_ops, lookup, open, remove};
 use super::ordering::{barriers, order, stage, sync};
 use super::reading::{atime, read, small_files};
-use super::sessions::{repeat, session, throttle};
+use super::sessions::{feed, repeat, session, throttle};
 use super::state::context::FileData;
 use super::state::mount::Mount;
 use super::state::purpose::{Purpose, Tagged};
@@ -26,6 +26,9 @@ use holdfast_wire::snapshot::PAUSE_TIMEOUT;
 
 pub(crate) fn accept(mount: &mut Mount, id: CallId, request: u64, call: Call) {
     mount.cx.sink.calls.begin(id, request, &call);
+    if let Some(reports) = &mut mount.sharing.feed.reports {
+        feed::on_call(&mut mount.cx.requester(), &mount.data.files, reports, id, &call);
+    }
     if let Call::SetLock { inode, lock, .. } = &call
         && lock.kind.is_none()
         && mount.cx.leases.session_left(mount.cx.now()).is_zero()
@@ -168,6 +171,11 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         | Call::GetXattr { .. }
         | Call::ListXattrs { .. }
         | Call::StatVolume => lookup::start(&mut cx.requester(), data, &mut writes.space, walk, id, call),
+        Call::Peek(peek) => {
+            if let Some(ordinary) = feed::peek(&mut cx.requester(), &data.files, id, peek) {
+                start(mount, id, ordinary);
+            }
+        }
         Call::Create { .. } | Call::CreateUnnamed { .. } => {
             open::create(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, id, call)
         }

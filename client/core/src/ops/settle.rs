@@ -95,6 +95,7 @@ fn finish(mount: &mut Mount) {
     pause::settle(&mut cx.requester(), &data.files, &mut data.buffer.snapshot_flush, &mut writes.pause);
     // Only now is it known which files stay in use.
     growth::watch(&mut cx.requester(), &data.files, growth);
+    super::sessions::feed::send(&mut cx.requester(), &mut sharing.feed);
     revalidate::ask(cx);
     // One record for each change of the whole step. The shell writes them before any other effect.
     data.files.journal(&mut cx.sink.journal, &cx.leases);
@@ -126,6 +127,7 @@ fn follow_file(mount: &mut Mount, inode: InodeId) {
         lease::give_up(cx, data, inode);
     }
     beside_readers::end_if_over(cx, data, &mut sharing.mappings, inode);
+    beside_readers::ask_policy(&mut cx.requester(), &mut data.files, inode);
     advance_file(mount, inode);
     let Mount { cx, data, sharing, .. } = mount;
     // A close that was just sent ends the guard, which then needs no request of its own.

@@ -62,6 +62,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         | Purpose::RecordOpen(_)
         | Purpose::Reopen(_)
         | Purpose::TurnBesideReaders(_)
+        | Purpose::TurnPolicy(_)
         | Purpose::InodeNumbers => None,
     }
 }

@@ -65,7 +65,7 @@ impl<T> MetadataRequest<T> {
     /// The shard that answers it, for a mount whose volume is in `own`.
     fn shard(&self, own: ShardId) -> ShardId {
         match self.request {
-            Request::OpenSession { .. } | Request::GetMap { .. } => ShardId::CLUSTER,
+            Request::OpenSession { .. } | Request::Browse(_) | Request::GetMap { .. } => ShardId::CLUSTER,
             _ => own,
         }
     }
@@ -416,7 +416,11 @@ impl<T: Tag> MetadataRpc<T> {
             Err(MetadataError::Denied { reason })
                 if !matches!(
                     pending.request,
-                    Request::OpenSession { .. } | Request::Attach { .. } | Request::Resume(_) | Request::ResumeV2(..)
+                    Request::OpenSession { .. }
+                        | Request::Browse(_)
+                        | Request::Attach { .. }
+                        | Request::Resume(_)
+                        | Request::ResumeV2(..)
                 ) =>
             {
                 return Err(End::Ended(EndReason::Denied(reason.clone())));

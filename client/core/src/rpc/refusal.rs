@@ -26,6 +26,7 @@ pub(super) fn settle(
             matches!(
                 request,
                 Request::OpenSession { .. }
+                    | Request::Browse(_)
                     | Request::Attach { .. }
                     | Request::Resume(_)
                     | Request::ResumeV2(..)

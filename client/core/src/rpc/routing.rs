@@ -2,18 +2,20 @@
 //!
 //! * Equally near members on other hosts share the large reads. Otherwise the primary wins a tie: it never has to refuse
 //!   a read that meets a write, and its confirmation rounds serve the reads of all mounts.
+//! * A mount with a disk cache does not spread its reads. Members may have different stamps, so each read of a chunk, in
+//!   each mount of the host, should go to the same one.
 //! * A member that has left the view may not know it, and then lacks this mount's own writes: a primary carries pending
 //!   changes into its next view, and acknowledges them there before the mount has that map. So a group that has
 //!   acknowledged a change in a view that the map lacks is read only from its primary.
 //! * A member that fails or is much slower than the primary is avoided for a while, unless it becomes the primary.
 
 use crate::config::Config;
-use crate::payload::{Distance, Replica, Route};
+use crate::payload::{Caching, Distance, Replica, Route};
 use holdfast_types::prng::mix;
 use holdfast_types::size::KIB;
 use holdfast_types::{ChunkKey, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId};
 use holdfast_wire::level::Feature;
-use holdfast_wire::map::{ClusterMap, KERNEL_LABEL, NodeRecord, View, ZONE_LABEL};
+use holdfast_wire::map::{ClusterMap, ENCRYPTED_LABEL, KERNEL_LABEL, NodeRecord, View, ZONE_LABEL};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -50,6 +52,9 @@ pub(super) struct Routing {
     /// Groups that have acknowledged a change in a newer view than the map's, with its epoch.
     ahead: BTreeMap<GroupId, Epoch>,
     ignores_epochs: bool,
+    has_disk_cache: bool,
+    /// Set if the mount has a disk cache, and the cluster can validate it.
+    caching: Option<Caching>,
 }
 
 impl Routing {
@@ -57,11 +62,13 @@ impl Routing {
         Self {
             kernel: config.kernel.clone(),
             zone: config.zone.clone(),
-            salt: config.nonce as u64,
+            salt: if config.has_disk_cache { 0 } else { config.nonce as u64 },
             distances: BTreeMap::new(),
             histories: BTreeMap::new(),
             ahead: BTreeMap::new(),
             ignores_epochs: config.bugs.has(InjectedBug::AcknowledgedEpochIgnored),
+            has_disk_cache: config.has_disk_cache,
+            caching: None,
         }
     }
 
@@ -77,6 +84,10 @@ impl Routing {
             self.on_this_host(node).unwrap_or(if is_in_zone { Distance::Zone } else { Distance::Remote })
         };
         self.distances = map.nodes.values().map(|node| (node.id, distance(node))).collect();
+        if self.has_disk_cache && map.level().has(Feature::DiskCaches) {
+            let is_encrypted = map.nodes.values().any(|node| node.label(ENCRYPTED_LABEL).is_some());
+            self.caching = Some(if is_encrypted { Caching::Encrypted } else { Caching::Plain });
+        }
     }
 
     fn on_this_host(&self, node: &NodeRecord) -> Option<Distance> {
@@ -91,6 +102,11 @@ impl Routing {
 
     pub fn route(&self, node: NodeId, replica: Replica) -> Route {
         Route { distance: self.distance(node), replica }
+    }
+
+    /// How a read uses the disk cache. One from this host does not: that would only copy between local disks.
+    pub fn caching(&self, route: Route) -> Option<Caching> {
+        self.caching.filter(|_| route.distance > Distance::Host)
     }
 
     /// The member to read `length` bytes of a chunk from. `view` is that of `group`.
@@ -116,7 +132,7 @@ impl Routing {
         let fit = view.in_sync.iter().copied().filter(|member| *member == view.primary || is_fit(member.node));
         let rank = |member: &MemberId| {
             let distance = self.distance(member.node);
-            let spreads = distance > Distance::Host && u64::from(length) >= SPREAD_BYTES_MIN;
+            let spreads = distance > Distance::Host && u64::from(length) >= SPREAD_BYTES_MIN && self.caching.is_none();
             (distance, spreads || *member != view.primary, mix(draw ^ member.node.0))
         };
         fit.min_by_key(rank).unwrap_or(view.primary)
@@ -220,6 +236,23 @@ mod tests {
             let routing = routing(&map, kernel, zone);
             assert_eq!([SMALL, LARGE].map(|length| chosen(&routing, at(0), &map, length)), [small, large], "{what}");
         }
+    }
+
+    #[test]
+    fn a_disk_cache_needs_its_level_and_a_remote_node_and_follows_the_encryption() {
+        let config = Config::new("v", ClientRecord::default(), vec![ServerId(1)], 7);
+        let mut routing = Routing::new(&Config { kernel: Some("boot-4/9".into()), has_disk_cache: true, ..config });
+        let mut caching = |map: &ClusterMap| {
+            routing.on_map(map);
+            [1, 4].map(|node| routing.caching(routing.route(NodeId(node), Replica::Primary)))
+        };
+        let mut map = ClusterMap { feature_level: Level::V4.0, ..map() };
+        assert_eq!(caching(&map), [None, None]);
+        map.feature_level = Level::V5.0;
+        assert_eq!(caching(&map), [Some(Caching::Plain), None]);
+        map.nodes.get_mut(&NodeId(5)).unwrap().labels.push((ENCRYPTED_LABEL.into(), "yes".into()));
+        assert_eq!(caching(&map), [Some(Caching::Encrypted), None]);
+        assert_eq!([SMALL, LARGE].map(|length| chosen(&routing, at(0), &map, length)), [[1], [1]]);
     }
 
     #[test]

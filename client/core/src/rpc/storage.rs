@@ -344,6 +344,7 @@ impl<T: Copy> StorageRpc<T> {
         };
         let mut call = ChunkCall::new(node, address, request, pending.payload.clone());
         call.route = matches!(pending.op, ChunkOp::Read { .. }).then(|| self.routing.route(node, replica));
+        call.caching = call.route.and_then(|route| self.routing.caching(route));
         // A call may have joined it by now, and a stuck group in its envelope must not delay that call.
         call.is_prefetch = pending.is_prefetch && !repeated;
         let timeout = match replica {

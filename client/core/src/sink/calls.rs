@@ -55,6 +55,7 @@ pub(crate) enum WaitFor {
 /// An open that waits for another host's close.
 #[derive(Clone, Copy)]
 pub(crate) struct OpenWait {
+    pub inode: InodeId,
     /// The start of the first wait.
     pub since: Instant,
     /// The newest query that waits at the service.
@@ -78,6 +79,8 @@ struct Pending {
     /// What it has sent without a lease, and whether that session has ended.
     sent: Option<(Sent, bool)>,
     open_wait: Option<OpenWait>,
+    /// How often a read or a search has found that its file was cut meanwhile.
+    rereads: u8,
     /// A snapshot or a rate limit has delayed it.
     was_held: bool,
     /// It has passed the rate limits.
@@ -112,6 +115,7 @@ impl Calls {
             doubt: None,
             sent,
             open_wait: None,
+            rereads: 0,
             was_held: false,
             has_begun: false,
             is_ordered: false,
@@ -220,6 +224,13 @@ impl Calls {
 
     pub fn set_open_wait(&mut self, id: CallId, wait: OpenWait) {
         self.pending.entry(id).and_modify(|pending| pending.open_wait = Some(wait));
+    }
+
+    /// Counts that a read starts again. Returns how often it has.
+    pub fn count_reread(&mut self, id: CallId) -> u8 {
+        let Some(pending) = self.pending.get_mut(&id) else { return 0 };
+        pending.rereads = pending.rereads.saturating_add(1);
+        pending.rereads
     }
 
     pub(super) fn clear_waits(&mut self) {

@@ -420,7 +420,7 @@ impl Service {
                 self.of_level_5.push(request.into());
                 return answer(0, Ok(Response::Done));
             }
-            Request::Query(query @ Query::Take { .. }) => self.of_level_5.push(query.into()),
+            Request::Query(query @ (Query::Take { .. } | Query::Reread { .. })) => self.of_level_5.push(query.into()),
             Request::Mutate(mutation @ (Mutation::ReserveAppend { .. } | Mutation::FenceStrictly)) => {
                 self.of_level_5.push(mutation.into());
             }
@@ -533,7 +533,10 @@ impl Service {
     fn leased(&self, request: &Request) -> Option<Leased> {
         let file = match request {
             Request::Query(
-                Query::GetAttributes { inode } | Query::Take { inode } | Query::ReadDirectory { inode, .. },
+                Query::GetAttributes { inode }
+                | Query::Take { inode }
+                | Query::Reread { inode }
+                | Query::ReadDirectory { inode, .. },
             )
             | Request::Mutate(Mutation::Open { inode, .. }) => Some(*inode),
             _ => None,
@@ -701,9 +704,10 @@ impl Service {
                 let (inode, _) = self.entries.get(&(*parent, name.clone())).ok_or(NamespaceError::NotFound)?;
                 Ok(Outcome::Entry { attributes: self.attributes(*inode)? })
             }
-            Query::GetAttributes { inode } | Query::Take { inode } | Query::AwaitTrim { inode } => {
-                Ok(Outcome::Attributes { attributes: self.attributes(*inode)? })
-            }
+            Query::GetAttributes { inode }
+            | Query::Take { inode }
+            | Query::Reread { inode }
+            | Query::AwaitTrim { inode } => Ok(Outcome::Attributes { attributes: self.attributes(*inode)? }),
             Query::ReadDirectory { inode, after, limit, plus } => {
                 let mut entries: Vec<DirectoryEntry> = self
                     .entries
@@ -715,7 +719,7 @@ impl Service {
                         inode: *inode,
                         kind: self.inodes[inode].attributes.kind,
                         cookie: *cookie,
-                        attributes: plus.then(|| self.attributes(*inode).expect("named")),
+                        attributes: plus.then(|| self.attributes(*inode).expect("named").into()),
                     })
                     .collect();
                 entries.sort_by_key(|e| e.cookie);
@@ -731,6 +735,7 @@ impl Service {
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
             Query::AwaitGrowth { .. } | Query::Spent(_) => unreachable!("answered above"),
+            Query::AwaitChanges { .. } | Query::ReportWrites(_) | Query::Peek(_) => unreachable!("no mount subscribes"),
             Query::Revalidate { files } => Ok(Outcome::Leases(files.iter().map(|(inode, _)| *inode).collect())),
             Query::ListLeases => Ok(Outcome::Leases(self.regained_leases.clone())),
             Query::StatVolume => {

@@ -39,6 +39,26 @@ fn chmod(inode: InodeId, mode: u16) -> Call {
     Call::SetAttributes { inode, set: SetAttributes { mode: Some(mode), ..SetAttributes::default() } }
 }
 
+#[test]
+fn a_removal_beside_an_open_file_looks_up_only_a_name_that_no_lease_covers() {
+    for is_recalled in [false, true] {
+        let (mut world, _) = shared(1);
+        let (inode, handle) = world.create("b");
+        world.write(handle, 0, vec![7]).expect("written");
+        if is_recalled {
+            let what = Recalled::Entry { directory: ROOT, name: name("b") };
+            world.service.recalls.push(ReadRecall { number: 1, what });
+            world.run_until("the answer", |world| world.service.recalled == 1);
+        }
+        let lookups = |world: &World| world.service.queries - world.service.space_queries;
+        let before = lookups(&world);
+        world.ask(Call::Unlink { parent: ROOT, name: name("b") }).expect("removed");
+        assert_eq!(lookups(&world) - before, u64::from(is_recalled));
+        assert!(world.service.inodes[&inode].orphan);
+        assert_eq!(world.read(handle, 0, 1), Ok(vec![7]));
+    }
+}
+
 /// Whether a call is answered without a message.
 fn is_known(world: &mut World, call: Call) -> bool {
     let before = world.service.queries;

@@ -1,4 +1,4 @@
-//! A large directory is listed without attributes and leases, until a program uses them.
+//! Large directories and walks are listed without attributes and leases, until a program uses them.
 
 use super::async_ops::{ROOT, create, made};
 use super::prefetch::{add_files, remount};
@@ -6,7 +6,7 @@ use super::round_trips::round_trips;
 use super::world::{World, config};
 use crate::{Call, Config, Reply};
 use holdfast_types::InodeId;
-use holdfast_wire::namespace::{DirectoryEntry, NewNode};
+use holdfast_wire::namespace::{DirectoryEntry, FileKind, NewNode};
 use std::time::Duration;
 
 const FILES: usize = 300;
@@ -99,4 +99,64 @@ fn stats_after_a_listing_fetch_all_attributes_and_those_of_the_next_listing() {
     world.run_for(Duration::from_secs(2));
     list(&mut world, third, false);
     assert_eq!(take_cost(&mut world).1, 8, "that was another program");
+}
+
+/// A fresh mount beside other hosts, of 10 directories with 5 subdirectories of 5 files each.
+fn cold_tree() -> World {
+    let mut world = remount(Config { lists_adaptively: true, ..config() }, true, |world| {
+        for outer in 0..10 {
+            let (parent, _) = made(world.ask(create(ROOT, &format!("d{outer}"), NewNode::Directory, None)));
+            for inner in 0..5 {
+                let (directory, _) = made(world.ask(create(parent, &format!("e{inner}"), NewNode::Directory, None)));
+                add_files(world, directory, 5);
+            }
+        }
+    });
+    take_cost(&mut world);
+    world
+}
+
+/// Walks a tree of small directories as the kernel does for `find`, or with `stats` for `du`. Returns its files.
+fn walk(world: &mut World, parent: InodeId, stats: bool) -> usize {
+    let call = Call::ReadDirectory { inode: parent, after: 0, limit: 100, plus: true };
+    let Ok(Reply::Directory { entries, end: true, .. }) = world.ask(call) else { panic!("not listed") };
+    let mut files = 0;
+    for DirectoryEntry { name, inode, kind, attributes, .. } in entries {
+        let is_directory = kind == FileKind::Directory;
+        if attributes.is_none() && (stats || is_directory) {
+            world.ask(Call::Lookup { parent, name }).expect("found");
+        }
+        files += if is_directory { walk(world, inode, stats) } else { 1 };
+    }
+    files
+}
+
+#[test]
+fn a_walk_that_only_lists_takes_no_lease_on_a_file() {
+    let mut world = cold_tree();
+    let waits = round_trips(&mut world, |world| assert_eq!(walk(world, ROOT, false), 250));
+    // This service does not add names to a lookup, so a directory takes two queries.
+    let (queries, described) = take_cost(&mut world);
+    assert_eq!(described, 10 + 5, "the first two listings are no walk yet");
+    assert!(queries <= 2 * 61 && waits < 30, "{queries} queries in {waits} round trips");
+}
+
+#[test]
+fn a_walk_that_stats_gets_attributes_after_its_first_lookup() {
+    let mut world = cold_tree();
+    let waits = round_trips(&mut world, |world| assert_eq!(walk(world, ROOT, true), 250));
+    let (queries, described) = take_cost(&mut world);
+    assert_eq!(described, 60 + 250, "each once");
+    assert!(queries < 61 + 10 && waits < 20, "{queries} queries in {waits} round trips");
+}
+
+#[test]
+fn listings_side_by_side_look_no_subdirectory_up() {
+    let mut world = cold_tree();
+    for directory in list(&mut world, ROOT, false) {
+        world.ask(Call::ReadDirectory { inode: directory.inode, after: 0, limit: 100, plus: true }).expect("listed");
+    }
+    world.run_for(Duration::from_millis(10));
+    let (queries, _) = take_cost(&mut world);
+    assert!(queries <= 1 + 10 + 5, "{queries}: only the first one's subdirectories came with attributes");
 }

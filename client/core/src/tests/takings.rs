@@ -3,7 +3,7 @@
 
 use super::fake::Service;
 use super::world::{World, config};
-use crate::{Call, ClientError, Config, HandleId, OpenMode, Reply, ZeroMode};
+use crate::{Call, ClientError, Config, HandleId, OpenMode, Reply, Seek, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::SetAttributes;
 use holdfast_wire::replay::Regained;
@@ -106,4 +106,34 @@ fn a_replayed_append_replaces_a_time_in_the_future() {
     world.write(handle, 0, "line").expect("buffered");
     assert!(replays_as_log(&mut world, inode));
     assert!(world.service.inodes[&inode].attributes.mtime < future);
+}
+
+#[test]
+fn only_a_read_that_keeps_starting_again_holds_back_the_writers_turns() {
+    let cases = [(5, 2, &[][..]), (5, 3, &["reread"]), (4, 3, &[])];
+    for (is_search, (level, cuts, wanted)) in cases.into_iter().flat_map(|case| [(false, case), (true, case)]) {
+        let mut world = shared_at(level, config());
+        world.mount();
+        let (inode, writer) = world.create("log");
+        world.ask(Call::Release { handle: writer }).expect("closed");
+        world.run_for(Duration::from_secs(5));
+        world.service.inodes.get_mut(&inode).expect("it exists").bound = 0;
+        world.service.append(inode, b"line");
+        // Only a sparse file is searched at the storage nodes.
+        world.service.inodes.get_mut(&inode).expect("it exists").attributes.sparse = true;
+        let mode = OpenMode::default();
+        let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("not opened") };
+        world.service.of_level_5.clear();
+        let fetches = world.sent_chunks;
+        let read = world.start(match is_search {
+            true => Call::Seek { handle, offset: 0, seek: Seek::Data },
+            false => Call::Read { handle, offset: 0, length: 4 },
+        });
+        for cut in 1..=cuts {
+            world.run_until("it fetches", |world| world.sent_chunks == fetches + cut);
+            world.service.inodes.get_mut(&inode).expect("it exists").attributes.cuts += 1;
+        }
+        world.wait(read).expect("read");
+        assert_eq!(world.service.of_level_5, wanted, "{cuts} cuts at level {level}");
+    }
 }

@@ -6,13 +6,19 @@ use crate::metadata_peers::FOLLOWER_UNUSED_MAX;
 use crate::options::{MountError, MountOptions};
 use crate::transport::Transport;
 use holdfast_client_core::Config;
+use holdfast_types::ServerId;
+use std::sync::Arc;
 
 pub(super) fn prepare(
     cluster: &ClusterFile,
     options: &MountOptions,
-) -> Result<(Config, Box<dyn Transport>), MountError> {
+) -> Result<(Config, Arc<dyn Transport>), MountError> {
     let transport = crate::transport::connect(cluster, Some(FOLLOWER_UNUSED_MAX)).map_err(MountError::Identity)?;
     let servers = cluster.metadata.iter().map(|m| m.server()).collect();
+    Ok((configure(servers, options), transport.into()))
+}
+
+pub(super) fn configure(servers: Vec<ServerId>, options: &MountOptions) -> Config {
     let mut config = Config::new(options.volume.clone(), options.client.clone(), servers, random_u128());
     config.predecessors.clone_from(&options.predecessors);
     config.read_only = options.read_only;
@@ -31,13 +37,14 @@ pub(super) fn prepare(
     config.relatime = options.relatime;
     config.kernel = holdfast_rpc::kernel_label();
     config.zone.clone_from(&options.zone);
+    config.has_disk_cache = options.disk_cache.is_some();
     config.block_when_over = options.block_when_over;
     config.keeps_journal = options.journal.is_some();
     config.follows_crash = options.follows_crash;
     config.expires_kernel_cache = options.invalidator.is_some();
     config.lists_adaptively = options.invalidator.is_some();
     config.writes_back_mappings = options.invalidator.is_some();
-    Ok((config, transport))
+    config
 }
 
 /// Not cryptographically secure. It only has to differ between mounts.

@@ -19,6 +19,10 @@ pub(super) fn below(root: &Path, path: impl AsRef<Path>) -> PathBuf {
 /// Creates a directory and its parents, accessible only to root.
 pub(super) fn make(directory: &Path) -> Result<(), OutliveError> {
     use std::os::unix::fs::DirBuilderExt;
+    // Even a needless mkdir would wait on a frozen file system.
+    if directory.is_dir() {
+        return Ok(());
+    }
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(cannot("create", directory))
 }
 

@@ -6,6 +6,7 @@
 //! /etc/holdfast                 copies of the cluster file and its credentials; `origin` links to the plugin's file
 //! /etc/resolv.conf, hosts, ...  copies, so that names resolve as they do for the plugin
 //! /var/lib/holdfast/quarantine  the host's quarantine directory
+//! the disk cache and its key    the host's directories, if the mount has a cache
 //! the mount point's parent      shared with the host: the mount appears and is unmounted there
 //! /proc, /sys, a few devices
 //! ```
@@ -36,8 +37,8 @@ const SITE: &str = "/sys";
 const FORMER: &str = "/.former";
 
 /// Gives this process a root with everything that a mount on `point` needs. The process must have a private mount
-/// namespace, and `home` must hold the program's copy. Returns the command that starts that copy, and the cluster
-/// file's new path.
+/// namespace, and `home` must hold the program's copy. The directories in `kept` stay at their paths. Returns the
+/// command that starts that copy, and the cluster file's new path.
 ///
 /// # Errors
 /// [`OutliveError`]; the process must then exit.
@@ -45,7 +46,7 @@ pub fn leave_root(
     home: &Path,
     cluster_file: &Path,
     point: &Path,
-    quarantine: Option<&Path>,
+    kept: &[PathBuf],
 ) -> Result<(Command, PathBuf), OutliveError> {
     check_own_mounts()?;
     let around = point.parent().unwrap_or(point);
@@ -59,7 +60,7 @@ pub fn leave_root(
     symlink(cluster_file, below(root, ORIGIN)).map_err(cannot("write", ORIGIN))?;
     furnish(root)?;
     // Bind the mount point's parent last, because it is shared: any mount inside it would propagate to the host.
-    for directory in quarantine.into_iter().chain([around]) {
+    for directory in kept.iter().map(PathBuf::as_path).chain([around]) {
         make(directory)?;
         bind(directory, &below(root, directory))?;
     }

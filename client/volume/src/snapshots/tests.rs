@@ -133,3 +133,30 @@ async fn the_copy_and_the_snapshots_of_a_mover_are_not_listed() {
     assert_eq!(volumes.list("", 0).await.expect("listed").0.len(), 2);
     assert_eq!(Snapshots::of(&volumes).list(None, 0, 0).await.expect("listed").0, []);
 }
+
+#[tokio::test]
+async fn a_group_shares_its_name_with_no_other_request_and_takes_no_foreign_volume() {
+    let (cluster, volumes) = world().await;
+    let (snapshots, groups) = (Snapshots::of(&volumes), crate::SnapshotGroups::of(&volumes));
+    let of = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
+    let others = Volumes::new(cluster.clone(), "other");
+    others.create(&VolumeSpec { name: "theirs".into(), ..VolumeSpec::default() }).await.expect("made");
+    assert!(matches!(groups.take(&of(&["a", "theirs"]), "g").await, Err(VolumeError::Foreign { .. })));
+    assert!(snapshots.all(None, None).await.expect("listed").is_empty());
+
+    let group = groups.take(&of(&["a", "b"]), "g").await.expect("taken");
+    snapshots.take("a", "single").await.expect("taken");
+    cluster.snapshot("b", "nightly", Default::default()).await.expect("taken");
+    for (members, name) in [(&["a"][..], "g"), (&["a"], "single"), (&["a", "b"], "nightly")] {
+        let refused = groups.take(&of(members), name).await;
+        assert!(matches!(refused, Err(VolumeError::SnapshotExists { .. })), "{name}: {refused:?}");
+    }
+    assert!(matches!(snapshots.take("a", "g").await, Err(VolumeError::SnapshotExists { .. })));
+    let theirs = crate::SnapshotGroups::of(&others).delete(&group.id, &[]).await;
+    assert!(matches!(theirs, Err(VolumeError::Foreign { .. })));
+
+    volumes.delete("a", &[]).await.expect("deleted");
+    assert_eq!(groups.take(&of(&["b", "a"]), "g").await.expect("it outlives its volumes"), group);
+    volumes.create(&VolumeSpec { name: "a".into(), ..VolumeSpec::default() }).await.expect("made anew");
+    assert!(matches!(groups.take(&of(&["a", "b"]), "g").await, Err(VolumeError::SnapshotExists { .. })));
+}

@@ -59,41 +59,55 @@ impl ReadRing {
         Ok(Self { ring, reads: BTreeMap::new(), next_id: 0, entries: 0, refuses: false })
     }
 
-    /// Starts to fill parts of a buffer. Returns `None` if there is no part, or the ring is full or has failed.
+    /// Starts to fill parts of each buffer, with one system call. The kernel can then notify the device once, and
+    /// completes at once what is in the page cache. A read gets `None` if it has no part, or the ring is full or has failed.
     ///
     /// # Panics
-    /// If a part lies outside the buffer, or has 4 GiB or more.
-    pub fn start(&mut self, mut buffer: Buffer, parts: &[Part<'_>]) -> Option<ReadId> {
-        if self.refuses || parts.is_empty() || self.entries + parts.len() > ENTRIES as usize {
+    /// If a part lies outside its buffer, or has 4 GiB or more.
+    pub fn start(&mut self, reads: Vec<(Buffer, Vec<Part<'_>>)>) -> Vec<Option<ReadId>> {
+        let mut entries = Vec::new();
+        let mut ids: Vec<_> =
+            reads.into_iter().map(|(buffer, parts)| self.admit(buffer, &parts, &mut entries)).collect();
+        if entries.is_empty() {
+            return ids;
+        }
+        let ring = self.ring.get_mut();
+        // SAFETY: the entries point into buffers whose bytes do not move. Each stays untouched in `reads` until all its
+        // entries that the kernel takes have completed. See the module documentation.
+        unsafe { ring.submission().push_multiple(&entries) }.expect("the queue is empty between calls");
+        // The queue tells what the kernel took, also after an error.
+        let _ = ring.submit();
+        let taken = entries.len() - ring.submission().len();
+        self.entries += taken;
+        self.refuses = taken < entries.len();
+        for entry in &entries[..taken] {
+            self.reads.get_mut(&entry.get_user_data()).expect("admitted").parts_left += 1;
+        }
+        for id in &mut ids {
+            if let Some(ReadId(untaken)) = id.take_if(|id| self.reads[&id.0].parts_left == 0) {
+                self.reads.remove(&untaken);
+            }
+        }
+        ids
+    }
+
+    /// Takes a read's buffer and appends its entries, if the ring has room for them.
+    fn admit(&mut self, mut buffer: Buffer, parts: &[Part<'_>], entries: &mut Vec<squeue::Entry>) -> Option<ReadId> {
+        if self.refuses || parts.is_empty() || self.entries + entries.len() + parts.len() > ENTRIES as usize {
             return None;
         }
         self.next_id += 1;
         let id = self.next_id;
         let buffer_bytes = buffer.len();
         let base = buffer.as_mut_ptr();
-        let entry = |Part { file, offset, within }: &Part<'_>| {
+        entries.extend(parts.iter().map(|Part { file, offset, within }| {
             assert!(within.start <= within.end && within.end <= buffer_bytes, "a part lies outside its buffer");
             let into = base.wrapping_add(within.start);
             let length = u32::try_from(within.len()).expect("below 4 GiB");
             opcode::Read::new(types::Fd(file.as_raw_fd()), into, length).offset(*offset).build().user_data(id)
-        };
-        let entries: Vec<squeue::Entry> = parts.iter().map(entry).collect();
+        }));
         let bytes_left = parts.iter().map(|part| part.within.len()).sum();
-        let read = self.reads.entry(id).or_insert(InFlight { buffer, parts_left: 0, bytes_left });
-        let ring = self.ring.get_mut();
-        // SAFETY: the entries point into the buffer, whose bytes do not move. It stays untouched in `reads` until all
-        // that the kernel takes have completed. See the module documentation.
-        unsafe { ring.submission().push_multiple(&entries) }.expect("the queue is empty between calls");
-        // The queue tells what the kernel took, also after an error.
-        let _ = ring.submit();
-        let taken = entries.len() - ring.submission().len();
-        read.parts_left = taken;
-        self.entries += taken;
-        self.refuses = taken < entries.len();
-        if taken == 0 {
-            self.reads.remove(&id);
-            return None;
-        }
+        self.reads.insert(id, InFlight { buffer, parts_left: 0, bytes_left });
         Some(ReadId(id))
     }
 
@@ -162,10 +176,14 @@ mod tests {
         let buffers = Buffers::new(0);
         let file = digits();
         let (pipe, mut writer) = io::pipe().expect("a pipe");
-        let hung = ring.start(buffers.take(2), &[part(&file, 9, 0..1), part(&pipe, 0, 1..2)]).expect("started");
-        let whole = ring.start(buffers.take(4), &[part(&file, 5, 0..2), part(&file, 1, 2..4)]).expect("started");
+        let started = ring.start(vec![
+            (buffers.take(2), vec![part(&file, 9, 0..1), part(&pipe, 0, 1..2)]),
+            (buffers.take(1), Vec::new()),
+            (buffers.take(4), vec![part(&file, 5, 0..2), part(&file, 1, 2..4)]),
+        ]);
+        let [Some(hung), None, Some(whole)] = started[..] else { panic!("{started:?}") };
         assert_eq!(next(&mut ring).await, [(whole, Some(b"5612".to_vec()))]);
-        let short = ring.start(buffers.take(4), &[part(&file, 8, 0..4)]).expect("started");
+        let short = ring.start(vec![(buffers.take(4), vec![part(&file, 8, 0..4)])])[0].expect("started");
         assert_eq!(next(&mut ring).await, [(short, None)]);
         // This task runs only once the test waits.
         tokio::spawn(async move { writer.write_all(b"x").expect("written") });
@@ -177,12 +195,15 @@ mod tests {
         let Ok(mut ring) = ReadRing::new() else { return };
         let buffers = Buffers::new(0);
         let file = digits();
-        let start = |ring: &mut ReadRing| ring.start(buffers.take(1), &[part(&file, 0, 0..1)]);
-        assert_eq!((0..100).filter_map(|_| start(&mut ring)).count(), ENTRIES as usize);
+        let start = |ring: &mut ReadRing| {
+            let reads = (0..40).map(|_| (buffers.take(1), vec![part(&file, 0, 0..1)]));
+            ring.start(reads.collect()).into_iter().flatten().count()
+        };
+        assert_eq!((0..3).map(|_| start(&mut ring)).sum::<usize>(), ENTRIES as usize);
         while !ring.reads.is_empty() {
             next(&mut ring).await;
         }
-        assert_eq!(under_a_filter(&[libc::SYS_io_uring_enter], rustix::io::Errno::NOMEM, || start(&mut ring)), None);
-        assert_eq!(start(&mut ring), None, "it would submit the entry of a buffer that is gone");
+        assert_eq!(under_a_filter(&[libc::SYS_io_uring_enter], rustix::io::Errno::NOMEM, || start(&mut ring)), 0);
+        assert_eq!(start(&mut ring), 0, "it would submit the entry of a buffer that is gone");
     }
 }

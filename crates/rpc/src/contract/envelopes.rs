@@ -91,6 +91,22 @@ fn a_caller_that_gives_up_leaves_the_others_their_answers() {
     });
 }
 
+#[test]
+fn small_reads_share_a_connection_unless_a_large_one_holds_it_up() {
+    run(async {
+        let mut node = Node::start().await;
+        let mut held = Vec::new();
+        for length in [4096, 4096, 4096, 1 << 20, 4096, 4096] {
+            node.read(length);
+            held.push(node.next(Kind::Chunk).await.1);
+        }
+        let first = held[0].link().id();
+        let is_on_first: Vec<bool> = held.iter().map(|call| call.link().id() == first).collect();
+        assert_eq!(is_on_first, [true, true, true, true, false, false]);
+        assert_eq!(held[4].link().id(), held[5].link().id());
+    });
+}
+
 #[derive(Debug)]
 enum Outcome {
     Answered(Sequence, ChunkAnswer),
@@ -126,7 +142,7 @@ impl Handler for Forward {
     }
 }
 
-/// A server on loopback, and one connection to it.
+/// A server on loopback, and up to three connections to it.
 struct Node {
     peer: Peer,
     calls: mpsc::UnboundedReceiver<(Incoming, Responder)>,
@@ -142,7 +158,7 @@ impl Node {
         let server = bound.expect("bound");
         let addresses = vec![server.local_address().clone()];
         let expected = Some(server_identity().me());
-        let options = PeerOptions { lanes: 1, ..PeerOptions::default() };
+        let options = PeerOptions { lanes: 3, ..PeerOptions::default() };
         let peer = Peer::new(client_identity(), Transport::Tls, addresses, expected, options);
         Self { peer, calls, _server: server }
     }
@@ -158,6 +174,15 @@ impl Node {
         });
         chunks::send(&self.peer, call);
         outcomes
+    }
+
+    fn read(&self, length: u32) {
+        let mut request = write(0);
+        let ChunkOp::Write { chunk, .. } = request.op else { unreachable!("it is a write") };
+        request.op = ChunkOp::Read { chunk, offset: 0, length };
+        let enclosed = Enclosed::new(request, 0, TraceContext::default());
+        let caller = Waiter(oneshot::channel().0);
+        chunks::send(&self.peer, [Outgoing { enclosed, pieces: Vec::new(), timeout: LONG, caller }]);
     }
 
     async fn next(&mut self, kind: Kind) -> (Incoming, Responder) {

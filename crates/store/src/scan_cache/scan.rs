@@ -1,15 +1,19 @@
 //! One range scan: it takes known stretches from the cache, and reads and records the others.
 
-use super::segments::{Stretch, successor};
+use super::segments::{Segments, Stretch, successor};
 use super::state::{State, Version};
 use crate::table::{KeyRange, Pair, Pairs, StoreError, View};
 use bytes::Bytes;
+use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::Arc;
 
 /// A scan stops using the cache after reading this many rows from the table. Longer scans are checks and recoveries,
 /// which would only evict what requests need. A page of a listing is shorter.
 const RECORDED_ROWS_MAX: usize = 2048;
+
+/// The most known rows that a scan takes with one search. Commits wait for the cache meanwhile.
+const RUN_ROWS_MAX: usize = 256;
 
 /// An end of a range.
 #[derive(Clone, Copy)]
@@ -37,6 +41,10 @@ pub(super) struct Scan {
     /// The open table scan at each side.
     readings: [Option<Reading>; 2],
     rows_read: usize,
+    /// Known rows before `start` that are not returned yet.
+    run: VecDeque<Pair>,
+    /// The rows that the front has returned. A run has no more, so a short scan takes little that it does not need.
+    rows_returned: usize,
 }
 
 impl Scan {
@@ -52,7 +60,8 @@ impl Scan {
             Bound::Excluded(key) => successor(key)?,
             Bound::Unbounded => Bytes::new(),
         };
-        Some(Self { state, snapshot, version: Some(version), start, end, readings: [None, None], rows_read: 0 })
+        let (readings, rows_read, run, rows_returned) = Default::default();
+        Some(Self { state, snapshot, version: Some(version), start, end, readings, rows_read, run, rows_returned })
     }
 
     fn advance(&mut self, side: Side) -> Result<Option<Pair>, StoreError> {
@@ -66,6 +75,17 @@ impl Scan {
             }
         }
         Ok(None)
+    }
+
+    /// Passes the known rows at the front, if there are any.
+    fn take_run(&mut self) {
+        let count = self.rows_returned.min(RUN_ROWS_MAX);
+        if count > 1 && self.start < self.end && self.readings[Side::Front as usize].is_none() {
+            let run = |segments: &mut Segments| segments.run(&self.start, &self.end, count, &mut self.run);
+            if let Some(reached) = self.state.at(self.version, run) {
+                self.start = reached;
+            }
+        }
     }
 
     /// Passes the next stretch if it is known, and returns its row. Otherwise starts to read it.
@@ -139,12 +159,16 @@ impl Iterator for Scan {
     type Item = Result<Pair, StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.advance(Side::Front).transpose()
+        if self.run.is_empty() {
+            self.take_run();
+        }
+        self.rows_returned += 1;
+        self.run.pop_front().map(Ok).or_else(|| self.advance(Side::Front).transpose())
     }
 }
 
 impl DoubleEndedIterator for Scan {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.advance(Side::Back).transpose()
+        self.advance(Side::Back).transpose().or_else(|| self.run.pop_back().map(Ok))
     }
 }

@@ -5,9 +5,9 @@
 //! * In a segment, only the first key can have a row. So every segment is a complete fact, and any may be evicted.
 //! * A segment without a row never follows another directly: they are merged. Removed rows therefore leave nothing.
 
-use crate::table::KEY_BYTES_MAX;
+use crate::table::{KEY_BYTES_MAX, Pair};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 /// Memory of a segment besides its keys and value: its slot in a half-full tree node, and three allocations.
@@ -85,6 +85,21 @@ impl Segments {
         }
         let next = self.map.range::<Bytes, _>(start..end).next().map_or(end, |(key, _)| key);
         Stretch::Unknown { start: start.clone(), end: next.clone() }
+    }
+
+    /// Appends the rows of up to `count` segments that follow each other from `start`, and begin before `end`. Returns
+    /// the end of the last one.
+    pub(super) fn run(&mut self, start: &Bytes, end: &Bytes, count: usize, rows: &mut VecDeque<Pair>) -> Bytes {
+        let mut reached = start;
+        for (key, segment) in self.map.range_mut::<Bytes, _>(start..end).take(count) {
+            if key != reached {
+                break;
+            }
+            segment.used = true;
+            rows.extend(segment.value.clone().map(|value| (key.clone(), value)));
+            reached = &segment.end;
+        }
+        reached.clone()
     }
 
     /// The last stretch of the range from `start` to `end`, which must not be empty.

@@ -1,4 +1,4 @@
-//! Encoding of control messages: one version byte, then postcard (<https://postcard.jamesmunns.com/wire-format>).
+//! Encoding of control messages: one version byte, then postcard (<https://postcard.rs/wire/1.1/>).
 
 use bytes::Bytes;
 use holdfast_types::limits::MESSAGE_BYTES_MAX;
@@ -44,7 +44,7 @@ pub fn encode<T: Serialize + ?Sized>(message: &T) -> Bytes {
 pub fn encode_into<T: Serialize + ?Sized>(message: &T, buffer: &mut Vec<u8>) {
     buffer.clear();
     buffer.push(VERSION);
-    postcard::to_io(message, buffer).expect("our message types always encode");
+    postcard::to_extend(message, buffer).expect("our message types always encode");
 }
 
 /// Decodes a message, and refuses trailing bytes.
@@ -59,7 +59,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     if version != VERSION {
         return Err(CodecError::Version { found: version });
     }
-    let (message, left) = postcard::take_from_bytes(rest).map_err(|e| CodecError::Malformed(e.to_string()))?;
+    let (message, left) = postcard::take_from_bytes(rest).map_err(|e| CodecError::Malformed(format!("{e:?}")))?;
     if !left.is_empty() {
         return Err(CodecError::Malformed(format!("{} bytes left over", left.len())));
     }

@@ -234,6 +234,20 @@ pub enum Feature {
     OverheardHeartbeats,
     /// A mount ends the session that a dead mount on its host has left.
     Predecessors,
+    /// A file can have its own wait without its own rule, and the leader gives a WAL index its policy.
+    GuardWaits,
+    /// A mount says when it starts a read again, so the leader need not guess which readers a turn would starve.
+    Rereads,
+    /// A mount shows the snapshots of its volume in `.snapshots`.
+    Browsing,
+    /// The leader tells subscribed mounts what has changed in their volume.
+    ChangeFeeds,
+    /// Snapshots of several volumes at one instant.
+    GroupSnapshots,
+    /// Servers report how their directories are encrypted, and rotate their disk keys.
+    DiskKeys,
+    /// Storage nodes validate what a mount has in its disk cache.
+    DiskCaches,
 }
 
 impl Feature {
@@ -326,9 +340,16 @@ impl Feature {
             Self::LostFileIndex => (Level::V5, "the index of lost files"),
             Self::OverheardHeartbeats => (Level::V5, "counting silence before an election"),
             Self::Predecessors => (Level::V5, "replacing a dead mount at once"),
+            Self::Browsing => (Level::V5, "browsing snapshots"),
+            Self::ChangeFeeds => (Level::V5, "the mount option notify"),
+            Self::GroupSnapshots => (Level::V5, "a group snapshot"),
+            Self::DiskKeys => (Level::V5, "encryption at rest"),
+            Self::DiskCaches => (Level::V5, "the mount option disk_cache"),
             Self::TakingBack => (Level::V5, "salvaging given-up data"),
             Self::TrackedOverwrites => (Level::V5, "tracking overwrites"),
             Self::MovesBesideBackups => (Level::V5, "finishing a move beside a backup"),
+            Self::GuardWaits => (Level::V5, "an open wait without a rule"),
+            Self::Rereads => (Level::V5, "a turn beside active readers"),
         }
     }
 }

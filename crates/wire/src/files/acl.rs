@@ -70,7 +70,9 @@ impl Acl {
             return None;
         }
         let entries: Vec<Entry> = entries
-            .chunks_exact(ENTRY_BYTES)
+            .as_chunks::<ENTRY_BYTES>()
+            .0
+            .iter()
             .map(|entry| {
                 let tag = u16::from_le_bytes([entry[0], entry[1]]);
                 let permissions = u16::from_le_bytes([entry[2], entry[3]]);

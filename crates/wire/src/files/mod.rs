@@ -3,7 +3,10 @@
 pub mod acl;
 pub mod allocation;
 pub mod async_ops;
+mod attributes;
 pub mod blocks;
+pub mod changes;
+mod file_kind;
 pub mod leased_query;
 pub mod lost_tail;
 pub mod namespace;

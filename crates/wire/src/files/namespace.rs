@@ -4,6 +4,8 @@
 
 use crate::blocks::Count;
 use crate::chunk::ByteRange;
+pub use crate::files::attributes::Attributes;
+pub use crate::files::file_kind::FileKind;
 use crate::growth::Growth;
 use crate::guard::{Guard, Intent};
 use crate::level::Feature;
@@ -12,72 +14,6 @@ use crate::open::Access;
 use bytes::Bytes;
 use holdfast_types::{FileName, Generation, InodeId, LogIndex, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
-
-/// An inode's type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum FileKind {
-    /// A regular file.
-    File,
-    /// A directory.
-    Directory,
-    /// A symbolic link.
-    Symlink,
-    /// A named pipe.
-    Fifo,
-    /// A Unix socket.
-    Socket,
-    /// A character device.
-    CharDevice,
-    /// A block device.
-    BlockDevice,
-}
-
-/// An inode's attributes: those of `stat(2)`, and the extra ones that the client needs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attributes {
-    /// Which inode.
-    pub inode: InodeId,
-    /// Its type.
-    pub kind: FileKind,
-    /// Permission, set-id and sticky bits (07777).
-    pub mode: u16,
-    /// The link count. For a directory, 2 plus its subdirectories. 0: unlinked while open.
-    pub links: u32,
-    /// Owner.
-    pub uid: u32,
-    /// Group.
-    pub gid: u32,
-    /// Device number of a device, in the kernel's 32-bit encoding. For a regular file, see [`crate::lost_tail`].
-    pub rdev: u32,
-    /// The size in bytes. For a symlink, its target's length; for a directory, its number of entries.
-    pub size: u64,
-    /// The last recorded access.
-    pub atime: Timestamp,
-    /// Last change of the data.
-    pub mtime: Timestamp,
-    /// Last change of data or attributes. Never decreases.
-    pub ctime: Timestamp,
-    /// The creation time.
-    pub btime: Timestamp,
-    /// Rises when the file is truncated to zero. Part of the chunk key.
-    pub generation: Generation,
-    /// While set, the bytes at or above this offset are being removed. They read as zeros, and no session may write
-    /// there (see `AwaitTrim`).
-    pub trim_from: Option<u64>,
-    /// The requesting session's size reservation, which `Reserve` extends. 0: it may not write beyond `size`.
-    pub size_bound: u64,
-    /// A directory's parent, for `..`. The root is its own parent. For a regular file, see
-    /// [`Self::allocation`]. 0 for other inodes.
-    pub parent: InodeId,
-    /// The number of truncations that shrank the file or, from feature level 3, freed blocks above its size.
-    /// While it is unchanged, no byte below the size has been removed.
-    pub cuts: u64,
-    /// The file may have holes: it was extended without being written, or a range was zeroed. Copy programs look for
-    /// holes only if the block count is less than the size needs. Reset by a truncation to zero.
-    pub sparse: bool,
-    /// The inode has or once had extended attributes or ACLs. If false, a client that lists it can skip two queries.
-    pub xattrs: bool,
-}
 
 /// What to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -374,6 +310,34 @@ pub enum Query {
         /// Which file.
         inode: InodeId,
     },
+    /// `GetAttributes`, before a read that starts again because its file was cut meanwhile. The grant of a turn looks like
+    /// a cut, so the leader grants none for a while. Answer: `Attributes`.
+    Reread {
+        /// Which file.
+        inode: InodeId,
+    },
+    /// Subscribes to the volume's changes, and waits for the next ones or until the deadline. Answer: `Changes`.
+    AwaitChanges {
+        /// The session has dealt with the changes up to here. `None` asks only for the current position.
+        after: Option<crate::changes::Cursor>,
+    },
+    /// Does what `Event::Watched` asks for. Answer: `Done`.
+    ReportWrites(crate::changes::WriteReport),
+    /// Reads without a lease. Answer: that of the ordinary query.
+    Peek(crate::changes::Peek),
+}
+
+impl crate::changes::Peek {
+    /// The ordinary query that reads the same.
+    pub fn query(&self) -> Query {
+        match self.clone() {
+            Self::Lookup(crate::changes::Name { parent, name }) => Query::Lookup { parent, name },
+            Self::Attributes(inode) | Self::Settled(inode) => Query::GetAttributes { inode },
+            Self::Entries { directory, after, limit, .. } => {
+                Query::ReadDirectory { inode: directory, after, limit, plus: false }
+            }
+        }
+    }
 }
 
 impl Query {
@@ -383,6 +347,7 @@ impl Query {
             Self::Lookup { parent: inode, .. }
             | Self::GetAttributes { inode }
             | Self::Take { inode }
+            | Self::Reread { inode }
             | Self::ReadDirectory { inode, .. }
             | Self::ReadLink { inode }
             | Self::GetXattr { inode, .. }
@@ -392,8 +357,11 @@ impl Query {
             | Self::AwaitAccess { inode, .. }
             | Self::TestLock { inode, .. }
             | Self::AwaitLock { inode, .. } => Some(*inode),
+            Self::Peek(peek) => peek.query().inode(),
             Self::StatVolume
             | Self::AwaitGrowth { .. }
+            | Self::AwaitChanges { .. }
+            | Self::ReportWrites(_)
             | Self::Spent(_)
             | Self::Revalidate { .. }
             | Self::ListLeases
@@ -830,6 +798,7 @@ impl Mutation {
 
     fn level_5_feature(&self) -> Option<Feature> {
         match self {
+            Self::SetXattr { name, .. } if name == crate::open::WAL_INDEX_XATTR => Some(Feature::GuardWaits),
             Self::ReserveAppend { .. } => Some(Feature::Takings),
             Self::RegainShared(_, footprint) if footprint.rule().is_some() => Some(Feature::Takings),
             Self::FenceStrictly => Some(Feature::StrictFences),
@@ -941,8 +910,8 @@ pub struct DirectoryEntry {
     pub kind: FileKind,
     /// The position to continue after. Stable while the entry exists. At least 3, since 1 and 2 are `.` and `..`.
     pub cookie: u64,
-    /// Its attributes, if asked for.
-    pub attributes: Option<Attributes>,
+    /// Its attributes, if asked for. The box makes a listing without them a quarter as large.
+    pub attributes: Option<Box<Attributes>>,
 }
 
 /// Totals of a volume.
@@ -1114,6 +1083,8 @@ pub enum Outcome {
     /// Of `RegainShared`, if the leader has recovered the lengths of some of the logs from storage. Each such log comes
     /// with that length, up to which it has the session's appends.
     RegainedRecovered(crate::replay::Regained, Vec<LogEnd>, Vec<(InodeId, u64)>),
+    /// Of `AwaitChanges`.
+    Changes(crate::changes::Changes),
 }
 
 impl Outcome {
@@ -1143,13 +1114,14 @@ impl Outcome {
             | Self::Leases(_)
             | Self::Unpaused { .. }
             | Self::Grown(_)
+            | Self::Changes(_)
             | Self::Allowed(_)
             | Self::SizesCommitted(_)
             | Self::Staged { .. }
             | Self::Conflict(_) => (None, None, &[]),
         };
         let committed = if let Self::SizesCommitted(results) = self { results.as_slice() } else { &[] };
-        let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
+        let listed = entries.iter().filter_map(|entry| entry.attributes.as_deref());
         one.into_iter().chain(other).chain(listed).chain(committed.iter().flatten())
     }
 
@@ -1160,7 +1132,7 @@ impl Outcome {
             Self::Directory { entries, .. } => (None, entries),
             _ => (None, &mut []),
         };
-        one.into_iter().chain(entries.iter_mut().filter_map(|entry| entry.attributes.as_mut()))
+        one.into_iter().chain(entries.iter_mut().filter_map(|entry| entry.attributes.as_deref_mut()))
     }
 }
 

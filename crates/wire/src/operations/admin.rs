@@ -194,6 +194,8 @@ pub enum AdminRequest {
         /// The first [`crate::loss::TAKEN_BLOCKS_MAX`] of these are read.
         blocks: std::ops::Range<u32>,
     },
+    /// A request about a server's encrypted directories.
+    DiskKeys(crate::encryption::DiskKeyRequest),
 }
 
 /// Answers to [`AdminRequest`].
@@ -280,6 +282,8 @@ pub enum AdminAnswer {
     Intact(Vec<crate::loss::IntactVersion>),
     /// The blocks that pass their checksums, each with its number. One in which the version ends is short.
     Blocks(Vec<(u32, Bytes)>),
+    /// Reports on data directories.
+    Directories(Vec<crate::encryption::Directories>),
 }
 
 /// A version of a chunk in which one disk has damaged blocks.

@@ -1,6 +1,7 @@
 //! What administrators ask and see: status, health, events and upgrades.
 
 pub mod admin;
+pub mod encryption;
 pub mod events;
 pub mod health;
 pub mod hosts;

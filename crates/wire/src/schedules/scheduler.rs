@@ -172,8 +172,13 @@ impl TaskStatus {
     pub fn held(&self) -> Option<(&str, &str)> {
         match self.run_error()? {
             RunError::Held { sides, command } => Some((sides, command)),
-            RunError::RepositoryMissing { .. } | RunError::Other(_) => None,
+            RunError::RepositoryMissing { .. } | RunError::Partial { .. } | RunError::Other(_) => None,
         }
+    }
+
+    /// Whether the last run has stored a partial backup.
+    pub fn is_partial(&self) -> bool {
+        matches!(self.run_error(), Some(RunError::Partial { .. }))
     }
 
     fn run_error(&self) -> Option<RunError<'_>> {

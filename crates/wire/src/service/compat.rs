@@ -148,6 +148,8 @@ fn knows(caller: &Build, event: &Event) -> bool {
         Event::Flush | Event::Pause => caller.speaks(Level::V2),
         // Only the servers' rate caps hold this mount.
         Event::Limited(_) => caller.speaks(Level::V3),
+        // The leader infers this mount's writes from its size commits.
+        Event::Watched => caller.speaks(Level::V5),
         Event::RecallVolume | Event::GrantVolume | Event::Ended { .. } | Event::RecordLocks => true,
     }
 }

@@ -483,6 +483,10 @@ pub enum Request {
     /// Ends an earlier session of the sender's host as for silence, if the evidence suffices. The sender's session need
     /// not be attached yet. Answer: `Done`, also if the session stays.
     EndPredecessor(crate::predecessor::Predecessor),
+
+    // ---- feature level 5, shard 0 ----
+    /// A request about the snapshots that a mount shows.
+    Browse(crate::browsing::BrowseRequest),
 }
 
 /// The request that creates a volume, in the oldest form that can express its placement.
@@ -566,6 +570,10 @@ pub enum Event {
     // ---- protocol level 3 ----
     /// The volume has rate limits. Every answer to a renewal repeats it while it has. Its number is 0.
     Limited(crate::rates::Allowance),
+    // ---- feature level 5 ----
+    /// A mount has subscribed to the volume's changes: send [`Query::ReportWrites`] after writes and closes. Every answer
+    /// to a renewal repeats it while one has. Its number is 0.
+    Watched,
 }
 
 /// The result of a successful request.
@@ -690,6 +698,10 @@ pub enum Response {
     Hosts(crate::hosts::HostAnswer),
     /// Replaces `Outcome` for a query that the leader has answered without ReadIndex.
     LeasedOutcome(Box<crate::leased_query::LeasedOutcome>),
+
+    // ---- feature level 5 ----
+    /// The snapshots that a mount shows. `None` if its volume has that switched off.
+    Shown(Option<Vec<crate::browsing::ShownSnapshot>>),
 }
 
 /// Why a request failed.

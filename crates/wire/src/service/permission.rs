@@ -7,6 +7,7 @@ pub use crate::access::roles::{Roles, denial, is_denial};
 use crate::admin::AdminRequest;
 use crate::authority::AuthorityRequest;
 use crate::credential::Role;
+use crate::encryption::DiskKeyRequest;
 use crate::loss::LossRequest;
 use crate::metadata::Request;
 use crate::moves::MoveRequest;
@@ -29,7 +30,8 @@ impl Request {
                     Roles::PROVISION
                 }
                 SnapshotRequest::Rollback { .. } => Roles::ADMINISTER,
-                SnapshotRequest::Seal(_) => Roles::METADATA,
+                SnapshotRequest::CheckGroup(_) | SnapshotRequest::CreateGroup(_) => Roles::PROVISION,
+                SnapshotRequest::Seal(_) | SnapshotRequest::SealGroup(_) => Roles::METADATA,
             },
             Self::Schedule(request) => match **request {
                 ScheduleRequest::List { .. } | ScheduleRequest::TargetTasks | ScheduleRequest::Standbys { .. } => {
@@ -65,6 +67,7 @@ impl Request {
             | Self::Resume(_)
             | Self::ResumeV2(..)
             | Self::EndPredecessor(_)
+            | Self::Browse(_)
             | Self::ReportUses(_)
             | Self::Detach
             | Self::Renew { .. }
@@ -146,6 +149,9 @@ impl AdminRequest {
             Self::ReportPaths(_) => Roles::MOUNT.and(&[Role::Storage]),
             Self::ReportDisks(_) | Self::ReportAudit(_) => Roles::STORAGE,
             Self::ReportLaunches(_) => Roles::STORAGE.and(&[Role::Metadata]),
+            Self::DiskKeys(DiskKeyRequest::Report(_)) => Roles::STORAGE.and(&[Role::Metadata]),
+            Self::DiskKeys(DiskKeyRequest::List) => Roles::INSPECT,
+            Self::DiskKeys(DiskKeyRequest::Keys(_)) => Roles::ADMINISTER,
             Self::Authorize { roles, .. } => *roles,
             Self::Authority(request) => match request {
                 AuthorityRequest::Poll(_) | AuthorityRequest::Renew(_) => Roles::ALL,

@@ -13,9 +13,9 @@ use crate::open::Access;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How long a call waits for a live session before a guard makes it fail. The kernel reports the last `close` of a file
-/// and the exit of a program asynchronously, and the mount then needs a commit. Both take milliseconds on an idle host.
-pub const GUARD_WAIT: Duration = Duration::from_secs(1);
+/// The least that a call waits for a live session before a guard makes it fail. The kernel reports the last `close` of a
+/// file and the exit of a program asynchronously, and the mount then needs a commit. Both take milliseconds on an idle host.
+pub const GUARD_WAIT_MIN: Duration = Duration::from_secs(1);
 
 /// What a session does with an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

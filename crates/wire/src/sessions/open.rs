@@ -14,11 +14,22 @@ pub const OPEN_XATTR: &[u8] = b"holdfast.open";
 pub const OPEN_WAIT_XATTR: &[u8] = b"holdfast.open_wait";
 /// Read-only attribute with the policy of a file or directory that has its own, as `RULE WAIT`. Backups read it.
 pub const OWN_OPEN_XATTR: &[u8] = b"holdfast.own_open";
+/// Write-only attribute by which a mount gives SQLite's WAL index its policy (feature level 5). With `XattrMode::Create`,
+/// a file whose own rule is `shared` keeps that.
+pub const WAL_INDEX_XATTR: &[u8] = b"holdfast.wal_index";
+/// Read-only attribute that says, for a mount's log, which other sessions keep it from a file.
+pub const HELD_BY_XATTR: &[u8] = b"holdfast.held_by";
 /// The prefix of virtual attributes. They are not listed, so that tools do not copy them by accident.
 pub const XATTR_PREFIX: &[u8] = b"holdfast.";
 
 /// Longest wait, in seconds: an hour.
 pub const OPEN_WAIT_MAX: u16 = 3600;
+/// The wait, in seconds, for a file that no user's policy keeps on one host. It is the busy timeout that most bindings
+/// of SQLite set, so programs are used to it.
+pub const GUARD_WAIT_DEFAULT: u16 = 5;
+/// Marks the wait of an inode's own policy that has no rule (feature level 5). Rows and backups have no other spare bit.
+const WITHOUT_RULE: u16 = 1 << 15;
+const _: () = assert!(OPEN_WAIT_MAX < WITHOUT_RULE);
 
 /// What a session opens a file for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -85,15 +96,32 @@ pub struct OpenPolicy {
     pub rule: OpenRule,
     /// Seconds that `open(2)` waits for a live session to close the file before it fails with `EBUSY`; 0 fails at once.
     /// If the holder is dead, the open always waits until it is fenced, and then succeeds.
+    /// An inode's own policy may be [`Self::only_wait`], so read that one through [`Self::over`].
     pub wait: u16,
 }
 
 impl OpenPolicy {
-    /// The value of one of the two policy attributes; `None` for any other name.
+    /// The own policy of an inode on which only the wait was set. The volume's rule applies to it.
+    pub fn only_wait(wait: u16) -> Self {
+        Self { rule: OpenRule::default(), wait: wait | WITHOUT_RULE }
+    }
+
+    /// The rule, unless only the wait was set.
+    pub fn own_rule(self) -> Option<OpenRule> {
+        (self.wait & WITHOUT_RULE == 0).then_some(self.rule)
+    }
+
+    /// What an inode's own policy amounts to on a volume with this rule.
+    #[must_use]
+    pub fn over(self, of_volume: OpenRule) -> Self {
+        Self { rule: self.own_rule().unwrap_or(of_volume), wait: self.wait & !WITHOUT_RULE }
+    }
+
+    /// The value of one of the two policy attributes; `None` for any other name, and for a rule that was not set.
     pub fn attribute(&self, name: &[u8]) -> Option<String> {
         match name {
-            OPEN_XATTR => Some(self.rule.to_string()),
-            OPEN_WAIT_XATTR => Some(self.wait.to_string()),
+            OPEN_XATTR => self.own_rule().map(|rule| rule.to_string()),
+            OPEN_WAIT_XATTR => Some((self.wait & !WITHOUT_RULE).to_string()),
             _ => None,
         }
     }
@@ -142,6 +170,16 @@ mod tests {
         assert_eq!(excluded(OpenRule::Shared), [false; 4]);
         assert_eq!(excluded(OpenRule::SingleWriter), [false, false, false, true]);
         assert_eq!(excluded(OpenRule::Exclusive), [true; 4]);
+    }
+
+    #[test]
+    fn a_backup_of_a_wait_without_a_rule_restores_no_rule() {
+        for wait in [0, 7, OPEN_WAIT_MAX] {
+            let saved = OpenPolicy::only_wait(wait).to_own_attribute();
+            let own = OpenPolicy::from_own_attribute(saved.as_bytes()).unwrap();
+            assert_eq!((own.attribute(OPEN_XATTR), own.attribute(OPEN_WAIT_XATTR)), (None, Some(wait.to_string())));
+            assert_eq!(own.over(OpenRule::Exclusive), OpenPolicy { rule: OpenRule::Exclusive, wait });
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 use crate::storage::key_range::KeyRange;
 use crate::storage::patch::CopyRun;
+use crate::storage::stamp::Stamp;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, InodeId, MapVersion, OpNumber, Sequence, SessionId,
@@ -244,6 +245,17 @@ pub enum ChunkOp {
         /// Checksums of the blocks.
         sums: Vec<u32>,
     },
+    /// A `Read` by a mount with a disk cache. Answer: `Unchanged` if the chunk has this stamp, and otherwise `Stamped`.
+    ReadUnless {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// First byte within the chunk.
+        offset: u32,
+        /// Bytes wanted.
+        length: u32,
+        /// The stamp under which the mount has cached the range, if it has.
+        stamp: Option<Stamp>,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -272,6 +284,7 @@ impl ChunkOp {
             | Self::MarkLost { chunk, .. }
             | Self::TakeBack { chunk, .. }
             | Self::Made { chunk, .. }
+            | Self::ReadUnless { chunk, .. }
             | Self::Read { chunk, .. } => Some(*chunk),
             Self::Delete { .. }
             | Self::DeleteVolume { .. }
@@ -282,6 +295,16 @@ impl ChunkOp {
             | Self::Survey { .. }
             | Self::List { .. }
             | Self::Collect { .. } => None,
+        }
+    }
+
+    /// The chunk, offset and length, if the operation reads a chunk's bytes.
+    pub fn read_range(&self) -> Option<(ChunkKey, u32, u32)> {
+        match *self {
+            Self::Read { chunk, offset, length } | Self::ReadUnless { chunk, offset, length, .. } => {
+                Some((chunk, offset, length))
+            }
+            _ => None,
         }
     }
 
@@ -300,6 +323,7 @@ impl ChunkOp {
             | Self::TakeBack { .. }
             | Self::Collect { .. } => true,
             Self::Read { .. }
+            | Self::ReadUnless { .. }
             | Self::Made { .. }
             | Self::Highest { .. }
             | Self::Allocated { .. }
@@ -334,6 +358,7 @@ impl ChunkOp {
             | Self::MarkLost { chunk, .. }
             | Self::TakeBack { chunk, .. }
             | Self::Made { chunk, .. }
+            | Self::ReadUnless { chunk, .. }
             | Self::Read { chunk, .. } => chunk.volume,
             Self::Delete { volume, .. }
             | Self::DeleteVolume { volume }
@@ -400,6 +425,18 @@ pub enum ChunkAnswer {
     // ---- feature level 5 ----
     /// The answer to `LastChange`.
     LastChange(crate::overwrites::LastChange),
+    /// Like `Data`, for a `ReadUnless`.
+    Stamped {
+        /// Checksums of the payload's pieces.
+        sums: Vec<u32>,
+        /// The chunk's stamp.
+        stamp: Stamp,
+    },
+    /// The chunk has the stamp of the `ReadUnless`. There is no payload.
+    Unchanged {
+        /// Checksums of the whole blocks that the range touches below the chunk's length, with zeros beyond that length.
+        sums: Vec<u32>,
+    },
 }
 
 /// Why a request was refused. A refused message will have no further effect. Only a large write that is not

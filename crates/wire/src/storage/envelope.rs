@@ -98,7 +98,7 @@ impl Enclosed {
 
     /// Whether it reads a chunk's bytes.
     pub fn is_read(&self) -> bool {
-        matches!(self.request.op, ChunkOp::Read { .. })
+        self.request.op.read_range().is_some()
     }
 
     /// Whether an envelope may hold it: it is small, and a change or a read.
@@ -109,7 +109,7 @@ impl Enclosed {
 
     /// The most bytes in its payload and that of its answer.
     fn moved_bytes(&self) -> usize {
-        let read_bytes = if let ChunkOp::Read { length, .. } = self.request.op { length as usize } else { 0 };
+        let read_bytes = self.request.op.read_range().map_or(0, |(.., length)| length as usize);
         self.payload_bytes().saturating_add(read_bytes)
     }
 

@@ -71,6 +71,9 @@ pub struct DiskRecord {
 /// boot id and the inode number of the node's network namespace. It only guides reads.
 pub const KERNEL_LABEL: &str = ".kernel";
 
+/// The label that a storage node gives itself if its configuration asks for encryption. Mounts then encrypt their disk caches.
+pub const ENCRYPTED_LABEL: &str = ".encrypted";
+
 /// The label that names a storage node's zone.
 pub const ZONE_LABEL: &str = "zone";
 
@@ -81,8 +84,8 @@ pub struct NodeRecord {
     pub id: NodeId,
     /// `HOST:PORT` of the data transport.
     pub address: String,
-    /// Failure domains from the widest to the narrowest, for instance `("rack", "r1")`, [`KERNEL_LABEL`], and
-    /// the [pools of its disks](crate::pools).
+    /// Failure domains from the widest to the narrowest, for instance `("rack", "r1")`, [`KERNEL_LABEL`],
+    /// [`ENCRYPTED_LABEL`], and the [pools of its disks](crate::pools).
     pub labels: Vec<(String, String)>,
     /// Its disks.
     pub disks: Vec<DiskRecord>,

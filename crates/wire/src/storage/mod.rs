@@ -15,3 +15,4 @@ pub mod map;
 pub mod patch;
 pub mod quorum;
 pub mod service_terms;
+pub mod stamp;

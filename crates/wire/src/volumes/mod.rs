@@ -1,6 +1,7 @@
 //! Volumes as a whole: their records, limits, snapshots, moves and deletion.
 
 pub mod branches;
+pub mod browsing;
 pub mod deletion;
 pub mod lineage;
 pub mod moves;

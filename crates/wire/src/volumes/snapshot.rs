@@ -9,6 +9,9 @@
 //!   ◀── Outcome::Unpaused { map_min } ───── commits the snapshot                    lists it
 //! ```
 //! A snapshot has a [`VolumeId`] of its own, and is mounted like a read-only volume named `VOLUME@NAME`.
+//!
+//! A group (feature level 5) has no record of its own. Its members are ordinary snapshots with one name and one
+//! [`GROUP_LABEL`]. The leader takes a single snapshot as a group of one without that label.
 
 use crate::open::OpenPolicy;
 use crate::volume::{Labels, Limits, labels_bytes};
@@ -32,6 +35,15 @@ pub const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const FENCE_SILENT_LABEL: &str = "holdfast.io/fence-silent";
 /// The label that the service gives a snapshot for [`Snapshot::lacks_writes_of`].
 pub const LACKS_WRITES_LABEL: &str = "holdfast.io/lacks-writes-of";
+/// The label of a backup's temporary snapshot. Its value names the process that makes the backup.
+pub const TEMPORARY_LABEL: &str = "holdfast.io/temporary";
+/// The label of a plugin's temporary snapshot. Its value is the name of the clone that it was taken for.
+pub const CLONE_LABEL: &str = "holdfast.io/for-clone";
+
+/// The most volumes in a group. All their writers pause together, and one log entry carries all their families.
+pub const GROUP_VOLUMES_MAX: usize = 32;
+/// The label that the service gives each member: the group's id, a slash, and the number of its members.
+pub const GROUP_LABEL: &str = "holdfast.io/group";
 
 /// How the refusal of a writable session on a snapshot ends. Released mounts look for it.
 const READ_ONLY: &str = "is a snapshot, which can only be mounted read-only";
@@ -79,6 +91,12 @@ impl Snapshot {
         format!("{}@{}", self.volume, self.name)
     }
 
+    /// Its group, if it was taken in one.
+    pub fn group(&self) -> Option<Membership<'_>> {
+        let (id, size) = self.labels.get(GROUP_LABEL)?.split_once('/')?;
+        Some(Membership { id, size: size.parse().ok()? })
+    }
+
     /// The mounts whose unflushed writes it lacks, in words. They were fenced for silence and could still resume.
     pub fn lacks_writes_of(&self) -> Option<&str> {
         self.labels.get(LACKS_WRITES_LABEL).map(String::as_str)
@@ -117,6 +135,9 @@ impl NewSnapshot {
                  characters and outer spaces"
             ));
         }
+        if self.labels.contains_key(GROUP_LABEL) {
+            return Err(format!("only the cluster sets the label {GROUP_LABEL}; leave it out"));
+        }
         match labels_bytes(&self.labels) {
             bytes if bytes > LABELS_BYTES_MAX => {
                 Err(format!("the labels have {bytes} bytes; a snapshot's limit is {LABELS_BYTES_MAX}"))
@@ -124,6 +145,83 @@ impl NewSnapshot {
             _ => crate::volume::check_labels(&self.labels),
         }
     }
+}
+
+/// Snapshots that are asked for together. The cluster takes all or none.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewGroup {
+    /// The volumes.
+    pub volumes: Vec<VolumeId>,
+    /// The name of each snapshot.
+    pub name: String,
+    /// The labels of each snapshot.
+    pub labels: Labels,
+    /// A random number, by which a retry finds the same snapshots.
+    pub nonce: u128,
+}
+
+impl From<NewSnapshot> for NewGroup {
+    fn from(NewSnapshot { volume, name, labels, nonce }: NewSnapshot) -> Self {
+        Self { volumes: vec![volume], name, labels, nonce }
+    }
+}
+
+impl NewGroup {
+    /// The shard of its volumes.
+    pub fn shard(&self) -> ShardId {
+        self.volumes.first().map_or(ShardId::VOLUMES, |volume| volume.shard())
+    }
+
+    /// The snapshot of each volume.
+    pub fn members(&self) -> impl Iterator<Item = NewSnapshot> + '_ {
+        let Self { volumes, name, labels, nonce } = self;
+        volumes.iter().map(|id| NewSnapshot { volume: *id, name: name.clone(), labels: labels.clone(), nonce: *nonce })
+    }
+
+    /// The request with the [`GROUP_LABEL`] that its snapshots get.
+    #[must_use]
+    pub fn labelled(mut self) -> Self {
+        self.labels.insert(GROUP_LABEL.into(), format!("group-{:032x}/{}", self.nonce, self.volumes.len()));
+        self
+    }
+
+    /// Checks the volumes, the name and the labels.
+    ///
+    /// # Errors
+    /// A message that states the rule.
+    pub fn check(&self) -> Result<(), String> {
+        check_members(&self.volumes)?;
+        if self.volumes.iter().any(|volume| volume.shard() != self.shard()) {
+            return Err("a group's volumes must be in one metadata shard; see `holdfast volume move --shard`".into());
+        }
+        self.members().try_for_each(|member| member.check())
+    }
+}
+
+/// Checks the number of a group's volumes, and that none is repeated. They may be names or ids.
+///
+/// # Errors
+/// A message that states the rule.
+pub fn check_members<T: PartialEq + std::fmt::Debug>(volumes: &[T]) -> Result<(), String> {
+    if !(1..=GROUP_VOLUMES_MAX).contains(&volumes.len()) {
+        return Err(format!(
+            "a group snapshot has 1 to {GROUP_VOLUMES_MAX} volumes, not {}; group only those that need one instant",
+            volumes.len()
+        ));
+    }
+    match volumes.iter().enumerate().find(|(at, volume)| volumes[..*at].contains(volume)) {
+        Some((_, volume)) => Err(format!("volume {volume:?} is repeated; name each volume of a group once")),
+        None => Ok(()),
+    }
+}
+
+/// The group that a snapshot was taken in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Membership<'a> {
+    /// The group's id. It is never reused, and a move does not change it.
+    pub id: &'a str,
+    /// The number of members that the group was taken with.
+    pub size: usize,
 }
 
 /// Asks shard 0 to end a volume's layer, while its writers are paused.
@@ -190,6 +288,14 @@ pub enum SnapshotRequest {
         /// The figures must come from a survey that began at most this long ago. If there is none, one is started.
         age_ms_max: u64,
     },
+
+    // ---- feature level 5 ----
+    /// Asks shard 0 whether it would seal a group now. It changes nothing, and pauses no writer. Answer: `Done`.
+    CheckGroup(NewGroup),
+    /// Like `Create`, for several volumes at one instant. Answer: `Snapshots`, in the order of the volumes.
+    CreateGroup(NewGroup),
+    /// Like `Seal`, for the volumes of one pause. Shard 0 seals all or none.
+    SealGroup(Vec<Seal>),
 }
 
 impl SnapshotRequest {
@@ -198,9 +304,14 @@ impl SnapshotRequest {
         match self {
             Self::Create(new) => new.volume.shard(),
             Self::Measure { family, .. } => family.shard(),
-            Self::Seal(_) | Self::List { .. } | Self::Delete { .. } | Self::Clone { .. } | Self::Rollback { .. } => {
-                ShardId::CLUSTER
-            }
+            Self::CreateGroup(new) => new.shard(),
+            Self::Seal(_)
+            | Self::List { .. }
+            | Self::Delete { .. }
+            | Self::Clone { .. }
+            | Self::Rollback { .. }
+            | Self::CheckGroup(_)
+            | Self::SealGroup(_) => ShardId::CLUSTER,
         }
     }
 }

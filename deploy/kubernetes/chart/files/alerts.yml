@@ -218,6 +218,38 @@ groups:
           summary: "{{ $labels.subject }} may fill its Kubernetes node's file system"
           description: "Limit it to the size of its claim."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-disk-has-no-limits
+      - alert: HoldfastDirectoryLocked
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="directory_locked"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is locked for lack of its disk key"
+          description: "Supply the key that holdfast admin status names. Do not replace or empty it."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-directory-is-locked
+      - alert: HoldfastDiskKeyLost
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_key_lost"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.subject }} could not be opened after a restart"
+          description: "Do not restart its server. Put the key back, or rotate to a new one."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-key-is-lost
+      - alert: HoldfastDiskKeyExposed
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_key_exposed"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is on the same device as its key file"
+          description: "Keep the key elsewhere, and rotate it."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-directory-is-not-protected
+      - alert: HoldfastDirectoryPlain
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="directory_plain"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} is not encrypted"
+          description: "Give its server a disk key."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-directory-is-not-protected
       - alert: HoldfastBlocksDamaged
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="blocks_damaged"})
         keep_firing_for: 6s

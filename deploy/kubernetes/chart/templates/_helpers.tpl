@@ -178,5 +178,22 @@ subjects:
 {{- $wanted := toString .Values.csi.snapshots }}
 {{- $apis := .Capabilities.APIVersions }}
 {{- $served := or ($apis.Has "snapshot.storage.k8s.io/v1") ($apis.Has "snapshot.storage.k8s.io/v1/VolumeSnapshotClass") }}
-{{- if or (eq $wanted "true") (and $served (ne $wanted "false")) }}true{{ end }}
+{{- if or (eq $wanted "true") (and (or $served (include "holdfast.groupSnapshots" .)) (ne $wanted "false")) }}true{{ end }}
+{{- end }}
+
+{{- /* If group snapshots are enabled, the newest version of their API that the cluster serves. All CRDs serve v1beta1. */ -}}
+{{- define "holdfast.groupSnapshots" -}}
+{{- if eq (toString .Values.csi.groupSnapshots) "true" }}
+{{- if eq (toString .Values.csi.snapshots) "false" }}
+{{- fail "csi.groupSnapshots needs the snapshotter sidecar; set csi.snapshots to auto or true" }}
+{{- end }}
+{{- $newest := "v1beta1" }}
+{{- range $version := list "v1beta2" "v1" }}
+{{- $api := printf "groupsnapshot.storage.k8s.io/%s" $version }}
+{{- if or ($.Capabilities.APIVersions.Has $api) ($.Capabilities.APIVersions.Has (printf "%s/VolumeGroupSnapshotClass" $api)) }}
+{{- $newest = $version }}
+{{- end }}
+{{- end }}
+{{- $newest }}
+{{- end }}
 {{- end }}

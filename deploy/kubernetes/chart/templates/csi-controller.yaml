@@ -10,8 +10,9 @@
 {{- if and $beta (not (.Capabilities.APIVersions.Has "storage.k8s.io/v1/VolumeAttributesClass")) }}
 {{- $tags = dict "provisioner" "v5.2.0" "resizer" "v1.13.1" }}
 {{- end }}
-{{- /* `helm upgrade --reuse-values` from release 0.1.0 has no snapshotter. */}}
-{{- $_ := set $tags "snapshotter" "v8.2.0" }}
+{{- /* Each version of the snapshotter knows one API of VolumeGroupSnapshot. */}}
+{{- $groups := include "holdfast.groupSnapshots" . }}
+{{- $_ := set $tags "snapshotter" (get (dict "v1beta2" "v8.5.0" "v1" "v8.6.0") $groups | default "v8.2.0") }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -78,6 +79,9 @@ spec:
             - --leader-election-lease-duration=10s
             - --leader-election-renew-deadline=8s
             - --leader-election-retry-period=1s
+            {{- end }}
+            {{- if and $groups (eq $sidecar "snapshotter") }}
+            - --feature-gates=CSIVolumeGroupSnapshot=true
             {{- end }}
             {{- if has $sidecar (list "provisioner" "resizer") }}
             {{- if $beta }}

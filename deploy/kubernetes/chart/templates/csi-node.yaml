@@ -2,6 +2,7 @@
 {{- $about := dict "root" . "part" "csi-node" "of" .Values.csi.node "tolerations" (list (dict "operator" "Exists")) }}
 {{- $kubelet := .Values.csi.kubeletDirectory }}
 {{- $plugin := printf "%s/plugins/%s" $kubelet .Values.csi.driverName }}
+{{- $cache := .Values.csi.node.diskCache | default (dict) }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -54,6 +55,11 @@ spec:
             {{- if ne $inlineMax "none" }}
             - { name: HOLDFAST_INLINE_SIZE_MAX, value: {{ quote $inlineMax }} }
             {{- end }}
+            {{- with $cache.directory }}
+            - { name: HOLDFAST_DISK_CACHE, value: {{ quote . }} }
+            {{- $size := $cache.size | default "10Gi" }}
+            - { name: HOLDFAST_DISK_CACHE_SIZE, value: {{ ternary $size (int64 $size) (kindIs "string" $size) | quote }} }
+            {{- end }}
             {{- with $.Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -79,6 +85,9 @@ spec:
             - { name: logs, mountPath: /var/log/holdfast }
             # Per-mount credentials, kept in the host's memory while the mount exists.
             - { name: run, mountPath: /run/holdfast }
+            {{- with $cache.directory }}
+            - { name: cache, mountPath: {{ quote . }} }
+            {{- end }}
         - name: registrar
           image: {{ .Values.csi.sidecars.registrar }}
           args:
@@ -110,6 +119,10 @@ spec:
           hostPath: { path: /var/log/holdfast, type: DirectoryOrCreate }
         - name: run
           hostPath: { path: /run/holdfast, type: DirectoryOrCreate }
+        {{- with $cache.directory }}
+        - name: cache
+          hostPath: { path: {{ quote . }}, type: DirectoryOrCreate }
+        {{- end }}
 ---
 # The CSI controller fills it with the cluster's addresses and authority.
 apiVersion: v1

@@ -4,15 +4,21 @@
 {{- if not (kindIs "slice" $classes) }}
 {{- $classes = list (dict "name" "holdfast" "default" true) }}
 {{- end }}
+{{- $kinds := list (dict "kind" "VolumeSnapshotClass" "group" "snapshot" "version" "v1") }}
+{{- with include "holdfast.groupSnapshots" . }}
+{{- $kinds = append $kinds (dict "kind" "VolumeGroupSnapshotClass" "group" "groupsnapshot" "version" .) }}
+{{- end }}
+{{- range $api := $kinds }}
 {{- range $class := $classes }}
 ---
-apiVersion: snapshot.storage.k8s.io/v1
-kind: VolumeSnapshotClass
+apiVersion: {{ $api.group }}.storage.k8s.io/{{ $api.version }}
+kind: {{ $api.kind }}
 metadata:
   name: {{ $class.name }}
-  {{- $annotations := and $class.default (dict "snapshot.storage.kubernetes.io/is-default-class" "true") }}
+  {{- $annotations := and $class.default (dict (printf "%s.storage.kubernetes.io/is-default-class" $api.group) "true") }}
   {{- include "holdfast.metadata" (dict "root" $ "part" "csi" "of" $class "annotations" $annotations) | nindent 2 }}
 driver: {{ $.Values.csi.driverName }}
 deletionPolicy: {{ $class.deletionPolicy | default "Delete" }}
+{{- end }}
 {{- end }}
 {{- end }}

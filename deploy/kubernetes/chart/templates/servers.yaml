@@ -1,5 +1,7 @@
 {{- /* Metadata servers and storage nodes differ mainly in protocol, port and termination grace period. */ -}}
 {{- if .Values.servers }}
+{{- $encryption := .Values.encryption | default (dict) }}
+{{- $diskKey := $encryption.secretName | default "" | toString }}
 {{- $kinds := list (dict "name" "metadata" "of" .Values.metadata "port" 4100 "protocol" "UDP" "steady" 10) (dict "name" "storage" "of" .Values.storage "port" 4200 "protocol" "TCP" "steady" 30) }}
 {{- range $kind := $kinds }}
 {{- $name := printf "%s-%s" $.Release.Name $kind.name }}
@@ -126,7 +128,7 @@ spec:
         - name: holdfast
           image: {{ include "holdfast.image" $ }}
           imagePullPolicy: {{ $.Values.image.pullPolicy }}
-          args: [{{ $kind.name }}, --config, /etc/holdfast/config.toml{{ if $zones }}, --zone-file=/zone/name{{ end }}]
+          args: [{{ $kind.name }}, --config, /etc/holdfast/config.toml{{ if $zones }}, --zone-file=/zone/name{{ end }}{{ if $diskKey }}, --disk-key-file=/disk-key/key{{ end }}{{ if eq (toString $encryption.declared) "true" }}, --disk-encrypted{{ end }}]
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -173,6 +175,10 @@ spec:
             - { name: config, mountPath: /etc/holdfast/{{ $file }}, subPathExpr: $(POD_NAME)/{{ $file }}, readOnly: true }
             {{- end }}
             - { name: data, mountPath: /var/lib/holdfast }
+            {{- if $diskKey }}
+            # A whole directory, so that a running server sees a new key.
+            - { name: disk-key, mountPath: /disk-key, readOnly: true }
+            {{- end }}
             {{- if $zones }}
             - { name: zone, mountPath: /zone, readOnly: true }
             {{- end }}
@@ -192,6 +198,10 @@ spec:
         {{- end }}
         {{- if eq $kind.name "metadata" }}
         - { name: temporary, emptyDir: {} }
+        {{- end }}
+        {{- if $diskKey }}
+        # Without the Secret, a server starts, names the key that it needs, and waits.
+        - { name: disk-key, secret: { secretName: {{ quote $diskKey }}, defaultMode: 0440, optional: true } }
         {{- end }}
         - name: config
           secret:

@@ -158,7 +158,9 @@ impl Cluster {
             ClusterCommand::Sets(command) => sets::apply(self, txn, context, command, shard)?,
             ClusterCommand::SetOpenPolicy { name, open } => self.set_open_policy(txn, name, *open)?,
             ClusterCommand::LabelVolume { volume, version, labels } => {
-                self.label_volume(txn, *volume, *version, labels)?
+                snapshots::browsers::while_relabelling(self, txn, context, *volume, |cluster, txn| {
+                    cluster.label_volume(txn, *volume, *version, labels)
+                })?
             }
             ClusterCommand::LimitVolume { name, limits } => self.limit_volume(txn, name, *limits)?,
             ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, context, name, *seen, None)?,

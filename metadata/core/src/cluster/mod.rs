@@ -168,7 +168,7 @@ impl Cluster {
     }
 
     fn open_session(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, new: NewSession<'_>) -> Applied<Response> {
-        let NewSession { volume, client, read_only, nonce } = new;
+        let NewSession { volume, read_only, .. } = new;
         let Some(record) = self.mountable(volume) else {
             // Components start in any order. Before the pool is formed no volume exists, so the caller must retry.
             return Err(Fail::Refused(if self.groups.is_empty() {
@@ -183,6 +183,17 @@ impl Cluster {
             let reason = holdfast_wire::snapshot::read_only_refusal(volume);
             return Err(Fail::Refused(MetadataError::Invalid { reason }));
         }
+        self.open_session_on(txn, context, &record, new)
+    }
+
+    fn open_session_on(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &Context<'_>,
+        record: &VolumeRecord,
+        new: NewSession<'_>,
+    ) -> Applied<Response> {
+        let NewSession { client, read_only, nonce, .. } = new;
         let opened =
             |session, row: &LiveRow| Response::SessionOpened { session, volume: record.clone(), map_min: row.opened };
         let same_volume = || self.live.of(record.id);
@@ -205,8 +216,11 @@ impl Cluster {
         Ok(response)
     }
 
+    /// Ends sessions, and their browsers.
     fn fence(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, sessions: &[SessionId]) -> Response {
-        let ended: Vec<SessionId> = sessions.iter().copied().filter(|s| self.live.remove(s).is_some()).collect();
+        let browsers = sessions.iter().flat_map(|session| self.browsers_of(*session));
+        let mut ended: Vec<SessionId> = sessions.iter().copied().chain(browsers).collect();
+        ended.retain(|session| self.live.remove(session).is_some());
         if !ended.is_empty() {
             context.counters.fences += ended.len() as u64;
             for session in &ended {

@@ -58,6 +58,10 @@ codes! {
     DiskChangingPool "disk_changing_pool" Warning "The disk holds no data of the pool that it names.";
     DiskOnVolume "disk_on_volume" Warning "Its replicas are not independent, and it can start only while that volume works.";
     DiskWithoutLimits "disk_without_limits" Warning "If it fills that file system, the kubelet evicts the node's pods.";
+    DirectoryLocked "directory_locked" Degraded "The directory serves nothing. Its data is intact.";
+    DiskKeyLost "disk_key_lost" Warning "None until its server restarts. The directory is then locked.";
+    DiskKeyExposed "disk_key_exposed" Warning "A thief of that device can read the directory.";
+    DirectoryPlain "directory_plain" Warning "A thief of that disk can read its data.";
     PathSlow "path_slow" Notice "Writes are slow in the groups that have replicas on both nodes.";
     BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
     FilesLost "files_lost" Degraded "Reads of the lost bytes fail with EIO. Backups that need them are partial, and a move stops at them.";

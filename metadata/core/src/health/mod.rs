@@ -10,6 +10,7 @@
 mod certificates;
 mod code;
 mod domains;
+mod encryption;
 mod forks;
 mod hosts;
 mod moves;
@@ -26,6 +27,7 @@ pub use certificates::{Expiry, expiries};
 pub use code::Code;
 pub(crate) use domains::Crowding;
 pub use domains::SPREAD_VOTES;
+pub use encryption::{KEY_FIRST, directory_subject, note_locks, of_directories};
 pub use hosts::{AWAITS_HOST, IS_REPLACED, LACKS_HOST, name_hosts};
 pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation, PoolChange};
 pub use observation::{disk_subject, node_subject, server_subject};
@@ -63,6 +65,10 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     findings.extend(certificates::findings(seen));
     findings.extend(hosts::findings(seen));
     findings.extend(domains::findings(seen));
+    findings.extend(encryption::findings(seen));
+    note_locks(&mut findings);
+    encryption::note_keys(&mut findings, &seen.directories);
+    encryption::note_plain_hosts(&mut findings);
     hosts::note_removals(&mut findings, &seen.hosts);
     name_hosts(&mut findings, &seen.hosts);
     merge(Vec::new(), findings)

@@ -5,6 +5,7 @@ use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
 use holdfast_wire::credential::CredentialId;
+use holdfast_wire::encryption::Directories;
 use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, MisplacedDisks, VolumeUse};
 use holdfast_wire::hosts::{HostList, HostStatus};
@@ -41,6 +42,8 @@ pub struct Observation {
     pub kept: BTreeMap<(NodeId, DiskId), BTreeSet<GroupId>>,
     /// The disks in places that a new one would not get.
     pub misplaced: BTreeMap<NodeId, MisplacedDisks>,
+    /// Each server's last report on its data directories.
+    pub directories: Vec<Directories>,
     /// The default pool's space.
     pub pool: Option<PoolSpace>,
     /// The pools.
@@ -114,6 +117,7 @@ impl Observation {
             lost_files: Vec::new(),
             kept: BTreeMap::new(),
             misplaced: BTreeMap::new(),
+            directories: Vec::new(),
             pool: None,
             pools: Pools::default(),
             pool_changes: Vec::new(),

@@ -51,6 +51,12 @@ impl Changes {
         if let Request::Hosts(request) = request {
             return credential_changes(request, cluster).iter().for_each(|one| self.expect(from, one, cluster, tick));
         }
+        if let Request::Snapshot(request) = request
+            && let SnapshotRequest::CreateGroup(new) = &**request
+        {
+            let members = new.members().map(|member| Request::Snapshot(Box::new(SnapshotRequest::Create(member))));
+            return members.for_each(|member| self.expect(from, &member, cluster, tick));
+        }
         if from.credential().is_none() || is_in_effect(request, cluster) {
             return;
         }
@@ -282,6 +288,8 @@ fn is_snapshot_in_effect(request: &SnapshotRequest, cluster: &Cluster) -> bool {
             families.listed(*snapshot).is_some_and(|found| families.has_nonce(found.family, *nonce))
         }
         SnapshotRequest::Seal(_) | SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => true,
+        // `expect` watches each member of a group by itself.
+        SnapshotRequest::CheckGroup(_) | SnapshotRequest::CreateGroup(_) | SnapshotRequest::SealGroup(_) => true,
     }
 }
 
@@ -366,7 +374,12 @@ fn of_snapshot(request: &SnapshotRequest, cluster: &Cluster) -> Option<(&'static
             let found = cluster.families.listed(*snapshot)?;
             ("volume_rolled_back", volume_of(&found.source)?, format!("was rolled back to the snapshot {}", found.name))
         }
-        SnapshotRequest::Seal(_) | SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => return None,
+        SnapshotRequest::Seal(_)
+        | SnapshotRequest::List { .. }
+        | SnapshotRequest::Measure { .. }
+        | SnapshotRequest::CheckGroup(_)
+        | SnapshotRequest::CreateGroup(_)
+        | SnapshotRequest::SealGroup(_) => return None,
     })
 }
 

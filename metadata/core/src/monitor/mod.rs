@@ -34,6 +34,7 @@ use disks::Disks;
 use draft::Draft;
 use holdfast_types::{LogIndex, NodeId, ServerId, Term};
 use holdfast_wire::admin::{AdminRequest, ServerPlace};
+use holdfast_wire::encryption::Directories;
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage};
 use holdfast_wire::health::{DiskReports, Finding, Health, Severity};
 use holdfast_wire::level::Feature;
@@ -95,6 +96,7 @@ pub(crate) struct Monitor {
     refusals: Refusals,
     disks: Disks,
     certificates: Option<Certificates>,
+    directories: Vec<Directories>,
     /// The members at the last look. Followers keep it too, so that an election hides no change.
     roster: Option<Roster>,
     leading: Option<Leading>,
@@ -113,6 +115,7 @@ impl Monitor {
             refusals: Refusals::default(),
             disks: Disks::default(),
             certificates: None,
+            directories: Vec::new(),
             roster: None,
             leading: None,
             next_look: 0,
@@ -182,6 +185,11 @@ impl Monitor {
     pub(crate) fn note_volume(&mut self, volume: &str, clock: Clock, out: &mut Vec<Effect>) {
         let draft = self.own.note_volume(volume, clock);
         self.note([draft], clock, out);
+    }
+
+    /// Takes each server's last report on its data directories.
+    pub(crate) fn hear_directories(&mut self, reports: Vec<Directories>) {
+        self.directories = reports;
     }
 
     /// Takes what the shell knows about the servers' certificates.
@@ -370,6 +378,7 @@ impl Monitor {
         seen.volumes = usage(machine, shards, None);
         seen.deleted = deleted(machine, shards);
         seen.certificates.clone_from(&self.certificates);
+        seen.directories.clone_from(&self.directories);
         let mut findings = health::assess(seen);
         // A new leader has had no report yet.
         let is_early = |finding: &Finding| Code::ShardUnavailable.matches(finding) && shards.is_early();

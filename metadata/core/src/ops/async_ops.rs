@@ -16,7 +16,7 @@ use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
 impl Op<'_, '_> {
     /// Applies the changes in order. A refused change does not undo the others, but its dependents are refused too.
-    pub(super) fn apply_async_ops(&mut self, changes: &[AsyncOp], at: LogIndex) -> Applied<Outcome> {
+    pub(super) fn apply_async_ops(&mut self, first: u64, changes: &[AsyncOp], at: LogIndex) -> Applied<Outcome> {
         let level = self.txn.level()?;
         let needs_inode_leases = !self.rights.has(Rights::CHANGE);
         if (needs_inode_leases && !level.has(Feature::WriteLeases))
@@ -28,6 +28,7 @@ impl Op<'_, '_> {
         let mut refused = Vec::new();
         for (position, change) in (0..).zip(changes) {
             self.txn.settle();
+            self.txn.begin_operation(first.saturating_add(u64::from(position)));
             if check!(
                 "an asynchronous operation lacks its lease",
                 needs_inode_leases && !self.is_covered(&change.mutation)?

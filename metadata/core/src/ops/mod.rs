@@ -21,6 +21,7 @@ mod length;
 mod link;
 pub(crate) mod lock;
 mod mutate;
+mod observe;
 mod obstacles;
 mod open;
 mod query;
@@ -36,7 +37,7 @@ mod xattr;
 
 pub(crate) use keeping::is_kept;
 pub(crate) use length::{in_the_way, reserve_waits};
-pub(crate) use obstacles::{Obstacle, obstacles, policy, writers};
+pub(crate) use obstacles::{Obstacle, guard_wait, obstacles, policy, writers};
 pub(crate) use query::answer as query;
 
 use crate::block_pages::BlockMap;

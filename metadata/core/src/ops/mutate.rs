@@ -12,6 +12,14 @@ use holdfast_wire::open::Access;
 impl Op<'_, '_> {
     /// Applies a mutation of the log entry `at`.
     pub(crate) fn mutate(&mut self, mutation: &Mutation, at: LogIndex) -> Applied<Outcome> {
+        let outcome = self.route(mutation, at)?;
+        if self.txn.is_observed() {
+            self.observe(mutation, &outcome)?;
+        }
+        Ok(outcome)
+    }
+
+    fn route(&mut self, mutation: &Mutation, at: LogIndex) -> Applied<Outcome> {
         squash::check(self, mutation)?;
         match mutation {
             Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
@@ -63,7 +71,7 @@ impl Op<'_, '_> {
             }
             Mutation::Guard { inode, guard, is_running } => self.guard(*inode, *guard, *is_running),
             Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
-            Mutation::AsyncOps { changes, .. } => self.apply_async_ops(changes, at),
+            Mutation::AsyncOps { first, changes } => self.apply_async_ops(*first, changes, at),
             Mutation::Acquire { inodes } => self.acquire(inodes, at),
             Mutation::TakeTurn { inode, end } => self.take_turn(*inode, *end, at),
             any_release!() => {

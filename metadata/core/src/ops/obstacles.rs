@@ -3,20 +3,36 @@
 use super::{InodeRow, find_inode};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
+use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
 use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::namespace::FileKind;
-use holdfast_wire::open::{Access, OpenPolicy, OpenRule};
+use holdfast_wire::open::{Access, GUARD_WAIT_DEFAULT, OpenPolicy, OpenRule};
+
+/// The most holders in one line of a log. Any number of hosts may run one program.
+const NAMED_HOLDERS_MAX: usize = 3;
 
 /// The open policy of a file, or of new files in a directory.
 pub(crate) fn policy(txn: &Txn<'_>, volume: VolumeId, row: &InodeRow) -> Applied<OpenPolicy> {
-    if let Some(policy) = row.open {
-        return Ok(policy);
+    if let Some(own) = row.open.filter(|own| own.own_rule().is_some()) {
+        return Ok(own);
     }
     let volume_row: Option<VolumeRow> = txn.get(&volume::key(volume))?;
-    Ok(volume_row.ok_or_else(|| Fail::Broken(format!("{volume} has no row")))?.record.open)
+    let of_volume = volume_row.ok_or_else(|| Fail::Broken(format!("{volume} has no row")))?.record.open;
+    Ok(row.open.map_or(of_volume, |own| own.over(of_volume.rule)))
+}
+
+/// The seconds that a call waits for a file which a mount keeps on one host by itself. `policy` is the file's.
+pub(crate) fn guard_wait(row: &InodeRow, policy: OpenPolicy) -> u16 {
+    let is_chosen = row.open.is_some() || policy.wait > 0 || policy.rule == OpenRule::Exclusive;
+    if is_chosen { policy.wait } else { GUARD_WAIT_DEFAULT }
+}
+
+/// Whether a user has said that all hosts may use a file, whatever it looks like.
+pub(super) fn is_opted_out(row: &InodeRow) -> bool {
+    row.open.and_then(OpenPolicy::own_rule) == Some(OpenRule::Shared)
 }
 
 /// Why another session's open is in the way.
@@ -47,7 +63,6 @@ pub(crate) fn obstacles(
     let openers: Vec<(SessionId, Access)> = openers.iter().map(|(key, value)| mark::held(key, value)).collect();
     // A session that wrote before the guard came keeps its descriptors, and reopens the file to get a delegation.
     let is_reopen = intent == Intent::Open(Access::Write) && openers.contains(&(session, Access::Write));
-    let is_opted_out = row.open.is_some_and(|own| own.rule == OpenRule::Shared);
 
     let mut found = Vec::new();
     for (other, held) in openers.into_iter().filter(|(other, _)| *other != session) {
@@ -56,12 +71,34 @@ pub(crate) fn obstacles(
             (Intent::Open(access), _) if rule.excludes(held, access) => Obstacle::Policy,
             (Intent::Execute, _) if held == Access::Write => Obstacle::Program,
             (_, Some(Guard::Program)) => Obstacle::Program,
-            (_, Some(Guard::SharedMemory)) if !is_opted_out => Obstacle::SharedMemory,
+            (_, Some(Guard::SharedMemory)) if !is_opted_out(&row) => Obstacle::SharedMemory,
             (_, Some(Guard::SharedMemory) | None) => continue,
         };
         found.push((other, obstacle));
     }
     Ok(found)
+}
+
+/// Says which other sessions keep a session from a file, and why. Empty if none does.
+pub(super) fn held_by(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, session: SessionId) -> Applied<String> {
+    let mut found = Vec::new();
+    for intent in [Intent::Open(Access::Write), Intent::Lock, Intent::Execute] {
+        if found.is_empty() {
+            found = obstacles(txn, volume, inode, session, intent)?;
+        }
+    }
+    let mut holders = Vec::new();
+    for (holder, obstacle) in found.into_iter().take(NAMED_HOLDERS_MAX) {
+        let usage = match obstacle {
+            Obstacle::Policy => "has it open",
+            Obstacle::Program if guard_of(txn, volume, inode, holder)? == Some(Guard::Program) => "runs it",
+            Obstacle::Program => "has it open for writing",
+            Obstacle::SharedMemory => "uses it as shared memory",
+        };
+        let client = txn.get::<SessionRow>(&session::key(holder))?.map(|row| row.client).unwrap_or_default();
+        holders.push(format!("{}:{} (session {}) {usage}", client.host, client.mount_point, holder.0));
+    }
+    Ok(holders.join("; "))
 }
 
 /// The sessions that have recorded a file as open for writing.

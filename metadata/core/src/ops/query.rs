@@ -1,5 +1,6 @@
 //! Reads.
 
+use super::obstacles::held_by;
 use super::xattr::check_name;
 use super::{find_inode, obstacles, policy};
 use crate::error::{Applied, Fail};
@@ -12,7 +13,7 @@ use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::growth::Growth;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind, NamespaceError, Outcome, Query, VolumeUsage};
-use holdfast_wire::open::{OWN_OPEN_XATTR, XATTR_PREFIX};
+use holdfast_wire::open::{HELD_BY_XATTR, OWN_OPEN_XATTR, XATTR_PREFIX};
 use holdfast_wire::peer::PoolSpace;
 
 /// Maximum entries in one answer.
@@ -38,7 +39,7 @@ pub(crate) fn answer(
             let attributes = named(txn, volume, row.inode)?.attributes(row.inode, session);
             Ok(Outcome::Entry { attributes })
         }
-        Query::GetAttributes { inode } | Query::Take { inode } => {
+        Query::GetAttributes { inode } | Query::Take { inode } | Query::Reread { inode } => {
             let attributes = find_inode(txn, volume, *inode)?.attributes(*inode, session);
             Ok(Outcome::Attributes { attributes })
         }
@@ -73,6 +74,9 @@ pub(crate) fn answer(
                 let own = row.open.filter(|_| matches!(row.kind, FileKind::File | FileKind::Directory));
                 return Ok(Outcome::Bytes(own.ok_or(NamespaceError::NoAttribute)?.to_own_attribute().into()));
             }
+            if name[..] == *HELD_BY_XATTR {
+                return Ok(Outcome::Bytes(held_by(txn, volume, *inode, session)?.into()));
+            }
             if name.starts_with(XATTR_PREFIX) {
                 let may = matches!(row.kind, FileKind::File | FileKind::Directory);
                 let value = policy(txn, volume, &row)?.attribute(name).filter(|_| may);
@@ -86,10 +90,12 @@ pub(crate) fn answer(
             let rows = txn.rows_of_inode(mark::xattrs(volume, *inode), usize::MAX)?;
             Ok(Outcome::Names(rows.iter().map(|(key, _)| Bytes::copy_from_slice(mark::xattr_name(key))).collect()))
         }
+        Query::Peek(peek) => answer(txn, volume, session, &peek.query(), pool, pool_share),
         Query::StatVolume => usage(txn, volume, pool, pool_share),
         Query::LocksRecorded { .. } | Query::Flushed { .. } | Query::Paused { .. } => Ok(Outcome::Done),
         // The leader answers these from its memory.
         Query::AwaitGrowth { .. } => Ok(Outcome::Grown(Growth::default())),
+        Query::AwaitChanges { .. } | Query::ReportWrites(_) => Ok(Outcome::Done),
         Query::Spent(_) => Ok(Outcome::Allowed(holdfast_wire::rates::Allowance::new())),
         // It concerns sessions, so `volumes` answers it.
         Query::Revalidate { .. } => Err(NamespaceError::Invalid.into()),
@@ -156,7 +162,7 @@ fn directory(
     let mut entries = Vec::with_capacity(rows.len());
     for (key, value) in rows {
         let CookieRow { name, inode, kind } = decode(&key, &value)?;
-        let attributes = if plus { Some(named(txn, volume, inode)?.attributes(inode, session)) } else { None };
+        let attributes = if plus { Some(named(txn, volume, inode)?.attributes(inode, session).into()) } else { None };
         entries.push(DirectoryEntry { name, inode, kind, cookie: crate::tables::number_at(&key, 2), attributes });
     }
     Ok(Outcome::Directory { entries, end, parent: row.parent })

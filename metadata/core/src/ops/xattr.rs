@@ -1,14 +1,16 @@
 //! Extended attributes.
 
-use super::{InodeRow, Op};
+use super::obstacles::is_opted_out;
+use super::{InodeRow, Op, guard_wait};
 use crate::error::Applied;
 use crate::tables::mark;
 use bytes::Bytes;
 use holdfast_types::InodeId;
 use holdfast_types::limits::{XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use holdfast_wire::acl;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, XattrMode};
-use holdfast_wire::open::XATTR_PREFIX;
+use holdfast_wire::open::{OPEN_WAIT_XATTR, OpenPolicy, OpenRule, WAL_INDEX_XATTR, XATTR_PREFIX};
 
 /// Refuses invalid names and ACL names. ACLs have their own request, which keeps them consistent with the mode.
 fn check_plain(name: &Bytes) -> Applied<()> {
@@ -43,6 +45,9 @@ impl Op<'_, '_> {
             return Err(NamespaceError::TooLarge.into());
         }
         let mut row = self.inode(inode)?;
+        if name == WAL_INDEX_XATTR && row.kind == FileKind::File && self.txn.level()?.has(Feature::GuardWaits) {
+            return self.guard_wal_index(inode, row, mode);
+        }
         if name.starts_with(XATTR_PREFIX) {
             return self.set_policy(inode, row, name, Some((value, mode)));
         }
@@ -76,6 +81,18 @@ impl Op<'_, '_> {
         Ok(Outcome::Done)
     }
 
+    /// Makes SQLite's WAL index exclusive. The rule and the wait change together, so no open is refused without a wait.
+    fn guard_wal_index(&mut self, inode: InodeId, mut row: InodeRow, mode: XattrMode) -> Applied<Outcome> {
+        if mode == XattrMode::Create && is_opted_out(&row) {
+            return Ok(Outcome::Done);
+        }
+        let wait = guard_wait(&row, super::policy(self.txn, self.volume, &row)?);
+        row.open = Some(OpenPolicy { rule: OpenRule::Exclusive, wait });
+        row.ctime = self.ctime_after(row.ctime, self.stamp)?;
+        self.put_inode(inode, &row);
+        Ok(Outcome::Done)
+    }
+
     /// Sets the open policy of a file, or of a directory's new files. Without a value, the volume's policy applies.
     fn set_policy(
         &mut self,
@@ -91,12 +108,17 @@ impl Op<'_, '_> {
         if policy.attribute(name).is_none() {
             return Err(NamespaceError::Invalid.into());
         }
-        row.open = match (value, row.open.is_some()) {
+        let has_rule = row.open.and_then(OpenPolicy::own_rule).is_some();
+        let is_wait = name == OPEN_WAIT_XATTR;
+        // With a copy of the volume's rule `shared`, the file would lose its guards.
+        let is_only_wait = is_wait && !has_rule && self.txn.level()?.has(Feature::GuardWaits);
+        let exists = has_rule || (row.open.is_some() && (is_wait || value.is_none()));
+        row.open = match (value, exists) {
             (Some((_, XattrMode::Create)), true) => return Err(NamespaceError::Exists.into()),
             (Some((_, XattrMode::Replace)) | None, false) => return Err(NamespaceError::NoAttribute.into()),
             (Some((value, _)), _) => {
                 policy.set_attribute(name, value).map_err(|_| NamespaceError::Invalid)?;
-                Some(policy)
+                Some(if is_only_wait { OpenPolicy::only_wait(policy.wait) } else { policy })
             }
             (None, true) => None,
         };

@@ -7,6 +7,7 @@ use holdfast_types::{
     DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, ServerId, SessionId, Term, VolumeId,
 };
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
+use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::extensions::Extensions;
@@ -35,6 +36,7 @@ pub(crate) enum ClusterRequest {
         name: Option<String>,
         after: VolumeId,
     },
+    CheckSnapshotGroup(holdfast_wire::snapshot::NewGroup),
     ChangeSnapshots(SnapshotCommand),
     FenceSession {
         session: SessionId,
@@ -81,6 +83,7 @@ pub(crate) enum AccessRequest {
         read_only: bool,
         nonce: u128,
     },
+    Browse(BrowseRequest),
     BindSession {
         session: SessionId,
         credential: CredentialId,

@@ -8,6 +8,7 @@ use holdfast_types::ShardId;
 use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 use holdfast_types::pool::parse_pool;
 use holdfast_types::sets::parse_replicas;
+use holdfast_wire::browsing;
 use holdfast_wire::compat::OLD_TOOL;
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
@@ -43,6 +44,7 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
         Request::CreateCredential(new) => check_name(&new.name),
         Request::Snapshot(request) => match &**request {
             SnapshotRequest::Create(new) => new.check(),
+            SnapshotRequest::CheckGroup(new) | SnapshotRequest::CreateGroup(new) => new.check(),
             SnapshotRequest::Clone { name, .. } => check_new_volume_name(name),
             _ => Ok(()),
         },
@@ -55,6 +57,9 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
             _ => Ok(()),
         },
         Request::PublishVolume { node, .. } => check_node(node),
+        Request::OpenSession { client, .. } if browsing::parent_of(&client.instance).is_some() => {
+            Err(format!("the instance name {:?} is reserved; choose another", client.instance))
+        }
         // Every metadata server keeps a session's record in memory.
         Request::OpenSession { client, .. } | Request::Attach { client, .. } => check_client(client),
         Request::Resume(resume) | Request::ResumeV2(resume, _) => check_client(&resume.client),
@@ -91,6 +96,7 @@ pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
         Request::Loss(request) => Some(request.shard()),
         Request::Move(request) => Some(request.shard()),
         Request::OpenSession { .. }
+        | Request::Browse(_)
         | Request::FenceSession { .. }
         | Request::GetMap { .. }
         | Request::Heartbeat(_)

@@ -10,6 +10,7 @@ use super::cluster::{
 use super::volumes::{InspectionRequest, SessionRequest, VolumesRequest};
 use crate::command::SnapshotCommand;
 use crate::compat::leases::volume_release;
+use holdfast_wire::level::Feature;
 use holdfast_wire::loss::LossRequest;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::moves::MoveRequest;
@@ -67,6 +68,7 @@ pub(crate) fn translate(request: Request) -> Translated {
         Request::OpenSession { volume, client, read_only, nonce } => {
             access(AccessRequest::OpenSession { volume, client, read_only, nonce })
         }
+        Request::Browse(request) => access(AccessRequest::Browse(request)),
         Request::BindSession { session, credential } => access(AccessRequest::BindSession { session, credential }),
         Request::CreateCredential(new) => access(AccessRequest::CreateCredential(new)),
         Request::RevokeCredential { name } => access(AccessRequest::RevokeCredential { name }),
@@ -138,7 +140,14 @@ pub(crate) fn translate(request: Request) -> Translated {
 fn of_snapshots(request: SnapshotRequest) -> Translated {
     let change = |command| Translated::Cluster(ClusterRequest::ChangeSnapshots(command));
     match request {
-        SnapshotRequest::Create(new) => Translated::Volumes(VolumesRequest::CreateSnapshot(new)),
+        SnapshotRequest::Create(new) => {
+            Translated::Volumes(VolumesRequest::CreateSnapshots(new.into(), Feature::Snapshots))
+        }
+        SnapshotRequest::CreateGroup(new) => {
+            Translated::Volumes(VolumesRequest::CreateSnapshots(new.labelled(), Feature::GroupSnapshots))
+        }
+        SnapshotRequest::CheckGroup(new) => Translated::Cluster(ClusterRequest::CheckSnapshotGroup(new)),
+        SnapshotRequest::SealGroup(seals) => change(SnapshotCommand::SealGroup(seals)),
         SnapshotRequest::Measure { family, age_ms_max } => {
             Translated::Volumes(VolumesRequest::MeasureFamily { family, age_ms_max })
         }

@@ -6,12 +6,13 @@
 use holdfast_types::{ChunkKey, FileName, InodeId, InstanceGeneration, Sequence, SessionId, Term, VolumeId};
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::lease::Release;
+use holdfast_wire::level::Feature;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Mutation, Query};
 use holdfast_wire::predecessor::Predecessor;
 use holdfast_wire::resume::{Resume, UseReport};
-use holdfast_wire::snapshot::NewSnapshot;
+use holdfast_wire::snapshot::NewGroup;
 use holdfast_wire::volume::VolumeRecord;
 
 /// A request to a shard of volumes.
@@ -19,11 +20,25 @@ use holdfast_wire::volume::VolumeRecord;
 pub(crate) enum VolumesRequest {
     Session(SessionRequest),
     Inspect(InspectionRequest),
-    CreateSnapshot(NewSnapshot),
-    MeasureFamily { family: VolumeId, age_ms_max: u64 },
-    AcceptZeros { volume: VolumeId, cleared: Vec<ChunkKey>, forked: Vec<ChunkKey> },
-    EndSession { session: SessionId },
-    RaiseGeneration { volume: VolumeId, instance: String, generation: InstanceGeneration },
+    /// A single snapshot is a group of one. The feature is the one that the request needs.
+    CreateSnapshots(NewGroup, Feature),
+    MeasureFamily {
+        family: VolumeId,
+        age_ms_max: u64,
+    },
+    AcceptZeros {
+        volume: VolumeId,
+        cleared: Vec<ChunkKey>,
+        forked: Vec<ChunkKey>,
+    },
+    EndSession {
+        session: SessionId,
+    },
+    RaiseGeneration {
+        volume: VolumeId,
+        instance: String,
+        generation: InstanceGeneration,
+    },
 }
 
 /// A request that a mount makes in its session.

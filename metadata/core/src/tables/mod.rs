@@ -109,7 +109,9 @@ pub(crate) mod versions;
 pub(crate) mod volume;
 
 use bytes::Bytes;
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::{Serialize, de::DeserializeOwned};
+use std::convert::Infallible;
 
 /// Why a row cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -117,9 +119,12 @@ pub(crate) enum RowError {
     /// Written by a newer release.
     #[error("version {0} is unknown to this release")]
     Version(u8),
+    /// Without a version byte.
+    #[error("the row is empty")]
+    Empty,
     /// Not decodable.
-    #[error(transparent)]
-    Malformed(#[from] postcard::Error),
+    #[error("the row is malformed: {0:?}")]
+    Malformed(#[from] DeserializerError<UnexpectedEnd, Infallible>),
 }
 
 /// A record type.
@@ -142,14 +147,15 @@ fn encode(version: u8, value: &impl Serialize) -> Bytes {
     let mut buffer = Vec::with_capacity(64);
     buffer.push(version);
     // Rows are plain values of known length, which always encode.
-    postcard::to_extend(value, buffer).expect("rows always encode").into()
+    postcard::to_extend(value, &mut buffer).expect("rows always encode");
+    buffer.into()
 }
 
 fn decode<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> Result<T, RowError> {
     match bytes.split_first() {
         Some((&version, rest)) if version == expected => Ok(postcard::from_bytes(rest)?),
         Some((&version, _)) => Err(RowError::Version(version)),
-        None => Err(RowError::Malformed(postcard::Error::DeserializeUnexpectedEnd)),
+        None => Err(RowError::Empty),
     }
 }
 

@@ -6,6 +6,7 @@ use crate::api::{Caller, ticks};
 use crate::volumes::growth::{BACKGROUND_DELAY, HOLD_MAX};
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId, Timestamp};
 use holdfast_wire::growth::Growth;
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, SetAttributes};
 use holdfast_wire::open::Access;
@@ -246,14 +247,23 @@ fn a_turn_beside_a_reader_begins_once_its_pages_are_dropped_and_makes_its_reads_
 }
 
 #[test]
-fn no_turn_at_a_whole_file_is_granted_beside_a_writer_or_an_active_reader() {
-    for access in [Access::Write, Access::Read] {
+fn no_turn_at_a_whole_file_is_granted_beside_a_writer_or_a_read_that_may_have_started_again() {
+    let asks: fn(InodeId) -> Query = |inode| Query::GetAttributes { inode };
+    let cases = [
+        (Access::Read, Level::V5, asks, true),
+        (Access::Read, Level::V5, |inode| Query::Reread { inode }, false),
+        (Access::Read, Level::V4, asks, false),
+        (Access::Write, Level::V5, asks, false),
+    ];
+    for (access, speaks, query, is_granted) in cases {
         let mut shared = Shared::new(access);
         let inode = shared.file;
-        if access == Access::Read {
-            shared.world.query(shared.watcher, Query::GetAttributes { inode }).unwrap();
-        }
-        let answer = shared.world.mutate(shared.writer, Mutation::TakeTurn { inode, end: None });
-        assert_eq!(answer, Ok(Outcome::Leases(Vec::new())));
+        shared.world.speaks = speaks;
+        shared.world.query(shared.watcher, query(inode)).unwrap();
+        let turn = shared.begin(shared.writer, Mutation::TakeTurn { inode, end: None });
+        shared.confirm(LogIndex(u64::MAX));
+        shared.world.until("it is answered", |world| world.answer(turn).is_some());
+        let answer = shared.world.take(turn).expect("answered").result;
+        assert_eq!(matches!(answer, Ok(Response::Outcome(Outcome::Turn { .. }))), is_granted, "{answer:?}");
     }
 }

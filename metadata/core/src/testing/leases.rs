@@ -8,7 +8,7 @@ use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, SessionId, ShardId, Term};
 use holdfast_wire::lease::{Leased, Recalled};
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
-use holdfast_wire::namespace::{FileKind, Mutation, NewNode, Outcome, Query, SetAttributes};
+use holdfast_wire::namespace::{FileKind, Mutation, NewNode, Outcome, Query, RenameMode, SetAttributes};
 use holdfast_wire::open::Access;
 use std::time::Duration;
 
@@ -335,6 +335,40 @@ fn a_directory_is_leased_again_at_once_after_one_change_but_not_while_it_keeps_c
         world.until("it is made", |world| world.answer(made).is_some());
     }
     assert!(leased[..2] == [true; 2] && leased.iter().filter(|is| **is).count() <= 5, "{leased:?}");
+    world.check();
+}
+
+#[test]
+fn a_host_that_often_walks_a_changing_directory_loses_only_entries_and_an_idle_one_its_lease() {
+    let mut world = World::formed(3, 3);
+    let (writer, reader) = two_holders(&mut world);
+    let mut recalled = 0;
+    let mut change = |world: &mut World, mutation, bypassed| {
+        let made = begin(world, writer, mutation, bypassed);
+        let recalls = renew(world, reader, recalled);
+        assert!(recalls.is_empty() || done(world, made).is_none(), "it waits for the reader");
+        recalled = recalls.last().map_or(recalled, |(number, _)| *number);
+        renew(world, reader, recalled);
+        renew(world, writer, 0);
+        world.until("it is made", |world| world.answer(made).is_some());
+        recalls.into_iter().map(|(_, what)| what).collect::<Vec<_>>()
+    };
+    let entry = |text: &str| Recalled::Entry { directory: ROOT, name: name(text) };
+    for text in ["a", "b", "c", "d", "e"] {
+        // The walks between the first two changes earn the lease for the later ones.
+        for _ in 0..if text == "b" { 4 } else { 1 } {
+            assert_eq!(lookup(&mut world, reader, "absent"), Some(vec![]));
+        }
+        assert_eq!(change(&mut world, mkdir(text), vec![ROOT]), [entry(text)]);
+    }
+    let moved = world.query(writer, Query::Lookup { parent: ROOT, name: name("a") }).unwrap();
+    let bypassed = moved.attributes().map(|moved| moved.inode).chain([ROOT]).collect();
+    lookup(&mut world, reader, "absent");
+    let (from_name, to_name, mode) = (name("a"), name("z"), RenameMode::Replace);
+    let rename = Mutation::Rename { from_parent: ROOT, from_name, to_parent: ROOT, to_name, mode, open: None };
+    assert_eq!(change(&mut world, rename, bypassed), [entry("a"), entry("z")]);
+    assert_eq!(change(&mut world, mkdir("f"), vec![ROOT]), [Recalled::Inode(ROOT)]);
+    assert_eq!(change(&mut world, mkdir("g"), vec![ROOT]), []);
     world.check();
 }
 

@@ -2,6 +2,7 @@
 
 mod acls;
 mod async_ops;
+mod browsers;
 mod chaos;
 mod comparisons;
 mod credentials;
@@ -10,6 +11,7 @@ mod deleted;
 mod disk;
 mod exactly_once;
 mod exclusive;
+mod feeds;
 mod fences;
 pub(crate) mod figures;
 mod generations;
@@ -57,6 +59,7 @@ mod sets;
 mod shards;
 mod silent_mounts;
 mod slow;
+mod snapshot_groups;
 mod snapshots;
 mod sources;
 mod staging;

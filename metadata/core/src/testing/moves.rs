@@ -311,6 +311,7 @@ fn a_volume_is_closed_only_while_a_ready_mover_lives_and_nothing_has_it_mounted(
     };
     assert!(is_closed(&mut world));
     refuses(take(&mut world, MAIN, &[]), "last step");
+    super::snapshot_groups::assert_refused_with(&mut world, MAIN, "last step");
     world.run(ticks(SILENCE_MAX) + 10);
     assert_eq!(listed(&mut world)[0].activity, Activity::Stopped);
     assert!(!is_closed(&mut world));

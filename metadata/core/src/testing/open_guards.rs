@@ -6,11 +6,11 @@ use crate::api::{Caller, ticks};
 use bytes::Bytes;
 use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{InodeId, SessionId, ShardId};
-use holdfast_wire::guard::{GUARD_WAIT, Guard, Intent};
+use holdfast_wire::guard::{GUARD_WAIT_MIN, Guard, Intent};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, XattrMode};
-use holdfast_wire::open::{Access, OPEN_XATTR};
+use holdfast_wire::open::{Access, HELD_BY_XATTR, OPEN_WAIT_XATTR, OPEN_XATTR, WAL_INDEX_XATTR};
 use std::time::Duration;
 
 const WRITE: Intent = Intent::Open(Access::Write);
@@ -131,7 +131,7 @@ fn a_live_program_refuses_a_writer_and_a_dead_one_is_fenced() {
     let query = || Query::AwaitAccess { inode, intent: WRITE, waited_ms: 0 };
     let (answer, waited) = wait(&mut world, second, query(), &[first, second]);
     assert_eq!(answer, Err(NamespaceError::TextBusy.into()));
-    assert!(waited >= GUARD_WAIT, "the program may have just ended");
+    assert!(waited >= GUARD_WAIT_MIN, "the program may have just ended");
 
     let of_old_mount = Query::AwaitOpen { inode, access: Access::Write, waited_ms: 0 };
     assert_eq!(wait(&mut world, second, of_old_mount, &[first, second]).0, Err(NamespaceError::Busy.into()));
@@ -141,4 +141,63 @@ fn a_live_program_refuses_a_writer_and_a_dead_one_is_fenced() {
     assert!(waited >= SESSION_TTL, "it might have lived");
     assert!(may(&mut world, second, inode, WRITE));
     world.check();
+}
+
+fn set(world: &mut World, session: SessionId, inode: InodeId, (name, value, mode): Setting) {
+    let (name, value) = (Bytes::from_static(name), Bytes::from_static(value.as_bytes()));
+    world.mutate(session, Mutation::SetXattr { inode, name, value, mode }).unwrap();
+}
+
+type Setting = (&'static [u8], &'static str, XattrMode);
+
+#[test]
+fn a_wait_on_a_directory_keeps_every_guard_and_replaces_the_default() {
+    // What keeps the file on the first host: a guard, or the rule that a new or an old mount gives a WAL index.
+    let holds = [
+        (Some(Guard::SharedMemory), None, "uses it as shared memory", 1),
+        (Some(Guard::Program), None, "runs it", 1),
+        (None, Some((WAL_INDEX_XATTR, "", XattrMode::Create)), "has it open", 0),
+        (None, Some((OPEN_XATTR, "exclusive", XattrMode::Create)), "has it open", 0),
+    ];
+    for (held, setting, usage, least) in holds {
+        let default = if setting.is_some_and(|(name, ..)| name == OPEN_XATTR) { 0 } else { 5 };
+        for (chosen, seconds) in [(None, default), (Some("0"), least), (Some("2"), 2)] {
+            let (mut world, first, second, _) = world();
+            if let Some(chosen) = chosen {
+                set(&mut world, first, InodeId::ROOT, (OPEN_WAIT_XATTR, chosen, XattrMode::Set));
+            }
+            let inode = world.create(first, InodeId::ROOT, "g", NewNode::File).inode;
+            if let Some(setting) = setting {
+                set(&mut world, first, inode, setting);
+            }
+            world.mutate(first, Mutation::Open { inode, access: Access::Read }).unwrap();
+            world.mutate(first, guard(inode, held)).unwrap();
+            assert!(!may(&mut world, second, inode, WRITE), "{usage}, {chosen:?}");
+            let query = Query::AwaitAccess { inode, intent: WRITE, waited_ms: 0 };
+            let (answer, waited) = wait(&mut world, second, query, &[first, second]);
+            assert_eq!((answer.is_err(), waited.as_secs()), (true, seconds), "{usage}, {chosen:?}");
+            let named = world.query(second, Query::GetXattr { inode, name: Bytes::from_static(HELD_BY_XATTR) });
+            let expected = format!("(session {}) {usage}", first.0);
+            assert!(matches!(&named, Ok(Outcome::Bytes(text)) if text.ends_with(expected.as_bytes())), "{named:?}");
+        }
+    }
+}
+
+#[test]
+fn a_wal_index_that_was_set_to_shared_stays_shared_whatever_its_wait() {
+    let (mut world, first, second, inode) = world();
+    set(&mut world, first, inode, (OPEN_XATTR, "shared", XattrMode::Set));
+    set(&mut world, first, inode, (OPEN_WAIT_XATTR, "3", XattrMode::Set));
+    set(&mut world, first, inode, (WAL_INDEX_XATTR, "", XattrMode::Create));
+    world.mutate(first, guard(inode, Some(Guard::SharedMemory))).unwrap();
+    assert!(may(&mut world, second, inode, WRITE));
+}
+
+#[test]
+fn a_lock_of_another_hosts_shared_memory_gets_only_the_shortest_wait() {
+    let (mut world, first, second, inode) = world();
+    world.mutate(first, guard(inode, Some(Guard::SharedMemory))).unwrap();
+    let query = Query::AwaitAccess { inode, intent: Intent::Lock, waited_ms: 0 };
+    let (answer, waited) = wait(&mut world, second, query, &[first, second]);
+    assert_eq!((answer, waited.as_secs()), (Err(NamespaceError::Busy.into()), GUARD_WAIT_MIN.as_secs()));
 }

@@ -20,7 +20,7 @@ fn label(world: &mut World, labels: Labels) -> Result<Response, MetadataError> {
     ask(Request::LabelVolume { volume: one[0].record.id, version: one[0].labels_version, labels })
 }
 
-fn limit(world: &mut World, requests: Option<u64>) {
+pub(super) fn limit(world: &mut World, requests: Option<u64>) {
     let mut labels = Labels::new();
     Rates::default().with(Resource::Requests, requests).write(&mut labels);
     label(world, labels).unwrap();
@@ -28,13 +28,13 @@ fn limit(world: &mut World, requests: Option<u64>) {
 }
 
 /// Returns the wait in tenths of a second.
-fn spend(world: &mut World, session: SessionId, id: u64, requests: u64) -> u64 {
+pub(super) fn spend(world: &mut World, session: SessionId, id: u64, requests: u64) -> u64 {
     let spent = Spent { id, amounts: [(Resource::Requests, requests)].into() };
     let Ok(Outcome::Allowed(allowance)) = world.query(session, Query::Spent(spent)) else { panic!("refused") };
     allowance[&Resource::Requests].wait_us.div_ceil(100_000)
 }
 
-fn is_told(world: &mut World, session: SessionId) -> bool {
+pub(super) fn is_told(world: &mut World, session: SessionId) -> bool {
     renew(world, session, u64::MAX).unwrap().0.iter().any(|(_, event)| matches!(event, Event::Limited(_)))
 }
 

@@ -508,6 +508,33 @@ fn the_command_and_row_of_a_restore_keep_their_bytes() {
 }
 
 #[test]
+fn the_command_that_opens_a_browser_keeps_its_bytes() {
+    let mut lines = Lines::default();
+    let browse = holdfast_wire::browsing::Browse { parent: SESSION, snapshot: VOLUME };
+    let open =
+        crate::command::AccessCommand::OpenBrowser { by: holdfast_wire::credential::CredentialId(5), browse, nonce: 6 };
+    lines.command(Command::Cluster(ClusterCommand::Access(open)));
+    lines.assert_are(include_str!("fixtures/0.5.0-browsing.txt"));
+}
+
+#[test]
+fn the_commands_of_a_group_snapshot_keep_their_bytes() {
+    use crate::command::{FamilyChange, FamilyCommand, SnapshotCommand, TakeSnapshot};
+    use holdfast_wire::snapshot::{NewSnapshot, Seal};
+    let mut lines = Lines::default();
+    let new = NewSnapshot { volume: VOLUME, name: "name".into(), labels: labels(), nonce: 4 };
+    let seal = SnapshotCommand::SealGroup(vec![Seal { new, pause: 5, writers: vec![SESSION] }]);
+    let settle = SnapshotCommand::SettleGroup(vec![(VolumeId(40), Some((6, 7))), (VolumeId(41), None)]);
+    for command in [seal, settle] {
+        lines.command(Command::Cluster(ClusterCommand::Snapshot(command)));
+    }
+    let change = FamilyChange { family: holdfast_wire::family::Family::of(VOLUME), records: Vec::new() };
+    let take = TakeSnapshot { term: Term(5), change, volume: record(), snapshot: record(), writers: vec![SESSION] };
+    lines.command(Command::Volumes(VolumesCommand::Family(Box::new(FamilyCommand::TakeGroup(vec![take])))));
+    lines.assert_are(include_str!("fixtures/0.5.0-snapshot-groups.txt"));
+}
+
+#[test]
 fn rows_of_a_replay_keep_their_bytes() {
     let mut lines = Lines::default();
     let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)], held_writable: true };

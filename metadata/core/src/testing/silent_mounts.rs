@@ -13,7 +13,7 @@ use std::time::Duration;
 const MAIN: VolumeId = VolumeId(1);
 
 /// Lets 11 s pass in which only `live` renews.
-fn silence_all_but(world: &mut World, live: SessionId) {
+pub(super) fn silence_all_but(world: &mut World, live: SessionId) {
     for _ in 0..11 {
         renew(world, live, 0).unwrap();
         world.run(ticks(Duration::from_secs(1)));

@@ -105,7 +105,7 @@ pub(super) fn take(world: &mut World, volume: VolumeId, name: &str, writer: Opti
     finish(world, &new, writer).unwrap()
 }
 
-fn listed(world: &mut World) -> Vec<String> {
+pub(super) fn listed(world: &mut World) -> Vec<String> {
     let request = SnapshotRequest::List { volume: None, name: None, after: VolumeId(0) };
     let Ok(Response::Snapshots(all)) = ask(world, request) else { panic!() };
     all.iter().map(Snapshot::full_name).collect()

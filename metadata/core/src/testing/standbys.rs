@@ -122,6 +122,7 @@ fn only_the_current_attempt_writes_a_standby_and_readers_get_its_point() {
     assert_eq!(open(&mut world, Caller::Client, 0, true).unwrap().1.id, point.snapshot);
     refuses(take(&mut world, None), "is a standby");
     refuses(take(&mut world, Some(point.attempt)), "is a standby");
+    super::snapshot_groups::assert_refused_with(&mut world, VolumeId(1), "is a standby");
     refuses(ask(&mut world, SnapshotRequest::Delete { snapshot: point.snapshot }), "last point");
     let rollback = SnapshotRequest::Rollback { snapshot: point.snapshot, labels_version: 0, nonce: 5 };
     refuses(ask(&mut world, rollback), "is a standby");

@@ -138,12 +138,22 @@ fn reserved(txn: &Txn<'_>, volume: VolumeId, sessions: &[SessionId]) -> Applied<
     Ok(found)
 }
 
-/// Commits a snapshot, unless something may have changed since its layer was sealed.
-pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &TakeSnapshot) -> Applied<Response> {
+/// Commits the snapshots of one pause, unless something may have changed in one of their volumes since the seal.
+pub(super) fn take_snapshots(txn: &mut Txn<'_>, context: &Context<'_>, takes: &[TakeSnapshot]) -> Applied<Response> {
+    // All checks come first, because following a family for one member also follows it for the others.
+    for take in takes {
+        require_unchanged(txn, context, take)?;
+    }
+    for take in takes {
+        follow(txn, &take.change)?;
+        commit(txn, context, take)?;
+    }
+    Ok(Response::Done)
+}
+
+fn require_unchanged(txn: &Txn<'_>, context: &Context<'_>, take: &TakeSnapshot) -> Applied<()> {
     let TakeSnapshot { term, change, volume: source, snapshot, writers } = take;
-    let family = &change.family;
-    let volume = source.id;
-    let id = snapshot.id;
+    let (family, volume, id) = (&change.family, source.id, snapshot.id);
     let known: Option<FamilyRow> = txn.get(&versions::family(family.id))?;
     let sessions: Vec<(SessionId, SessionRow)> = others(txn, volume, SessionId::NONE)?;
     let mut writing = sessions.iter().filter(|(_, row)| !row.read_only);
@@ -157,7 +167,13 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         let reason = "the volume's mounts or the leader changed meanwhile".into();
         return Err(Fail::Unkept(MetadataError::SnapshotFailed { reason }));
     }
-    follow(txn, change)?;
+    Ok(())
+}
+
+/// Gives a snapshot its totals, and the rows in which it differs from its volume.
+fn commit(txn: &mut Txn<'_>, context: &Context<'_>, take: &TakeSnapshot) -> Applied<()> {
+    let TakeSnapshot { volume: source, snapshot, writers, .. } = take;
+    let (volume, id) = (source.id, snapshot.id);
     let Some(totals) = txn.get::<VolumeRow>(&volume::key(volume))? else {
         // The volume was never mounted. It reads this root too.
         make_root(txn, snapshot, context.stamp);
@@ -165,7 +181,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         if let Some(made) = made {
             txn.put(volume::key(volume), &VolumeRow { record: source.clone(), ..made });
         }
-        return Ok(Response::Done);
+        return Ok(());
     };
     let mut totals = VolumeRow { record: snapshot.clone(), bytes_granted: 0, ..totals };
     // The volume keeps its rows in its new layer, and the snapshot gets others in the sealed one.
@@ -177,8 +193,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         leave_out(txn, volume, id, InodeId(number_at(&key, 1)), &mut totals)?;
     }
     txn.put(volume::key(id), &totals);
-    recount_queue::inherit(txn, volume, id)?;
-    Ok(Response::Done)
+    recount_queue::inherit(txn, volume, id)
 }
 
 /// Removes an orphan from a new snapshot.

@@ -98,6 +98,16 @@ pub(super) fn change(cx: &VolumesContext<'_>, family: Family) -> FamilyChange {
     FamilyChange { records: new.filter_map(|volume| snapshots::record(&cx.cluster.machine, *volume)).collect(), family }
 }
 
+/// Whether a deleted snapshot of a volume's family still has a browser here. Shard 1 cannot follow the family, and so
+/// commits no snapshot, until the storage nodes have acknowledged that fence.
+pub(super) fn awaits_browsers(cx: &VolumesContext<'_>, volume: VolumeId) -> bool {
+    let cluster = &cx.cluster.machine;
+    let known =
+        cluster.volume_or_deleted(volume).and_then(|record| cx.volumes.machine.families().get(&record.family()));
+    let mut snapshots = known.into_iter().flat_map(|row| row.family.snapshots().keys());
+    snapshots.any(|id| cx.volumes.machine.sessions().has_any(*id) && !cluster.families.snapshots().contains_key(id))
+}
+
 /// Whether shard 1 has the contents that a volume got when it was cloned or last rolled back.
 pub(super) fn is_current(cx: &VolumesContext<'_>, volume: VolumeId) -> bool {
     let cluster = &cx.cluster.machine;

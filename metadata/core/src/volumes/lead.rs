@@ -4,6 +4,7 @@
 
 use super::absences;
 use super::context::VolumesContext;
+use super::feeds::Feeds;
 use super::following::Following;
 use super::generations::{self, Superseded};
 use super::growth::{Announcements, Resized};
@@ -42,6 +43,7 @@ use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
 use holdfast_types::{InjectedBug, InodeId, SessionId, Term, VolumeId, check};
+use holdfast_wire::changes::Peek;
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::footprint::Footprint;
@@ -62,6 +64,7 @@ pub(crate) struct VolumesLead {
     open_waits: OpenWaits,
     takes: TakeQueries,
     announcements: Announcements,
+    feeds: Feeds,
     numbers: UnusedNumbers,
     waiting: Waiting,
     cleaner: Cleaner,
@@ -84,7 +87,7 @@ impl VolumesLead {
         match request {
             VolumesRequest::Session(request) => self.session_request(cx, waiter, header, request),
             VolumesRequest::Inspect(request) => cx.read(ReadFor::Inspection(waiter, request)),
-            VolumesRequest::CreateSnapshot(new) => match cx.require(Feature::Snapshots) {
+            VolumesRequest::CreateSnapshots(new, feature) => match cx.require(feature) {
                 Ok(()) => self.snapshotting.request(cx, waiter, new),
                 Err(error) => cx.refuse(waiter.asker, error),
             },
@@ -134,7 +137,7 @@ impl VolumesLead {
             return cx.refuse(waiter.asker, error);
         }
         if let SessionRequest::Query(query) = &request {
-            self.leasing.with_leases(cx, |leases, view, _| leases.note_query(view, session, query));
+            self.leasing.with_leases(cx, |leases, view, _| leases.note_query(view, session, query, speaks));
         }
         match request {
             SessionRequest::Mutate(mutation) => {
@@ -154,6 +157,15 @@ impl VolumesLead {
                 Err(error) => cx.refuse(waiter.asker, error),
             },
             SessionRequest::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
+            SessionRequest::Query(Query::AwaitChanges { after }) => {
+                let writers = self.feeds.subscribe(cx, waiter, session, after);
+                self.leasing.wake_renewals(cx, &writers);
+            }
+            SessionRequest::Query(Query::ReportWrites(report)) => self.feeds.report(cx, waiter, session, report),
+            SessionRequest::Query(query @ Query::Peek(_)) => match cx.require_for_mount(Feature::ChangeFeeds) {
+                Ok(()) => cx.read(ReadFor::Query(waiter, session, query)),
+                Err(error) => cx.refuse(waiter.asker, error),
+            },
             SessionRequest::Query(Query::Spent(spent)) => {
                 let allowed = self.leasing.meters().charge(cx, session, &spent).map(namespace::Outcome::Allowed);
                 cx.answer(waiter.asker, None, allowed.map(Response::Outcome));
@@ -190,6 +202,7 @@ impl VolumesLead {
                 self.leasing.with_leases(cx, |leases, _, out| leases.release(session, release, waiter, out));
             }
             SessionRequest::Detach => {
+                self.feeds.on_detach(cx, session);
                 let command = VolumesCommand::End { sessions: vec![(session, EndReason::Detached)] };
                 cx.propose(Purpose::End(Leaving { waiter, session, forced: false }), command);
             }
@@ -348,6 +361,7 @@ impl VolumesLead {
             Event::Deposed => self.deposed(cx),
             Event::Changed => {
                 let changed = cx.volumes.machine.take_changed();
+                self.feeds.add(changed.observations, cx.ticks);
                 self.snapshotting.look_again();
                 if changed.queues {
                     self.cleaner.rescan();
@@ -377,6 +391,7 @@ impl VolumesLead {
         if !gone.is_empty() {
             for session in &gone {
                 self.announcements.remove_session(cx, *session);
+                self.feeds.remove_session(*session, changed[session], cx.ticks);
                 self.numbers.remove_session(*session);
                 self.leasing.meters().remove_session(*session);
             }
@@ -526,6 +541,12 @@ impl VolumesLead {
             let hint = cx.volumes.leader();
             return cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
+        if let ReadFor::Query(_, _, Query::Peek(peek)) = &read {
+            // A read can be ready before the event of changes that are applied.
+            self.feeds.add(cx.volumes.machine.take_observations(), cx.ticks);
+            let result = self.peek(cx, session, peek).map(Response::Outcome);
+            return cx.answer(waiter.asker, None, result);
+        }
         if let ReadFor::Query(_, _, query) = &read
             && let Some(place) = self.query_blocker(cx, session, query)
         {
@@ -578,6 +599,29 @@ impl VolumesLead {
                 self.answer_inspections(cx);
             }
         }
+    }
+
+    /// Reads the committed state, whatever leases there are.
+    fn peek(
+        &self,
+        cx: &VolumesContext<'_>,
+        session: SessionId,
+        peek: &Peek,
+    ) -> Result<namespace::Outcome, MetadataError> {
+        let query = peek.query();
+        if matches!(peek, Peek::Settled(_)) && self.query_blocker(cx, session, &query).is_some() {
+            return Err(MetadataError::Namespace(namespace::NamespaceError::Busy));
+        }
+        let volume = cx.look(|txn| Ok(live(txn, session)?.volume))?;
+        if let Peek::Attributes(inode) | Peek::Settled(inode) = peek {
+            // A dead writer's file would otherwise look unchanged, or reach the subscriber's kernel too short.
+            cx.volumes.machine.require_length(volume, *inode)?;
+        }
+        let read =
+            |query: &Query| cx.look(|txn| crate::ops::query(txn, volume, session, query, PoolSpace::default(), 0));
+        let Peek::Entries { directory, after, limit, as_of: Some(at) } = *peek else { return read(&query) };
+        let page = |after| read(&Query::ReadDirectory { inode: directory, after, limit, plus: false });
+        self.feeds.list(volume, directory, at, after, page)
     }
 
     /// An inode whose lease another session must release before a query runs.
@@ -663,7 +707,8 @@ impl VolumesLead {
         let unproposed: BTreeSet<_> = lead.cleaner.waiting_mutations().chain(leases.waiting_mutations()).collect();
         let held: Vec<Waiter> = unproposed.into_iter().flat_map(|key| cx.pending.end_mutation(key)).collect();
         let reads = lead.cleaner.waiters().chain(lead.lock_waits.waiters()).chain(lead.open_waits.waiters());
-        let reads = reads.chain(lead.takes.waiters()).chain(lead.announcements.end_term(cx));
+        let reads =
+            reads.chain(lead.takes.waiters()).chain(lead.announcements.end_term(cx)).chain(lead.feeds.end_term(cx));
         let sessions = lead.waiting.waiters().chain(lead.leasing.waiters()).chain(lead.snapshotting.waiters());
         for waiter in held.into_iter().chain(reads).chain(leases.waiting_queries()).chain(sessions) {
             cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
@@ -682,6 +727,7 @@ impl VolumesLead {
         self.advance_takes(cx);
         self.announcements.yield_to_readers(cx, self.leasing.manager());
         self.announcements.tick(cx);
+        self.feeds.tick(cx);
         self.leasing.tick_waiting_queries(cx);
         self.answer_inspections(cx);
         self.measuring.tick(cx);
@@ -745,6 +791,11 @@ impl VolumesLead {
     #[cfg(test)]
     pub(crate) fn lease_records(&self) -> usize {
         self.leasing.manager().records()
+    }
+
+    /// The names of the stages of the snapshots in progress.
+    pub(crate) fn snapshot_stages(&self) -> Vec<&'static str> {
+        self.snapshotting.stages()
     }
 
     /// Handles a change in shard 0.

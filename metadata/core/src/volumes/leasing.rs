@@ -45,6 +45,8 @@ pub(super) struct Leasing {
     inspections: Inspections,
     requests: BTreeMap<SessionId, SnapshotEvent>,
     meters: Meters,
+    /// The sessions that know that their volume has a subscriber.
+    told_of_feed: BTreeSet<SessionId>,
 }
 
 impl Leasing {
@@ -284,6 +286,7 @@ impl Leasing {
             && !self.table().has_recalls_to_send(&view(cx), session)
             && !self.inspections.has_unsent(session)
             && !self.meters.has_news(cx, session)
+            && (cx.volumes.machine.watched_volume(session).is_none() || self.told_of_feed.contains(&session))
             && self.requests.get(&session).is_none_or(|event| event.is_sent);
         if hold && !has_unseen_event(row, seen) && !waiter.is_due(cx.now) {
             self.renewing.push(session, waiter, seen);
@@ -307,6 +310,13 @@ impl Leasing {
             event.is_sent = true;
         }
         requests.extend(self.meters.tell(cx, session));
+        let is_watched = cx.volumes.machine.watched_volume(session).is_some();
+        if is_watched {
+            self.told_of_feed.insert(session);
+        } else {
+            self.told_of_feed.remove(&session);
+        }
+        requests.extend(is_watched.then_some((0, Event::Watched)));
         let renewal = Renewal { grant, recalls, requests, now: cx.stamp() };
         cx.answer(asker, None, Ok(renewal.into_response(seen)));
     }
@@ -325,6 +335,9 @@ impl Leasing {
         let row = cx.volumes.machine.sessions().get(&session);
         let has_result =
             |seen: &u64| row.is_none_or(|row| row.phase != Phase::Attached || has_unseen_event(row, *seen));
+        if row.is_none() {
+            self.told_of_feed.remove(&session);
+        }
         for (waiter, seen) in self.renewing.take_if(session, has_result) {
             self.answer_renewal(cx, waiter, session, seen);
         }

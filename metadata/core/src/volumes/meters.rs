@@ -1,6 +1,7 @@
 //! Charges what mounts report to their volumes' rate limits, and tells each how long to wait.
 //!
 //! * A mount waits until its volume has paid for all that was reported up to its own report. So busy mounts take turns.
+//! * A browser of a snapshot spends from the limits of its mount's volume.
 //! * All of this is in the leader's memory. A new leader forgives the debts, and no data depends on it.
 
 use super::context::VolumesContext;
@@ -108,7 +109,7 @@ impl Meters {
         cx.require(Feature::RateLimits)?;
         // A deposed leader lacks the sessions that its successor has admitted, so only a renewal may end a mount.
         let unknown = || MetadataError::Unavailable { reason: format!("session {} is not known here", session.0) };
-        let volume = cx.volumes.machine.sessions().get(&session).ok_or_else(unknown)?.volume;
+        let volume = payer_of(cx, session).ok_or_else(unknown)?;
         let rates = cx.cluster.machine.rates(volume);
         let meter = self.meters.entry(volume).or_default();
         meter.advance(&rates, cx.now);
@@ -174,8 +175,14 @@ impl Meters {
     }
 }
 
-/// A session's volume and its limits, if it has any.
+/// The volume whose limits a session spends from.
+fn payer_of(cx: &VolumesContext<'_>, session: SessionId) -> Option<VolumeId> {
+    let own = cx.volumes.machine.sessions().get(&session)?.volume;
+    Some(cx.cluster.machine.browsed_volume(session).unwrap_or(own))
+}
+
+/// That volume and its limits, if it has any.
 fn limits_of(cx: &VolumesContext<'_>, session: SessionId) -> Option<(VolumeId, Rates)> {
-    let volume = cx.volumes.machine.sessions().get(&session)?.volume;
+    let volume = payer_of(cx, session)?;
     Some((volume, cx.cluster.machine.rates(volume))).filter(|(_, rates)| rates.limits_any())
 }

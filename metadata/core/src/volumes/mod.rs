@@ -12,6 +12,7 @@ mod adoption;
 pub(crate) mod context;
 mod deletion;
 mod families;
+pub(crate) mod feeds;
 mod following;
 mod generations;
 pub(crate) mod growth;
@@ -83,12 +84,13 @@ use crate::tables::session::{self, SessionRow};
 use crate::tables::taking;
 use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
-use crate::txn::{Txn, decode};
+use crate::txn::{Observation, Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
 use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::{Grant, Rights, Scope};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::volume::Limits;
 use logged_leases::LoggedLeases;
@@ -118,6 +120,8 @@ pub(crate) struct Volumes {
     /// The ended sessions whose files are kept, and until when.
     kept: BTreeMap<SessionId, Timestamp>,
     graces: BTreeMap<VolumeId, GraceRow>,
+    /// The volumes whose changes the leader wants described. No row depends on it.
+    watched: BTreeSet<VolumeId>,
     changed: Changed,
 }
 
@@ -134,6 +138,8 @@ pub(crate) struct Changed {
     pub(crate) openers: bool,
     /// The scopes in which locks were set or released.
     pub(crate) locks: BTreeSet<lock::LockScope>,
+    /// The mutations of watched volumes, in order.
+    pub(crate) observations: Vec<Observation>,
 }
 
 impl InVolume for SessionRow {
@@ -146,6 +152,22 @@ impl Volumes {
     /// What has changed since this was last asked.
     pub(crate) fn take_changed(&mut self) -> Changed {
         std::mem::take(&mut self.changed)
+    }
+
+    /// Takes only [`Changed::observations`].
+    pub(crate) fn take_observations(&mut self) -> Vec<Observation> {
+        std::mem::take(&mut self.changed.observations)
+    }
+
+    /// Starts or stops describing a volume's changes.
+    pub(crate) fn set_watched(&mut self, volume: VolumeId, is_watched: bool) {
+        set_member(&mut self.watched, volume, is_watched);
+    }
+
+    /// A session's volume, if it has a subscriber.
+    pub(crate) fn watched_volume(&self, session: SessionId) -> Option<VolumeId> {
+        self.watched.first()?;
+        self.sessions.get(&session).map(|row| row.volume).filter(|volume| self.watched.contains(volume))
     }
 
     /// Sessions that are attached or ending.
@@ -260,6 +282,28 @@ impl Volumes {
     /// The feature level of this shard.
     pub(crate) fn level(&self) -> Level {
         self.level.unwrap_or(Level::V1)
+    }
+
+    /// Applies a mutation, and keeps its changes for the feed if its volume has one.
+    fn mutate(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &mut Context<'_>,
+        session: SessionId,
+        sequence: Sequence,
+        answered_below: Sequence,
+        mutation: &Mutation,
+    ) -> Applied<Output> {
+        let watched = self.watched_volume(session);
+        if watched.is_some() {
+            txn.begin_observing();
+        }
+        let output = reply_cache::mutate(txn, context, session, sequence, answered_below, Some(mutation))?;
+        if let Some(volume) = watched.filter(|_| output.result.is_ok()) {
+            let changes = txn.take_observed();
+            self.changed.observations.push(Observation { volume, session, sequence, changes });
+        }
+        Ok(output)
     }
 
     fn follow_session(&mut self, session: SessionId, row: Option<SessionRow>) {
@@ -414,7 +458,7 @@ impl Machine for Volumes {
                         format!("leases were checked in term {term}, but the current term is {}", context.term);
                     return Err(Fail::Unkept(MetadataError::Unavailable { reason }));
                 }
-                return reply_cache::mutate(txn, context, *session, *sequence, *answered_below, Some(mutation));
+                return self.mutate(txn, context, *session, *sequence, *answered_below, mutation);
             }
             VolumesCommand::Abort { session, sequence, answered_below } => {
                 return reply_cache::mutate(txn, context, *session, *sequence, *answered_below, None);
@@ -447,7 +491,8 @@ impl Machine for Volumes {
             }
             VolumesCommand::Family(command) => match &**command {
                 FamilyCommand::Follow(change) => families::follow(txn, change)?,
-                FamilyCommand::Take(take) => families::take_snapshot(txn, context, take)?,
+                FamilyCommand::Take(take) => families::take_snapshots(txn, context, std::slice::from_ref(take))?,
+                FamilyCommand::TakeGroup(takes) => families::take_snapshots(txn, context, takes)?,
                 FamilyCommand::Sweep { family, rows } => families::sweep(txn, *family, *rows as usize)?,
                 FamilyCommand::Cleaned { purged, swept, rest } => {
                     for (content, layer) in purged {

@@ -14,13 +14,13 @@ use super::pending::ReadFor;
 use super::takeovers::Claim;
 use crate::api::ticks;
 use crate::error::Applied;
-use crate::ops::{Obstacle, find_inode, obstacles, policy};
+use crate::ops::{Obstacle, find_inode, guard_wait, obstacles, policy};
 use crate::replies::Waiter;
 use crate::tables::session::Phase;
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::{InodeId, Instant, SessionId, VolumeId, check};
-use holdfast_wire::guard::{GUARD_WAIT, Intent};
+use holdfast_wire::guard::{GUARD_WAIT_MIN, Intent};
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
 use std::collections::BTreeSet;
@@ -104,11 +104,14 @@ impl OpenWaits {
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         // The next read reports a table error.
-        let patience = find_inode(&txn, volume, inode).and_then(|row| policy(&txn, volume, &row));
-        let patience = Duration::from_secs(patience.map_or(0, |policy| u64::from(policy.wait)));
-        let until = cx.ticks + ticks(patience.saturating_sub(waited));
+        let waits = find_inode(&txn, volume, inode)
+            .and_then(|row| policy(&txn, volume, &row).map(|policy| [policy.wait, guard_wait(&row, policy)]));
+        let [of_policy, of_guard] = waits.unwrap_or_default().map(|seconds| Duration::from_secs(seconds.into()));
+        let until = cx.ticks + ticks(of_policy.saturating_sub(waited));
         let since = cx.now - waited;
-        let until_guarded = cx.ticks + ticks(GUARD_WAIT.saturating_sub(waited));
+        // The caller of a lock may have asked not to wait.
+        let of_guard = if intent == Intent::Lock { GUARD_WAIT_MIN } else { of_guard.max(GUARD_WAIT_MIN) };
+        let until_guarded = cx.ticks + ticks(of_guard.saturating_sub(waited));
         let heard = BTreeSet::new();
         let wait =
             OpenWait { waiter, session, volume, inode, intent, knows_guards, since, until, until_guarded, heard };

@@ -6,7 +6,9 @@
 //!    └───────────────────────────────────────────────────────────────────┘
 //! ```
 //! * A paused session is released only when no command of its pause can be committed any more.
-//! * One snapshot of a family is taken at a time. A snapshot recalls no lease.
+//! * An attempt takes a group of volumes through each stage together. A single snapshot is a group of one.
+//! * A family is in one attempt at a time. An attempt gets all its families at once, so two never wait for each other.
+//! * A snapshot recalls no lease.
 //! * A silent session that holds nothing writable is skipped. It needs the leader before it can write, so the snapshot
 //!   is committed only if it is still silent when the storage nodes have the new layer.
 //! * Any other silent session fails the snapshot, or on request is ended so that it can resume.
@@ -27,12 +29,12 @@ use crate::replies::Waiter;
 use crate::tables::session::{Phase, SessionRow};
 use crate::tables::versions::{self, MemberRow};
 use holdfast_types::limits::SESSION_TTL;
-use holdfast_types::{SessionId, VolumeId};
+use holdfast_types::{InjectedBug, SessionId, VolumeId};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Response};
 use holdfast_wire::namespace::Outcome;
 use holdfast_wire::snapshot::{
-    FENCE_SILENT_LABEL, FLUSH_TIMEOUT, LACKS_WRITES_LABEL, NewSnapshot, PAUSE_TIMEOUT, Seal, Snapshot,
+    FENCE_SILENT_LABEL, FLUSH_TIMEOUT, LACKS_WRITES_LABEL, NewGroup, PAUSE_TIMEOUT, Seal, Snapshot,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -48,16 +50,18 @@ enum Stage {
     Queued,
     Flushing,
     Pausing,
-    Sealing(Vec<SessionId>),
-    Committing(VolumeId),
-    Listing(VolumeId),
+    /// With the writers of each volume.
+    Sealing(Vec<Vec<SessionId>>),
+    /// With the snapshot of each volume.
+    Committing(Vec<VolumeId>),
+    Listing(Vec<VolumeId>),
 }
 
 /// One request, from its arrival until its result.
 #[derive(Debug)]
 struct Attempt {
-    new: NewSnapshot,
-    family: VolumeId,
+    new: NewGroup,
+    families: BTreeSet<VolumeId>,
     stage: Stage,
     /// The number of the event that the writers must acknowledge.
     number: u64,
@@ -81,7 +85,7 @@ enum Next {
     Wait,
     Enter(Stage),
     Fence(Vec<SessionId>),
-    Finish(Result<Snapshot, MetadataError>),
+    Finish(Result<Vec<Snapshot>, MetadataError>),
 }
 
 /// The snapshots in progress.
@@ -91,7 +95,7 @@ pub(super) struct Snapshotting {
     /// The paused sessions, each with the number of its pause.
     paused: Vec<(Waiter, SessionId, u64)>,
     /// The latest results, for the retries of their requests.
-    results: VecDeque<(u128, Result<Snapshot, MetadataError>)>,
+    results: VecDeque<(u128, Result<Vec<Snapshot>, MetadataError>)>,
     count: u32,
     /// Something has happened that an attempt may wait for.
     look: bool,
@@ -114,48 +118,43 @@ impl Snapshotting {
     pub(super) fn is_sealing(&self, family: VolumeId) -> bool {
         self.attempts
             .iter()
-            .any(|one| one.family == family && matches!(one.stage, Stage::Sealing(_) | Stage::Committing(_)))
+            .any(|one| one.families.contains(&family) && matches!(one.stage, Stage::Sealing(_) | Stage::Committing(_)))
     }
 
-    /// Starts a snapshot, or joins the request that this one repeats.
-    pub(super) fn request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, new: NewSnapshot) {
+    /// The name of each attempt's stage.
+    pub(super) fn stages(&self) -> Vec<&'static str> {
+        let name = |attempt: &Attempt| match attempt.stage {
+            Stage::Queued => "queued",
+            Stage::Flushing => "flushing",
+            Stage::Pausing => "pausing",
+            Stage::Sealing(_) => "sealing",
+            Stage::Committing(_) => "committing",
+            Stage::Listing(_) => "listing",
+        };
+        self.attempts.iter().map(name).collect()
+    }
+
+    /// Starts an attempt, or joins the request that this one repeats.
+    pub(super) fn request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, mut new: NewGroup) {
         if let Some((_, result)) = self.results.iter().find(|(nonce, _)| *nonce == new.nonce) {
-            return cx.answer(waiter.asker, None, result.clone().map(|one| Response::Snapshots(vec![one])));
+            return cx.answer(waiter.asker, None, result.clone().map(Response::Snapshots));
         }
         if let Some(attempt) = self.attempts.iter_mut().find(|attempt| attempt.new.nonce == new.nonce) {
             return attempt.waiters.push(waiter);
         }
-        let cluster = &cx.cluster.machine;
-        // Only shard 0's leader knows whether the volume is still deleted, and then refuses the seal.
-        let Some(family) = cluster.volume_or_deleted(new.volume).map(|record| record.family()) else {
-            let error = match new.volume.serial() > cluster.settings.volume_newest {
-                true => MetadataError::Unavailable { reason: "the volume is not known here yet; try again".into() },
-                false => MetadataError::NoVolume { name: format!("of id {}", new.volume.0) },
-            };
-            return cx.refuse(waiter.asker, error);
+        let families: BTreeSet<VolumeId> = match new.volumes.iter().map(|volume| family_of(cx, *volume)).collect() {
+            Ok(families) => families,
+            Err(error) => return cx.refuse(waiter.asker, error),
         };
         if self.attempts.len() >= ATTEMPTS_MAX {
             return cx
                 .refuse(waiter.asker, MetadataError::Unavailable { reason: "too many snapshots are queued".into() });
         }
-        let stage = Stage::Queued;
-        let until = cx.ticks + ticks(FLUSH_TIMEOUT);
-        let waiters = vec![waiter];
-        let acknowledged = BTreeSet::new();
-        self.attempts.push(Attempt {
-            new,
-            family,
-            stage,
-            number: 0,
-            acknowledged,
-            skipped: Vec::new(),
-            is_enforced: false,
-            fenced: BTreeSet::new(),
-            until,
-            rounds: 0,
-            refusal: None,
-            waiters,
-        });
+        while cx.config.bugs.has(InjectedBug::GroupTakenInTurn) && new.volumes.len() > 1 {
+            let volumes = vec![new.volumes.remove(0)];
+            self.attempts.push(Attempt::new(cx, NewGroup { volumes, ..new.clone() }, families.clone(), Vec::new()));
+        }
+        self.attempts.push(Attempt::new(cx, new, families, vec![waiter]));
         self.look = true;
     }
 
@@ -190,11 +189,11 @@ impl Snapshotting {
 
     pub(super) fn on_proposed(&mut self, cx: &mut VolumesContext<'_>, number: u64, outcome: Proposed) {
         let Some(attempt) = self.attempts.iter_mut().find(|attempt| attempt.number == number) else { return };
-        let Stage::Committing(id) = attempt.stage else { return };
+        let Stage::Committing(ids) = &attempt.stage else { return };
         self.look = true;
         match outcome {
             Proposed::Applied(output) => match output.result {
-                Ok(_) => attempt.stage = Stage::Listing(id),
+                Ok(_) => attempt.stage = Stage::Listing(ids.clone()),
                 Err(error) => attempt.refusal = Some(error),
             },
             Proposed::Wait => {
@@ -231,8 +230,7 @@ impl Snapshotting {
         }
         let mut at = 0;
         while at < self.attempts.len() {
-            let family = self.attempts[at].family;
-            let is_busy = self.attempts.iter().any(|other| other.family == family && other.is_active());
+            let is_busy = self.is_busy(at);
             match self.attempts[at].next(cx, is_busy) {
                 Next::Wait => at += 1,
                 Next::Enter(stage) => self.enter(cx, at, stage),
@@ -246,7 +244,7 @@ impl Snapshotting {
                     let Attempt { new, number, waiters, .. } = self.attempts.remove(at);
                     cx.forwards.cancel_seal(number);
                     for waiter in waiters {
-                        cx.answer(waiter.asker, None, result.clone().map(|one| Response::Snapshots(vec![one])));
+                        cx.answer(waiter.asker, None, result.clone().map(Response::Snapshots));
                     }
                     self.results.truncate(ATTEMPTS_MAX);
                     self.results.push_front((new.nonce, result));
@@ -257,6 +255,16 @@ impl Snapshotting {
         let events = self.attempts.iter().flat_map(|attempt| attempt.events(cx)).collect::<BTreeMap<_, _>>();
         leasing.set_requests(cx, events);
         self.release(cx);
+    }
+
+    /// Whether another attempt has one of this one's families, or has waited longer for it along with others. Without the
+    /// second rule, snapshots of two volumes could take turns and keep a group of both waiting.
+    fn is_busy(&self, at: usize) -> bool {
+        let families = &self.attempts[at].families;
+        self.attempts.iter().enumerate().any(|(position, other)| {
+            let is_ahead = position < at && other.stage == Stage::Queued && other.families.len() > 1;
+            (other.is_active() || is_ahead) && !other.families.is_disjoint(families)
+        })
     }
 
     fn enter(&mut self, cx: &mut VolumesContext<'_>, at: usize, stage: Stage) {
@@ -271,24 +279,22 @@ impl Snapshotting {
                 attempt.acknowledged.clear();
             }
             Stage::Sealing(writers) => {
-                attempt.skipped = writers.iter().copied().filter(|id| !attempt.acknowledged.contains(id)).collect();
+                attempt.skipped =
+                    writers.iter().flatten().copied().filter(|id| !attempt.acknowledged.contains(id)).collect();
                 attempt.is_enforced = false;
                 match attempt.labelled(cx) {
                     Ok(new) => {
-                        let seal = Seal { new, pause: attempt.number, writers: writers.clone() };
-                        cx.forwards.ask(ShardRequest::Seal(Box::new(seal)), cx.cluster, cx.ticks, cx.out);
+                        let pause = attempt.number;
+                        let seals =
+                            new.members().zip(writers.clone()).map(|(new, writers)| Seal { new, pause, writers });
+                        cx.forwards.ask(ShardRequest::Seal(pause, seals.collect()), cx.cluster, cx.ticks, cx.out);
                     }
                     Err(error) => attempt.refusal = Some(error),
                 }
             }
-            Stage::Committing(id) => match attempt.command(cx, *id) {
-                Some(take) => {
-                    let command = VolumesCommand::Family(Box::new(FamilyCommand::Take(take)));
-                    cx.propose(Purpose::Snapshot(attempt.number), command);
-                }
-                None => {
-                    attempt.refusal = Some(MetadataError::NoVolume { name: format!("of id {}", attempt.new.volume.0) })
-                }
+            Stage::Committing(ids) => match attempt.command(cx, ids) {
+                Ok(take) => cx.propose(Purpose::Snapshot(attempt.number), VolumesCommand::Family(Box::new(take))),
+                Err(error) => attempt.refusal = Some(error),
             },
             Stage::Listing(_) => {}
         }
@@ -315,6 +321,23 @@ impl Snapshotting {
 }
 
 impl Attempt {
+    fn new(cx: &VolumesContext<'_>, new: NewGroup, families: BTreeSet<VolumeId>, waiters: Vec<Waiter>) -> Self {
+        Self {
+            new,
+            families,
+            stage: Stage::Queued,
+            number: 0,
+            acknowledged: BTreeSet::new(),
+            skipped: Vec::new(),
+            is_enforced: false,
+            fenced: BTreeSet::new(),
+            until: cx.ticks + ticks(FLUSH_TIMEOUT),
+            rounds: 0,
+            refusal: None,
+            waiters,
+        }
+    }
+
     fn is_active(&self) -> bool {
         !matches!(self.stage, Stage::Queued | Stage::Listing(_))
     }
@@ -324,9 +347,7 @@ impl Attempt {
     }
 
     fn writers<'a>(&self, cx: &'a VolumesContext<'_>) -> impl Iterator<Item = (SessionId, &'a SessionRow)> + use<'a> {
-        let volume = self.new.volume;
-        let sessions = cx.volumes.machine.sessions();
-        sessions.iter().filter(move |(_, row)| row.volume == volume && !row.read_only).map(|(id, row)| (*id, row))
+        self.new.volumes.clone().into_iter().flat_map(|volume| writers_of(cx, volume))
     }
 
     /// The events that the writers have yet to acknowledge.
@@ -340,41 +361,62 @@ impl Attempt {
         awaited.map(|(session, _)| (session, (self.number, event.clone()))).collect()
     }
 
-    /// `is_busy`: a snapshot of the family is being taken.
+    /// The snapshots that shard 0 lists for this request.
+    fn listed(&self, cx: &VolumesContext<'_>) -> Vec<Snapshot> {
+        let cluster = &cx.cluster.machine;
+        let volumes = self.new.volumes.iter().filter_map(|volume| cluster.volumes.get(volume));
+        let rows = volumes.filter_map(|volume| cluster.families.named(&volume.record.name, &self.new.name));
+        rows.filter(|row| row.nonce == self.new.nonce).map(|row| row.snapshot.clone()).collect()
+    }
+
+    /// Ends with the listed snapshots, if those are all.
+    fn finish(&self, listed: Vec<Snapshot>) -> Next {
+        if listed.len() < self.new.volumes.len() {
+            return Next::Finish(Err(failed("it was deleted at once, or its name was taken meanwhile".into())));
+        }
+        Next::Finish(Ok(listed))
+    }
+
+    /// `is_busy`: it must leave one of its families to another attempt.
     fn next(&mut self, cx: &VolumesContext<'_>, is_busy: bool) -> Next {
         let families = &cx.cluster.machine.families;
-        let volume = cx.cluster.machine.volumes.get(&self.new.volume).map(|row| &row.record.name);
-        let listed =
-            volume.and_then(|volume| families.named(volume, &self.new.name)).filter(|row| row.nonce == self.new.nonce);
+        let listed = self.listed(cx);
         let is_late = cx.ticks >= self.until;
         let wait = |reason: &str| if is_late { Next::Finish(Err(failed(reason.into()))) } else { Next::Wait };
-        match (&self.stage, self.refusal.take(), listed) {
-            (_, Some(MetadataError::SnapshotFailed { reason }), _) => self.start_over(reason),
-            (_, Some(error), _) => Next::Finish(Err(error)),
-            (Stage::Committing(_), ..) => Next::Wait,
-            (Stage::Listing(id), ..) => match families.snapshots().get(id) {
-                Some(row) if row.pending.is_some() => Next::Wait,
-                Some(row) => Next::Finish(Ok(row.snapshot.clone())),
-                None => Next::Finish(Err(failed("it was deleted at once, or its name was taken meanwhile".into()))),
-            },
-            (_, _, Some(row)) => Next::Finish(Ok(row.snapshot.clone())),
+        match (&self.stage, self.refusal.take()) {
+            (_, Some(MetadataError::SnapshotFailed { reason })) => self.start_over(reason),
+            (_, Some(error)) => Next::Finish(Err(error)),
+            (Stage::Committing(_), _) => Next::Wait,
+            (Stage::Listing(ids), _) if families.pending().any(|row| ids.contains(&row.snapshot.id)) => Next::Wait,
+            (Stage::Listing(ids), _) => {
+                let rows = ids.iter().filter_map(|id| families.snapshots().get(id));
+                self.finish(rows.map(|row| row.snapshot.clone()).collect())
+            }
+            _ if !listed.is_empty() => self.finish(listed),
             // An earlier leader may have committed it.
-            (Stage::Queued, ..) if families.pending().any(|row| row.nonce == self.new.nonce) => Next::Wait,
-            (Stage::Queued, ..) if is_busy || !following::is_current(cx, self.new.volume) => {
+            (Stage::Queued, _) if families.pending().any(|row| row.nonce == self.new.nonce) => Next::Wait,
+            (Stage::Queued, _) if is_busy || !self.new.volumes.iter().all(|id| following::is_current(cx, *id)) => {
                 wait("other snapshots of the volume or its clones take too long")
             }
-            (Stage::Queued, ..) => Next::Enter(Stage::Flushing),
-            (Stage::Flushing | Stage::Pausing, ..) => self.await_writers(cx, is_late),
-            (Stage::Sealing(_), ..) if !self.skipped.iter().all(|session| is_skippable(cx, *session)) => {
+            (Stage::Queued, _) if self.new.volumes.iter().any(|id| following::awaits_browsers(cx, *id)) => {
+                wait("a storage node has not acknowledged the deletion of a snapshot; see `holdfast admin status`")
+            }
+            (Stage::Queued, _) => Next::Enter(Stage::Flushing),
+            (Stage::Flushing | Stage::Pausing, _) => self.await_writers(cx, is_late),
+            (Stage::Sealing(_), _) if !self.skipped.iter().all(|session| is_skippable(cx, *session)) => {
                 self.start_over("a silent mount has come back meanwhile".into())
             }
-            (Stage::Sealing(_), ..) => match families.sealed_in(self.new.volume.shard(), self.number) {
-                Some(_) if !self.skipped.is_empty() && !self.is_enforced => {
+            (Stage::Sealing(_), _) => {
+                let sealed: Vec<VolumeId> =
+                    families.sealed_in(self.new.shard(), self.number).map(|row| row.snapshot.id).collect();
+                if sealed.is_empty() {
+                    wait("the cluster's metadata shard has no leader")
+                } else if !self.skipped.is_empty() && !self.is_enforced {
                     wait("a storage node has not acknowledged the snapshot; see `holdfast admin status`")
+                } else {
+                    Next::Enter(Stage::Committing(sealed))
                 }
-                Some(row) => Next::Enter(Stage::Committing(row.snapshot.id)),
-                None => wait("the cluster's metadata shard has no leader"),
-            },
+            }
         }
     }
 
@@ -383,11 +425,14 @@ impl Attempt {
         if self.rounds <= ROUNDS_MAX { Next::Enter(Stage::Queued) } else { Next::Finish(Err(failed(reason))) }
     }
 
-    /// The request with the labels that the snapshot gets.
-    fn labelled(&self, cx: &VolumesContext<'_>) -> Result<NewSnapshot, MetadataError> {
+    /// The request with the labels that the snapshots get. Writes that one member lacks are missing from the whole group.
+    fn labelled(&self, cx: &VolumesContext<'_>) -> Result<NewGroup, MetadataError> {
         let mut new = self.new.clone();
         new.labels.remove(FENCE_SILENT_LABEL);
-        let mut absent = cx.look(|txn| absences::with_unflushed(txn, new.volume))?;
+        let mut absent = Vec::new();
+        for volume in &new.volumes {
+            absent.extend(cx.look(|txn| absences::with_unflushed(txn, *volume))?);
+        }
         absent.retain(|one| !cx.look(|txn| generations::is_superseded(txn, one.volume, &one.client)).unwrap_or(false));
         if !absent.is_empty() {
             let mounts: Vec<String> = absent.iter().map(|one| describe(one.session, Some(&one.client))).collect();
@@ -441,34 +486,74 @@ impl Attempt {
         if let Some((session, _)) = self.writers(cx).find(|(_, row)| row.phase != Phase::Attached) {
             return hold_up(cx, session, "has ended, and a storage node has not acknowledged that", is_late);
         }
-        let writers: Vec<SessionId> = self.writers(cx).map(|(session, _)| session).collect();
-        if let Some(session) = snapshots::writers(&cx.cluster.machine, self.new.volume).find(|id| !writers.contains(id))
-        {
-            return hold_up(cx, session, "has not finished mounting", is_late);
+        let sessions_of = |volume: &VolumeId| writers_of(cx, *volume).map(|(session, _)| session).collect();
+        let writers: Vec<Vec<SessionId>> = self.new.volumes.iter().map(sessions_of).collect();
+        let members = || self.new.volumes.iter().copied().zip(&writers);
+        for (volume, attached) in members() {
+            if let Some(session) = snapshots::writers(&cx.cluster.machine, volume).find(|id| !attached.contains(id)) {
+                return hold_up(cx, session, "has not finished mounting", is_late);
+            }
         }
         if self.stage == Stage::Flushing {
             return Next::Enter(Stage::Pausing);
         }
-        match cx.look(|txn| families::is_storage_settled(txn, self.new.volume, &writers)) {
-            Ok(true) => Next::Enter(Stage::Sealing(writers)),
-            Ok(false) | Err(_) if !is_late => Next::Wait,
-            Ok(false) | Err(_) => Next::Finish(Err(failed(
-                "storage nodes have not finished a truncation; see `holdfast admin status`".into(),
-            ))),
+        if members().all(|(volume, own)| cx.look(|txn| families::is_storage_settled(txn, volume, own)) == Ok(true)) {
+            Next::Enter(Stage::Sealing(writers))
+        } else if is_late {
+            let reason = "storage nodes have not finished a truncation; see `holdfast admin status`";
+            Next::Finish(Err(failed(reason.into())))
+        } else {
+            Next::Wait
         }
     }
 
-    fn command(&self, cx: &VolumesContext<'_>, id: VolumeId) -> Option<TakeSnapshot> {
-        let Stage::Sealing(writers) = &self.stage else { return None };
+    /// The command that commits the sealed snapshots `ids`.
+    fn command(&self, cx: &VolumesContext<'_>, ids: &[VolumeId]) -> Result<FamilyCommand, MetadataError> {
+        let Stage::Sealing(writers) = &self.stage else { unreachable!("a commit follows a seal") };
+        assert_eq!(ids.len(), self.new.volumes.len(), "shard 0 seals all volumes of a pause, or none");
         let cluster = &cx.cluster.machine;
-        Some(TakeSnapshot {
-            term: cx.volumes.term(),
-            change: following::change(cx, cluster.families.get(self.family)?.clone()),
-            volume: snapshots::record(cluster, self.new.volume)?,
-            snapshot: snapshots::record(cluster, id)?,
-            writers: writers.clone(),
+        let take = |volume: VolumeId, id: VolumeId, writers: &[SessionId]| {
+            let volume = snapshots::record(cluster, volume)?;
+            Some(TakeSnapshot {
+                term: cx.volumes.term(),
+                change: following::change(cx, cluster.families.get(volume.family())?.clone()),
+                volume,
+                snapshot: snapshots::record(cluster, id)?,
+                writers: writers.to_vec(),
+            })
+        };
+        let members = self.new.volumes.iter().zip(ids).zip(writers);
+        let takes = members.map(|((volume, id), own)| take(*volume, *id, own).ok_or_else(|| no_volume(*volume)));
+        // One volume needs no feature level 5.
+        Ok(match <[TakeSnapshot; 1]>::try_from(takes.collect::<Result<Vec<_>, _>>()?) {
+            Ok([take]) => FamilyCommand::Take(take),
+            Err(takes) => FamilyCommand::TakeGroup(takes),
         })
     }
+}
+
+/// Only shard 0's leader knows whether a volume is still deleted, and then refuses the seal.
+fn family_of(cx: &VolumesContext<'_>, volume: VolumeId) -> Result<VolumeId, MetadataError> {
+    let cluster = &cx.cluster.machine;
+    match cluster.volume_or_deleted(volume) {
+        Some(record) => Ok(record.family()),
+        None if volume.serial() > cluster.settings.volume_newest => {
+            Err(MetadataError::Unavailable { reason: "the volume is not known here yet; try again".into() })
+        }
+        None => Err(no_volume(volume)),
+    }
+}
+
+/// A volume's sessions that can write, ascending.
+fn writers_of<'a>(
+    cx: &'a VolumesContext<'_>,
+    volume: VolumeId,
+) -> impl Iterator<Item = (SessionId, &'a SessionRow)> + use<'a> {
+    cx.volumes.machine.sessions().of(volume).filter(|(_, row)| !row.read_only)
+}
+
+fn no_volume(volume: VolumeId) -> MetadataError {
+    MetadataError::NoVolume { name: format!("of id {}", volume.0) }
 }
 
 /// Whether a session is silent and holds nothing writable.

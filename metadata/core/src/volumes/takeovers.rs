@@ -101,6 +101,8 @@ impl Takeovers {
             }
         } else if let Some(Ending { volume, client, reason, by, since }) = self.ending.remove(&session)
             && let Some(cause) = cause(&reason)
+            // A browser holds nothing, and being fenced is its usual end.
+            && holdfast_wire::browsing::parent_of(&client.instance).is_none()
         {
             let reason = reason.to_string();
             let takeover = Takeover { volume, session, client, by, cause, reason, took: now.since(since) };

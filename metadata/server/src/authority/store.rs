@@ -31,7 +31,7 @@ pub(super) fn load(config: &Config, own: &Renewal) -> Custody {
 
 /// The keys that the server with this data directory has saved.
 pub fn signing_keys(data: &Path) -> Option<Signing> {
-    parse(&std::fs::read(data.join(KEYS)).ok()?)?.signing
+    parse(&std::fs::read(holdfast_datadir::store_of(data).join(KEYS)).ok()?)?.signing
 }
 
 fn parse(bytes: &[u8]) -> Option<Custody> {

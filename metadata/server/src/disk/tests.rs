@@ -26,6 +26,7 @@ pub(crate) fn config(data: &Path) -> Config {
         slow_operation: holdfast_config::Span(std::time::Duration::from_secs(1)),
         test_skip_sync: false,
         launched: None,
+        encryption: None,
         shard: None,
         listen_address: None,
         first_start: None,

@@ -19,7 +19,7 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpNumber, SessionId, check};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::{CHANGED_RANGES_MAX, ChunkDigest, GroupBody, Origin};
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -121,7 +121,7 @@ impl Member {
 
     /// Handles a client's request. One that only the primary answers is a *prompt*: the client finds the primary late.
     pub(crate) fn request(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, id: u64, request: &ChunkRequest) {
-        if !matches!(request.op, ChunkOp::Read { .. }) {
+        if request.op.read_range().is_none() {
             self.is_prompted = true;
             self.probe_primary(base, ctx);
         }

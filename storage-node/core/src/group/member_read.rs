@@ -41,8 +41,8 @@ struct ReadOp {
     /// The map from which it took the volume's layers.
     map: MapVersion,
     arrived: Instant,
-    /// The disk's checksums and bytes, and the number that must be settled.
-    found: Option<(Vec<u32>, Bytes, OpNumber)>,
+    /// The answer with its payload, and the number that must be settled.
+    found: Option<(ChunkAnswer, Bytes, OpNumber)>,
 }
 
 /// A member's reads in one epoch.
@@ -62,7 +62,7 @@ pub(crate) struct MemberReads {
 impl MemberReads {
     /// Starts a request whose session, epoch and group are already checked, or refuses it.
     pub(crate) fn start(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, id: u64, request: &ChunkRequest) {
-        let ChunkOp::Read { chunk, offset, length } = request.op else { return ctx.refuse(id, Refusal::NotPrimary) };
+        let Some((chunk, offset, length)) = request.op.read_range() else { return ctx.refuse(id, Refusal::NotPrimary) };
         if !self.may_serve(base, ctx) {
             ctx.want_map(self.map_needed);
             return ctx.refuse(id, Refusal::NotPrimary);
@@ -77,7 +77,11 @@ impl MemberReads {
         let arrived = ctx.now;
         self.next += 1;
         self.open.insert(self.next, ReadOp { id, session, chunk, span, round, map, arrived, found: None });
-        let command = LocalCommand::Read { group: base.group, chunk, offset, length };
+        let group = base.group;
+        let command = match request.op {
+            ChunkOp::ReadUnless { stamp, .. } => LocalCommand::ReadUnless { group, chunk, offset, length, stamp },
+            _ => LocalCommand::Read { group, chunk, offset, length },
+        };
         let requester = Requester { session, layer: request.snapshot };
         let command = requester.through(ctx.map, &ctx.node_state.families, chunk.volume, command);
         base.local_for(ctx, Some(id), command, Tag::Read(self.next));
@@ -152,15 +156,15 @@ impl MemberReads {
     ) {
         let Some(read) = self.open.remove(&key) else { return };
         match result {
-            Ok(LocalOutcome::Data { bytes, sums }) => {
-                let found = Some((sums, bytes, self.newest_overlap(base, ctx, &read.span)));
-                self.open.insert(key, ReadOp { found, ..read });
-                return self.poll(base, ctx);
-            }
             Ok(LocalOutcome::Damaged { chunk }) => checks.verifications.check(base, ctx, chunk),
             Err(LocalError::BadBlock) => checks.verifications.check(base, ctx, read.chunk),
             Err(LocalError::NoSpace | LocalError::Failed) => {}
-            Ok(other) => unreachable!("a read ended in {other:?}"),
+            Ok(outcome) => {
+                let (answer, bytes) = outcome.into_read_answer();
+                let found = Some((answer, bytes, self.newest_overlap(base, ctx, &read.span)));
+                self.open.insert(key, ReadOp { found, ..read });
+                return self.poll(base, ctx);
+            }
         }
         ctx.refuse(read.id, Refusal::NotPrimary);
     }
@@ -168,14 +172,14 @@ impl MemberReads {
     /// Answers or refuses the reads that have their bytes and their round.
     fn poll(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         self.open.retain(|_, read| {
-            let Some((sums, bytes, after)) = read.found.take_if(|_| self.rounds.is_confirmed(read.round)) else {
+            let Some((answer, bytes, after)) = read.found.take_if(|_| self.rounds.is_confirmed(read.round)) else {
                 return true;
             };
             if !check!("a member serves no unsettled bytes", after > base.settled)
                 && !check!("a member serves no read of an old map", !is_new_enough(ctx, read.map, self.map_needed))
             {
                 ctx.node_state.counters.member_reads += 1;
-                ctx.answer(read.id, ChunkAnswer::Data { sums }, bytes);
+                ctx.answer(read.id, answer, bytes);
             } else {
                 ctx.node_state.counters.member_reads_overtaken += 1;
                 ctx.refuse(read.id, Refusal::NotPrimary);

@@ -78,6 +78,9 @@ impl Reads {
             ChunkOp::Read { chunk, offset, length } => {
                 (LocalCommand::Read { group, chunk, offset, length }, Span::bytes(chunk, offset, length))
             }
+            ChunkOp::ReadUnless { chunk, offset, length, stamp } => {
+                (LocalCommand::ReadUnless { group, chunk, offset, length, stamp }, Span::bytes(chunk, offset, length))
+            }
             ChunkOp::Made { chunk, sequence } => (
                 LocalCommand::Contended { group, chunk, session: waiting.asker.origin.session, sequence },
                 Span::Keys(KeyRange::versions(chunk)),
@@ -190,7 +193,7 @@ impl Reads {
     ) {
         let Some(read) = self.open.get_mut(&key) else { return };
         let damaged = match (&result, &read.command) {
-            (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. })
+            (Err(LocalError::BadBlock), LocalCommand::Read { chunk, .. } | LocalCommand::ReadUnless { chunk, .. })
             | (Ok(LocalOutcome::Damaged { chunk }), _) => Some(*chunk),
             _ => None,
         };
@@ -217,7 +220,6 @@ impl Reads {
                 }
                 (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new())
             }
-            Ok(LocalOutcome::Data { bytes, sums }) => (ChunkAnswer::Data { sums }, bytes),
             Ok(LocalOutcome::End { end }) => (ChunkAnswer::End { end }, Bytes::new()),
             Ok(LocalOutcome::LastChange(last)) => (ChunkAnswer::LastChange(last), Bytes::new()),
             Ok(LocalOutcome::Highest { found }) => (ChunkAnswer::Highest { found }, Bytes::new()),
@@ -229,7 +231,7 @@ impl Reads {
             }
             Ok(LocalOutcome::Contended { made }) => (ChunkAnswer::Made { stands: made == Made::Stands }, Bytes::new()),
             Err(error) => (ChunkAnswer::Refused(refusal(error)), Bytes::new()),
-            Ok(other) => unreachable!("a read ended in {other:?}"),
+            Ok(outcome) => outcome.into_read_answer(),
         };
         let after = pipeline.last_overlapping(&read.span).unwrap_or(OpCount(0));
         read.outcome = Some((answer, bytes, after));

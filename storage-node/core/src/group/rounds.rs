@@ -7,7 +7,7 @@ use crate::group::base::Base;
 use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::{Instant, MemberId, Term, check};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::group::GroupBody;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,9 +16,7 @@ use std::time::Duration;
 pub(crate) fn skips_round(ctx: &Ctx<'_>, request: &ChunkRequest) -> bool {
     let leased = request.term > Term(0) && !request.session.is_service();
     // A node that is cut off would not hear that the session was fenced, or its credential revoked.
-    leased
-        && !check!("a node without contact skips no round", !ctx.has_contact())
-        && matches!(request.op, ChunkOp::Read { .. })
+    leased && !check!("a node without contact skips no round", !ctx.has_contact()) && request.op.read_range().is_some()
 }
 
 /// The rounds of one member.

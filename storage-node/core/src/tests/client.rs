@@ -285,6 +285,8 @@ impl Client {
             ChunkAnswer::Made { .. }
             | ChunkAnswer::End { .. }
             | ChunkAnswer::LastChange(_)
+            | ChunkAnswer::Stamped { .. }
+            | ChunkAnswer::Unchanged { .. }
             | ChunkAnswer::Surveyed { .. }
             | ChunkAnswer::Listed(_) => {
                 unreachable!("not requested")
@@ -450,6 +452,7 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
         | ChunkOp::TakeBack { .. }
         | ChunkOp::Patch { .. }
         | ChunkOp::LastChange { .. }
+        | ChunkOp::ReadUnless { .. }
         | ChunkOp::List { .. } => {
             unreachable!("not requested")
         }

@@ -322,6 +322,7 @@ impl FakeStore {
         let stored = |group: &GroupId| self.groups.get(group).unwrap_or(&none);
         match command {
             LocalCommand::Apply(_) => unreachable!("applied elsewhere"),
+            LocalCommand::ReadUnless { .. } => unreachable!("the model has no stamps"),
             LocalCommand::Read { group, chunk, offset, length } => {
                 let content = self.content(*group, *chunk);
                 let from = content.len().min(*offset as usize);

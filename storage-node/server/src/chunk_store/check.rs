@@ -8,6 +8,7 @@ use super::damage::BlockKey;
 use super::files;
 use super::layout::BLOCK;
 use super::lookup::{Miss, chunk_row, stored_sums};
+use super::plan::Wanted;
 use super::read::Reader;
 use super::rows::ChunkRow;
 use super::versions;
@@ -195,7 +196,7 @@ impl<D: Disk> Reader<D> {
                 outcomes.push(is_damaged(self.serve(&LocalCommand::Check { group, chunk })));
                 continue;
             }
-            match self.later(group, chunk, None, 0, length) {
+            match self.later(Wanted::plain(group, chunk, 0, length), None) {
                 Ok(read) => {
                     places.push(outcomes.len());
                     reads.push(read);

@@ -7,8 +7,12 @@
 //!
 //! Little-endian. The cluster precedes the ids that are unique only within it. The checksum covers all before it. The
 //! file is replaced atomically (new file, sync, rename, directory sync), so it is never torn.
+//!
+//! An encrypted directory has a marker in its place: the same with format 2, followed by a line of text. It names the
+//! owner of a locked disk, and earlier releases refuse it.
 
 use super::error::OpenError;
+use holdfast_datadir::{MARK, store_of};
 use holdfast_journal::{Disk, DiskFile};
 use holdfast_types::checksum::crc32;
 use holdfast_types::{ClusterId, DiskId, Incarnation, NodeId};
@@ -18,6 +22,7 @@ pub(crate) const NAME: &str = "identity";
 const MAGIC: &[u8; 8] = b"holdfast";
 /// Format of the whole directory: a future one is refused.
 const FORMAT: u16 = 1;
+const MARKER_FORMAT: u16 = 2;
 /// This is a storage node's disk.
 const KIND: u16 = 1;
 const BYTES: usize = 60;
@@ -34,14 +39,25 @@ pub struct DiskIdentity {
 }
 
 impl DiskIdentity {
-    /// The owner of the store in a directory. `None` if it has none, or that cannot be read.
+    /// The owner of the store in a directory, even if that is locked. `None` if it has none, or that cannot be read.
     pub fn of_directory(directory: &std::path::Path) -> Option<Self> {
-        Some(Self::with_incarnation(directory)?.0)
+        let of_marker = || {
+            let bytes = std::fs::read(directory.join(NAME)).ok()?;
+            let file = IdentityFile::decode_up_to(bytes.strip_suffix(MARK.as_bytes())?, MARKER_FORMAT).ok()?;
+            Some(file.identity)
+        };
+        Self::with_incarnation(directory).map(|(owner, _)| owner).or_else(of_marker)
     }
 
-    /// Like [`Self::of_directory`], with the store's newest incarnation.
+    /// The marker of its encrypted directory.
+    pub(crate) fn marker(self) -> Vec<u8> {
+        let file = IdentityFile { identity: self, incarnation: Incarnation(0), ready: true };
+        [&file.encode_as(MARKER_FORMAT), MARK.as_bytes()].concat()
+    }
+
+    /// Like [`Self::of_directory`], with the store's newest incarnation. `None` also if the store is locked.
     pub fn with_incarnation(directory: &std::path::Path) -> Option<(Self, Incarnation)> {
-        let file = IdentityFile::decode(&std::fs::read(directory.join(NAME)).ok()?).ok()?;
+        let file = IdentityFile::decode(&std::fs::read(store_of(directory).join(NAME)).ok()?).ok()?;
         Some((file.identity, file.incarnation))
     }
 }
@@ -57,9 +73,13 @@ pub(crate) struct IdentityFile {
 
 impl IdentityFile {
     pub(super) fn encode(&self) -> Vec<u8> {
+        self.encode_as(FORMAT)
+    }
+
+    fn encode_as(&self, format: u16) -> Vec<u8> {
         let mut out = Vec::with_capacity(BYTES);
         out.extend(MAGIC);
-        out.extend(FORMAT.to_le_bytes());
+        out.extend(format.to_le_bytes());
         out.extend(KIND.to_le_bytes());
         out.extend(u32::from(self.ready).to_le_bytes());
         out.extend(self.identity.cluster.0.to_le_bytes());
@@ -73,14 +93,18 @@ impl IdentityFile {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, OpenError> {
+        Self::decode_up_to(bytes, FORMAT)
+    }
+
+    fn decode_up_to(bytes: &[u8], known: u16) -> Result<Self, OpenError> {
         if !bytes.starts_with(MAGIC) {
             return Err(OpenError::Damaged("the identity file was not written by Holdfast".into()));
         }
         // Check the format first: a future format may have another length and checksum.
         let word = |at: usize| bytes.get(at..at + 4).map(|b| u32::from_le_bytes([b[0], b[1], b[2], b[3]]));
         let format = word(8).map_or(0, |both| both as u16);
-        if format > FORMAT {
-            return Err(OpenError::Format { found: format, known: FORMAT });
+        if format > known {
+            return Err(OpenError::Format { found: format, known });
         }
         if bytes.len() != BYTES || word(56) != Some(crc32(&bytes[..56])) {
             return Err(OpenError::Damaged("the identity file fails its checksum".into()));

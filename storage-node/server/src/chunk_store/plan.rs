@@ -8,11 +8,12 @@ use super::lookup::{Miss, stored_sums};
 use super::rows::{ChunkRow, ZERO_SUM};
 use bytes::Bytes;
 use holdfast_journal::{Buffer, Buffers, DiskFile};
-use holdfast_storage_core::local::LocalOutcome;
+use holdfast_storage_core::local::{LocalCommand, LocalOutcome};
 use holdfast_store::View;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
+use holdfast_wire::stamp::Stamp;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,6 +24,37 @@ pub(super) struct Wanted {
     pub chunk: ChunkKey,
     pub offset: u32,
     pub length: u32,
+    form: Form,
+}
+
+/// Which outcome a read has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Plain,
+    /// With the stamp that the reader knows.
+    Stamped(Option<Stamp>),
+}
+
+impl Wanted {
+    pub fn plain(group: GroupId, chunk: ChunkKey, offset: u32, length: u32) -> Self {
+        Self { group, chunk, offset, length, form: Form::Plain }
+    }
+
+    /// `None` unless the command reads bytes.
+    pub fn of(command: &LocalCommand) -> Option<Self> {
+        match *command {
+            LocalCommand::Read { group, chunk, offset, length } => Some(Self::plain(group, chunk, offset, length)),
+            LocalCommand::ReadUnless { group, chunk, offset, length, stamp } => {
+                Some(Self { group, chunk, offset, length, form: Form::Stamped(stamp) })
+            }
+            _ => None,
+        }
+    }
+
+    /// The same range of another version.
+    pub fn in_version(self, chunk: ChunkKey) -> Self {
+        Self { chunk, ..self }
+    }
 }
 
 /// Blocks that are contiguous on the disk.
@@ -50,6 +82,8 @@ pub(super) struct Plan<F> {
     stored: Vec<Option<u32>>,
     /// The first of the blocks that is given up.
     given_up: Option<u32>,
+    /// From the row, which is read before the checksums and the bytes, and written after them. So it is never newer.
+    stamp: Stamp,
 }
 
 impl<F: DiskFile> Plan<F> {
@@ -60,7 +94,8 @@ impl<F: DiskFile> Plan<F> {
         row: &ChunkRow,
         open: impl Fn(u32) -> Result<Option<Arc<F>>, Miss>,
     ) -> Result<Self, Miss> {
-        let Wanted { group, chunk, offset, length } = wanted;
+        let Wanted { group, chunk, offset, length, form } = wanted;
+        let stamp = Stamp { layer: chunk.born, number: row.number, length: row.length };
         let end = offset.saturating_add(length).min(row.length);
         if offset >= end {
             return Ok(Self {
@@ -70,12 +105,16 @@ impl<F: DiskFile> Plan<F> {
                 blocks: 0..0,
                 stored: Vec::new(),
                 given_up: None,
+                stamp,
             });
         }
         let blocks = offset / BLOCK as u32..end.div_ceil(BLOCK as u32);
         // A stale block under a reservation could match any checksum.
         let given_up = blocks.clone().find(|block| row.given_up.contains(*block));
         let stored = stored_sums(view, group, &chunk, blocks.clone())?;
+        if form == Form::Stamped(Some(stamp)) {
+            return Ok(Self { wanted, pieces: Vec::new(), end, blocks, stored, given_up, stamp });
+        }
         let mut pieces = Vec::with_capacity(1);
         for (at, run) in row.runs(blocks.clone()) {
             let from = (at - blocks.start) as usize * BLOCK;
@@ -87,7 +126,7 @@ impl<F: DiskFile> Plan<F> {
                 is_direct: false,
             });
         }
-        Ok(Self { wanted, pieces, end, blocks, stored, given_up })
+        Ok(Self { wanted, pieces, end, blocks, stored, given_up, stamp })
     }
 
     /// Decides which pieces bypass the page cache. Call it once for each read, because it counts as a use.
@@ -98,9 +137,13 @@ impl<F: DiskFile> Plan<F> {
         }
     }
 
-    /// The size of the read's whole blocks.
+    fn is_unchanged(&self) -> bool {
+        self.wanted.form == Form::Stamped(Some(self.stamp))
+    }
+
+    /// The size of the whole blocks to read.
     pub fn bytes(&self) -> usize {
-        self.blocks.len() * BLOCK
+        if self.is_unchanged() { 0 } else { self.blocks.len() * BLOCK }
     }
 
     /// The number of a piece's first block within the chunk.
@@ -125,10 +168,15 @@ impl<F: DiskFile> Plan<F> {
         if let Some(block) = self.given_up {
             return Err(Miss::Block(block));
         }
+        if self.is_unchanged() {
+            return Ok(LocalOutcome::Unchanged {
+                sums: self.stored.iter().map(|sum| sum.unwrap_or(ZERO_SUM)).collect(),
+            });
+        }
         let offset = self.wanted.offset;
         let mut sums = Vec::with_capacity(self.blocks.len());
         if self.blocks.is_empty() {
-            return Ok(LocalOutcome::Data { bytes: Bytes::new(), sums });
+            return Ok(self.outcome(Bytes::new(), sums));
         }
         for ((at, &sum), block) in self.blocks.clone().zip(&self.stored).zip(buffer.chunks_mut(BLOCK)) {
             match sum {
@@ -144,6 +192,13 @@ impl<F: DiskFile> Plan<F> {
         }
         let first = offset as usize % BLOCK;
         let bytes = Bytes::from_owner(buffer).slice(first..first + (self.end - offset) as usize);
-        Ok(LocalOutcome::Data { bytes, sums })
+        Ok(self.outcome(bytes, sums))
+    }
+
+    fn outcome(&self, bytes: Bytes, sums: Vec<u32>) -> LocalOutcome {
+        match self.wanted.form {
+            Form::Plain => LocalOutcome::Data { bytes, sums },
+            Form::Stamped(_) => LocalOutcome::Stamped { bytes, sums, stamp: self.stamp },
+        }
     }
 }

@@ -59,11 +59,11 @@ impl<D: Disk> Clone for Reader<D> {
 pub enum Attempt<D: Disk> {
     /// It is done.
     Done(Result<LocalOutcome, LocalError>),
-    /// The disk must be waited for. Carry it out with [`Later::start_on`] or [`Reader::serve_later`].
+    /// The disk must be waited for. Carry it out with [`Later::start_all`] or [`Reader::serve_later`].
     Later(Later<D>),
 }
 
-/// A read whose rows are known and whose bytes are not in memory.
+/// A read whose rows are known, and whose bytes are still to be fetched.
 pub struct Later<D: Disk> {
     reader: Reader<D>,
     plan: Plan<D::File>,
@@ -81,20 +81,33 @@ impl<D: Disk> Later<D> {
         self.bytes() <= BATCHED_BYTES_MAX && !self.plan.pieces.is_empty()
     }
 
-    /// Starts the read on a ring, if it can run there. Give its buffer to [`Later::verified`].
-    pub fn start_on(&self, ring: &mut ReadRing) -> Option<ReadId> {
+    /// Starts those reads on a ring that can run there. Give each one's buffer to [`Later::verified`].
+    pub fn start_all(reads: &[Self], ring: &mut ReadRing) -> Vec<Option<ReadId>> {
+        ring.start(reads.iter().map(|read| (read.buffer(), read.parts().unwrap_or_default())).collect())
+    }
+
+    fn parts(&self) -> Option<Vec<Part<'_>>> {
         let parts = self.plan.pieces.iter().map(|piece| {
             let file = piece.file.descriptor(piece.is_direct)?;
             Some(Part { file, offset: piece.offset, within: piece.within.clone() })
         });
-        let parts: Vec<Part<'_>> = parts.collect::<Option<_>>()?;
-        ring.start(self.buffer(), &parts)
+        parts.collect()
     }
 
     /// The outcome, given the filled buffer. After a checksum mismatch it is `None`, and [`Reader::serve_later`] must
     /// decide.
     pub fn verified(&self, buffer: Buffer) -> Option<LocalOutcome> {
         self.plan.finish(buffer).ok().inspect(|_| self.reader.shared.read_well())
+    }
+
+    /// Like [`Later::verified`], for bytes from the page cache. They are no sign that the disk works.
+    pub fn verified_cached(&self, buffer: Buffer) -> Option<LocalOutcome> {
+        self.plan.finish(buffer).ok()
+    }
+
+    /// Whether it bypasses the page cache, in part at least.
+    pub fn is_direct(&self) -> bool {
+        self.plan.pieces.iter().any(|piece| piece.is_direct)
     }
 
     fn buffer(&self) -> Buffer {
@@ -107,14 +120,14 @@ impl<D: Disk> Later<D> {
         self.plan.pieces.iter().all(|piece| read(piece, &mut buffer[piece.within.clone()])).then_some(buffer)
     }
 
-    /// Leaves errors and mismatches to the blocking read.
-    fn try_cached(self) -> Attempt<D> {
+    /// Finishes the read if its bytes are in memory. Leaves errors and mismatches to the blocking read.
+    pub fn try_cached(self) -> Attempt<D> {
         // Even a failed try loads the page cache.
-        if self.plan.pieces.iter().any(|piece| piece.is_direct) {
+        if self.is_direct() {
             return Attempt::Later(self);
         }
         let buffer = self.fill(|piece, into| piece.file.read_cached_at(into, piece.offset).unwrap_or(false));
-        match buffer.and_then(|buffer| self.plan.finish(buffer).ok()) {
+        match buffer.and_then(|buffer| self.verified_cached(buffer)) {
             Some(outcome) => Attempt::Done(Ok(outcome)),
             None => Attempt::Later(self),
         }
@@ -138,7 +151,7 @@ impl<D: Disk> Later<D> {
         let _held_off = reader.shared.placing.read();
         // The writer is locked out, so the version stays the same from here on.
         let chunk = reader.or_fail(reader.find(group, plan.wanted.chunk, path.as_ref()))?.1;
-        let again = reader.read_held_off(Wanted { chunk, ..plan.wanted });
+        let again = reader.read_held_off(plan.wanted.in_version(chunk));
         if let Err(Miss::Block(block)) = again {
             reader.shared.damage.lock().add(group, chunk, block);
             if path.is_some() {
@@ -192,8 +205,8 @@ impl<D: Disk> Reader<D> {
                 self.or_fail(versions::cover(self.shared.table.snapshot().as_ref(), group, chunk, path, blocks.clone()))
             }
             LocalCommand::Apply(_) => panic!("changes go to the writer"),
-            LocalCommand::Read { group, chunk, offset, length } => {
-                self.later(group, chunk, path, offset, length)?.read_blocking()
+            LocalCommand::Read { .. } | LocalCommand::ReadUnless { .. } => {
+                self.later(Wanted::of(command).expect("it is a read"), path)?.read_blocking()
             }
             LocalCommand::List { group, range, limit } => self.or_fail(self.list(group, range, limit as usize)),
             LocalCommand::BlockSums { group, chunk } => self.or_fail(self.block_sums(group, chunk)),
@@ -261,20 +274,21 @@ impl<D: Disk> Reader<D> {
     /// # Panics
     /// When given `Apply`.
     pub fn attempt(&self, command: &LocalCommand) -> Attempt<D> {
-        let (&LocalCommand::Read { group, chunk, offset, length }, path) = unwrapped(command) else {
-            return Attempt::Done(self.serve(command));
-        };
-        let placed = self.shared.wait_until_placed(group_bit(group));
-        match placed.and_then(|()| self.later(group, chunk, path, offset, length)) {
+        let (inner, path) = unwrapped(command);
+        let Some(wanted) = Wanted::of(inner) else { return Attempt::Done(self.serve(command)) };
+        let placed = self.shared.wait_until_placed(group_bit(wanted.group));
+        match placed.and_then(|()| self.later(wanted, path)) {
             Ok(later) => later.try_cached(),
             Err(error) => Attempt::Done(Err(error)),
         }
     }
 
-    /// Like [`Reader::attempt`], but returns `None` instead of waiting for the index, the writer or a closed file,
-    /// and for any command other than a `Read`.
-    pub fn attempt_without_waiting(&self, command: &LocalCommand) -> Option<Attempt<D>> {
-        let (&LocalCommand::Read { group, chunk, offset, length }, path) = unwrapped(command) else { return None };
+    /// Prepares a read. Returns `None` instead of waiting for the index, the writer or a closed file, and for any command
+    /// that reads no bytes.
+    pub fn plan_without_waiting(&self, command: &LocalCommand) -> Option<Later<D>> {
+        let (inner, path) = unwrapped(command);
+        let wanted = Wanted::of(inner)?;
+        let Wanted { group, chunk, .. } = wanted;
         if !self.shared.is_placed(group_bit(group)) || self.shared.check().is_err() {
             return None;
         }
@@ -283,20 +297,13 @@ impl<D: Disk> Reader<D> {
         // Finding an older version takes a snapshot of the index.
         let row = chunk_row(&view, group, &chunk).ok()?.or_else(|| path.is_none().then(ChunkRow::default))?;
         let cached = |id| Ok(self.shared.files.cached(id));
-        let plan = Plan::new(&view, Wanted { group, chunk, offset, length }, &row, cached).ok()?;
-        Some(self.later_of(plan, path).try_cached())
+        let plan = Plan::new(&view, wanted.in_version(chunk), &row, cached).ok()?;
+        Some(self.later_of(plan, path))
     }
 
     /// Prepares a read without fetching its data.
-    pub(super) fn later(
-        &self,
-        group: GroupId,
-        chunk: ChunkKey,
-        path: Option<&Ancestry>,
-        offset: u32,
-        length: u32,
-    ) -> Result<Later<D>, LocalError> {
-        Ok(self.later_of(self.or_fail(self.plan(Wanted { group, chunk, offset, length }, path))?, path))
+    pub(super) fn later(&self, wanted: Wanted, path: Option<&Ancestry>) -> Result<Later<D>, LocalError> {
+        Ok(self.later_of(self.or_fail(self.plan(wanted, path))?, path))
     }
 
     fn later_of(&self, mut plan: Plan<D::File>, path: Option<&Ancestry>) -> Later<D> {
@@ -372,7 +379,7 @@ impl<D: Disk> Reader<D> {
         let (snapshot, chunk, row) = self.find(wanted.group, wanted.chunk, path)?;
         let view = snapshot.as_deref().unwrap_or(self.shared.table.as_ref());
         let open = |id| self.shared.files.open_to_read(id).map(Some).map_err(Miss::Fatal);
-        Plan::new(view, Wanted { chunk, ..wanted }, &row, open)
+        Plan::new(view, wanted.in_version(chunk), &row, open)
     }
 
     fn list(&self, group: GroupId, range: KeyRange, limit: usize) -> Result<LocalOutcome, Miss> {

@@ -119,7 +119,7 @@ impl ReadRound {
         Reader::serve_later(self.later, &mut |index, result| {
             let mut reads = context.vitals.reads.lock();
             reads.end(since);
-            if let Ok(LocalOutcome::Data { bytes: read, .. }) = &result {
+            if let Ok(LocalOutcome::Data { bytes: read, .. } | LocalOutcome::Stamped { bytes: read, .. }) = &result {
                 bytes += read.len();
                 reads.gauge.add_sized(now(), begun.elapsed(), bytes);
             }

@@ -1,9 +1,12 @@
 //! One disk's reads on the event loop. Their task runs on the thread of the connection that woke it.
 //!
 //! ```text
-//! read ── rows cached? ── bytes cached? ── no ──▶ io_uring ── completion wakes the task ──▶ verified ──▶ reported
-//!             └── no ───────────────────────────────┴── refused, full, failed or a mismatch ──▶ reader threads
+//! read ── rows cached? ──▶ io_uring ── at once, or a completion wakes the task ──▶ verified ──▶ reported
+//!             │               ├── none, or full ── bytes cached? ── yes ───────────────▲
+//!             └── no ─────────┴── failed or a mismatch ──┴── no ──▶ reader threads
 //! ```
+//!
+//! One system call starts all reads of a round.
 //!
 //! The task makes only calls that should not wait, but the kernel may still wait for a file's block map or a full
 //! device queue. So:
@@ -35,6 +38,8 @@ use tokio::time::Sleep;
 /// Most reads and bytes in one round. Copying and verifying them takes about half a millisecond.
 const ROUND_READS_MAX: usize = 64;
 const ROUND_BYTES_MAX: usize = 2 << 20;
+/// If it takes this long to start a round's reads, the kernel has waited for the disk.
+const START_BLOCKED: Duration = Duration::from_millis(10);
 /// How long a disk counts as slow after a round that reached [`ReadContext::slow`].
 const PAUSE: Duration = Duration::from_secs(2);
 /// A read on the ring is repeated at this age. A rotating disk works through a full ring in less time.
@@ -115,11 +120,12 @@ impl ReadTask {
     fn round(&mut self, task: &mut Context<'_>) -> Poll<()> {
         let (jobs, is_closed) = self.take_jobs(task);
         let mut done = Vec::new();
+        let earlier = self.in_flight.last_key_value().map(|(id, _)| *id);
         if !jobs.is_empty() {
             self.start_all(jobs, &mut done);
         }
         for (id, buffer) in self.ring.as_mut().map(|ring| ring.poll_completed(task)).unwrap_or_default() {
-            done.extend(self.completed(id, buffer));
+            done.extend(self.completed(id, buffer, Some(id) > earlier));
         }
         self.repeat_overdue(task);
         if !done.is_empty() {
@@ -158,14 +164,12 @@ impl ReadTask {
         self.watchdog.arm();
         // If the round hangs, heartbeats report a hung read.
         self.context.vitals.reads.lock().begin(begun);
-        for job in jobs {
-            match self.context.reader.attempt_without_waiting(&job.command) {
-                Some(Attempt::Done(result)) => {
-                    add(&self.context.metrics.counters.reads_in_place, 1);
-                    done.push(self.context.ended(&job, result));
-                }
-                Some(Attempt::Later(later)) => self.submit(job, later),
-                None => self.pool.give(job, None),
+        let (jobs, plans) = self.plan(jobs);
+        let ids = self.ring.as_mut().map_or_else(|| vec![None; plans.len()], |ring| Later::start_all(&plans, ring));
+        for ((job, later), id) in jobs.into_iter().zip(plans).zip(ids) {
+            match id {
+                Some(id) => self.started(id, job, later, begun),
+                None => done.extend(self.read_cached(job, later)),
             }
         }
         self.context.vitals.reads.lock().end(begun);
@@ -174,11 +178,33 @@ impl ReadTask {
         }
     }
 
-    fn submit(&mut self, job: ReadJob, later: Later<Medium>) {
-        let since = now();
-        let Some(id) = self.ring.as_mut().and_then(|ring| later.start_on(ring)) else {
-            return self.pool.give(job, Some(later));
+    /// Returns the jobs that need no wait for their plans, and gives the others to the reader threads.
+    fn plan(&self, jobs: Vec<ReadJob>) -> (Vec<ReadJob>, Vec<Later<Medium>>) {
+        let plan = |job: ReadJob| match self.context.reader.plan_without_waiting(&job.command) {
+            Some(later) => Some((job, later)),
+            None => {
+                self.pool.give(job, None);
+                None
+            }
         };
+        jobs.into_iter().filter_map(plan).unzip()
+    }
+
+    /// Ends a read that the ring has not taken, or gives it to the reader threads.
+    fn read_cached(&self, job: ReadJob, later: Later<Medium>) -> Option<Input> {
+        match later.try_cached() {
+            Attempt::Done(result) => {
+                add(&self.context.metrics.counters.reads_in_place, 1);
+                Some(self.context.ended(&job, result))
+            }
+            Attempt::Later(later) => {
+                self.pool.give(job, Some(later));
+                None
+            }
+        }
+    }
+
+    fn started(&mut self, id: ReadId, job: ReadJob, later: Later<Medium>, since: Instant) {
         self.context.vitals.reads.lock().begin(since);
         self.bytes_in_flight += later.bytes();
         self.in_flight.insert(id, InFlight { job, later, since, queued_bytes: self.bytes_in_flight });
@@ -190,7 +216,7 @@ impl ReadTask {
             let left = OVERDUE.saturating_sub(now().since(oldest.since));
             if left.is_zero() {
                 self.paused_until = now() + PAUSE;
-                self.completed(id, None);
+                self.completed(id, None, false);
             } else if self.timer.as_mut().poll(task).is_ready() {
                 self.timer.as_mut().reset(tokio::time::Instant::now() + left);
             } else {
@@ -199,22 +225,26 @@ impl ReadTask {
         }
     }
 
-    /// Ends a read on the ring, unless it was overdue and has ended already.
-    fn completed(&mut self, id: ReadId, buffer: Option<Buffer>) -> Option<Input> {
+    /// Ends a read on the ring, unless it was overdue and has ended already. One that the page cache has answered
+    /// ends in the round of its start, and says nothing of the disk.
+    fn completed(&mut self, id: ReadId, buffer: Option<Buffer>, is_of_this_round: bool) -> Option<Input> {
         let InFlight { job, later, since, queued_bytes } = self.in_flight.remove(&id)?;
         self.bytes_in_flight -= later.bytes();
         let at = now();
+        let was_cached = is_of_this_round && !later.is_direct();
         let mut reads = self.context.vitals.reads.lock();
         reads.end(since);
-        if buffer.is_some() {
+        if buffer.is_some() && (!was_cached || at.since(since) >= START_BLOCKED) {
             reads.gauge.add_sized(at, at.since(since), queued_bytes);
         }
         drop(reads);
-        let Some(outcome) = buffer.and_then(|buffer| later.verified(buffer)) else {
+        let verified = if was_cached { Later::verified_cached } else { Later::verified };
+        let Some(outcome) = buffer.and_then(|buffer| verified(&later, buffer)) else {
             self.pool.give(job, Some(later));
             return None;
         };
-        add(&self.context.metrics.counters.ring_reads, 1);
+        let counters = &self.context.metrics.counters;
+        add(if was_cached { &counters.reads_in_place } else { &counters.ring_reads }, 1);
         Some(self.context.ended(&job, Ok(outcome)))
     }
 }
@@ -249,7 +279,7 @@ mod tests {
         let Some(ring) = reads.ring.as_mut() else { return };
         let (pipe, _writer) = io::pipe().expect("a pipe");
         let part = Part { file: pipe.as_fd(), offset: 0, within: 0..1 };
-        let id = ring.start(Buffers::new(0).take(1), &[part]).expect("started");
+        let id = ring.start(vec![(Buffers::new(0).take(1), vec![part])])[0].expect("started");
         let job = ReadJob { ticket: CommandTicket(9), command: read(1, 300_000), given: std::time::Instant::now() };
         let Attempt::Later(later) = disk.reader.attempt(&job.command) else { panic!("a first large read is direct") };
         let since = Instant(now().0 - (OVERDUE * 9 / 10).as_nanos() as u64);

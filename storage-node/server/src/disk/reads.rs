@@ -19,13 +19,16 @@ pub(super) struct ReadJob {
 }
 
 impl ReadJob {
-    /// The bytes that it asks for, if it is a `Read`.
+    /// The bytes that it asks for, if it is a `Read` or a `ReadUnless`.
     pub fn length(&self) -> Option<usize> {
         let command = match &self.command {
             LocalCommand::Through { command, .. } => command.as_ref(),
             command => command,
         };
-        if let LocalCommand::Read { length, .. } = command { Some(*length as usize) } else { None }
+        match command {
+            LocalCommand::Read { length, .. } | LocalCommand::ReadUnless { length, .. } => Some(*length as usize),
+            _ => None,
+        }
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) fn damage_files(
 ) -> Arc<BTreeMap<DiskId, DamageFile<Medium>>> {
     let open = |(id, store): &(DiskId, ChunkStore<Medium>)| {
         let disk = config.disks.iter().find(|disk| disk.disk_id() == *id)?;
-        Some((*id, DamageFile::open(disk.path.clone(), store.reader())))
+        Some((*id, DamageFile::open(disk.store(), store.reader())))
     };
     Arc::new(stores.iter().filter_map(open).collect())
 }

@@ -177,6 +177,7 @@ fn config(home: &Path, node: u64, metadata: &str) -> Config {
         leave_on_stop: true,
         test_skip_sync: false,
         launched: None,
+        encryption: None,
         labels: Vec::new(),
         scrub: crate::config::ScrubConfig::default(),
         rebuild: crate::config::RebuildConfig::default(),

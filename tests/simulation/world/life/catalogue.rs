@@ -30,7 +30,7 @@ catalogue! {
             BackupEnd ListFiles HeldMap UpgradeStatus ReportMount Admission Proceed ReportPaths Findings Events Usage
             ReportDisks Traffic Authority Authorize ReportAudit HeldFamilies ListVersions
             ListDamage FindPaths ListNumberedChunks ReportLaunches Launches ListGivenUp
-            ListKept DropKept ListIntact ReadBlocks
+            ListKept DropKept ListIntact ReadBlocks DiskKeys
         ]
         others: []
     }
@@ -45,12 +45,12 @@ catalogue! {
         others: [
             OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew ReleaseVolume
             Query Mutate HeartbeatV2 Resume ResumeV2 ReportUses GetMapV2 BindSession Snapshot Schedule Move Loss Hosts
-            EndPredecessor
+            EndPredecessor Browse
         ]
     }
     kind_of_snapshot(SnapshotRequest) {
-        issued: [Create List Delete Clone Rollback Measure]
-        others: [Seal]
+        issued: [Create List Delete Clone Rollback Measure CheckGroup CreateGroup]
+        others: [Seal SealGroup]
     }
     kind_of_move(MoveRequest) {
         issued: [List Begin Change Generations]

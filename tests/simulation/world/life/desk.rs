@@ -79,6 +79,7 @@ impl Sim {
             | AdminRequest::Traffic
             | AdminRequest::ReportLaunches(_)
             | AdminRequest::Launches(_)
+            | AdminRequest::DiskKeys(_)
             | AdminRequest::Authority(_) => AdminAnswer::Noted,
             AdminRequest::CheckBegin => AdminAnswer::Check(TableCheck::default()),
             AdminRequest::CheckPoll { .. } => AdminAnswer::Check(check_tables(&server.tables[0], &server.tables[1])),

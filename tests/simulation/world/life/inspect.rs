@@ -115,6 +115,7 @@ pub(super) async fn look_around(hands: &mut Hands) -> Result<(), String> {
         AdminRequest::Traffic,
         AdminRequest::Authority(AuthorityRequest::Survey),
         AdminRequest::Launches(Vec::new()),
+        AdminRequest::DiskKeys(holdfast_wire::encryption::DiskKeyRequest::List),
     ] {
         hands.ask_server(server, request).await;
     }

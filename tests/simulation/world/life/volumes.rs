@@ -28,6 +28,7 @@ enum Command {
     Change,
     Read,
     Snapshot,
+    SnapshotGroup,
     Clone,
     RollBack,
     Move,
@@ -52,6 +53,7 @@ impl Command {
             Change,
             Read,
             Snapshot,
+            SnapshotGroup,
             Clone,
             RollBack,
             Move,
@@ -143,7 +145,7 @@ pub(super) async fn work_after_backup(hands: Hands) -> Result<Hands, String> {
 }
 
 /// Creates an empty volume. Returns `None` if its pool is unknown, or has too few nodes for its replicas.
-pub(super) async fn create(hands: &mut Hands, placement: &Placement) -> Result<Option<Member>, String> {
+pub(crate) async fn create(hands: &mut Hands, placement: &Placement) -> Result<Option<Member>, String> {
     let name = hands.draw_name();
     let request = create_volume(name.clone(), Default::default(), Default::default(), Labels::new(), placement);
     let id = match hands.ask(ShardId::CLUSTER, request).await {
@@ -177,6 +179,7 @@ impl Keeper {
             }
             (Command::Read, Some(any), ..) => hands.visit(&any, 0).await?,
             (Command::Snapshot, _, Some(volume), _) => _ = take(hands, &volume).await?,
+            (Command::SnapshotGroup, _, Some(volume), _) => take_group(hands, &volume).await?,
             (Command::Clone, _, _, Some(snapshot)) => _ = hands.clone_from(&snapshot).await?,
             (Command::RollBack, _, Some(volume), _) => {
                 if let Some(snapshot) = pick(hands, |member| member.source == Some(volume.id)) {
@@ -256,6 +259,18 @@ impl Keeper {
 async fn take(hands: &mut Hands, volume: &Member) -> Result<bool, String> {
     let snapshot = hands.take(volume.id, volume.content.clone()).await?;
     Ok(snapshot.map(|snapshot| hands.album().add(snapshot)).is_some())
+}
+
+/// Takes a group of up to three volumes in the shard of `first`.
+async fn take_group(hands: &mut Hands, first: &Member) -> Result<(), String> {
+    let mut volumes =
+        hands.album().members_where(|member| member.source.is_none() && member.id.shard() == first.id.shard());
+    hands.prng.shuffle(&mut volumes);
+    volumes.truncate(3);
+    let name = hands.draw_name();
+    let members = hands.take_group(&volumes, name).await?;
+    members.into_iter().flatten().for_each(|member| hands.album().add(member));
+    Ok(())
 }
 
 pub(super) async fn ask_schedules(hands: &mut Hands, request: ScheduleRequest) -> Result<Response, String> {

@@ -42,9 +42,9 @@ const EVENTS: [Event; 6] = [
 ];
 
 /// A file that has a hole up to `start`, and then `bytes`.
-struct Model {
-    inode: InodeId,
-    name: FileName,
+pub(super) struct Model {
+    pub(super) inode: InodeId,
+    pub(super) name: FileName,
     start: u64,
     bytes: Vec<u8>,
 }
@@ -65,7 +65,7 @@ fn wait(sim: &mut Sim, record: usize) -> Result<Reply, String> {
     Ok(sim.answers(record..record + 1, ANSWERED_WITHIN)?.remove(0))
 }
 
-fn ask(sim: &mut Sim, host: usize, call: Call) -> Result<Reply, String> {
+pub(super) fn ask(sim: &mut Sim, host: usize, call: Call) -> Result<Reply, String> {
     let record = start(sim, host, call);
     wait(sim, record)
 }
@@ -82,7 +82,7 @@ fn open(sim: &mut Sim, host: usize, call: Call) -> Result<(InodeId, HandleId, u6
 }
 
 /// Makes a file of `length` random bytes, at its start or across its first chunk boundary.
-fn make(sim: &mut Sim, host: usize, name: &str, length: u64) -> Result<(Model, HandleId), String> {
+pub(super) fn make(sim: &mut Sim, host: usize, name: &str, length: u64) -> Result<(Model, HandleId), String> {
     let name = FileName::new(name.as_bytes()).expect("a valid name");
     let create = Call::Create {
         parent: InodeId::ROOT,
@@ -108,7 +108,7 @@ fn make(sim: &mut Sim, host: usize, name: &str, length: u64) -> Result<(Model, H
 }
 
 /// A file's bytes from `offset` to its end.
-fn read(sim: &mut Sim, host: usize, inode: InodeId, offset: u64) -> Result<Vec<u8>, String> {
+pub(super) fn read(sim: &mut Sim, host: usize, inode: InodeId, offset: u64) -> Result<Vec<u8>, String> {
     let (_, handle, size) = open(sim, host, Call::Open { inode, mode: OpenMode::default() })?;
     let read = ask(sim, host, Call::Read { handle, offset, length: size.saturating_sub(offset) as u32 + 1 })?;
     ask(sim, host, Call::Release { handle })?;

@@ -183,7 +183,7 @@ impl History<'_> {
         self.mount(id)?;
         match self.call(Call::ReadDirectory { inode: InodeId::ROOT, after: 0, limit: 100, plus: true })? {
             Reply::Directory { entries, end: true, .. } => {
-                Ok(entries.into_iter().filter_map(|entry| entry.attributes).collect())
+                Ok(entries.into_iter().filter_map(|entry| Some(*entry.attributes?)).collect())
             }
             other => Err(unexpected(other)),
         }

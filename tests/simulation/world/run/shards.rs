@@ -26,10 +26,28 @@ pub fn run_with_shards(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Resu
 
 /// Without faults, a mount in shard 2 keeps its session, although it never attaches in the other shards.
 pub(crate) fn run_long_stay(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
+    run_told_in_shard_2(seed, bug, OVER_BY, |sim| {
+        mount(sim, 0)?;
+        let session = sim.session_of(0).ok_or("the mount has no session")?;
+        sim.advance(STAY)?;
+        if sim.was_ended(session) || sim.session_of(0) != Some(session) {
+            return Err(format!("{session} was ended without a fault"));
+        }
+        Ok(())
+    })
+}
+
+/// Runs `act` in a calm cluster with an operator and three shards, and the clients' volume in shard 2. Then runs all checks.
+pub(super) fn run_told_in_shard_2(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    over_by: Duration,
+    act: impl FnOnce(&mut Sim) -> Result<(), String>,
+) -> Result<Outcome, Failure> {
     let setup = Setup {
         // This flavour has no ambushes.
         flavour: Flavour::Slow,
-        hostile: OVER_BY,
+        hostile: over_by,
         calls: 0,
         leave_one_in: u64::from(u32::MAX),
         nodes: 4,
@@ -41,16 +59,11 @@ pub(crate) fn run_long_stay(seed: u64, bug: Option<InjectedBug>) -> Result<Outco
     // An even number puts the clients' volume in shard 2.
     judged(Sim::new(seed, with_shards(0, setup), 0), |sim| {
         sim.calm();
-        sim.world.after(sim.director, OVER_BY, Local::Heal);
+        sim.world.after(sim.director, over_by, Local::Heal);
         sim.hire_operator();
         sim.begin_shards()?;
         sim.await_operator()?;
-        mount(sim, 0)?;
-        let session = sim.session_of(0).ok_or("the mount has no session")?;
-        sim.advance(STAY)?;
-        if sim.was_ended(session) || sim.session_of(0) != Some(session) {
-            return Err(format!("{session} was ended without a fault"));
-        }
+        act(sim)?;
         sim.run_to_the_end()
     })
 }

@@ -22,6 +22,20 @@ pub fn run_with_snapshots(seed: u64, bug: Option<InjectedBug>, keep: usize) -> R
     })
 }
 
+/// As [`super::run`], with snapshots that are deleted while browsers read them.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_with_browsers(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    judged(Sim::new(seed, Setup::random(seed, bug), keep), |sim| {
+        sim.hire_operator();
+        sim.spawn(plan::take_snapshots);
+        sim.spawn(plan::browse_snapshots);
+        sim.begin_all();
+        sim.run_to_the_end()
+    })
+}
+
 impl Sim {
     /// Starts the operator's work on snapshots.
     pub(super) fn begin_snapshots(&mut self) {
@@ -77,6 +91,7 @@ impl Sim {
         (stats.snapshots_taken, stats.snapshots_failed, stats.members_reread) = (taken, counts.failed, counts.reread);
         (stats.clones_changed, stats.rollbacks, stats.members_deleted) =
             (counts.clones_changed, counts.rollbacks, counts.deleted);
+        (stats.pieces_browsed, stats.browsers_ended) = (counts.browsed, counts.browsers_ended);
         self.quiesce()?;
         self.check_tables()
     }

@@ -1,13 +1,13 @@
 //! Two hosts extend one file by turns. When a write returns, the other host's kernel has the new size, also after that
-//! host's worker was replaced. A host that stalls delays one write. Hosts that append at once do not pay a
-//! message for each append.
+//! host's worker was replaced or its connections were reset. A host that stalls delays one write. Hosts that append at
+//! once do not pay a message for each append.
 
 use super::crossing::{make, run_told};
 use super::exchange::WRITES;
 use super::timing::{call, create_open, mount};
 use super::{Failure, Outcome, Sim};
 use crate::appends::{LOG_START, record};
-use crate::blocks::{SLOT_BYTES, fill};
+use crate::blocks::{REGION, SLOT_BYTES, fill};
 use holdfast_client_core::{Call, Config, HandleId, OpenMode, Reply};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{NewNode, SetAttributes};
@@ -128,13 +128,68 @@ pub fn run_turns(seed: u64) -> Result<Outcome, Failure> {
 
         // The stalled host must hold no read lease, whose recall would take longer.
         turns.extend(sim, 0)?;
-        sim.stall(sim.clients[1].actor, STALL);
+        sim.stop_for(sim.clients[1].actor, STALL);
         let times = [turns.extend(sim, 0)?, turns.extend(sim, 0)?, turns.extend(sim, 0)?];
         if times.map(|time| time >= DELAYED) != [true, false, false] {
             return Err(format!("beside a stalled host, writes took {times:?}"));
         }
         sim.advance(STALL)?;
         turns.take_turns(sim)?;
+
+        // Both ends of a connection learn of its reset. A blocked link would not do here: its two simulated streams
+        // break one at a time, so an answer can vanish after the link is back, and only its deadline reveals that.
+        for server in sim.servers.iter().map(|server| server.actor).collect::<Vec<_>>() {
+            sim.broken(server, sim.clients[1].actor);
+            sim.broken(sim.clients[1].actor, server);
+        }
+        turns.take_turns(sim)?;
         append_at_once(sim)
+    })
+}
+
+/// One host opens a file for each write, and the other keeps it open and reads now and then. Each close gives the
+/// reader's kernel the size, and most opens need no message.
+///
+/// # Errors
+/// [`Failure`]: the kernel lacked a size, too many opens have waited, or a call or a check has failed.
+pub fn run_reopening(seed: u64) -> Result<Outcome, Failure> {
+    /// As many slots as lie next to each other.
+    const ROUNDS: u64 = REGION;
+    const WRITES_PER_READ: u64 = ROUNDS / 2;
+    run_told(seed, OVER_BY, |sim| {
+        // A new worker has to earn the turn again.
+        sim.setup.kills_workers = false;
+        (0..2).try_for_each(|host| mount(sim, host))?;
+        let open = |sim: &mut Sim, host, inode, mode| match call(sim, host, Call::Open { inode, mode })?[..] {
+            [Reply::Opened { handle, .. }] => Ok(handle),
+            _ => Err(format!("host {host} has no handle")),
+        };
+        let (creator, inode) = create_open(sim, "f")?;
+        let reader = open(sim, 1, inode, OpenMode::default())?;
+        call(sim, 0, Call::Release { handle: creator })?;
+        let mut turns = Turns { inode, handles: [creator, reader], slots: 0 };
+        let mut local_opens = 0;
+        for round in 1..=ROUNDS {
+            let begun = sim.world.now();
+            let handle = open(sim, 0, inode, WRITES)?;
+            local_opens += u64::from(sim.world.now() == begun);
+            turns.handles[0] = handle;
+            turns.extend(sim, 0)?;
+            call(sim, 0, Call::Flush { handle })?;
+            let size = turns.slots * SLOT_BYTES;
+            let raised = sim.clients[1].mount.as_ref().and_then(|mount| mount.raised_size(inode));
+            if raised != Some(size) {
+                return Err(format!("the writer has closed the file at {size}, but the reader has {raised:?}"));
+            }
+            call(sim, 0, Call::Release { handle })?;
+            if round % WRITES_PER_READ == 0 {
+                call(sim, 1, Call::Read { handle: reader, offset: size - SLOT_BYTES, length: SLOT_BYTES as u32 })?;
+            }
+            sim.advance(Duration::from_millis(15))?;
+        }
+        if local_opens < ROUNDS / 2 {
+            return Err(format!("only {local_opens} of {ROUNDS} opens were answered locally"));
+        }
+        Ok(())
     })
 }

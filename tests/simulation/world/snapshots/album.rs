@@ -101,6 +101,8 @@ pub(crate) struct Counts {
     pub(crate) rollbacks: u64,
     pub(crate) deleted: u64,
     pub(crate) reread: u64,
+    pub(crate) browsed: u64,
+    pub(crate) browsers_ended: u64,
 }
 
 #[derive(Default)]

@@ -1,5 +1,6 @@
 //! The operator's single acts: an administrator's requests, and reading or changing a member through a mount.
 
+mod browsing;
 mod sweep;
 
 use super::album::{Album, Content, Lost, Member, Taken};
@@ -11,15 +12,17 @@ use crate::slots::{slot_of, slots_of};
 use crate::{Sim, VOLUME, draw};
 use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply, ZeroMode};
+use holdfast_sim::Actor;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::shards::next_server;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::chunk::ChunkRequest;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NewNode, XattrMode};
-use holdfast_wire::snapshot::{NewSnapshot, SnapshotRequest};
+use holdfast_wire::snapshot::{NewGroup, NewSnapshot, SnapshotRequest};
 use holdfast_wire::volume::{VolumeFacts, VolumeRecord};
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeSet;
@@ -178,6 +181,37 @@ impl Hands {
         }
     }
 
+    /// Takes a snapshot of each volume at one instant. Returns `None` if the service has given up, or lacks the level.
+    pub(crate) async fn take_group(&mut self, of: &[Member], name: String) -> Result<Option<Vec<Member>>, String> {
+        let volumes = of.iter().map(|volume| volume.id).collect();
+        let new = NewGroup { volumes, name, labels: Default::default(), nonce: self.prng.next_u64().into() };
+        let answer = match self.ask_snapshots(SnapshotRequest::CheckGroup(new.clone())).await {
+            Ok(_) => self.ask_snapshots(SnapshotRequest::CreateGroup(new)).await,
+            refused => refused,
+        };
+        match answer {
+            Ok(Response::Snapshots(taken)) => {
+                let members = taken.iter().map(|one| {
+                    self.album().excuses.inherit(one.source, one.id);
+                    let volume = of.iter().find(|volume| volume.id == one.source).expect("a volume of the group");
+                    Member {
+                        id: one.id,
+                        name: one.full_name(),
+                        source: Some(volume.id),
+                        content: volume.content.clone(),
+                    }
+                });
+                Ok(Some(members.collect()))
+            }
+            Err(MetadataError::Invalid { reason }) if is_below_groups(&reason) => Ok(None),
+            Err(MetadataError::SnapshotFailed { .. }) => {
+                self.album().counts.failed += 1;
+                Ok(None)
+            }
+            other => Err(unexpected(other)),
+        }
+    }
+
     /// Takes a snapshot of the clients' volume.
     pub(crate) async fn take_main(&mut self) -> Result<Option<Member>, String> {
         let volume = self.album().volume;
@@ -253,6 +287,18 @@ impl Hands {
             Stop::Wrong(reason) => Stop::Wrong(format!("{:.200}: {reason}", format!("{call:?}"))),
             other => other,
         })
+    }
+
+    /// Makes a call that must succeed on the mount of another host. The task stays on that host.
+    pub(crate) async fn call_on(&self, host: Actor, call: Call) -> Result<Reply, String> {
+        self.port.want(Want::Host(host)).await;
+        self.call(call).await.map_err(unexpected)
+    }
+
+    /// Mounts a volume on another host, likewise.
+    pub(crate) async fn mount_on(&self, host: Actor, volume: &Member) -> Result<(), String> {
+        self.port.want(Want::Host(host)).await;
+        self.mount(volume, false).await.map(drop).map_err(unexpected)
     }
 
     async fn open(&self, inode: InodeId, write: bool) -> Result<HandleId, Stop> {
@@ -342,7 +388,7 @@ impl Hands {
             {
                 after = entries.last().filter(|_| !end).map(|last| last.cookie);
                 node.facts.entries.extend(entries.iter().map(|entry| (entry.name.clone(), entry.inode)));
-                left.extend(entries.into_iter().filter_map(|entry| entry.attributes));
+                left.extend(entries.into_iter().filter_map(|entry| Some(*entry.attributes?)));
             }
             match attributes.kind {
                 FileKind::File => lost.extend(self.read_file(&attributes, &mut node).await?),
@@ -470,4 +516,10 @@ fn unlink(image: &mut Image, inode: InodeId) -> Call {
     image.node(inode).facts.look.links -= 1;
     image.0.retain(|_, node| node.facts.look.links > 0);
     Call::Unlink { parent, name }
+}
+
+/// Whether this is the refusal of a cluster whose upgrade is not finalized.
+fn is_below_groups(reason: &str) -> bool {
+    (1..Level::NEWEST.0)
+        .any(|level| Level(level).require(Feature::GroupSnapshots).is_err_and(|low| low.to_string() == reason))
 }

@@ -75,6 +75,20 @@ pub(crate) async fn use_members(mut hands: Hands) -> Result<(), String> {
     Ok(())
 }
 
+/// Deletes one snapshot after another while a browser reads it, for as long as the clients work.
+pub(crate) async fn browse_snapshots(mut hands: Hands) -> Result<(), String> {
+    while !hands.album().is_closing {
+        hands.sleep(1, 2_000).await;
+        let Some(snapshot) = pick(&mut hands, |member| member.source.is_some()) else { continue };
+        hands.switch_browsing_on().await?;
+        hands.visit(&snapshot, 0).await?;
+        if let Some(image) = snapshot.content.get() {
+            hands.read_while_deleted(&snapshot, image).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Reads every member.
 pub(crate) async fn read_all(mut hands: Hands) -> Result<(), String> {
     let members = hands.album().members_where(|_| true);

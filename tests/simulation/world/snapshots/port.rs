@@ -3,6 +3,8 @@
 use crate::{Sim, task};
 use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, Reply};
+use holdfast_sim::Actor;
+use holdfast_wire::browsing::Browse;
 use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::metadata::{Envelope, MetadataError, Response};
 use std::time::Duration;
@@ -24,6 +26,8 @@ pub(super) enum Want {
         request: Box<ChunkRequest>,
         payload: Bytes,
     },
+    /// The task's further mounts and calls are on this actor, which has a mount of its own.
+    Host(Actor),
     /// A new mount in place of the operator's last one.
     Mount {
         name: String,
@@ -31,6 +35,8 @@ pub(super) enum Want {
         /// For a mover, its attempt.
         attempt: Option<u64>,
     },
+    /// A browser in place of the operator's last mount.
+    Browse(Browse),
     /// A call on that mount.
     Call(Call),
 }

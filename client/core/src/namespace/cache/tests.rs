@@ -79,7 +79,7 @@ fn a_complete_listing_answers_for_absent_names_and_is_served_again() {
         inode: InodeId(inode),
         kind: FileKind::File,
         cookie,
-        attributes: Some(attributes(inode, FileKind::File, 0)),
+        attributes: Some(attributes(inode, FileKind::File, 0).into()),
     };
     names.put_listing(InodeId(1), 0, &[entry("a", 5, 3), entry("b", 6, 4)], false, LogIndex(10));
     assert_eq!(names.entry(InodeId(1), &name("z")), Found::Unknown);

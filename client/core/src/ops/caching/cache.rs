@@ -186,6 +186,13 @@ pub(in crate::ops) fn learn(
     {
         file.on_xattr_set();
     }
+    // The mount's own change of the open policy does not recall its turn.
+    if let Request::Mutate(Mutation::SetXattr { inode, name, .. } | Mutation::RemoveXattr { inode, name }) = request
+        && name.starts_with(XATTR_PREFIX)
+        && let Some(file) = data.files.touch(*inode)
+    {
+        file.streak.on_policy(at, true);
+    }
     if let Some(leased) = leased {
         learn_data_leases(&mut cx.requester(), &mut data.files, leased, outcome, at);
     }

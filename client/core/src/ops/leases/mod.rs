@@ -6,7 +6,7 @@
 //! | [`lease`] | accepts, drains and releases leases |
 //! | [`recall`] | carries out the leader's recalls |
 //! | [`turns`] | takes turns on a directory, or on the end of a file |
-//! | [`beside_readers`] | takes a turn at a file that other hosts have open and do not read |
+//! | [`beside_readers`] | takes a turn at a file that other hosts have open for reading |
 //! | [`guards`] | takes guards, and keeps the service's record of them in step |
 //! | [`mappings`] | finds and guards the files that programs use as shared memory |
 //! | [`lock`] | lock calls |

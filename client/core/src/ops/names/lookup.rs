@@ -14,7 +14,7 @@ use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::{Attributes, NamespaceError, Outcome, Query, VolumeUsage};
+use holdfast_wire::namespace::{Attributes, DirectoryEntry, FileKind, NamespaceError, Outcome, Query, VolumeUsage};
 use holdfast_wire::open::XATTR_PREFIX;
 
 /// The fewest entries in a listing that is cached: what is listed now is looked up next.
@@ -42,11 +42,20 @@ pub(in crate::ops) fn start(
         }
         other => unreachable!("{other:?} is no query"),
     };
-    prefetch::on_query(cx.names, cx.sink.now(), walk, &query);
+    prefetch::on_query(cx, walk, &query);
+    let omits_attributes = match &mut query {
+        Query::ReadDirectory { inode, plus, .. } if prefetch::omits_attributes(cx, walk, *inode) => {
+            std::mem::take(plus)
+        }
+        _ => false,
+    };
     let trial = prefetch::trial_page(cx, walk, &query);
     if cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now())
-        && let Some(result) = from_cache(cx, &query).or_else(|| from_cache(cx, trial.as_ref()?))
+        && let Some(mut result) = from_cache(cx, &query).or_else(|| from_cache(cx, trial.as_ref()?))
     {
+        if let (Ok(Outcome::Directory { entries, .. }), true) = (&mut result, omits_attributes) {
+            describe_subdirectories(cx, entries);
+        }
         cx.sink.hits.names += u64::from(cx.leases.needs_read_leases());
         return reply(cx, data, space, id, result);
     }
@@ -115,11 +124,22 @@ fn from_cache(cx: &mut Requester<'_>, query: &Query) -> Option<Result<Outcome, C
         }
         _ => return None,
     };
-    // No recall announces a file's first recount.
-    let is_recounted = |shown: &Attributes| shown.awaits_recount() && cx.metadata.cluster.has(Feature::BlockCounts);
-    let is_current =
-        !outcome.attributes().any(|shown| is_changing(&cx.leases, &cx.changes, shown.inode) || is_recounted(shown));
+    let is_current = outcome.attributes().all(|shown| is_current(cx, shown));
     is_current.then_some(Ok(outcome))
+}
+
+/// Whether cached attributes may be shown.
+fn is_current(cx: &Requester<'_>, shown: &Attributes) -> bool {
+    // No recall announces a file's first recount.
+    let is_recounted = shown.awaits_recount() && cx.metadata.cluster.has(Feature::BlockCounts);
+    !is_changing(&cx.leases, &cx.changes, shown.inode) && !is_recounted
+}
+
+/// Adds the cached attributes of a listing's subdirectories, which saves the kernel their lookups.
+fn describe_subdirectories(cx: &Requester<'_>, entries: &mut [DirectoryEntry]) {
+    for entry in entries.iter_mut().filter(|entry| entry.kind == FileKind::Directory) {
+        entry.attributes = cx.names.peek(entry.inode).filter(|known| is_current(cx, known)).cloned().map(Box::new);
+    }
 }
 
 /// Answers a call with an outcome, and frees the names that it has locked.
@@ -164,6 +184,7 @@ pub(in crate::ops) fn reply(
             | Outcome::Aborted
             | Outcome::Leases(_)
             | Outcome::Grown(_)
+            | Outcome::Changes(_)
             | Outcome::Allowed(_)
             | Outcome::Unpaused { .. } => {
                 return Err(ClientError::Protocol { detail: "an answer that no call waits for" });

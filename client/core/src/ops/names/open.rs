@@ -134,8 +134,8 @@ pub(in crate::ops) fn on_created_opened(
     for attributes in created.attributes() {
         files.end_open(attributes.inode);
     }
-    let is_open = result.map(|outcome| matches!(outcome, Outcome::Attributes { .. }));
-    let result = is_open.and_then(|is_open| is_open.then_some(created).ok_or(NamespaceError::Busy.into()));
+    // A refusal passes on, so that the call waits for the other host.
+    let result = result.map(|outcome| if matches!(outcome, Outcome::Attributes { .. }) { created } else { outcome });
     on_created(cx, files, id, call, answered, result);
 }
 
@@ -168,6 +168,12 @@ fn open_or_ask(
         }
         return finish(cx, files, id, attributes, at, mode);
     }
+    if mode.write
+        && has_kept_turn(&cx.leases, files, inode)
+        && let Some((attributes, at)) = cache::leased_attributes(cx, inode)
+    {
+        return finish(cx, files, id, attributes, at, mode);
+    }
     if !mode.write
         && cx.names.data_lease(inode).is_some()
         && let Some((attributes, at)) = cache::leased_attributes(cx, inode)
@@ -188,7 +194,15 @@ fn needs_no_record(leases: &Leases, files: &Files, inode: InodeId, mode: OpenMod
         // While that lease drains, its release may no longer list the file.
         return leases.has(inode, Rights::TRACK_OPENS);
     }
-    files.get(inode).is_some_and(|file| file.open.covers(mode.write))
+    files.get(inode).is_some_and(|file| file.open.covers(mode.write)) || has_kept_turn(leases, files, inode)
+}
+
+/// Whether a turn beside readers has outlasted the last close. The service then still has this mount on record as the
+/// file's only writer.
+fn has_kept_turn(leases: &Leases, files: &Files, inode: InodeId) -> bool {
+    let is_kept =
+        |file: &File| !file.open.has_writers() && file.open.record() == Record::Yes && file.open.is_recorded_writer();
+    leases.has(inode, Rights::BESIDE_READERS) && files.get(inode).is_some_and(is_kept)
 }
 
 pub(in crate::ops) fn send_open(

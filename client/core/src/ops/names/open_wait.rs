@@ -2,11 +2,14 @@
 
 use crate::call::{Call, CallId};
 use crate::compat;
+use crate::effect::Notice;
+use crate::error::ClientError;
 use crate::ops::state::purpose::Purpose;
 use crate::ops::state::requester::Requester;
-use crate::sink::OpenWait;
+use crate::sink::{OpenWait, Sink};
 use holdfast_types::InodeId;
 use holdfast_wire::guard::Intent;
+use holdfast_wire::namespace::NamespaceError;
 
 /// An open policy or a guard has refused a call. It starts again once the other host has closed the file or is fenced,
 /// and fails if that host keeps the file open.
@@ -18,5 +21,15 @@ pub(in crate::ops) fn begin(cx: &mut Requester<'_>, id: CallId, call: Call, inod
     let waited_ms = u32::try_from(cx.now().since(since).as_millis()).unwrap_or(u32::MAX);
     let query = compat::await_access(inode, intent, waited_ms, cx.metadata.cluster.level());
     let request = cx.query(query, Purpose::AwaitOpen(id, Box::new(call)));
-    cx.sink.calls.set_open_wait(id, OpenWait { since, request });
+    cx.sink.calls.set_open_wait(id, OpenWait { inode, since, request });
+}
+
+/// The wait has ended with an error.
+pub(in crate::ops) fn fail(sink: &mut Sink, id: CallId, error: ClientError) {
+    if let ClientError::Namespace(error @ (NamespaceError::Busy | NamespaceError::TextBusy)) = error
+        && let Some(OpenWait { inode, since, .. }) = sink.calls.open_wait(id)
+    {
+        sink.notify(Notice::Refused { inode, error, waited: sink.now().since(since) });
+    }
+    sink.fail(id, error);
 }

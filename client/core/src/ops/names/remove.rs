@@ -103,7 +103,11 @@ pub(in crate::ops) fn remove(
     let Some(call) = cx.lock_names(id, call) else { return };
     let Some((parent, name)) = target_of(&call) else { return };
     let is_leased = cx.leases.has(parent, Rights::CHANGE);
-    let found = if is_leased { cx.names.entry(parent, name) } else { Found::Unknown };
+    // Under a read lease, the cached entry is as current as the answer to a lookup would be.
+    let found = match is_leased {
+        true => cx.names.entry(parent, name),
+        false => leased_entry(&cx.leases, cx.names, cx.sink.now(), parent, name),
+    };
     // The request must name an inode that is open here. The service may lose its record meanwhile, and would purge it.
     if found == Found::Unknown && (is_leased || data.files.iter().any(|file| file.open.is_open())) {
         let query = Query::Lookup { parent, name: name.clone() };

@@ -4,7 +4,7 @@
 //! asks the service whether the file was truncated meanwhile. If so the read starts again, because it may have found
 //! bytes that another host has written above the cut and not committed.
 
-use super::{atime, seek};
+use super::{atime, reread, seek};
 use crate::call::{Call, CallId, Data, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, Read, ReadCall, SeekCall, Then, UnsentFetch, View};
@@ -210,7 +210,11 @@ pub(in crate::ops) fn on_checked(
         Ok(()) if !check!("a read starts again after a truncate", !is_confirmed) => {
             finish(cx.sink, &mut data.files, read)
         }
-        Ok(()) => on_size(cx, data, read.id, read.call()),
+        Ok(()) => {
+            if let Some(call) = reread::admit(cx, read.id, read.inode, read.call()) {
+                on_size(cx, data, read.id, call);
+            }
+        }
         Err(error) => cx.sink.fail(read.id, error),
     }
 }

@@ -1,5 +1,6 @@
 //! `SEEK_DATA` and `SEEK_HOLE`. Without the volume lease, a search is checked against truncates like a read.
 
+use super::reread;
 use crate::call::{CallId, Reply};
 use crate::error::ClientError;
 use crate::file::{Allocated, File, Question, SeekCall};
@@ -8,7 +9,6 @@ use crate::ops::chunks;
 use crate::ops::state::context::FileData;
 use crate::ops::state::purpose::{Purpose, StoragePurpose};
 use crate::ops::state::requester::Requester;
-use crate::sink::Sink;
 use holdfast_wire::lease::{Rights, Scope};
 
 /// Begins once the file's size is current.
@@ -42,7 +42,7 @@ fn advance(cx: &mut Requester<'_>, data: &mut FileData, number: u64) {
             cx.sink.complete(search.id, search.result());
         }
     } else if cache::refresh_from_lease(cx, &mut data.files, inode) {
-        on_checked(cx.sink, data, number, Ok(()));
+        on_checked(cx, data, number, Ok(()));
     } else {
         cx.attributes(inode, Purpose::SeekCheck(number));
     }
@@ -60,10 +60,18 @@ pub(in crate::ops) fn on_allocated(
     }
 }
 
-pub(in crate::ops) fn on_checked(sink: &mut Sink, data: &mut FileData, number: u64, result: Result<(), ClientError>) {
+pub(in crate::ops) fn on_checked(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    number: u64,
+    result: Result<(), ClientError>,
+) {
     let Some(search) = data.seeks.take(number) else { return };
     if result.is_ok() && !data.files.get(search.inode).is_some_and(|file| search.is_confirmed_by(file.base())) {
-        return sink.calls.restart(search.id, search.call());
+        if let Some(call) = reread::admit(cx, search.id, search.inode, search.call()) {
+            cx.sink.calls.restart(search.id, call);
+        }
+        return;
     }
-    sink.complete(search.id, result.and_then(|()| search.result()));
+    cx.sink.complete(search.id, result.and_then(|()| search.result()));
 }

@@ -48,6 +48,7 @@ use std::collections::BTreeSet;
 pub(super) fn is_possible(cx: &Context, reason: &EndReason) -> bool {
     let is_mounted = cx.session.is_live() || cx.is_recovering();
     let is_final = matches!(reason, EndReason::Fenced | EndReason::Superseded(_) | EndReason::Denied(_))
+        || cx.config.browse.is_some()
         || cx.recovery.was_leaving();
     cx.resume.is_some() || (is_mounted && !is_final && !cx.metadata.cluster.lacks(Feature::Resume))
 }

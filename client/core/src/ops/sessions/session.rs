@@ -16,6 +16,7 @@ use crate::sink::{Timer, WaitFor};
 use crate::throttle::Throttle;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_types::{Instant, LogIndex, Term, check};
+use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Contact;
 use holdfast_wire::lease::{Recall, Rights, Scope};
@@ -29,7 +30,11 @@ pub(crate) fn open(cx: &mut Context) {
     cx.session.open();
     let volume = cx.config.volume.clone();
     let client = cx.config.client.clone();
-    let request = Request::OpenSession { volume, client, read_only: cx.config.read_only, nonce: cx.config.nonce };
+    let nonce = cx.config.nonce;
+    let request = match cx.config.browse {
+        Some(browse) => Request::Browse(BrowseRequest::Open { browse, nonce }),
+        None => Request::OpenSession { volume, client, read_only: cx.config.read_only, nonce },
+    };
     cx.requester().session_request(request, SessionPurpose::Open);
 }
 
@@ -189,6 +194,7 @@ pub(in crate::ops) fn on_renewed(
         &renewal,
     );
     super::throttle::on_renewal(&mut cx.sink, throttle, &renewal.allowance);
+    super::feed::on_renewal(&mut cx.requester(), &data.files, &mut sharing.feed, renewal.is_watched);
     for directive in renewal.directives {
         match directive {
             Directive::Grant(grant) => {
@@ -262,8 +268,8 @@ pub(in crate::ops) fn settle(cx: &mut Context, data: &mut FileData, sharing: &Sh
     if *cx.session.phase() != Phase::Leaving || !lease::drain_all(cx, data, sharing) {
         return;
     }
-    // Calls that wait for the end of a pause came first.
-    if cx.sink.calls.parked(&WaitFor::Unpause).is_empty() {
+    // Calls that wait for the end of a pause came first, and so did the writes that subscribers must hear of.
+    if cx.sink.calls.parked(&WaitFor::Unpause).is_empty() && sharing.feed.is_reported() {
         cx.session.detach();
         cx.requester().session_request(Request::Detach, SessionPurpose::Detach);
     }

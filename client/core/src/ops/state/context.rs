@@ -18,6 +18,7 @@ use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::call::CallId;
 use crate::config::Config;
+use crate::feed::Feed;
 use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
 use crate::lease::{LeaseDemand, Leases, Session, SuspendedPages, Turns};
 use crate::lock::Locks;
@@ -139,6 +140,7 @@ pub(crate) struct Sharing {
     pub unlocks: EarlyUnlocks,
     pub guards: Guards,
     pub mappings: Mappings,
+    pub feed: Feed,
 }
 
 impl Sharing {
@@ -148,6 +150,7 @@ impl Sharing {
             unlocks: EarlyUnlocks::default(),
             guards: Guards::default(),
             mappings: Mappings::default(),
+            feed: Feed::default(),
         }
     }
 }

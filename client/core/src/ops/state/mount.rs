@@ -41,6 +41,7 @@ impl Mount {
         std::mem::swap(&mut self.writes.losses, &mut old.writes.losses);
         std::mem::swap(&mut self.sharing.guards, &mut old.sharing.guards);
         self.sharing.guards.on_session_ended();
+        self.sharing.feed = old.sharing.feed.after_session();
         self.throttle = old.throttle.after_session();
         self.cx.sink.end_session();
         old

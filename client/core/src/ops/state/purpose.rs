@@ -65,6 +65,8 @@ pub(crate) enum Purpose {
     TurnListing(ListedPage),
     /// A request for a turn at all of this file.
     TurnBesideReaders(InodeId),
+    /// Asks whether the open policy lets that turn outlast a close.
+    TurnPolicy(InodeId),
     /// A create that also opens the file.
     Create(CallId, Box<Call>),
     /// The open is recorded once more, after that create.
@@ -146,6 +148,11 @@ pub(crate) enum SessionPurpose {
     Revalidate,
     /// The wait for sizes that other hosts commit.
     AwaitGrowth,
+    /// The wait for the volume's changes.
+    AwaitChanges,
+    ReportWrites,
+    /// A read whose answer must reach no cache.
+    Peek(CallId),
     Flushed,
     Paused,
     /// A report under the rate limits.
@@ -161,17 +168,19 @@ impl SessionPurpose {
             | Self::EndPredecessor
             | Self::PollRecalls
             | Self::ReportUses
+            | Self::ReportWrites
             | Self::Spent
             | Self::Detach => Reason::Session,
             Self::Map { .. } => Reason::Map,
             Self::Attach => Reason::Attach,
-            Self::AwaitGrowth | Self::Paused => Reason::AwaitEvent,
+            Self::AwaitGrowth | Self::AwaitChanges | Self::Paused => Reason::AwaitEvent,
             Self::Acquire
             | Self::Declare
             | Self::Regain
             | Self::Rejoin(_)
             | Self::ListLeases
             | Self::Revalidate
+            | Self::Peek(_)
             | Self::LocksRecorded
             | Self::Flushed => Reason::Namespace,
             Self::Release(_) | Self::Replay(_) if matches!(request, Request::Mutate(_)) => Reason::Namespace,
@@ -213,7 +222,9 @@ impl Purpose {
     pub fn hold(&self) -> Option<Duration> {
         match self {
             Self::Session(SessionPurpose::Renew { hold }) => Some(*hold),
-            Self::Session(SessionPurpose::RecoveryRenew | SessionPurpose::Paused) => Some(LEASE_RENEWAL),
+            Self::Session(SessionPurpose::RecoveryRenew | SessionPurpose::Paused | SessionPurpose::AwaitChanges) => {
+                Some(LEASE_RENEWAL)
+            }
             Self::Session(SessionPurpose::Attach | SessionPurpose::Map { is_subscription: true, .. })
             | Self::File(_, FilePurpose::Reserve | FilePurpose::ReserveEnd | FilePurpose::AwaitTrim)
             | Self::File(_, FilePurpose::PrepareCopy)
@@ -248,7 +259,7 @@ impl Purpose {
             self,
             Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReportUses | Release(_))
                 | Self::Session(SessionPurpose::AwaitGrowth | SessionPurpose::Spent | Flushed | Paused)
-                | Self::Session(SessionPurpose::Declare)
+                | Self::Session(SessionPurpose::Declare | SessionPurpose::AwaitChanges | SessionPurpose::ReportWrites)
                 | Self::RecordOpen(_)
                 | Self::Guard { .. }
                 | Self::AsyncBatch

@@ -134,7 +134,7 @@ pub(in crate::ops) fn retire(cx: &mut Context, data: &mut FileData, inode: Inode
     let may_send = may_send(&cx.session, &cx.leases) && !file.mode().is_leaving();
     if file.open.is_open() {
         let was_written = record == Record::Yes && file.open.is_recorded_writer() && !file.open.has_writers();
-        if was_written && !file.size.is_reserved() && may_send {
+        if was_written && !file.size.is_reserved() && may_send && !cx.leases.is_beside_readers(inode) {
             // Another host may be waiting to write.
             send(cx, &mut data.files, inode, true);
         }

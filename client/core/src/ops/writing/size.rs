@@ -38,7 +38,7 @@ pub(in crate::ops) fn policy(
         writeback_delay: beside_readers::writeback_delay(cx, inode),
         defers_size: data.files.buffers(inode) && cx.leases.has(inode, Rights::DEFER_SIZE),
         is_delegation: cx.leases.unrecalled_rights(inode) == Rights::DELEGATION,
-        may_close: close::may_send(&cx.session, &cx.leases),
+        may_close: close::may_send(&cx.session, &cx.leases) && !cx.leases.is_beside_readers(inode),
         is_reclaiming: space.reclaim.is_active() || pause.holds_calls(),
         is_refused: space.reclaim.is_refused(inode),
         is_limited: cx.is_limited(),

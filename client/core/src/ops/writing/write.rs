@@ -198,7 +198,9 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         Acknowledge::Committed => file.await_writes(id, false, Then::Reply(reply)),
     }
 
-    if is_through && !from_cache && matches!(mode.durable, Durability::Buffered) {
+    if !is_through {
+        file.streak.on_buffered();
+    } else if !from_cache && matches!(mode.durable, Durability::Buffered) {
         beside_readers::on_write_through(cx, file);
     }
     let asks_for_lease = is_through && file.open.is_recorded_writer() && file.poll.take_due(now);

@@ -32,7 +32,8 @@ pub(crate) fn backups(cluster: &Cluster, volume: VolumeId) -> Vec<SessionId> {
 
 fn readers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item = (SessionId, &ClientRecord)> {
     let sessions = cluster.snapshots_of(volume).flat_map(|row| cluster.live.of(row.snapshot.id));
-    sessions.map(|(session, row)| (session, &row.client))
+    // A browser ends with its parent, which is counted.
+    sessions.filter(|(_, row)| cluster.parent_of(row).is_none()).map(|(session, row)| (session, &row.client))
 }
 
 fn is_backup(cluster: &Cluster, client: &ClientRecord) -> bool {
@@ -73,8 +74,8 @@ pub(crate) fn require_open(cluster: &Cluster, context: &Context<'_>, id: VolumeI
 }
 
 /// Refuses a snapshot that would keep the mover from finishing.
-pub(crate) fn may_take(cluster: &Cluster, context: &Context<'_>, snapshot: &Snapshot) -> Applied<()> {
-    match closure(cluster, snapshot.source, context.stamp).filter(|_| attempt_of(snapshot).is_none()) {
+pub(crate) fn may_take(cluster: &Cluster, now: Timestamp, snapshot: &Snapshot) -> Applied<()> {
+    match closure(cluster, snapshot.source, now).filter(|_| attempt_of(snapshot).is_none()) {
         Some(reason) => Err(Fail::Refused(MetadataError::SnapshotFailed { reason })),
         None => Ok(()),
     }
@@ -112,7 +113,8 @@ pub(crate) fn note_writer(cluster: &mut Cluster, txn: &mut Txn<'_>, id: VolumeId
 pub(crate) fn release(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, snapshot: VolumeId) {
     let row = cluster.families.listed(snapshot).and_then(|found| cluster.moves.get(found.source));
     if row.is_some_and(|row| activity(&row, context.stamp) == Activity::Stopped)
-        && cluster.live.of(snapshot).all(|(_, row)| row.client.instance == MOVER_INSTANCE)
+        && (cluster.live.of(snapshot))
+            .all(|(_, row)| row.client.instance == MOVER_INSTANCE || cluster.parent_of(row).is_some())
     {
         let sessions: Vec<SessionId> = cluster.live.of(snapshot).map(|(session, _)| session).collect();
         cluster.fence(txn, context, &sessions);

@@ -1,12 +1,13 @@
 //! Applies the commands about credentials, and decides which sessions a credential may open.
 //!
-//! Invariant: a live session's credential is valid and may have its volume with its access. The command that takes such
-//! a right away fences the sessions.
+//! Invariant: a live session's credential is valid and may have its volume with its access, or the session is a
+//! browser whose parent's may. The command that takes such a right away fences the sessions.
 
 use crate::cluster::Cluster;
 use crate::cluster::attempts::{self, move_rules, standby_rules};
 use crate::cluster::map::deltas::Change;
 use crate::cluster::parameters::{NewSession, NewVolume};
+use crate::cluster::snapshots::browsers;
 use crate::command::AccessCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -106,6 +107,9 @@ impl Cluster {
             AccessCommand::OpenSession { by, volume, client, read_only, nonce } => {
                 let new = NewSession { volume, client, read_only: *read_only, nonce: *nonce };
                 return self.open_owned(txn, context, *by, new);
+            }
+            AccessCommand::OpenBrowser { by, browse, nonce } => {
+                return browsers::open(self, txn, context, *by, *browse, *nonce);
             }
             AccessCommand::CreateNodeVolume { by, name, limits, open, labels } => {
                 let Scope::Node { node } = self.valid_credential(*by).map_err(Fail::Refused)?.scope.clone() else {
@@ -236,7 +240,7 @@ impl Cluster {
         Ok(opened)
     }
 
-    fn bind(&mut self, txn: &mut Txn<'_>, session: SessionId, credential: CredentialId) {
+    pub(crate) fn bind(&mut self, txn: &mut Txn<'_>, session: SessionId, credential: CredentialId) {
         if let Some(SessionGrant { volume, read_only }) = self.live.get(&session).map(|row| row.grant) {
             self.credentials.owners.bind(txn, session, OwnerRow { credential, volume, read_only }, self.live.len());
         }

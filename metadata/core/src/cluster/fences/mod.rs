@@ -35,6 +35,8 @@ struct Fence {
     volume: Option<VolumeId>,
     /// The groups in which it does not hold yet.
     groups: Range<GroupId>,
+    /// The further volumes of a group snapshot, which are checked after `volume`.
+    further: Vec<VolumeId>,
 }
 
 /// The waiting requests.
@@ -74,14 +76,16 @@ impl Fences {
             return Err(MetadataError::Invalid { reason: format!("no session {} was ever opened", session.0) });
         }
         let volume = replica.machine.live.get(&session).map(|row| row.grant.volume).or(volume);
-        self.queue(Fence { waiter, session, version: None, volume, groups: groups_of(&replica.machine, volume) });
+        let groups = groups_of(&replica.machine, volume);
+        self.queue(Fence { waiter, session, version: None, volume, groups, further: Vec::new() });
         Ok(())
     }
 
-    /// Queues a request whose change of rights is in the current map. `volume` is the only one that it concerns.
-    pub(super) fn add_committed(&mut self, machine: &Cluster, waiter: Waiter, volume: Option<VolumeId>) {
+    /// Queues a request whose change of rights is in the current map. It concerns only `volumes`, or all if there are none.
+    pub(super) fn add_committed(&mut self, machine: &Cluster, waiter: Waiter, mut volumes: Vec<VolumeId>) {
+        let (volume, version) = (volumes.pop(), Some(machine.version()));
         let groups = groups_of(machine, volume);
-        self.queue(Fence { waiter, session: SessionId::NONE, version: Some(machine.version()), volume, groups });
+        self.queue(Fence { waiter, session: SessionId::NONE, version, volume, groups, further: volumes });
     }
 
     /// A retry only extends the deadline. With a newer version it might never end, while other sessions come and go.
@@ -153,8 +157,19 @@ impl Fences {
 }
 
 impl Fence {
-    /// Passes the groups in which the fence holds. Returns a node that it still waits for.
+    /// Passes the volumes for which the fence holds. Returns a node that it still waits for.
     fn advance(&mut self, live: Liveness<'_>, map_floor: MapVersion, version: MapVersion) -> Option<NodeId> {
+        loop {
+            if let Some(node) = self.advance_in_volume(live, map_floor, version) {
+                return Some(node);
+            }
+            self.volume = Some(self.further.pop()?);
+            self.groups = groups_of(live.machine, self.volume);
+        }
+    }
+
+    /// The same for the groups of `volume`.
+    fn advance_in_volume(&mut self, live: Liveness<'_>, map_floor: MapVersion, version: MapVersion) -> Option<NodeId> {
         let has = |node, needed| live.heard().get(&node).is_some_and(|at| at.acknowledged_for(self.volume) >= needed);
         let end = self.groups.end;
         for (group, row) in live.machine.groups.starting_at(self.groups.start).take_while(|(group, _)| *group < end) {

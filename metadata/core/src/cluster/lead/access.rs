@@ -1,11 +1,13 @@
 //! The leader's work on sessions and credentials: their requests, and the expiry of credentials.
 
-use super::plan::{Plan, Planned, Read};
+use super::plan::{Plan, Planned, Read, require_feature};
 use crate::api::Caller;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::credentials::uptime::Uptime;
 use crate::command::{AccessCommand, ClusterCommand};
+use crate::replies::leader_is_new;
 use crate::requests::cluster::AccessRequest;
+use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::credential::{CredentialId, Role, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -51,6 +53,7 @@ pub(super) fn plan(cx: &ClusterContext<'_>, uptime: &mut Uptime, from: Caller, r
             }
             AccessCommand::OpenSession { by, volume, client, read_only, nonce }
         }
+        AccessRequest::Browse(request) => return plan_browsing(cx, by, request),
         AccessRequest::BindSession { session, credential } => AccessCommand::Bind { session, credential },
         AccessRequest::CreateCredential(new) => {
             let uptime_ms = uptime.read(&cx.replica.machine.credentials, cx.clock.now());
@@ -68,6 +71,20 @@ pub(super) fn plan(cx: &ClusterContext<'_>, uptime: &mut Uptime, from: Caller, r
     plan_command(cx, command)
 }
 
+fn plan_browsing(cx: &ClusterContext<'_>, by: CredentialId, request: BrowseRequest) -> Planned {
+    require_feature(cx, Feature::Browsing)?;
+    Ok(match request {
+        BrowseRequest::List { parent } => Plan::Read(Read::Shown { parent }),
+        BrowseRequest::Open { browse, nonce } => {
+            Plan::Propose(ClusterCommand::Access(AccessCommand::OpenBrowser { by, browse, nonce }))
+        }
+        BrowseRequest::CloseAll { .. } if !cx.replica.is_ready_to_lead() => return Err(leader_is_new()),
+        BrowseRequest::CloseAll { parent } => {
+            Plan::Propose(ClusterCommand::Fence { sessions: cx.replica.machine.browsers_of(parent) })
+        }
+    })
+}
+
 /// Plans a command. One that takes rights away is answered only once the storage nodes enforce it.
 pub(super) fn plan_command(cx: &ClusterContext<'_>, command: AccessCommand) -> Planned {
     if let Err(error) = cx.replica.machine.level().require(Feature::Credentials) {
@@ -82,7 +99,7 @@ pub(super) fn plan_command(cx: &ClusterContext<'_>, command: AccessCommand) -> P
         other => (matches!(other, AccessCommand::Revoke { .. }), None),
     };
     let command = ClusterCommand::Access(command);
-    Ok(if takes_rights { Plan::Enforce(command, volume) } else { Plan::Propose(command) })
+    Ok(if takes_rights { Plan::Enforce(command, Vec::from_iter(volume)) } else { Plan::Propose(command) })
 }
 
 /// A page of the credentials.

@@ -34,7 +34,9 @@ use super::moves::move_guard::MoveGuard;
 use super::nodes::Nodes;
 use super::schedules::scheduling;
 use super::servers::membership::{Membership, are_servers_on_record};
+use super::snapshots::browsers;
 use crate::api::Caller;
+use crate::cluster::snapshots::check_group;
 use crate::command::ClusterCommand;
 use crate::health::Observation;
 use crate::replica::members::Wanted;
@@ -137,8 +139,9 @@ impl ClusterLead {
 
     fn route(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, from: Caller, request: ClusterRequest) -> Planned {
         let is_storage = matches!(from, Caller::Storage(_));
-        let needs_map = matches!(request, ClusterRequest::Access(AccessRequest::OpenSession { .. }))
-            || is_storage && matches!(request, ClusterRequest::GetMap { .. });
+        let needs_map =
+            matches!(request, ClusterRequest::Access(AccessRequest::OpenSession { .. } | AccessRequest::Browse(_)))
+                || is_storage && matches!(request, ClusterRequest::GetMap { .. });
         if let Some(error) = self.nodes.rolled_back(cx.clock.ticks()).filter(|_| needs_map) {
             return Err(error);
         }
@@ -155,6 +158,7 @@ impl ClusterLead {
             ClusterRequest::ListSnapshots { volume, name, after } => {
                 Ok(Plan::Read(Read::Snapshots { volume, name, after }))
             }
+            ClusterRequest::CheckSnapshotGroup(new) => snapshots::plan_check(cx, new),
             ClusterRequest::ChangeSnapshots(command) => snapshots::plan(cx, command),
             ClusterRequest::FenceSession { session } => {
                 let volume = cx.shards.session(session).map(|(volume, _)| volume);
@@ -190,7 +194,7 @@ impl ClusterLead {
             Ok(Plan::Answer(response)) => cx.answer(asker, None, Ok(response)),
             Ok(Plan::Read(read)) => self.pending.read(cx, waiter, read),
             Ok(Plan::Propose(command)) => self.pending.propose(cx, Purpose::Answer(asker), command),
-            Ok(Plan::Enforce(command, volume)) => self.pending.propose(cx, Purpose::Enforce(waiter, volume), command),
+            Ok(Plan::Enforce(command, volumes)) => self.pending.propose(cx, Purpose::Enforce(waiter, volumes), command),
             Ok(Plan::ChangeView(change)) => {
                 let purpose = Purpose::ShowView(asker, change.group);
                 self.pending.propose(cx, purpose, ClusterCommand::Update { nodes: Vec::new(), views: vec![change] });
@@ -225,10 +229,10 @@ impl ClusterLead {
 
     fn proposed(&mut self, cx: &mut ClusterContext<'_>, purpose: Purpose, outcome: Outcome) {
         match (purpose, outcome) {
-            (Purpose::Enforce(waiter, volume), Outcome::Applied(output))
+            (Purpose::Enforce(waiter, volumes), Outcome::Applied(output))
                 if output.result.is_ok() && self.is_ready(cx) =>
             {
-                self.fences.add_committed(&cx.replica.machine, waiter, volume);
+                self.fences.add_committed(&cx.replica.machine, waiter, volumes);
             }
             (Purpose::Enforce(waiter, _), Outcome::Applied(output)) => {
                 cx.refuse(waiter.asker, output.result.err().unwrap_or(MetadataError::NotLeader { hint: None }));
@@ -288,6 +292,11 @@ impl ClusterLead {
             Read::Snapshots { volume, name, after } => {
                 Response::Snapshots(machine.families.page(volume.as_deref(), name.as_deref(), after))
             }
+            Read::Shown { parent } => return cx.answer(asker, None, browsers::list(machine, parent)),
+            Read::SnapshotGroup(new) => match check_group(machine, cx.clock.stamp(), &new) {
+                Ok(()) => Response::Done,
+                Err(error) => return cx.refuse(asker, error),
+            },
             Read::Credentials { after, only_nodes } => access::list(cx, &mut self.uptime, after, only_nodes),
             Read::Status(form) => self.observer().status(cx, form),
             Read::Schedules(request) => schedules::answer(cx, &mut self.uptime, &request),

@@ -22,7 +22,7 @@ pub(super) enum Purpose {
     /// Once it is applied, the caller gets the group's current view.
     ShowView(Asker, GroupId),
     /// Once it is applied, the caller waits until the storage nodes have the map of that moment.
-    Enforce(Waiter, Option<VolumeId>),
+    Enforce(Waiter, Vec<VolumeId>),
     /// The leader's own work.
     Own(Work),
     /// The leader cancels the move with this copy, or records that it has.

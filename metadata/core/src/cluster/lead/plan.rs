@@ -6,7 +6,7 @@ use crate::cluster::nodes::Nodes;
 use crate::command::{ClusterCommand, ViewChange};
 use crate::replies::leader_is_new;
 use crate::requests::cluster::ReplyForm;
-use holdfast_types::{GroupId, NodeId, VolumeId};
+use holdfast_types::{GroupId, NodeId, SessionId, VolumeId};
 use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::credential::{CredentialId, Scope};
 use holdfast_wire::evidence::NodeEvidence;
@@ -28,8 +28,8 @@ pub(super) enum Plan {
     Read(Read),
     /// From the command's result.
     Propose(ClusterCommand),
-    /// Once the command is applied, and the storage nodes have the map of that moment.
-    Enforce(ClusterCommand, Option<VolumeId>),
+    /// Once the command is applied, and the storage nodes have the map of that moment: for these volumes, or for all.
+    Enforce(ClusterCommand, Vec<VolumeId>),
     /// With the group's current view, once the change is applied.
     ChangeView(ViewChange),
     /// From the fence for which it now waits.
@@ -54,6 +54,12 @@ pub(super) enum Read {
         name: Option<String>,
         after: VolumeId,
     },
+    /// The snapshots that the mount with this session shows.
+    Shown {
+        parent: SessionId,
+    },
+    /// Whether a group could be sealed.
+    SnapshotGroup(Box<holdfast_wire::snapshot::NewGroup>),
     Credentials {
         after: CredentialId,
         /// Lists only those of node plugins.

@@ -20,7 +20,7 @@ pub(super) fn plan(cx: &ClusterContext<'_>, uptime: &mut Uptime, request: Box<Sc
     };
     let command = ClusterCommand::Schedule(command);
     Ok(match &*request {
-        ScheduleRequest::ChangeStandby { volume, change } if change.fences() => Plan::Enforce(command, Some(*volume)),
+        ScheduleRequest::ChangeStandby { volume, change } if change.fences() => Plan::Enforce(command, vec![*volume]),
         _ => Plan::Propose(command),
     })
 }

@@ -1,25 +1,51 @@
 //! Decides on the requests that change snapshots, and on the end of a pending snapshot.
 
-use super::plan::{Plan, Planned, require_feature};
+use super::plan::{Plan, Planned, Read, require_feature};
 use crate::cluster::context::ClusterContext;
 use crate::command::{ClusterCommand, SnapshotCommand};
+use crate::tables::snapshot::SnapshotRow;
+use holdfast_types::VolumeId;
 use holdfast_wire::level::Feature;
+use holdfast_wire::snapshot::NewGroup;
 
 /// A seal is answered only once the storage nodes enforce it.
 pub(super) fn plan(cx: &ClusterContext<'_>, command: SnapshotCommand) -> Planned {
     require_feature(cx, Feature::Snapshots)?;
-    let sealed = if let SnapshotCommand::Seal(seal) = &command { Some(seal.new.volume) } else { None };
-    let command = ClusterCommand::Snapshot(command);
-    Ok(if sealed.is_some() { Plan::Enforce(command, sealed) } else { Plan::Propose(command) })
+    let sealed = match &command {
+        SnapshotCommand::Seal(seal) => vec![seal.new.volume],
+        SnapshotCommand::SealGroup(seals) => {
+            require_feature(cx, Feature::GroupSnapshots)?;
+            seals.iter().map(|seal| seal.new.volume).collect()
+        }
+        _ => return Ok(Plan::Propose(ClusterCommand::Snapshot(command))),
+    };
+    Ok(Plan::Enforce(ClusterCommand::Snapshot(command), sealed))
 }
 
-/// The end of a pending snapshot whose seal its shard has followed, with the snapshot or without.
+/// Only a confirmed leader may refuse a group: a name may just have become free.
+pub(super) fn plan_check(cx: &ClusterContext<'_>, new: NewGroup) -> Planned {
+    require_feature(cx, Feature::GroupSnapshots)?;
+    Ok(Plan::Read(Read::SnapshotGroup(Box::new(new))))
+}
+
+/// The end of the pending snapshots of a pause, once their shard has followed all their seals, with them or without.
 pub(super) fn settled(cx: &ClusterContext<'_>) -> Option<SnapshotCommand> {
-    cx.replica.machine.families.pending().find_map(|row| {
-        let (_, sealed) = row.pending?;
-        cx.shards.followed(row.snapshot.family).filter(|version| *version >= sealed)?;
-        let used = cx.shards.used(row.snapshot.id)?;
-        // A committed snapshot has a root.
-        Some(SnapshotCommand::Settle { snapshot: row.snapshot.id, used: (used.1 > 0).then_some(used) })
+    let families = &cx.replica.machine.families;
+    families.pending().find_map(|row| {
+        let together = families.sealed_in(row.snapshot.id.shard(), row.pending?.0);
+        let members = together.map(|member| outcome(cx, member)).collect::<Option<Vec<_>>>()?;
+        Some(match members[..] {
+            [(snapshot, used)] => SnapshotCommand::Settle { snapshot, used },
+            _ => SnapshotCommand::SettleGroup(members),
+        })
     })
+}
+
+/// A pending snapshot whose seal its shard has followed, with its bytes and inodes if the shard has committed it.
+fn outcome(cx: &ClusterContext<'_>, row: &SnapshotRow) -> Option<(VolumeId, Option<(u64, u64)>)> {
+    let (_, sealed) = row.pending?;
+    cx.shards.followed(row.snapshot.family).filter(|version| *version >= sealed)?;
+    let used = cx.shards.used(row.snapshot.id)?;
+    // A committed snapshot has a root.
+    Some((row.snapshot.id, (used.1 > 0).then_some(used)))
 }

@@ -15,7 +15,7 @@ use crate::tables::cluster::{GroupRow, NodeRow};
 use holdfast_types::{DiskId, GroupId, MemberId, NodeId, SetId};
 use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatus, StoragePlace, StorageStatus};
 use holdfast_wire::health::GroupState;
-use holdfast_wire::map::KERNEL_LABEL;
+use holdfast_wire::map::{ENCRYPTED_LABEL, KERNEL_LABEL};
 use holdfast_wire::metadata::DiskState;
 use holdfast_wire::pools::{POOL_LABEL, PoolStatus, Pools};
 use std::collections::{BTreeMap, BTreeSet};
@@ -193,7 +193,7 @@ fn storage_status(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild, row: &Node
         labels: record
             .labels
             .iter()
-            .filter(|(name, _)| name != KERNEL_LABEL && !name.starts_with(POOL_LABEL))
+            .filter(|(name, _)| name != KERNEL_LABEL && name != ENCRYPTED_LABEL && !name.starts_with(POOL_LABEL))
             .cloned()
             .collect(),
         disks: disks.collect(),

@@ -77,9 +77,10 @@ impl Families {
         self.pending.iter().map(|id| &self.snapshots[id])
     }
 
-    /// The pending snapshot that was sealed in a pause. Each shard numbers its own pauses.
-    pub(crate) fn sealed_in(&self, shard: ShardId, pause: u64) -> Option<&SnapshotRow> {
-        self.pending().find(|row| row.snapshot.id.shard() == shard && row.pending.is_some_and(|at| at.0 == pause))
+    /// The pending snapshots that were sealed in a pause, in the order of its seals. Each shard numbers its own pauses.
+    pub(crate) fn sealed_in(&self, shard: ShardId, pause: u64) -> impl Iterator<Item = &SnapshotRow> {
+        let pending = self.pending();
+        pending.filter(move |row| row.snapshot.id.shard() == shard && row.pending.is_some_and(|at| at.0 == pause))
     }
 
     /// A snapshot that is neither pending nor hidden.

@@ -4,11 +4,15 @@
 //! Seal ──▶ pending ──shard 1 has committed it──▶ listed ──Delete──▶ gone
 //!             └──shard 1 has followed the family without it──▶ gone
 //! ```
-//! Invariant: a family's members are its pending, listed and hidden snapshots, and its volumes that are not being purged.
+//! Invariants:
+//! * A family's members are its pending, listed and hidden snapshots, and its volumes that are not being purged.
+//! * The snapshots of one pause are sealed by one command and settled by one, all or none. The state in memory has no
+//!   rollback, so a seal checks every member before it changes anything.
 //!
-//! The submodules keep the families, and start the branches of volumes' histories.
+//! The submodules keep the families and the browsers, and start the branches of volumes' histories.
 
 pub(super) mod branches;
+pub(crate) mod browsers;
 pub(super) mod families;
 
 use super::Cluster;
@@ -22,14 +26,15 @@ use crate::machine::Context;
 use crate::tables::cluster::VolumeEntryRow;
 use crate::tables::snapshot::SnapshotRow;
 use crate::txn::Txn;
-use holdfast_types::{MapVersion, SessionId, SnapshotNumber, VolumeId};
+use holdfast_types::{MapVersion, SessionId, SnapshotNumber, Timestamp, VolumeId};
 use holdfast_wire::family::{Family, FamilyFull};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::places::FormerPlaces;
-use holdfast_wire::snapshot::{SNAPSHOTS_MAX, Seal, Snapshot};
+use holdfast_wire::snapshot::{NewGroup, NewSnapshot, SNAPSHOTS_MAX, Seal, Snapshot};
 use holdfast_wire::volume::VolumeRecord;
+use std::collections::BTreeMap;
 
 /// Applies a command.
 pub(super) fn apply(
@@ -39,14 +44,18 @@ pub(super) fn apply(
     command: &SnapshotCommand,
 ) -> Applied<Response> {
     match command {
-        SnapshotCommand::Seal(request) => seal(cluster, txn, context, request)?,
-        SnapshotCommand::Settle { snapshot, used } => settle(cluster, txn, context, *snapshot, *used),
+        SnapshotCommand::Seal(request) => seal(cluster, txn, context, std::slice::from_ref(request))?,
+        SnapshotCommand::SealGroup(seals) => seal(cluster, txn, context, seals)?,
+        SnapshotCommand::Settle { snapshot, used } => settle(cluster, txn, context, &[(*snapshot, *used)]),
+        SnapshotCommand::SettleGroup(members) => settle(cluster, txn, context, members),
         SnapshotCommand::Delete { snapshot } => {
             if let Some(found) = cluster.families.listed(*snapshot) {
                 standby_rules::may_delete(cluster, found)?;
                 let name = found.full_name();
                 move_rules::release(cluster, txn, context, *snapshot);
                 require_unmounted(cluster, *snapshot, name)?;
+                let browsers: Vec<SessionId> = browsers::of_snapshot(cluster, *snapshot).collect();
+                cluster.fence(txn, context, &browsers);
                 remove(cluster, txn, context, *snapshot);
             }
         }
@@ -84,63 +93,104 @@ pub(crate) fn writers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item
     cluster.live.of(volume).filter(|(_, row)| !row.grant.read_only).map(|(id, _)| id)
 }
 
-fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request: &Seal) -> Applied<()> {
-    let Seal { new, pause, writers: paused } = request;
-    let VolumeEntryRow { record, labels, .. } = in_use(cluster, new.volume)?;
-    let is_retry = cluster.families.named(&record.name, &new.name).is_some_and(|row| row.nonce == new.nonce);
-    let shard = record.id.shard();
-    if is_retry || cluster.families.sealed_in(shard, *pause).is_some() {
-        return Ok(());
+/// What a seal adds to the state.
+#[derive(Default)]
+struct Sealed {
+    /// In the order of the request.
+    snapshots: Vec<Snapshot>,
+    families: BTreeMap<VolumeId, Family>,
+}
+
+impl Sealed {
+    /// Adds a member, unless the cluster must refuse it.
+    fn add(&mut self, cluster: &Cluster, now: Timestamp, new: &NewSnapshot) -> Applied<()> {
+        let VolumeEntryRow { record, labels, .. } = in_use(cluster, new.volume)?;
+        let newest = self.snapshots.last().map_or(cluster.settings.volume_newest, |last| last.id.serial());
+        let mut snapshot = Snapshot {
+            id: record.id.shard().volume(newest.next()),
+            source: record.id,
+            volume: record.name.clone(),
+            name: new.name.clone(),
+            family: record.family(),
+            created: now,
+            bytes: 0,
+            inodes: 0,
+            limits: record.limits(),
+            open: record.open,
+            labels: cluster.with_lineage(&new.labels, labels),
+        };
+        if cluster.level().has(Feature::RetiredVolumes) {
+            FormerPlaces::of(labels).write(&mut snapshot.labels);
+        }
+        attempts::may_take(cluster, &snapshot)?;
+        move_rules::may_take(cluster, now, &snapshot)?;
+        require_free(cluster, &snapshot)?;
+        if cluster.families.snapshots().len() + self.snapshots.len() >= SNAPSHOTS_MAX {
+            return Err(invalid(format!("a cluster has at most {SNAPSHOTS_MAX} snapshots; delete some")));
+        }
+        let present = || cluster.families.get(snapshot.family).cloned().unwrap_or_else(|| Family::of(record.id));
+        let family = self.families.entry(snapshot.family).or_insert_with(present);
+        family.seal(record.id, snapshot.id).map_err(|full| invalid(format!("volume {:?}: {full}", record.name)))?;
+        self.snapshots.push(snapshot);
+        Ok(())
     }
-    let id = shard.volume(cluster.settings.volume_newest.next());
-    let mut snapshot = Snapshot {
-        id,
-        source: record.id,
-        volume: record.name.clone(),
-        name: new.name.clone(),
-        family: record.family(),
-        created: context.stamp,
-        bytes: 0,
-        inodes: 0,
-        limits: record.limits(),
-        open: record.open,
-        labels: cluster.with_lineage(&new.labels, labels),
-    };
-    if cluster.level().has(Feature::RetiredVolumes) {
-        FormerPlaces::of(labels).write(&mut snapshot.labels);
+}
+
+/// Refuses a group whose seal would be refused now, so that no writer pauses for it.
+pub(crate) fn check_group(cluster: &Cluster, now: Timestamp, new: &NewGroup) -> Result<(), MetadataError> {
+    let mut sealed = Sealed::default();
+    new.members().try_for_each(|member| sealed.add(cluster, now, &member)).map_err(|fail| match fail {
+        Fail::Refused(error) => error,
+        other => unreachable!("a seal reads no table: {other:?}"),
+    })
+}
+
+/// Moves each volume to a new layer, and keeps the old one for a pending snapshot.
+fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, seals: &[Seal]) -> Applied<()> {
+    for Seal { new, pause, .. } in seals {
+        let name = &in_use(cluster, new.volume)?.record.name;
+        let is_retry = cluster.families.named(name, &new.name).is_some_and(|row| row.nonce == new.nonce);
+        if is_retry || cluster.families.sealed_in(new.volume.shard(), *pause).next().is_some() {
+            return Ok(());
+        }
     }
-    attempts::may_take(cluster, &snapshot)?;
-    move_rules::may_take(cluster, context, &snapshot)?;
-    require_free(cluster, &snapshot)?;
-    if cluster.families.snapshots().len() >= SNAPSHOTS_MAX {
-        return Err(invalid(format!("a cluster has at most {SNAPSHOTS_MAX} snapshots; delete some")));
+    let mut sealed = Sealed::default();
+    for Seal { new, writers: paused, .. } in seals {
+        sealed.add(cluster, context.stamp, new)?;
+        // It could write with a map that lacks the new layer.
+        if let Some(session) = writers(cluster, new.volume).find(|session| !paused.contains(session)) {
+            let reason = format!("session {} has mounted the volume meanwhile", session.0);
+            return Err(Fail::Refused(MetadataError::SnapshotFailed { reason }));
+        }
     }
-    // It could write with a map that lacks the new layer.
-    if let Some(session) = writers(cluster, record.id).find(|session| !paused.contains(session)) {
-        let reason = format!("session {} has mounted the volume meanwhile", session.0);
-        return Err(Fail::Refused(MetadataError::SnapshotFailed { reason }));
+    for (snapshot, Seal { new, pause, writers: paused }) in sealed.snapshots.into_iter().zip(seals) {
+        cluster.settings.volume_newest = snapshot.id.serial();
+        move_rules::note_seal(cluster, txn, &snapshot, !paused.is_empty());
+        let pending = Some((*pause, MapVersion(context.index.0)));
+        cluster.families.put_snapshot(txn, SnapshotRow { snapshot, nonce: new.nonce, pending });
     }
-    let mut family = cluster.families.get(snapshot.family).cloned().unwrap_or_else(|| Family::of(record.id));
-    family.seal(record.id, id).map_err(full)?;
-    cluster.settings.volume_newest = id.serial();
-    move_rules::note_seal(cluster, txn, &snapshot, !paused.is_empty());
-    let pending = Some((*pause, MapVersion(context.index.0)));
-    cluster.families.put_snapshot(txn, SnapshotRow { snapshot, nonce: new.nonce, pending });
-    publish(cluster, txn, context, family, None);
+    for family in sealed.families.into_values() {
+        publish(cluster, txn, context, family, None);
+    }
     Ok(())
 }
 
-/// Lists a pending snapshot with its bytes and inodes, or drops it.
-fn settle(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId, used: Option<(u64, u64)>) {
-    let Some(row) = cluster.families.snapshots().get(&id).filter(|row| row.pending.is_some()).cloned() else { return };
-    let is_wanted =
-        require_free(cluster, &row.snapshot).is_ok() && attempts::outdated_taker(cluster, &row.snapshot).is_none();
-    match used.filter(|_| is_wanted) {
-        Some((bytes, inodes)) => {
-            let snapshot = Snapshot { bytes, inodes, ..row.snapshot };
-            cluster.families.put_snapshot(txn, SnapshotRow { snapshot, pending: None, ..row });
-        }
-        None => remove(cluster, txn, context, id),
+/// Lists pending snapshots with their bytes and inodes. Drops them all if one is not committed, or not wanted any more.
+fn settle(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, members: &[(VolumeId, Option<(u64, u64)>)]) {
+    let pending = |id: &VolumeId| cluster.families.snapshots().get(id).filter(|row| row.pending.is_some());
+    let listed = |(id, used): &(VolumeId, Option<(u64, u64)>)| {
+        let (row, (bytes, inodes)) = pending(id).zip(*used)?;
+        let snapshot = Snapshot { bytes, inodes, ..row.snapshot.clone() };
+        let is_wanted =
+            require_free(cluster, &snapshot).is_ok() && attempts::outdated_taker(cluster, &snapshot).is_none();
+        is_wanted.then_some(SnapshotRow { snapshot, nonce: row.nonce, pending: None })
+    };
+    if let Some(rows) = members.iter().map(listed).collect::<Option<Vec<_>>>() {
+        return rows.into_iter().for_each(|row| cluster.families.put_snapshot(txn, row));
+    }
+    let dropped: Vec<VolumeId> = members.iter().map(|(id, _)| *id).filter(|id| pending(id).is_some()).collect();
+    for id in dropped {
+        remove(cluster, txn, context, id);
     }
 }
 
@@ -268,8 +318,9 @@ fn require_free(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
     }
 }
 
+/// Browsers are no mounts.
 pub(super) fn require_unmounted(cluster: &Cluster, id: VolumeId, name: String) -> Applied<()> {
-    match cluster.live.of(id).count() as u32 {
+    match (cluster.live.of(id).count() - browsers::of_snapshot(cluster, id).count()) as u32 {
         0 => Ok(()),
         sessions => Err(Fail::Refused(MetadataError::Busy { name, sessions })),
     }

@@ -101,10 +101,8 @@ pub(crate) fn may_replay(
             inquiry.examine(*inode, if shared.contains(inode) { Involvement::Shares } else { Involvement::Owns })?,
         );
     }
-    if check!("no replay over another host's write", succession::decide(&facts).is_err()) {
-        return Ok(false);
-    }
-    Ok(true)
+    let is_superseded = check!("no replay over another host's write", succession::decide(&facts).is_err());
+    Ok(!is_superseded)
 }
 
 /// Records that a session has the write leases for its replay. To other absent mounts they count as writes.

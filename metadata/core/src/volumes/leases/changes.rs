@@ -47,11 +47,9 @@ impl Change {
         self.places().next().is_some() && !is_exempt
     }
 
-    /// The entry that it changes in a directory, if there is exactly one.
-    pub(super) fn only_entry_of(&self, directory: InodeId) -> Option<&FileName> {
-        let mut entries = self.names.iter().filter(|(parent, _)| *parent == directory);
-        let (_, name) = entries.next()?;
-        entries.next().is_none().then_some(name)
+    /// The entries that it changes in a directory.
+    pub(super) fn entries_of(&self, directory: InodeId) -> impl Iterator<Item = &FileName> {
+        self.names.iter().filter(move |(parent, _)| *parent == directory).map(|(_, name)| name)
     }
 
     /// The session that may keep its lease on a changed inode: the requester, if it bypasses its cache.

@@ -6,6 +6,9 @@
 //! The first recall causes no pause, because most directories on a path change only now and then. Each recall that
 //! follows soon makes the pause longer, up to the whole cooldown. The pause of an inode that several sessions change
 //! is the whole cooldown at once. All times are in ticks.
+//!
+//! A session that keeps walking paths through a changing directory *earns* an exemption from the pause. Its lease
+//! then saves more requests than the recalls of single entries cost.
 
 use super::view::Place;
 use holdfast_types::SessionId;
@@ -13,12 +16,18 @@ use std::collections::BTreeMap;
 
 /// Each pause is this many times the last, so that a busy inode costs only a few recalls before the longest pause.
 const PAUSE_GROWTH: u64 = 4;
+/// The requests between two changes of a directory that earn its lease. A host that only opens each new file sends
+/// two, and would send them with a lease too.
+const REQUESTS_TO_EARN: u32 = 4;
 
 #[derive(Debug)]
 struct Cooldown {
     since: u64,
     until: u64,
     pause: u64,
+    /// For a directory whose entries have changed, each session's requests since the last change. The counts that have
+    /// reached [`REQUESTS_TO_EARN`] stay.
+    requests: Option<BTreeMap<SessionId, u32>>,
     /// The session of the last change. It is exempt unless the inode is shared.
     by: SessionId,
     /// A cooldown after the last change that followed another session's.
@@ -34,6 +43,10 @@ impl Cooldown {
     fn excludes(&self, session: SessionId, now: u64) -> bool {
         self.until > now && (self.by != session || self.is_shared(now))
     }
+
+    fn is_earned_by(&self, session: SessionId) -> bool {
+        self.requests.as_ref().and_then(|requests| requests.get(&session)) >= Some(&REQUESTS_TO_EARN)
+    }
 }
 
 /// The inodes that have changed lately while other sessions held read leases on them.
@@ -48,11 +61,6 @@ impl Cooldowns {
         self.places.len()
     }
 
-    /// Whether an inode is in its cooldown.
-    pub(super) fn is_cooling(&self, place: Place, now: u64) -> bool {
-        self.places.get(&place).is_some_and(|cooldown| cooldown.until > now)
-    }
-
     /// Whether a session gets no write lease on an inode.
     pub(super) fn is_cooling_for(&self, session: SessionId, place: Place, now: u64) -> bool {
         self.places.get(&place).is_some_and(|cooldown| cooldown.excludes(session, now))
@@ -61,16 +69,41 @@ impl Cooldowns {
     /// Whether a session gets no read lease on an inode.
     pub(super) fn is_paused_for(&self, session: SessionId, place: Place, now: u64) -> bool {
         let is_paused = |cooldown: &Cooldown| cooldown.is_shared(now) || cooldown.since + cooldown.pause > now;
-        self.places.get(&place).is_some_and(|cooldown| cooldown.excludes(session, now) && is_paused(cooldown))
+        self.places.get(&place).is_some_and(|cooldown| {
+            cooldown.excludes(session, now) && is_paused(cooldown) && !cooldown.is_earned_by(session)
+        })
+    }
+
+    /// Whether a change of a directory's entries may leave a session the rest of its read lease.
+    pub(super) fn spares(&self, session: SessionId, place: Place, now: u64) -> bool {
+        self.places.get(&place).is_none_or(|cooldown| cooldown.until <= now || cooldown.is_earned_by(session))
     }
 
     /// Starts the cooldown of an inode whose leases a session's change recalls.
     pub(super) fn start(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
         self.extend(place, by, now, until);
-        let before = self.places.get(&place);
-        let shared_until = before.and_then(|before| before.shared_until).filter(|until| *until > now);
-        let pause = before.map_or(0, |before| (before.pause * PAUSE_GROWTH).max(1).min(until - now));
-        self.places.insert(place, Cooldown { since: now, until, pause, by, shared_until });
+        let before = self.places.remove(&place);
+        let shared_until = before.as_ref().and_then(|before| before.shared_until).filter(|until| *until > now);
+        let pause = before.as_ref().map_or(0, |before| (before.pause * PAUSE_GROWTH).max(1).min(until - now));
+        let requests = before.and_then(|before| before.requests);
+        self.places.insert(place, Cooldown { since: now, until, pause, requests, by, shared_until });
+    }
+
+    /// Counts a session's lookup in a directory, or its request for an inode's attributes.
+    pub(super) fn on_request(&mut self, session: SessionId, place: Place) {
+        if let Some(requests) = self.places.get_mut(&place).and_then(|cooldown| cooldown.requests.as_mut()) {
+            let count = requests.entry(session).or_default();
+            *count = count.saturating_add(1);
+        }
+    }
+
+    /// Starts the counts of requests again after a change. Files have none, because their recalls leave nothing.
+    pub(super) fn recount(&mut self, place: Place, is_of_entries: bool) {
+        let Some(cooldown) = self.places.get_mut(&place) else { return };
+        match &mut cooldown.requests {
+            Some(requests) => requests.retain(|_, count| *count >= REQUESTS_TO_EARN),
+            None => cooldown.requests = is_of_entries.then(BTreeMap::new),
+        }
     }
 
     /// Handles a change that recalls nothing. Sessions that change an inode in turns would recall it from each other
@@ -78,13 +111,18 @@ impl Cooldowns {
     /// `rm -r` that has once met another host would run to its end without leases.
     pub(super) fn extend(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
         if let Some(cooldown) = self.places.get_mut(&place).filter(|before| before.until > now && before.by != by) {
-            *cooldown = Cooldown { until, by, shared_until: Some(until), ..*cooldown };
+            cooldown.until = until;
+            cooldown.by = by;
+            cooldown.shared_until = Some(until);
         }
     }
 
     /// Drops the cooldowns that only the changes of sessions which are gone have caused.
     pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
         self.places.retain(|_, cooldown| cooldown.shared_until.is_some() || exists(cooldown.by));
+        for requests in self.places.values_mut().filter_map(|cooldown| cooldown.requests.as_mut()) {
+            requests.retain(|session, _| exists(*session));
+        }
     }
 
     /// Forgets cooldowns. One outlasts its pause, so that the recall which follows still finds it.

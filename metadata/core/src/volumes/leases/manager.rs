@@ -30,11 +30,11 @@ use crate::ops::{find_inode, obstacles};
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::session::Phase;
-use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId, check};
+use holdfast_types::{FileName, InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId, check};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Grant, Leased, Recall, Release, Rights, Scope};
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -253,21 +253,27 @@ impl LeaseManager {
         }
     }
 
-    /// Whether other sessions write a file or have read it lately, so that a turn at all of it would soon be recalled.
+    /// Whether other sessions write a file, or a turn at all of it would keep their reads from finishing.
     fn is_used_by_others(&self, view: &View<'_>, session: SessionId, place: Place) -> bool {
-        self.turns.is_read(place)
+        self.turns.is_reread(place)
             || view.machine().has_other_writer(session, place.volume, place.inode)
             || self.table.has_conflict(view, session, place, ANY_WRITER)
             || self.changes.is_changing_for(session, place)
     }
 
-    /// Notes a session's query. Each read of a file that another session keeps changing asks for its attributes.
-    pub(crate) fn note_query(&mut self, view: &View<'_>, session: SessionId, query: &Query) {
-        if let Query::GetAttributes { inode } | Query::Take { inode } = *query
-            && let Some(volume) = view.volume_of(session)
+    /// Notes the queries that decide which leases are worth granting.
+    pub(crate) fn note_query(&mut self, view: &View<'_>, session: SessionId, query: &Query, speaks: Level) {
+        let Some(volume) = view.volume_of(session) else { return };
+        if let Query::Lookup { parent: inode, .. } | Query::GetAttributes { inode } = *query {
+            self.cooldowns.on_request(session, Place { volume, inode });
+        }
+        // A mount that does not send `Reread` asks for the attributes after each read, so any such query may be one.
+        let names_rereads = speaks.min(view.machine().level()).has(Feature::Rereads);
+        if let Query::GetAttributes { inode } | Query::Reread { inode } = *query
+            && (matches!(query, Query::Reread { .. }) || !names_rereads)
             && view.machine().has_other_writer(session, volume, inode)
         {
-            self.turns.on_read(Place { volume, inode }, view.now);
+            self.turns.on_reread(Place { volume, inode }, view.now);
         }
     }
 
@@ -434,18 +440,25 @@ impl LeaseManager {
         for (place, exempt) in change.places() {
             let leases = self.table.conflicts(view, exempt, place.volume, place.inode.into(), Rights::CACHE_NAMES);
             let readers: Vec<Lease> = leases.filter(|lease| !lease.rights.has(ANY_WRITER)).collect();
+            let entries: Vec<_> = change.entries_of(place.inode).collect();
+            for lease in &readers {
+                let whole = RecallRequest::all_of(*lease);
+                // A holder that gains little from its lease would otherwise delay each change.
+                let keeps_rest =
+                    self.cooldowns.spares(lease.session, place, now) && !self.table.is_unused(lease.session, place);
+                if keeps_rest && !entries.is_empty() {
+                    let of_entry = |name: &&FileName| RecallRequest { entry: Some((*name).clone()), ..whole.clone() };
+                    recalls.extend(entries.iter().map(of_entry));
+                } else {
+                    recalls.push(whole);
+                }
+            }
             if readers.is_empty() {
                 self.cooldowns.extend(place, change.by, now, cooldown_end);
-                continue;
+            } else {
+                self.cooldowns.start(place, change.by, now, cooldown_end);
             }
-            // A directory that changes again during its cooldown is recalled whole.
-            let entry = change.only_entry_of(place.inode).filter(|_| !self.cooldowns.is_cooling(place, now));
-            recalls.extend(
-                readers
-                    .into_iter()
-                    .map(|lease| RecallRequest { entry: entry.cloned(), ..RecallRequest::all_of(lease) }),
-            );
-            self.cooldowns.start(place, change.by, now, cooldown_end);
+            self.cooldowns.recount(place, !entries.is_empty());
         }
         out.counters.recalls += u64::from(!recalls.is_empty());
         let mut awaited = self.table.recall(view, recalls, Some(change.by), out);

@@ -154,6 +154,11 @@ impl LeaseTable {
         self.read_leases.holds_data(session, place)
     }
 
+    /// Whether a session has asked nothing about a directory since an entry of its read lease was recalled.
+    pub(super) fn is_unused(&self, session: SessionId, place: Place) -> bool {
+        self.read_leases.is_unused(session, place)
+    }
+
     /// The sessions that may still use the read leases of an earlier leader, which this table does not list.
     pub(super) fn unrenewed(&self) -> impl Iterator<Item = SessionId> + '_ {
         self.read_leases.unrenewed()

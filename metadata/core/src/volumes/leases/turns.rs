@@ -21,15 +21,15 @@ const HOLD: Duration = Duration::from_millis(30);
 /// The most requests that wait for a turn on one inode. The last of them then gets its turn within one attempt. More
 /// hosts are better served by synchronous changes, which share commits.
 pub(super) const WAITING_MAX: usize = 12;
-/// A file's readers count as idle after this long: twice the interval at which `tail -f` polls.
-const READERS_IDLE: Duration = Duration::from_secs(2);
+/// The time that a read gets to fetch its bytes again. The leader does not learn when it has them.
+const REREAD_TIME: Duration = Duration::from_secs(2);
 
 /// The turns that have begun lately, and the files that get none because of their readers.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     held_until: BTreeMap<Place, Instant>,
-    /// The files that one session has lately read while another had them open for writing.
-    read_until: BTreeMap<Place, Instant>,
+    /// The files of which a read may have started again. The grant of a turn would restart it once more.
+    reread_until: BTreeMap<Place, Instant>,
 }
 
 impl Turns {
@@ -42,22 +42,22 @@ impl Turns {
         self.held_until.get(&place).is_some_and(|until| now < *until)
     }
 
-    pub(super) fn on_read(&mut self, place: Place, now: Instant) {
-        self.read_until.insert(place, now + READERS_IDLE);
+    pub(super) fn on_reread(&mut self, place: Place, now: Instant) {
+        self.reread_until.insert(place, now + REREAD_TIME);
     }
 
-    pub(super) fn is_read(&self, place: Place) -> bool {
-        self.read_until.contains_key(&place)
+    pub(super) fn is_reread(&self, place: Place) -> bool {
+        self.reread_until.contains_key(&place)
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
         self.held_until.retain(|_, until| now < *until);
-        self.read_until.retain(|_, until| now < *until);
+        self.reread_until.retain(|_, until| now < *until);
     }
 
     #[cfg(test)]
     pub(super) fn records(&self) -> usize {
-        self.held_until.len() + self.read_until.len()
+        self.held_until.len() + self.reread_until.len()
     }
 }
 

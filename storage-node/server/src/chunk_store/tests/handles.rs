@@ -265,7 +265,7 @@ fn the_event_loop_opens_no_file() {
     let rig = Rig::with_files(5);
     let is_served = |index| {
         let command = LocalCommand::Read { group: GroupId(0), chunk: chunk(2, index), offset: 0, length: 1 };
-        rig.store.reader().attempt_without_waiting(&command).is_some()
+        rig.store.reader().plan_without_waiting(&command).is_some()
     };
     rig.assert_patched(0..3, 1);
     assert_eq!([2, 1, 0].map(is_served), [true, true, false]);

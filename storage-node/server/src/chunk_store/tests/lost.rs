@@ -175,3 +175,22 @@ fn a_disk_that_has_missed_a_fork_supplies_the_blocks_of_the_older_version() {
     let found = store.reader().serve(&LocalCommand::Blocks { group: GroupId(0), chunk: new, blocks: vec![0] });
     assert_eq!(found, Ok(LocalOutcome::Blocks { blocks: vec![(0, RIGHT.to_vec().into())] }));
 }
+
+#[test]
+fn a_stamp_spares_the_bytes_until_the_chunk_changes_and_never_hides_a_given_up_block() {
+    for chunk in versions() {
+        let (_disk, _table, mut store) = fresh(1);
+        apply(&mut store, copy(chunk, (1, GIVEN_UP_SUM))).unwrap();
+        let ask = |store: &Store, offset, stamp| {
+            store.reader().serve(&LocalCommand::ReadUnless { group: GroupId(0), chunk, offset, length: 100, stamp })
+        };
+        let Ok(LocalOutcome::Stamped { bytes, stamp, .. }) = ask(&store, 7, None) else { panic!("no stamp") };
+        assert_eq!((bytes, stamp.layer, stamp.length), (vec![1; 100].into(), chunk.born, 3 * BLOCK));
+        assert_eq!(ask(&store, 7, Some(stamp)), Ok(LocalOutcome::Unchanged { sums: vec![crc32(&[1; 4096])] }));
+        assert_eq!(ask(&store, BLOCK, Some(stamp)), Err(LocalError::BadBlock));
+        // The checksums stay the same.
+        let write = Change::Write { chunk, offset: 0, sums: piece_sums(0, &[1]), bytes: vec![1].into() };
+        apply(&mut store, write).unwrap();
+        assert!(matches!(ask(&store, 7, Some(stamp)), Ok(LocalOutcome::Stamped { stamp: new, .. }) if new != stamp));
+    }
+}

@@ -120,7 +120,7 @@ fn data(result: Result<LocalOutcome, LocalError>) -> Result<Bytes, LocalError> {
 fn all_together(reader: &Reader<DirectoryDisk>, commands: &[LocalCommand]) -> Vec<Result<Bytes, LocalError>> {
     let read = |command: &LocalCommand| match *command {
         LocalCommand::Read { group, chunk, offset, length } => {
-            reader.later(group, chunk, None, offset, length).expect("rows")
+            reader.later(crate::chunk_store::plan::Wanted::plain(group, chunk, offset, length), None).expect("rows")
         }
         _ => panic!("only reads"),
     };

@@ -15,14 +15,22 @@ fn a_read_after_an_early_report_waits_for_the_change() {
     let reader = store.reader();
     let mut waiting = None;
     store.apply_reporting(&[op(0, 2, write(chunk(2, 0), 10, vec![2; 10]))], &mut || {
-        assert!(reader.attempt_without_waiting(&reading(0)).is_none(), "it would be stale");
-        assert!(matches!(reader.attempt_without_waiting(&reading(1)), Some(Attempt::Done(Ok(_)))), "another group");
+        assert!(reader.plan_without_waiting(&reading(0)).is_none(), "it would be stale");
+        assert!(
+            matches!(
+                reader.plan_without_waiting(&reading(1)).map(|read| read.try_cached()),
+                Some(Attempt::Done(Ok(_)))
+            ),
+            "another group"
+        );
         let reader = reader.clone();
         waiting = Some(std::thread::spawn(move || reader.serve(&reading(0))));
     });
     let found = waiting.expect("reported early").join().expect("no panic");
     assert!(matches!(&found, Ok(LocalOutcome::Data { bytes, .. }) if bytes.len() == 20), "{found:?}");
-    assert!(matches!(reader.attempt_without_waiting(&reading(0)), Some(Attempt::Done(again)) if again == found));
+    assert!(
+        matches!(reader.plan_without_waiting(&reading(0)).map(|read| read.try_cached()), Some(Attempt::Done(again)) if again == found)
+    );
 }
 
 #[test]

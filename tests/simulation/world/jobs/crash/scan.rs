@@ -29,7 +29,7 @@ pub(super) async fn read_tree(process: &mut Process, root: InodeId) -> Exit<Tree
             };
             found.state.look.names.insert((parent, name));
             tree.insert(entry.inode, found);
-            directories.extend(Some(entry.inode).filter(|_| entry.kind == FileKind::Directory));
+            directories.extend((entry.kind == FileKind::Directory).then_some(entry.inode));
         }
     }
     Ok(tree)

@@ -253,7 +253,7 @@ impl Thread<'_> {
         let Reply::Created { attributes, .. } = reply else { unreachable!("a create returned {reply:?}") };
         self.work.history.objects.borrow_mut()[self.object].inode = Some(attributes.inode);
         self.end();
-        self.work.directories.borrow_mut().extend(Some(attributes.inode).filter(|_| kind == FileKind::Directory));
+        self.work.directories.borrow_mut().extend((kind == FileKind::Directory).then_some(attributes.inode));
         Ok(())
     }
 

@@ -48,8 +48,11 @@ struct ReadLease {
     /// The holder's epoch at the time of the grant.
     epoch: u32,
     rights: Rights,
-    /// The tick of the grant.
+    /// The tick of the grant, or of the first one after the recall of an entry.
     since: u32,
+    /// An entry was recalled, and no answer has granted the lease since. That recall also drops the directory's
+    /// attributes, so any walk of a path through it would have asked.
+    is_unused: bool,
 }
 
 /// A session that may hold read leases.
@@ -154,6 +157,9 @@ impl ReadLeases {
         match scope {
             Scope::Volume if holder.is_clearing() => None,
             Scope::Inode(inode) if !holder.is_clearing() && holder.recalls.len() < RECALLS_MAX => {
+                if let Some(lease) = self.held.get_mut(&(volume, inode, session)) {
+                    lease.is_unused |= entry.is_some();
+                }
                 Some(self.push_recall(session, Some(Place { volume, inode }), entry, now))
             }
             Scope::Volume | Scope::Inode(_) => Some(self.clear(session, now)),
@@ -374,7 +380,10 @@ impl ReadLeases {
         ) {
             return false;
         }
-        if known.is_some_and(|grant| grant.epoch == holder.epoch) {
+        if let Some(grant) = known.filter(|grant| grant.epoch == holder.epoch) {
+            if grant.is_unused {
+                self.held.insert(key, ReadLease { since: now as u32, is_unused: false, ..grant });
+            }
             return true;
         }
         if holder.count >= limits.leases_per_session {
@@ -383,7 +392,8 @@ impl ReadLeases {
             return false;
         }
         holder.count += 1;
-        self.held.insert(key, ReadLease { epoch: holder.epoch, rights: Rights::CACHE_NAMES, since: now as u32 });
+        let lease = ReadLease { epoch: holder.epoch, rights: Rights::CACHE_NAMES, since: now as u32, is_unused: false };
+        self.held.insert(key, lease);
         true
     }
 
@@ -405,6 +415,11 @@ impl ReadLeases {
                 && grant.epoch == holder.epoch
                 && !holder.recalls.iter().any(|pending| pending.place == Some(place))
         })
+    }
+
+    /// Whether a session has asked nothing about a directory since the recall of an entry.
+    pub(super) fn is_unused(&self, session: SessionId, place: Place) -> bool {
+        self.held.get(&(place.volume, place.inode, session)).is_some_and(|lease| lease.is_unused)
     }
 
     /// Recalls all leases of the session that has the most, one session at a time.

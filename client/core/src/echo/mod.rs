@@ -1,0 +1,15 @@
+//! Decides how a mount repeats other hosts' changes, so that its kernel raises their inotify events
+//! (docs/design/notify.md).
+//!
+//! An *echo* is a system call of the mount on its own file system, which it answers without any effect on the volume.
+//! The kernel still updates its names. So [`Echoes`] chooses for each change the most exact echo that leaves alone what
+//! programs use, and the shell carries it out as the [`Host`].
+
+mod host;
+mod names;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+pub use host::{Actor, Cached, Echo, Failed, Host, Spot, Touch};
+pub use plan::{Counts, Echoes};

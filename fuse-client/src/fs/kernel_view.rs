@@ -1,0 +1,83 @@
+//! What `crate::echo` may know and do: it sees the kernel's caches, and reads from the volume.
+//!
+//! Invariant: no method makes a call that changes the volume, or that takes a lease which no program here needs.
+
+use super::common::Common;
+use super::replies::Replies;
+use super::retries::is_gone;
+use super::view::MountView;
+use crate::cache::{Asked, Cache};
+use crate::device::{Answer, Reply};
+use crate::pool;
+use crate::volume::Volume;
+use holdfast_client::{Call, ClientError, Reply as Answered};
+use holdfast_types::InodeId;
+use holdfast_wire::changes::Peek;
+use holdfast_wire::namespace::Attributes;
+use rustix::io::Errno;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+/// How long an echo waits for attributes while it holds the file system and the file's lock. A leader that is slower
+/// at each attempt weakens the event.
+const ATTRIBUTES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The file system, without the means to change it.
+pub(crate) struct KernelView {
+    volume: Arc<dyn Volume>,
+    view: Arc<MountView>,
+    cache: Arc<Cache>,
+    replies: Arc<Replies>,
+}
+
+impl KernelView {
+    pub(super) fn new(common: &Common) -> Self {
+        Self {
+            volume: common.volume.clone(),
+            view: common.view.clone(),
+            cache: common.cache.clone(),
+            replies: Replies::new(common),
+        }
+    }
+
+    pub fn cache(&self) -> &Cache {
+        &self.cache
+    }
+
+    /// The mounted directory.
+    pub fn root(&self) -> InodeId {
+        self.view.get().root
+    }
+
+    /// The inode that the kernel means by a node id.
+    pub fn inode_of(&self, node: InodeId) -> InodeId {
+        self.view.inode_of(node)
+    }
+
+    pub fn generation_of(&self, node: InodeId) -> u32 {
+        self.view.generation_of(node)
+    }
+
+    /// Starts a read.
+    pub fn read(&self, peek: Peek) -> mpsc::Receiver<Result<Answered, ClientError>> {
+        let (sender, answer) = mpsc::channel();
+        self.volume.call(Call::Peek(peek), Box::new(move |result| drop(sender.send(result))));
+        answer
+    }
+
+    /// Answers a `SETATTR` with the inode's committed attributes, because the kernel never ignores that reply. A deleted
+    /// inode gets `if_gone`.
+    pub fn answer_unchanged(&self, reply: Reply, if_gone: Attributes) {
+        let asked = Asked::by(reply.pid(), None);
+        let replies = self.replies.clone();
+        let answer = self.read(Peek::Attributes(if_gone.inode));
+        pool::run(move || match answer.recv_timeout(ATTRIBUTES_TIMEOUT) {
+            Ok(Ok(Answered::Attributes(attributes))) => {
+                let answer = replies.clone();
+                replies.after_pages(asked, attributes, move |current| answer.answer_unchanged(reply, asked, current));
+            }
+            Ok(Err(error)) if is_gone(&error) => reply.finish(Ok(Answer::Attributes(if_gone, Duration::ZERO))),
+            _ => reply.error(Errno::INTR),
+        });
+    }
+}

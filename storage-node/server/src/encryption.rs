@@ -1,0 +1,66 @@
+//! A node's disk directories as `holdfast_datadir` sees them. The rest of the node sees only their stores.
+
+use crate::blank::CONSENT;
+use crate::chunk_store::{DiskIdentity, IDENTITY_FILE};
+use crate::config::{Config, DiskConfig};
+use holdfast_datadir::{Keeper, Layout, Place};
+use holdfast_types::DiskId;
+use holdfast_wire::authority::Holder;
+use holdfast_wire::encryption::Directories;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+/// What a storage node keeps in the directory of this disk.
+pub fn layout(owner: DiskIdentity) -> Layout {
+    Layout { identity: IDENTITY_FILE, marker: owner.marker(), is_of_store, kept: &[CONSENT], after_copy }
+}
+
+/// The copy of the ballast has its length, but not its space. The node makes a missing one anew.
+fn after_copy(_: &Path, copy: &Path) -> io::Result<()> {
+    match std::fs::remove_file(copy.join("ballast")) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+fn is_of_store(name: &str) -> bool {
+    let name = name.trim_end_matches(".new");
+    let kept_files = [
+        ".cluster-map",
+        ".damaged",
+        ".families",
+        ".metadata-servers.toml",
+        ".operators",
+        ".renewed.pem",
+        ".scrubs.toml",
+        ".watermark",
+    ];
+    kept_files.contains(&name)
+        || [IDENTITY_FILE, "index", "ballast", "history", "probe", "space-trial"].contains(&name)
+        || ["journal", "extent-", ".partial-"].iter().any(|start| name.starts_with(start))
+}
+
+/// The keeper of a node's directories.
+pub fn keeper(config: &Config) -> Arc<Keeper> {
+    let place = |disk: &DiskConfig| Place {
+        disk: Some(disk.disk_id()),
+        path: disk.path.clone(),
+        layout: layout(config.owner_of(disk)),
+    };
+    Keeper::new(Holder::Storage(config.node_id()), config.encryption.clone(), config.disks.iter().map(place).collect())
+}
+
+/// Returns once a disk that is locked now has got its key.
+pub(crate) fn unlocked(keeper: &Keeper, disk: DiskId) -> impl Future<Output = ()> + use<> {
+    let is_locked = move |report: &Option<Directories>| {
+        report.iter().flat_map(|report| &report.directories).any(|it| it.disk == Some(disk) && it.is_locked)
+    };
+    let mut reports = keeper.reports();
+    let was_locked = is_locked(&reports.borrow());
+    async move {
+        if !was_locked || reports.wait_for(|report| !is_locked(report)).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
