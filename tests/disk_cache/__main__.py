@@ -27,6 +27,7 @@ BINARY = str(Path(sys.argv[1]).resolve())
 MIB = 1 << 20
 FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
 FAN_CLOEXEC, FAN_CLASS_CONTENT, FAN_MARK_ADD_MOUNT, FAN_ACCESS_PERM = 0x1, 0x4, 0x11, 0x20000
+FAN_ONDIR = 0x40000000
 # A mount recognizes the storage nodes of its host by the boot id.
 ELSEWHERE = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"')
 
@@ -57,13 +58,13 @@ def self_checked(size):
 
 
 @contextlib.contextmanager
-def reads_held(point):
+def reads_held(point, events=FAN_ACCESS_PERM):
     """Makes each read of a file in this mount wait for a permission that never comes, as on a hung disk."""
     libc = ctypes.CDLL(None, use_errno=True)
     group = libc.fanotify_init(FAN_CLASS_CONTENT | FAN_CLOEXEC, os.O_RDONLY)
     assert group >= 0, os.strerror(ctypes.get_errno())
     try:
-        assert libc.fanotify_mark(group, FAN_MARK_ADD_MOUNT, ctypes.c_uint64(FAN_ACCESS_PERM), -1, bytes(point)) == 0
+        assert libc.fanotify_mark(group, FAN_MARK_ADD_MOUNT, ctypes.c_uint64(events), -1, bytes(point)) == 0
         yield
     finally:
         os.close(group)
@@ -185,6 +186,31 @@ def new_mounts_read_from_the_cache_and_never_old_or_damaged_bytes(host):
             os.close(file)
 
 
+def clones_keep_their_own_files_and_share_the_rest(host):
+    common = os.urandom(MIB)
+    host.write(common=common)
+    must("snapshot", "create", "main@base")
+    contents = {volume: os.urandom(5 * MIB) for volume in ("a", "b", "main")}
+    for volume, content in contents.items():
+        if volume != "main":
+            must("volume", "create", volume, "--from", "main@base")
+        with host.mounted(volume, size=None) as point:
+            (point / "own").write_bytes(content)
+    for expected in (5 * MIB, 0):
+        assert [host.fetched("own", content, volume=volume) for volume, content in contents.items()] == [expected] * 3
+    assert [host.fetched("common", common, volume=volume) for volume in contents] == [MIB, 0, 0]
+
+
+def a_scan_spares_a_file_whose_later_reads_came_from_memory(host):
+    hot, scanned = os.urandom(6 * MIB), os.urandom(48 * MIB)
+    host.write(hot=hot, scanned=scanned)
+    with host.mounted(size="24M") as point:
+        assert [(point / name).read_bytes() for name in ("hot", "hot", "scanned")] == [hot, hot, scanned]
+        assert host.metric('read_bytes_total{result="hit"}') == 0
+    host.mount.wait(60)
+    assert host.fetched("hot", hot, size="24M") == 0
+
+
 def the_limits_hold_and_a_scan_spares_what_is_used_often(host):
     hot, scanned = os.urandom(6 * MIB), os.urandom(48 * MIB)
     host.write(hot=hot, scanned=scanned)
@@ -245,6 +271,8 @@ def a_frozen_hung_or_deleted_cache_fails_and_holds_up_nothing(host):
     assert host.mount.wait(60) == 0
 
     with host.mounted() as point:
+        with reads_held(host.disk.point, FAN_ACCESS_PERM | FAN_ONDIR):
+            assert "has not listed the entries" in must("cache", "status", point)
         must("cache", "warm", point / "old")
         shutil.rmtree(host.cache)
         must("cache", "warm", point)
@@ -307,6 +335,8 @@ def an_encrypted_cluster_leaves_nothing_readable_and_a_reboot_costs_only_the_ent
 def main():
     scenes = [
         new_mounts_read_from_the_cache_and_never_old_or_damaged_bytes,
+        clones_keep_their_own_files_and_share_the_rest,
+        a_scan_spares_a_file_whose_later_reads_came_from_memory,
         the_limits_hold_and_a_scan_spares_what_is_used_often,
         warming_displaces_protected_entries_and_not_its_own,
         a_frozen_hung_or_deleted_cache_fails_and_holds_up_nothing,

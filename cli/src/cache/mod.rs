@@ -18,6 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::mpsc;
+use std::time::Duration;
+
+/// How long a report waits for a cache's disk, which may hang or hold a million entries.
+const DISK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Each cache's directory, with the mounts that use it.
 type Caches = BTreeMap<PathBuf, Vec<(Mounted, Status)>>;
@@ -44,11 +49,16 @@ async fn find(path: Option<&Path>) -> Result<Caches> {
     let wanted = match path.map(|path| (path, top::find(path))) {
         Some((_, Ok(mounted))) => Some(Link::connect(&mounted).await?.status.directory.into()),
         Some((path, Err(_))) => {
-            Some(path.canonicalize().with_context(|| format!("cannot find {}", escape::path(path)))?)
+            let found = on_disk(path, Path::canonicalize).unwrap_or_else(|| std::path::absolute(path));
+            Some(found.with_context(|| format!("cannot find {}", escape::path(path)))?)
         }
         None => std::env::var_os(DISK_CACHE_VARIABLE).filter(|directory| !directory.is_empty()).map(PathBuf::from),
     };
-    let real = |directory: PathBuf| directory.canonicalize().unwrap_or(directory);
+    let mut resolved = BTreeMap::new();
+    let mut real = |directory: PathBuf| {
+        let resolve = |path: &PathBuf| on_disk(path, Path::canonicalize).and_then(Result::ok).unwrap_or(path.clone());
+        resolved.entry(directory).or_insert_with_key(resolve).clone()
+    };
     let mut caches = Caches::new();
     let mut devices = BTreeSet::new();
     for mounted in holdfast_mounts::mounted().into_iter().filter(Mounted::is_holdfast) {
@@ -71,20 +81,26 @@ async fn find(path: Option<&Path>) -> Result<Caches> {
 fn status(caches: &Caches, as_json: bool) -> Result<()> {
     let mut listed = Vec::new();
     for (directory, mounts) in caches {
-        let contents = contents(holdfast_cache::measure(directory), mounts)
-            .with_context(|| format!("cannot list the disk cache in {}", escape::path(directory)))?;
+        let counted = on_disk(directory, holdfast_cache::measure).map(|counted| contents(counted, mounts)).transpose();
+        let counted = counted.with_context(|| format!("cannot list the disk cache in {}", escape::path(directory)))?;
+        let reported = mounts.iter().map(|(_, status)| status.used_bytes).max();
+        let bytes = counted.map(|contents| contents.bytes).or(reported);
         if as_json {
             let mount = |(mounted, status): &(Mounted, Status)| {
                 let Status { size_bytes, problem, total, .. } = status;
                 json!({ "mount": mounted.point.to_string_lossy(), "size_bytes": size_bytes, "problem": problem, "total": total })
             };
             let mounts: Vec<_> = mounts.iter().map(mount).collect();
-            let Contents { entries, bytes } = contents;
+            let entries = counted.map(|contents| contents.entries);
             let directory = directory.to_string_lossy();
             listed.push(json!({ "directory": directory, "entries": entries, "used_bytes": bytes, "mounts": mounts }));
             continue;
         }
-        println!("{}: {}", escape::path(directory), summary(contents));
+        let uncounted = || {
+            let known = bytes.map(|bytes| format!("about {}; ", readable::bytes(bytes))).unwrap_or_default();
+            format!("{known}its disk has not listed the entries within {} s", DISK_TIMEOUT.as_secs())
+        };
+        println!("{}: {}", escape::path(directory), counted.map_or_else(uncounted, summary));
         for (mounted, Status { size_bytes, problem, total, .. }) in mounts {
             let [limit, hit, missed] = [*size_bytes, total.hit_bytes, total.miss_bytes].map(readable::bytes);
             println!(
@@ -100,6 +116,13 @@ fn status(caches: &Caches, as_json: bool) -> Result<()> {
         println!("{:#}", json!(listed));
     }
     Ok(())
+}
+
+/// Runs `look` on a thread of its own. `None` if it has not returned in time.
+fn on_disk<T: Send + 'static>(path: &Path, look: fn(&Path) -> T) -> Option<T> {
+    let (path, (sender, result)) = (path.to_owned(), mpsc::channel());
+    std::thread::spawn(move || drop(sender.send(look(&path))));
+    result.recv_timeout(DISK_TIMEOUT).ok()
 }
 
 /// A missing cache counts as empty if a mount uses it, because that makes it again.

@@ -9,8 +9,8 @@ use crate::entries::Entries;
 use crate::key::Key;
 use crate::patience::{DEADLINE, Patience};
 use crate::writer::{Job, Shared, Writer};
-use holdfast_client_core::Caching;
-use holdfast_client_core::disk_cache::{Cached, Fill};
+use holdfast_client_core::CacheUse;
+use holdfast_client_core::disk_cache::{Cached, Fill, NOTE_HIT_EVERY};
 use holdfast_telemetry::metrics::Registry;
 use holdfast_types::size::MIB;
 use holdfast_types::{ChunkKey, ClusterId};
@@ -32,8 +32,6 @@ const LOOKUPS_MAX: usize = 1024;
 /// The most jobs and bytes that wait for the writer. They bridge an eviction, or a tenth of a second of a fast network.
 const JOBS_MAX: usize = 8192;
 const QUEUED_BYTES_MAX: u64 = 128 * MIB;
-/// A hit is noted in its entry at most this often.
-const NOTE_HIT_EVERY: Duration = Duration::from_secs(60);
 /// How long an unmount waits for the fills in the queue, and how often it looks.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_POLL: Duration = Duration::from_millis(5);
@@ -70,12 +68,12 @@ pub struct Status {
 pub struct Found {
     /// The bytes, not yet verified.
     pub cached: Cached,
-    /// If they answer the read, call [`DiskCache::note_hit`].
+    /// If they answer the read, call [`DiskCache::note_hits`].
     pub wants_note: bool,
 }
 
 struct Lookup {
-    caching: Caching,
+    cache: CacheUse,
     range: (ChunkKey, u32, u32),
     asked: Instant,
     answer: oneshot::Sender<Option<Found>>,
@@ -144,11 +142,11 @@ impl DiskCache {
 
     /// Loads the blocks of a chunk's range, given as chunk, offset and length. `None` if any is missing, or the disk does
     /// not answer within a short deadline.
-    pub async fn look_up(&self, caching: Caching, range: (ChunkKey, u32, u32)) -> Option<Found> {
+    pub async fn look_up(&self, cache: CacheUse, range: (ChunkKey, u32, u32)) -> Option<Found> {
         let asked = Instant::now();
         let (answer, mut answered) = oneshot::channel();
         let may_wait = self.patience.lock().may_wait(asked);
-        if may_wait && self.lookups.try_send(Lookup { caching, range, asked, answer }).is_ok() {
+        if may_wait && self.lookups.try_send(Lookup { cache, range, asked, answer }).is_ok() {
             if let Ok(found) = tokio::time::timeout(DEADLINE, &mut answered).await {
                 return found.ok().flatten();
             }
@@ -180,18 +178,18 @@ impl DiskCache {
         self.shared.counters.damaged.inc();
     }
 
-    /// Protects an entry that has answered a read from eviction.
-    pub fn note_hit(&self, caching: Caching, chunk: ChunkKey) {
+    /// Protects entries that were used from eviction.
+    pub fn note_hits(&self, hits: Vec<(CacheUse, ChunkKey)>) {
         // If the queue is full, the next hit tries again.
-        let _ = self.jobs.try_send(Job::NoteHit(caching, chunk));
+        let _ = self.jobs.try_send(Job::NoteHits(hits));
     }
 
     /// Adds blocks in the background, unless too many are waiting.
-    pub fn fill(&self, caching: Caching, fill: Fill) {
+    pub fn fill(&self, cache: CacheUse, fill: Fill) {
         let bytes = fill.bytes.len() as u64;
         let is_protected = Arc::strong_count(&self.protections) > 1;
         let queued = self.shared.queued_bytes.fetch_add(bytes, Ordering::SeqCst) + bytes;
-        if queued > QUEUED_BYTES_MAX || self.jobs.try_send(Job::Store { caching, fill, is_protected }).is_err() {
+        if queued > QUEUED_BYTES_MAX || self.jobs.try_send(Job::Store { cache, fill, is_protected }).is_err() {
             self.shared.counters.skipped_bytes.inc_by(bytes);
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::SeqCst);
         }
@@ -239,9 +237,9 @@ impl DiskCache {
 
 fn serve_lookups(shared: &Shared, queue: &Mutex<Receiver<Lookup>>) {
     loop {
-        let Ok(Lookup { caching, range, asked, answer }) = queue.lock().recv() else { return };
+        let Ok(Lookup { cache, range, asked, answer }) = queue.lock().recv() else { return };
         let directory = shared.directory.lock().clone().filter(|_| asked.elapsed() < DEADLINE);
-        let loaded = directory.and_then(|directory| shared.entries.load(&directory, caching, range));
+        let loaded = directory.and_then(|directory| shared.entries.load(&directory, cache, range));
         let found =
             loaded.map(|(cached, usage)| Found { cached, wants_note: !usage.was_hit || usage.idle >= NOTE_HIT_EVERY });
         // The runtime may be gone.

@@ -3,14 +3,15 @@
 //! Invariants:
 //! * A reader takes no lock. It gets the header and the blocks from one open file, and a file never changes its stamp.
 //! * Plain entries and those of each key have different names, so none is ever taken for another.
+//! * A clone uses its own entry of a chunk if it has one, and otherwise that of its family.
 
 use crate::directory::{Directory, NAME_BYTES, SHARDS, shard_name, since_1970, usage_of};
 use crate::key::Key;
 use crate::ledger::Ledger;
 use bytes::Bytes;
 use holdfast_buffers::Buffers;
-use holdfast_client_core::Caching;
 use holdfast_client_core::disk_cache::{Cached, Fill, HEADER_BYTES, Header, Usage};
+use holdfast_client_core::{CacheUse, Caching, Offshoot};
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::size::MIB;
@@ -80,6 +81,23 @@ impl Entries {
         self.key.get_or_init(Key::of_this_boot)
     }
 
+    /// Where the chunk's entry is, or would be. A clone's new entry is its own if it `has_written` the chunk.
+    fn find(
+        &self,
+        directory: &Directory,
+        cache: CacheUse,
+        chunk: ChunkKey,
+        has_written: impl FnOnce(Offshoot) -> bool,
+    ) -> Place<'_> {
+        if let Some(clone) = cache.offshoot {
+            let own = self.place(cache.caching, ChunkKey { volume: clone.volume, ..chunk });
+            if has_written(clone) || rustix::fs::statat(directory, &own.path, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+                return own;
+            }
+        }
+        self.place(cache.caching, chunk)
+    }
+
     fn place(&self, caching: Caching, chunk: ChunkKey) -> Place<'_> {
         let key = (caching == Caching::Encrypted).then(|| self.key());
         let ChunkKey { volume, inode, generation, index, .. } = chunk;
@@ -93,10 +111,10 @@ impl Entries {
     pub fn load(
         &self,
         directory: &Directory,
-        caching: Caching,
+        cache: CacheUse,
         (chunk, offset, length): (ChunkKey, u32, u32),
     ) -> Option<(Cached, Usage)> {
-        let Place { path, key, .. } = self.place(caching, chunk);
+        let Place { path, key, .. } = self.find(directory, cache, chunk, |_| false);
         let Entry { file, usage, header } = Entry::open(directory, &path, chunk, OFlags::RDONLY)?;
         let header = header?;
         let (span, stamp) = (header.span(offset, length)?, header.stamp());
@@ -112,9 +130,9 @@ impl Entries {
     }
 
     /// Adds blocks to their entry. Returns whether it lacked any. Nothing is durable.
-    pub fn store(&self, ledger: &mut Ledger<'_>, caching: Caching, fill: &Fill, writing: Writing) -> io::Result<bool> {
+    pub fn store(&self, ledger: &mut Ledger<'_>, cache: CacheUse, fill: &Fill, writing: Writing) -> io::Result<bool> {
         let directory = ledger.directory();
-        let Place { shard, path, key } = self.place(caching, fill.chunk);
+        let Place { shard, path, key } = self.find(directory, cache, fill.chunk, |clone| clone.has_written(fill.stamp));
         let old = Entry::open(directory, &path, fill.chunk, OFlags::RDWR);
         let header = old.as_ref().and_then(|old| old.header.clone());
         let Some(update) = fill.update(header, InjectedBugs::default()) else { return Ok(false) };
@@ -142,20 +160,21 @@ impl Entries {
         }
         file.write_all_at(&update.header.encode(), 0)?;
         if was_hit {
-            self.note_hit(directory, caching, fill.chunk);
+            self.note_hit(directory, cache, fill.chunk);
         }
         Ok(true)
     }
 
     /// Protects an entry from eviction, if it still exists.
-    pub fn note_hit(&self, directory: &Directory, caching: Caching, chunk: ChunkKey) {
+    pub fn note_hit(&self, directory: &Directory, cache: CacheUse, chunk: ChunkKey) {
         // The kernel's own clock is coarse, and might give the time of the fill.
         let now = since_1970();
         let times = Timestamps {
             last_access: Timespec { tv_sec: now.as_secs().cast_signed(), tv_nsec: now.subsec_nanos().into() },
             last_modification: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
         };
-        let _ = rustix::fs::utimensat(directory, self.place(caching, chunk).path, &times, AtFlags::SYMLINK_NOFOLLOW);
+        let Place { path, .. } = self.find(directory, cache, chunk, |_| false);
+        let _ = rustix::fs::utimensat(directory, path, &times, AtFlags::SYMLINK_NOFOLLOW);
     }
 
     /// Removes an encrypted cluster's entries that lack the current key, unless a mount has done so. They are plain ones from

@@ -4,7 +4,7 @@
 //! DIRECTORY/holdfast-chunks/                      mode 700; its flock orders the writers of all mounts
 //!     ledger                                      the bytes in each shard
 //!     key-CLUSTER                                 the id of the key that an encrypted cluster's entries have
-//!     00 .. ff/CLUSTER.KEY.FAMILY.INODE.GENERATION.INDEX      the entries
+//!     00 .. ff/CLUSTER.KEY.VOLUME.INODE.GENERATION.INDEX      the entries
 //! ```
 //!
 //! | module | holds |

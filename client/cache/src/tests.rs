@@ -6,8 +6,8 @@ use crate::key::Key;
 use crate::ledger::Ledger;
 use crate::space::make_room;
 use crate::{DirectoryError, DiskCache, SIZE_BYTES_MIN, Settings, clear, measure, prepare};
-use holdfast_client_core::Caching::{self, Encrypted, Plain};
 use holdfast_client_core::disk_cache::Fill;
+use holdfast_client_core::{CacheUse, Caching};
 use holdfast_telemetry::metrics::{Registry, offences};
 use holdfast_types::size::MIB;
 use holdfast_types::{ChunkIndex, ChunkKey, ClusterId, Generation, InodeId, SnapshotNumber, VolumeId};
@@ -16,6 +16,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 const LENGTH: u32 = MIB as u32;
+const PLAIN: CacheUse = CacheUse { caching: Caching::Plain, offshoot: None };
+const ENCRYPTED: CacheUse = CacheUse { caching: Caching::Encrypted, ..PLAIN };
 
 fn chunk(index: u64) -> ChunkKey {
     let (volume, inode, generation) = (VolumeId(1), InodeId(2), Generation(3));
@@ -45,15 +47,15 @@ impl Mount {
         Self { directory: Directory::open(path).unwrap(), entries }
     }
 
-    fn store(&self, caching: Caching, index: u64) {
+    fn store(&self, cache: CacheUse, index: u64) {
         let mut ledger = Ledger::lock(&self.directory).unwrap();
         assert!(make_room(&mut ledger, MIB + 8192, SIZE_BYTES_MIN).unwrap().is_enough);
         let writing = if index.is_multiple_of(2) { Writing::Direct } else { Writing::Buffered };
-        self.entries.store(&mut ledger, caching, &fill(index), writing).unwrap();
+        self.entries.store(&mut ledger, cache, &fill(index), writing).unwrap();
     }
 
-    fn has(&self, caching: Caching, index: u64) -> bool {
-        let loaded = self.entries.load(&self.directory, caching, (chunk(index), 8200, 5000));
+    fn has(&self, cache: CacheUse, index: u64) -> bool {
+        let loaded = self.entries.load(&self.directory, cache, (chunk(index), 8200, 5000));
         loaded.inspect(|(cached, _)| assert!(cached.bytes == fill(index).bytes[8192..16384])).is_some()
     }
 }
@@ -68,18 +70,18 @@ fn a_scan_by_two_mounts_keeps_the_limit_and_the_entries_that_were_hit() {
     let root = tempfile::tempdir().unwrap();
     let mounts = [1, 2].map(|cluster| Mount::new(root.path(), cluster, 0));
     for index in 0..6 {
-        mounts[0].store(Plain, index);
-        mounts[0].entries.note_hit(&mounts[0].directory, Plain, chunk(index));
+        mounts[0].store(PLAIN, index);
+        mounts[0].entries.note_hit(&mounts[0].directory, PLAIN, chunk(index));
     }
-    assert!(!mounts[1].has(Plain, 0), "it is another cluster's");
+    assert!(!mounts[1].has(PLAIN, 0), "it is another cluster's");
     for index in 100..160 {
         if index % 20 == 0 {
             std::fs::write(root.path().join("holdfast-chunks").join(LEDGER), [0; 3000]).unwrap();
         }
-        mounts[index as usize % 2].store(Plain, index);
+        mounts[index as usize % 2].store(PLAIN, index);
         assert!(measure(root.path()).unwrap().bytes <= SIZE_BYTES_MIN);
     }
-    assert!((0..6).all(|index| mounts[0].has(Plain, index)) && mounts[1].has(Plain, 159));
+    assert!((0..6).all(|index| mounts[0].has(PLAIN, index)) && mounts[1].has(PLAIN, 159));
     assert!(files(root.path()).iter().all(|file| file.metadata().unwrap().permissions().mode() & 0o077 == 0));
 
     std::fs::write(root.path().join("other"), "").unwrap();
@@ -95,16 +97,16 @@ fn encrypted_entries_hide_their_bytes_and_displace_the_clusters_others() {
         let is_readable = |file: &&PathBuf| String::from_utf8_lossy(&std::fs::read(file).unwrap()).contains("secret");
         files(root.path()).iter().filter(is_readable).count()
     };
-    before.store(Plain, 1);
-    other.store(Plain, 1);
-    before.store(Encrypted, 2);
-    assert!(before.has(Encrypted, 2) && !before.has(Encrypted, 1) && !after.has(Encrypted, 2));
+    before.store(PLAIN, 1);
+    other.store(PLAIN, 1);
+    before.store(ENCRYPTED, 2);
+    assert!(before.has(ENCRYPTED, 2) && !before.has(ENCRYPTED, 1) && !after.has(ENCRYPTED, 2));
     assert_eq!(readable(), 2);
 
-    after.store(Encrypted, 3);
+    after.store(ENCRYPTED, 3);
     after.entries.remove_outdated(&mut Ledger::lock(&after.directory).unwrap()).unwrap();
     assert_eq!((measure(root.path()).unwrap().entries, readable()), (2, 1));
-    assert!(after.has(Encrypted, 3) && other.has(Plain, 1));
+    assert!(after.has(ENCRYPTED, 3) && other.has(PLAIN, 1));
 }
 
 #[test]
@@ -134,8 +136,8 @@ async fn fills_are_dropped_while_the_writer_is_stuck_and_a_deleted_directory_com
     let cache = DiskCache::with_key(settings, ClusterId(1), None, &mut registry).unwrap();
     assert_eq!(offences(&registry, "holdfast_client_"), Vec::<String>::new());
     let same = fill(1);
-    (0..200).for_each(|_| cache.fill(Plain, same.clone()));
-    assert!(cache.look_up(Plain, (chunk(1), 0, 1)).await.is_none());
+    (0..200).for_each(|_| cache.fill(PLAIN, same.clone()));
+    assert!(cache.look_up(PLAIN, (chunk(1), 0, 1)).await.is_none());
     assert_eq!((cache.status().queued_bytes, cache.status().total.skipped_bytes), (128 * MIB, 72 * MIB));
 
     drop(lock);
@@ -146,7 +148,7 @@ async fn fills_are_dropped_while_the_writer_is_stuck_and_a_deleted_directory_com
         assert_eq!((cache.status().total.written_bytes, measure(&path).unwrap().entries), (round * MIB, 1));
         if round == 1 {
             std::fs::remove_dir_all(&path).unwrap();
-            cache.fill(Plain, fill(2));
+            cache.fill(PLAIN, fill(2));
         }
     }
 }

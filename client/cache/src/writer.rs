@@ -7,8 +7,8 @@ use crate::directory::{Directory, NAME_BYTES};
 use crate::entries::{Entries, Writing};
 use crate::ledger::Ledger;
 use crate::space::make_room;
-use holdfast_client_core::Caching;
 use holdfast_client_core::disk_cache::{Fill, HEADER_BYTES};
+use holdfast_client_core::{CacheUse, Caching};
 use holdfast_types::ChunkKey;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::size::MIB;
@@ -43,8 +43,8 @@ pub(crate) struct Shared {
 }
 
 pub(crate) enum Job {
-    Store { caching: Caching, fill: Fill, is_protected: bool },
-    NoteHit(Caching, ChunkKey),
+    Store { cache: CacheUse, fill: Fill, is_protected: bool },
+    NoteHits(Vec<(CacheUse, ChunkKey)>),
 }
 
 pub(crate) struct Writer {
@@ -94,10 +94,10 @@ impl Writer {
 
     fn carry_out(&mut self, job: Job) {
         match job {
-            Job::Store { caching, fill, is_protected } => {
-                let stored = self.store(caching, &fill);
+            Job::Store { cache, fill, is_protected } => {
+                let stored = self.store(cache, &fill);
                 if is_protected {
-                    self.note_hit(caching, fill.chunk);
+                    self.note_hit(cache, fill.chunk);
                 }
                 let Shared { counters, queued_bytes, .. } = &*self.shared.clone();
                 let bytes = fill.bytes.len() as u64;
@@ -108,21 +108,21 @@ impl Writer {
                 self.report(stored.err());
                 queued_bytes.fetch_sub(bytes, Ordering::SeqCst);
             }
-            Job::NoteHit(caching, chunk) => self.note_hit(caching, chunk),
+            Job::NoteHits(hits) => hits.into_iter().for_each(|(cache, chunk)| self.note_hit(cache, chunk)),
         }
     }
 
-    fn note_hit(&self, caching: Caching, chunk: ChunkKey) {
+    fn note_hit(&self, cache: CacheUse, chunk: ChunkKey) {
         let directory = self.shared.directory.lock().clone();
         if let Some(directory) = directory {
-            self.shared.entries.note_hit(&directory, caching, chunk);
+            self.shared.entries.note_hit(&directory, cache, chunk);
         }
     }
 
-    fn store(&mut self, caching: Caching, fill: &Fill) -> io::Result<bool> {
+    fn store(&mut self, cache: CacheUse, fill: &Fill) -> io::Result<bool> {
         let directory = self.directory()?;
         let mut ledger = Ledger::lock(&directory)?;
-        if caching == Caching::Encrypted && !self.is_purged {
+        if cache.caching == Caching::Encrypted && !self.is_purged {
             self.shared.entries.remove_outdated(&mut ledger)?;
             self.is_purged = true;
         }
@@ -133,12 +133,7 @@ impl Writer {
             return Err(io::Error::other("less than a tenth of its disk is free"));
         }
         let keeps_up = self.shared.queued_bytes.load(Ordering::Relaxed) <= DIRECT_QUEUED_BYTES_MAX;
-        self.shared.entries.store(
-            &mut ledger,
-            caching,
-            fill,
-            if keeps_up { Writing::Direct } else { Writing::Buffered },
-        )
+        self.shared.entries.store(&mut ledger, cache, fill, if keeps_up { Writing::Direct } else { Writing::Buffered })
     }
 
     fn make_room(&self, ledger: &mut Ledger<'_>, wanted: u64) -> io::Result<bool> {

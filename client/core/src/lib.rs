@@ -52,5 +52,5 @@ pub use effect::{Effect, Expired, Failure, GrownFile, Input, Notice, PageState, 
 pub use error::ClientError;
 pub use journal::LostFile;
 pub use ops::caching::kernel::{CAPABILITY_XATTR, PageLease, Privileges};
-pub use payload::{Caching, ChunkCall, ChunkReply, Distance, Replica, Route};
+pub use payload::{CacheUse, Caching, ChunkCall, ChunkReply, Distance, Offshoot, Replica, Route};
 pub use recovery_journal::JournalRecords;

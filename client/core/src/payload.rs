@@ -4,10 +4,12 @@
 //! can enter only through [`ChunkReply::check`].
 
 use bytes::Bytes;
-use holdfast_types::NodeId;
 use holdfast_types::checksum::{crc32, piece_sums};
 use holdfast_types::limits::BLOCK_BYTES;
+use holdfast_types::{NodeId, SnapshotNumber, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
+use holdfast_wire::stamp::Stamp;
+use holdfast_wire::volume::VolumeRecord;
 
 /// How far a storage node is from the mount, nearest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +53,37 @@ pub enum Caching {
     Encrypted,
 }
 
+/// Which of a disk cache's entries a read uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CacheUse {
+    /// How they are stored.
+    pub caching: Caching,
+    /// Set if the volume is not the first of its family.
+    pub offshoot: Option<Offshoot>,
+}
+
+/// A clone or a snapshot. Clones of one snapshot give their new files the same inode numbers, so each keeps the chunks that
+/// it has written in entries of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Offshoot {
+    /// Its id.
+    pub volume: VolumeId,
+    /// The layer that it started from.
+    pub origin: SnapshotNumber,
+}
+
+impl Offshoot {
+    /// `None` for the first volume of a family.
+    pub(crate) fn of(volume: &VolumeRecord) -> Option<Self> {
+        volume.origin.map(|(_, origin)| Self { volume: volume.id, origin })
+    }
+
+    /// Whether it has written this version of a chunk itself.
+    pub fn has_written(self, stamp: Stamp) -> bool {
+        stamp.layer > self.origin
+    }
+}
+
 /// A request to a storage node, its sums not yet computed.
 #[derive(Clone, Debug)]
 pub struct ChunkCall {
@@ -61,7 +94,7 @@ pub struct ChunkCall {
     /// Set if it is a read.
     pub route: Option<Route>,
     /// Set if it is a read that goes through the [disk cache](crate::disk_cache).
-    pub caching: Option<Caching>,
+    pub cache: Option<CacheUse>,
     /// It is a read that no call has asked for yet, so it may share a call with reads of other groups.
     pub is_prefetch: bool,
     /// It only prompts a member to probe its primary. No call waits for it, and a refusal is the expected answer.
@@ -72,7 +105,7 @@ pub struct ChunkCall {
 
 impl ChunkCall {
     pub(crate) fn new(node: NodeId, address: String, request: ChunkRequest, payload: Vec<Bytes>) -> Self {
-        Self { node, address, route: None, caching: None, is_prefetch: false, is_prompt: false, request, payload }
+        Self { node, address, route: None, cache: None, is_prefetch: false, is_prompt: false, request, payload }
     }
 
     /// The request, without sums.

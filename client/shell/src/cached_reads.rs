@@ -6,9 +6,11 @@
 
 use crate::transport::{ChunkSend, Outcome, Then, Transport};
 use holdfast_cache::DiskCache;
-use holdfast_client_core::disk_cache::{CachedRead, Step};
-use holdfast_client_core::{Caching, ChunkReply};
+use holdfast_client_core::disk_cache::{CachedRead, Reuse, Step};
+use holdfast_client_core::{CacheUse, ChunkReply};
 use holdfast_rpc::TraceContext;
+use holdfast_types::{InodeId, Instant};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -17,13 +19,14 @@ use tokio::runtime::Handle;
 #[derive(Clone)]
 pub(crate) struct CachedReads {
     pub cache: Arc<DiskCache>,
-    pub transport: Arc<dyn Transport>,
-    pub runtime: Handle,
+    transport: Arc<dyn Transport>,
+    runtime: Handle,
+    reuse: Arc<Mutex<Reuse>>,
 }
 
 /// A read that the core waits for.
 struct Waiting {
-    caching: Caching,
+    cache: CacheUse,
     wants_note: bool,
     timeout: Duration,
     trace: TraceContext,
@@ -31,16 +34,28 @@ struct Waiting {
 }
 
 impl CachedReads {
+    pub fn new(cache: Arc<DiskCache>, transport: Arc<dyn Transport>, runtime: Handle) -> Self {
+        Self { cache, transport, runtime, reuse: Arc::default() }
+    }
+
+    /// A program opens a file for reading, whose bytes may be in memory.
+    pub fn on_open(&self, inode: InodeId, now: Instant) {
+        let hits = self.reuse.lock().on_open(inode, now);
+        if !hits.is_empty() {
+            self.cache.note_hits(hits);
+        }
+    }
+
     /// Like [`Transport::chunks_then`]. The reads of one step leave together, so that they can share an envelope.
     pub fn send(&self, sends: Vec<ChunkSend>) {
         let mut direct = Vec::new();
         let mut lookups = Vec::new();
         for send in sends {
-            match CachedRead::of(&send.call).zip(send.call.caching) {
-                Some((read, caching)) => {
+            match CachedRead::of(&send.call).zip(send.call.cache) {
+                Some((read, cache)) => {
                     let ChunkSend { timeout, trace, then, .. } = send;
                     lookups
-                        .push(self.clone().look_up(read, Waiting { caching, wants_note: false, timeout, trace, then }));
+                        .push(self.clone().look_up(read, Waiting { cache, wants_note: false, timeout, trace, then }));
                 }
                 None => direct.push(send),
             }
@@ -56,7 +71,7 @@ impl CachedReads {
     }
 
     async fn look_up(self, read: CachedRead, waiting: Waiting) -> ChunkSend {
-        let found = self.cache.look_up(waiting.caching, read.range()).await;
+        let found = self.cache.look_up(waiting.cache, read.range()).await;
         let wants_note = found.as_ref().is_some_and(|found| found.wants_note);
         self.request(read.with(found.map(|found| found.cached)), Waiting { wants_note, ..waiting })
     }
@@ -74,18 +89,19 @@ impl CachedReads {
             Err(failure) => return (waiting.then)(Outcome { result: Err(failure), delay, trouble }),
         };
         let bytes = step.bytes();
+        self.reuse.lock().on_read(waiting.cache, chunk);
         let reply = match step {
             Step::Hit(reply) => {
                 self.cache.count_hit(bytes);
                 if waiting.wants_note {
-                    self.cache.note_hit(waiting.caching, chunk);
+                    self.cache.note_hits(vec![(waiting.cache, chunk)]);
                 }
                 reply
             }
             Step::Miss(reply, fill) => {
                 self.cache.count_miss(bytes);
                 if let Some(fill) = fill {
-                    self.cache.fill(waiting.caching, fill);
+                    self.cache.fill(waiting.cache, fill);
                 }
                 reply
             }

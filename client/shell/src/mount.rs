@@ -194,7 +194,7 @@ impl Client {
             held: HashMap::new(),
         };
         let runtime = tokio::runtime::Handle::current();
-        let cached_reads = |cache| CachedReads { cache, transport: transport.clone(), runtime: runtime.clone() };
+        let cached_reads = |cache| CachedReads::new(cache, transport.clone(), runtime.clone());
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             cached_reads: options.disk_cache.map(cached_reads),
@@ -231,6 +231,12 @@ impl Client {
         done: impl FnOnce(Result<Reply, ClientError>) + Send + 'static,
     ) -> CallId {
         let begun = self.shared.metrics.begun(&call, self.shared.traces.of(request));
+        if let Some(reads) = &self.shared.cached_reads
+            && let Call::Open { inode, mode } = call
+            && !mode.write
+        {
+            reads.on_open(inode, now());
+        }
         let mut state = self.shared.lock();
         let id = CallId(state.call_next);
         state.call_next += 1;

@@ -11,6 +11,9 @@ const PROTECTED_PERCENT_MAX: u64 = 80;
 /// The protection ends this long after the last hit. It outlasts the pause of a daily job.
 const PROTECTED_FOR: Duration = Duration::from_secs(36 * 3600);
 
+/// A hit is noted in its entry at most this often.
+pub const NOTE_HIT_EVERY: Duration = Duration::from_secs(60);
+
 /// What is known of an entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Usage {

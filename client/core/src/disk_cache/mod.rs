@@ -8,13 +8,16 @@
 //! | `read` | what a read asks, whether cached bytes may answer it, and what it adds to the cache |
 //! | `entry` | the layout of an entry, and when a new one replaces it |
 //! | `eviction` | which entries go first |
+//! | `reuse` | which entries count as hit although memory has answered the read |
 
 mod entry;
 mod eviction;
 mod read;
+mod reuse;
 #[cfg(test)]
 mod tests;
 
 pub use entry::{Fill, HEADER_BYTES, Header, Update};
-pub use eviction::{Usage, victims};
+pub use eviction::{NOTE_HIT_EVERY, Usage, victims};
 pub use read::{Cached, CachedRead, Step};
+pub use reuse::Reuse;

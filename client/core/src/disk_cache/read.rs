@@ -58,7 +58,7 @@ pub enum Step {
 impl CachedRead {
     /// `None` if the call bypasses the cache.
     pub fn of(call: &ChunkCall) -> Option<Self> {
-        let (chunk, offset, length) = call.caching.and_then(|_| call.request().op.read_range())?;
+        let (chunk, offset, length) = call.cache.and_then(|_| call.request().op.read_range())?;
         Some(Self { call: call.clone(), chunk, offset, length, cached: None, is_repair: false })
     }
 

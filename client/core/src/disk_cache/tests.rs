@@ -1,11 +1,13 @@
 //! Tests of the disk cache's decisions.
 
 use super::*;
-use crate::payload::{Caching, ChunkCall, ChunkReply};
+use crate::payload::{CacheUse, Caching, ChunkCall, ChunkReply};
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::prng::Prng;
-use holdfast_types::{ChunkIndex, ChunkKey, Generation, InjectedBugs, InodeId, NodeId, SnapshotNumber, VolumeId};
+use holdfast_types::{
+    ChunkIndex, ChunkKey, Generation, InjectedBugs, InodeId, Instant, NodeId, SnapshotNumber, VolumeId,
+};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::stamp::Stamp;
 use std::time::Duration;
@@ -17,6 +19,8 @@ const CHUNK: ChunkKey = ChunkKey {
     index: ChunkIndex(4),
     born: SnapshotNumber(0),
 };
+
+const PLAIN: CacheUse = CacheUse { caching: Caching::Plain, offshoot: None };
 
 fn read_of(offset: u32, length: u32) -> CachedRead {
     let request = ChunkRequest {
@@ -35,7 +39,7 @@ fn read_of(offset: u32, length: u32) -> CachedRead {
     };
     let mut call = ChunkCall::new(NodeId(1), String::new(), request, Vec::new());
     assert!(CachedRead::of(&call).is_none());
-    call.caching = Some(Caching::Plain);
+    call.cache = Some(PLAIN);
     CachedRead::of(&call).unwrap()
 }
 
@@ -146,4 +150,22 @@ fn entries_that_were_hit_go_last_unless_they_are_old_or_fill_the_cache() {
     crowded.push((1, false));
     assert_eq!(evicted(&crowded, 2), [8, 9]);
     assert_eq!(evicted(&crowded, 99).len(), 10);
+}
+
+#[test]
+fn a_file_that_is_opened_again_counts_as_hit_once_a_minute() {
+    let at = |seconds| Instant::default() + Duration::from_secs(seconds);
+    let mut reuse = Reuse::default();
+    reuse.on_read(PLAIN, CHUNK);
+    assert_eq!(reuse.on_open(CHUNK.inode, at(0)), [], "a prefetch comes before the first open");
+    assert_eq!(reuse.on_open(CHUNK.inode, at(1)), [(PLAIN, CHUNK)]);
+    assert_eq!(reuse.on_open(CHUNK.inode, at(60)), []);
+    assert_eq!(reuse.on_open(CHUNK.inode, at(61)), [(PLAIN, CHUNK)]);
+
+    for inode in 100..200_000 {
+        assert_eq!(reuse.on_open(InodeId(inode), at(62)), []);
+        reuse.on_read(PLAIN, ChunkKey { inode: InodeId(inode), ..CHUNK });
+    }
+    assert_eq!(reuse.on_open(InodeId(199_000), at(200)).len(), 1);
+    assert_eq!(reuse.on_open(CHUNK.inode, at(200)), [], "the table is bounded");
 }

@@ -18,7 +18,7 @@ use crate::config::Config;
 use crate::effect::{Effect, Failure, Ticket};
 use crate::error::{ClientError, End};
 use crate::journal::{Counter, Journal, SessionRecord, WAITING};
-use crate::payload::{ChunkCall, ChunkReply, Replica};
+use crate::payload::{CacheUse, ChunkCall, ChunkReply, Offshoot, Replica};
 use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Service, Sink, Timer};
 use bytes::Bytes;
@@ -344,7 +344,8 @@ impl<T: Copy> StorageRpc<T> {
         };
         let mut call = ChunkCall::new(node, address, request, pending.payload.clone());
         call.route = matches!(pending.op, ChunkOp::Read { .. }).then(|| self.routing.route(node, replica));
-        call.caching = call.route.and_then(|route| self.routing.caching(route));
+        let caching = call.route.and_then(|route| self.routing.caching(route));
+        call.cache = caching.map(|caching| CacheUse { caching, offshoot: Offshoot::of(&session.volume) });
         // A call may have joined it by now, and a stuck group in its envelope must not delay that call.
         call.is_prefetch = pending.is_prefetch && !repeated;
         let timeout = match replica {
