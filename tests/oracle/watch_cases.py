@@ -122,6 +122,29 @@ def a_watch_hears_of_its_inode_although_the_name_is_in_use_again(cluster):
         _expect("names in use", paths, [str(watcher.root / name) for name in used])
 
 
+def a_file_with_several_names_ends_with_the_last(cluster):
+    def prepare(root):
+        for name in ("removed", "replaced"):
+            (root / name).write_text("old")
+            for number in range(2):
+                os.link(root / name, root / f"{name}.{number}")
+
+    with two_hosts(cluster, prepare=prepare) as (_, writer, watcher):
+
+        def ended():
+            return [label for label, kind, _, _ in watcher.hear(writer) if kind == "DELETE_SELF"]
+
+        for name in ("removed", "replaced"):
+            watcher.watch(name)
+            for number in range(2):
+                (writer / f"{name}.{number}").unlink()
+        _expect("names are left", ended(), [])
+        (writer / "removed").unlink()
+        (writer / "new").write_text("new")
+        (writer / "new").rename(writer / "replaced")
+        _expect("the last names", ended(), ["removed", "replaced"])
+
+
 def a_mapping_keeps_its_stores(cluster):
     with two_hosts(cluster, prepare=lambda root: (root / "f").write_bytes(bytes(4096))) as (_, writer, watcher):
         with open(writer / "f", "rb"), open(watcher.root / "f", "r+b") as file, mmap.mmap(file.fileno(), 0) as view:
@@ -445,6 +468,7 @@ CASES = (
     names_in_use_stay,
     names_that_are_only_cached_get_exact_events,
     a_watch_hears_of_its_inode_although_the_name_is_in_use_again,
+    a_file_with_several_names_ends_with_the_last,
     a_mapping_keeps_its_stores,
     the_last_event_of_a_name_is_true,
     a_killed_worker_changes_nothing,

@@ -49,7 +49,10 @@ pub trait KernelCache: Send + Sync + 'static {
     /// Removes a name at once, and detaches what is mounted there. May block.
     fn drop_name(&self, _parent: InodeId, _name: &[u8]) {}
     /// Drops those names of the inodes that nothing uses, and then the inodes unless they are watched (Linux 6.18).
-    fn prune(&self, _inodes: &[InodeId]) {}
+    /// Returns false if the kernel cannot.
+    fn prune(&self, _inodes: &[InodeId]) -> bool {
+        false
+    }
     /// Like [`Self::forget_name`]. Returns false if the kernel is sure not to have the name.
     fn may_have_name(&self, _parent: InodeId, _name: &[u8]) -> bool {
         true
@@ -160,10 +163,9 @@ impl<T: Transport> KernelCache for Notifier<T> {
         }
     }
 
-    fn prune(&self, inodes: &[InodeId]) {
+    fn prune(&self, inodes: &[InodeId]) -> bool {
         let nodes: Vec<u64> = inodes.iter().map(|inode| self.node(*inode)).collect();
-        // An older kernel refuses it, and keeps the names.
-        let _ = self.channel.send_message(0, NOTIFY_PRUNE, &encode::prune(&nodes), &[]);
+        self.channel.send_message(0, NOTIFY_PRUNE, &encode::prune(&nodes), &[]).is_ok()
     }
 
     fn may_have_name(&self, parent: InodeId, name: &[u8]) -> bool {

@@ -110,6 +110,11 @@ impl MountHost {
         std::mem::take(&mut self.has_timed_out)
     }
 
+    /// Whether the kernel drops unused names on request.
+    pub fn can_evict(&self) -> bool {
+        self.stage.view().cache().kernel().is_some_and(|kernel| kernel.prune(&[OFFSTAGE.inode]))
+    }
+
     /// Checks that echoes are possible.
     pub fn probe(&mut self) -> Result<(), Errno> {
         // An ordinary user's kernel refuses that until it has the root's mode.
@@ -348,7 +353,30 @@ impl MountHost {
         Ok(())
     }
 
+    /// Prepares the removal of an inode's last name. The kernel raises `DELETE_SELF` only when its own count of links
+    /// reaches 0, and the echoes of earlier removals have left that count alone.
+    fn drop_other_links(&mut self, actor: Actor) {
+        let Actor::Real(node) = actor else { return };
+        if node.kind == FileKind::Directory || self.open(&[OFFSTAGE.inode]).is_err() {
+            return;
+        }
+        let place = offstage(node.inode, false);
+        let script = Script { names: vec![(place.clone(), Some(node))], ..Script::default() };
+        let name = place.name.clone();
+        let unlink = move |directories: &mut performer::Directories| {
+            let (directory, name) = (directories.get(OFFSTAGE.inode)?, place.name.as_bytes());
+            let links = performer::links(&performer::open(directory, name)?)?;
+            (1..links).try_for_each(|_| rustix::fs::unlinkat(directory, name, AtFlags::empty()))
+        };
+        let _ = self.stage.aside(script, || self.hold.run(unlink));
+        // A name that is left would hold the event back.
+        if let Some(kernel) = self.stage.view().cache().kernel() {
+            kernel.drop_name(OFFSTAGE.inode, name.as_bytes());
+        }
+    }
+
     fn remove(&mut self, place: Place, actor: Actor) -> Result<(), Failed> {
+        self.drop_other_links(actor);
         let Node { inode, kind } = actor.node();
         // The kernel reports the end of an inode when its last user lets go.
         self.hold.close(move |directory| directory == inode);
@@ -366,6 +394,9 @@ impl MountHost {
         let [(from, _), (to, target)] = names.clone();
         if let Some(target) = target {
             self.hold.close(move |directory| directory == target.node().inode);
+            if !is_exchange {
+                self.drop_other_links(target);
+            }
         }
         let flags = if is_exchange { RenameFlags::EXCHANGE } else { RenameFlags::empty() };
         let script =

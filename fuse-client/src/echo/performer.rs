@@ -125,6 +125,12 @@ pub(super) fn touch(inode: &OwnedFd, touch: Touch) -> Result<()> {
     }
 }
 
+/// The links that the kernel believes an inode to have. Sends no request.
+pub(super) fn links(inode: &OwnedFd) -> Result<u32> {
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH;
+    Ok(rustix::fs::statx(inode, "", flags, StatxFlags::NLINK)?.stx_nlink)
+}
+
 /// The number and type of an inode. Sends no request.
 pub(super) fn status(inode: &OwnedFd) -> Result<(InodeId, FileType)> {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH;

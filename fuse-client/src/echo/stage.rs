@@ -88,6 +88,8 @@ pub(crate) struct Stage {
     local: LocalChanges,
     delays: Delays,
     newcomers: Newcomers,
+    /// The user and group of made-up attributes: the performer's.
+    owner: (u32, u32),
 }
 
 impl Stage {
@@ -106,6 +108,7 @@ impl Stage {
             local,
             delays,
             newcomers: Newcomers::default(),
+            owner: (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw()),
         })
     }
 
@@ -328,8 +331,8 @@ impl Stage {
             kind: node.kind,
             mode: if is_directory { 0o700 } else { 0o600 },
             links: 1 + u32::from(is_directory),
-            uid: rustix::process::geteuid().as_raw(),
-            gid: rustix::process::getegid().as_raw(),
+            uid: self.owner.0,
+            gid: self.owner.1,
             rdev: 0,
             size: 0,
             atime: time,

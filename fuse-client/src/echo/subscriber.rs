@@ -106,6 +106,13 @@ pub(crate) fn subscribe(parts: Parts) -> std::io::Result<Subscription> {
     };
     follower.ask();
     if !is_inherited {
+        if !follower.host.can_evict() {
+            tracing::warn!(
+                notice = tracing::field::Empty,
+                "on this kernel, the option notify raises only ATTRIB and MODIFY for a name that a program here has looked \
+                 up. Exact events need Linux 6.18"
+            );
+        }
         let probed = follower.host.probe();
         follower.note(probed);
         follower.has_missed |= !follower.receive(START_TIMEOUT);

@@ -151,9 +151,15 @@ impl Replies {
     }
 
     /// Answers a `SETATTR` that has changed nothing. An outdated size would cut off what a reader has seen meanwhile.
+    /// The kernel must not cache the attributes, because they lack this mount's uncommitted changes.
     pub fn answer_unchanged(&self, reply: Reply, asked: Asked, attributes: Attributes) {
-        let size = self.cache.files().latest_size(asked, &attributes);
-        self.answer_set_attributes(reply, Attributes { size, ..attributes });
+        let attributes = Attributes { size: self.cache.files().latest_size(asked, &attributes), ..attributes };
+        self.cache.files().resized(&attributes);
+        self.cache.known().set_owner(&attributes);
+        let pass = self.pass();
+        let recipient = Recipient { thread: reply.pid(), asked: reply.asked() };
+        let valid = pass.attributes(&attributes, false, recipient, Carrier::Attributes);
+        reply.finish(Ok(Answer::Attributes(attributes, valid)));
     }
 
     /// Records attributes that are about to be sent. Returns their cache timeout.

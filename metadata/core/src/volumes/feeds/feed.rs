@@ -132,8 +132,11 @@ impl Feed {
         if has_gap {
             self.add_gap(tick);
         }
+        // The kernel releases a file some time after its `close`, so a close may be queued behind later writes.
+        let mut writes: Vec<&ReportedWrite> = report.writes.iter().collect();
+        writes.sort_by_key(|write| (write.before_mutation, write.after_operation));
         let mut at = 0;
-        for write in &report.writes {
+        for write in writes {
             let is_later = |other: &Lingering| {
                 matches!(other.entry, Entry::Change { by: author, .. } if author == by) && other.order.follows(write)
             };
@@ -233,5 +236,21 @@ mod tests {
         feed.remove_writer(writer, false, 0);
         feed.publish(due(0), 0);
         assert!(feed.read(reader, Some(start)).has_gap);
+    }
+
+    #[test]
+    fn a_close_that_is_reported_behind_a_later_write_keeps_its_place() {
+        let (writer, reader) = (SessionId(1), SessionId(2));
+        let mut feed = Feed::new(FeedId { volume: VolumeId(1), term: Term(1), began: LogIndex(1) });
+        let start = feed.end();
+        let node = Node { inode: InodeId(7), kind: FileKind::File };
+        feed.add(writer, Sequence(1), Observed { node, action: Action::Altered, source: Source::Operation(5) }, 0);
+        let close =
+            ReportedWrite { inode: node.inode, is_close: true, after_operation: 4, before_mutation: Sequence(1) };
+        let later = ReportedWrite { inode: InodeId(8), is_close: false, after_operation: 5, ..close };
+        feed.report(writer, &WriteReport { number: 1, writes: vec![later, close] }, 0);
+        feed.publish(due(0), 0);
+        let actions: Vec<Action> = feed.read(reader, Some(start)).changes.into_iter().map(|it| it.action).collect();
+        assert_eq!(actions, [Action::Closed, Action::Altered, Action::Written]);
     }
 }
