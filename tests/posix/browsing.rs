@@ -105,7 +105,8 @@ fn a_user_gets_a_folder_back_and_can_change_nothing() {
             "rm -r $old/reports"; do
             fails 'Read-only file system' $change </dev/null
         done
-        for change in "touch $old/reports/new" "tee -a $old/reports/big" "rm -f $old/reports/big" "chmod 0 $old/reports"; do
+        for change in "touch $old/reports/new" "tee -a $old/reports/big" "rm -f $old/reports/big" "chmod 0 $old/reports" \
+            "mkdir .snapshots/new" "rmdir $old"; do
             fails 'Read-only file system' user $change </dev/null
         done
         fails 'Permission denied' user tee -a $old/sum </dev/null

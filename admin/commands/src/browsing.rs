@@ -8,7 +8,6 @@ use holdfast_client::{Cluster, feature_level};
 use holdfast_types::escape;
 use holdfast_wire::browsing;
 use holdfast_wire::level::Feature;
-use holdfast_wire::rates::Rates;
 use holdfast_wire::volume::Labels;
 use serde_json::json;
 
@@ -21,9 +20,6 @@ pub async fn is_on(cluster: &Cluster, name: &str) -> Option<bool> {
 pub async fn set(cluster: &Cluster, labels: &mut Labels, is_on: bool) -> Result<()> {
     if is_on {
         feature_level(cluster, LEADER_TIMEOUT).await?.require(Feature::Browsing)?;
-        if Rates::of(labels).is_ok_and(|rates| rates.limits_any()) {
-            eprintln!("holdfast: the volume's rate limits do not cover reads in {}", browsing::DIRECTORY);
-        }
     }
     browsing::set(labels, is_on);
     Ok(())

@@ -243,7 +243,8 @@ fn directory(inode: InodeId, time: Timestamp) -> Attributes {
 
 fn top_attributes(entries: &[Entry]) -> Attributes {
     let newest = entries.iter().map(|entry| entry.created).max().unwrap_or_default();
-    Attributes { links: 2 + entries.len() as u32, size: entries.len() as u64, ..directory(TOP, newest) }
+    // The kernel checks the mode first. Without write permission, a change would get `EACCES` instead of `EROFS`.
+    Attributes { mode: 0o777, links: 2 + entries.len() as u32, size: entries.len() as u64, ..directory(TOP, newest) }
 }
 
 /// Answers a call on a directory without entries or extended attributes.
