@@ -109,7 +109,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Upgrade(command) => upgrade::run(&cluster, command, prompt, output).await,
         AdminCommand::Token(command) => token::run(&path, &file, &cluster, command, output).await,
-        AdminCommand::DiskKey(command) => disk_key::run(&cluster, command, output).await,
+        AdminCommand::DiskKey(command) => disk_key::run(&file, &cluster, command, output).await,
         AdminCommand::Ca(command) => ca::run(&path, &file, &cluster, command, output).await,
     }
 }

@@ -33,6 +33,14 @@ fn printed_advice_repairs_the_loss_of_any_host() {
 }
 
 #[test]
+fn keys_change_on_two_hosts_and_after_the_loss_of_their_source() {
+    if can_mount("host_operator::keys_change_on_two_hosts_and_after_the_loss_of_their_source", &PROGRAMS) {
+        // This seed is encrypted from the start.
+        play(2, 1, &["--events=lose-source"]);
+    }
+}
+
+#[test]
 fn a_conversion_survives_mishaps() {
     if can_mount("host_operator::a_conversion_survives_mishaps", &PROGRAMS) {
         play(1, 1, &["--events=convert-without-disk,lose-key"]);

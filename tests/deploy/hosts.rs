@@ -301,6 +301,17 @@ fn a_survivor_replaces_the_first_host_and_a_rotation_locks_its_directory_out() -
 }
 
 #[test]
+fn a_declaration_of_encrypted_storage_does_not_cover_a_later_disk() -> Result<()> {
+    let [mut only] = hosts()?;
+    let options = ["--address", &only.address, "--replicas", "1", "--groups", "8", "--disk", &only.disk("a")];
+    let created = only.must(&[&["create", "--disk-encrypted"], &options[..]].concat())?;
+    only.start(&created)?;
+    only.shows("at rest   declared")?;
+    only.refuses(&["update", "--disk", &only.disk("b")], "--disk-encrypted")?;
+    only.must(&["update", "--disk", &only.disk("b"), "--disk-encrypted"]).map(drop)
+}
+
+#[test]
 fn a_reinstalled_host_keeps_its_disk_at_another_address_and_can_exchange_it() -> Result<()> {
     let [mut first, mut second, mut third, elsewhere, ..] = hosts::<7>()?;
     let token = three([&mut first, &mut second, &mut third])?;

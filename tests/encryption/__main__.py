@@ -7,6 +7,7 @@ previous release in HOLDFAST_TEST_PREVIOUS.
 
 import base64
 import contextlib
+import fcntl
 import http.server
 import itertools
 import json
@@ -14,6 +15,7 @@ import os
 import re
 import shutil
 import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -32,6 +34,7 @@ BINARY = str(Path(sys.argv[1]).resolve())
 GUIDE = Path(__file__).parents[2] / "docs/operations/encryption.md"
 SERVERS = ("metadata", "storage")
 PRIVATE_KEY = b"PRIVATE KEY"
+EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
 
 
 def marks(batch: str) -> set[bytes]:
@@ -322,11 +325,44 @@ def a_plain_cluster_converts_and_rotates_through_crashes(cluster: Cluster) -> No
     assert copies[0].read_text() == copies[1].read_text()
 
 
+def a_source_that_is_gone_is_replaced_without_a_restart(cluster: Cluster) -> None:
+    command = f"cat {cluster.key}"
+    cluster.init("--disk-key-command", command)
+    cluster.start()
+    cluster.use("a")
+    cluster.key.unlink()
+    refused(cluster.admin("disk-key", "rotate"), "has not reached")
+    successor = cluster.folder / "next.key"
+    successor.write_bytes(os.urandom(32))
+    for name in SERVERS:
+        text = cluster.config(name).read_text()
+        cluster.config(name).write_text(text.replace(f'key-command = "{command}"', f'key-file = "{successor}"'))
+    must(cluster.admin("disk-key", "rotate"))
+    cluster.reboot()
+    cluster.start()
+    cluster.use()
+
+
+def a_new_key_file_survives_a_power_cut(cluster: Cluster) -> None:
+    with Image(cluster.folder / "keys", "64M").mounted() as disk:
+        key = disk.point / "disk.key"
+        key.write_bytes(cluster.key.read_bytes())
+        cluster.init("--disk-key-file", key)
+        descriptor = os.open(disk.point, os.O_RDONLY)
+        fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
+        os.close(descriptor)
+        disk.reboot()
+        assert key.read_bytes() == cluster.key.read_bytes()
+
+
 def what_cannot_work_is_refused_before_anything_is_written(cluster: Cluster) -> None:
     with Image(cluster.folder / "old", "64M", can_encrypt=False).mounted() as old:
         for command in (("init", old.point / "new"), ("up", "--data", old.point / "new")):
             refused(holdfast(*command, "--disk-key-file", cluster.key), "tune2fs -O encrypt /dev/loop")
         assert os.listdir(old.point) == ["lost+found"]
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
+        refused(holdfast("init", Path(other) / "new", "--disk-key-file", cluster.key), "tmpfs file system", "LUKS")
+        assert not os.listdir(other)
     refused(holdfast("init", cluster.directory, "--disk-key-command", "echo 00ff"), "/dev/urandom")
     refused(holdfast("init", cluster.directory, "--disk-key-command", "echo sealed >&2; false"), "sealed")
     assert not cluster.directory.exists()
@@ -495,6 +531,8 @@ def main() -> None:
     scenes = [
         nothing_is_readable_and_a_wrong_key_harms_nothing,
         a_plain_cluster_converts_and_rotates_through_crashes,
+        a_source_that_is_gone_is_replaced_without_a_restart,
+        a_new_key_file_survives_a_power_cut,
         what_cannot_work_is_refused_before_anything_is_written,
         a_half_converted_cluster_gets_no_plain_server,
         no_mistake_locks_a_directory,

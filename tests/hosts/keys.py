@@ -147,6 +147,21 @@ class Keys:
         self._cluster.wait_until_healthy()
         self._retire(old_keys)
 
+    def rotate_beside_candidate(self, second: Machine) -> None:
+        """On two hosts, the second one's metadata server has a directory, but the cluster does not list it yet."""
+
+        def has_candidate(status: Status) -> bool:
+            return sum(it["role"] == "metadata" and it["encryption"] == "fscrypt" for it in status["directories"]) == 2
+
+        self._operator.wait_for(has_candidate, "status does not show a candidate's directory")
+        old_keys, former = self._fingerprints(), self._rack.key
+        self._rack.key = self.new_key()
+        for host in self._cluster.hosts:
+            host.put_key(self._rack.key, former)
+        self._retire(old_keys)
+        if not (answer := second.run(["holdfast", "host", "update"])):
+            raise Finding("a retirement locks a candidate's directory", answer)
+
     def _retire(self, old_keys: set[str]) -> None:
         self._operator.must([*_DISK_KEY, "rotate"])
         for old in old_keys:
@@ -172,6 +187,23 @@ class Keys:
         self._retire(old_keys)
         self._reboot(rebooted, self._rack.key)
         self._cluster.wait_until_healthy()
+
+    def lose_source(self, rebooted: Machine) -> None:
+        """The key is lost, and its successor must come from another source."""
+        old_keys = self._fingerprints()
+        self._rack.key = self.new_key()
+        for host in self._cluster.hosts:
+            host.put_key(None)
+            answer = host.run(["holdfast", "host", "update", f"--disk-key-command=echo {self._rack.key}"])
+            if "disk-key rotate" not in answer.errors:
+                raise Finding("a host does not say how its new key source takes effect", answer)
+        self._retire(old_keys)
+        self._reboot(rebooted, None)
+        self._cluster.wait_until_healthy()
+        for host in self._cluster.hosts:
+            host.put_key(self._rack.key)
+            self._operator.achieve(host, ["holdfast", "host", "update", f"--disk-key-file={KEY_FILE}"])
+            self._cluster.wait_until_healthy()
 
     def _reboot(self, host: Machine, key: str | None, meanwhile: Callable[[], None] = lambda: None) -> None:
         stores = host.encrypted_stores()
@@ -204,5 +236,6 @@ class Keys:
 KEY_EVENTS: dict[str, Callable[[Keys, Machine], None]] = {
     "rotate-key": Keys.rotate,
     "lose-key": Keys.lose,
+    "lose-source": Keys.lose_source,
     "wrong-key": Keys.boot_with_wrong,
 }

@@ -60,6 +60,8 @@ class Story:
         self._operator.preferred = first if prefers_first else None
         self._draw_interruption()
         self._admit(second)
+        if self._rack.key:
+            self._keys.rotate_beside_candidate(second)
         if has_firewall:
             assert third.run(["nft", _FIREWALL]), "cannot set up a firewall"
         self._admit(third)

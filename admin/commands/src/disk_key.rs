@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use holdfast_args::DiskKeyCommand;
 use holdfast_client::{Cluster, ClusterFile, Member};
 use holdfast_datadir::Encryption;
+use holdfast_host::Candidates;
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::health::{self, directory_subject};
 use holdfast_setup::directories::{members, recorded};
@@ -20,6 +21,7 @@ use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::{Directories, Directory, DiskKeyRequest, Fingerprint, KeyAction, Protection};
 use holdfast_wire::health::Finding;
 use holdfast_wire::level::Feature;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -131,6 +133,38 @@ pub(crate) fn warn_of_restore(file: &ClusterFile, findings: &mut [Finding]) {
     }
 }
 
+/// The answers of the hosts' candidates, which have directories but report to no one.
+async fn ask_candidates(
+    file: &ClusterFile,
+    status: &ClusterStatusV2,
+    request: DiskKeyRequest,
+) -> Vec<(Holder, Option<AdminAnswer>)> {
+    let hosts = status.hosts();
+    let mut answers = Vec::new();
+    for (id, address) in hosts.candidates(&status.status) {
+        let ask = async {
+            let Some(candidates) = Candidates::of_voter(&layout::directory_around(file)) else {
+                return Some(AdminAnswer::Refused("only root on a voter can ask it, so run this command there".into()));
+            };
+            // An absent server must not cost the time of a slow key command.
+            candidates.ask(id, address, AdminRequest::ServerStatus, PROBE_TIMEOUT).await?;
+            candidates.ask(id, address, AdminRequest::DiskKeys(request.clone()), ACTION_TIMEOUT).await
+        };
+        answers.push((Holder::Metadata(id), ask.await));
+    }
+    answers
+}
+
+/// The reports of the hosts' candidates that answer.
+pub(crate) async fn of_candidates(file: &ClusterFile, status: &ClusterStatusV2) -> BTreeMap<Holder, Directories> {
+    let own = |(server, answer)| match answer {
+        Some(AdminAnswer::Directories(all)) => all.into_iter().find(|report| report.server == server),
+        _ => None,
+    };
+    let answers = ask_candidates(file, status, DiskKeyRequest::List).await;
+    answers.into_iter().filter_map(own).map(|report| (report.server, report)).collect()
+}
+
 /// What is known of all servers.
 struct Survey {
     reports: BTreeMap<Holder, Directories>,
@@ -139,7 +173,7 @@ struct Survey {
 }
 
 impl Survey {
-    async fn take(cluster: &Cluster, action: KeyAction) -> Result<Self> {
+    async fn take(file: &ClusterFile, cluster: &Cluster, action: KeyAction) -> Result<Self> {
         let status = ask_status_v2(cluster).await?;
         cluster.learn(&status.status.metadata.iter().map(|server| (server.id, server.address.clone())).collect());
         let members = members(&status.status);
@@ -169,7 +203,8 @@ impl Survey {
         });
         let mut survey = Self { reports: recorded(cluster, answering).await, absent: BTreeMap::new() };
         survey.reports.retain(|server, _| members.contains_key(server));
-        for (server, answer) in answers {
+        let of_candidates = ask_candidates(file, &status, DiskKeyRequest::Keys(action)).await;
+        for (server, answer) in answers.into_iter().chain(of_candidates) {
             match answer {
                 Some(AdminAnswer::Directories(own)) => own.into_iter().for_each(|report| survey.update(server, report)),
                 Some(AdminAnswer::Refused(reason)) => drop(survey.absent.insert(server, reason)),
@@ -194,7 +229,11 @@ impl Survey {
 
     /// Refuses a retirement that could lock a directory.
     fn check_retirement(&self, old: Fingerprint) -> Result<()> {
-        let unknown = self.absent.keys().filter(|server| !self.reports.contains_key(server)).map(Holder::to_string);
+        let unknown = self
+            .absent
+            .iter()
+            .filter(|(server, _)| !self.reports.contains_key(server))
+            .map(|(server, reason)| format!("{server} ({})", escape::line(reason)));
         let unknown: Vec<String> = unknown.collect();
         ensure!(
             unknown.is_empty(),
@@ -250,24 +289,25 @@ impl Survey {
 }
 
 /// Runs a subcommand of `holdfast admin disk-key`.
-pub async fn run(cluster: &Cluster, command: DiskKeyCommand, output: Output) -> Result<ExitCode> {
+pub async fn run(file: &ClusterFile, cluster: &Cluster, command: DiskKeyCommand, output: Output) -> Result<ExitCode> {
     match command {
-        DiskKeyCommand::Status => Survey::take(cluster, KeyAction::Check).await?.print(output)?,
-        DiskKeyCommand::Rotate => rotate(cluster, output).await?,
-        DiskKeyCommand::Retire { fingerprint } => retire(cluster, fingerprint, output).await?,
+        DiskKeyCommand::Status => Survey::take(file, cluster, KeyAction::Check).await?.print(output)?,
+        DiskKeyCommand::Rotate => rotate(file, cluster, output).await?,
+        DiskKeyCommand::Retire { fingerprint } => retire(file, cluster, fingerprint, output).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn rotate(cluster: &Cluster, output: Output) -> Result<()> {
-    let survey = Survey::take(cluster, KeyAction::Rotate).await?;
+async fn rotate(file: &ClusterFile, cluster: &Cluster, output: Output) -> Result<()> {
+    let survey = Survey::take(file, cluster, KeyAction::Rotate).await?;
     survey.print(output)?;
     ensure!(!survey.those(|_, it| !it.keys.is_empty()).is_empty(), "no directory of this cluster has a disk key");
-    let behind = survey.those(|report, directory| {
+    let mut behind = survey.those(|report, directory| {
         let has_current = report.supplied.first().is_some_and(|key| directory.keys.contains(key));
         let is_reached = !survey.absent.contains_key(&report.server) && directory.protection != Protection::Unknown;
         !(directory.keys.is_empty() || has_current && is_reached)
     });
+    behind.extend(survey.absent.keys().filter(|server| !survey.reports.contains_key(server)).map(Holder::to_string));
     ensure!(
         behind.is_empty(),
         "the rotation has not reached {}. Keep the former key. Start their servers with both keys, and repeat this command",
@@ -279,8 +319,8 @@ async fn rotate(cluster: &Cluster, output: Output) -> Result<()> {
     Ok(())
 }
 
-async fn retire(cluster: &Cluster, old: Fingerprint, output: Output) -> Result<()> {
-    let before = Survey::take(cluster, KeyAction::Check).await?;
+async fn retire(file: &ClusterFile, cluster: &Cluster, old: Fingerprint, output: Output) -> Result<()> {
+    let before = Survey::take(file, cluster, KeyAction::Check).await?;
     before.check_retirement(old)?;
     let has_old = |_: &Directories, directory: &Directory| directory.keys.contains(&old);
     // After a mistyped fingerprint, success would let the operator destroy a key that was not checked.
@@ -290,7 +330,7 @@ async fn retire(cluster: &Cluster, old: Fingerprint, output: Output) -> Result<(
         "nothing was changed, because no directory has the key {old}. Check the fingerprint: the former keys are {}",
         former.join(", ")
     );
-    let after = Survey::take(cluster, KeyAction::Retire(old)).await?;
+    let after = Survey::take(file, cluster, KeyAction::Retire(old)).await?;
     after.print(output)?;
     let left = after.those(has_old);
     ensure!(

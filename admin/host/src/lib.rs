@@ -21,7 +21,7 @@
 //! | `findings` | what this host adds to `admin status` |
 //! | `membership` | the steps that those share, such as adding a disk or starting a metadata server |
 //! | `compat` | the code for hosts of earlier releases |
-//! | `caller` | the calls to the registrars |
+//! | `caller`, `candidates` | the calls to the registrars, and to metadata servers that the cluster does not list yet |
 //! | `local` | this machine's files, addresses and services |
 //! | `protocol` | the registrar's messages |
 //! | `rules` | the decisions about the roster, free of I/O |
@@ -33,6 +33,7 @@
 
 mod agent;
 mod caller;
+mod candidates;
 mod commands;
 mod compat;
 mod findings;
@@ -43,6 +44,7 @@ mod registrar;
 mod restore;
 mod rules;
 
+pub use candidates::Candidates;
 pub use compat::shared_credential::before_mount;
 pub use findings::{Habit, Managed, explain};
 pub use local::disk_key::of_host as disk_key_of;

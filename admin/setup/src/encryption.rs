@@ -124,7 +124,7 @@ pub fn apply(of_metadata: Vec<PathBuf>, of_storage: Vec<PathBuf>, given: &DiskEn
     // The servers copy at the same time, so those on one file system need room together.
     let mut needed: BTreeMap<u64, u64> = BTreeMap::new();
     for (path, former, directories) in changes {
-        let former = former.map(|former| Encryption { user: None, ..former });
+        let former = former.map(|former| Encryption { user: None, config: None, ..former });
         let Some(settings) = given.over(former.as_ref())?.filter(|new| Some(new) != former.as_ref()) else { continue };
         settings.fingerprint()?;
         for directory in directories {

@@ -52,7 +52,7 @@ pub struct Place {
 /// The data directories of one server. Its methods that are not `async` block on I/O.
 pub struct Keeper {
     server: Holder,
-    encryption: Option<Encryption>,
+    encryption: Mutex<Option<Encryption>>,
     state: Mutex<State>,
     report: watch::Sender<Option<Directories>>,
     is_stopping: AtomicBool,
@@ -121,6 +121,7 @@ impl Keeper {
     pub fn new(server: Holder, encryption: Option<Encryption>, places: Vec<Place>) -> Arc<Self> {
         let entry = |place| Entry { place, key: None, held: None, is_locked: false, problem: None };
         let state = Mutex::new(State { supplied: Ok(Vec::new()), entries: places.into_iter().map(entry).collect() });
+        let encryption = Mutex::new(encryption);
         Arc::new(Self { server, encryption, state, report: watch::Sender::new(None), is_stopping: false.into() })
     }
 
@@ -229,8 +230,8 @@ impl Keeper {
     /// Encrypts a directory if the settings call for that, and returns its new key.
     fn convert(&self, place: &Place, supplied: &Result<Vec<Key>, String>) -> Result<Option<DirectoryKey>, Error> {
         let Place { path, layout, .. } = place;
-        let Some(encryption) = &self.encryption else { return Ok(None) };
-        let Some(bytes) = directory::check(path, layout, encryption)? else { return Ok(None) };
+        let Some(encryption) = self.settings() else { return Ok(None) };
+        let Some(bytes) = directory::check(path, layout, &encryption)? else { return Ok(None) };
         let key = &supplied.as_ref().map_err(|reason| Error::Source(reason.clone()))?[0];
         let has_data = path.join(layout.identity).exists();
         tracing::info!(path = %path.display(), bytes, key = %key.fingerprint, "encrypting the directory");
@@ -345,8 +346,15 @@ impl Keeper {
         }
     }
 
+    fn settings(&self) -> Option<Encryption> {
+        self.encryption.lock().clone()
+    }
+
     fn read_source(&self) -> Result<Vec<Key>, String> {
-        self.encryption.as_ref().map_or(Ok(Vec::new()), Encryption::read)
+        let Some(former) = self.settings() else { return Ok(Vec::new()) };
+        let settings = former.reloaded().unwrap_or(former);
+        *self.encryption.lock() = Some(settings.clone());
+        settings.read()
     }
 
     fn publish(&self, state: &State) -> Directories {
@@ -355,7 +363,7 @@ impl Keeper {
         let report = Directories {
             server: self.server,
             stamp: (now.as_millis() as u64).max(last + 1),
-            wants_encryption: self.encryption.is_some(),
+            wants_encryption: self.settings().is_some(),
             supplied: state.supplied.iter().flatten().map(|key| key.fingerprint).collect(),
             source_error: state.supplied.clone().err(),
             directories: state.entries.iter().map(|entry| self.describe(entry)).collect(),
@@ -367,7 +375,7 @@ impl Keeper {
 
     fn describe(&self, entry: &Entry) -> Directory {
         let Place { disk, path, layout } = &entry.place;
-        let settings = self.encryption.clone().unwrap_or_default();
+        let settings = self.settings().unwrap_or_default();
         let has_data = path.join(layout.identity).exists() || is_encrypted(path);
         let slots = needs_key(path).then(|| Slots::read(path).ok().flatten()).flatten();
         let key_file = settings.key_file.filter(|_| slots.is_some() && !settings.allows_key_beside);

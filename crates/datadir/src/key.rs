@@ -11,7 +11,19 @@ use holdfast_wire::encryption::Fingerprint;
 const BYTES_MIN: usize = 32;
 /// How many of those may be the bytes of a line end. One random key in 2^35 has more.
 const LINE_END_BYTES_MAX: usize = 4;
+/// The width at which `base64` wraps its output, and that of `openssl`.
+const WRAP_WIDTH: usize = 76;
+const PEM_WRAP_WIDTH: usize = 64;
 const REMEDY: &str = "make a good one with: head -c 32 /dev/urandom | base64";
+
+/// Where the bytes of a key come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Supplier {
+    /// Its text may also be a passphrase.
+    File,
+    /// Its text must be hex or base64, because a command may print an error and still exit with 0.
+    Command,
+}
 
 /// What is derived from an operator's key.
 #[derive(Clone)]
@@ -23,7 +35,7 @@ pub(crate) struct Key {
 
 impl Key {
     /// The keys in what a source has supplied. In text, an empty line separates two keys.
-    pub fn parse_all(supplied: &[u8]) -> Result<Vec<Self>, String> {
+    pub fn parse_all(supplied: &[u8], supplier: Supplier) -> Result<Vec<Self>, String> {
         let is_text = |text: &&str| text.chars().all(|c| c.is_ascii_graphic() || c.is_ascii_whitespace());
         let wide = from_utf16(supplied);
         let text = wide
@@ -34,12 +46,12 @@ impl Key {
         let Some(text) = text else { return Ok(vec![Self::of_bytes(supplied)?]) };
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         let paragraphs = lines.split(|line| line.is_empty()).filter(|lines| !lines.is_empty());
-        let keys = paragraphs.map(Self::of_lines).collect::<Result<Vec<_>, _>>()?;
+        let keys = paragraphs.map(|lines| Self::of_lines(lines, supplier)).collect::<Result<Vec<_>, _>>()?;
         if keys.is_empty() { Err(format!("it is empty; {REMEDY}")) } else { Ok(keys) }
     }
 
     /// Refuses what looks like two keys, which would otherwise be taken for a third.
-    fn of_lines(lines: &[&str]) -> Result<Self, String> {
+    fn of_lines(lines: &[&str], supplier: Supplier) -> Result<Self, String> {
         let text = lines.concat();
         let decoded = decode(&text);
         let is_whole = |line: &&str| decode(line).is_some_and(|bytes| bytes.len() >= BYTES_MIN);
@@ -48,13 +60,14 @@ impl Key {
                 line.split_once('=').is_some_and(|(first, rest)| is_whole(&first) && rest.len() > 1)
                     || line.split_whitespace().filter(is_whole).count() > 1
             }
-            _ => decoded.is_none() || lines.iter().all(is_whole),
+            _ => decoded.is_none() || (lines.iter().all(is_whole) && !is_wrapped_base64(lines)),
         };
         if are_several {
             return Err("it is not one key; put an empty line between two keys, and a long key on one line".into());
         }
         match decoded {
             Some(bytes) => Self::of_bytes(&bytes).map_err(|reason| format!("read as hex or base64, {reason}")),
+            None if supplier == Supplier::Command => Err("its text is neither hex nor base64".into()),
             None => Self::of_bytes(text.as_bytes()),
         }
     }
@@ -74,14 +87,23 @@ impl Key {
     }
 }
 
+/// Whether these lines can only be one long key. Two lines from `openssl` could be a key of 48 bytes and another.
+fn is_wrapped_base64(lines: &[&str]) -> bool {
+    let Some((last, full)) = lines.split_last() else { return false };
+    let is_wrapped_at = |width| full.iter().all(|line| line.len() == width) && last.len() <= width;
+    from_hex(&lines.concat()).is_none()
+        && (is_wrapped_at(WRAP_WIDTH) || (is_wrapped_at(PEM_WRAP_WIDTH) && full.len() > 1))
+}
+
 /// Text as PowerShell's `>` saves it.
 fn from_utf16(supplied: &[u8]) -> Option<String> {
     let (units, []) = supplied.strip_prefix(b"\xff\xfe")?.as_chunks() else { return None };
     char::decode_utf16(units.iter().copied().map(u16::from_le_bytes)).collect::<Result<_, _>>().ok()
 }
 
-/// The bytes that hex or base64 stands for.
+/// The bytes that hex or base64 stands for, also as a JSON string.
 fn decode(text: &str) -> Option<Vec<u8>> {
+    let text = text.strip_circumfix('"', '"').unwrap_or(text);
     let base64 = || STANDARD_NO_PAD.decode(text.trim_end_matches('=').replace('-', "+").replace('_', "/")).ok();
     from_hex(text).or_else(base64)
 }
@@ -103,7 +125,7 @@ mod tests {
     use holdfast_types::prng::mix;
 
     fn fingerprints(supplied: &[u8]) -> Result<Vec<Fingerprint>, String> {
-        Ok(Key::parse_all(supplied)?.iter().map(|key| key.fingerprint).collect())
+        Ok(Key::parse_all(supplied, Supplier::File)?.iter().map(|key| key.fingerprint).collect())
     }
 
     fn wrapped(text: &str, width: usize) -> String {
@@ -124,6 +146,17 @@ mod tests {
                 for line_end in ["", "\n", "\r\n"] {
                     assert_eq!(fingerprints(&[&form, line_end.as_bytes()].concat()).unwrap(), expected, "seed {seed}");
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_key_may_be_wrapped_and_any_key_quoted() {
+        for (bytes, width) in [(96, 76), (756, 76), (128, 64), (756, 64)] {
+            let raw: Vec<u8> = (0..bytes).map(|at| mix(at) as u8).collect();
+            let base64 = STANDARD.encode(&raw);
+            for form in [wrapped(&base64, width), format!("\"{base64}\"\n")] {
+                assert_eq!(fingerprints(form.as_bytes()).unwrap(), fingerprints(&raw).unwrap(), "{bytes} bytes");
             }
         }
     }

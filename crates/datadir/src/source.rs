@@ -3,7 +3,7 @@
 //! Invariant: an error never contains what a key command has printed on standard output.
 
 use crate::error::Error;
-use crate::key::Key;
+use crate::key::{Key, Supplier};
 use holdfast_config::{Nonsense, nonsense};
 use holdfast_types::escape;
 use holdfast_wire::encryption::Fingerprint;
@@ -47,6 +47,9 @@ pub struct Encryption {
     /// A key file beside the data is no finding. The program sets it.
     #[serde(skip)]
     pub allows_key_beside: bool,
+    /// The configuration file that names the source, unless a command line does. The program sets it.
+    #[serde(skip)]
+    pub config: Option<PathBuf>,
 }
 
 impl Encryption {
@@ -56,6 +59,22 @@ impl Encryption {
         let base = config.parent().unwrap_or(Path::new("."));
         self.key_file = self.key_file.as_ref().map(|file| base.join(file));
         self.user = config.metadata().ok().map(|found| (found.uid(), found.gid()));
+        self.config = self.has_source().then(|| config.into());
+    }
+
+    /// These settings with the source that their configuration file names now. A server whose source is gone for good
+    /// cannot restart, so it must learn of the next one while it runs.
+    pub(crate) fn reloaded(&self) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Server {
+            encryption: Encryption,
+        }
+        let path = self.config.as_deref()?;
+        let text = holdfast_config::read_text(path).ok()?;
+        let Server { mut encryption } = holdfast_config::parse_unchecked(&text, path).ok()?;
+        encryption.resolve(path);
+        let is_usable = encryption.has_source() && encryption.validate().is_ok();
+        is_usable.then_some(Self { declared: self.declared, allows_key_beside: self.allows_key_beside, ..encryption })
     }
 
     /// Checks the relations between the settings.
@@ -140,9 +159,19 @@ fn read_file(path: &Path) -> Result<Vec<Key>, String> {
         if !found.is_file() || found.len() > SUPPLIED_BYTES_MAX {
             return Err("it is not a regular file of up to 64 KiB, which a server could read again".into());
         }
-        Key::parse_all(&std::fs::read(path).map_err(|error| error.to_string())?)
+        let keys = Key::parse_all(&std::fs::read(path).map_err(|error| error.to_string())?, Supplier::File)?;
+        sync(path);
+        Ok(keys)
     };
     read().map_err(|reason| format!("the key file {} is unusable: {reason}", path.display()))
+}
+
+/// Makes a key file durable before data depends on it, because it may be seconds old. A read-only file system refuses that.
+fn sync(file: &Path) {
+    let Ok(real) = file.canonicalize() else { return };
+    for path in [Some(&*real), real.parent()].into_iter().flatten() {
+        let _ = std::fs::File::open(path).and_then(|opened| opened.sync_all());
+    }
 }
 
 /// Returns the keys that a command prints. An error completes the sentence "the command ...".
@@ -166,7 +195,7 @@ fn run(mut command: Command, timeout: Duration) -> Result<Vec<Key>, String> {
     let secrets = String::from_utf8_lossy(printed.as_deref().unwrap_or_default()).into_owned();
     let outcome = match (status, printed) {
         (_, Ok(printed)) if printed.len() as u64 > SUPPLIED_BYTES_MAX => "has printed more than 64 KiB".into(),
-        (Some(status), Ok(printed)) if status.success() => match Key::parse_all(&printed) {
+        (Some(status), Ok(printed)) if status.success() => match Key::parse_all(&printed, Supplier::Command) {
             Ok(keys) => return Ok(keys),
             // The first command of a pipeline may have failed.
             Err(reason) => format!("has printed no key ({reason})"),
@@ -220,6 +249,8 @@ mod tests {
         assert!(error.contains("exit status: 3") && error.contains("permission denied"), "{error}");
         assert!(!error.contains(&key), "{error}");
         assert!(error_of("echo sealed >&2 | cat").ends_with("base64): sealed"));
+        let denied = error_of(r#"echo '{"errors":["permission denied"]}'"#);
+        assert!(denied.contains("neither hex nor base64") && !denied.contains("permission"), "{denied}");
         assert!(error_of("yes").contains("more than 64 KiB"));
     }
 

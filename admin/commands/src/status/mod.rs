@@ -26,7 +26,7 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::shards::ShardList;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use report::ShardReport;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -109,8 +109,16 @@ async fn with_leader(
         let _ = lost::explain(cluster, &mut health.findings).await;
     }
     holdfast_host::explain(&mut health.findings, file, &status);
-    let reports = explain_locks(file, cluster, &probes, &mut health.findings).await;
-    let directories = DirectoryReport::all(members(&status.status).into_keys(), &reports);
+    let mut reports = explain_locks(file, cluster, &probes, &mut health.findings).await;
+    let mut servers: BTreeSet<Holder> = members(&status.status).into_keys().collect();
+    if reports.values().any(|report| report.wants_encryption) {
+        let of_candidates = disk_key::of_candidates(file, &status).await;
+        let found = of_candidates.values().flat_map(|report| health::of_directories(report, true));
+        health.findings = health::merge(health.findings, found.collect());
+        servers.extend(of_candidates.keys());
+        reports.extend(of_candidates);
+    }
+    let directories = DirectoryReport::all(servers.into_iter(), &reports);
     let standbys = match status.level.has(Feature::Standbys) {
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),

@@ -13,6 +13,7 @@ use crate::local::host_dir::{HostDir, Record, entries};
 use crate::local::paths::quote;
 use crate::local::servers;
 use crate::local::services::{Service, Services};
+use crate::local::settings::ServerSettings;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::DiskEncryption;
 use holdfast_client::Cluster;
@@ -44,6 +45,9 @@ pub async fn apply(host_dir: &HostDir, record: &mut Record, given: &DiskEncrypti
     };
     settings.encryption = given.over(settings.encryption.as_ref())?;
     disk_key::check_source(host_dir, &settings)?;
+    if disk_key::refuse_lost_key(host_dir, record).is_err() {
+        replace_lost_source(host_dir, record, &settings)?;
+    }
     let encryption = disk_key::as_servers(host_dir, Some(&settings));
     let disks = servers::configured_disks(host_dir, record)?;
     let mut plain = Vec::new();
@@ -96,6 +100,28 @@ pub async fn apply(host_dir: &HostDir, record: &mut Record, given: &DiskEncrypti
         (false, false) => eprintln!("Each server encrypts its data at that start; restart one at a time. {OLD_BLOCKS}"),
     }
     Ok(())
+}
+
+/// Running servers whose source has lost their key must not restart. If the new `settings` lack that key too, this only stores
+/// them, and fails with the next step. The servers read their configurations again whenever they read the source.
+fn replace_lost_source(host_dir: &HostDir, record: &mut Record, settings: &ServerSettings) -> Result<()> {
+    let changed = Record { settings: Some(settings.clone()), ..record.clone() };
+    if changed.settings == record.settings || disk_key::refuse_lost_key(host_dir, &changed).is_ok() {
+        return Ok(());
+    }
+    if let Some(mut config) = record.metadata.and_then(|id| servers::read_metadata(host_dir, id).ok()) {
+        config.encryption.clone_from(&settings.encryption);
+        servers::write_config(&host_dir.server("metadata", config.id), &config)?;
+    }
+    let mut config = servers::read_storage(host_dir, record)?;
+    config.encryption.clone_from(&settings.encryption);
+    servers::rewrite_storage(host_dir, &config)?;
+    *record = changed;
+    host_dir.save(record)?;
+    bail!(
+        "this host's servers have the new key source, but its key does not open their directories yet. Do not restart them. \
+         Run on a voter: holdfast admin disk-key rotate"
+    )
 }
 
 /// No server converts the data of this host's former metadata servers.

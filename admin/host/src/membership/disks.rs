@@ -18,6 +18,7 @@ use crate::protocol::{Change, PollResponse, Request};
 use anyhow::{Context, Result, ensure};
 use holdfast_args::Resources;
 use holdfast_client::Cluster;
+use holdfast_datadir::Encryption;
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config::{Config, DiskConfig};
 use holdfast_types::{DiskId, NodeId};
@@ -83,6 +84,8 @@ pub async fn add(host_dir: &HostDir, record: &mut Record, config: &mut Config, g
     let directories = settings::prepare_disks(given, Services::of(host_dir).has_systemd())?;
     let encryption = disk_key::as_servers(host_dir, record.settings.as_ref())
         .or_else(|| config.encryption.as_ref().map(|_| Default::default()));
+    // The operator's earlier word was only about the disks of that time.
+    let encryption = encryption.map(|settings| Encryption { declared: given.encryption.disk_encrypted, ..settings });
     for (path, owner) in stores::of_cluster(host_dir, &directories, &record.cluster) {
         // Only its key tells which of two copies of a disk is the one that groups wait for.
         if owner.node == config.node_id() && config.disks.iter().all(|disk| disk.path != path) {

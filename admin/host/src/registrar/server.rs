@@ -4,6 +4,7 @@
 //! Invariant: the roster is durable before a host or the cluster hears of a change.
 
 use crate::caller::{self, PROBE_TIMEOUT};
+use crate::candidates::Candidates;
 use crate::compat::roster_file;
 use crate::local::admin_keys;
 use crate::local::host_dir::HostDir;
@@ -16,17 +17,12 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use holdfast_args::terminal::error::format_chain;
 use holdfast_client::RequestError;
-use holdfast_rpc::{
-    Handler, Identity, Incoming, Peer, PeerIdentity, PeerOptions, Refusal, Responder, Role, Server, ServerOptions,
-    Transport,
-};
+use holdfast_rpc::{Handler, Incoming, PeerIdentity, Refusal, Responder, Role, Server, ServerOptions, Transport};
 use holdfast_setup::random;
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, StoragePlace};
-use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::hosts::{HostRequest, Purpose};
-use holdfast_wire::kind::Kind;
 use holdfast_wire::metadata::{self, MetadataError};
 use serde_json::json;
 use std::sync::Arc;
@@ -236,9 +232,8 @@ fn request_for(step: Step) -> metadata::Request {
 async fn probe_candidates(registry: &mut Registry<'_>) -> Result<()> {
     let mut probes = JoinSet::new();
     for (_, new) in voters::candidates(&registry.roster, &registry.view) {
-        // A candidate has no log, so it knows only the built-in administrator.
-        let identity = admin_keys::registrar_identity(registry.host_dir)?;
-        probes.spawn(async move { (new.server.0, is_ready(identity, new.server.0, &new.address).await) });
+        let candidates = Candidates::new(registry.host_dir)?;
+        probes.spawn(async move { (new.server.0, is_ready(&candidates, new.server, &new.address).await) });
     }
     let probed = probes.join_all().await;
     registry.view.ready = probed.iter().filter(|(_, is_ready)| *is_ready).map(|(id, _)| *id).collect();
@@ -248,14 +243,8 @@ async fn probe_candidates(registry: &mut Registry<'_>) -> Result<()> {
 }
 
 /// Whether a candidate answers, and has an empty log. One with a log has voted before the metadata was restored.
-async fn is_ready(identity: Identity, id: u64, address: &str) -> bool {
-    let Ok(address) = address.parse() else { return false };
-    let expected = Some(PeerIdentity { role: Role::Metadata, id });
-    let server = Peer::new(identity, Transport::Quic, vec![address], expected, PeerOptions::default());
-    let request = AdminRequest::ServerStatus.encode();
-    let Ok(response) = server.call(Kind::Admin as u16, request, Bytes::new(), PROBE_TIMEOUT).await else {
-        return false;
-    };
-    let Ok(AdminAnswer::Server(status)) = AdminAnswer::decode(&response.message) else { return false };
+async fn is_ready(candidates: &Candidates, id: ServerId, address: &str) -> bool {
+    let answer = candidates.ask(id, address, AdminRequest::ServerStatus, PROBE_TIMEOUT).await;
+    let Some(AdminAnswer::Server(status)) = answer else { return false };
     status.halted.is_none() && status.shards.iter().all(|shard| shard.last.0 == 0)
 }

@@ -3,6 +3,7 @@
 //! Below that level the first host keeps the [`Roster`] as JSON, which release 0.3.0 must still read. So the names of
 //! its fields are fixed, and each later field has a default.
 
+use crate::admin::ClusterStatus;
 use crate::credential::CredentialId;
 use crate::extensions::{Extension, Extensions, tag};
 use crate::shards::HeldShard;
@@ -292,6 +293,13 @@ impl HostList {
     /// The host that runs a metadata server.
     pub fn of_server(&self, server: ServerId) -> Option<&HostStatus> {
         self.hosts.iter().find(|one| one.host.metadata_id == Some(server.0))
+    }
+
+    /// The hosts' metadata servers that the cluster does not list yet, with their addresses.
+    pub fn candidates<'a>(&'a self, status: &'a ClusterStatus) -> impl Iterator<Item = (ServerId, &'a str)> {
+        let members = self.hosts.iter().map(|one| &one.host).filter(|host| host.stage == Stage::Member);
+        let assigned = members.filter_map(|host| Some((ServerId(host.metadata_id?), host.metadata_address.as_str())));
+        assigned.filter(|(id, _)| status.metadata.iter().all(|server| server.id != *id))
     }
 
     /// The host whose credential has opened a session.
