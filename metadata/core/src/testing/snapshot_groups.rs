@@ -14,8 +14,8 @@ use holdfast_store::{Batch, Table};
 use holdfast_types::{InodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::build::Build;
 use holdfast_wire::family::MEMBERS_MAX;
-use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::NewNode;
+use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
+use holdfast_wire::namespace::{NewNode, Query};
 use holdfast_wire::snapshot::{
     FENCE_SILENT_LABEL, GROUP_LABEL, GROUP_VOLUMES_MAX, NewGroup, Snapshot, SnapshotRequest,
 };
@@ -108,6 +108,27 @@ fn no_writer_goes_on_before_all_have_paused() {
     assert!(world.answer(paused).is_none() && sealed(&world) == 0);
     result(&mut world, request, &[second]).unwrap();
     assert!(world.answer(paused).is_some());
+}
+
+#[test]
+fn a_mount_that_has_flushed_keeps_listening_for_the_pause() {
+    let (mut world, volumes, [first, second]) = two_volumes(1);
+    let new = new_group(&mut world, &volumes, "s");
+    begin_group(&mut world, &new);
+    world.tick();
+    let (events, _) = renew(&mut world, first, 0).unwrap();
+    let [(number, Event::Flush)] = events[..] else { panic!("{events:?}") };
+    let listen = Request::Renew { seen: 0, wait: true, recalled: 0, unused: Vec::new() };
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    let renewal = world.ask_as(leader, Caller::Client, envelope(ShardId::VOLUMES, first, listen));
+    world.query(first, Query::Flushed { number }).unwrap();
+    assert!(world.answer(renewal).is_none());
+    obey(&mut world, second);
+    let answer = world.take(renewal).unwrap().result.unwrap();
+    assert!(
+        matches!(&answer, Response::Renewed { events, .. } if matches!(events[..], [(_, Event::Pause)])),
+        "{answer:?}"
+    );
 }
 
 #[test]

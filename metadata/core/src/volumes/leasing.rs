@@ -89,12 +89,14 @@ impl Leasing {
         self.wake_renewals(cx, &awaited);
     }
 
-    /// Replaces the events of snapshots, which every answer to a renewal repeats, and tells the sessions of each change.
+    /// Replaces the events of snapshots, which every answer to a renewal repeats, and tells the sessions of the changes.
     pub(super) fn set_requests(&mut self, cx: &mut VolumesContext<'_>, events: BTreeMap<SessionId, (u64, Event)>) {
         let mut changed: Vec<SessionId> = Vec::new();
         self.requests.retain(|session, old| {
             let stays = events.get(session) == Some(&old.numbered);
-            if !stays {
+            // A mount that gets an empty answer waits before it renews again. It would hear of the pause late, while the
+            // other mounts have paused already.
+            if !stays && old.numbered.1 != Event::Flush {
                 changed.push(*session);
             }
             stays
