@@ -15,7 +15,7 @@ use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::health::{self, directory_subject};
 use holdfast_setup::directories::{members, recorded};
 use holdfast_setup::layout;
-use holdfast_types::{ServerId, escape};
+use holdfast_types::{NodeId, ServerId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::{Directories, Directory, DiskKeyRequest, Fingerprint, KeyAction, Protection};
@@ -138,7 +138,7 @@ async fn ask_candidates(
     file: &ClusterFile,
     status: &ClusterStatusV2,
     request: DiskKeyRequest,
-) -> Vec<(Holder, Option<AdminAnswer>)> {
+) -> Vec<(ServerId, Option<AdminAnswer>)> {
     let hosts = status.hosts();
     let mut answers = Vec::new();
     for (id, address) in hosts.candidates(&status.status) {
@@ -150,15 +150,15 @@ async fn ask_candidates(
             candidates.ask(id, address, AdminRequest::ServerStatus, PROBE_TIMEOUT).await?;
             candidates.ask(id, address, AdminRequest::DiskKeys(request.clone()), ACTION_TIMEOUT).await
         };
-        answers.push((Holder::Metadata(id), ask.await));
+        answers.push((id, ask.await));
     }
     answers
 }
 
 /// The reports of the hosts' candidates that answer.
 pub(crate) async fn of_candidates(file: &ClusterFile, status: &ClusterStatusV2) -> BTreeMap<Holder, Directories> {
-    let own = |(server, answer)| match answer {
-        Some(AdminAnswer::Directories(all)) => all.into_iter().find(|report| report.server == server),
+    let own = |(id, answer)| match answer {
+        Some(AdminAnswer::Directories(all)) => all.into_iter().find(|report| report.server == Holder::Metadata(id)),
         _ => None,
     };
     let answers = ask_candidates(file, status, DiskKeyRequest::List).await;
@@ -203,15 +203,26 @@ impl Survey {
         });
         let mut survey = Self { reports: recorded(cluster, answering).await, absent: BTreeMap::new() };
         survey.reports.retain(|server, _| members.contains_key(server));
-        let of_candidates = ask_candidates(file, &status, DiskKeyRequest::Keys(action)).await;
-        for (server, answer) in answers.into_iter().chain(of_candidates) {
-            match answer {
-                Some(AdminAnswer::Directories(own)) => own.into_iter().for_each(|report| survey.update(server, report)),
-                Some(AdminAnswer::Refused(reason)) => drop(survey.absent.insert(server, reason)),
-                _ => drop(survey.absent.insert(server, "it does not answer".into())),
+        for (server, answer) in answers {
+            survey.add(server, answer);
+        }
+        let hosts = status.hosts();
+        for (id, answer) in ask_candidates(file, &status, DiskKeyRequest::Keys(action)).await {
+            // A plain host's candidate has no key. It may run an earlier release, or wait for the host's conversion.
+            let of_node = hosts.of_server(id).and_then(|host| survey.reports.get(&Holder::Storage(NodeId(host.id))));
+            if of_node.is_some_and(|it| it.wants_encryption) || matches!(answer, Some(AdminAnswer::Directories(_))) {
+                survey.add(Holder::Metadata(id), answer);
             }
         }
         Ok(survey)
+    }
+
+    fn add(&mut self, server: Holder, answer: Option<AdminAnswer>) {
+        match answer {
+            Some(AdminAnswer::Directories(own)) => own.into_iter().for_each(|report| self.update(server, report)),
+            Some(AdminAnswer::Refused(reason)) => drop(self.absent.insert(server, reason)),
+            _ => drop(self.absent.insert(server, "it does not answer".into())),
+        }
     }
 
     fn update(&mut self, server: Holder, mut report: Directories) {

@@ -181,18 +181,27 @@ impl DiskCache {
     /// Protects entries that were used from eviction.
     pub fn note_hits(&self, hits: Vec<(CacheUse, ChunkKey)>) {
         // If the queue is full, the next hit tries again.
-        let _ = self.jobs.try_send(Job::NoteHits(hits));
+        self.queue(Job::NoteHits(hits));
     }
 
     /// Adds blocks in the background, unless too many are waiting.
     pub fn fill(&self, cache: CacheUse, fill: Fill) {
         let bytes = fill.bytes.len() as u64;
         let is_protected = Arc::strong_count(&self.protections) > 1;
-        let queued = self.shared.queued_bytes.fetch_add(bytes, Ordering::SeqCst) + bytes;
-        if queued > QUEUED_BYTES_MAX || self.jobs.try_send(Job::Store { cache, fill, is_protected }).is_err() {
+        if !self.queue(Job::Store { cache, fill, is_protected }) {
             self.shared.counters.skipped_bytes.inc_by(bytes);
+        }
+    }
+
+    /// Returns false if the job was dropped.
+    fn queue(&self, job: Job) -> bool {
+        let bytes = job.bytes();
+        let queued = self.shared.queued_bytes.fetch_add(bytes, Ordering::SeqCst) + bytes;
+        let is_queued = queued <= QUEUED_BYTES_MAX && self.jobs.try_send(job).is_ok();
+        if !is_queued {
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::SeqCst);
         }
+        is_queued
     }
 
     /// Protects the fills from now on, for a user who has asked for them.

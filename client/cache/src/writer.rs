@@ -34,7 +34,7 @@ pub(crate) struct Shared {
     pub size_bytes: u64,
     pub entries: Entries,
     pub counters: Counters,
-    /// The bytes of the fills that the writer has not finished.
+    /// The bytes of the jobs that the writer has not finished.
     pub queued_bytes: AtomicU64,
     /// `None` while it cannot be opened.
     pub directory: Mutex<Option<Arc<Directory>>>,
@@ -45,6 +45,16 @@ pub(crate) struct Shared {
 pub(crate) enum Job {
     Store { cache: CacheUse, fill: Fill, is_protected: bool },
     NoteHits(Vec<(CacheUse, ChunkKey)>),
+}
+
+impl Job {
+    /// The memory that it holds while it waits.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::Store { fill, .. } => fill.bytes.len() as u64,
+            Self::NoteHits(hits) => size_of_val(hits.as_slice()) as u64,
+        }
+    }
 }
 
 pub(crate) struct Writer {
@@ -93,23 +103,23 @@ impl Writer {
     }
 
     fn carry_out(&mut self, job: Job) {
+        let bytes = job.bytes();
         match job {
             Job::Store { cache, fill, is_protected } => {
                 let stored = self.store(cache, &fill);
                 if is_protected {
                     self.note_hit(cache, fill.chunk);
                 }
-                let Shared { counters, queued_bytes, .. } = &*self.shared.clone();
-                let bytes = fill.bytes.len() as u64;
+                let counters = &self.shared.counters;
                 match stored {
                     Ok(is_written) => counters.written_bytes.inc_by(if is_written { bytes } else { 0 }),
                     Err(_) => counters.skipped_bytes.inc_by(bytes),
                 };
                 self.report(stored.err());
-                queued_bytes.fetch_sub(bytes, Ordering::SeqCst);
             }
             Job::NoteHits(hits) => hits.into_iter().for_each(|(cache, chunk)| self.note_hit(cache, chunk)),
         }
+        self.shared.queued_bytes.fetch_sub(bytes, Ordering::SeqCst);
     }
 
     fn note_hit(&self, cache: CacheUse, chunk: ChunkKey) {

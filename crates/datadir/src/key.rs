@@ -14,6 +14,7 @@ const LINE_END_BYTES_MAX: usize = 4;
 /// The width at which `base64` wraps its output, and that of `openssl`.
 const WRAP_WIDTH: usize = 76;
 const PEM_WRAP_WIDTH: usize = 64;
+const NOT_ENCODED: &str = "its text is neither hex nor base64";
 const REMEDY: &str = "make a good one with: head -c 32 /dev/urandom | base64";
 
 /// Where the bytes of a key come from.
@@ -43,7 +44,12 @@ impl Key {
             .or(str::from_utf8(supplied).ok())
             .map(|text| text.trim_start_matches('\u{feff}'))
             .filter(is_text);
-        let Some(text) = text else { return Ok(vec![Self::of_bytes(supplied)?]) };
+        let Some(text) = text else {
+            if supplier == Supplier::Command && is_message(supplied) {
+                return Err(NOT_ENCODED.into());
+            }
+            return Ok(vec![Self::of_bytes(supplied)?]);
+        };
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         let paragraphs = lines.split(|line| line.is_empty()).filter(|lines| !lines.is_empty());
         let keys = paragraphs.map(|lines| Self::of_lines(lines, supplier)).collect::<Result<Vec<_>, _>>()?;
@@ -67,7 +73,7 @@ impl Key {
         }
         match decoded {
             Some(bytes) => Self::of_bytes(&bytes).map_err(|reason| format!("read as hex or base64, {reason}")),
-            None if supplier == Supplier::Command => Err("its text is neither hex nor base64".into()),
+            None if supplier == Supplier::Command => Err(NOT_ENCODED.into()),
             None => Self::of_bytes(text.as_bytes()),
         }
     }
@@ -85,6 +91,11 @@ impl Key {
         let fingerprint = Fingerprint(*derive("holdfast disk key: fingerprint").first_chunk().expect("32 bytes"));
         Ok(Self { fingerprint, wrapping: derive("holdfast disk key: wrapping") })
     }
+}
+
+/// Whether these bytes are text in any language, perhaps with a terminal's colours.
+fn is_message(supplied: &[u8]) -> bool {
+    str::from_utf8(supplied).is_ok_and(|text| text.chars().all(|c| !c.is_control() || c.is_whitespace() || c == '\x1b'))
 }
 
 /// Whether these lines can only be one long key. Two lines from `openssl` could be a key of 48 bytes and another.

@@ -251,6 +251,8 @@ mod tests {
         assert!(error_of("echo sealed >&2 | cat").ends_with("base64): sealed"));
         let denied = error_of(r#"echo '{"errors":["permission denied"]}'"#);
         assert!(denied.contains("neither hex nor base64") && !denied.contains("permission"), "{denied}");
+        let coloured = error_of(r"printf '\033[31mZugriff verweigert: der Token ist ungültig\033[0m\n'");
+        assert!(coloured.contains("neither hex nor base64"), "{coloured}");
         assert!(error_of("yes").contains("more than 64 KiB"));
     }
 

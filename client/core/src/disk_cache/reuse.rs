@@ -9,7 +9,7 @@ use crate::payload::CacheUse;
 use holdfast_types::{ChunkKey, InodeId, Instant};
 use std::collections::BTreeMap;
 
-/// The files and chunks of one period. Two periods take about 10 MiB, and cover at least 128 GiB of large files.
+/// The files and chunks of one period. They cover 128 GiB of large files, in a few MiB.
 const PERIOD_RECORDS: usize = 1 << 15;
 
 #[derive(Debug, Default)]
@@ -31,9 +31,11 @@ pub struct Reuse {
 impl Reuse {
     /// A read has found this chunk in the cache, or has added it.
     pub fn on_read(&mut self, cache: CacheUse, chunk: ChunkKey) {
+        // Reads of the same few files never end a period.
+        let has_room = self.records < 2 * PERIOD_RECORDS;
         let chunks = &mut self.file(chunk.inode).chunks;
         if let Err(at) = chunks.binary_search_by_key(&chunk, |(_, known)| *known)
-            && chunks.len() < PERIOD_RECORDS
+            && has_room
         {
             chunks.insert(at, (cache, chunk));
             self.records += 1;
