@@ -14,7 +14,7 @@ use holdfast_store::{Batch, Table};
 use holdfast_types::{InodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::build::Build;
 use holdfast_wire::family::MEMBERS_MAX;
-use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
+use holdfast_wire::metadata::{Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NewNode, Query};
 use holdfast_wire::snapshot::{
     FENCE_SILENT_LABEL, GROUP_LABEL, GROUP_VOLUMES_MAX, NewGroup, Snapshot, SnapshotRequest,
@@ -120,7 +120,8 @@ fn a_mount_that_has_flushed_keeps_listening_for_the_pause() {
     let [(number, Event::Flush)] = events[..] else { panic!("{events:?}") };
     let listen = Request::Renew { seen: 0, wait: true, recalled: 0, unused: Vec::new() };
     let leader = world.leader(ShardId::VOLUMES).unwrap();
-    let renewal = world.ask_as(leader, Caller::Client, envelope(ShardId::VOLUMES, first, listen));
+    let listen = Envelope { term: world.term(), ..envelope(ShardId::VOLUMES, first, listen) };
+    let renewal = world.ask_as(leader, Caller::Client, listen);
     world.query(first, Query::Flushed { number }).unwrap();
     assert!(world.answer(renewal).is_none());
     obey(&mut world, second);
