@@ -151,7 +151,7 @@ class Keys:
         """On two hosts, the second one's metadata server has a directory, but the cluster does not list it yet."""
 
         def has_candidate(status: Status) -> bool:
-            return sum(it["role"] == "metadata" and it["encryption"] == "fscrypt" for it in status["directories"]) == 2
+            return [it["encryption"] for it in status["directories"] if it["role"] == "metadata"] == ["fscrypt"] * 2
 
         self._operator.wait_for(has_candidate, "status does not show a candidate's directory")
         old_keys, former = self._fingerprints(), self._rack.key
