@@ -13,7 +13,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   hard: { pods: 1M }
   scopeSelector:
@@ -34,7 +34,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   maxUnavailable: 1
   selector:
@@ -56,7 +56,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   maxUnavailable: 1
   selector:
@@ -76,7 +76,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 ---
 # Source: holdfast/templates/failover.yaml
 apiVersion: v1
@@ -89,7 +89,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 ---
 # Source: holdfast/templates/rbac.yaml
 apiVersion: v1
@@ -102,7 +102,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 ---
 # Source: holdfast/templates/csi-node.yaml
 # The CSI controller fills it with the cluster's addresses and authority.
@@ -120,7 +120,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 ---
 # Source: holdfast/templates/csi-driver.yaml
 apiVersion: storage.k8s.io/v1
@@ -132,7 +132,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.holdfast.io
 reclaimPolicy: Delete
 allowVolumeExpansion: true
@@ -149,7 +149,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.holdfast.io
 parameters:
   open: shared
@@ -168,7 +168,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.holdfast.io
 parameters:
   open: single-writer
@@ -189,7 +189,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.holdfast.io
 parameters:
   open: exclusive
@@ -212,7 +212,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 provisioner: csi.holdfast.io
 mountOptions:
   - noatime
@@ -234,7 +234,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 rules:
   - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
   # For the zone of its node.
@@ -250,7 +250,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
   # Releases fenced volumes from `volumesInUse`.
@@ -271,7 +271,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 rules:
   - apiGroups: [""]
     resources: [persistentvolumes]
@@ -330,7 +330,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-node }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
@@ -345,7 +345,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -360,7 +360,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
@@ -376,7 +376,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [holdfast-csi-node], verbs: [get] }
 ---
@@ -391,7 +391,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [holdfast-failover], verbs: [get, update] }
@@ -407,7 +407,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list] }
 ---
@@ -423,7 +423,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -444,7 +444,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-node }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
@@ -461,7 +461,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -477,7 +477,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
   - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
@@ -494,7 +494,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-controller }
 subjects:
   - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
@@ -512,7 +512,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -535,7 +535,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -557,7 +557,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   selector:
     matchLabels:
@@ -576,7 +576,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.5.0
+        app.kubernetes.io/version: 0.6.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -590,7 +590,7 @@ spec:
       hostPID: true
       containers:
         - name: holdfast
-          image: holdfast:0.5.0
+          image: holdfast:0.6.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -668,7 +668,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
   replicas: 2
@@ -684,7 +684,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.5.0
+        app.kubernetes.io/version: 0.6.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -704,7 +704,7 @@ spec:
               app.kubernetes.io/component: csi-controller
       containers:
         - name: holdfast
-          image: holdfast:0.5.0
+          image: holdfast:0.6.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -799,7 +799,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   replicas: 2
   selector:
@@ -814,7 +814,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.5.0
+        app.kubernetes.io/version: 0.6.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -834,7 +834,7 @@ spec:
               app.kubernetes.io/component: failover
       containers:
         - name: holdfast
-          image: holdfast:0.5.0
+          image: holdfast:0.6.0
           imagePullPolicy: IfNotPresent
           args:
             - failover-controller
@@ -887,7 +887,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   serviceName: holdfast-metadata
   replicas: 3
@@ -909,7 +909,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.5.0
+        app.kubernetes.io/version: 0.6.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -946,7 +946,7 @@ spec:
               app.kubernetes.io/component: metadata
       containers:
         - name: holdfast
-          image: holdfast:0.5.0
+          image: holdfast:0.6.0
           imagePullPolicy: IfNotPresent
           args: [metadata, --config, /etc/holdfast/config.toml]
           env:
@@ -1034,7 +1034,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   serviceName: holdfast-storage
   replicas: 3
@@ -1056,7 +1056,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.5.0
+        app.kubernetes.io/version: 0.6.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -1093,7 +1093,7 @@ spec:
               app.kubernetes.io/component: storage
       containers:
         - name: holdfast
-          image: holdfast:0.5.0
+          image: holdfast:0.6.0
           imagePullPolicy: IfNotPresent
           args: [storage, --config, /etc/holdfast/config.toml]
           env:
@@ -1228,7 +1228,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   # Required: attaching allows a node to mount, and detaching fences it.
   attachRequired: true

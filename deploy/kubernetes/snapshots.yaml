@@ -12,7 +12,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
   replicas: 2
@@ -28,7 +28,7 @@ spec:
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: holdfast
-        app.kubernetes.io/version: 0.5.0
+        app.kubernetes.io/version: 0.6.0
     spec:
       nodeSelector:
         kubernetes.io/arch: amd64
@@ -48,7 +48,7 @@ spec:
               app.kubernetes.io/component: csi-controller
       containers:
         - name: holdfast
-          image: holdfast:0.5.0
+          image: holdfast:0.6.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -154,7 +154,7 @@ metadata:
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/version: 0.5.0
+    app.kubernetes.io/version: 0.6.0
   annotations:
     snapshot.storage.kubernetes.io/is-default-class: "true"
 driver: csi.holdfast.io

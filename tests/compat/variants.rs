@@ -1,7 +1,7 @@
 //! A variant that is added to a released message, command or row cannot pass as part of that release.
 //!
 //! Samples do not notice a variant at the end of an enum. So `fixtures/VERSION/variants.txt` counts the variants of
-//! each encoded enum, and later ones must stand below a comment such as `// ---- feature level 5 ----`.
+//! each encoded enum, and later ones must stand below a comment such as `// ---- feature level 6 ----`.
 
 use holdfast_tests::command::repository;
 use holdfast_wire::level::Level;
@@ -10,7 +10,7 @@ use std::path::Path;
 /// The crates whose types are sent, logged or stored as rows.
 const CRATES: [&str; 3] = ["crates/types", "crates/wire", "metadata/core"];
 /// The enums that were renamed after the previous release: the current name, and the released one.
-const RENAMED: &[(&str, &str)] = &[("CredentialState", "Standing")];
+const RENAMED: &[(&str, &str)] = &[];
 
 /// The text of all Rust files below a folder.
 fn sources(folder: &Path) -> String {

@@ -12,27 +12,27 @@ use holdfast_wire::level::Level;
 use holdfast_wire::namespace::Mutation;
 use serde::Serialize;
 
-/// How many variants of an enum the releases of levels 1 to 4 know. Variants are only appended, so counts suffice.
-type Variants = [u8; 4];
+/// How many variants of an enum the releases of levels 1 to 5 know. Variants are only appended, so counts suffice.
+type Variants = [u8; 5];
 
-const VOLUMES_COMMANDS: Variants = [16, 23, 23, 28];
-const FAMILY_COMMANDS: Variants = [0, 4, 5, 5];
-const MUTATIONS: Variants = [19, 24, 30, 32];
-const NEW_NODES: Variants = [7, 7, 8, 8];
-const RENAME_MODES: Variants = [3, 4, 5, 5];
-const CLUSTER_COMMANDS: Variants = [18, 30, 33, 35];
-const NODE_CHANGES: Variants = [4, 4, 4, 4];
-const VIEW_STEPS: Variants = [5, 6, 6, 6];
-const ACCESS_COMMANDS: Variants = [0, 7, 7, 7];
-const SNAPSHOT_COMMANDS: Variants = [0, 5, 5, 5];
-const SCHEDULE_COMMANDS: Variants = [0, 4, 7, 7];
-const STANDBY_CHANGES: Variants = [0, 0, 7, 7];
-const SET_COMMANDS: Variants = [0, 3, 7, 7];
-const SHARD_COMMANDS: Variants = [0, 0, 3, 4];
-const MOVE_COMMANDS: Variants = [0, 0, 2, 2];
-const MOVE_CHANGES: Variants = [0, 0, 3, 3];
-const LOSS_COMMANDS: Variants = [0, 0, 0, 2];
-const HOST_COMMANDS: Variants = [0, 0, 0, 3];
+const VOLUMES_COMMANDS: Variants = [16, 23, 23, 28, 31];
+const FAMILY_COMMANDS: Variants = [0, 4, 5, 5, 6];
+const MUTATIONS: Variants = [19, 24, 30, 32, 35];
+const NEW_NODES: Variants = [7, 7, 8, 8, 8];
+const RENAME_MODES: Variants = [3, 4, 5, 5, 5];
+const CLUSTER_COMMANDS: Variants = [18, 30, 33, 35, 35];
+const NODE_CHANGES: Variants = [4, 4, 4, 4, 4];
+const VIEW_STEPS: Variants = [5, 6, 6, 6, 6];
+const ACCESS_COMMANDS: Variants = [0, 7, 7, 7, 8];
+const SNAPSHOT_COMMANDS: Variants = [0, 5, 5, 5, 7];
+const SCHEDULE_COMMANDS: Variants = [0, 4, 7, 7, 7];
+const STANDBY_CHANGES: Variants = [0, 0, 7, 7, 7];
+const SET_COMMANDS: Variants = [0, 3, 7, 7, 7];
+const SHARD_COMMANDS: Variants = [0, 0, 3, 4, 4];
+const MOVE_COMMANDS: Variants = [0, 0, 2, 2, 2];
+const MOVE_CHANGES: Variants = [0, 0, 3, 3, 3];
+const LOSS_COMMANDS: Variants = [0, 0, 0, 2, 2];
+const HOST_COMMANDS: Variants = [0, 0, 0, 3, 4];
 
 /// Whether the release whose highest level is `release` can decode a log entry.
 ///
@@ -50,7 +50,9 @@ fn reads_volumes_command(release: Level, command: &VolumesCommand) -> bool {
     let reads_fields = match command {
         VolumesCommand::Mutate { mutation, .. } => reads_mutation(release, mutation),
         VolumesCommand::RaiseLevel { to } => *to <= release,
-        VolumesCommand::Squashed { attach, .. } => reads_volumes_command(release, attach),
+        VolumesCommand::Squashed { attach: inner, .. } | VolumesCommand::Timed { rest: inner, .. } => {
+            reads_volumes_command(release, inner)
+        }
         VolumesCommand::Family(inner) => match inner.as_ref() {
             FamilyCommand::Cleaned { rest, .. } | FamilyCommand::Reclaim { rest, .. } => {
                 knows(release, FAMILY_COMMANDS, inner) && reads_volumes_command(release, rest)
@@ -172,5 +174,14 @@ mod tests {
         assert!(!release_reads_entry(Level::V4, &begin(Level::V5)));
         assert!(release_reads_row(Level::V4, &[crate::tables::kept::KEPT]));
         assert!(!release_reads_row(Level::V3, &[crate::tables::kept::KEPT]));
+    }
+
+    #[test]
+    fn release_0_5_reads_level_5_but_not_level_6() {
+        let raise = |to| entry(Command::Volumes(VolumesCommand::RaiseLevel { to }));
+        assert!(release_reads_entry(Level::V5, &raise(Level::V5)));
+        assert!(!release_reads_entry(Level::V5, &raise(Level::V6)));
+        assert!(release_reads_row(Level::V5, &[0x7b]));
+        assert!(!release_reads_row(Level::V5, &[0x80]));
     }
 }

@@ -7,6 +7,7 @@
 //! | 3 | 13 |
 //! | 4 | 14 |
 //! | 5 | 15 |
+//! | 6 | 16 |
 //!
 //! A directory keeps its format until the upgrade is finalized, so the previous release can still open it. Afterwards
 //! that release refuses it by its number. Each level only adds rows and commands, so a migration is one

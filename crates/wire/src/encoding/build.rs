@@ -89,6 +89,14 @@ impl Build {
         highest: Level::V4,
     };
 
+    /// Release 0.5.0.
+    pub const RELEASE_0_5: Self = Self {
+        version: Version { major: 0, minor: 5, patch: 0 },
+        commit: Commit::UNKNOWN,
+        lowest: Level::V1,
+        highest: Level::V5,
+    };
+
     /// Whether it understands the messages and data of a level.
     pub fn speaks(&self, level: Level) -> bool {
         level <= self.highest
@@ -211,6 +219,7 @@ mod tests {
         assert_eq!(Build::THIS.common_level(Build::RELEASE_0_2), Ok(Level::V2));
         assert_eq!(Build::THIS.common_level(Build::RELEASE_0_3), Ok(Level::V3));
         assert_eq!(Build::THIS.common_level(Build::RELEASE_0_4), Ok(Level::V4));
+        assert_eq!(Build::THIS.common_level(Build::RELEASE_0_5), Ok(Level::V5));
         assert_eq!(Build::THIS.common_level(Build::THIS), Ok(Level::NEWEST));
         let older = Build::RELEASE_0_1.common_level(future()).unwrap_err().to_string();
         for part in ["1.2.3 (0123abc) with protocol levels 7 to 9", "0.1.0 with levels 1 to 1", "Upgrade this program"]

@@ -26,8 +26,10 @@ impl Level {
     pub const V4: Self = Self(4);
     /// Release 0.5.0.
     pub const V5: Self = Self(5);
+    /// Release 0.6.0.
+    pub const V6: Self = Self(6);
     /// The highest level that this build knows.
-    pub const NEWEST: Self = Self::V5;
+    pub const NEWEST: Self = Self::V6;
 
     /// The level for a stored number. The number is 0 until the cluster is formed, which counts as level 1.
     pub fn from_stored(number: u32) -> Self {

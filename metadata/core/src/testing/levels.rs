@@ -61,7 +61,8 @@ fn new_cluster_starts_at_the_newest_common_level() {
 
 #[test]
 fn the_newest_level_is_reached_from_every_release() {
-    for release in [Build::RELEASE_0_1, Build::RELEASE_0_2, Build::RELEASE_0_3, Build::RELEASE_0_4] {
+    for release in [Build::RELEASE_0_1, Build::RELEASE_0_2, Build::RELEASE_0_3, Build::RELEASE_0_4, Build::RELEASE_0_5]
+    {
         let mut world = formed_with(release);
         assert!(finalize(&mut world, Caller::Admin, Level::NEWEST).is_err());
         assert_level(&mut world, release.highest);

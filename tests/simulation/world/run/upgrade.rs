@@ -13,11 +13,12 @@ use holdfast_wire::build::Build;
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_upgrade(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    let release = match seed % 6 {
+    let release = match seed % 8 {
         0 => Build::RELEASE_0_1,
         2 => Build::RELEASE_0_2,
         4 => Build::RELEASE_0_3,
-        _ => Build::RELEASE_0_4,
+        6 => Build::RELEASE_0_4,
+        _ => Build::RELEASE_0_5,
     };
     // Release 0.1.0 cannot detect a restored disk.
     let setup = Setup { restores: false, ..Setup::random(seed, bug) };
