@@ -43,6 +43,7 @@ enum Remedy {
     CorrectClock,
     RenewCredentials,
     TrustAuthority,
+    RestoreObjects,
     CheckCredentials,
     CheckEndpoint,
 }
@@ -59,13 +60,16 @@ impl Failure {
         let is_silence = causes().any(|cause| cause.is::<Silence>());
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         let is_disk_full = causes().any(|cause| cause.downcast_ref().is_some_and(is_full));
+        // Garage calls it `AccessDenied`, and only its message tells it from bad keys.
+        let is_over_quota = code.contains("QuotaExceeded") || text.contains("quota is reached");
         let remedy = match code {
             "NoSuchBucket" => Some(Remedy::CreateBucket),
             "AuthorizationHeaderMalformed" | "PermanentRedirect" => Some(Remedy::SetRegion),
             "RequestTimeTooSkewed" => Some(Remedy::CorrectClock),
             "ExpiredToken" => Some(Remedy::RenewCredentials),
-            // Its status may be 403, but the credentials are good.
-            _ if code.contains("QuotaExceeded") => None,
+            // The status of these two may be 403, but the credentials are good.
+            "InvalidObjectState" => Some(Remedy::RestoreObjects),
+            _ if is_over_quota => None,
             _ if root.contains("No CA certificates") || root.contains("UnknownIssuer") => Some(Remedy::TrustAuthority),
             _ if root.contains("incorrectly configured region") => Some(Remedy::SetRegion),
             _ if code.contains("AccessKey") || code.contains("Signature") || root.contains("status code: 403") => {
@@ -83,7 +87,7 @@ impl Failure {
             status,
             is_request_timeout: text.contains("<Code>RequestTimeout</Code>"),
             is_of_transport: is_silence || causes().any(|cause| cause.is::<HttpError>()),
-            lacks_space: is_disk_full || status == Some(507) || text.contains("QuotaExceeded</Code>"),
+            lacks_space: is_disk_full || status == Some(507) || is_over_quota,
             cause: cause.chars().take(CAUSE_CHARS_MAX).collect(),
             remedy,
         }
@@ -169,6 +173,10 @@ impl Remedy {
             Self::TrustAuthority => {
                 "install the package ca-certificates, or name the server's certificate authority in AWS_CA_BUNDLE"
             }
+            Self::RestoreObjects => {
+                "the object is archived; restore the repository's objects to a storage class that can be read at once, \
+                 and remove the lifecycle rule or the archive tiers of Intelligent-Tiering"
+            }
             Self::CheckCredentials => {
                 "the server refuses the S3 credentials; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights"
             }
@@ -195,6 +203,7 @@ mod tests {
             (404, "NoSuchBucket", false, false, Some(Remedy::CreateBucket)),
             (403, "AccessDenied", false, false, Some(Remedy::CheckCredentials)),
             (403, "QuotaExceeded", false, true, None),
+            (403, "InvalidObjectState", false, false, Some(Remedy::RestoreObjects)),
             (507, "StorageFull", false, true, None),
         ] {
             let failure = answer(status, code);
@@ -204,6 +213,15 @@ mod tests {
             assert_eq!(failure.remedy, remedy, "{code}");
         }
         assert_eq!(answer(400, "ExpiredToken").to_string(), "ExpiredToken (no): renew the S3 credentials");
+    }
+
+    #[test]
+    fn a_full_bucket_of_garage_is_not_blamed_on_the_credentials() {
+        for message in ["Bucket size quota is reached", "Object quota is reached, maximum objects for this bucket: 9"] {
+            let body = format!("<Error><Code>AccessDenied</Code><Message>Forbidden: {message}</Message></Error>");
+            let failure = Failure::of(&io::Error::other(format!("non-2xx status code: 403 Forbidden: {body}")));
+            assert!(failure.lacks_space() && failure.remedy.is_none(), "{failure}");
+        }
     }
 
     #[test]
