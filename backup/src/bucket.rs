@@ -70,9 +70,7 @@ impl Bucket {
             (config, bad_configs) = read_config(&*store).await?;
         }
         let config = config.ok_or_else(|| lost_config(&*store))?;
-        if options.expected.as_ref().is_some_and(|expected| *expected != config.id()) {
-            return Err(options.not_found(store.url(), Some(config.id())));
-        }
+        options.check_found(store.url(), config.id())?;
         let locked = config.clone();
         let key = options.key.clone();
         let keys = compute(usize::MAX, move || locked.unlock(key.as_deref())).await??;
@@ -299,6 +297,7 @@ async fn read_config(store: &dyn Store) -> Result<(Option<Config>, Vec<&'static 
 pub async fn change_key(store: &dyn Store, options: &Options, new: &[u8]) -> Result<()> {
     let (config, bad) = read_config(store).await?;
     let config = config.ok_or_else(|| options.not_found(store.url(), None))?;
+    options.check_found(store.url(), config.id())?;
     let old = options.key.clone();
     let new = new.to_vec();
     let change = move || match config.with_key(old.as_deref(), &new) {

@@ -34,11 +34,14 @@ pub enum Error {
     OtherRepository {
         /// The URL.
         url: String,
-        /// The id of the repository that should be there.
+        /// The id of the repository that was there last.
         expected: String,
         /// The id of the one that is.
         found: Option<String>,
     },
+    /// A new repository would be plain, against [`crate::Options::needs_key`].
+    #[error("a new repository at {0} would not be encrypted")]
+    NeedsKey(String),
     /// Nothing was ever backed up to this URL.
     #[error("there are no backups at {0}; check the URL, and that its disk is mounted")]
     NoRepository(String),

@@ -23,13 +23,18 @@ const CREDENTIALS: [&[&str]; 4] = [
     &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
 ];
 
+/// The variables that name the S3 server. The first that is set counts.
+pub const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
 /// How to open a repository. Nothing else is taken from the environment but the usual proxy variables.
 #[derive(Clone, Default)]
 pub struct Options {
     /// Repair the configuration, and start a repository if none is there or expected. It is encrypted if there is a key.
     pub create: bool,
-    /// The id of the repository that must be there.
-    pub expected: Option<String>,
+    /// The ids of the repositories of which one must be there, the latest first. Empty: any or none may be.
+    pub expected: Vec<String>,
+    /// No repository is started without a key.
+    pub needs_key: bool,
     /// Some repository must be there.
     pub must_exist: bool,
     /// The encryption key: any bytes, such as a passphrase.
@@ -78,15 +83,36 @@ impl Options {
     }
 
     pub(crate) fn may_start(&self) -> bool {
-        self.create && !self.must_exist && self.expected.is_none()
+        self.is_to_start() && (self.key.is_some() || !self.needs_key)
     }
 
-    /// The error for a URL that holds no repository, or not the expected one.
+    fn is_to_start(&self) -> bool {
+        self.create && !self.must_exist && self.expected.is_empty()
+    }
+
+    /// Fails unless this repository may be at the URL.
+    pub(crate) fn check_found(&self, url: &str, id: String) -> Result<()> {
+        if self.expected.is_empty() || self.expected.contains(&id) {
+            Ok(())
+        } else {
+            Err(self.not_found(url, Some(id)))
+        }
+    }
+
+    /// The error for a URL that holds no repository, or not an expected one.
     pub(crate) fn not_found(&self, url: &str, found: Option<String>) -> Error {
-        match self.expected.clone() {
+        match self.expected.first().cloned() {
             Some(expected) => Error::OtherRepository { url: url.into(), expected, found },
+            None if self.is_to_start() => Error::NeedsKey(url.into()),
             None => Error::NoRepository(url.into()),
         }
+    }
+
+    /// The S3 server's URL, unless it is Amazon's.
+    pub(crate) fn server(&self) -> Option<String> {
+        // Without credentials nothing can be opened, but the variables may still name the server.
+        let settings = settings(self).unwrap_or_else(|_| self.variables.clone());
+        self.endpoint.clone().or_else(|| ENDPOINT_VARIABLES.iter().find_map(|name| settings.get(*name).cloned()))
     }
 }
 
@@ -230,11 +256,9 @@ fn profile(file: &str, name: &str) -> Vec<(String, String)> {
 
 fn builder(bucket: &str, options: &Options) -> Result<AmazonS3Builder> {
     let settings = settings(options)?;
-    let chosen = |given: &Option<String>, names: &[&str]| {
-        given.clone().or_else(|| names.iter().find_map(|name| settings.get(*name).cloned()))
-    };
-    let endpoint = chosen(&options.endpoint, &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]);
-    let region = chosen(&options.region, &["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| "us-east-1".into());
+    let endpoint = options.server();
+    let named = || ["AWS_REGION", "AWS_DEFAULT_REGION"].iter().find_map(|name| settings.get(*name).cloned());
+    let region = options.region.clone().or_else(named).unwrap_or_else(|| "us-east-1".into());
     if !is_word(&region) {
         return Err(Error::Invalid(format!("{region:?} is not a region, such as us-east-1")));
     }

@@ -2,13 +2,14 @@
 
 use anyhow::{Context, Result};
 use holdfast_admin::confirm::Prompt;
+use holdfast_admin::destination::{Destination, may_name_target};
 use holdfast_admin::output::Output;
 use holdfast_admin::{
     admission, authorize, backup, ca, credential, disk_key, events, holders, in_pods, metadata, schedule, scrub,
     sessions, snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
 };
 use holdfast_args::terminal::error::format_chain;
-use holdfast_args::{Admin, AdminCommand, BackupCommand, CLUSTER_DEFAULT, MetadataCommand};
+use holdfast_args::{Admin, AdminCommand, BackupCommand, CLUSTER_DEFAULT, MetadataCommand, RepositoryArguments};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_setup::layout;
 use std::path::{Path, PathBuf};
@@ -53,6 +54,12 @@ fn load_for_backup(path: Option<&Path>, is_named: bool, command: &BackupCommand)
     }
 }
 
+/// The repository of a backup command that needs no cluster, unless it names a target.
+async fn find_backups(path: Option<&Path>, given: &RepositoryArguments) -> Result<Destination> {
+    let file = path.filter(|_| may_name_target(&given.url)).and_then(|path| load(path).ok());
+    Destination::find(file.and_then(|file| Cluster::connect(&file).ok()).as_ref(), given).await
+}
+
 async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let json = admin.json;
     let output = Output { json };
@@ -68,7 +75,8 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
             let file = load_for_backup(path.as_deref(), is_named, &command)?;
             let asked = file.as_ref().filter(|_| volume_backup::resolves_names(&command, is_named));
             let cluster = asked.and_then(|file| Cluster::connect(file).ok());
-            return volume_backup::run(file.as_ref(), cluster.as_ref(), command, prompt, output).await;
+            let at = find_backups(path.as_deref(), command.repository()).await?;
+            return volume_backup::run(file.as_ref(), cluster.as_ref(), at, command, prompt, output).await;
         }
         _ => {}
     }
@@ -101,7 +109,10 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
             standby::run(&file, &cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
         }
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
-        AdminCommand::Backup(command) => volume_backup::run(Some(&file), Some(&cluster), command, prompt, output).await,
+        AdminCommand::Backup(command) => {
+            let at = Destination::find(Some(&cluster), command.repository()).await?;
+            volume_backup::run(Some(&file), Some(&cluster), at, command, prompt, output).await
+        }
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
             admission::proceed(&file, &cluster, &without, output).await
         }

@@ -8,9 +8,10 @@ use crate::jobs::Subject;
 use anyhow::{Result, anyhow, ensure};
 use clap::Subcommand;
 use holdfast_admin::volume::{VolumeReport, limits_after};
-use holdfast_args::{AdminCommand, LimitArguments, MaybeRules, ScheduleArguments};
+use holdfast_args::{AdminCommand, LimitArguments, ScheduleArguments};
 use holdfast_backup::directory_of;
 use holdfast_types::escape;
+use holdfast_wire::rules_change::RulesChange;
 use holdfast_wire::schedule::{Rules, Schedule};
 use holdfast_wire::volume::Limits;
 use std::collections::BTreeMap;
@@ -85,11 +86,12 @@ impl Form {
         given.map(|key| format!("--{key}={}", self.typed(key).to_lowercase())).collect()
     }
 
-    /// `--KEY=RULES` if the form has this field. An empty one removes the rules. A time zone depends on case.
+    /// `--KEY=RULES` if the form has this field. The field shows all rules, so it replaces them, and an empty one removes
+    /// them. A time zone depends on case.
     fn rules(&self, key: &str) -> Option<String> {
         let rules = self.0.get(key)?.trim();
         let is_none = rules.is_empty() || rules.eq_ignore_ascii_case("none");
-        Some(format!("--{key}={}", if is_none { "none" } else { rules }))
+        Some(if is_none { format!("--{key}=none") } else { format!("--{key}=none,{rules}") })
     }
 
     /// The ids of the held backups that the page showed, joined by commas. A decision covers no others.
@@ -137,9 +139,9 @@ impl Confirmation {
     /// it, because the rules also prune what an earlier schedule has left, and only the target knows of those backups.
     pub fn of_schedule(volume: &str, old: &Schedule, given: &ScheduleArguments) -> Option<Self> {
         let (old_backups, old_target) = old.backups.as_ref().map(|(rules, target)| (rules, target)).unzip();
-        let is_new = |old: Option<&Rules>, given: &Option<MaybeRules>| match given {
-            Some(MaybeRules(Some(new))) => old != Some(new),
-            Some(MaybeRules(None)) | None => false,
+        let is_new = |old: Option<&Rules>, given: &Option<RulesChange>| {
+            let new = given.as_ref().and_then(|change| change.after(old).ok().flatten());
+            new.is_some_and(|new| old != Some(&new))
         };
         let may_prune = is_new(old.snapshots.as_ref(), &given.snapshots)
             || is_new(old_backups, &given.backups)
@@ -292,6 +294,9 @@ mod tests {
         assert_eq!(new.limits.bytes, Some(Limit(Some(Size(10 << 30)))));
         let error = |kind, query| action(kind, query).expect_err("invalid").to_string();
         assert!(error(Kind::CreateVolume, "name=a&bytes=1,5g").contains("1,5g"));
+        assert!(error(Kind::ResizeVolume, "volume=a&bytes=20").contains("20GiB"));
+        assert!(error(Kind::ResizeVolume, "volume=a&bytes=%2B5G").contains("without a sign"));
+        assert!(error(Kind::SetSchedule, "volume=a&snapshots=1m%3D12").contains("1min"));
         assert!(error(Kind::CreateVolume, "name=a&replicas=0").contains("from 1 to"));
         assert!(error(Kind::ResizeVolume, "volume=a&bytes=+").contains("give a size limit"));
         assert!(error(Kind::DrainNode, "node=--undo").contains("invalid digit"));
@@ -305,9 +310,12 @@ mod tests {
 
     #[test]
     fn a_schedule_changes_only_the_fields_that_are_sent() {
+        let old: Rules = "yearly=1".parse().expect("valid");
         let given = |query| {
             let schedule = schedule(query);
-            let text = |rules: MaybeRules| rules.0.map_or("none".into(), |rules| rules.to_string());
+            let text = |change: RulesChange| {
+                change.after(Some(&old)).expect("valid").map_or("none".into(), |rules| rules.to_string())
+            };
             [schedule.snapshots.map(text), schedule.backups.map(text), schedule.to].map(Option::unwrap_or_default)
         };
         assert_eq!(given("volume=v&snapshots=+hourly%3D2+"), ["hourly=2", "", ""]);
@@ -337,7 +345,7 @@ mod tests {
 
     #[test]
     fn a_destructive_action_needs_its_name() {
-        let query = "volume=v&snapshot=s&name=n&bytes=1&to=t&node=3&snapshots=";
+        let query = "volume=v&snapshot=s&name=n&bytes=1G&to=t&node=3&snapshots=";
         let names = Kind::ALL.map(|(_, kind)| action(kind, query).expect("valid").confirmation.map(|asked| asked.name));
         assert_eq!(names.into_iter().flatten().collect::<Vec<_>>(), ["s", "v", "v", "storage-3"]);
         assert!(action(Kind::AcceptBackup, "target=t&volume_id=1").is_err());
@@ -371,9 +379,9 @@ mod tests {
             };
             Confirmation::of_limits(&volume, limits).map(|asked| asked.consequence).unwrap_or_default()
         };
-        assert_eq!(asked("volume=v&bytes=1KiB&inodes=1024", Some(1024)), "");
+        assert_eq!(asked("volume=v&bytes=4KiB&inodes=4096", Some(4096)), "");
         assert_eq!(asked("volume=v&bytes=none", None), "");
-        assert!(asked("volume=v&bytes=1KiB", Some(1025)).starts_with("This limit is below"));
+        assert!(asked("volume=v&bytes=4KiB", Some(4097)).starts_with("This limit is below"));
         assert!(asked("volume=v&bytes=1MiB&inodes=1024", Some(1025)).starts_with("This limit is below"));
         assert!(asked("volume=v&bytes=1TiB", None).contains("usage is unknown"));
     }

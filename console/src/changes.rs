@@ -11,18 +11,21 @@ use crate::jobs::{Jobs, Outcome, State};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_admin::common::labelled_volumes;
 use holdfast_admin::confirm::Prompt;
+use holdfast_admin::destination::Destination;
 use holdfast_admin::standby::Promotion;
 use holdfast_admin::{authorize, names, schedule, snapshot, standby, storage, targets, volume, volume_backup};
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{
-    AdminCommand, BackupCommand, ConsoleChanges, MaybeRules, RepositoryArguments, ScheduleCommand, SnapshotCommand,
-    StandbyCommand, StorageCommand, VolumeCommand,
+    AdminCommand, BackupCommand, ConsoleChanges, RepositoryArguments, ScheduleCommand, SnapshotCommand, StandbyCommand,
+    StorageCommand, VolumeCommand,
 };
-use holdfast_backup::{BackupId, Control, Error, HeldBackup, Live, Options, Restore, directory_of, staged_as};
+use holdfast_backup::{BackupId, Control, Error, HeldBackup, Live, Restore, directory_of, staged_as};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::readable;
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::pools::Placement;
+use holdfast_wire::repositories::Terms;
+use holdfast_wire::rules_change::RulesChange;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::volume::check_new_volume_name;
 use hyper::StatusCode;
@@ -92,7 +95,7 @@ impl Changes {
                 if let Some(to) = &given.to {
                     // The command would define a target for a URL.
                     targets::named(cluster, to).await?;
-                } else if matches!(given.backups, Some(MaybeRules(Some(_)))) {
+                } else if given.backups.as_ref().is_some_and(RulesChange::adds) {
                     let has_target = schedule::current(cluster, volume).await?.backups.is_some();
                     ensure!(has_target, "backups need a target, and none is chosen");
                 }
@@ -177,14 +180,14 @@ async fn perform(
             "it receives its share of the groups again".into()
         }
         AdminCommand::Backup(BackupCommand::Create { volume, repository, .. }) => {
-            let (url, options) = destination(&cluster, repository).await?;
-            let made = volume_backup::create(&file, &cluster, volume, &url, options, |_| Ok(control)).await?;
+            let at = destination(&cluster, repository).await?;
+            let made = volume_backup::create(&file, &cluster, volume, &at, &Terms::default(), |_| Ok(control)).await?;
             return Ok(made.warning.map_or(Outcome::Done(made.text), Outcome::Partial));
         }
         AdminCommand::Backup(BackupCommand::Restore { repository, backup, new_name, replicas, pool, salvage }) => {
             let backup = backup.context("choose a backup")?.parse().map_err(anyhow::Error::msg)?;
             let wanted = Restore { backup, volume: new_name, placement: Placement { pool, replicas }, salvage };
-            let repository = targets::named(&cluster, &repository.url).await?.open().await?;
+            let repository = target(&cluster, &repository.url).await?.open_to_restore(&cluster).await?;
             let (done, is_whole) = volume_backup::restore(&file, &repository, &wanted, &control).await?;
             if !is_whole {
                 let lines: Vec<&str> = done.text.lines().map(str::trim).collect();
@@ -193,7 +196,7 @@ async fn perform(
             done.text
         }
         AdminCommand::Backup(BackupCommand::Accept { repository, volume }) => {
-            let repository = targets::named(&cluster, &repository.url).await?.open().await?;
+            let repository = target(&cluster, &repository.url).await?.open().await?;
             backups::check_name(&cluster, file.cluster, &repository.list().await?, &volume, form.volume()).await?;
             let was_seen = |held: &[HeldBackup]| {
                 ensure!(volume_backup::held_ids(held).join(",") == form.seen(), HOLD_CHANGED);
@@ -214,11 +217,14 @@ async fn perform(
     }))
 }
 
-/// The URL and the options of a backup that goes to a URL, or to a target whose name stands in place of one.
-async fn destination(cluster: &Cluster, given: RepositoryArguments) -> Result<(String, Options)> {
+async fn target(cluster: &Cluster, name: &str) -> Result<Destination> {
+    Destination::of_target(name, targets::named(cluster, name).await?).await
+}
+
+/// Where a backup goes: to a URL, or to a target whose name stands in place of one.
+async fn destination(cluster: &Cluster, given: RepositoryArguments) -> Result<Destination> {
     if let Some(defined) = targets::all(cluster).await?.remove(&given.url) {
-        let options = defined.options().await?;
-        return Ok((defined.target.url, options));
+        return Destination::of_target(&given.url, defined).await;
     }
     // The page does not show this process's working directory.
     ensure!(
@@ -226,10 +232,6 @@ async fn destination(cluster: &Cluster, given: RepositoryArguments) -> Result<(S
         "there is no backup target {:?}; give a target's name, an absolute directory or s3://BUCKET/PREFIX",
         given.url
     );
-    Ok((given.url.clone(), options(given).await?))
-}
-
-/// Reading the key may block, and in `holdfast up` the servers share this runtime.
-async fn options(arguments: RepositoryArguments) -> Result<Options> {
-    tokio::task::spawn_blocking(move || volume_backup::options(&arguments)).await?
+    // Reading the key may block, and in `holdfast up` the servers share this runtime.
+    tokio::task::spawn_blocking(move || Destination::of_url(&given)).await?
 }

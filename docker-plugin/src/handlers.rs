@@ -228,6 +228,7 @@ impl<V: Volumes> Plugin<V> {
             Err(CallError::NoVolume(_) | CallError::NeverCreated(_)) => {}
             Err(error) => return Err(error),
         }
+        crate::options::refuse_slips(options)?;
         match self.volumes.create(name, &wanted).await.map_err(failed(format!("cannot create volume {name:?}")))? {
             Created::New => {
                 tracing::info!(volume = name, ?wanted, "volume created");

@@ -3,9 +3,10 @@
 //! An unknown option is an error that suggests the nearest known one: a misspelt `acess=single-writer` must not create
 //! a volume that two hosts write to.
 
-use holdfast_config::{Size, nearest};
+use holdfast_config::{Size, nearest, slips};
 use holdfast_volume::{RATE_OPTIONS, RateChange};
 use holdfast_wire::open::OpenRule;
+use holdfast_wire::rules_change::refuse_minutes_for_months;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::snapshot::split_name;
 use std::collections::BTreeMap;
@@ -107,6 +108,9 @@ pub enum OptionError {
     /// A rate limit is invalid.
     #[error("option {0}")]
     Rate(String),
+    /// A value is probably a slip.
+    #[error("option {0}")]
+    Slip(String),
 }
 
 impl Wanted {
@@ -161,6 +165,23 @@ impl Wanted {
         }
         Ok(wanted)
     }
+}
+
+/// Refuses the probable slips in the options of a new volume. Compose and Swarm repeat the stored options of one that
+/// exists, which keep their meaning.
+pub(crate) fn refuse_slips(options: &BTreeMap<String, String>) -> Result<(), OptionError> {
+    for (name, text) in options {
+        let doubt = match name.as_str() {
+            "size" => slips::sign(text).or_else(|| slips::size(text, "GiB")).map(|doubt| format!("{text} {doubt}")),
+            "write-rate" | "read-rate" => slips::rate(text).map(|doubt| format!("{text} {doubt}")),
+            "snapshots" | "backups" => refuse_minutes_for_months(text).err(),
+            _ => None,
+        };
+        if let Some(doubt) = doubt {
+            return Err(OptionError::Slip(format!("{name}: {doubt}")));
+        }
+    }
+    Ok(())
 }
 
 /// The valid values, as an error describes them.
@@ -242,6 +263,20 @@ mod tests {
         assert!(said(&[("readonly", "true")]).contains("did you mean \"read-only\""));
         assert!(said(&[("replica", "3")]).contains("did you mean \"replicas\""));
         assert!(said(&[("uid", "3")]).starts_with("unknown option \"uid\". Options are"));
+    }
+
+    #[test]
+    fn a_slip_is_refused_for_a_new_volume_and_still_describes_an_old_one() {
+        for (name, value, advice) in [
+            ("size", "+5G", "without a sign"),
+            ("size", "20480", "20480GiB"),
+            ("write-rate", "100Mb/s", "12.5MB/s"),
+            ("backups", "1m=12", "1min"),
+        ] {
+            let options = BTreeMap::from([(name.to_owned(), value.to_owned())]);
+            assert!(refuse_slips(&options).expect_err(value).to_string().contains(advice), "{value}");
+            assert!(Wanted::parse(&options).is_ok(), "{value}");
+        }
     }
 
     #[test]

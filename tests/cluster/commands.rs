@@ -185,31 +185,36 @@ fn a_wrong_guess_names_the_right_form() {
 }
 
 #[test]
-fn short_and_long_forms_agree_and_a_slip_is_accepted_with_a_warning() {
+fn short_and_long_forms_agree_and_a_slip_is_refused_with_the_right_spelling() {
     let lab = Lab::start(1, 1);
     for form in ["volume retention --json", "volume --json retention", "--json volume retention"] {
         assert_eq!(typed_at(&lab, form).stdout, lab.run("volume retention --json"), "{form}");
     }
-    for (line, result, warning) in [
-        ("volume resize main --size 20", "bytes=20 ", Some("20GiB")),
-        ("admin volume limit main --bytes 0", "bytes=0 ", Some("none")),
-        ("volume limit main --inodes 0", "inodes=0 ", Some("none")),
-        ("volume limit main --write-rate 100Mb/s", "write_rate=100000000 ", Some("12.5MB/s")),
-        ("volume retention 7", "7 s", Some("7d")),
-        ("volume limit main --size 20G --inodes 1M --read-rate 100MB/s", "inodes=1000000 ", None),
-        ("volume retention 7s", "7 s", None),
-        ("volume retention 1y", "365 days", None),
-        ("admin ca lifetime 10y", "3650 days", None),
+    for (line, result) in [
+        ("volume limit main --size 20G --inodes 1M --read-rate 100MB/s", "inodes=1000000 "),
+        ("volume retention 7s", "7 s"),
+        ("volume retention 1y", "365 days"),
+        ("admin ca lifetime 10y", "3650 days"),
     ] {
         let said = typed_at(&lab, line);
-        assert!(said.success && said.stdout.contains(result), "{line}: {said:?}");
-        assert_eq!(said.stderr.matches("warning").count(), usize::from(warning.is_some()), "{line}: {said:?}");
-        assert!(warning.is_none_or(|text| said.stderr.contains(text)), "{line}: {said:?}");
+        assert!(said.success && said.stdout.contains(result) && !said.stderr.contains("warning"), "{line}: {said:?}");
     }
-    let said = typed_at(&lab, "volume create small --size 500");
-    assert!(said.success && ["500 bytes", "one replica"].iter().all(|text| said.stderr.contains(text)), "{said:?}");
-    // The warning comes first, so these need no cluster.
+    assert!(typed_at(&lab, "volume create small").stderr.contains("one replica"));
+    // The refusal comes first, so these need no cluster.
     for (line, advice) in [
+        ("volume resize main --size 20", "20GiB"),
+        ("volume create small --size 500", "500 bytes"),
+        ("volume resize main --size +10G", "without a sign"),
+        ("volume limit main --inodes +1k", "without a sign"),
+        ("volume limit main --read-rate +1MiB/s", "without a sign"),
+        ("admin volume limit main --bytes 0", "none"),
+        ("volume limit main --inodes 0", "none"),
+        ("volume limit main --write-rate 100Mb/s", "12.5MB/s"),
+        ("volume retention 7", "7d"),
+        ("volume retention 6m", "6months"),
+        ("admin schedule set main --snapshots 1m=12", "1min or 1months"),
+        ("admin schedule verify 3m", "3months"),
+        ("host --directory /dev/null/host token --expires 10", "10min"),
         ("admin credential create ci --out ci --expires 90", "90d"),
         ("admin token create credential ci --expires 10", "10min"),
         ("admin ca lifetime 90", "90d"),
@@ -217,6 +222,15 @@ fn short_and_long_forms_agree_and_a_slip_is_accepted_with_a_warning() {
         ("backup create db /dev/null/backups --pack-size 16", "16MiB"),
         ("backup prune /dev/null/backups --abandon-after 10", "10min"),
         ("init /dev/null/cluster --out-after 10", "10min"),
+    ] {
+        let said = typed(line);
+        assert!(
+            !said.success && said.stderr.contains("invalid value") && said.stderr.contains(advice),
+            "{line}: {said:?}"
+        );
+    }
+    // Mount options may be stored, so they keep their meaning.
+    for (line, advice) in [
         ("mount db /dev/null/db -o ro,cache=512", "512MiB"),
         ("holdfast:db /dev/null/db -f -o writeback_delay=500", "500ms"),
     ] {

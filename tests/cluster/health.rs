@@ -151,11 +151,11 @@ fn lose_servers(watched: &mut Watched) -> Result<()> {
 /// Fills two volumes, one of which has a name that needs escaping everywhere.
 fn fill_volumes(watched: &mut Watched) -> Result<()> {
     let name = "a\"b\\{c} $d";
-    watched.json(&["volume", "create", name, "--bytes", "0"])?;
+    watched.json(&["volume", "create", name, "--bytes", "4KiB", "--inodes", "1"])?;
     write(&watched.at.join("large"), &vec![1; 9 << 20 | 1 << 19])?;
     let nearly = ("volume_nearly_full", "volume main");
     watched.expect("healthy", &[nearly], &[])?;
-    let labels = watched.prometheus.query("holdfast_cluster_volume_limit_bytes == 0")?;
+    let labels = watched.prometheus.query("holdfast_cluster_volume_limit_bytes == 4096")?;
     ensure!(labels.len() == 1 && labels[0]["metric"]["volume"] == name.replace('\\', r"\\"), "{labels:?}");
     let error = shell(&format!("dd if=/dev/zero bs=64k count=99 conv=fsync of={}/more", quote(&watched.at)), LIMIT);
     ensure!(format!("{error:?}").contains("quota"), "{error:?}");
@@ -199,7 +199,7 @@ fn lost_servers_and_full_volumes_are_reported_everywhere() {
     let log = watched.cluster.folder().join("follow.log");
     let mut follower = Process::new("follow", vec!["sh".into(), "-c".into(), line], &log, watched.cluster.janitor());
     follower.start().expect("started");
-    watched.json(&["volume", "create", "one", "--inodes", "0", "--snapshots", "daily=1"]).expect("created");
+    watched.json(&["volume", "create", "one", "--inodes", "1", "--snapshots", "daily=1"]).expect("created");
     fill_volumes(&mut watched).expect("volumes");
     lose_servers(&mut watched).expect("servers");
     let volumes = [("volume_nearly_full", "volume main"), ("volume_full", "volume main")];

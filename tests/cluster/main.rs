@@ -18,6 +18,7 @@ mod core_panic;
 mod crash_order;
 mod credentials;
 mod descent;
+mod destinations;
 mod disk_cache;
 mod disk_space;
 mod durable_sync;

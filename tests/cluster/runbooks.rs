@@ -220,7 +220,7 @@ fn the_runbooks_of_storage_nodes_and_volumes_work_as_written() -> Result<()> {
     operator.in_a_mount("touch another")?;
 
     // The commands within the text. On a sound cluster, each succeeds.
-    operator.run("holdfast admin backup create main backups")?;
+    operator.run("holdfast admin backup create main ./backups")?;
     let page = page();
     let text: String = page.split("```").step_by(2).collect();
     let groups = ["admin", "status", "events", "volume", "backup"].map(|group| format!("holdfast {group}"));

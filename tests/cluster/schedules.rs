@@ -65,10 +65,12 @@ fn scheduled_snapshots_survive_an_election_and_only_they_are_pruned() {
     lab.run("snapshot create db auto-by-hand");
     wait_for_names(&lab, "db", |names| names.last().is_some_and(|newest| newest != "auto-by-hand"));
     let (mounted, _) = lab.attach(&format!("db@{}", names[0]), "");
-    lab.run("schedule set db --snapshots hourly=1");
+    assert_eq!(lab.json("schedule set db --snapshots weekly=0,1s=999,hourly=1")[0]["rules"], "1s=999,hourly=1");
+    assert_eq!(lab.json("schedule set db --snapshots hourly=1")[0]["rules"], "1s=999,hourly=1", "a rule stays");
+    lab.run("schedule set db --snapshots 1s=0");
     let kept = wait_for_names(&lab, "db", |names| names.len() == 3);
     assert_eq!(kept[..2], [names[0].as_str(), "auto-by-hand"], "the first of the hour, and then the newest");
-    lab.run("schedule set db --snapshots 1s=1");
+    lab.run("schedule set db --snapshots none,1s=1");
     wait_for_names(&lab, "db", |now| now.len() == 3 && now[..2] == kept[..2] && now[2] != kept[2]);
     lab.detach(mounted);
     wait_for_names(&lab, "db", |names| names[0] == "auto-by-hand");
@@ -141,7 +143,7 @@ fn scheduled_backups_are_pruned_and_a_failure_is_a_finding_that_prunes_nothing()
         (&json!("main"), &json!("schedule"))
     );
     std::fs::rename(&moved, &key).expect("renamed");
-    lab.run("schedule set main --backups daily=2");
+    lab.run("schedule set main --backups none,daily=2");
     wait("a success that leaves no snapshot and no session", || {
         // One answer must show both: a task that is due also waits, and then runs.
         let task = &lab.json("schedule list")[0];
@@ -215,11 +217,10 @@ fn a_target_whose_repository_is_gone_or_replaced_fails_until_it_is_told_to_forge
     wait_for_state("failed", "and now holds none");
     assert!(!disk.exists());
     assert_eq!(verdict(&lab), "NOT HEALTHY: degraded, and BACKUPS ARE FAILING | 1 | 1");
-    assert_eq!(lab.json(&format!("backup create main {url}"))["new_repository"], true);
+    assert_eq!(lab.json(&format!("backup create main {url} --new-repository"))["new_repository"], true);
     lab.run("schedule set main --backups daily=3");
     wait_for_state("failed", "--new-repository");
     lab.run(&format!("schedule target set default {url} --new-repository"));
-    lab.run("schedule set main --backups daily=4");
     wait_for_state("waiting", "");
     assert_eq!(lab.column(&format!("backup list {url}"), "id").len(), 2);
     assert_healthy(&lab);
@@ -251,13 +252,14 @@ fn a_target_gets_metadata_backups_and_its_damage_is_a_finding() {
     wait_for_success();
     let first = lab.column(&list, "id");
     lab.run("volume create later");
-    lab.run("schedule metadata 1s=1");
+    assert_eq!(lab.json("schedule metadata 1s=1")[0]["rules"], "1s=1,daily=1");
+    lab.run("schedule metadata daily=0");
     wait("a newer backup alone", || {
         let ids = lab.column(&list, "id");
         ensure!(ids.len() == 1 && ids != first, "{ids:?}");
         Ok(())
     });
-    lab.admin(&["schedule", "metadata", "0 0 29 2 * Asia/Tokyo=1"]).expect("set");
+    lab.admin(&["schedule", "metadata", "none,0 0 29 2 * Asia/Tokyo=1"]).expect("set");
     wait_for_success();
     lab.refuses("schedule target remove default", "schedule metadata none");
     lab.run("schedule metadata none");

@@ -212,7 +212,8 @@ fn a_volume_comes_back_from_s3_after_the_loss_of_its_cluster() {
         return;
     }
     let (mut site, mut cluster) = (Site::start(&rclone), small_cluster());
-    within(&mut cluster, "main", FILL);
+    // Each small file then fills a pack of the least size.
+    within(&mut cluster, "main", &FILL.replace("3300000", "4510000").replace("-b 3000", "-b 4100"));
     admin(&cluster, "volume limit main --bytes 2T --inodes 5000");
     admin(&cluster, "volume open main --open single-writer");
     let first = survives_a_kill(&site, &cluster);
@@ -263,7 +264,7 @@ fn a_volume_comes_back_from_seaweedfs() {
     local("mkdir tree; head -c 3300000 /dev/urandom | split -b 3000 -a 3 - tree/");
     for volume in ["first", "second"] {
         admin(&cluster, &format!("volume import {volume} {}/tree", site.folder.display()));
-        site.json(Some(&cluster), &format!("create {volume} {URL} --pack-size 3KiB"));
+        site.json(Some(&cluster), &format!("create {volume} {URL} --pack-size 4KiB"));
         local("[ -e tree/new ] || { rm tree/aa?; echo new > tree/new; }");
     }
     let first = site.json(None, &format!("list {URL}"))[0]["id"].as_str().expect("an id").to_owned();
@@ -276,7 +277,7 @@ fn a_volume_comes_back_from_seaweedfs() {
 
 /// Kills a backup of more than 1,000 objects half-way, and runs it again. Returns the backup's id.
 fn survives_a_kill(site: &Site, cluster: &Cluster) -> Value {
-    let create = format!("create main {URL} --pack-size 1KiB");
+    let create = format!("create main {URL} --pack-size 4KiB");
     site.kill(cluster, &create, || site.packs().len() > 500);
     assert_eq!(site.json(None, &format!("list {URL}")), json!([]));
     assert_eq!(site.json(None, &format!("prune {URL}"))["bytes_freed"], 0, "it may be running");

@@ -21,6 +21,7 @@ mod overwrites;
 mod places;
 mod predecessors;
 mod releases;
+mod repositories;
 mod revalidation;
 mod samples;
 mod schedules;

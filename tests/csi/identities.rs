@@ -43,8 +43,8 @@ impl Release {
             (site.folder().to_owned(), repository().join("tests/compat/fixtures/0.1.0/clean.tar.xz"));
         must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&folder), LIMIT)?;
         site.start(&SERVERS, &holdfast()?)?;
-        // The registry of nodes as the releases up to 0.2.0 made it.
-        until("a volume", LIMIT, || site.admin(&["volume", "create", REGISTRY, "--bytes=0B", "--inodes=1"]))?;
+        // The registry of nodes as the releases up to 0.2.0 made it, with no room.
+        until("a volume", LIMIT, || site.admin(&["volume", "create", REGISTRY, "--bytes=4KiB", "--inodes=1"]))?;
         let mounted = format!("findmnt -rno TARGET | grep -F {} | tac", quote(&folder));
         site.janitor()
             .promise(&format!("({mounted} | while read -r at; do umount -f \"$at\"; umount -l \"$at\"; done)"))?;

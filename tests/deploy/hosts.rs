@@ -535,6 +535,7 @@ fn refused_and_interrupted_commands_can_be_repeated() -> Result<()> {
     second.join(&valid)?;
     assert_eq!(second.files()?, ["client", "cluster.toml", "host", "metadata-2", "storage-2"]);
     second.refuses(&["update", "--disk", "/dev/null"], "formats no device")?;
+    second.refuses(&["update", "--disk", &format!("{}/data", second.disk("mistyped"))], "there is no directory")?;
     second.refuses(&["update", "--remove-disk", "/srv"], "not a disk of this host")?;
     second.refuses(&["create"], "belongs to cluster")?;
     second.refuses(&["token"], "on a voter")?;

@@ -14,6 +14,7 @@ from disasters import Disasters
 from operators.advice import commands_of
 from operators.finding import Finding, attempts
 from processes import kill
+from slips import Slips
 from versions import LOST, Versions
 from volume import Volume, expect
 
@@ -36,6 +37,7 @@ OTHER_STEPS = [
     "move_disk",
     "two_faults",
     "rebuild_source",
+    "slip",
 ]
 
 # The commands with which an operator accepts a break in the volume's history.
@@ -232,6 +234,10 @@ class Story:
             # The schedule's retention gets the time to displace all its earlier backups.
             time.sleep(4 * _SCHEDULE_SECONDS)
             self._source.cluster.run("schedule", "clear", "db")
+
+    def slip(self):
+        self._uses_second_shard.add(self._source.cluster)
+        Slips(self._processes, self._source.cluster, self._random).make_one()
 
     def back_up_namesake(self):
         if self._namesake is None:

@@ -56,8 +56,8 @@ impl FromStr for BackupOwners {
 /// Where backups are, and how to open them.
 #[derive(Clone, Debug, Args)]
 pub struct RepositoryArguments {
-    /// `s3://BUCKET/PREFIX`, or a directory. S3 credentials come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or
-    /// from ~/.aws/credentials.
+    /// `s3://BUCKET/PREFIX`, a directory, or the name of a target, which brings its key and its options. S3 credentials
+    /// come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from ~/.aws/credentials.
     pub url: String,
     /// The URL of an S3 server other than Amazon's. By default AWS_ENDPOINT_URL.
     #[arg(long, value_name = "URL")]
@@ -120,11 +120,17 @@ pub enum BackupCommand {
         #[command(flatten)]
         repository: RepositoryArguments,
         /// The size of the objects to write, up to 64 MiB. By default 4 to 32 MiB, by the volume's size.
-        #[arg(long, value_name = "SIZE")]
+        #[arg(long, value_name = "SIZE", value_parser = crate::typed::mebibytes)]
         pack_size: Option<Size>,
-        /// Fail if there is no repository, instead of starting one. Use it for a disk that may not be mounted.
+        /// Fail if there is no repository, even in a place that is new to the cluster.
         #[arg(long)]
         existing: bool,
+        /// Start a repository, or use the one that is there, although the cluster has used another in this place.
+        #[arg(long)]
+        new_repository: bool,
+        /// Start a repository without a key, although the cluster is encrypted, or earlier backups in this place were.
+        #[arg(long)]
+        plain: bool,
     },
     /// List the complete backups, oldest first. Needs no cluster.
     List {
@@ -213,7 +219,7 @@ pub enum BackupCommand {
         #[arg(long)]
         dry_run: bool,
         /// Delete what an unfinished backup has sent once it has been silent for this long.
-        #[arg(long, value_name = "DURATION", default_value = "10m")]
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::typed::minutes)]
         abandon_after: Span,
     },
     /// Give up what a volume has lost in a metadata restore, a failover or a loss of disks. Needs no cluster.
@@ -239,4 +245,20 @@ pub enum BackupCommand {
         #[arg(long, value_name = "FILE")]
         new_key_file: PathBuf,
     },
+}
+
+impl BackupCommand {
+    /// Where its backups are.
+    pub fn repository(&self) -> &RepositoryArguments {
+        match self {
+            Self::Create { repository, .. }
+            | Self::List { repository, .. }
+            | Self::Verify { repository, .. }
+            | Self::Restore { repository, .. }
+            | Self::Extract { repository, .. }
+            | Self::Prune { repository, .. }
+            | Self::Accept { repository, .. }
+            | Self::ChangeKey { repository, .. } => repository,
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! The arguments of `holdfast admin ca`, `holdfast admin token` and `holdfast join`.
 
 use crate::disk_key::DiskEncryption;
+use crate::typed;
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_config::Span;
 use std::path::PathBuf;
@@ -29,7 +30,7 @@ pub enum CaCommand {
     /// A storage node that is down for two thirds of that time may need `ca issue`.
     Lifetime {
         /// From 10 s to 3650 d.
-        #[arg(value_name = "TIME", value_parser = |text: &str| text.parse().map(|span: Span| span.fitted_to_years(10)))]
+        #[arg(value_name = "TIME", value_parser = |text: &str| typed::days(typed::absolute(text)?).map(|span| span.fitted_to_years(10)))]
         lifetime: Span,
     },
     /// Write new certificate files for a server that has missed a renewal or a rotation. Then restart it.
@@ -63,7 +64,7 @@ pub enum TokenCommand {
     /// Print a secret token with which one host can run `holdfast join`, once.
     Create {
         /// How long the token lasts, at most 24 h.
-        #[arg(long, default_value = "15 min", value_name = "TIME", global = true)]
+        #[arg(long, default_value = "15 min", value_name = "TIME", global = true, value_parser = typed::minutes)]
         expires: Span,
         /// What the host becomes.
         #[command(subcommand)]

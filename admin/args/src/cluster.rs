@@ -70,7 +70,7 @@ pub struct Init {
     #[arg(long, default_value_t = 256, value_name = "N")]
     pub groups: u32,
     /// How long a storage disk may be unreachable before its data is rebuilt on other disks.
-    #[arg(long, default_value = "10 min", value_name = "TIME")]
+    #[arg(long, default_value = "10 min", value_name = "TIME", value_parser = crate::typed::minutes)]
     pub out_after: Span,
     /// The servers' hosts, separated by commas or repeated; by default 127.0.0.1. They get the servers round-robin.
     ///

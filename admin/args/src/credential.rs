@@ -39,7 +39,7 @@ pub struct NewCredential {
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
     /// Revoke it after the cluster has run for this long, such as 12h or 30d.
-    #[arg(id = "lifetime", long = "expires", value_name = "DURATION")]
+    #[arg(id = "lifetime", long = "expires", value_name = "DURATION", value_parser = crate::typed::days)]
     pub expires: Option<Span>,
     /// The directory to write. It must be new or empty.
     #[arg(long, value_name = "DIR")]

@@ -177,7 +177,7 @@ pub struct Resources {
     /// The ports are 4100 (UDP), 4200 (TCP) and, on a voter, 4300 (TCP). With PORT, they are that and the next two.
     #[arg(long, value_name = "HOST[:PORT]")]
     pub address: Option<Host>,
-    /// A failure domain of this host, such as zone=a. Can be repeated, with the widest first.
+    /// A failure domain of this host, such as zone=a. Can be repeated, with the widest first. `NAME=` removes one.
     #[arg(long = "label", value_name = "NAME=VALUE", value_delimiter = ',', value_parser = label)]
     pub labels: Vec<(String, String)>,
     /// Serve metrics at this host's address: the metadata server's on this port, and the storage node's on the next.
@@ -190,9 +190,23 @@ pub struct Resources {
     pub encryption: DiskEncryption,
 }
 
+impl Resources {
+    /// The `former` labels with the given ones. The given order counts only if it places all of them.
+    pub fn labels_after(&self, former: &[(String, String)]) -> Vec<(String, String)> {
+        let given = |name: &String| self.labels.iter().find(|label| label.0 == *name);
+        let mut labels = self.labels.clone();
+        if !former.iter().all(|(name, _)| given(name).is_some()) {
+            labels.retain(|(name, _)| former.iter().all(|old| old.0 != *name));
+            labels.splice(..0, former.iter().map(|old| given(&old.0).unwrap_or(old).clone()));
+        }
+        labels.retain(|(_, value)| !value.is_empty());
+        labels
+    }
+}
+
 fn label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
-        Some((name, value)) if !name.is_empty() && !value.is_empty() => Ok((name.into(), value.into())),
+        Some((name, value)) if !name.is_empty() => Ok((name.into(), value.into())),
         Some(_) | None => Err("use NAME=VALUE, such as zone=a".into()),
     }
 }
@@ -204,9 +218,34 @@ pub struct HostToken {
     #[arg(long)]
     pub client: bool,
     /// How long the token admits hosts, at most 24 h.
-    #[arg(long, default_value_t = TOKEN_LIFETIME, value_name = "TIME")]
+    #[arg(long, default_value_t = TOKEN_LIFETIME, value_name = "TIME", value_parser = crate::typed::minutes)]
     pub expires: Span,
     /// Make no token, and end all earlier ones.
     #[arg(long, conflicts_with_all = ["client", "expires"])]
     pub revoke: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::FromArgMatches;
+
+    #[test]
+    fn a_label_that_is_not_given_stays() {
+        let former = ["zone=a", "rack=1"].map(|text| label(text).unwrap());
+        for (given, expected) in [
+            ("rack=2", "zone=a rack=2"),
+            ("row=x", "zone=a rack=1 row=x"),
+            ("zone=", "rack=1"),
+            ("region=r,zone=a,rack=1", "region=r zone=a rack=1"),
+        ] {
+            let matches =
+                Resources::augment_args(clap::Command::new("host")).get_matches_from(["host", "--label", given]);
+            let labels = Resources::from_arg_matches(&matches).unwrap().labels_after(&former);
+            assert_eq!(
+                Vec::from_iter(labels.iter().map(|(name, value)| format!("{name}={value}"))).join(" "),
+                expected
+            );
+        }
+    }
 }

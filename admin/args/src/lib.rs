@@ -16,6 +16,7 @@ mod kubernetes;
 mod snapshot;
 mod standby;
 pub mod terminal;
+mod typed;
 mod volume;
 
 pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilter, StorageCommand, UpgradeCommand};
@@ -30,6 +31,6 @@ pub use host::{
     HostArguments, HostCommand, HostJoin, HostRemoval, HostRestore, HostToken, HostUpdate, NewCluster, Resources,
 };
 pub use kubernetes::{HelmHook, HelmRotations, HelmServers, quantity};
-pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
+pub use snapshot::{ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetArguments, TargetCommand};
 pub use standby::{NewStandby, StandbyCommand};
 pub use volume::{Limit, LimitArguments, MoveArguments, NewVolume, VolumeCommand};

@@ -2,7 +2,8 @@
 
 use crate::backup::ExtractArguments;
 use clap::{Args, Subcommand};
-use holdfast_wire::schedule::{Rules, TARGET_DEFAULT, split_zone};
+use holdfast_wire::rules_change::RulesChange;
+use holdfast_wire::schedule::split_zone;
 use holdfast_wire::snapshot::split_name;
 
 /// A snapshot's two names, as two arguments or as one.
@@ -70,35 +71,31 @@ pub enum SnapshotCommand {
     },
 }
 
-/// Rules, or `none`.
-#[derive(Clone, Debug)]
-pub struct MaybeRules(pub Option<Rules>);
-
-fn rules(text: &str) -> Result<MaybeRules, String> {
-    if text == "none" { Ok(MaybeRules(None)) } else { text.parse().map(|rules| MaybeRules(Some(rules))) }
-}
-
 /// One rule, of a task that has no results to keep.
-fn when(text: &str) -> Result<MaybeRules, String> {
+fn when(text: &str) -> Result<RulesChange, String> {
     if split_zone(text).1.contains('=') {
         return Err("give only an interval or a time of day, without a count".into());
     }
-    if text == "none" { rules(text) } else { rules(&format!("{text}=1")) }
+    if text == "none" { Ok(RulesChange::NONE) } else { format!("none,{text}=1").parse() }
 }
 
 /// A volume's schedule. Omitted settings are unchanged.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct ScheduleArguments {
     /// How often the cluster takes snapshots and how many it keeps, such as `hourly=24,daily=7,weekly=4` or `15min=8`;
-    /// a time of day as for cron, such as `30 2 * * * Europe/Berlin=7`; or `none`.
-    #[arg(long, value_name = "RULES", value_parser = rules)]
-    pub snapshots: Option<MaybeRules>,
+    /// a time of day as for cron, such as `30 2 * * * Europe/Berlin=7`; or `none`. Rules that are not named stay:
+    /// `weekly=0` removes one, and `none,daily=7` replaces all.
+    #[arg(long, value_name = "RULES")]
+    pub snapshots: Option<RulesChange>,
     /// The same for backups.
-    #[arg(long, value_name = "RULES", value_parser = rules)]
-    pub backups: Option<MaybeRules>,
+    #[arg(long, value_name = "RULES")]
+    pub backups: Option<RulesChange>,
     /// Where backups go: a name from `schedule target list` (at first `default`), or for administrators a URL.
     #[arg(long, value_name = "TARGET")]
     pub to: Option<String>,
+    /// Let that target start a repository without a key, although the cluster is encrypted.
+    #[arg(long, requires = "to")]
+    pub plain: bool,
 }
 
 impl ScheduleArguments {
@@ -131,21 +128,24 @@ pub enum ScheduleCommand {
     },
     /// Back up the cluster's metadata to a target on a schedule. The backups are listed as the volume `.metadata`.
     Metadata {
-        /// How often, and how many to keep, such as `hourly=24,daily=7`; or `none`.
-        #[arg(value_parser = rules)]
-        rules: MaybeRules,
-        /// A name from `schedule target list`, or a URL.
-        #[arg(long, value_name = "TARGET", default_value = TARGET_DEFAULT)]
-        to: String,
+        /// How often, and how many to keep, such as `hourly=24,daily=7`; or `none`. Rules that are not named stay, as in
+        /// `schedule set`.
+        rules: RulesChange,
+        /// A name from `schedule target list`, or a URL. By default the only target with such a schedule, or else `default`.
+        #[arg(long, value_name = "TARGET")]
+        to: Option<String>,
+        /// Let that target start a repository without a key, although the cluster is encrypted.
+        #[arg(long)]
+        plain: bool,
     },
     /// Read and check all backups of a target on a schedule. Damage is a finding.
     Verify {
         /// An interval such as `weekly`, a time of day such as `0 3 * * sun Europe/Berlin`, or `none`.
         #[arg(value_name = "WHEN", value_parser = when)]
-        rules: MaybeRules,
-        /// A name from `schedule target list`, or a URL.
-        #[arg(long, visible_alias = "to", value_name = "TARGET", default_value = TARGET_DEFAULT)]
-        target: String,
+        rules: RulesChange,
+        /// A name from `schedule target list`, or a URL. By default the only target with such a schedule, or else `default`.
+        #[arg(long, visible_alias = "to", value_name = "TARGET")]
+        target: Option<String>,
     },
     /// Define where scheduled backups may go.
     #[command(subcommand)]
@@ -155,28 +155,10 @@ pub enum ScheduleCommand {
 /// The subcommands of `holdfast admin schedule target`.
 #[derive(Debug, Subcommand)]
 pub enum TargetCommand {
-    /// Define or replace a target. The metadata servers take the keys for S3 from their own environment.
-    Set {
-        /// Its name. Schedules that name no target use `default`.
-        name: String,
-        /// As for `admin backup create`. A directory must be the same one on every metadata server.
-        url: String,
-        /// Encrypt the backups with the key in this file, which every metadata server must have.
-        #[arg(long, value_name = "FILE")]
-        key_file: Option<String>,
-        /// The S3 server's URL. By default AWS_ENDPOINT_URL: this command's, or else the metadata servers'.
-        #[arg(long, value_name = "URL")]
-        endpoint: Option<String>,
-        /// The bucket's region. By default AWS_REGION, likewise.
-        #[arg(long)]
-        region: Option<String>,
-        /// Let a metadata server without S3 keys use its cloud instance's role.
-        #[arg(long)]
-        instance_credentials: bool,
-        /// Forget the repository that the target has used so far. The next backup uses the one that is there, or starts one.
-        #[arg(long)]
-        new_repository: bool,
-    },
+    /// Define or change a target. Omitted settings are unchanged.
+    ///
+    /// The metadata servers take the keys for S3 from their own environment.
+    Set(TargetArguments),
     /// List the targets.
     List,
     /// Remove a target that no schedule names. Its backups stay.
@@ -184,4 +166,32 @@ pub enum TargetCommand {
         /// Its name.
         name: String,
     },
+}
+
+/// The arguments of `holdfast admin schedule target set`.
+#[derive(Debug, Default, Args)]
+pub struct TargetArguments {
+    /// Its name. Schedules that name no target use `default`.
+    pub name: String,
+    /// `s3://BUCKET/PREFIX`, or a directory that is the same one on every metadata server. A new target needs it.
+    pub url: Option<String>,
+    /// Encrypt the backups with the key in this file, which every metadata server must have. For a target without a
+    /// repository, by default HOLDFAST_BACKUP_KEY_FILE.
+    #[arg(long, value_name = "FILE")]
+    pub key_file: Option<String>,
+    /// Drop the key file, and let the next repository start without a key, even in an encrypted cluster.
+    #[arg(long, conflicts_with = "key_file")]
+    pub plain: bool,
+    /// The S3 server's URL, or `none` for the metadata servers' AWS_ENDPOINT_URL. At first this command's AWS_ENDPOINT_URL.
+    #[arg(long, value_name = "URL")]
+    pub endpoint: Option<String>,
+    /// The bucket's region, or `none`. At first AWS_REGION, likewise.
+    #[arg(long)]
+    pub region: Option<String>,
+    /// Let a metadata server without S3 keys use its cloud instance's role. `--instance-credentials=false` ends that.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub instance_credentials: Option<bool>,
+    /// Give up the repository that was in this place. The next backup uses the one that is there, or starts one.
+    #[arg(long)]
+    pub new_repository: bool,
 }

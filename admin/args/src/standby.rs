@@ -55,7 +55,7 @@ pub struct NewStandby {
     #[arg(long, value_name = "DURATION")]
     pub every: Option<Span>,
     /// A greater lag is a finding. By default 1h.
-    #[arg(long, value_name = "DURATION")]
+    #[arg(long, value_name = "DURATION", value_parser = crate::typed::minutes)]
     pub max_lag: Option<Span>,
     /// Turn an existing, unmounted volume into the standby, to fail back, or give a standby another source. A snapshot
     /// keeps its present contents.

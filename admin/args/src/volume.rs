@@ -1,8 +1,9 @@
 //! The arguments of `holdfast admin volume`.
 
 use crate::snapshot::{ScheduleArguments, SnapshotName};
+use crate::typed;
 use clap::{Args, Subcommand};
-use holdfast_config::{Count, Size, Span, UnitError};
+use holdfast_config::{Count, Size, Span, UnitError, slips};
 use holdfast_types::pool::parse_pool;
 use holdfast_types::sets::parse_replicas;
 use holdfast_volume::{RateChange, Resource, parse_burst, parse_rate};
@@ -15,7 +16,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, Args)]
 pub struct LimitArguments {
     /// Maximum size, such as `20 GiB`, or `none` for no limit other than the cluster's capacity.
-    #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = limit::<Size>)]
+    #[arg(long, visible_alias = "size", value_name = "SIZE", value_parser = bytes)]
     pub bytes: Option<Limit<Size>>,
     /// Maximum number of inodes (files, directories and symbolic links), such as `1M`, or `none` for no limit.
     #[arg(long, value_name = "N", value_parser = inodes)]
@@ -51,7 +52,8 @@ impl RateArguments {
 }
 
 fn rate(resource: Resource, text: &str) -> Result<Limit<u64>, String> {
-    parse_rate(resource, text).map(Limit)
+    let rate = parse_rate(resource, typed::absolute(text)?)?;
+    typed::refuse(text, slips::rate(text)).map(|()| Limit(rate))
 }
 
 /// A number, or `none`.
@@ -62,7 +64,15 @@ fn limit<T: FromStr<Err = UnitError>>(text: &str) -> Result<Limit<T>, String> {
     if text.trim().eq_ignore_ascii_case("none") {
         return Ok(Limit(None));
     }
-    text.parse().map(|limit| Limit(Some(limit))).map_err(|error| format!("{error}. For no limit, write `none`"))
+    let limit = typed::absolute(text)?.parse().map_err(|error| format!("{error}. For no limit, write `none`"))?;
+    let is_zero = text.parse() == Ok(Size(0));
+    typed::refuse(text, is_zero.then(|| "leaves the volume no room at all; for no limit, write none".into()))?;
+    Ok(Limit(Some(limit)))
+}
+
+fn bytes(text: &str) -> Result<Limit<Size>, String> {
+    let limit = limit(text)?;
+    typed::refuse(text, slips::size(text, "GiB")).map(|()| limit)
 }
 
 fn inodes(text: &str) -> Result<Limit<u64>, String> {
@@ -87,8 +97,7 @@ fn open_wait(text: &str) -> Result<u16, String> {
 }
 
 fn retention(text: &str) -> Result<u64, String> {
-    let span = text.parse::<Span>().map_err(|error| error.to_string())?;
-    let Span(span) = span.fitted_to_years(1);
+    let Span(span) = typed::days(typed::absolute(text)?)?.fitted_to_years(1);
     let is_valid = span.subsec_nanos() == 0 && span.as_secs() <= RETENTION_SECONDS_MAX;
     is_valid.then_some(span.as_secs()).ok_or_else(|| "use whole seconds, from 0 to 365 days".into())
 }

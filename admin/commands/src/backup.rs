@@ -8,13 +8,14 @@
 use crate::clock::{date, now};
 use crate::common::{LEADER_TIMEOUT, PROBE_TIMEOUT};
 use crate::copy::control;
+use crate::destination::{Destination, may_name_target};
 use crate::held_tables::HeldTables;
 use crate::output::Output;
 use crate::progress::Progress;
-use crate::{compat, volume_backup};
+use crate::{compat, targets};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use holdfast_args::{MetadataCommand, RepositoryArguments};
-use holdfast_backup::{Extract, Live, Repository};
+use holdfast_backup::{Extract, Live};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::backup::{Head, Totals};
 use holdfast_metadata_server::config::Config;
@@ -89,6 +90,14 @@ async fn backup(
         "cannot write the backup: {} exists; choose a new file name",
         to.display()
     );
+    // Only a leader knows the targets.
+    if let Some(word) = to.to_str().filter(|word| may_name_target(word) && unconfirmed.is_none()) {
+        ensure!(
+            !targets::all(cluster).await?.contains_key(word),
+            "{word:?} is a backup target, and this command writes a file. Use `holdfast admin schedule metadata` for \
+             the target, or write ./{word}"
+        );
+    }
     let (head, totals) = take(file, cluster, unconfirmed, async |head, held| copy(head, held, to).await).await?;
     eprintln!("{}", summary(&head, totals, to));
     output.print(&facts(&head, totals, to), "")?;
@@ -331,7 +340,7 @@ pub async fn fetch(from: &RepositoryArguments, cluster: Option<ClusterId>, to: &
         return Ok(File::open(to)?.sync_all()?);
     }
     ensure!(url.contains("://") || Path::new(url).is_dir(), "there is no file or repository {url:?}");
-    let repository = Repository::open(url, &volume_backup::options(from)?).await?;
+    let repository = Destination::of_url(from)?.open().await?;
     let mut listing = repository.list().await?;
     let is_own = |backup: &holdfast_backup::Backup| cluster.is_none_or(|cluster| cluster == backup.origin.cluster);
     listing.backups.retain(|backup| backup.origin.volume == VOLUME_NAME && is_own(backup));

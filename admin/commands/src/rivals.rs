@@ -5,15 +5,11 @@
 use crate::clock::date;
 use crate::schedule::{describe, relabel};
 use crate::targets;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use holdfast_backup::{Backup, Listing, Newer, Relation};
 use holdfast_client::Cluster;
 use holdfast_types::VolumeId;
 use holdfast_wire::rival::Rival;
-use std::time::Duration;
-
-/// How long a command that does not need the repository waits for its list of backups.
-const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The volume of a backup that is at this target or URL.
 pub fn of(backup: &Backup, target: Option<&str>) -> Rival {
@@ -60,8 +56,5 @@ pub fn words(Newer { backup, relation }: &Newer, it: &str) -> String {
 
 /// Lists a target's backups from this host, which may lack its directory, its key or its credentials.
 pub(crate) async fn list_target(cluster: &Cluster, name: &str) -> Result<Listing> {
-    let mut defined = targets::named(cluster, name).await?;
-    // The instance's role is meant for the metadata servers.
-    defined.target.instance_credentials = false;
-    tokio::time::timeout(LIST_TIMEOUT, defined.list()).await.context("it does not answer")?
+    targets::named(cluster, name).await?.list_briefly().await
 }

@@ -3,18 +3,19 @@
 use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, print_table, unexpected_response};
 use crate::output::{Done, Output};
+use crate::target_definition::{self, Need};
 use crate::{names, own_mount};
 use anyhow::{Result, bail, ensure};
-use holdfast_args::{MaybeRules, ScheduleArguments, ScheduleCommand, TargetCommand};
+use holdfast_args::{ScheduleArguments, ScheduleCommand, TargetCommand};
 use holdfast_client::{Cluster, RequestError, Schedules};
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::schedule::{Schedule, TARGET_DEFAULT};
+use holdfast_wire::rules_change::RulesChange;
+use holdfast_wire::schedule::{Rules, Schedule, TARGET_DEFAULT};
 use holdfast_wire::scheduler::{Target, Task, TaskStatus};
 use holdfast_wire::volume::{Labels, VolumeFacts};
 use serde::Serialize;
 use serde_json::json;
-use std::path::Path;
 
 /// A task of a volume in JSON, documented in docs/reference/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
@@ -85,8 +86,8 @@ pub async fn run(cluster: &Cluster, command: ScheduleCommand, output: Output) ->
             output.done(change(cluster, &volume, &schedule).await?)
         }
         ScheduleCommand::Clear { volume } => {
-            let none = || Some(MaybeRules(None));
-            let cleared = ScheduleArguments { snapshots: none(), backups: none(), to: None };
+            let none = || Some(RulesChange::NONE);
+            let cleared = ScheduleArguments { snapshots: none(), backups: none(), ..ScheduleArguments::default() };
             output.done(change(cluster, &volume, &cleared).await?)
         }
         ScheduleCommand::List { volume } => {
@@ -109,9 +110,11 @@ pub async fn run(cluster: &Cluster, command: ScheduleCommand, output: Output) ->
             let head = ["VOLUME", "TASK", "RULES", "TARGET", "LAST SUCCESS", "NEXT IN", "STATE"].map(str::to_owned);
             print_table(&std::iter::once(head).chain(reports.into_iter().map(TaskReport::row)).collect::<Vec<_>>())
         }
-        ScheduleCommand::Metadata { rules, to } => set_task(cluster, &to, Task::MetadataBackup, rules, output).await,
+        ScheduleCommand::Metadata { rules, to, plain } => {
+            set_task(cluster, to, Need::Backups { plain }, Task::MetadataBackup, &rules, output).await
+        }
         ScheduleCommand::Verify { rules, target } => {
-            set_task(cluster, &target, Task::Verification, rules, output).await
+            set_task(cluster, target, Need::Reading, Task::Verification, &rules, output).await
         }
         ScheduleCommand::Target(command) => target(cluster, command, output).await,
     }
@@ -126,80 +129,46 @@ pub(crate) async fn of_volume(cluster: &Cluster, volume: VolumeId) -> Result<Vec
 /// Returns `before` with the given settings replaced. Defines a target that is given as a URL.
 pub(crate) async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArguments) -> Result<Schedule> {
     let (old_rules, old_target) = before.backups.unzip();
-    let replaced = |given: &Option<MaybeRules>, old| given.clone().map_or(old, |MaybeRules(new)| new);
-    let snapshots = replaced(&given.snapshots, before.snapshots);
-    let backups = replaced(&given.backups, old_rules);
+    let changed = |given: &Option<RulesChange>, old: Option<Rules>| match given {
+        Some(change) => change.after(old.as_ref()).map_err(anyhow::Error::msg),
+        None => Ok(old),
+    };
+    let snapshots = changed(&given.snapshots, before.snapshots)?;
+    let backups = changed(&given.backups, old_rules)?;
     ensure!(backups.is_some() || given.to.is_none(), "--to needs a schedule of backups, such as --backups daily=7");
     let name = given.to.clone().or(old_target).unwrap_or_else(|| TARGET_DEFAULT.into());
     if backups.is_some() && (given.backups.is_some() || given.to.is_some()) {
-        require_target(Schedules::of(cluster, LEADER_TIMEOUT), &name).await?;
+        target_definition::require(cluster, &name, Need::Backups { plain: given.plain }).await?;
     }
     Ok(Schedule { snapshots, backups: backups.map(|rules| (rules, name)) })
 }
 
-/// Defines a target that is given as a URL. Any other must exist.
-pub(crate) async fn require_target(schedules: Schedules<'_>, name: &str) -> Result<()> {
-    if !schedules.targets().await?.contains_key(name) {
-        ensure!(
-            name.contains('/'),
-            "there is no backup target {name:?}; give a URL instead, or define it: holdfast admin schedule target set NAME URL"
-        );
-        define(schedules, name, Target { url: name.into(), ..Target::default() }).await?;
-    }
-    Ok(())
-}
-
-/// Sets or clears a task of a target.
+/// Changes the rules of a target's task.
 async fn set_task(
     cluster: &Cluster,
-    name: &str,
+    name: Option<String>,
+    need: Need,
     task: Task,
-    MaybeRules(rules): MaybeRules,
+    change: &RulesChange,
     output: Output,
 ) -> Result<()> {
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+    let mut present = schedules.of_targets().await?;
+    present.retain(|status| status.task == task);
+    let only = if let [only] = &present[..] { only.target.clone() } else { None };
+    let name = &name.or(only).unwrap_or_else(|| TARGET_DEFAULT.into());
+    let old = present.iter().find(|status| status.target.as_ref() == Some(name)).map(|status| status.rules.parse());
+    let rules = old.transpose().and_then(|old| change.after(old.as_ref())).map_err(anyhow::Error::msg)?;
     if rules.is_some() {
-        require_target(schedules, name).await?;
+        target_definition::require(cluster, name, need).await?;
     }
     schedules.set_target_task(name, task, rules.map(|rules| rules.to_string())).await?;
-    let is_set = |status: &TaskStatus| status.task == task && status.target.as_deref() == Some(name);
+    let is_set = |status: &TaskStatus| status.task == task && status.target.as_ref() == Some(name);
     let tasks: Vec<TaskReport> =
         schedules.of_targets().await?.into_iter().filter(is_set).map(TaskReport::new).collect();
     let what = task.to_string().replace('_', " ");
     let rules = tasks.first().map_or("none", |task| &task.rules);
     output.print(&tasks, format!("target {} has {what}s {rules}", escape::name(name)))
-}
-
-/// Defines a target. The S3 server is the one that `admin backup` would use in this environment.
-async fn define(schedules: Schedules<'_>, name: &str, mut target: Target) -> Result<Target> {
-    let variable =
-        |names: &[&str]| names.iter().find_map(|name| std::env::var(name).ok().filter(|value| !value.is_empty()));
-    if holdfast_backup::directory_of(&target.url)?.is_none() {
-        target.endpoint =
-            target.endpoint.or_else(|| variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]));
-        target.region = target.region.or_else(|| variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]));
-    }
-    check_target(&target)?;
-    schedules.set_target(name, Some(target.clone())).await?;
-    if target.key_file.is_none() && variable(&["HOLDFAST_BACKUP_KEY"]).is_some() {
-        eprintln!("holdfast: these backups are encrypted only if every metadata server has HOLDFAST_BACKUP_KEY too");
-    }
-    Ok(target)
-}
-
-/// Checks what can be checked away from the metadata servers.
-fn check_target(target: &Target) -> Result<()> {
-    let is_relative = holdfast_backup::directory_of(&target.url)?.is_some_and(|directory| directory.is_relative());
-    ensure!(!is_relative, "the directory {:?} is opened by the metadata servers; give an absolute path", target.url);
-    if let Some(file) = &target.key_file {
-        ensure!(
-            Path::new(file).is_absolute(),
-            "the key file {file:?} is read by the metadata servers; give an absolute path"
-        );
-    }
-    let has_secret = target.endpoint.as_ref().is_some_and(|endpoint| endpoint.contains(['@', '?']));
-    ensure!(!has_secret, "the cluster stores no secret; put the keys into the metadata servers' AWS_* variables");
-    Ok(())
 }
 
 /// A volume and its labels.
@@ -262,16 +231,10 @@ async fn target(cluster: &Cluster, command: TargetCommand, output: Output) -> Re
         value
     };
     match command {
-        TargetCommand::Set { name, url, key_file, endpoint, region, instance_credentials, new_repository } => {
-            let target =
-                define(schedules, &name, Target { url, key_file, endpoint, region, instance_credentials }).await?;
-            if new_repository && schedules.repositories().await?.is_some() {
-                schedules.set_repository(&name, target.clone(), None).await?;
-            }
-            output.print(
-                &report(&name, &target),
-                format!("target {} is {}", escape::name(&name), escape::name(&target.url)),
-            )
+        TargetCommand::Set(given) => {
+            let target = target_definition::define(cluster, &given, Need::Backups { plain: given.plain }).await?;
+            let text = format!("target {} is {}", escape::name(&given.name), escape::name(&target.url));
+            output.print(&report(&given.name, &target), text)
         }
         TargetCommand::Remove { name } => {
             let list = "`holdfast admin schedule target list`";

@@ -4,7 +4,8 @@ use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, ask_map, ask_status_v2, print_table, unexpected_response};
 use crate::confirm::Prompt;
 use crate::output::{Done, Output};
-use crate::schedule::{describe, relabel, require_target};
+use crate::schedule::{describe, relabel};
+use crate::target_definition::{self, Need};
 use crate::{holds, lost, rivals};
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::terminal::error::format_chain;
@@ -168,7 +169,7 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
     let name = &new.name;
     settings(new, None)?;
     ask_map(cluster).await?.level().require(Feature::Standbys)?;
-    require_target(schedules, &new.from).await?;
+    target_definition::require(cluster, &new.from, Need::Reading).await?;
     let is_new = !new.replace && create_empty(cluster, new).await?;
     // First, because a promotion after this makes the request fail.
     let mut facts = describe(cluster, name).await?;
@@ -241,7 +242,9 @@ async fn wait(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
         match before.replace((task.last_success, task.failures)) {
             None => ends_left += u32::from(task.next_ms.is_none()),
             Some((success, failures)) => {
-                ends_left -= u32::from(task.last_success != success || task.failures > failures)
+                // A change of its target clears the last success.
+                let has_succeeded = task.last_success.is_some() && task.last_success != success;
+                ends_left -= u32::from(has_succeeded || task.failures > failures)
             }
         }
         if ends_left == 0 {

@@ -4,22 +4,23 @@ use crate::clock::date;
 use crate::common::{LEADER_TIMEOUT, ask_map, labelled_volumes, print_table, volumes};
 use crate::confirm::Prompt;
 use crate::copy::{control, print_extracted};
+use crate::destination::{Destination, Purpose, WHY_KEY};
 use crate::output::{Done, Output};
 use crate::owners::{self, Owner};
 use crate::{holds, last_backup, own_mount, rivals};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use holdfast_args::terminal::error::format_chain;
-use holdfast_args::{BackupCommand, BackupOwners, KeepArguments, RepositoryArguments};
+use holdfast_args::{BackupCommand, BackupOwners, KeepArguments};
 use holdfast_backup::{
-    Affected, Backup, BackupId, Control, Copied, Created, Extract, HeldBackup, Keep, Listing, Live, NewBackup, Options,
-    Prune, Relation, Repository, Restore, UNREAD_CAUSE, VolumeKey, directory_of,
+    Affected, Backup, BackupId, Control, Copied, Created, Error, Extract, HeldBackup, Keep, Listing, Live, NewBackup,
+    Options, Prune, Relation, Repository, Restore, UNREAD_CAUSE, VolumeKey, directory_of,
 };
 use holdfast_client::{Cluster, ClusterFile, Schedules, Snapshots};
 use holdfast_types::{ClusterId, escape, readable};
 use holdfast_wire::branches::FIRST_BRANCH;
 use holdfast_wire::level::Feature;
+use holdfast_wire::repositories::{Secrecy, Terms};
 use holdfast_wire::rival::{FORK_LABEL, Rival};
-use holdfast_wire::scheduler::Target;
 use holdfast_wire::snapshot::split_name;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -53,11 +54,12 @@ pub fn expires_own(command: &BackupCommand) -> bool {
     matches!(rules(*keep), Ok(Some(_))) && owners::depend_on_cluster(owner, volume.as_deref())
 }
 
-/// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`resolves_names`]. `file` may
+/// Runs a backup subcommand on the repository `at`. `cluster` is given if it [`needs_cluster`], and may be if it [`resolves_names`]. `file` may
 /// also be if it [`expires_own`].
 pub async fn run(
     file: Option<&ClusterFile>,
     cluster: Option<&Cluster>,
+    mut at: Destination,
     command: BackupCommand,
     prompt: Prompt,
     output: Output,
@@ -66,33 +68,37 @@ pub async fn run(
     let cluster = file.zip(cluster);
     let needed = || cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER");
     match command {
-        BackupCommand::Create { volume, repository, pack_size, existing } => {
+        BackupCommand::Create { volume, pack_size, existing, new_repository, plain, .. } => {
             let (file, cluster) = needed()?;
-            let pack_bytes = pack_size.map(|size| size.0);
-            let options = Options { must_exist: existing, pack_bytes, ..options(&repository)? };
-            let made = create(file, cluster, volume, &repository.url, options, |at| control(Some(at))).await?;
+            ensure!(
+                !plain || at.options.key.is_none(),
+                "--plain contradicts the key of the target, --key-file or the environment; drop one"
+            );
+            at.options.pack_bytes = pack_size.map(|size| size.0);
+            at.options.must_exist = existing;
+            let secrecy = if plain { Secrecy::Plain } else { Secrecy::Inherited };
+            let terms = Terms { secrecy, allows_new: new_repository, ..Terms::default() };
+            let made = create(file, cluster, volume, &at, &terms, |repository| control(Some(repository))).await?;
             output.print(&made.value, made.text)?;
-            warn_of(&made.held, &repository);
+            warn_of(&made.held, &at);
             if let Some(fork) = &made.fork {
                 eprintln!("holdfast: warning: {}", escape::line(fork));
             }
             made.warning.map_or(Ok(ExitCode::SUCCESS), |warning| bail!(warning))
         }
-        BackupCommand::List { repository, volume } => {
-            let mut listing = open(&repository).await?.list().await?;
+        BackupCommand::List { volume, .. } => {
+            let mut listing = at.open().await?.list().await?;
             if let Some(name) = volume {
                 let key = listing.volume(&name, &live_if_known(cluster).await)?;
                 listing.backups.retain(|backup| Some(backup.origin.key()) == key);
             }
-            warn_of(&listing.holds(), &repository);
+            warn_of(&listing.holds(), &at);
             list(listing, output)
         }
-        BackupCommand::Verify { repository, ids, quick } => {
-            verify(&open(&repository).await?, &ids, quick, output).await
-        }
-        BackupCommand::Restore { repository: at, backup, new_name, replicas, pool, salvage } => {
-            let repository = open(&at).await?;
+        BackupCommand::Verify { ids, quick, .. } => verify(&at.open().await?, &ids, quick, output).await,
+        BackupCommand::Restore { backup, new_name, replicas, pool, salvage, .. } => {
             let (file, cluster) = needed()?;
+            let repository = at.open_to_restore(cluster).await?;
             let names = names_to_restore(file, cluster, backup.as_deref()).await?;
             let backup = choose(&repository.list().await?, backup.as_deref(), &names, here, &at)?;
             if replicas.is_some() {
@@ -103,15 +109,15 @@ pub async fn run(
             let (done, is_whole) = restore(file, &repository, &wanted, &control(Some(&repository))?).await?;
             output.done(done).map(|()| ExitCode::from(u8::from(!is_whole)))
         }
-        BackupCommand::Extract { repository: at, backup, what, salvage } => {
-            let repository = open(&at).await?;
+        BackupCommand::Extract { backup, what, salvage, .. } => {
+            let repository = at.open().await?;
             let names =
                 if_known(cluster, async |file, cluster| names_to_restore(file, cluster, Some(&backup)).await).await;
             let backup = choose(&repository.list().await?, Some(&backup), &names, here, &at)?;
             extract(&repository, backup, &Extract { path: what.path, to: what.to }, salvage, output).await
         }
-        BackupCommand::Prune { repository: at, ids, keep, volume, owner, dry_run, abandon_after } => {
-            let repository = open(&at).await?;
+        BackupCommand::Prune { ids, keep, volume, owner, dry_run, abandon_after, .. } => {
+            let repository = at.open().await?;
             let mut listing = repository.list().await?;
             let mut own = here;
             if let Some(name) = volume {
@@ -136,15 +142,15 @@ pub async fn run(
             }
             prune(&repository, &listing, &wanted, &held, output).await
         }
-        BackupCommand::Accept { repository, volume } => {
+        BackupCommand::Accept { volume, .. } => {
             let confirm = |held: &[HeldBackup]| {
                 let summary = holds::summary(held).unwrap_or_default();
                 prompt.ask(&format!("This lets prunes and standbys give up what {volume:?} has lost: {summary}."))
             };
-            let done = accept(&open(&repository).await?, &volume, &live_if_known(cluster).await, confirm).await?;
+            let done = accept(&at.open().await?, &volume, &live_if_known(cluster).await, confirm).await?;
             output.done(done).map(|()| ExitCode::SUCCESS)
         }
-        BackupCommand::ChangeKey { repository, new_key_file } => change_key(&repository, &new_key_file, output).await,
+        BackupCommand::ChangeKey { new_key_file, .. } => change_key(&at, &new_key_file, output).await,
     }
 }
 
@@ -154,7 +160,7 @@ fn choose(
     text: Option<&str>,
     live: &Live,
     here: Option<ClusterId>,
-    at: &RepositoryArguments,
+    at: &Destination,
 ) -> Result<BackupId> {
     let id = listing.to_restore(text, live)?;
     if let Some((own, newer)) = listing.newer_than_chosen(text, id) {
@@ -177,13 +183,10 @@ fn choose(
     Ok(id)
 }
 
-fn warn_of(held: &[HeldBackup], at: &RepositoryArguments) {
-    let RepositoryArguments { url, endpoint, region, instance_credentials, key_file } = at.clone();
-    let key_file = key_file.map(|path| path.display().to_string());
-    let target = Target { url, key_file, endpoint, region, instance_credentials };
+fn warn_of(held: &[HeldBackup], at: &Destination) {
     for own in held.chunk_by(|a, b| a.volume == b.volume) {
         let summary = holds::summary(own).unwrap_or_default();
-        let command = holds::accept_command(&target, own[0].volume);
+        let command = holds::accept_command(&at.settings, own[0].volume);
         eprintln!("holdfast: warning: {summary}. Rules keep such backups until you run: {}", escape::line(&command));
     }
 }
@@ -214,29 +217,25 @@ pub async fn accept(
     Ok(Done { value: json!({ "accepted": ids }), text })
 }
 
-/// How to open a repository with these arguments, in this process's environment.
-pub fn options(arguments: &RepositoryArguments) -> Result<Options> {
-    let RepositoryArguments { endpoint, region, instance_credentials, key_file, .. } = arguments.clone();
-    let mut options = Options { endpoint, region, instance_credentials, ..Options::from_environment()? };
-    if let Some(file) = key_file {
-        options.read_key(&file)?;
-    }
-    Ok(options)
-}
-
-async fn change_key(arguments: &RepositoryArguments, new_key_file: &Path, output: Output) -> Result<ExitCode> {
-    let old = options(arguments)?;
+async fn change_key(at: &Destination, new_key_file: &Path, output: Output) -> Result<ExitCode> {
     let mut new = Options::default();
     new.read_key(new_key_file)?;
-    ensure!(new.key != old.key, "the new key is the same as the old one; give the old one with --key-file");
-    Repository::change_key(&arguments.url, &old, &new.key.unwrap_or_default()).await?;
+    ensure!(new.key != at.options.key, "the new key is the same as the old one; give the old one with --key-file");
+    Repository::change_key(&at.settings.url, &at.options, &new.key.unwrap_or_default()).await?;
     let text = "changed the key. Give the new one to every job and metadata server that uses this repository. The old \
                 key still decrypts all its backups together with an old copy of holdfast-backup.json";
     output.print(&json!({ "changed": true }), text).map(|()| ExitCode::SUCCESS)
 }
 
-async fn open(arguments: &RepositoryArguments) -> Result<Repository> {
-    Ok(Repository::open(&arguments.url, &options(arguments)?).await?)
+/// Adds the options with which a command can overcome a refusal to start a repository.
+fn with_remedy(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref() {
+        Some(Error::OtherRepository { .. }) => {
+            anyhow!("{error}. Mount its disk. If that repository is gone for good, pass --new-repository")
+        }
+        Some(Error::NeedsKey(_)) => anyhow!("{error}, {WHY_KEY}. Pass --key-file FILE, or --plain"),
+        _ => error,
+    }
 }
 
 /// Checks the volume or snapshot before a repository is started for it. A volume's own name may contain `@`.
@@ -382,19 +381,20 @@ pub struct Made {
     pub fork: Option<String>,
 }
 
-/// Backs up `VOLUME` or `VOLUME@NAME`. It starts a repository at `url` unless `options` require one.
+/// Backs up `VOLUME` or `VOLUME@NAME`. It starts a repository if the `terms` and the cluster's memory allow that.
 pub async fn create(
     file: &ClusterFile,
     cluster: &Cluster,
     name: String,
-    url: &str,
-    options: Options,
+    at: &Destination,
+    terms: &Terms,
     control: impl FnOnce(&Repository) -> Result<Control>,
 ) -> Result<Made> {
     let new = find_source(cluster, name).await?;
+    let (url, options) = (&at.settings.url, &at.options);
     own_mount::refuse(cluster, &new.volume, url).await?;
     let is_plain = options.endpoint.is_none() && options.region.is_none() && options.key.is_none();
-    let repository = Repository::open(url, &Options { create: true, ..options }).await?;
+    let repository = at.open_for(cluster, Purpose::Backup, terms).await.map_err(with_remedy)?;
     let created = repository.create(file, &new, &control(&repository)?).await?;
     if !created.backup.is_partial()
         && let Err(error) = last_backup::record(cluster, &created.backup.origin).await

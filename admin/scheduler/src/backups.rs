@@ -4,19 +4,18 @@
 
 use crate::snapshots::{name_of, take};
 use crate::{follower, metadata, verification};
-use anyhow::{Context, Result, bail};
-use holdfast_admin::{holds, own_mount, rivals};
+use anyhow::{Context, Result, anyhow, bail};
+use holdfast_admin::destination::{Destination, Purpose, WHY_KEY};
+use holdfast_admin::{holds, own_mount, rivals, targets};
 use holdfast_args::terminal::error::format_chain;
-use holdfast_backup::{Backup, Control, Error, Listing, NewBackup, Options, Prune, Repository, VolumeKey, unkept};
+use holdfast_backup::{Backup, Control, Error, Listing, NewBackup, Prune, Repository, VolumeKey, unkept};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
+use holdfast_wire::repositories::Terms;
 use holdfast_wire::rival::FORK_LABEL;
 use holdfast_wire::run_error::RunError;
 use holdfast_wire::schedule::{Began, Rules};
-use holdfast_wire::scheduler::{
-    BEGAN_LABEL, Job, OWNER_LABEL, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began,
-};
+use holdfast_wire::scheduler::{BEGAN_LABEL, Job, OWNER_LABEL, Outcome, RUN_LABEL, SCHEDULED_LABEL, Task, began};
 use holdfast_wire::volume::Labels;
-use std::path::Path;
 use std::time::Duration;
 
 /// Makes a run's backup unless an earlier attempt has, and then prunes; or verifies, or lets a standby follow. Fails if
@@ -58,35 +57,43 @@ pub async fn make(
 
 /// Opens the repository that the job's target remembers. If it remembers none, it will remember this one.
 async fn open(cluster: &Cluster, timeout: Duration, job: &Job) -> Result<Repository> {
-    let schedules = Schedules::of(cluster, timeout);
-    let (name, target) = job.target.clone().context("the run has no target")?;
-    let target = target
+    let name = target_of(job);
+    let defined = targets::all(cluster).await?.remove(name);
+    let defined = defined
         .with_context(|| format!("there is no target {name:?}; define it with `holdfast admin schedule target set`"))?;
-    let Target { url, key_file, endpoint, region, instance_credentials } = target.clone();
     if job.task == Task::Backup {
-        own_mount::refuse(cluster, &job.name, &url).await?;
+        own_mount::refuse(cluster, &job.name, &defined.target.url).await?;
     }
-    let create = job.task != Task::Follow;
-    let mut options = Options { create, endpoint, region, instance_credentials, ..Options::from_environment()? };
-    if let Some(path) = key_file {
-        options.read_key(Path::new(&path))?;
-    }
-    let remembered = schedules.repositories().await?;
-    options.expected = remembered.as_ref().and_then(|all| all.get(&name).cloned());
-    let repository = match Repository::open(&url, &options).await {
-        Err(error @ Error::OtherRepository { .. }) => {
-            let details = format!(
-                "{error}. Mount its disk on every metadata server, or give that repository up: \
-                 repeat `holdfast admin schedule target set` for {name:?} with --new-repository"
-            );
-            bail!(RunError::RepositoryMissing { details: &details }.encode())
-        }
-        repository => repository?,
+    let purpose = match job.task {
+        Task::Backup | Task::MetadataBackup => Purpose::Backup,
+        Task::Verification => Purpose::Verification,
+        Task::Follow => Purpose::Following,
+        Task::Snapshot => unreachable!("a snapshot has no target"),
     };
-    if remembered.is_some() && options.expected.is_none() {
-        schedules.set_repository(&name, target, Some(repository.id())).await?;
+    let destination = Destination::of_target(name, defined.clone()).await?;
+    let opened = destination.open_for(cluster, purpose, &Terms::default()).await;
+    let repository = opened.map_err(|error| with_remedy(error, name))?;
+    // From level 3 to level 5, only the target remembers its repository.
+    let schedules = Schedules::of(cluster, timeout);
+    if defined.terms.is_none() && defined.repository.is_none() && schedules.repositories().await?.is_some() {
+        schedules.set_repository(name, defined.target, Some(repository.id())).await?;
     }
     Ok(repository)
+}
+
+/// Adds the commands with which the operator can overcome a refusal to start a repository.
+fn with_remedy(error: anyhow::Error, target: &str) -> anyhow::Error {
+    let set = format!("repeat `holdfast admin schedule target set` for {target:?} with");
+    match error.downcast_ref() {
+        Some(Error::OtherRepository { .. }) => {
+            let details = format!(
+                "{error}. Mount its disk on every metadata server, or give that repository up: {set} --new-repository"
+            );
+            anyhow!(RunError::RepositoryMissing { details: &details }.encode())
+        }
+        Some(Error::NeedsKey(_)) => anyhow!("{error}, {WHY_KEY}. To go on, {set} --key-file FILE, or with --plain"),
+        _ => error,
+    }
 }
 
 /// Returns a warning if the backup is partial.

@@ -121,7 +121,7 @@ async fn a_repository_is_started_only_where_none_is_expected_and_nothing_is_left
     let mut world = World::new(10_000);
     let process = world.open().await;
     process.back_up(&sample()).await.unwrap();
-    world.options.expected = Some(process.bucket.id());
+    world.options.expected = vec!["a later one".into(), process.bucket.id()];
     assert!(!world.open().await.bucket.is_new());
     let mut empty = World::new(10_000);
     let mut other = World::new(10_000);
@@ -131,7 +131,11 @@ async fn a_repository_is_started_only_where_none_is_expected_and_nothing_is_left
         assert!(matches!(place.try_open().await, Err(Error::OtherRepository { .. })));
         assert_eq!(place.objects.lock().len(), objects);
     }
-    world.options.expected = None;
+    world.options.expected.clear();
+    empty.options = Options { needs_key: true, ..world.options.clone() };
+    assert!(matches!(empty.try_open().await, Err(Error::NeedsKey(_))) && empty.objects.lock().is_empty());
+    world.options.needs_key = true;
+    assert!(!world.open().await.bucket.is_new(), "a plain repository that exists needs no key");
     world.objects.lock().retain(|path, _| path.starts_with("packs/"));
     assert!(matches!(world.try_open().await, Err(Error::Damaged(_))));
 }

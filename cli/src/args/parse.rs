@@ -6,7 +6,7 @@ use clap::{ArgMatches, FromArgMatches, Subcommand};
 use holdfast_args::{Admin, AdminCommand};
 use std::ffi::OsString;
 
-/// Parses the arguments, and warns of probable slips. Exits after it has printed the help or a usage error.
+/// Parses the arguments, and warns of probable slips in mount options. Exits after it has printed the help or a usage error.
 pub fn parse(arguments: &[OsString]) -> Cli {
     let mut arguments = arguments.to_vec();
     // In `holdfast --cluster FILE status`, the option is one of `admin`.
@@ -20,11 +20,11 @@ pub fn parse(arguments: &[OsString]) -> Cli {
         Err(error) => guesses::explain(error, root, &arguments).exit(),
     };
     let cli = read(&matches).unwrap_or_else(|error| error.exit());
-    match &cli.command {
-        // Its supervisor had the same arguments.
-        Command::Mount(mount) if mount.worker => {}
-        Command::Mount(mount) => slips::warn_of_mount_options(&mount.options),
-        _ => slips::warn(&root, &matches),
+    // A worker's supervisor had the same arguments.
+    if let Command::Mount(mount) = &cli.command
+        && !mount.worker
+    {
+        slips::warn_of_mount_options(&mount.options);
     }
     cli
 }

@@ -1,42 +1,9 @@
-//! Warns of arguments that are valid but probably a slip, such as `--size 20`. The command still uses them.
+//! Warns of mount options that are valid but probably a slip, such as `cache=512`.
+//!
+//! The mount still uses them: they may be stored in fstab, a unit or a storage class, and must work at the next boot.
 
-use clap::{ArgMatches, Command};
-use holdfast_config::Size;
 use holdfast_config::slips::{self, Usually};
 use holdfast_types::escape;
-
-/// Prints the warnings for the arguments of a command and of its subcommand.
-pub fn warn(command: &Command, matches: &ArgMatches) {
-    for argument in command.get_arguments() {
-        let id = argument.get_id().as_str();
-        for text in matches.get_raw(id).into_iter().flatten().filter_map(|text| text.to_str()) {
-            if let Some(doubt) = doubt(command.get_name(), id, text) {
-                let name = argument.get_long().map_or_else(|| command.get_name().into(), |long| format!("--{long}"));
-                print(&format!("{name} {text} {doubt}"));
-            }
-        }
-    }
-    if let Some((name, matches)) = matches.subcommand()
-        && let Some(command) = command.find_subcommand(name)
-    {
-        warn(command, matches);
-    }
-}
-
-/// An argument's `id` is the name of its field, unless it declares another.
-fn doubt(command: &str, id: &str, text: &str) -> Option<String> {
-    match (command, id) {
-        (_, "bytes" | "inodes") if text.parse() == Ok(Size(0)) => {
-            Some("leaves the volume no room at all; for no limit, write none".into())
-        }
-        (_, "bytes") => slips::size(text, "GiB"),
-        (_, "pack_size") => slips::size(text, "MiB"),
-        (_, "write_rate" | "read_rate") => slips::rate(text),
-        ("retention", "seconds") | (_, "lifetime") => slips::duration(text, Usually::Days),
-        (_, "expires" | "out_after" | "abandon_after" | "max_lag") => slips::duration(text, Usually::Minutes),
-        _ => None,
-    }
-}
 
 /// Prints the warnings for lists of mount options.
 pub fn warn_of_mount_options(lists: &[String]) {
@@ -47,11 +14,7 @@ pub fn warn_of_mount_options(lists: &[String]) {
             _ => None,
         };
         if let Some(doubt) = doubt {
-            print(&format!("{option} {doubt}"));
+            eprintln!("holdfast: warning: {}", escape::line(&format!("{option} {doubt}")));
         }
     }
-}
-
-fn print(warning: &str) {
-    eprintln!("holdfast: warning: {}", escape::line(warning));
 }

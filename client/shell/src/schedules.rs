@@ -4,6 +4,7 @@ use crate::cluster::{Cluster, RequestError};
 use crate::credentials::unexpected;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::repositories::{PlaceId, PlaceMemory, RepositoryUse, TargetState, Terms};
 use holdfast_wire::scheduler::{
     Job, Outcome, ScheduleAnswer, ScheduleRequest, StandbyStatus, Target, Task, TaskStatus,
 };
@@ -53,6 +54,34 @@ impl<'a> Schedules<'a> {
     /// Defines, replaces or removes a backup target.
     pub async fn set_target(self, name: &str, target: Option<Target>) -> Result<(), RequestError> {
         self.ask(ScheduleRequest::SetTarget { name: name.into(), target }).await.map(drop)
+    }
+
+    /// The targets with their repositories and terms, as of one instant. `None` below feature level 6.
+    pub async fn target_states(self) -> Result<Option<BTreeMap<String, TargetState>>, RequestError> {
+        match self.ask_if_available(ScheduleRequest::TargetStates).await? {
+            Some(Response::Schedules(ScheduleAnswer::TargetStates(all))) => Ok(Some(all)),
+            Some(other) => Err(unexpected(&other)),
+            None => Ok(None),
+        }
+    }
+
+    /// Defines or replaces a backup target with its terms. Needs feature level 6.
+    pub async fn define_target(self, name: &str, target: Target, terms: Terms) -> Result<(), RequestError> {
+        self.ask(ScheduleRequest::DefineTarget { name: name.into(), target, terms }).await.map(drop)
+    }
+
+    /// What the cluster remembers under any of a place's names. `None` below feature level 6.
+    pub async fn place(self, names: &[PlaceId]) -> Result<Option<PlaceMemory>, RequestError> {
+        match self.ask_if_available(ScheduleRequest::Place(names.into())).await? {
+            Some(Response::Schedules(ScheduleAnswer::Place(memory))) => Ok(Some(memory)),
+            Some(other) => Err(unexpected(&other)),
+            None => Ok(None),
+        }
+    }
+
+    /// Makes a place and its target remember a repository. Needs feature level 6.
+    pub async fn use_repository(self, used: RepositoryUse) -> Result<(), RequestError> {
+        self.ask(ScheduleRequest::UseRepository(used)).await.map(drop)
     }
 
     /// The id of the repository that each target remembers. `None` below feature level 3.

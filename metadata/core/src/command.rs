@@ -26,6 +26,7 @@ use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::moves::MoveChange;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::{Access, OpenPolicy};
+use holdfast_wire::repositories::{RepositoryUse, Terms};
 use holdfast_wire::resume::{Resume, UseReport};
 use holdfast_wire::scheduler::{Target, Task};
 use holdfast_wire::shards::NewServer;
@@ -473,6 +474,12 @@ pub(crate) enum ScheduleCommand {
     SetTargetTask { name: String, task: Task, rules: Option<String> },
     /// Changes a standby. Feature level 3.
     ChangeStandby { volume: VolumeId, change: StandbyChange },
+
+    // ---- feature level 6 ----
+    /// Defines or replaces a backup target with its terms.
+    DefineTarget { name: String, target: Target, terms: Terms },
+    /// Makes a place and its target remember a repository.
+    UseRepository(RepositoryUse),
 }
 
 /// A purge with its event: both take effect or neither.

@@ -142,6 +142,8 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", schedules(ScheduleRequest::SetTarget { name: name(), target: None })),
         ("a", schedules(ScheduleRequest::Jobs)),
         ("aop", schedules(ScheduleRequest::Repositories)),
+        ("aop", schedules(ScheduleRequest::TargetStates)),
+        ("aop", schedules(ScheduleRequest::Place(Vec::new()))),
         (
             "a",
             schedules(ScheduleRequest::SetTargetTask {

@@ -185,9 +185,7 @@ async fn change(
     let registrar = Caller::of_member(host_dir, record)?;
     record.settings = Some(settings.clone());
     let is_replaced = disks::add(host_dir, record, &mut config, given).await?;
-    if !given.labels.is_empty() {
-        config.labels.clone_from(&given.labels);
-    }
+    config.labels = given.labels_after(&config.labels);
     let is_resumed = record.needs_restart;
     if is_moved || is_resumed {
         config.address.clone_from(&settings.storage_address);

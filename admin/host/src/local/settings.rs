@@ -51,7 +51,7 @@ impl ServerSettings {
         check_port(&metadata_address, "UDP", UdpSocket::bind)?;
         check_port(&storage_address, "TCP", TcpListener::bind)?;
         let disks = prepare_disks(given, has_systemd)?;
-        let (pools, labels) = (given.pools.clone(), given.labels.clone());
+        let (pools, labels) = (given.pools.clone(), given.labels_after(&[]));
         let metrics_port = given.metrics_port.filter(|port| *port != 0);
         let encryption = given.encryption.over(None)?;
         let settings = Self {
@@ -76,9 +76,7 @@ impl ServerSettings {
         if given.disks.is_empty() {
             given.disks = self.disks;
         }
-        if given.labels.is_empty() {
-            given.labels = self.labels;
-        }
+        given.labels = given.labels_after(&self.labels);
         given.metrics_port = given.metrics_port.or(self.metrics_port);
         if let Some(former) = self.encryption.filter(|_| !given.encryption.is_given()) {
             let source = DiskKeySource { disk_key_file: former.key_file, disk_key_command: former.key_command };
@@ -112,9 +110,7 @@ impl ServerSettings {
         if new.metadata_address != self.metadata_address {
             check_port(&new.metadata_address, "UDP", UdpSocket::bind)?;
         }
-        if !given.labels.is_empty() {
-            new.labels.clone_from(&given.labels);
-        }
+        new.labels = given.labels_after(&self.labels);
         new.metrics_port = given.metrics_port.or(self.metrics_port).filter(|port| *port != 0);
         new.check_metrics(&self.metrics().unwrap_or_default())?;
         Ok(new)
@@ -254,6 +250,10 @@ fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
     if let Some(point) = mount_points(&fstab).find(|point| absolute.starts_with(point) && !is_mounted(point)) {
         // The data would fill the file system below, and be hidden by the next mount.
         bail!("/etc/fstab lists {0}, but nothing is mounted there; run: mount {0}", paths::quote(&point));
+    }
+    if let Some(parent) = absolute.parent().filter(|parent| !parent.is_dir()) {
+        // A mistyped path, or one below a disk that is not mounted, would put the data on the system disk.
+        bail!("there is no directory {}; correct the path, mount its disk, or create it", paths::quote(parent));
     }
     std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&absolute).context("cannot create it")?;
     let disk = absolute.canonicalize()?;

@@ -106,9 +106,7 @@ pub(super) async fn resettle(host_dir: &HostDir, record: &mut Record, given: &Re
     if settings.metrics_port.is_some() && settings != before {
         settings.place_metrics(&mut config.telemetry_address, Role::Storage)?;
     }
-    if !given.labels.is_empty() {
-        config.labels.clone_from(&given.labels);
-    }
+    config.labels = given.labels_after(&config.labels);
     settings.encryption = given.encryption.over(before.encryption.as_ref())?;
     if given.encryption.is_given() {
         disk_key::check_source(host_dir, &settings)?;

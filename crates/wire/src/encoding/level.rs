@@ -250,6 +250,10 @@ pub enum Feature {
     DiskKeys,
     /// Storage nodes validate what a mount has in its disk cache.
     DiskCaches,
+
+    // ---- level 6 ----
+    /// The cluster remembers each place of backups, and the terms on which a target starts a repository.
+    BackupPlaces,
 }
 
 impl Feature {
@@ -352,6 +356,7 @@ impl Feature {
             Self::MovesBesideBackups => (Level::V5, "finishing a move beside a backup"),
             Self::GuardWaits => (Level::V5, "an open wait without a rule"),
             Self::Rereads => (Level::V5, "a turn beside active readers"),
+            Self::BackupPlaces => (Level::V6, "remembering the terms and places of backups"),
         }
     }
 }

@@ -84,9 +84,11 @@ impl Field {
         let (range, step) = text.split_once('/').map_or((text, None), |(range, step)| (range, Some(step)));
         let (first, last) = match range.split_once('-') {
             _ if range == "*" => (self.least, self.most),
-            // Sunday is both 0 and 7.
-            Some((first, last)) if self.most == 7 && first != last && self.value(last)? == 0 => (self.value(first)?, 7),
-            Some((first, last)) => (self.value(first)?, self.value(last)?),
+            Some((first, last)) => match (self.value(first)?, self.value(last)?) {
+                // Sunday is both 0 and 7.
+                (first @ 1.., 0) if self.most == 7 => (first, 7),
+                range => range,
+            },
             None => (self.value(range)?, if step.is_some() { self.most } else { self.value(range)? }),
         };
         let step: u32 =

@@ -45,7 +45,7 @@ const GRAMMAR: &str = "write INTERVAL=COUNT, separated by commas, such as hourly
 
 /// When a rule calls for a run.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum When {
+pub(super) enum When {
     /// An interval in seconds.
     Every(u64),
     At(Cron),
@@ -59,6 +59,18 @@ pub type Began = (u64, i64);
 pub struct Rules(BTreeMap<When, u32>);
 
 impl Rules {
+    pub(super) fn new(counts: BTreeMap<When, u32>) -> Result<Self, String> {
+        assert!(!counts.is_empty() && counts.values().all(|count| *count > 0), "every rule keeps something");
+        if counts.values().sum::<u32>() > KEPT_MAX {
+            return Err(format!("the rules may keep at most {KEPT_MAX} together"));
+        }
+        Ok(Self(counts))
+    }
+
+    pub(super) fn counts(&self) -> &BTreeMap<When, u32> {
+        &self.0
+    }
+
     /// The intervals in milliseconds, ascending.
     pub fn intervals_ms(&self) -> impl Iterator<Item = u64> + '_ {
         self.0.keys().filter_map(|when| if let When::Every(seconds) = when { Some(seconds * 1000) } else { None })
@@ -181,7 +193,7 @@ impl fmt::Display for When {
 }
 
 /// Splits at the first comma after each count. Those before it belong to a time of day.
-fn split_rules(text: &str) -> Vec<&str> {
+pub(super) fn split_rules(text: &str) -> Vec<&str> {
     let mut rules = Vec::new();
     let mut start = 0;
     for (comma, _) in text.match_indices(',') {
@@ -194,28 +206,33 @@ fn split_rules(text: &str) -> Vec<&str> {
     rules
 }
 
+/// Reads rules whose counts are at least `least`.
+pub(super) fn counts_in(text: &str, least: u32) -> Result<BTreeMap<When, u32>, String> {
+    let mut counts = BTreeMap::new();
+    for rule in split_rules(text) {
+        let (zone, rest) = split_zone(rule);
+        let (interval, count) = rest.split_once('=').ok_or_else(|| format!("{rule:?} is not a rule: {GRAMMAR}"))?;
+        let interval = interval.trim();
+        let count = count.trim();
+        let when: When = format!("{interval} {zone}").trim_end().parse()?;
+        let count = count.parse().ok().filter(|count| (least..=KEPT_MAX).contains(count)).ok_or_else(|| {
+            format!("{rule:?} does not say how many to keep: use a count from {least} to {KEPT_MAX}, or omit the rule")
+        })?;
+        if counts.insert(when, count).is_some() {
+            return Err(format!("the interval {interval:?} has two rules; keep one"));
+        }
+        if counts.len() > KEPT_MAX as usize {
+            return Err(format!("there may be at most {KEPT_MAX} rules"));
+        }
+    }
+    Ok(counts)
+}
+
 impl FromStr for Rules {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut rules = BTreeMap::new();
-        for rule in split_rules(text) {
-            let (zone, rest) = split_zone(rule);
-            let (interval, count) = rest.split_once('=').ok_or_else(|| format!("{rule:?} is not a rule: {GRAMMAR}"))?;
-            let interval = interval.trim();
-            let count = count.trim();
-            let when: When = format!("{interval} {zone}").trim_end().parse()?;
-            let count = count.parse().ok().filter(|count| (1..=KEPT_MAX).contains(count)).ok_or_else(|| {
-                format!("{rule:?} does not say how many to keep: use a count from 1 to {KEPT_MAX}, or omit the rule")
-            })?;
-            if rules.insert(when, count).is_some() {
-                return Err(format!("the interval {interval:?} has two rules; keep one"));
-            }
-            if rules.values().sum::<u32>() > KEPT_MAX {
-                return Err(format!("the rules may keep at most {KEPT_MAX} together"));
-            }
-        }
-        Ok(Self(rules))
+        Self::new(counts_in(text, 1)?)
     }
 }
 
@@ -348,6 +365,14 @@ mod tests {
             rules("0 2,14 * * * Europe/Berlin=7, 0 0 * * sun Asia/Tokyo=4")
         );
         assert_eq!(rules("@daily=7, @Weekly Asia/Tokyo=4"), rules("0 0 * * *=7, 0 0 * * sun Asia/Tokyo=4"));
+    }
+
+    #[test]
+    fn a_range_from_sunday_to_sunday_is_one_day_in_any_spelling() {
+        // 1970 began on a Thursday.
+        let first_day = |range: &str| rules(&format!("0 0 * * {range}=1")).next_time(0).unwrap() / DAY as i64;
+        assert_eq!(["sun-sun", "sun-0", "0-sun", "sunday-sun", "0-00", "7-0"].map(first_day), [3; 6]);
+        assert_eq!(["sat-0", "fri-sun", "0-7"].map(first_day), [2, 1, 1]);
     }
 
     #[test]

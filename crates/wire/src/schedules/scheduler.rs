@@ -8,6 +8,7 @@
 //! A run stays open across elections, and its number identifies its result. So none is skipped and none is repeated.
 
 use crate::level::Feature;
+use crate::repositories::{PLACE_NAMES_MAX, PlaceId, PlaceMemory, RepositoryUse, TargetState, Terms};
 use crate::run_error::RunError;
 use crate::schedule::{Began, Rules, check_target_name};
 use crate::snapshot::Snapshot;
@@ -16,6 +17,8 @@ use crate::volume::Labels;
 use holdfast_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+pub use crate::repositories::Target;
 
 /// The name of the scheduler's credential. It is an administrator's, and each leader replaces it. Users cannot choose such a name.
 pub const CREDENTIAL: &str = ".scheduler";
@@ -33,6 +36,8 @@ pub const TARGETS_MAX: usize = 256;
 pub const BACKUPS_PER_TARGET: usize = 2;
 /// The most bytes of a target's URL, and of each of its options.
 const TEXT_BYTES_MAX: usize = 1024;
+/// The most bytes of a repository's id. So far each has 16 characters.
+const REPOSITORY_BYTES_MAX: usize = 64;
 
 /// Whether the scheduler took a snapshot, and will delete it.
 pub fn is_scheduled(snapshot: &Snapshot) -> bool {
@@ -71,28 +76,6 @@ impl Task {
     /// Whether it belongs to a target. It then has an id of its own in place of a volume's, and no volume's name.
     pub fn is_targets(self) -> bool {
         matches!(self, Self::Verification | Self::MetadataBackup)
-    }
-}
-
-/// Where scheduled backups may go. It holds no secret.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
-    /// The repository. A directory is one on the metadata servers.
-    pub url: String,
-    /// The file on the metadata servers with the repository's encryption key.
-    pub key_file: Option<String>,
-    /// The S3 server's URL. `None`: as in the metadata servers' environment.
-    pub endpoint: Option<String>,
-    /// The bucket's region. `None`: as in that environment.
-    pub region: Option<String>,
-    /// A server without S3 keys may use its cloud instance's role.
-    pub instance_credentials: bool,
-}
-
-impl Target {
-    /// Whether both name the same directory, or the same prefix on the same server.
-    pub fn is_same_place(&self, other: &Self) -> bool {
-        (&self.url, &self.endpoint) == (&other.url, &other.endpoint)
     }
 }
 
@@ -300,6 +283,23 @@ pub enum ScheduleRequest {
         /// The change, which states the answer.
         change: StandbyChange,
     },
+
+    // ---- feature level 6 ----
+    /// Answer: `TargetStates`.
+    TargetStates,
+    /// Defines or replaces a target. It forgets its repository if the terms allow a new one. Answer: `Response::Done`.
+    DefineTarget {
+        /// Its name.
+        name: String,
+        /// Its settings.
+        target: Target,
+        /// The terms of its next repository.
+        terms: Terms,
+    },
+    /// What the cluster remembers under any of a place's names. Answer: `Place`.
+    Place(Vec<PlaceId>),
+    /// Makes a place remember a repository, and its target too unless that has one. Answer: `Response::Done`.
+    UseRepository(RepositoryUse),
 }
 
 impl ScheduleRequest {
@@ -315,7 +315,11 @@ impl ScheduleRequest {
             | Self::SetTarget { .. }
             | Self::Repositories
             | Self::TargetTasks
-            | Self::SetTargetTask { .. } => false,
+            | Self::SetTargetTask { .. }
+            | Self::TargetStates
+            | Self::DefineTarget { .. }
+            | Self::Place(_)
+            | Self::UseRepository(_) => false,
         }
     }
 
@@ -325,6 +329,9 @@ impl ScheduleRequest {
             Self::Repositories | Self::SetRepository { .. } => Some(Feature::TargetRepositories),
             Self::TargetTasks | Self::SetTargetTask { .. } => Some(Feature::TargetTasks),
             Self::Standbys { .. } | Self::ChangeStandby { .. } => Some(Feature::Standbys),
+            Self::TargetStates | Self::DefineTarget { .. } | Self::Place(_) | Self::UseRepository(_) => {
+                Some(Feature::BackupPlaces)
+            }
             _ => None,
         }
     }
@@ -334,27 +341,40 @@ impl ScheduleRequest {
     /// # Errors
     /// A message that states the rule.
     pub fn check(&self) -> Result<(), String> {
-        let (name, Target { url, key_file, endpoint, region, .. }, repository) = match self {
-            Self::SetTarget { name, target: Some(target) } => (name, target, &None),
-            Self::SetRepository { name, target, repository } => (name, target, repository),
-            Self::SetTargetTask { task, .. } if !task.is_targets() => return Err(format!("a target takes no {task}s")),
-            Self::SetTargetTask { rules: Some(rules), .. } if rules.len() > TEXT_BYTES_MAX => {
-                return Err(format!("the rules may have at most {TEXT_BYTES_MAX} bytes"));
+        match self {
+            Self::SetTarget { name, target: Some(target) } | Self::DefineTarget { name, target, .. } => {
+                check_target(name, target)
             }
-            Self::SetTargetTask { rules: Some(rules), .. } => return rules.parse::<Rules>().map(drop),
-            Self::ChangeStandby { change: StandbyChange::Follow { following, .. }, .. } => return following.check(),
-            _ => return Ok(()),
-        };
-        if [key_file, endpoint, region, repository]
-            .into_iter()
-            .flatten()
-            .chain([url])
-            .any(|text| text.is_empty() || text.len() > TEXT_BYTES_MAX)
-        {
-            return Err(format!("a backup target's URL and options have 1 to {TEXT_BYTES_MAX} bytes each"));
+            Self::SetRepository { name, target, repository } => check_texts(repository).and(check_target(name, target)),
+            Self::SetTargetTask { task, .. } if !task.is_targets() => Err(format!("a target takes no {task}s")),
+            Self::SetTargetTask { rules: Some(rules), .. } if rules.len() > TEXT_BYTES_MAX => {
+                Err(format!("the rules may have at most {TEXT_BYTES_MAX} bytes"))
+            }
+            Self::SetTargetTask { rules: Some(rules), .. } => rules.parse::<Rules>().map(drop),
+            Self::ChangeStandby { change: StandbyChange::Follow { following, .. }, .. } => following.check(),
+            Self::Place(places) | Self::UseRepository(RepositoryUse { places, .. })
+                if places.len() > PLACE_NAMES_MAX =>
+            {
+                Err(format!("a place has at most {PLACE_NAMES_MAX} names"))
+            }
+            Self::UseRepository(used) if used.repository.len() > REPOSITORY_BYTES_MAX => {
+                Err(format!("a repository's id has at most {REPOSITORY_BYTES_MAX} bytes"))
+            }
+            Self::UseRepository(RepositoryUse { target: Some((name, target)), .. }) => check_target(name, target),
+            _ => Ok(()),
         }
-        check_target_name(name)
     }
+}
+
+fn check_target(name: &str, Target { url, key_file, endpoint, region, .. }: &Target) -> Result<(), String> {
+    check_texts([key_file, endpoint, region].into_iter().flatten().chain([url])).and(check_target_name(name))
+}
+
+fn check_texts<'a>(texts: impl IntoIterator<Item = &'a String>) -> Result<(), String> {
+    if texts.into_iter().any(|text| text.is_empty() || text.len() > TEXT_BYTES_MAX) {
+        return Err(format!("a backup target's URL and options have 1 to {TEXT_BYTES_MAX} bytes each"));
+    }
+    Ok(())
 }
 
 /// The answer to a [`ScheduleRequest`] that has a result.
@@ -376,4 +396,10 @@ pub enum ScheduleAnswer {
     Attempt(Attempt),
     /// The point at which a standby was promoted. `None` if an earlier request has promoted it. Level 3.
     Promoted(Option<Point>),
+
+    // ---- feature level 6 ----
+    /// All targets, by name.
+    TargetStates(BTreeMap<String, TargetState>),
+    /// A place of backups.
+    Place(PlaceMemory),
 }

@@ -37,8 +37,13 @@ impl Request {
                 ScheduleRequest::List { .. } | ScheduleRequest::TargetTasks | ScheduleRequest::Standbys { .. } => {
                     Roles::INSPECT
                 }
-                ScheduleRequest::Targets | ScheduleRequest::Repositories => Roles::OBSERVE.and(&[Role::Provisioner]),
+                ScheduleRequest::Targets
+                | ScheduleRequest::Repositories
+                | ScheduleRequest::TargetStates
+                | ScheduleRequest::Place(_) => Roles::OBSERVE.and(&[Role::Provisioner]),
                 ScheduleRequest::SetTarget { .. }
+                | ScheduleRequest::DefineTarget { .. }
+                | ScheduleRequest::UseRepository(_)
                 | ScheduleRequest::SetRepository { .. }
                 | ScheduleRequest::SetTargetTask { .. }
                 | ScheduleRequest::ChangeStandby { .. }

@@ -94,7 +94,7 @@ fn volume(volume: &VolumeUse) -> Option<Finding> {
         Some((
             code,
             format!("{inodes} of {limit} inodes"),
-            format!("--inodes {}", limit.max(*inodes).saturating_mul(2)),
+            format!("--inodes {}", limit.max(*inodes).max(1).saturating_mul(2)),
         ))
     });
     let (code, used, flag) =

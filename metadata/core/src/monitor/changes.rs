@@ -146,6 +146,9 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
         }
         Request::Schedule(request) => match &**request {
             ScheduleRequest::SetTarget { name, target } => cluster.schedules.targets().get(name) == target.as_ref(),
+            ScheduleRequest::DefineTarget { name, target, terms } => {
+                cluster.schedules.target_state(name).is_some_and(|now| now.target == *target && now.terms == *terms)
+            }
             ScheduleRequest::SetTargetTask { name, task, rules } => {
                 let set =
                     cluster.schedules.target_tasks().values().find(|row| row.target == *name && row.task == *task);
@@ -331,6 +334,9 @@ fn of_schedules(request: &ScheduleRequest, cluster: &Cluster) -> Option<(&'stati
         ScheduleRequest::SetTarget { name, target } => {
             let what = target.as_ref().map_or_else(|| "was removed".into(), |target| format!("is now {}", target.url));
             Some(("backup_target_set", format!("backup target {name}"), what))
+        }
+        ScheduleRequest::DefineTarget { name, target, .. } => {
+            Some(("backup_target_set", format!("backup target {name}"), format!("is now {}", target.url)))
         }
         ScheduleRequest::SetTargetTask { name, task, rules } => {
             let what = format!("now has {task}s {}", rules.as_deref().unwrap_or("none"));

@@ -76,6 +76,8 @@
 //! | 0x71 | 0 | host | [`holdfast_wire::hosts::Host`] |
 //! | 0x7a | 1 | session, inode | [`overwrites::DeclaredRow`] (hot) |
 //! | 0x7b | 1 | volume, inode, session | the same, of an ended session |
+//! | 0x84 | 0 | place | [`schedule::PlaceRow`] |
+//! | 0x85 | 0 | name of a target | [`holdfast_wire::repositories::Terms`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;

@@ -1,7 +1,8 @@
 //! Shard 0's rows about schedules. The schedules themselves are labels of their volumes. Feature level 2.
 
 use super::{Key, Row};
-use holdfast_types::{Timestamp, VolumeId};
+use holdfast_types::{LogIndex, Timestamp, VolumeId};
+use holdfast_wire::repositories::{PlaceId, PlaceMemory, Terms};
 use holdfast_wire::scheduler::{Run, Target, Task};
 use holdfast_wire::standby::Standby;
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,10 @@ pub(crate) const STANDBY: u8 = 0x4d;
 pub(crate) const TARGET_TASK: u8 = 0x4e;
 /// The repository that each target remembers. Feature level 3.
 pub(crate) const REPOSITORY: u8 = 0x4f;
+/// The places of backups. Feature level 6.
+pub(crate) const PLACE: u8 = 0x84;
+/// The terms of each target's next repository. Feature level 6.
+pub(crate) const TERMS: u8 = 0x85;
 
 /// The progress of one task of a volume. It stays until the volume is purged. Times are readings of the uptime.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +57,18 @@ impl Row for Standby {}
 pub(crate) struct RepositoryRow(pub(crate) String);
 
 impl Row for RepositoryRow {}
+
+impl Row for Terms {}
+
+/// A place of backups, under one of its names.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PlaceRow {
+    /// The command that has recorded its last use.
+    pub(crate) used: LogIndex,
+    pub(crate) memory: PlaceMemory,
+}
+
+impl Row for PlaceRow {}
 
 /// A task of a target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,4 +110,19 @@ pub(crate) fn target(name: &str) -> Vec<u8> {
 /// Key of a target's repository.
 pub(crate) fn repository(name: &str) -> Vec<u8> {
     Key::of(REPOSITORY).name(name.as_bytes()).done()
+}
+
+/// Key of a target's terms.
+pub(crate) fn terms(name: &str) -> Vec<u8> {
+    Key::of(TERMS).name(name.as_bytes()).done()
+}
+
+/// Key of a place.
+pub(crate) fn place(id: PlaceId) -> Vec<u8> {
+    Key::of(PLACE).name(&id.0).done()
+}
+
+/// The place in such a key.
+pub(crate) fn place_in(key: &[u8]) -> PlaceId {
+    PlaceId(key[1..].try_into().expect("the key of a place has its id"))
 }

@@ -518,6 +518,25 @@ fn the_command_that_opens_a_browser_keeps_its_bytes() {
 }
 
 #[test]
+fn the_commands_and_rows_about_places_of_backups_keep_their_bytes() {
+    use crate::command::ScheduleCommand as S;
+    use crate::tables::schedule;
+    use holdfast_wire::repositories::{PlaceId, PlaceMemory, RepositoryUse, Secrecy, Terms};
+    let mut lines = Lines::default();
+    let target = holdfast_wire::scheduler::Target { url: "/backups".into(), ..Default::default() };
+    let terms = Terms { secrecy: Secrecy::Plain, allows_new: true, ..Terms::default() };
+    let (places, extensions) = (vec![PlaceId([7; 16])], Default::default());
+    let used = RepositoryUse { places, repository: "id".into(), is_encrypted: true, target: None, extensions };
+    for command in [S::DefineTarget { name: "main".into(), target, terms: terms.clone() }, S::UseRepository(used)] {
+        lines.command(Command::Cluster(ClusterCommand::Schedule(command)));
+    }
+    let memory = PlaceMemory { repositories: vec!["id".into()], was_encrypted: true, ..PlaceMemory::default() };
+    lines.row("place", schedule::place(PlaceId([7; 16])), schedule::PlaceRow { used: LogIndex(9), memory });
+    lines.row("terms", schedule::terms("main"), terms);
+    lines.assert_are(include_str!("fixtures/0.6.0-repositories.txt"));
+}
+
+#[test]
 fn the_commands_of_a_group_snapshot_keep_their_bytes() {
     use crate::command::{FamilyChange, FamilyCommand, SnapshotCommand, TakeSnapshot};
     use holdfast_wire::snapshot::{NewSnapshot, Seal};

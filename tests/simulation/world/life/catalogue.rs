@@ -59,7 +59,7 @@ catalogue! {
     kind_of_schedule(ScheduleRequest) {
         issued: [
             List Targets SetTarget Jobs Finish Purged Forget Repositories SetRepository TargetTasks SetTargetTask
-            Standbys ChangeStandby
+            Standbys ChangeStandby TargetStates DefineTarget Place UseRepository
         ]
         others: []
     }

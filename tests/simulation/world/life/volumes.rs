@@ -14,6 +14,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::moves::Destination;
 use holdfast_wire::open::{OpenPolicy, OpenRule};
 use holdfast_wire::pools::Placement;
+use holdfast_wire::repositories::{PlaceId, RepositoryUse};
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{Outcome, ScheduleAnswer, ScheduleRequest, Target, Task};
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -116,7 +117,19 @@ pub(crate) async fn use_schedule(mut hands: Hands) -> Result<(), String> {
     let volume = create(&mut hands, &Placement::default()).await?.ok_or("no volume was created")?;
     schedule(&mut hands, &volume).await?;
     let (name, target) = (String::from("default"), Target { url: "/backups".into(), ..Target::default() });
+    let places = vec![PlaceId([1; 16])];
+    let used = RepositoryUse {
+        places: places.clone(),
+        repository: "id".into(),
+        is_encrypted: true,
+        target: Some((name.clone(), target.clone())),
+        extensions: Default::default(),
+    };
     for request in [
+        ScheduleRequest::DefineTarget { name: name.clone(), target: target.clone(), terms: Default::default() },
+        ScheduleRequest::UseRepository(used),
+        ScheduleRequest::Place(places),
+        ScheduleRequest::TargetStates,
         ScheduleRequest::SetTargetTask { name: name.clone(), task: Task::Verification, rules: None },
         ScheduleRequest::SetRepository { name, target, repository: None },
         ScheduleRequest::TargetTasks,

@@ -1,9 +1,10 @@
-//! Shard 0's state of schedules: the progress of each volume's tasks, the backup targets, and the standbys.
+//! Shard 0's state of schedules: the progress of each volume's tasks, the backup targets and places, and the standbys.
 //!
 //! Invariant: a progress is replaced only by the one that the leader derived from it.
 //!
 //! The submodules decide when a task runs, and apply the changes of standbys.
 
+mod places;
 pub(super) mod runs;
 pub(crate) mod scheduling;
 mod standbys;
@@ -15,8 +16,10 @@ use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{LogIndex, VolumeId};
 use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::repositories::{PlaceId, PlaceMemory, RepositoryUse, Secrecy, TargetState, Terms};
 use holdfast_wire::scheduler::{TARGETS_MAX, Target, Task};
 use holdfast_wire::standby::Standby;
+use places::Places;
 use std::collections::BTreeMap;
 
 /// The id of a target's task is the index of the command that set it, with this bit. No volume's id has it.
@@ -29,6 +32,9 @@ pub(crate) struct Schedules {
     targets: BTreeMap<String, Target>,
     /// By the name of their target.
     repositories: BTreeMap<String, String>,
+    /// Likewise. A target that has none has the default ones.
+    terms: BTreeMap<String, Terms>,
+    places: Places,
     target_tasks: BTreeMap<VolumeId, TargetTaskRow>,
     /// Those that are deleted too, until they are purged.
     standbys: BTreeMap<VolumeId, Standby>,
@@ -36,7 +42,7 @@ pub(crate) struct Schedules {
 
 impl Schedules {
     pub(super) fn load(view: &dyn View) -> Applied<Self> {
-        let mut all = Self::default();
+        let mut all = Self { places: Places::load(view)?, ..Self::default() };
         for pair in view.range(KeyRange::prefix(vec![rows::PROGRESS])) {
             let (key, value) = pair?;
             all.progress.insert(rows::progress_in(&key), decode(&key, &value)?);
@@ -49,6 +55,10 @@ impl Schedules {
             let (key, value) = pair?;
             let RepositoryRow(id) = decode(&key, &value)?;
             all.repositories.insert(String::from_utf8_lossy(&key[1..]).into_owned(), id);
+        }
+        for pair in view.range(KeyRange::prefix(vec![rows::TERMS])) {
+            let (key, value) = pair?;
+            all.terms.insert(String::from_utf8_lossy(&key[1..]).into_owned(), decode(&key, &value)?);
         }
         for pair in view.range(KeyRange::prefix(vec![rows::TARGET_TASK])) {
             let (key, value) = pair?;
@@ -72,6 +82,18 @@ impl Schedules {
 
     pub(super) fn repositories(&self) -> &BTreeMap<String, String> {
         &self.repositories
+    }
+
+    pub(crate) fn target_state(&self, name: &str) -> Option<TargetState> {
+        Some(TargetState {
+            target: self.targets.get(name)?.clone(),
+            repository: self.repositories.get(name).cloned(),
+            terms: self.terms.get(name).cloned().unwrap_or_default(),
+        })
+    }
+
+    pub(super) fn place(&self, names: &[PlaceId]) -> PlaceMemory {
+        self.places.recall(names)
     }
 
     pub(crate) fn target_tasks(&self) -> &BTreeMap<VolumeId, TargetTaskRow> {
@@ -136,6 +158,13 @@ impl Schedules {
         self.advance(txn, volume, task, &row);
     }
 
+    /// Makes a task begin as if it had just been set.
+    pub(super) fn restart(&mut self, txn: &mut Txn<'_>, volume: VolumeId, task: Task) {
+        let Some(row) = self.progress.get(&(volume, task)) else { return };
+        let row = ProgressRow { revision: row.revision + 1, setting: None, open: None, ..row.clone() };
+        self.advance(txn, volume, task, &row);
+    }
+
     /// Lets a volume's tasks go on with its copy.
     pub(super) fn hand_over(&mut self, txn: &mut Txn<'_>, volume: VolumeId, copy: VolumeId) {
         for task in Task::ALL {
@@ -167,6 +196,39 @@ impl Schedules {
             }
             None => self.forget_repository(txn, name),
         }
+    }
+
+    /// Records that a repository was opened. That uses up the consents of its target.
+    pub(super) fn use_repository(&mut self, txn: &mut Txn<'_>, index: LogIndex, used: &RepositoryUse) {
+        self.places.record(txn, index, used);
+        let Some((name, seen)) = used.target.as_ref().filter(|(name, seen)| self.is_at(name, seen)) else { return };
+        self.set_repository(txn, name, seen, Some(&used.repository));
+        let mut terms = self.terms.get(name).cloned().unwrap_or_default().without_consents();
+        if used.is_encrypted {
+            terms.secrecy = Secrecy::Key;
+        }
+        self.put_terms(txn, name, terms);
+    }
+
+    /// Defines or replaces a target with its terms.
+    pub(super) fn define_target(
+        &mut self,
+        txn: &mut Txn<'_>,
+        name: &str,
+        target: &Target,
+        terms: &Terms,
+    ) -> Applied<()> {
+        self.set_target(txn, name, Some(target))?;
+        if terms.allows_new {
+            self.forget_repository(txn, name);
+        }
+        self.put_terms(txn, name, terms.clone());
+        Ok(())
+    }
+
+    fn put_terms(&mut self, txn: &mut Txn<'_>, name: &str, terms: Terms) {
+        txn.put(rows::terms(name), &terms);
+        self.terms.insert(name.into(), terms);
     }
 
     fn is_at(&self, name: &str, place: &Target) -> bool {
@@ -202,6 +264,9 @@ impl Schedules {
             None => {
                 txn.remove(rows::target(name));
                 self.targets.remove(name);
+                if self.terms.remove(name).is_some() {
+                    txn.remove(rows::terms(name));
+                }
             }
         }
         Ok(())

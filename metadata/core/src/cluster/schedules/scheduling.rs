@@ -57,10 +57,19 @@ impl Wanted<'_> {
 
     /// Everything whose change calls for a run at once.
     fn setting(&self, machine: &Cluster) -> String {
-        match self.target.as_ref().and_then(|name| machine.schedules.targets().get(name)) {
-            Some(target) => format!("{} {:08x}{}", self.rules, crc32(&codec::encode(target)), self.source),
-            None => self.rules.to_string(),
-        }
+        format!("{}{}", self.rules, self.destination(machine).unwrap_or_default())
+    }
+
+    /// The end of its setting, if its target is defined.
+    fn destination(&self, machine: &Cluster) -> Option<String> {
+        let target = machine.schedules.targets().get(self.target.as_ref()?)?;
+        Some(format!(" {:08x}{}", crc32(&codec::encode(target)), self.source))
+    }
+
+    /// Whether the last success of a progress says anything about this task. One with another target does not.
+    fn owns_success(&self, machine: &Cluster, row: &ProgressRow) -> bool {
+        let is_same = |(setting, destination): (&String, String)| setting.ends_with(&destination);
+        self.target.is_none() || row.setting.as_ref().zip(self.destination(machine)).is_some_and(is_same)
     }
 }
 
@@ -170,7 +179,9 @@ pub(crate) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<Sched
     let begun = all_tasks(machine).filter_map(|wanted| {
         let row = progress.get(&wanted.key()).unwrap_or(&none);
         let setting = wanted.setting(machine);
-        Some((wanted.key(), runs::step(row, Some((&wanted.rules, &setting)), now)?))
+        let next = runs::step(row, Some((&wanted.rules, &setting)), now)?;
+        let success = next.success.filter(|_| wanted.owns_success(machine, row));
+        Some((wanted.key(), ProgressRow { success, ..next }))
     });
     let unwanted = progress.iter().filter(|(key, row)| row.setting.is_some() && task_of(machine, **key).is_none());
     let stopped = unwanted.filter_map(|(key, row)| Some((*key, runs::step(row, None, now)?)));
@@ -203,7 +214,13 @@ pub(crate) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
         ScheduleRequest::ChangeStandby { volume, change } => {
             Some(ScheduleCommand::ChangeStandby { volume: *volume, change: change.clone() })
         }
+        ScheduleRequest::DefineTarget { name, target, terms } => {
+            Some(ScheduleCommand::DefineTarget { name: name.clone(), target: target.clone(), terms: terms.clone() })
+        }
+        ScheduleRequest::UseRepository(used) => Some(ScheduleCommand::UseRepository(used.clone())),
         ScheduleRequest::List { .. }
+        | ScheduleRequest::TargetStates
+        | ScheduleRequest::Place(_)
         | ScheduleRequest::Standbys { .. }
         | ScheduleRequest::TargetTasks
         | ScheduleRequest::Targets
@@ -240,7 +257,14 @@ pub(crate) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
         ScheduleRequest::Standbys { after } => {
             ScheduleAnswer::Standbys(standby_statuses(machine, *after, now).take(BATCH_MAX).collect())
         }
+        ScheduleRequest::TargetStates => {
+            let state = |name: &String| Some((name.clone(), machine.schedules.target_state(name)?));
+            ScheduleAnswer::TargetStates(machine.schedules.targets().keys().filter_map(state).collect())
+        }
+        ScheduleRequest::Place(names) => ScheduleAnswer::Place(machine.schedules.place(names)),
         ScheduleRequest::SetTarget { .. }
+        | ScheduleRequest::DefineTarget { .. }
+        | ScheduleRequest::UseRepository(_)
         | ScheduleRequest::ChangeStandby { .. }
         | ScheduleRequest::SetRepository { .. }
         | ScheduleRequest::SetTargetTask { .. }
@@ -291,7 +315,7 @@ fn statuses<'a>(machine: &Cluster, tasks: impl Iterator<Item = Wanted<'a>>, now:
             name: wanted.name.into(),
             task: wanted.task,
             rules: wanted.rules.to_string(),
-            last_success: row.success.map(|(_, at)| at),
+            last_success: row.success.filter(|_| wanted.owns_success(machine, row)).map(|(_, at)| at),
             age_ms: runs::age_ms(row, now),
             next_ms: runs::next_ms(current, &wanted.rules, now),
             overdue_ms: runs::overdue_ms(current, wanted.task, &wanted.rules, now),
@@ -352,6 +376,17 @@ impl Cluster {
             }
             ScheduleCommand::ChangeStandby { volume, change } => {
                 return standbys::apply(self, txn, context, *volume, change);
+            }
+            ScheduleCommand::UseRepository(used) => self.schedules.use_repository(txn, context.index, used),
+            ScheduleCommand::DefineTarget { name, target, terms } => {
+                self.schedules.define_target(txn, name, target, terms)?;
+                // Without a repository, none of its earlier successes counts.
+                if !self.schedules.repositories().contains_key(name) {
+                    let own = all_tasks(self).filter(|wanted| wanted.target.as_ref() == Some(name));
+                    for (volume, task) in own.map(|wanted| wanted.key()).collect::<Vec<_>>() {
+                        self.schedules.restart(txn, volume, task);
+                    }
+                }
             }
             ScheduleCommand::SetTarget { name, target } => {
                 let reads_it =
