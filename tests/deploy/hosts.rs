@@ -639,7 +639,7 @@ fn one_command_and_a_join_on_each_other_host_restore_the_metadata() -> Result<()
         let is_voter = |process: &mut Process| process.command().concat().contains(" metadata --config");
         host.processes.extract_if(.., is_voter).try_for_each(|mut process| process.kill())?;
     }
-    second.shows("holdfast host restore BACKUP")?;
+    second.shows("holdfast host restore --disk DIR")?;
     second.refuses(&["restore", &backup], "may be newer than the backup")?;
     [&moved, &second].into_iter().try_for_each(lose_metadata)?;
     second.must(&["restore", &backup])?;

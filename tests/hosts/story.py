@@ -16,6 +16,7 @@ from machines import Machine, Rack
 from operators.answer import Status, describe
 from operators.finding import Finding, attempts
 from reports import METRICS_PORT, check_metrics, check_names
+from system_disks import lose_all_systems
 
 from admin import token_in
 
@@ -381,6 +382,9 @@ class Story:
             if other is not host:
                 self._operator.join(other, token=token_in(restored))
 
+    def lose_systems(self, host: Machine) -> None:
+        lose_all_systems(self._cluster, host, self._random)
+
     def steal(self, _: Machine) -> None:
         """A host that only mounts is stolen, and the operator revokes the credential that it got."""
 
@@ -417,6 +421,7 @@ EVENTS: dict[str, Callable[[Story, Machine], None]] = {
     "transplant": Story.transplant,
     "restore": Story.restore,
     "steal": Story.steal,
+    "lose-systems": Story.lose_systems,
 }
 # These wait for health themselves, or use all volumes, before their first command.
-_NEED_WHOLE_CLUSTER = {"clone", "leave", "restore", "steal"}
+_NEED_WHOLE_CLUSTER = {"clone", "leave", "lose-systems", "restore", "steal"}

@@ -53,9 +53,10 @@ pub enum HostCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// Restore the metadata from a backup after all of it was lost, and print the command for the other hosts.
+    /// Restore the metadata from the data disks after all of it was lost, and print the command for the other hosts.
     ///
-    /// Run it on one host that has a data disk of the cluster, even a reinstalled one. It needs no keys of the cluster.
+    /// Run it on one host that was a voter, even a reinstalled one. With a BACKUP, any host that has a data disk will do.
+    /// It needs no keys of the cluster.
     /// The cluster starts once the storage nodes of all hosts answer.
     Restore(HostRestore),
     /// On a voter: take another host out of the cluster, and revoke its credential.
@@ -128,13 +129,13 @@ fn moved(text: &str) -> Result<(Host, Host), String> {
 
 /// `holdfast host restore`
 #[derive(Debug, Args)]
-#[command(mut_arg("url", |url| url.value_name("BACKUP").help(
-    "The file of a metadata backup. Or a repository, `s3://BUCKET/PREFIX` or a directory, for its newest one"
+#[command(mut_arg("url", |url| url.value_name("BACKUP").required(false).default_value("").hide_default_value(true).help(
+    "An older state to restore in place of the copies on the data disks: the file of a metadata backup, or a repository, \
+     `s3://BUCKET/PREFIX` or a directory, for its newest one"
 )))]
 pub struct HostRestore {
-    /// Where the backup is.
     #[command(flatten)]
-    pub backup: crate::backup::RepositoryArguments,
+    backup: crate::backup::RepositoryArguments,
     /// What this host brings to the cluster.
     #[command(flatten)]
     pub resources: Resources,
@@ -145,9 +146,19 @@ pub struct HostRestore {
     /// If it is unknown which replicas of a group are complete, use the most recently written one.
     #[arg(long)]
     pub accept_unknown: bool,
+    /// Go on even if all copies on the data disks are outdated. The files that were made since are deleted.
+    #[arg(long, conflicts_with = "url")]
+    pub accept_data_loss: bool,
     /// Do not ask first.
     #[arg(long, short)]
     pub yes: bool,
+}
+
+impl HostRestore {
+    /// Where the backup is. `None` for the copies on the data disks.
+    pub fn backup(&self) -> Option<&crate::backup::RepositoryArguments> {
+        Some(&self.backup).filter(|backup| !backup.url.is_empty())
+    }
 }
 
 /// `holdfast host remove`

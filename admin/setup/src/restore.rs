@@ -1,6 +1,7 @@
 //! Restores a metadata backup with what the storage nodes know and hold, and tells the operator what that has found.
 
 use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
 use holdfast_client::{Cluster, Member};
 use holdfast_metadata_server::backup::Head;
 use holdfast_metadata_server::config::Config;
@@ -11,6 +12,7 @@ use holdfast_wire::group::KeyRange;
 use holdfast_wire::inventory::{KnownFamilies, Listing};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
+use holdfast_wire::metadata_copy::{CopyAnswer, CopyRequest, HeldCopies};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -154,15 +156,44 @@ impl<'a> Nodes<'a> {
         Ok((newest, spoken))
     }
 
+    /// The copies of the metadata on the nodes' disks.
+    pub async fn copies(&self) -> Result<BTreeMap<NodeId, HeldCopies>> {
+        let mut all = BTreeMap::new();
+        for (node, address) in &self.addresses {
+            let build = self.cluster.build_of(&Member::Storage(*node, address.clone()), NODE_TIMEOUT).await;
+            ensure!(
+                build.is_none_or(|build| build.knows(Feature::MetadataCopies)),
+                "storage node {} runs a release that cannot send its copy of the metadata; upgrade it",
+                node.0
+            );
+            let request = AdminRequest::MetadataCopies(CopyRequest::List);
+            match self.cluster.ask_storage(*node, address, request, NODE_TIMEOUT).await {
+                Some(AdminAnswer::MetadataCopies(CopyAnswer::Held(held))) => all.insert(*node, held),
+                other => bail!(failure(*node, other)),
+            };
+        }
+        Ok(all)
+    }
+
+    /// Reads a piece of a node's copy of the metadata. It blocks its thread of the runtime.
+    pub fn read_copy(&self, node: NodeId, request: CopyRequest) -> Result<Bytes, String> {
+        match self.ask_blocking(node, AdminRequest::MetadataCopies(request)) {
+            Some(AdminAnswer::MetadataCopies(CopyAnswer::Piece(piece))) => Ok(piece),
+            other => Err(failure(node, other)),
+        }
+    }
+
     /// Lists the first chunks of a range on one disk. It blocks its thread of the runtime.
     fn list(&self, member: MemberId, group: GroupId, range: KeyRange) -> Result<Listing, String> {
-        let address = self.addresses.get(&member.node).ok_or_else(|| failure(member.node, None))?;
-        let request = AdminRequest::ListVersions { member, group, range };
-        let asked = self.cluster.ask_storage(member.node, address, request, NODE_TIMEOUT);
-        match tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(asked)) {
+        match self.ask_blocking(member.node, AdminRequest::ListVersions { member, group, range }) {
             Some(AdminAnswer::Versions(listing)) => Ok(listing),
             other => Err(failure(member.node, other)),
         }
+    }
+
+    fn ask_blocking(&self, node: NodeId, request: AdminRequest) -> Option<AdminAnswer> {
+        let asked = self.cluster.ask_storage(node, self.addresses.get(&node)?, request, NODE_TIMEOUT);
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(asked))
     }
 }
 

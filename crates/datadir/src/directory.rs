@@ -69,7 +69,12 @@ pub fn is_encrypted(directory: &Path) -> bool {
 
 /// Whether a directory's store is encrypted with a key of its own, and has taken the place of the plain one.
 pub fn is_converted(directory: &Path) -> bool {
-    needs_key(directory) && !directory.join(UNFINISHED).exists()
+    needs_key(directory) && !is_converting(directory)
+}
+
+/// Whether a conversion is copying a directory's store, or was interrupted at that.
+pub fn is_converting(directory: &Path) -> bool {
+    directory.join(UNFINISHED).exists()
 }
 
 /// The directory that holds a data directory's store. Its names are scrambled unless it [`is_readable`].

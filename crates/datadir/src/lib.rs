@@ -25,7 +25,8 @@ mod slots;
 mod source;
 
 pub use directory::{
-    Layout, MARK, check, is_converted, is_encrypted, is_leftover, is_readable, protection, store_of, unlock,
+    Layout, MARK, check, is_converted, is_converting, is_encrypted, is_leftover, is_readable, protection, store_of,
+    unlock,
 };
 pub use error::Error;
 pub use keeper::{Keeper, Place};

@@ -376,6 +376,11 @@ pub enum Input {
         /// That volume's name.
         volume: String,
     },
+    /// This server's copy on a data disk has fallen behind, or has caught up.
+    CopyBehind {
+        /// Why it is behind. `None` once it has caught up.
+        reason: Option<String>,
+    },
     /// The records of a `Persist` effect, and of all before it, are durable.
     Persisted {
         /// The shard.

@@ -189,6 +189,7 @@ impl MetadataCore {
             }
             Input::Room { low } => self.room.set_low(low),
             Input::SettingsIgnored { notices } => self.monitor.ignore_settings(&notices, self.clock, &mut self.out),
+            Input::CopyBehind { reason } => self.monitor.note_copy(reason),
             Input::OnVolume { volume } => self.monitor.note_volume(&volume, self.clock, &mut self.out),
             Input::Persisted { shard, ticket } => {
                 if shard == ShardId::CLUSTER {

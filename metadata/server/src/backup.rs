@@ -25,6 +25,7 @@ use holdfast_types::limits::MESSAGE_BYTES_MAX;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{ClusterId, LogIndex, ServerId, ShardId, Term, Timestamp};
 use holdfast_wire::codec;
+use holdfast_wire::metadata_copy::Manifest;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
 
@@ -62,6 +63,15 @@ pub struct Head {
     pub confirmed: bool,
     /// The last log entry applied to the rows of those two. Each further shard has only its row with that position.
     pub at: [(LogIndex, Term); 2],
+}
+
+impl Head {
+    /// The description of the rows in a server's copy on a data disk.
+    pub(crate) fn of_copy(manifest: &Manifest) -> Self {
+        let Manifest { cluster, server, rows_format, at, current_at, .. } = *manifest;
+        let release = env!("CARGO_PKG_VERSION").into();
+        Self { cluster, created: current_at, release, rows_format, server, confirmed: false, at }
+    }
 }
 
 /// The size of a backup.

@@ -12,6 +12,7 @@ mod check;
 mod cluster_metrics;
 mod compat;
 pub mod config;
+pub mod copy;
 mod directories;
 pub mod disk;
 pub mod encryption;

@@ -346,6 +346,12 @@ impl Node {
         self.machine.lock().core.shards()[0].leader
     }
 
+    /// Whether this server is admitted, and level with the leaders of both shards.
+    pub fn is_current(&self) -> bool {
+        let machine = self.machine.lock();
+        machine.core.behind().is_none() && machine.core.shards().iter().all(|shard| shard.leader.is_some())
+    }
+
     /// The connections to the other metadata servers.
     pub fn members(&self) -> Vec<(ServerId, Peer)> {
         self.machine.lock().workers.as_ref().map(|workers| workers.peers.members()).unwrap_or_default()

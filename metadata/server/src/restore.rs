@@ -99,6 +99,16 @@ pub type Progress<'a> = &'a mut dyn FnMut(u64);
 /// # Errors
 /// [`RestoreError`]
 pub fn survey(path: &Path, progress: Progress<'_>) -> Result<(Head, Survey, Totals), RestoreError> {
+    let (head, survey, totals) = survey_rows(path, progress)?;
+    survey.shards().map_err(|source| RestoreError::Core { path: path.into(), source })?;
+    Ok((head, survey, totals))
+}
+
+/// Like [`survey`], for a file that may lack the shards of volumes.
+///
+/// # Errors
+/// [`RestoreError`]
+pub fn survey_rows(path: &Path, progress: Progress<'_>) -> Result<(Head, Survey, Totals), RestoreError> {
     let (mut reader, head) = open(path)?;
     if !(OLDEST..=NEWEST).contains(&head.rows_format) {
         return Err(RestoreError::Format { path: path.into(), found: head.rows_format, release: head.release });
@@ -111,7 +121,6 @@ pub fn survey(path: &Path, progress: Progress<'_>) -> Result<(Head, Survey, Tota
         }
         progress(reader.totals().bytes);
     }
-    survey.shards().map_err(|source| RestoreError::Core { path: path.into(), source })?;
     Ok((head, survey, reader.totals()))
 }
 

@@ -3,6 +3,7 @@
 use crate::authority::{Keeper, RENEWED};
 use crate::check::Checks;
 use crate::config::Config;
+use crate::copy::{Copier, Disks, Running, Standing, Tap};
 use crate::directories::Register;
 use crate::disk::{self, DiskError, Shard};
 use crate::encryption;
@@ -14,7 +15,7 @@ use crate::log_store::Birth;
 use crate::log_writer;
 use crate::mandate::{self, Mandate};
 use crate::metrics::Metrics;
-use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
+use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now, wall};
 use crate::peers::Peers;
 use crate::service::{Parts, Service};
 use crate::snapshots::Snapshots;
@@ -279,7 +280,7 @@ async fn run_once(
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;
     let checks = Checks::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
     let snapshots = Snapshots::new(config.shards()[1], shards.each_ref().map(|shard| Arc::clone(&shard.table)));
-    let Assembled { node, inlet, threads } = assemble(&config, &identity, &birth, shards, &metrics)?;
+    let Assembled { node, inlet, threads, copy } = assemble(&config, &identity, &birth, shards, &metrics)?;
     let address: Address = config.listens_on().parse()?;
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
     if let Some(volume) = holdfast_mounts::volume_beneath(&config.data) {
@@ -316,6 +317,7 @@ async fn run_once(
     tasks.spawn(Arc::clone(&node).keep_time());
     tasks.spawn(launches.run(Arc::downgrade(&node)));
     report_directories(&mut tasks, disk_keeper, register, &node, inlet.clone());
+    report_copy(&mut tasks, copy.as_ref(), inlet.clone());
     tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
     tasks.spawn(mandate::follow(config.clone(), node.overview(), Arc::clone(&keeper), mandates));
     tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
@@ -335,6 +337,9 @@ async fn run_once(
     tasks.abort_all();
     let ended = end(&node, threads).await;
     server.shutdown(LAST_REPLIES_GRACE).await;
+    if let Some(copy) = copy {
+        copy.finish().await;
+    }
     match node.expelled() {
         Some(Expelled::ForGood(reason)) => Err(Error::Expelled { reason, id: config.id }),
         Some(Expelled::Superseded(reason)) => Err(Error::Superseded(reason)),
@@ -370,6 +375,31 @@ fn report_directories(
     tasks.spawn(Arc::clone(keeper).run(members));
 }
 
+/// Starts the task that tells the health model when the copy on a data disk is behind.
+fn report_copy(tasks: &mut tokio::task::JoinSet<()>, copy: Option<&Running>, inlet: Inlet) {
+    if let Some(copy) = copy {
+        tasks.spawn(copy.watch(move |reason| inlet.send(Arrival::Input(Input::CopyBehind { reason }))));
+    }
+}
+
+/// On a host of `holdfast host`, makes all changes of the tables also reach a copy on a data disk.
+fn tap_tables(config: &Config, shards: &mut [Shard; 2]) -> Option<Copier> {
+    let disks = Disks::of(config)?;
+    let tap = Tap::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
+    for (slot, shard) in shards.iter_mut().enumerate() {
+        shard.table = tap.table(slot);
+    }
+    Some(Copier::new(config, disks, &tap))
+}
+
+fn start_copier(copier: Copier, node: &Arc<Node>) -> std::io::Result<Running> {
+    let (level, node) = (node.level(), Arc::downgrade(node));
+    copier.start(move || {
+        let is_current = node.upgrade()?.is_current();
+        Some(Standing { is_current, level: *level.borrow(), now: wall() })
+    })
+}
+
 /// Records a clean stop, so that the next start needs only a quorum of servers that also stopped cleanly.
 async fn record_clean_stop(config: &Config, node: &Node) {
     let (data, Some(history)) = (config.data.clone(), node.history_at_stop()) else { return };
@@ -402,17 +432,19 @@ struct Assembled {
     node: Arc<Node>,
     inlet: Inlet,
     threads: Vec<JoinHandle<()>>,
+    copy: Option<Running>,
 }
 
 fn assemble(
     config: &Config,
     identity: &Identity,
     birth: &Birth,
-    opened: [Shard; 2],
+    mut opened: [Shard; 2],
     metrics: &Arc<Metrics>,
 ) -> Result<Assembled, Error> {
     let inlet = Inlet::default();
     let timer = Timer::new().map_err(Error::Timer)?;
+    let copier = tap_tables(config, &mut opened);
     let [cluster, volumes] = opened;
     let tables = [cluster.table.clone(), volumes.table.clone()];
     let recovered = |shard: &Shard| RecoveredShard {
@@ -452,7 +484,8 @@ fn assemble(
     let (history, thread_4) = history::start_writer(config.data.clone(), confirm())?;
     let workers = Workers { logs: [log_0, log_1], tables: [persist_0, persist_1], history, peers };
     let node = Node::new(core, workers, timer, Arc::clone(metrics), &inlet);
-    Ok(Assembled { node, inlet, threads: vec![thread_0, thread_1, thread_2, thread_3, thread_4] })
+    let copy = copier.map(|copier| start_copier(copier, &node)).transpose()?;
+    Ok(Assembled { node, inlet, copy, threads: vec![thread_0, thread_1, thread_2, thread_3, thread_4] })
 }
 
 fn core_config(config: &Config, birth: &Birth) -> CoreConfig {

@@ -172,6 +172,7 @@ impl Desk for Parts {
             | AdminRequest::ReadBlocks { .. }
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
+            | AdminRequest::MetadataCopies(_)
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ListNumberedChunks { .. }
             | AdminRequest::ScrubStatus

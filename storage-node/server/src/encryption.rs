@@ -30,6 +30,7 @@ fn is_of_store(name: &str) -> bool {
         ".cluster-map",
         ".damaged",
         ".families",
+        holdfast_wire::metadata_copy::DIRECTORY,
         ".metadata-servers.toml",
         ".operators",
         ".renewed.pem",

@@ -7,8 +7,10 @@
 use crate::audit::Audit;
 use crate::chunk_store::Reader;
 use crate::compat;
+use crate::config::Config;
 use crate::disk::Disk;
 use crate::kept::map::MapFile;
+use crate::kept::metadata_copies;
 use crate::medium::Medium;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
@@ -23,6 +25,8 @@ use holdfast_wire::credential::Caller;
 use holdfast_wire::encryption::DiskKeyRequest;
 use holdfast_wire::loss::LISTED_MAX;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
 /// The most chunks listed in one answer.
@@ -39,6 +43,8 @@ pub(crate) struct Inspector {
     one_at_a_time: Mutex<()>,
     owner: Arc<OnceLock<Weak<Owner>>>,
     map_file: Arc<MapFile>,
+    /// The directories of the disks that were opened.
+    stores: BTreeMap<DiskId, PathBuf>,
     status: Arc<SharedStatus>,
     metrics: Arc<Metrics>,
     audit: Arc<Audit>,
@@ -48,7 +54,7 @@ pub(crate) struct Inspector {
 impl Inspector {
     /// Must be called within a tokio runtime. `owner` may be set later.
     pub fn new(
-        node: NodeId,
+        config: &Config,
         disks: &[Disk],
         owner: Arc<OnceLock<Weak<Owner>>>,
         map_file: Arc<MapFile>,
@@ -56,8 +62,10 @@ impl Inspector {
         metrics: Arc<Metrics>,
         audit: Arc<Audit>,
     ) -> Self {
+        let open = config.disks.iter().filter(|known| disks.iter().any(|disk| disk.id == known.disk_id()));
         Self {
-            node,
+            node: config.node_id(),
+            stores: open.map(|disk| (disk.disk_id(), disk.store())).collect(),
             disks: Mutex::new(disks.iter().map(|disk| (disk.id, disk.incarnation, disk.reader())).collect()),
             one_at_a_time: Mutex::new(()),
             owner,
@@ -198,6 +206,7 @@ impl Inspector {
                 Ok(AdminAnswer::Versions(Version::listing(&versions, through)))
             }),
             AdminRequest::HeldFamilies => AdminAnswer::Families(self.status.families.newest()),
+            AdminRequest::MetadataCopies(ref request) => metadata_copies::answer(&self.stores, request),
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::ListDamage => {
                 AdminAnswer::Damage(self.disks().iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
@@ -240,6 +249,7 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::ScrubStatus
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
+            | AdminRequest::MetadataCopies(_)
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ListDamage
             | AdminRequest::ListGivenUp { .. }

@@ -45,4 +45,5 @@ pub use blank::CONSENT;
 pub use error::Error;
 pub use holdfast_journal::volatile::in_memory_warning;
 pub use holdfast_storage_core::offers;
+pub use kept::servers::last_known_servers;
 pub use run::{Listening, run};

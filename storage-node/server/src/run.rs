@@ -372,7 +372,7 @@ impl Node {
             readiness: Mutex::default(),
         });
         let inspector = Arc::new(Inspector::new(
-            config.node_id(),
+            config,
             &disks,
             late.clone(),
             map_file.clone(),

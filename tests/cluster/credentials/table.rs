@@ -228,6 +228,7 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("-", "a", AdminRequest::ScrubNow),
         ("-", "a", AdminRequest::HeldMap),
         ("-", "a", AdminRequest::HeldFamilies),
+        ("-", "a", AdminRequest::MetadataCopies(holdfast_wire::metadata_copy::CopyRequest::List)),
         ("-", "a", AdminRequest::ListNumberedChunks { member: MEMBER, group: GroupId(0), range, limit: 1 }),
         ("-", "a", AdminRequest::ListVersions { member: MEMBER, group: GroupId(0), range }),
         ("-", "ao", AdminRequest::ListDamage),

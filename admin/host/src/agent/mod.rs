@@ -9,9 +9,10 @@
 //! | `cluster_file` | follows the cluster map |
 //! | `keys` | follows the keys of this host's metadata server |
 //!
-//! `retry` has what the loops share.
+//! `retry` has what the loops share, and `copies` clears up after a former metadata server.
 
 mod cluster_file;
+mod copies;
 mod keys;
 mod poll;
 mod retry;

@@ -1,5 +1,6 @@
 //! Polls a registrar, and does what the answer calls for: starts or stops a metadata server, and fetches certificates.
 
+use super::copies;
 use super::retry::{PAUSE, PAUSE_LONG, PAUSE_SHORT, note};
 use crate::caller::Caller;
 use crate::compat::{roster_file, shared_credential};
@@ -16,8 +17,14 @@ use holdfast_wire::hosts::Stage;
 pub async fn follow_registrar(host_dir: &HostDir) -> Result<()> {
     let mut is_failing = false;
     let mut is_stopped = false;
+    let mut listed = Vec::new();
     while let Some(record) = host_dir.record_if_joined()? {
         let polled = poll(host_dir, &record, &mut is_stopped).await;
+        if let Ok(status) = &polled
+            && std::mem::replace(&mut listed, status.servers.clone()) != status.servers
+        {
+            copies::remove_former(host_dir, &record, status);
+        }
         // Until the upgrade is finalized, no registrar knows a host that only mounts.
         if record.storage.is_some() || !shared_credential::is_shared(host_dir) {
             note(&mut is_failing, &polled, "cannot follow the registrar");

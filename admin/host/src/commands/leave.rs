@@ -15,6 +15,7 @@ use crate::local::{mount_certificate, servers};
 use crate::membership::last_copy::{self, STRANDED};
 use crate::membership::{contact, start};
 use crate::protocol::{PollResponse, Request};
+use crate::restore::Pending;
 use crate::rules::members;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;
@@ -194,6 +195,7 @@ pub fn clear(host_dir: &HostDir, mut record: Record) -> Result<()> {
         stop(&Services::of(host_dir), &record, true)?;
     }
     servers::erase(host_dir, &record)?;
+    Pending::remove_backup(host_dir)?;
     host_dir::remove(&host_dir.own(""))
 }
 

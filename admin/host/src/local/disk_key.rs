@@ -36,6 +36,14 @@ pub fn as_servers(host_dir: &HostDir, settings: Option<&ServerSettings>) -> Opti
     Some(Encryption { user: service_user(host_dir), ..encryption })
 }
 
+/// Like [`as_servers`], for settings that no record has yet. Fails if their source supplies no key.
+pub fn for_servers(host_dir: &HostDir, settings: Option<&Encryption>) -> Result<Option<Encryption>> {
+    let Some(settings) = settings else { return Ok(None) };
+    let encryption = Encryption { user: service_user(host_dir), ..settings.clone() };
+    encryption.fingerprint()?;
+    Ok(Some(encryption))
+}
+
 /// Those of the host with this directory, if `holdfast host` has set it up.
 pub fn of_host(directory: &Path) -> Option<Encryption> {
     let host_dir = HostDir::new(directory).ok()?;

@@ -1,4 +1,4 @@
-//! The text of `disks.conf`, the systemd drop-in that lets a storage node write to its disks.
+//! The text of `disks.conf`, the systemd drop-in that lets a server write to its host's data disks.
 //!
 //! * It names no disk, because systemd does not start a unit if a path in `ReadWritePaths=` fails. Releases up to 0.4.0
 //!   wrote such a line for each disk.

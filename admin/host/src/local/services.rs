@@ -12,6 +12,8 @@ use std::process::{Command, Stdio};
 pub const BOOTED: &str = "/run/systemd/system";
 pub const DROP_INS: &str = "/etc/systemd/system";
 pub const DROP_IN: &str = "disks.conf";
+/// What the units themselves protect.
+const OF_UNITS: &str = "ProtectSystem=full";
 
 /// A process of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,11 +106,20 @@ impl<'a> Services<'a> {
             run(Command::new("chown").args(["-R", "holdfast:"]).arg(directory))?;
         }
         own.iter().chain(disks).try_for_each(|directory| check_reachable(directory))?;
+        let of_copy = self.disks_of_copy(service);
+        let disks = &[disks, &of_copy].concat();
         let before = std::fs::read_to_string(service.drop_in()).unwrap_or_default();
         if let Some(text) = DropIn(&before).mended(disks) {
             write_drop_in(&service.drop_in(), &text)?;
         }
         Ok(!before.is_empty() && !disks.iter().all(|disk| DropIn(&before).allows(disk)))
+    }
+
+    /// The disks to which a metadata server may have to write its copy, and which its unit makes read-only.
+    fn disks_of_copy(&self, service: Service) -> Vec<PathBuf> {
+        let record = self.host_dir.record().ok().flatten().filter(|_| matches!(service, Service::Metadata(_)));
+        let disks = record.and_then(|record| record.settings).map(|settings| settings.disks).unwrap_or_default();
+        disks.into_iter().filter(|disk| !DropIn(OF_UNITS).allows(disk)).collect()
     }
 
     /// With systemd, stops a service for good.

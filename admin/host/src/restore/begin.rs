@@ -1,8 +1,8 @@
 //! The command: checks that a restore is possible and needed, sets this host up, and leaves the rest to its agent.
 
 use super::finish::{self, Facts};
-use super::member;
 use super::pending::{self, Pending};
+use super::{copies, member};
 use crate::compat::roster_file;
 use crate::local::host_dir::{self, HostDir, Progress, Record};
 use crate::local::services::{Service, Services};
@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use holdfast_args::{HostRestore, RepositoryArguments, Resources, TOKEN_LIFETIME};
 use holdfast_client::{ClusterFile, MetadataAddress};
 use holdfast_metadata_server::config::Server;
+use holdfast_metadata_server::copy::Source;
 use holdfast_rpc::ca::Authority;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::{layout, random, signing};
@@ -20,7 +21,7 @@ use holdfast_types::{ClusterId, ServerId, ShardId, Timestamp};
 use holdfast_wire::hosts::{Host, Roster};
 use holdfast_wire::shards::HeldShard;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A new server's id lies this far above those in the backup, because the cluster may have used more since.
 const IDS_SKIPPED: u64 = 10;
@@ -45,22 +46,28 @@ pub async fn run(
         }
         None => only_cluster(host_dir, &given.resources)?,
     };
-    let staged = pending::backup(host_dir).with_extension("new");
-    layout::create_private(&pending::folder(host_dir))?;
-    host_dir::remove(&staged)?;
-    let checked = async {
-        fetch(&given.backup, cluster, &staged).await?;
-        let facts = Facts::read(&staged).map_err(|error| {
-            anyhow::anyhow!(error.to_string().replace(&*staged.to_string_lossy(), &given.backup.url))
-        })?;
-        let authority = check(host_dir, member.as_ref(), given, &facts, confirm).await?;
-        Ok((facts, authority))
+    let staged = || pending::backup(host_dir).with_extension("new");
+    let prepared = async {
+        let stores = open_directories(host_dir, member.as_ref(), &given.resources, cluster)?;
+        let staged = staged();
+        host_dir::remove(&staged)?;
+        let facts = match given.backup() {
+            Some(backup) => {
+                fetch(backup, cluster, &staged).await?;
+                let rename = |error: anyhow::Error| error.to_string().replace(&*staged.to_string_lossy(), &backup.url);
+                Facts::read_whole(&staged).map_err(|error| anyhow::anyhow!(rename(error)))?
+            }
+            None => copies::stage_own(&stores, cluster, &staged).and_then(|()| Facts::read(&staged))?,
+        };
+        let ask = |keys: &str| confirm(facts.head.created, &format!("{}{keys}", consequence(given, &facts, &stores)));
+        let authority = check(host_dir, member.as_ref(), given, &facts, ask).await?;
+        let record = set_up(host_dir, member.clone(), given, &facts, &authority, &staged).await?;
+        Ok((facts, record))
     };
-    let (facts, authority) = checked.await.inspect_err(|_: &anyhow::Error| {
+    let (facts, record) = prepared.await.inspect_err(|_: &anyhow::Error| {
         let _ =
-            if pending::is_pending(host_dir) { host_dir::remove(&staged) } else { Pending::remove_backup(host_dir) };
+            if pending::is_pending(host_dir) { host_dir::remove(&staged()) } else { Pending::remove_backup(host_dir) };
     })?;
-    let record = set_up(host_dir, member, given, &facts, &authority, &staged).await?;
     start::services(host_dir, &record, &services)?;
     let report = finish::attempt(host_dir, &facts, Some(&lock)).await;
     drop(lock);
@@ -81,16 +88,51 @@ fn only_cluster(host_dir: &HostDir, given: &Resources) -> Result<Option<ClusterI
     Ok(clusters.first().copied().filter(|_| clusters.len() == 1))
 }
 
-/// Changes nothing. Returns the authority of the restored cluster.
+/// Unlocks the cluster's stores on this host, and returns them. Only then does it open the folder for the staged backup,
+/// so that a forgotten key stops the command before it has written a name.
+fn open_directories(
+    host_dir: &HostDir,
+    member: Option<&Record>,
+    given: &Resources,
+    cluster: Option<ClusterId>,
+) -> Result<Vec<PathBuf>> {
+    let former = member.and_then(|record| record.settings.as_ref()?.encryption.as_ref());
+    let encryption = disk_key::for_servers(host_dir, given.encryption.over(former)?.as_ref())?;
+    let mut disks = given.disks.clone();
+    disks.extend(member.and_then(|record| servers::configured_disks(host_dir, record).ok()).unwrap_or_default());
+    let found = stores::on(host_dir, &disks).into_iter();
+    let own = found.filter(|(_, owner)| cluster.is_none_or(|cluster| cluster == owner.cluster));
+    let stores: Vec<PathBuf> = own.map(|(path, _)| path).collect();
+    // Of several clusters, the backup tells which is meant. `set_up` then insists on the key of its stores.
+    let mut locked = stores.iter().filter(|_| cluster.is_some() || encryption.is_none());
+    locked.try_for_each(|store| disk_key::unlock(store, encryption.as_ref()))?;
+    // A host that is not converted yet has no settings.
+    let is_encrypted = member.is_some_and(|record| record.is_half_encrypted);
+    pending::open_folder(host_dir, encryption.or_else(|| is_encrypted.then(Default::default)))?;
+    Ok(stores)
+}
+
+/// What the user must agree to.
+fn consequence(given: &HostRestore, facts: &Facts, stores: &[PathBuf]) -> String {
+    if given.backup().is_none() {
+        return "It is the copy on this host's disks. This restores the newest that any host has.".into();
+    }
+    let own = copies::newest_in(stores, Some(facts.head.cluster));
+    let is_newer = own.is_some_and(|copy| copy.manifest().current_at > facts.head.created);
+    let other = if is_newer { " The data disks have a newer copy: to restore that, leave out the backup." } else { "" };
+    format!("This takes all volumes back to it, and deletes the data of the files that were made since.{other}")
+}
+
+/// Changes nothing. `confirm` gets what becomes of the certificates. Returns the authority of the restored cluster.
 async fn check(
     host_dir: &HostDir,
     member: Option<&Record>,
     given: &HostRestore,
     facts: &Facts,
-    confirm: impl FnOnce(Timestamp, &str) -> Result<()>,
+    confirm: impl FnOnce(&str) -> Result<()>,
 ) -> Result<Authority> {
     let cluster = facts.head.cluster;
-    let url = &given.backup.url;
+    let url = given.backup().map_or("the copy on this host's disks", |backup| &backup.url);
     match member {
         Some(record) => {
             ensure!(record.storage.is_some(), "this host only mounts; run this command on a host with a data disk");
@@ -118,11 +160,7 @@ async fn check(
         Some(record) => finish::ensure_no_state(host_dir, record.metadata, &given.resources)?,
         None => finish::ensure_no_state(host_dir, facts.before.servers.keys().map(|id| id.0), &given.resources)?,
     }
-    let keys = if has_key { "" } else { " This host lacks the signing key, so all certificates are replaced." };
-    confirm(
-        facts.head.created,
-        &format!("This takes all volumes back to it, and deletes the data of the files that were made since.{keys}"),
-    )?;
+    confirm(if has_key { "" } else { " This host lacks the signing key, so all certificates are replaced." })?;
     if !has_key {
         eprintln!(
             "The cluster gets a new certificate authority. So every host must join again, and credentials must be made again."
@@ -132,7 +170,7 @@ async fn check(
 }
 
 /// The storage node whose data a reinstalled host has.
-fn own_node(host_dir: &HostDir, disks: &[std::path::PathBuf], facts: &Facts) -> Option<u64> {
+fn own_node(host_dir: &HostDir, disks: &[PathBuf], facts: &Facts) -> Option<u64> {
     let found = stores::of_cluster(host_dir, disks, &facts.head.cluster.to_string());
     facts.node_among(found.iter().map(|(_, owner)| owner.node.0))
 }
@@ -170,6 +208,8 @@ async fn set_up(
     pending.nonce = random::next_u128()? as u64;
     pending.without = given.without_storage.iter().copied().filter(|other| *other != id).collect();
     pending.accept_unknown = given.accept_unknown;
+    pending.is_from_copies = given.backup().is_none();
+    pending.accept_data_loss = given.accept_data_loss;
     let listed: Vec<MetadataAddress> = pending.servers.values().cloned().collect();
     record.metadata_ids.extend(
         listed.iter().map(|server| server.id).filter(|id| !record.metadata_ids.contains(id)).collect::<Vec<_>>(),
@@ -187,8 +227,7 @@ async fn set_up(
     let own =
         Host { secret, metadata_address, storage_address, profile, metadata_id, has_voted: true, ..Host::default() };
     pending.joined.insert(id, own);
-    std::fs::rename(staged, pending::backup(host_dir)).context("cannot keep the backup")?;
-    std::fs::File::open(pending::folder(host_dir))?.sync_all()?;
+    pending::keep_backup(host_dir, staged)?;
     pending.save(host_dir)?;
     if let Some(id) = record.metadata.take() {
         Services::of(host_dir).stop(Service::Metadata(id))?;

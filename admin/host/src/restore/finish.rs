@@ -1,5 +1,6 @@
 //! Asks the storage nodes, and once all of them answer, writes and starts this host's metadata servers.
 
+use super::copies;
 use super::pending::{self, Pending};
 use crate::caller::{self, PROBE_TIMEOUT};
 use crate::compat::roster_file;
@@ -14,10 +15,10 @@ use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{Resources, Sizes};
 use holdfast_client::Cluster;
 use holdfast_config::Span;
-use holdfast_metadata_server::backup::Head;
+use holdfast_metadata_server::backup::{Head, Totals};
 use holdfast_metadata_server::config::{Config, Server};
 use holdfast_metadata_server::disk::DiskError;
-use holdfast_metadata_server::restore::{self, Before, Plan, RestoreError};
+use holdfast_metadata_server::restore::{self, Before, Plan, RestoreError, Survey};
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
 use holdfast_setup::restore::{Backup, Nodes, report};
 use holdfast_setup::{layout, signing};
@@ -39,8 +40,17 @@ pub struct Facts {
 }
 
 impl Facts {
+    /// The file needs only the rows of shard 0.
     pub fn read(path: &Path) -> Result<Self> {
-        let (head, survey, _) = restore::survey(path, &mut |_| {})?;
+        Self::of(restore::survey_rows(path, &mut |_| {})?)
+    }
+
+    /// Also checks that the file has all shards that a restore needs.
+    pub fn read_whole(path: &Path) -> Result<Self> {
+        Self::of(restore::survey(path, &mut |_| {})?)
+    }
+
+    fn of((head, survey, _): (Head, Survey, Totals)) -> Result<Self> {
         Ok(Self { head, before: survey.before()?, shards: survey.needed_shards()? })
     }
 
@@ -97,7 +107,8 @@ pub fn ensure_no_state(host_dir: &HostDir, ids: impl IntoIterator<Item = u64>, g
     bail!(
         "cannot restore: this host has the data of metadata server {id}, which may be newer than the backup. If most \
          voters have theirs, start them, and nothing is lost. If only this one has, start it, save it with `holdfast admin \
-         metadata backup FILE --unconfirmed {id}`, and restore that file. Once it is saved, or if it is damaged, stop {} \
+         metadata backup FILE --unconfirmed {id}`, and restore that file. Once it is saved, or if it is damaged or has gone \
+         back in time, stop {} \
          and run: mv {} {}",
         Service::Metadata(id).unit(),
         quote(&data),
@@ -166,6 +177,10 @@ async fn write_if_ready(
     let former = pending.former.iter().map(|server| (server.server(), server.address.clone()));
     let recorded = nodes.servers().chain([&facts.before.servers]).flat_map(Clone::clone);
     ensure_stopped(identity, former.chain(recorded)).await?;
+    let sources = match pending.is_from_copies {
+        true => copies::gather(host_dir, facts, pending, nodes).await?,
+        false => Vec::new(),
+    };
     let configs = configs(host_dir, facts, pending)?;
     for config in &configs {
         // A directory that is locked, or cannot be encrypted, must stay where it is.
@@ -196,7 +211,7 @@ async fn write_if_ready(
         .restore(&configs, Backup { path: &path, head: &head, survey }, pending.accept_unknown, amend, &mut |_| {})
         .await?;
     let first = format!("restored: {inodes} files and directories in {volumes} volumes");
-    Ok(Some([vec![first], report(&outcome)].concat()))
+    Ok(Some([vec![first], sources, report(&outcome)].concat()))
 }
 
 /// The configurations of this host's servers, with the settings of its former one.

@@ -5,8 +5,8 @@
 use super::finish::{self, Facts};
 use super::pending::{self, Pending};
 use crate::compat::roster_file;
-use crate::local::admin_keys;
 use crate::local::host_dir::HostDir;
+use crate::local::{admin_keys, disk_key};
 use crate::protocol::{Failure, Grant, JoinResponse, Joining, PollResponse, Request, check_addresses};
 use crate::rules::tokens;
 use anyhow::{Context, Error, Result, bail, ensure};
@@ -28,6 +28,8 @@ const WAITING: &str = "the metadata is being restored, and the cluster does not 
 /// Returns when the restore has ended, or the command was repeated.
 pub async fn serve(host_dir: &HostDir, calls: &mut mpsc::Receiver<(PeerIdentity, Request, Responder)>) -> Result<()> {
     let stamp = pending::stamp(host_dir);
+    // The host may have been restarted since the command.
+    holdfast_datadir::unlock(&pending::folder(host_dir), disk_key::of_host(host_dir.path()).as_ref())?;
     let facts = Facts::read(&pending::backup(host_dir))?;
     let answer_calls = async {
         while let Some((from, request, respond)) = calls.recv().await {

@@ -4,19 +4,22 @@
 use crate::findings::Managed;
 use crate::local::host_dir::{self, HostDir};
 use crate::local::paths::{host_command, quote};
-use anyhow::Result;
+use anyhow::{Context, Result};
 use holdfast_client::{ClusterFile, MetadataAddress};
+use holdfast_datadir::{Encryption, Keeper, Layout, MARK, Place};
 use holdfast_metadata_server::health::{Code, OR_RESTORE};
 use holdfast_setup::layout;
+use holdfast_types::ServerId;
+use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{CLUSTER, Finding};
 use holdfast_wire::hosts::Host;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const RECORD: &str = "restore.json";
 const OR_HOST_RESTORE: &str =
-    "If a majority is lost for good, restore a metadata backup on one host: `holdfast host restore BACKUP --disk DIR`.";
+    "If a majority is lost for good, restore the metadata on one former voter: `holdfast host restore --disk DIR`.";
 
 /// A restore that has begun.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +39,11 @@ pub struct Pending {
     /// The storage nodes that the operator has left out.
     pub without: BTreeSet<u64>,
     pub accept_unknown: bool,
+    /// Whether the rows come from the copies on the data disks. The staged backup may then have only shard 0.
+    #[serde(default)]
+    pub is_from_copies: bool,
+    #[serde(default)]
+    pub accept_data_loss: bool,
     /// This host, and those that have joined since.
     pub joined: BTreeMap<u64, Host>,
     /// The nodes that did not answer at the last attempt, and where they were looked for.
@@ -77,8 +85,10 @@ impl Pending {
     pub fn state(&self, host_dir: &HostDir) -> (String, String) {
         let command = |words: &str| host_command(host_dir.path(), words);
         let without = self.without.iter().chain(self.silent.keys()).map(|id| format!(" --without-storage {id}"));
-        let accept = if self.accept_unknown { " --accept-unknown" } else { "" };
-        let again = format!("restore {}{}{accept}", quote(&backup(host_dir)), without.collect::<String>());
+        let source = (!self.is_from_copies).then(|| format!(" {}", quote(&backup(host_dir))));
+        let accepted = [(self.accept_unknown, " --accept-unknown"), (self.accept_data_loss, " --accept-data-loss")];
+        let accepted = accepted.into_iter().filter(|(is_given, _)| *is_given).map(|(_, option)| option.to_owned());
+        let again = format!("restore{}", source.into_iter().chain(without).chain(accepted).collect::<String>());
         let nodes: Vec<String> = self.silent.iter().map(|(id, address)| format!("{id} ({address})")).collect();
         match &self.obstacle {
             Some(obstacle) => (
@@ -107,8 +117,33 @@ pub fn folder(host_dir: &HostDir) -> PathBuf {
     host_dir.data("restore", 1)
 }
 
+/// The staged backup. Other files beside it differ only in their extension.
 pub fn backup(host_dir: &HostDir) -> PathBuf {
-    folder(host_dir).join("metadata.bak")
+    holdfast_datadir::store_of(&folder(host_dir)).join("metadata.bak")
+}
+
+/// Creates the folder, or unlocks it. With `encryption`, it is never plain.
+pub fn open_folder(host_dir: &HostDir, encryption: Option<Encryption>) -> Result<()> {
+    let path = folder(host_dir);
+    layout::create_private(&path)?;
+    let layout = Layout {
+        identity: "IDENTITY",
+        marker: format!("a metadata restore{MARK}").into(),
+        is_of_store: |name| name.starts_with("IDENTITY") || name.starts_with("metadata.") || name.starts_with('.'),
+        kept: &[],
+        after_copy: |_, _| Ok(()),
+    };
+    // No server has this id, and the keeper reports to nobody.
+    let keeper = Keeper::new(Holder::Metadata(ServerId(0)), encryption, vec![Place { disk: None, path, layout }]);
+    keeper.unlock()?;
+    Ok(keeper.open(None).map(drop)?)
+}
+
+/// Makes a complete file the staged backup. Durable on return.
+pub fn keep_backup(host_dir: &HostDir, staged: &Path) -> Result<()> {
+    let path = backup(host_dir);
+    std::fs::rename(staged, &path).context("cannot keep the backup")?;
+    Ok(std::fs::File::open(path.with_file_name(""))?.sync_all()?)
 }
 
 pub fn is_pending(host_dir: &HostDir) -> bool {

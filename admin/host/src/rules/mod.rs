@@ -6,6 +6,7 @@
 //!
 //! Invariant: nothing here uses a clock, a file or a socket, so the tests need no cluster.
 
+pub mod copies;
 pub mod members;
 #[cfg(test)]
 mod tests;

@@ -254,6 +254,8 @@ pub enum Feature {
     // ---- level 6 ----
     /// The cluster remembers each place of backups, and the terms on which a target starts a repository.
     BackupPlaces,
+    /// Storage nodes give a restore the copies of the metadata that are on their disks.
+    MetadataCopies,
 }
 
 impl Feature {
@@ -357,6 +359,7 @@ impl Feature {
             Self::GuardWaits => (Level::V5, "an open wait without a rule"),
             Self::Rereads => (Level::V5, "a turn beside active readers"),
             Self::BackupPlaces => (Level::V6, "remembering the terms and places of backups"),
+            Self::MetadataCopies => (Level::V6, "a restore from the data disks"),
         }
     }
 }

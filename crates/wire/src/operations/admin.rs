@@ -196,6 +196,10 @@ pub enum AdminRequest {
     },
     /// A request about a server's encrypted directories.
     DiskKeys(crate::encryption::DiskKeyRequest),
+
+    // ---- protocol level 6 ----
+    /// A request about the copies of the metadata on a storage node's disks. Answer: `MetadataCopies`.
+    MetadataCopies(crate::metadata_copy::CopyRequest),
 }
 
 /// Answers to [`AdminRequest`].
@@ -284,6 +288,10 @@ pub enum AdminAnswer {
     Blocks(Vec<(u32, Bytes)>),
     /// Reports on data directories.
     Directories(Vec<crate::encryption::Directories>),
+
+    // ---- protocol level 6 ----
+    /// An answer about the copies of the metadata.
+    MetadataCopies(crate::metadata_copy::CopyAnswer),
 }
 
 /// A version of a chunk in which one disk has damaged blocks.

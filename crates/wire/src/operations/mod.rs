@@ -6,6 +6,7 @@ pub mod events;
 pub mod health;
 pub mod hosts;
 pub mod launch;
+pub mod metadata_copy;
 pub mod shards;
 pub(crate) mod status;
 pub mod traffic;

@@ -144,6 +144,7 @@ impl AdminRequest {
             | Self::BackupEnd { .. }
             | Self::HeldMap
             | Self::HeldFamilies
+            | Self::MetadataCopies(_)
             | Self::ListVersions { .. }
             | Self::ListNumberedChunks { .. }
             | Self::DropKept

@@ -210,6 +210,14 @@ groups:
           summary: "{{ $labels.subject }} has its data on a Holdfast volume"
           description: "Replace it with a server on a real disk."
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-server-stores-its-data-in-holdfast
+      - alert: HoldfastMetadataCopyBehind
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_copy_behind"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} has no current copy of the metadata on a data disk"
+          description: "Check that a data disk of its host is mounted and has room."
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-copy-of-the-metadata-is-behind
       - alert: HoldfastDiskWithoutLimits
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_without_limits"})
         keep_firing_for: 6s

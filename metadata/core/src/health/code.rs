@@ -47,6 +47,7 @@ codes! {
     MetadataMembershipChange "metadata_membership_change" Degraded "No other metadata server can join or leave meanwhile.";
     MetadataDiskLow "metadata_disk_low" Warning "None while a majority of the metadata servers has space.";
     MetadataOnVolume "metadata_on_volume" Warning "The server can start only while that volume works.";
+    MetadataCopyBehind "metadata_copy_behind" Warning "If all system disks are lost, a restore needs another server's copy.";
     MetadataFull "metadata_full" Unavailable "New files, names and extended attributes fail with ENOSPC.";
     PoolNotFormed "pool_not_formed" Unavailable "No volume can be created or mounted.";
     NodeDown "node_down" Degraded "Its groups have one replica fewer.";
@@ -99,12 +100,13 @@ codes! {
 
 impl Code {
     /// The findings that each metadata server makes about itself. The leader makes the others.
-    pub const OWN: [Self; 5] = [
+    pub const OWN: [Self; 6] = [
         Self::NoQuorum,
         Self::MetadataServerHalted,
         Self::MetadataServerWaiting,
         Self::SettingIgnored,
         Self::MetadataOnVolume,
+        Self::MetadataCopyBehind,
     ];
 
     /// A finding of this kind, without a start time.

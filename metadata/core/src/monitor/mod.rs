@@ -187,6 +187,11 @@ impl Monitor {
         self.note([draft], clock, out);
     }
 
+    /// Takes why this server's copy on a data disk is behind, if it is.
+    pub(crate) fn note_copy(&mut self, reason: Option<String>) {
+        self.own.note_copy(reason);
+    }
+
     /// Takes each server's last report on its data directories.
     pub(crate) fn hear_directories(&mut self, reports: Vec<Directories>) {
         self.directories = reports;

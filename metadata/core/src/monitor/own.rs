@@ -36,6 +36,9 @@ pub(super) struct Own {
     halted: Option<Finding>,
     settings: Option<Finding>,
     on_volume: Option<Finding>,
+    /// Why its copy on a data disk is behind.
+    copy_obstacle: Option<String>,
+    copy: Lasting,
 }
 
 impl Own {
@@ -47,6 +50,8 @@ impl Own {
             halted: None,
             settings: None,
             on_volume: None,
+            copy_obstacle: None,
+            copy: Lasting::default(),
         }
     }
 
@@ -73,9 +78,24 @@ impl Own {
                     None => self.waiting.end(me, "votes again", "it has compared its history and caught up", clock),
                     Some(reason) => self.waiting.hold(health::waiting(me, &reason), "it has started", clock),
                 };
-                admission.into_iter().chain(quorum).collect()
+                admission.into_iter().chain(quorum).chain(self.tick_copy(clock)).collect()
             }
         }
+    }
+
+    fn tick_copy(&mut self, clock: Clock) -> Option<Draft> {
+        let Some(reason) = &self.copy_obstacle else {
+            return self.copy.end(self.me, "has a current copy on a data disk again", "it has written it", clock);
+        };
+        let subject = server_subject(self.me);
+        let summary = format!("{subject} has no current copy of the metadata on a data disk: {reason}");
+        let action = "It goes on by itself once a data disk of its host works and has room.";
+        self.copy.hold(Code::MetadataCopyBehind.finding(subject, summary, action), "it cannot write it in time", clock)
+    }
+
+    /// Takes why this server's copy on a data disk is behind, if it is.
+    pub(super) fn note_copy(&mut self, reason: Option<String>) {
+        self.copy_obstacle = reason;
     }
 
     /// Takes the settings that have no effect, one sentence for each.
@@ -102,7 +122,7 @@ impl Own {
     /// The current findings, with their start times.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let all = [&self.leaderless.finding, &self.waiting.finding, &self.halted, &self.settings, &self.on_volume];
-        all.into_iter().flatten().cloned().collect()
+        all.into_iter().flatten().chain(&self.copy.finding).cloned().collect()
     }
 }
 

@@ -6,6 +6,7 @@
 pub(crate) mod damage;
 pub(crate) mod families;
 pub(crate) mod map;
+pub(crate) mod metadata_copies;
 pub(crate) mod operators;
 pub(crate) mod records;
 pub(crate) mod scrub;

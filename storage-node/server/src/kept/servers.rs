@@ -6,7 +6,7 @@
 use crate::config::{Config, MetadataServer};
 use crate::kept::{Format, KeptFile};
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const FILE: KeptFile<Kept> = KeptFile::new(".metadata-servers.toml", Format::Toml);
 
@@ -56,6 +56,11 @@ impl ServersFile {
             FILE.save(directory, &kept);
         }
     }
+}
+
+/// The metadata servers that a node has last known of, from its directory on a disk, which must be unlocked.
+pub fn last_known_servers(disk: &Path) -> Vec<MetadataServer> {
+    ServersFile::new(vec![holdfast_datadir::store_of(disk)]).with(&[])
 }
 
 #[cfg(test)]

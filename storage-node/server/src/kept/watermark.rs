@@ -9,11 +9,11 @@
 //! * It is best effort. A write that fails or hangs is repeated on the next disk, and a damaged file is ignored.
 
 use crate::kept::{Format, KeptFile};
-use holdfast_types::{LogIndex, Term};
+use holdfast_types::{LogIndex, Term, Timestamp};
 use holdfast_wire::history::Watermark;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,6 +88,12 @@ fn read(directory: &Path) -> Option<Watermark> {
     let stored: Stored = FILE.read(directory)?;
     let numbers = stored.map(|position| position.map(u64::from_le_bytes));
     Some(Watermark(numbers.map(|[term, index]| (Term(term), LogIndex(index)))))
+}
+
+/// The watermark in a directory, and when it was written.
+pub(crate) fn with_time(directory: &Path) -> Option<(Watermark, Timestamp)> {
+    let seconds = FILE.path(directory).metadata().ok()?.mtime();
+    Some((read(directory)?, Timestamp { seconds, nanos: 0 }))
 }
 
 #[cfg(test)]

@@ -106,6 +106,7 @@ impl Sim {
             AdminRequest::ListChunks { .. }
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
+            | AdminRequest::MetadataCopies(_)
             | AdminRequest::ListDamage
             | AdminRequest::ListGivenUp { .. }
             | AdminRequest::ListKept
