@@ -27,8 +27,9 @@ class Slips:
         self._cluster = cluster
         self._random = random
 
-    def make_one(self):
-        self._random.choice([self._omit_unit, self._omit_limit, self._omit_rule, self._omit_key])()
+    def make_some(self):
+        self._omit_unit()
+        self._random.choice([self._omit_limit, self._omit_rule, self._omit_key])()
 
     def _omit_unit(self):
         for words in self._random.sample(_SLIPS, 3):

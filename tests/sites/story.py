@@ -237,7 +237,7 @@ class Story:
 
     def slip(self):
         self._uses_second_shard.add(self._source.cluster)
-        Slips(self._processes, self._source.cluster, self._random).make_one()
+        Slips(self._processes, self._source.cluster, self._random).make_some()
 
     def back_up_namesake(self):
         if self._namesake is None:
