@@ -421,3 +421,25 @@ fn certificates_and_their_authority_are_rotated_under_pgbench() -> Result<()> {
     server.check_pages();
     cluster.mounted(mount).unmount()
 }
+
+#[test]
+fn a_restore_revives_no_revoked_credential_although_the_storage_nodes_have_restarted() -> Result<()> {
+    let mut cluster = Cluster::start(&small())?;
+    let (backup, config) = (cluster.folder().join("backup"), home(&cluster, "metadata-1/config.toml"));
+    let [kept, former] = ["kept", "former"].map(|name| cluster.folder().join(name));
+    for (name, out) in [("kept", &kept), ("former", &former)] {
+        cluster.admin(&["credential", "create", name, "--role", "observer", "--out", text(out)])?;
+    }
+    cluster.admin(&["metadata", "backup", text(&backup)])?;
+    cluster.admin(&["credential", "revoke", "former"])?;
+    cluster.servers().iter_mut().try_for_each(|server| server.kill())?;
+    SERVERS[3..].iter().try_for_each(|name| cluster.restart(name))?;
+    std::fs::remove_dir_all(home(&cluster, "metadata-1/data"))?;
+    let said = cluster.admin(&["metadata", "restore", text(&backup), "--config", text(&config)])?;
+    assert!(said.contains("after the backup, and still so: former"), "{said}");
+    cluster.restart("metadata-1")?;
+    let list = |directory: &Path| admin_with(&directory.join("cluster.toml"), &["credential", "list"]);
+    until("the kept credential to work", LIMIT, || list(&kept))?;
+    assert!(refusal(list(&former)).contains("was revoked"));
+    Ok(())
+}

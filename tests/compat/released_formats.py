@@ -237,8 +237,11 @@ class Hosts:
             sys.exit(f"host {words[0]} failed on host {number}: {said.stderr}")
         return said.stdout
 
+    def token(self, *options: str) -> str:
+        return next(word for word in self.command(1, "token", *options).split() if word.startswith("holdfast1_"))
+
     def join(self, number: int) -> None:
-        token = self.command(1, "token").split()[-1]
+        token = self.token()
         self.command(number, "join", token, "--address", f"127.0.0.1:5{number}00", "--label", f"zone=z{number}")
 
     def record(self, number: int | str) -> dict:
@@ -263,7 +266,7 @@ def make_hosts(program: str, archive: Path) -> None:
     hosts.start_services()
     hosts.join(2)
     hosts.join(3)
-    hosts.command(9, "join", *hosts.command(1, "token", "--client").split()[3:])
+    hosts.command(9, "join", hosts.token("--client"), "--client")
     while not all(hosts.record(number)["metadata"] for number in (2, 3)):
         hosts.start_services()
         time.sleep(0.2)
@@ -304,7 +307,7 @@ def check_hosts(program: str, archive: Path, scratch: Path) -> None:
     retry(program, "admin", "status")
     hosts.join(2)
     hosts.join(3)
-    token = hosts.command(1, "token").split()[-1]
+    token = hosts.token()
     retry(program, "admin", "upgrade", "finalize", "--yes")
     if must_migrate:
         await_own_credentials(program, folder)

@@ -113,7 +113,7 @@ impl Reader {
                 |number: &usize| place == "every host" || place.split(' ').any(|word| word == number.to_string());
             for number in (1..=HOSTS).filter(is_named) {
                 let said = self.host(number).run(&block.replace(PLACEHOLDER, &self.token))?;
-                if let Some(token) = said.lines().find_map(|line| line.strip_prefix("holdfast host join ")) {
+                if let Some(token) = said.split_whitespace().find(|word| word.starts_with("holdfast1_")) {
                     self.token = token.into();
                 }
                 ensure!(!block.contains("cat ") || said.ends_with("hello\n"), "host {number} read: {said}");

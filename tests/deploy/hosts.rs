@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use holdfast_rpc::ca::{Authority, Issued};
+use holdfast_rpc::files::Files;
 use holdfast_rpc::{Peer, PeerIdentity, PeerOptions, Role, Transport};
 use holdfast_tests::cluster::temporary_folder;
 use holdfast_tests::command::{Said, holdfast, must, quote, run};
@@ -59,6 +60,17 @@ impl Host {
 
     fn join(&self, token: &str) -> Result<Said> {
         self.must(&["join", token, "--address", &self.address])
+    }
+
+    /// Runs the join command that ends another command's output. It fails if the token is an argument of the program.
+    fn paste(&self, said: &Said) -> Result<Said> {
+        let printed = said.stdout.lines().last().context("no join command")?;
+        let (program, directory) = (quote(&self.program), quote(&self.directory));
+        let holdfast = format!(r#"holdfast() {{ case "$*" in *holdfast1_*) exit 9;; esac; {program} "$@"; }}"#);
+        let line = format!("{holdfast}; {printed} --address {} --directory {directory}", self.address);
+        let said = run(Command::new("sh").args(["-c", &line]), LIMIT)?;
+        ensure!(said.success, "the printed command failed: {}", said.stderr);
+        Ok(said)
     }
 
     /// Starts the commands that were printed, except those that already run.
@@ -180,8 +192,8 @@ impl Host {
 }
 
 fn token(said: &Said) -> Result<String> {
-    let rest = said.stdout.strip_prefix("holdfast host join ").context("no join command")?;
-    Ok(rest.split_whitespace().next().context("no token")?.to_owned())
+    let token = said.stdout.split_whitespace().find(|word| word.starts_with("holdfast1_"));
+    Ok(token.context("no join command")?.to_owned())
 }
 
 #[test]
@@ -254,47 +266,70 @@ fn three([first, second, third]: [&mut Host; 3]) -> Result<String> {
     token(&first.must(&["token"])?)
 }
 
-#[test]
-fn a_survivor_replaces_the_first_host_and_a_rotation_locks_its_directory_out() -> Result<()> {
-    let [mut first, mut second, mut third, mut fourth] = hosts()?;
-    let earlier = three([&mut first, &mut second, &mut third])?;
-    first.switch_off()?;
-    fourth.must(&["join", &earlier, "--client"])?;
-    assert!(fourth.admin(&["volume", "list"])?.success);
-    second.must(&["remove", "10001"])?;
-    assert!(fourth.admin(&["volume", "list"])?.stderr.contains("was revoked"));
-
-    let removed = second.must(&["remove", "1"])?;
-    assert!(removed.stdout.contains("still has the cluster's signing key"), "{}", removed.stdout);
-    // The key in the removed voter's directory makes a certificate that the cluster accepts.
-    let read = |name: &str| std::fs::read_to_string(first.directory.join(name));
-    let cluster = Issued::load(&first.directory.join("client"))?.cluster();
-    let authority = Authority::open(cluster, read("ca/ca.pem")?, &read("ca/ca.key")?)?;
-    let made = authority.issue(PeerIdentity { role: Role::Admin, id: 1 })?;
+/// Whether a storage node serves a peer with this certificate.
+fn is_served(peer: &Issued, node: &Host) -> Result<bool> {
     let runtime = tokio::runtime::Runtime::new()?;
     let _entered = runtime.enter();
-    let node = Some(PeerIdentity { role: Role::Storage, id: 2 });
-    let address = vec![format!("{}:4200", second.address).parse()?];
-    let peer = Peer::new(made.identity()?, Transport::Tls, address, node, PeerOptions::default());
-    let is_served = || {
-        let probe = peer.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), Duration::from_secs(10));
-        runtime.block_on(probe).is_ok()
-    };
-    assert!(is_served());
+    let address = vec![format!("{}:4200", node.address).parse()?];
+    let peer = Peer::new(peer.identity()?, Transport::Tls, address, None, PeerOptions::default());
+    Ok(runtime.block_on(peer.call(Kind::Probe as u16, Bytes::new(), Bytes::new(), Duration::from_secs(10))).is_ok())
+}
 
-    first.switch_on()?;
-    second.is_degraded_by(&["voters_missing", "removed_host_runs"])?;
-    second.shows("With 1 more host, the metadata grows")?;
+#[test]
+fn a_removed_voters_keys_end_and_no_absent_host_or_unused_credential_is_locked_out() -> Result<()> {
+    let [mut first, mut second, mut third, mut fourth, absent] = hosts()?;
+    let created = first.must(&["create", "--address", &first.address, "--groups", "8", "--disk", &first.disk("a")])?;
+    let read = |name: &str| Issued::read(&Files::within(&first.directory.join(name)));
+    let mut kept =
+        ["admin", "client", "storage-1", "metadata-1"].map(read).into_iter().collect::<Result<Vec<_>, _>>()?;
+    let key = std::fs::read_to_string(first.directory.join("ca/ca.key"))?;
+    let authority = Authority::open(kept[0].identity()?.cluster(), kept[0].authority.clone(), &key)?;
+    let of_first = three([&mut first, &mut second, &mut third])?;
+    second.shows("healthy\n")?;
+    let of_second = token(&until("a token", LIMIT, || second.must(&["token"]))?)?;
+    absent.must(&["join", &of_first, "--client"])?;
+    let unused = second.disk("unused");
+    ensure!(second.admin(&["credential", "create", "unused", "--role", "observer", "--out", &unused])?.success);
+    let of_unused = Issued::read(&Files::within(&PathBuf::from(&unused).join("credential")))?;
+    for who in [of_unused.identity()?.me(), PeerIdentity { role: Role::Storage, id: 3 }, kept[0].identity()?.me()] {
+        kept.push(authority.issue(who)?);
+    }
+    for one in &kept {
+        assert!(is_served(one, &second)?, "{:?} before the removal", one.identity()?);
+    }
+
     first.switch_off()?;
     second.has_running_nodes(2)?;
+    let removed = second.must(&["remove", "1"])?;
+    assert!(removed.stdout.contains("is retired") && removed.stdout.contains("S3 credentials"), "{}", removed.stdout);
+    assert_ne!(std::fs::read_to_string(second.directory.join("ca/ca.key"))?, key);
+    for one in &kept {
+        assert!(!is_served(one, &second)? && !is_served(one, &third)?, "{:?}", one.identity()?);
+    }
+    for ended in [token(&created)?, of_first] {
+        fourth.refuses(&["join", &ended, "--client", "--via", &second.address], "expired or was revoked")?;
+    }
+    assert!(is_served(&of_unused, &second)?);
+    let listed =
+        run(second.command()?.args(["admin", "--cluster", &format!("{unused}/cluster.toml"), "ca", "status"]), LIMIT)?;
+    assert!(
+        listed.stdout.contains("retired authorities: 1") && !listed.stdout.contains("warning"),
+        "{}",
+        listed.stderr
+    );
+    assert!(absent.admin(&["volume", "list"])?.success);
+    fourth.must(&["join", &of_second, "--client"])?;
+    second.must(&["remove", "10002"])?;
+    assert!(fourth.admin(&["volume", "list"])?.stderr.contains("was revoked"));
+    fourth.must(&["leave"])?;
 
     let rotated = second.must(&["remove", "1", "--rotate-ca"])?;
-    assert!(rotated.stdout.contains("  host/2 (client)") && !rotated.stdout.contains("host/1"), "{}", rotated.stdout);
-    until("the old authority's connection to close", LIMIT, || {
-        ensure!(!is_served(), "it is open");
+    assert!(rotated.stdout.contains("  host/2 (client)") && !rotated.stdout.contains("host/1 "), "{}", rotated.stdout);
+    until("the end of the unused certificate", LIMIT, || {
+        ensure!(!is_served(&of_unused, &second)?, "it is served");
         Ok(())
     })?;
-    fourth.start(&fourth.join(rotated.stdout.lines().last().context("no join command")?)?)?;
+    fourth.start(&fourth.paste(&rotated)?)?;
     third.has_voters(3)?;
     assert_eq!(third.voters()?, [2, 3, 4]);
     third.shows("healthy\n")

@@ -24,6 +24,13 @@ def token_in(answer: Answer) -> str:
     return found[0]
 
 
+def _as_printed(words: list[str]) -> list[str]:
+    """A join as `holdfast host token` prints it, with the token on standard input."""
+    if words[1:3] != ["host", "join"] or len(words) < 4 or not _TOKEN.fullmatch(words[3]):
+        return words
+    return ["sh", "-c", f"echo {words[3]} | {shlex.join([*words[:3], *words[4:]])}"]
+
+
 def _is_for_any_voter(words: list[str]) -> bool:
     return "--disk" not in words and (words[1] != "host" or words[2] == "remove")
 
@@ -76,7 +83,7 @@ class Operator:
             seconds = self.interruption
             self.interruption = None
             machine.interrupt(command, seconds)
-        return machine.run(command)
+        return machine.run(_as_printed(command))
 
     def administer(self, command: list[str]) -> Answer:
         """Runs a command on one of the other hosts that vote. Root on any of them must be able to."""

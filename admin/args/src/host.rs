@@ -166,7 +166,7 @@ impl HostRestore {
 pub struct HostRemoval {
     /// Its id, name or address, as `holdfast host list` shows them.
     pub id: String,
-    /// Also rotate the certificate authority, whose key a voter knows. Keep the host off the network meanwhile.
+    /// Also end every certificate that is not in use, in case a thief has made some. Keep the host off the network meanwhile.
     #[arg(long)]
     pub rotate_ca: bool,
     /// Do not ask first.

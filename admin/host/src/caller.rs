@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 const UNREACHABLE_MAX: Duration = Duration::from_secs(10);
 const BUSY_MAX: Duration = Duration::from_secs(60);
 const ATTEMPT: Duration = Duration::from_secs(30);
-/// How long a registrar may take to follow the end of a rotation.
-const DISTRUSTED_MAX: Duration = Duration::from_secs(3);
+/// How long a registrar may take to follow a change of the authority.
+const DISTRUSTED_MAX: Duration = Duration::from_secs(6);
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two rounds, and each registrar's head start on the next.
 const PAUSE: Duration = Duration::from_millis(200);

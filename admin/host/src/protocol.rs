@@ -221,6 +221,26 @@ pub struct PollResponse {
     pub is_half_encrypted: bool,
     /// The nonce of a restore that waits for storage nodes. The other fields then say nothing.
     pub restore: Option<u64>,
+    /// Whether it has ever had a metadata server.
+    pub has_voted: bool,
+    /// What has become of its servers' keys, if it has left or was removed.
+    pub keys: KeysLeft,
+}
+
+/// The keys that a departed host has: those of its servers, and the signing key if it has had a vote.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeysLeft {
+    /// The cluster cannot end them: its upgrade is not finalized, or it has no signing key.
+    #[default]
+    Valid,
+    /// The cluster is replacing its signing key.
+    Ending,
+    /// Every running server refuses them.
+    Ended {
+        /// The holders for whom a retired key can still make a certificate, because theirs is older than the records.
+        unrecorded: usize,
+    },
 }
 
 /// Why a request has no answer.

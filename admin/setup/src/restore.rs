@@ -13,6 +13,7 @@ use holdfast_wire::inventory::{KnownFamilies, Listing};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata_copy::{CopyAnswer, CopyRequest, HeldCopies};
+use holdfast_wire::revocations::Revocations;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
@@ -117,6 +118,7 @@ impl<'a> Nodes<'a> {
         progress: Progress<'_>,
     ) -> Result<Outcome> {
         let (families, spoken) = self.families().await?;
+        let revocations = self.revocations().await?;
         let before = survey.before()?;
         ensure!(
             accept_unknown || !before.has_snapshots || !self.held.is_empty(),
@@ -127,6 +129,7 @@ impl<'a> Nodes<'a> {
             plan.accept_unknown = accept_unknown;
             plan.held.clone_from(&self.held);
             plan.families = families;
+            plan.revocations = revocations;
             plan.has_old_node = !spoken.has(Feature::GivenUpBlocks);
             amend(plan);
         };
@@ -183,6 +186,24 @@ impl<'a> Nodes<'a> {
         }
     }
 
+    /// The newest revocations that a node knows.
+    async fn revocations(&self) -> Result<Revocations> {
+        let mut newest = Revocations::default();
+        for (node, address) in &self.addresses {
+            let build = self.cluster.build_of(&Member::Storage(*node, address.clone()), NODE_TIMEOUT).await;
+            if build.is_some_and(|build| !build.knows(Feature::KeptRevocations)) {
+                continue;
+            }
+            match self.cluster.ask_storage(*node, address, AdminRequest::HeldRevocations, NODE_TIMEOUT).await {
+                Some(AdminAnswer::Revocations(known)) => {
+                    newest = std::cmp::max_by_key(newest, *known, |known| known.version)
+                }
+                other => bail!("{}. Run the restore again", failure(*node, other)),
+            }
+        }
+        Ok(newest)
+    }
+
     /// Lists the first chunks of a range on one disk. It blocks its thread of the runtime.
     fn list(&self, member: MemberId, group: GroupId, range: KeyRange) -> Result<Listing, String> {
         match self.ask_blocking(member.node, AdminRequest::ListVersions { member, group, range }) {
@@ -223,6 +244,7 @@ fn failure(node: NodeId, answer: Option<AdminAnswer>) -> String {
 pub fn report(outcome: &Outcome) -> Vec<String> {
     let mut lines = placement(outcome);
     lines.extend(changes(outcome));
+    lines.extend(ended_rights(outcome));
     for shard in &outcome.shards_dropped {
         lines.push(format!("metadata shard {} had no volumes and has got no server, so it is dropped", shard.0));
     }
@@ -253,6 +275,27 @@ fn placement(outcome: &Outcome) -> Vec<String> {
             "in {} of these groups that replica may be incomplete: check with `holdfast admin fsck`",
             outcome.unknown.len()
         ));
+    }
+    lines
+}
+
+/// The credentials and hosts that have ended since the backup.
+fn ended_rights(outcome: &Outcome) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !outcome.revoked.is_empty() {
+        let names = outcome.revoked.join(", ");
+        lines.push(format!("revoked or expired after the backup, and still so: {}", escape::line(&names)));
+    }
+    if !outcome.hosts_removed.is_empty() {
+        let ids: Vec<String> = outcome.hosts_removed.iter().map(u64::to_string).collect();
+        lines.push(format!("hosts that have left or were removed after the backup, and stay out: {}", ids.join(", ")));
+    }
+    if outcome.are_revocations_unknown {
+        lines.push(
+            "no storage node has a record of revocations, as before the upgrade to release 0.6.0 is finalized. Revoke \
+             again each credential, and remove again each host, that you have ended since the backup"
+                .into(),
+        );
     }
     lines
 }

@@ -1,14 +1,19 @@
 //! The cluster's certificate authority, which signs the certificate of every process, and the keys that it signs.
 //!
 //! Signing needs only the cluster id and the key, because the authority's parameters are derived from them.
+//!
+//! The text of a key may go on with further keys: those of the retired authorities, which cross-sign each new one, and
+//! that of a successor. So they are stored wherever the signing key is.
 
 use crate::error::IdentityError;
 use crate::files::{self, Files, PRIVATE, PUBLIC};
 use crate::identity::Identity;
 use crate::keyring;
+use crate::retired;
 use crate::role::{self, PeerIdentity, Role};
 use holdfast_types::ClusterId;
 use holdfast_wire::authority::{Application, Certified, Trust, Validity};
+use holdfast_wire::retirement::{KeyId, Retired};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SerialNumber,
@@ -21,6 +26,10 @@ use std::time::{Duration, SystemTime};
 const WALL: RangeInclusive<u64> = 1_577_836_800..=61_000_000_000;
 /// The length of an uncompressed point on the curve P-256.
 const PUBLIC_KEY_BYTES: usize = 65;
+/// The last line of a key in PEM.
+const KEY_END: &str = "-----END PRIVATE KEY-----";
+/// The most retired authorities. Each adds 0.4 KB to every handshake, whose first flight QUIC buffers up to 16 KiB.
+pub const RETIRED_MAX: usize = 24;
 
 /// Makes a key on the curve P-256, the only one that an authority of any release signs.
 pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
@@ -31,6 +40,8 @@ pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
 pub struct Authority {
     cluster: ClusterId,
     certificate: String,
+    /// The text of its key.
+    keys: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -94,6 +105,20 @@ impl PublicKeyData for PublicKey<'_> {
     }
 }
 
+fn id_of(key: &impl PublicKeyData) -> KeyId {
+    retired::key_id(&key.subject_public_key_info())
+}
+
+/// The id of an applicant's key.
+pub fn key_id(application: &Application) -> KeyId {
+    id_of(&PublicKey(&application.public_key))
+}
+
+/// The id of the first private key in a PEM text.
+pub fn key_id_of(key: &str) -> Option<KeyId> {
+    Some(id_of(&KeyPair::from_pem(key).ok()?))
+}
+
 /// The Unix time, within the range that certificates can state.
 pub fn wall_clock() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -133,7 +158,7 @@ impl Authority {
         let key = new_key()?;
         let params = authority_params(cluster);
         let certificate = params.self_signed(&key)?.pem();
-        Ok(Self { cluster, certificate, issuer: Issuer::new(params, key) })
+        Ok(Self { cluster, certificate, keys: key.serialize_pem(), issuer: Issuer::new(params, key) })
     }
 
     /// Loads an authority that [`Self::create`] made, from its certificate and key in PEM.
@@ -141,8 +166,8 @@ impl Authority {
     /// # Errors
     /// [`IdentityError`] when the key is damaged, or is not that of a certificate in `certificate`.
     pub fn open(cluster: ClusterId, certificate: String, key: &str) -> Result<Self, IdentityError> {
-        let key = KeyPair::from_pem(key)?;
-        let authority = Self { cluster, certificate, issuer: Issuer::new(authority_params(cluster), key) };
+        let issuer = Issuer::new(authority_params(cluster), KeyPair::from_pem(key)?);
+        let authority = Self { cluster, certificate, keys: key.into(), issuer };
         let sample = authority.issue(PeerIdentity { role: Role::Client, id: 0 })?;
         keyring::check(&sample.certificate, &authority.certificate)
             .map_err(|_| IdentityError::Unfit("the key is not that of the cluster's certificate authority".into()))?;
@@ -156,7 +181,45 @@ impl Authority {
 
     /// Returns the authority's private key in PEM. It gives full control of the cluster.
     pub fn key(&self) -> String {
-        self.issuer.key().serialize_pem()
+        self.keys.clone()
+    }
+
+    /// The id of its key.
+    pub fn key_id(&self) -> KeyId {
+        id_of(self.issuer.key())
+    }
+
+    /// Retires the authorities of `roots`, the text of a `ca.pem`, for the one with the certificate `successor`. `keys`
+    /// has the keys of all. Returns that authority, and the retired ones with the newest first.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if a certificate is damaged, or `keys` lacks the successor's.
+    pub fn succeed(
+        cluster: ClusterId,
+        roots: &str,
+        successor: &str,
+        keys: &str,
+    ) -> Result<(Self, Vec<Retired>), IdentityError> {
+        let key_of = |certificate: &[u8]| {
+            let mut all = keys.split_inclusive(KEY_END).filter_map(|text| KeyPair::from_pem(text).ok());
+            all.find(|key| Some(id_of(key)) == retired::key_in(&certificate.into()))
+        };
+        let own = key_of(&keyring::certificates("authority", successor)?[0]);
+        let own = own.ok_or_else(|| IdentityError::Unfit("the key of the next authority is missing".into()))?;
+        let trusted = keyring::certificates("authority", roots)?.into_iter().map(|root| root.to_vec());
+        let earlier = retired::read(roots).retired.into_iter().map(|old| old.certificate);
+        let mut kept = own.serialize_pem();
+        let mut all = Vec::new();
+        for certificate in trusted.chain(earlier).take(RETIRED_MAX) {
+            let mut cross_certificate = None;
+            if let Some(key) = key_of(&certificate) {
+                kept.push_str(&key.serialize_pem());
+                let issuer = Issuer::new(authority_params(cluster), key);
+                cross_certificate = Some(authority_params(cluster).signed_by(&own, &issuer)?.der().to_vec());
+            }
+            all.push(Retired { certificate, cross_certificate });
+        }
+        Ok((Self::open(cluster, successor.into(), &kept)?, all))
     }
 
     /// Signs a certificate that does not expire, with a new key.
@@ -181,7 +244,8 @@ impl Authority {
     #[cfg(test)]
     pub(crate) fn misused_for(&self, cluster: ClusterId) -> Self {
         let key = KeyPair::from_pem(&self.key()).expect("our own key");
-        Self { cluster, certificate: self.certificate.clone(), issuer: Issuer::new(authority_params(cluster), key) }
+        let issuer = Issuer::new(authority_params(cluster), key);
+        Self { cluster, certificate: self.certificate.clone(), keys: self.key(), issuer }
     }
 
     /// Issues a certificate as another tool would have done long ago.
@@ -268,6 +332,18 @@ impl Issued {
     /// Whether an authority in this PEM text has signed the certificate.
     pub fn is_signed_by(&self, authority: &str) -> bool {
         keyring::check(&self.certificate, authority).is_ok()
+    }
+
+    /// The id of its key.
+    pub fn key_id(&self) -> Option<KeyId> {
+        retired::key_in(&keyring::certificates("certificate", &self.certificate).ok()?[0])
+    }
+
+    /// Whether a server with the `ca.pem` whose text is `roots` accepts the certificate.
+    pub fn is_accepted_by(&self, roots: &str) -> bool {
+        let chain = keyring::certificates("certificate", &self.certificate);
+        let is_vouched = chain.is_ok_and(|chain| keyring::is_vouched(&retired::read(roots).vouched, &chain[0]));
+        self.is_signed_by(roots) || (is_vouched && keyring::check_own(&self.certificate, roots).is_ok())
     }
 
     /// Loads an identity from the files that [`Self::write`] wrote.

@@ -94,7 +94,7 @@ impl Connection {
                 checked?
             }
         };
-        shared.up(peer, build);
+        shared.up(peer, build, proven.chain.first().and_then(crate::retired::key_in));
         Ok(Self { shared, peer, chain: proven.chain, reader, writer, quic, remote })
     }
 

@@ -16,6 +16,7 @@ mod faults;
 mod lanes;
 mod order;
 mod overload;
+mod retirement;
 mod strangers;
 mod traffic;
 mod versions;

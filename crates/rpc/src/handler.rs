@@ -8,6 +8,7 @@ use crate::table::{Completion, Draft, Response};
 use bytes::Bytes;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::TraceContext;
+use holdfast_wire::retirement::KeyId;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -162,6 +163,11 @@ impl Link {
     /// Returns the identity of the other end.
     pub fn peer(&self) -> PeerIdentity {
         self.shared.peer().expect("a link is handed out after the hello")
+    }
+
+    /// The key that the other end has proved to hold.
+    pub fn peer_key(&self) -> Option<KeyId> {
+        self.shared.peer_key()
     }
 
     /// For an accepted connection, the address of the other end.

@@ -5,10 +5,12 @@ use crate::directory::Directory;
 use crate::error::IdentityError;
 use crate::files;
 use crate::keyring::{self, Keys, certificates, private_key};
+use crate::retired;
 use crate::role::PeerIdentity;
 use crate::tls;
 use holdfast_types::ClusterId;
 use holdfast_wire::build::Build;
+use holdfast_wire::retirement::Retirement;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt;
 use std::path::Path;
@@ -46,7 +48,7 @@ impl Identity {
         let certificate_text = files::read(certificate)?;
         let authority_text = files::read(authority)?;
         let identity = Self::from_pem(&certificate_text, &files::read(key)?, &authority_text)?;
-        keyring::check(&certificate_text, &authority_text).map_err(|reason| IdentityError::Refused {
+        keyring::check_own(&certificate_text, &authority_text).map_err(|reason| IdentityError::Refused {
             path: certificate.into(),
             authority: authority.into(),
             reason,
@@ -61,7 +63,7 @@ impl Identity {
     pub fn from_pem(certificate: &str, key: &str, authority: &str) -> Result<Self, IdentityError> {
         let chain = certificates("certificate", certificate)?;
         let roots = certificates("authority", authority)?;
-        Self::from_der(chain, private_key(key)?, roots)
+        Self::from_der(chain, private_key(key)?, roots, retired::read(authority))
     }
 
     /// `chain` must not be empty.
@@ -69,9 +71,10 @@ impl Identity {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         roots: Vec<CertificateDer<'static>>,
+        retirement: Retirement,
     ) -> Result<Self, IdentityError> {
         let (me, cluster) = PeerIdentity::from_certificate(&chain[0]).ok_or(IdentityError::Nameless)?;
-        let tls = tls::Configs::new(chain, key, roots)?;
+        let tls = tls::Configs::new(chain, key, roots, retirement)?;
         Ok(Self {
             inner: Arc::new(Inner {
                 cluster,
@@ -89,8 +92,9 @@ impl Identity {
         if PeerIdentity::from_certificate(&chain[0]) != Some((self.me(), self.cluster())) {
             return Err(IdentityError::Unfit(format!("it does not name {} of {}", self.me(), self.cluster())));
         }
-        keyring::check(certificate, authority).map_err(IdentityError::Unfit)?;
-        self.tls().keyring.replace(Keys::new(chain, private_key(key)?, certificates("authority", authority)?)?);
+        keyring::check_own(certificate, authority).map_err(IdentityError::Unfit)?;
+        let roots = certificates("authority", authority)?;
+        self.tls().keyring.replace(Keys::new(chain, private_key(key)?, roots, retired::read(authority))?);
         Ok(())
     }
 

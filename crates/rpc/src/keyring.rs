@@ -6,9 +6,14 @@
 //! * A certificate expires by the cluster's age.
 //! * A dialler accepts a metadata server's expired certificate, because that is where it learns the age. The server has
 //!   the signing key, and replaces the certificate as soon as it has heard the age from a peer.
+//!
+//! A [retired](crate::retired) authority counts only for the keys that it vouches for. Every process presents the
+//! cross-certificates with its own, so a peer that has missed the retirement accepts it.
 
 use crate::error::IdentityError;
+use crate::retired;
 use crate::role::{self, PeerIdentity, Role};
+use holdfast_wire::retirement::{Retirement, Vouched};
 use parking_lot::RwLock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier};
@@ -27,34 +32,75 @@ use tokio::sync::watch;
 /// A time in 1976, when every certificate that the cluster's authority has ever issued is valid.
 const ALWAYS: Duration = Duration::from_secs(200_000_000);
 
-/// A certificate with its key, and the verifiers of a set of authorities.
+/// The verifiers of a set of authorities.
 #[derive(Debug)]
-pub(crate) struct Keys {
-    own: Arc<CertifiedKey>,
+struct Verifiers {
     roots: Arc<RootCertStore>,
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
-impl Keys {
-    pub fn new(
-        chain: Vec<CertificateDer<'static>>,
-        key: PrivateKeyDer<'static>,
-        authorities: Vec<CertificateDer<'static>>,
-    ) -> Result<Self, IdentityError> {
+impl Verifiers {
+    fn new(authorities: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
         let roots = roots(authorities)?;
         let provider = Arc::new(provider());
         let unusable = |reason: String| IdentityError::Pem { what: "authority", reason };
-        let own = Arc::new(CertifiedKey::from_der(chain, key, &provider)?);
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider).build();
         Ok(Self {
-            own,
             roots,
             servers: servers.map_err(|error| unusable(error.to_string()))?,
             clients: clients.map_err(|error| unusable(error.to_string()))?,
         })
     }
+}
+
+/// A certificate with its key, and the authorities.
+#[derive(Debug)]
+pub(crate) struct Keys {
+    own: Arc<CertifiedKey>,
+    trusted: Verifiers,
+    retired: Option<Verifiers>,
+    vouched: Vouched,
+}
+
+impl Keys {
+    pub fn new(
+        mut chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+        authorities: Vec<CertificateDer<'static>>,
+        Retirement { retired, vouched, .. }: Retirement,
+    ) -> Result<Self, IdentityError> {
+        chain.extend(retired.iter().filter_map(|old| old.cross_certificate.clone()).map(CertificateDer::from));
+        let retired: Vec<CertificateDer<'static>> = retired.into_iter().map(|old| old.certificate.into()).collect();
+        Ok(Self {
+            trusted: Verifiers::new(authorities)?,
+            own: Arc::new(CertifiedKey::from_der(chain, key, &provider())?),
+            retired: (!retired.is_empty()).then(|| Verifiers::new(retired)).transpose()?,
+            vouched,
+        })
+    }
+
+    /// Runs a verification with the trusted authorities, and then with the retired ones if they vouch for `peer`.
+    fn verify<T>(
+        &self,
+        peer: &CertificateDer<'_>,
+        now: UnixTime,
+        verify: impl Fn(&Verifiers, UnixTime) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        at_any_time(now, |time| verify(&self.trusted, time)).or_else(|error| {
+            match self.retired.as_ref().filter(|_| is_vouched(&self.vouched, peer)) {
+                Some(retired) => at_any_time(now, |time| verify(retired, time)),
+                None => Err(error),
+            }
+        })
+    }
+}
+
+/// Whether a certificate counts if a retired authority has signed it.
+pub(crate) fn is_vouched(vouched: &Vouched, certificate: &CertificateDer<'_>) -> bool {
+    let named = PeerIdentity::from_certificate(certificate).zip(retired::key_in(certificate));
+    named.is_some_and(|((peer, _), key)| vouched.admits(peer.into(), key))
 }
 
 /// What rustls consults in every handshake.
@@ -72,11 +118,12 @@ impl Keyring {
         Self { keys: RwLock::new(Arc::new(keys)), age: AtomicU64::new(0), has_dropped: watch::Sender::new(false) }
     }
 
-    /// Uses `keys` for later handshakes. Open connections stay, unless their authority is dropped.
+    /// Uses `keys` for later handshakes. Open connections stay, unless their certificate no longer counts.
     pub fn replace(&self, keys: Keys) {
-        let kept = keys.roots.clone();
-        let before = std::mem::replace(&mut *self.keys.write(), Arc::new(keys));
-        if before.roots.roots.iter().any(|root| !kept.roots.contains(root)) {
+        let keys = Arc::new(keys);
+        let before = std::mem::replace(&mut *self.keys.write(), keys.clone());
+        let is_dropped = before.trusted.roots.roots.iter().any(|root| !keys.trusted.roots.roots.contains(root));
+        if is_dropped || before.vouched != keys.vouched {
             self.has_dropped.send_replace(true);
         }
     }
@@ -85,8 +132,8 @@ impl Keyring {
     /// authority's key could otherwise keep a connection under any name.
     pub async fn until_distrusted(&self, chain: &[CertificateDer<'static>]) {
         let is_distrusted = || {
-            let keys = self.keys();
-            at_any_time(UnixTime::now(), |time| keys.clients.verify_client_cert(&chain[0], &chain[1..], time)).is_err()
+            let verify = |by: &Verifiers, time| by.clients.verify_client_cert(&chain[0], &chain[1..], time);
+            self.keys().verify(&chain[0], UnixTime::now(), verify).is_err()
         };
         // `self` has the sender, so the wait cannot fail.
         let _ = self.has_dropped.subscribe().wait_for(|has_dropped| *has_dropped && is_distrusted()).await;
@@ -129,8 +176,8 @@ impl ServerCertVerifier for Keyring {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let keys = self.keys();
-        let verified = at_any_time(now, |time| keys.servers.verify_server_cert(own, between, name, ocsp, time))?;
+        let verify = |by: &Verifiers, time| by.servers.verify_server_cert(own, between, name, ocsp, time);
+        let verified = self.keys().verify(own, now, verify)?;
         if PeerIdentity::from_certificate(own).is_none_or(|(peer, _)| peer.role != Role::Metadata) {
             self.check_age(own)?;
         }
@@ -143,7 +190,7 @@ impl ServerCertVerifier for Keyring {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.keys().servers.verify_tls12_signature(message, certificate, signed)
+        self.keys().trusted.servers.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -152,11 +199,11 @@ impl ServerCertVerifier for Keyring {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.keys().servers.verify_tls13_signature(message, certificate, signed)
+        self.keys().trusted.servers.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.keys().servers.supported_verify_schemes()
+        self.keys().trusted.servers.supported_verify_schemes()
     }
 }
 
@@ -171,8 +218,7 @@ impl ClientCertVerifier for Keyring {
         between: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let keys = self.keys();
-        let verified = at_any_time(now, |time| keys.clients.verify_client_cert(own, between, time))?;
+        let verified = self.keys().verify(own, now, |by, time| by.clients.verify_client_cert(own, between, time))?;
         self.check_age(own).map(|()| verified)
     }
 
@@ -182,7 +228,7 @@ impl ClientCertVerifier for Keyring {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.keys().clients.verify_tls12_signature(message, certificate, signed)
+        self.keys().trusted.clients.verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -191,11 +237,11 @@ impl ClientCertVerifier for Keyring {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.keys().clients.verify_tls13_signature(message, certificate, signed)
+        self.keys().trusted.clients.verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.keys().clients.supported_verify_schemes()
+        self.keys().trusted.clients.supported_verify_schemes()
     }
 }
 
@@ -217,9 +263,19 @@ impl ResolvesClientCert for Keyring {
 
 /// Checks that one of `authorities` has signed `certificate`. Both are PEM. The error is the verifier's reason.
 pub(crate) fn check(certificate: &str, authorities: &str) -> Result<(), String> {
+    check_with(certificate, authorities, Vec::new())
+}
+
+/// Like [`check`], but a retired authority will do. A process starts with such a certificate, and then renews it.
+pub(crate) fn check_own(certificate: &str, authorities: &str) -> Result<(), String> {
+    let retired = retired::read(authorities).retired.into_iter().map(|old| old.certificate.into());
+    check_with(certificate, authorities, retired.collect())
+}
+
+fn check_with(certificate: &str, authorities: &str, further: Vec<CertificateDer<'static>>) -> Result<(), String> {
     let parse = |what, pem| certificates(what, pem).map_err(|error| error.to_string());
     let chain = parse("certificate", certificate)?;
-    let authorities = parse("authority", authorities)?;
+    let authorities = [parse("authority", authorities)?, further].concat();
     let roots = roots(authorities).map_err(|error| error.to_string())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::new(provider())).build();
     let verifier = verifier.map_err(|error| error.to_string())?;

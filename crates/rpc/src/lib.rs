@@ -46,6 +46,7 @@ mod read_ahead;
 mod reader;
 pub mod renewal;
 mod resolver;
+pub mod retired;
 pub mod retry;
 mod role;
 mod segments;

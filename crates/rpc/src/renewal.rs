@@ -20,6 +20,7 @@ use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Bulletin, Cert
 use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Feature;
+use holdfast_wire::retirement::KeyId;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -81,6 +82,11 @@ impl Renewal {
     /// The text of the authorities that the process trusts.
     pub fn roots(&self) -> &str {
         &self.held.authority
+    }
+
+    /// The key of its certificate.
+    pub fn key_id(&self) -> Option<KeyId> {
+        self.held.key_id()
     }
 
     /// What the process tells the metadata servers.

@@ -27,6 +27,7 @@ use holdfast_types::limits;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::{FrameError, FrameKind, Header, TraceContext};
 use holdfast_wire::kind::Kind;
+use holdfast_wire::retirement::KeyId;
 use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
 use std::io;
@@ -52,7 +53,7 @@ pub(crate) struct Shared {
     identity: Identity,
     name: OnceLock<Arc<str>>,
     target: Arc<str>,
-    peer: OnceLock<(PeerIdentity, Build)>,
+    peer: OnceLock<(PeerIdentity, Build, Option<KeyId>)>,
     bounds: Bounds,
     units: Arc<Semaphore>,
     table: Mutex<Table>,
@@ -142,11 +143,15 @@ impl Shared {
     }
 
     pub fn peer(&self) -> Option<PeerIdentity> {
-        self.peer.get().map(|(peer, _)| *peer)
+        self.peer.get().map(|(peer, ..)| *peer)
     }
 
     pub fn peer_build(&self) -> Option<Build> {
-        self.peer.get().map(|(_, build)| *build)
+        self.peer.get().map(|(_, build, _)| *build)
+    }
+
+    pub fn peer_key(&self) -> Option<KeyId> {
+        self.peer.get()?.2
     }
 
     /// What named the other end before its hello.
@@ -164,9 +169,9 @@ impl Shared {
     }
 
     /// Marks the connection as established, after both hellos.
-    pub fn up(&self, peer: PeerIdentity, build: Build) {
+    pub fn up(&self, peer: PeerIdentity, build: Build, key: Option<KeyId>) {
         self.name.set(peer.to_string().into()).expect("one hello per connection");
-        self.peer.set((peer, build)).expect("one hello per connection");
+        self.peer.set((peer, build, key)).expect("one hello per connection");
         self.touch_read();
         self.touch_write();
         let mut table = self.table.lock();

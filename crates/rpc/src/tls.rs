@@ -3,6 +3,7 @@
 use crate::error::IdentityError;
 use crate::keyring::{Keyring, Keys, provider};
 use aws_lc_rs::hmac;
+use holdfast_wire::retirement::Retirement;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -36,9 +37,10 @@ impl Configs {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         authorities: Vec<CertificateDer<'static>>,
+        retirement: Retirement,
     ) -> Result<Self, IdentityError> {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, key.secret_der());
-        let keyring = Arc::new(Keyring::new(Keys::new(chain, key, authorities)?));
+        let keyring = Arc::new(Keyring::new(Keys::new(chain, key, authorities, retirement)?));
         let provider = Arc::new(provider());
         let versions = &[&rustls::version::TLS13];
 

@@ -52,7 +52,8 @@ impl Token {
             let (server, address, certificate, key, roots): Fields = codec::decode(&bytes).ok()?;
             let key = PrivatePkcs8KeyDer::from(key).into();
             let roots = roots.into_iter().map(Into::into).collect();
-            Some(Self { server, address, bearer: Identity::from_der(vec![certificate.into()], key, roots).ok()? })
+            let bearer = Identity::from_der(vec![certificate.into()], key, roots, Default::default()).ok()?;
+            Some(Self { server, address, bearer })
         };
         parse().ok_or_else(|| {
             let remedy = "copy the whole output of `holdfast admin token create`";

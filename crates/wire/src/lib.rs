@@ -22,13 +22,15 @@ mod sessions;
 mod storage;
 mod volumes;
 
-pub use access::{authority, credential, refusals};
+pub use access::{authority, credential, refusals, retirement};
 pub use cluster::{family, history, pools, reach};
 pub use encoding::{build, codec, extensions, frame, kind, level};
 pub use files::{
     acl, allocation, async_ops, blocks, changes, leased_query, lost_tail, namespace, rate_cap, resume, squash,
 };
-pub use operations::{admin, encryption, events, health, hosts, launch, metadata_copy, shards, traffic, upgrade};
+pub use operations::{
+    admin, encryption, events, health, hosts, launch, metadata_copy, revocations, shards, traffic, upgrade,
+};
 pub use schedules::{repositories, rival, rules_change, run_error, schedule, scheduler, standby};
 pub use service::{compat, control, metadata, outside_writer, peer, permission, referral};
 pub use sessions::{end_reason, footprint, growth, guard, lease, lock, open, overwrites, predecessor, replay};

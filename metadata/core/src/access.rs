@@ -5,8 +5,8 @@
 
 use crate::cluster::Cluster;
 use crate::cluster::credentials::rights::denied;
+use crate::cluster::hosts::keys::is_removed_server;
 use crate::cluster::schedules::scheduling::scheduler;
-use crate::cluster::servers::is_gone;
 use crate::cluster::snapshots;
 use crate::replica::Replica;
 use crate::requests::check_request;
@@ -32,7 +32,7 @@ use holdfast_wire::volume::{Labels, VolumeRecord};
 /// Whether a server was removed, which revokes its certificate.
 pub(crate) fn is_removed(cluster: &Cluster, caller: Caller) -> bool {
     match caller {
-        Caller::Server(id) => cluster.servers.get(&id).is_some_and(is_gone),
+        Caller::Server(id) => is_removed_server(cluster, id),
         Caller::Storage(id) => cluster.is_gone(id),
         Caller::Client | Caller::Admin | Caller::Issued(_) => false,
     }

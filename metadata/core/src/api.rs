@@ -439,6 +439,8 @@ pub enum Input {
     },
     /// What the shell knows about the servers' certificates, for the health model.
     Certificates(Box<crate::health::Certificates>),
+    /// Has shard 0 record a public key. `MetadataCore::recording` tells when it has.
+    RecordKey(holdfast_wire::retirement::KeyRecord),
     /// Each server's last report on its data directories, for the health model.
     Directories(Vec<holdfast_wire::encryption::Directories>),
     /// A `Chunk` effect is done.

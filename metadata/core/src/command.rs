@@ -372,6 +372,9 @@ pub(crate) enum HostCommand {
     // ---- feature level 5 ----
     /// Records a metadata server's new address.
     MoveServer { server: ServerId, address: String },
+    // ---- feature level 6 ----
+    /// Records a public key, if it is still wanted.
+    RecordKey(holdfast_wire::retirement::KeyRecord),
 }
 
 /// Shard 0's commands about given-up data. Feature level 4.

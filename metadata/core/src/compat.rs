@@ -113,7 +113,7 @@ pub fn release_reads_row(release: Level, key: &[u8]) -> bool {
         Some(0x2f | 0x43 | 0x4d..=0x51 | 0x5a | 0x5b) => Level::V3,
         Some(0x5d..=0x5f | 0x68 | 0x70 | 0x71) => Level::V4,
         Some(0x5c | 0x78..=0x7b) => Level::V5,
-        Some(0x84 | 0x85) => Level::V6,
+        Some(0x84 | 0x85 | 0x90 | 0x91) => Level::V6,
         _ => return false,
     };
     needed <= release

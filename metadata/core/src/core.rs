@@ -4,10 +4,12 @@
 use crate::access;
 use crate::admission::{ServerAdmission, Shards};
 use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError, validate};
+use crate::authority::{KeyFacts, Recording};
 use crate::builds::Builds;
 use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::cluster::context::ClusterContext;
+use crate::cluster::hosts::keys;
 use crate::cluster::lead::ClusterLead;
 use crate::cluster::nodes::space::Space;
 use crate::cluster::servers::shard_choice;
@@ -36,13 +38,14 @@ use crate::volumes::context::VolumesContext;
 use crate::volumes::lead::VolumesLead;
 use crate::volumes::liveness::Liveness;
 use crate::volumes::pending::{Pending, Work};
-use holdfast_types::{Instant, MapVersion, ServerId, SessionId, ShardId, Timestamp, prng};
+use holdfast_types::{Instant, LogIndex, MapVersion, ServerId, SessionId, ShardId, Timestamp, prng};
 use holdfast_wire::admin::{AdminRequest, RebuildStatus, ShardStatus};
 use holdfast_wire::events::EventPage;
 use holdfast_wire::health::{Finding, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::retirement::KeyRecord;
 use holdfast_wire::shards::ShardList;
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,6 +184,7 @@ impl MetadataCore {
             }
             Input::Directories(reports) => self.monitor.hear_directories(reports),
             Input::Certificates(certificates) => self.monitor.hear_certificates(*certificates),
+            Input::RecordKey(record) => self.record_key(record),
             Input::Audited { from, change } => {
                 self.monitor.audited(from, change, &self.cluster.machine, self.clock, &mut self.out);
             }
@@ -256,6 +260,31 @@ impl MetadataCore {
         let machine = &self.cluster.machine;
         session <= machine.settings.session_newest
             && from.owns(machine.credentials.owner(session).map(|owner| owner.credential))
+    }
+
+    /// Whether shard 0 lacks the record of a key, as applied here.
+    pub fn recording(&self, record: KeyRecord) -> Recording {
+        keys::recording(&self.cluster.machine, record)
+    }
+
+    /// What the authorities must follow, as applied here. `None` until keys are recorded.
+    pub fn key_facts(&self) -> Option<KeyFacts> {
+        keys::facts(&self.cluster.machine, self.cluster.term())
+    }
+
+    /// The roster's version, as applied here.
+    pub fn roster_version(&self) -> LogIndex {
+        self.cluster.machine.hosts.version()
+    }
+
+    /// The voters of shard 0, if this server leads it and has applied all that its predecessors have committed.
+    pub fn led_voters(&self) -> Option<Vec<ServerId>> {
+        self.cluster.is_ready_to_lead().then(|| self.cluster.members().voters.into_iter().map(ServerId).collect())
+    }
+
+    fn record_key(&mut self, record: KeyRecord) {
+        self.forwards.ask(ShardRequest::Key(record), &self.cluster, self.clock.ticks(), &mut self.out);
+        self.deliver_locally();
     }
 
     /// This server.

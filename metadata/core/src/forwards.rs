@@ -1,14 +1,17 @@
-//! Requests of shard 1's leader to shard 0's, which may be another server. Each is repeated until it succeeds.
+//! Requests to shard 0's leader, which may be another server. Most are of shard 1's leader. Each is repeated until it succeeds.
 
 use crate::api::{Effect, ticks};
 use crate::cluster::Cluster;
 use crate::replica::Replica;
 use holdfast_types::{Epoch, GroupId, ServerId, SessionId, ShardId, Term};
 use holdfast_wire::admin::ServerPlace;
+use holdfast_wire::authority::Holder;
 use holdfast_wire::credential::CredentialId;
+use holdfast_wire::hosts::HostRequest;
 use holdfast_wire::loss::LossRequest;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::retirement::KeyRecord;
 use holdfast_wire::snapshot::{Seal, SnapshotRequest};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,7 +20,7 @@ use std::time::Duration;
 /// Ticks after which an unanswered request to the other shard is sent again.
 const FORWARD_AGAIN_TICKS: u64 = ticks(Duration::from_millis(500));
 
-/// What shard 1's leader asks shard 0's leader to do.
+/// What a server asks shard 0's leader to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ShardRequest {
     /// Fence a session on all storage nodes.
@@ -32,6 +35,8 @@ pub(crate) enum ShardRequest {
     Seal(u64, Vec<Seal>),
     /// Let groups of one set serve again, which the sender has marked in this term.
     Marked(Term, Vec<(GroupId, Epoch)>),
+    /// Record a public key. A refusal ends this request too.
+    Key(KeyRecord),
 }
 
 /// What a request is about. At most one request about each subject is in flight.
@@ -43,6 +48,7 @@ enum Subject {
     Bind(SessionId, CredentialId),
     Pause(u64),
     Marked(Option<GroupId>),
+    Key(Option<Holder>),
 }
 
 impl ShardRequest {
@@ -54,6 +60,7 @@ impl ShardRequest {
             Self::Bind(session, credential) => Subject::Bind(*session, *credential),
             Self::Seal(pause, _) => Subject::Pause(*pause),
             Self::Marked(_, groups) => Subject::Marked(groups.first().map(|(group, _)| *group)),
+            Self::Key(record) => Subject::Key(record.holder()),
         }
     }
 
@@ -69,6 +76,7 @@ impl ShardRequest {
             Self::Lead(term) => Request::LeadVolumes { term },
             Self::Arrived(server, place) => Request::ServerArrived { server, place },
             Self::Bind(session, credential) => Request::BindSession { session, credential },
+            Self::Key(record) => Request::Hosts(HostRequest::RecordKey(record)),
         };
         Envelope::outside(ShardId::CLUSTER, request)
     }
@@ -154,7 +162,7 @@ impl Forwards {
     pub(crate) fn answered(&mut self, id: u64, answer: &Answer) -> Option<ShardRequest> {
         match (&self.waiting.get(&id)?.request, &answer.result) {
             (_, Err(MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. })) => None,
-            (ShardRequest::Seal(..), _)
+            (ShardRequest::Seal(..) | ShardRequest::Key(_), _)
             | (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
             | (
                 ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..) | ShardRequest::Marked(..),

@@ -6,6 +6,7 @@ use crate::authority::Keeper;
 use crate::config::Config;
 use holdfast_metadata_core::health::Overview;
 use holdfast_rpc::PeerIdentity;
+use holdfast_rpc::ca::Issued;
 use holdfast_rpc::files::Files;
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{ServerPlace, ServerRecord};
@@ -69,12 +70,7 @@ pub(crate) async fn follow(
             });
             continue;
         }
-        let keeper = Arc::clone(&keeper);
-        let at = directory.clone();
-        match tokio::task::spawn_blocking(move || write(&keeper, id, &at))
-            .await
-            .unwrap_or_else(|error| Err(error.to_string()))
-        {
+        match certify(&keeper, id, directory.clone()).await {
             Ok(()) => {
                 mandates.send_replace(Some(Mandate { files: Files::within(&directory), servers }));
                 held = Some((id, Granted { mandates: mandates.clone(), directory: directory.clone() }));
@@ -92,8 +88,12 @@ fn address_of(server: &ServerRecord, config: &Config) -> String {
     config.servers.iter().find(|known| known.id == server.id.0).map_or(&server.address, |known| &known.address).clone()
 }
 
-fn write(keeper: &Keeper, id: CredentialId, directory: &Path) -> Result<(), String> {
-    let issued = keeper.issue(PeerIdentity::of_credential(id).into())?;
+async fn certify(keeper: &Keeper, id: CredentialId, directory: PathBuf) -> Result<(), String> {
+    let issued = keeper.issue(PeerIdentity::of_credential(id).into()).await?;
+    tokio::task::spawn_blocking(move || write(&issued, &directory)).await.map_err(|error| error.to_string())?
+}
+
+fn write(issued: &Issued, directory: &Path) -> Result<(), String> {
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
     created.map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
     issued.write(directory).map_err(|error| error.to_string())

@@ -357,6 +357,16 @@ impl Node {
         self.machine.lock().workers.as_ref().map(|workers| workers.peers.members()).unwrap_or_default()
     }
 
+    /// Asks the core a question. The loop waits meanwhile.
+    pub(crate) fn ask<T>(&self, question: impl FnOnce(&MetadataCore) -> T) -> T {
+        question(&self.machine.lock().core)
+    }
+
+    /// Submits an input.
+    pub(crate) fn tell(&self, input: Input) {
+        self.submit(Some(Arrival::Input(input)));
+    }
+
     /// The cluster map that the core has applied.
     pub fn map(&self) -> holdfast_wire::map::ClusterMap {
         self.machine.lock().core.map()

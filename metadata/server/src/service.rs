@@ -173,6 +173,7 @@ impl Desk for Parts {
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::MetadataCopies(_)
+            | AdminRequest::HeldRevocations
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ListNumberedChunks { .. }
             | AdminRequest::ScrubStatus

@@ -34,6 +34,7 @@ fn is_of_store(name: &str) -> bool {
         ".metadata-servers.toml",
         ".operators",
         ".renewed.pem",
+        ".revocations",
         ".scrubs.toml",
         ".watermark",
     ];

@@ -207,6 +207,7 @@ impl Inspector {
             }),
             AdminRequest::HeldFamilies => AdminAnswer::Families(self.status.families.newest()),
             AdminRequest::MetadataCopies(ref request) => metadata_copies::answer(&self.stores, request),
+            AdminRequest::HeldRevocations => AdminAnswer::Revocations(Box::new(self.status.revocations.newest())),
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::ListDamage => {
                 AdminAnswer::Damage(self.disks().iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
@@ -250,6 +251,7 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::MetadataCopies(_)
+            | AdminRequest::HeldRevocations
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ListDamage
             | AdminRequest::ListGivenUp { .. }

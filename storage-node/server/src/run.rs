@@ -24,6 +24,7 @@ use crate::kept::families::FamiliesFile;
 use crate::kept::map::MapFile;
 use crate::kept::operators::OperatorsFile;
 use crate::kept::records::{damage_files, keep_records};
+use crate::kept::revocations::RevocationsFile;
 use crate::kept::scrub::ScrubFile;
 use crate::kept::servers::ServersFile;
 use crate::kept::watermark::WatermarkFile;
@@ -352,12 +353,14 @@ impl Node {
         let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
         let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
         let families = Arc::new(FamiliesFile::open(directories.clone()));
+        let revocations = Arc::new(RevocationsFile::open(directories.clone()));
         let servers_file = ServersFile::new(directories).with_spare(config);
         let control = Arc::new(Control::new(identity, &config.metadata, servers_file)?);
         let audit = Arc::new(Audit::new(Arc::clone(&control)));
 
         let shared_status = Arc::new(SharedStatus {
             families,
+            revocations,
             map_version: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),

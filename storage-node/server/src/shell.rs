@@ -252,6 +252,11 @@ pub(crate) async fn take_map(
             shared_status.families.take(&update, &access.families).await;
             Input::MapWithAccess(update, access)
         }
+        Ok(Response::MapWithRevocations(update, access, revocations)) => {
+            let SharedStatus { families, revocations: file, .. } = shared_status;
+            tokio::join!(families.take(&update, &access.families), file.take(*revocations));
+            Input::MapWithAccess(update, access)
+        }
         Ok(other) => {
             tracing::warn!(?other, "unexpected reply to a request for the cluster map");
             return false;

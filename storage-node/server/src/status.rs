@@ -4,6 +4,7 @@ use crate::chunk_store::StoreSpace;
 use crate::clock::now;
 use crate::failure::Failure;
 use crate::kept::families::FamiliesFile;
+use crate::kept::revocations::RevocationsFile;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::readiness::Readiness;
 use holdfast_types::{DiskId, GroupId, Incarnation, Instant};
@@ -19,6 +20,8 @@ use tokio::sync::{Notify, watch};
 pub(crate) struct SharedStatus {
     /// The newest families that the node has seen.
     pub families: Arc<FamiliesFile>,
+    /// The newest revocations that it has seen.
+    pub revocations: Arc<RevocationsFile>,
     /// The newest map of any slice. The other slices have it in their queues.
     pub map_version: AtomicU64,
     /// The highest map version whose fences have all passed.

@@ -24,6 +24,7 @@ use holdfast_wire::namespace::{Mutation, Query};
 use holdfast_wire::permission::Roles;
 use holdfast_wire::predecessor::{Evidence, Predecessor};
 use holdfast_wire::resume::{Claim, Resume, UseReport};
+use holdfast_wire::retirement::{KeyId, KeyRecord};
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::{NewSnapshot, Seal, SnapshotRequest};
 use holdfast_wire::standby::StandbyChange;
@@ -93,6 +94,13 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::RecoverGroups { risk: Risk::DataLoss }),
         ("a", Request::AbandonShard { server }),
         ("a", Request::Hosts(holdfast_wire::hosts::HostRequest::Heard { host: None })),
+        (
+            "M",
+            Request::Hosts(holdfast_wire::hosts::HostRequest::RecordKey(KeyRecord::Seen {
+                holder: Holder::Admin(1),
+                key: KeyId(1),
+            })),
+        ),
         ("M", Request::Loss(Box::new(LossRequest::Marked { term: Term(99), groups: Vec::new() }))),
         ("apnc", Request::CreateVolume { name: "new".into(), limits, open, labels: labels() }),
         ("ap", Request::CreateReplicated { name: "new".into(), limits, open, labels: labels(), replicas: 1 }),
@@ -229,6 +237,7 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("-", "a", AdminRequest::HeldMap),
         ("-", "a", AdminRequest::HeldFamilies),
         ("-", "a", AdminRequest::MetadataCopies(holdfast_wire::metadata_copy::CopyRequest::List)),
+        ("-", "a", AdminRequest::HeldRevocations),
         ("-", "a", AdminRequest::ListNumberedChunks { member: MEMBER, group: GroupId(0), range, limit: 1 }),
         ("-", "a", AdminRequest::ListVersions { member: MEMBER, group: GroupId(0), range }),
         ("-", "ao", AdminRequest::ListDamage),
@@ -252,6 +261,7 @@ pub fn to_authority() -> Vec<(&'static str, AuthorityRequest)> {
         ("a", AuthorityRequest::Issue { holder: Holder::Client(1), application: application() }),
         ("M", AuthorityRequest::Exchange(Box::default(), Default::default())),
         ("ao", AuthorityRequest::Survey),
+        ("ao", AuthorityRequest::Departure { host: 1, roster: LogIndex(0) }),
         ("a", AuthorityRequest::Import(Secret(String::new()))),
         ("a", AuthorityRequest::Change { version: u64::MAX, change: Change::Advance }),
         ("a", AuthorityRequest::Invite { invitation, lifetime: 0, application: application() }),

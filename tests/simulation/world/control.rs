@@ -225,7 +225,7 @@ impl Sim {
     fn take_map(&mut self, at: usize, result: Result<Response, MetadataError>) {
         match result {
             Ok(Response::Map(update)) => self.node_input(at, Input::Map(update)),
-            Ok(Response::MapV2(update, access)) => {
+            Ok(Response::MapV2(update, access) | Response::MapWithRevocations(update, access, _)) => {
                 self.nodes[at].families.follow(&update, &access.families);
                 self.node_input(at, Input::MapWithAccess(update, access));
             }

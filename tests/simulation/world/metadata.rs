@@ -344,7 +344,10 @@ impl Sim {
                 }
             }
             Effect::Answer { request, answer, .. } => {
-                let map = matches!(answer.result, Ok(Response::Map(_) | Response::MapV2(..)));
+                let map = matches!(
+                    answer.result,
+                    Ok(Response::Map(_) | Response::MapV2(..) | Response::MapWithRevocations(..))
+                );
                 if let Some((asker, call)) = process.requests.remove(&request)
                     && !(map && self.is_map_held(asker))
                 {

@@ -38,7 +38,7 @@ pub async fn lock_out(path: &Path, id: u64, host: &Host) -> Result<()> {
         println!("  {} ({})", escape::name(&credential.name), credential.scope.role().name());
     }
     if host.has_voted {
-        println!("Host {id} still has its copy of the metadata. Also change the keys of any backup target.");
+        println!("Host {id} still has its copy of the metadata.");
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 mod count;
 mod local;
 mod lockout;
+mod retired;
 pub mod rotation;
 mod survey;
 
@@ -34,7 +35,12 @@ pub async fn run(
 ) -> Result<ExitCode> {
     let directory = layout::directory_of(path)?;
     let (value, text) = match command {
-        CaCommand::Status => status(&Survey::take(cluster).await?)?,
+        CaCommand::Status => {
+            let survey = Survey::take(cluster).await?;
+            let (mut value, mut text) = status(&survey)?;
+            retired::describe(cluster, &survey, &mut value, &mut text).await?;
+            (value, text)
+        }
         CaCommand::Rotate => {
             let (value, _) = status(&Rotation::prepare(path, cluster).await?.introduce(path, cluster).await?)?;
             let text = "both authorities are trusted, and running mounts and plugins get new certificates by themselves\n\

@@ -21,8 +21,12 @@ fn install_admin_keys(host_dir: &HostDir) -> Result<()> {
     };
     let Some(signing) = admin_keys::server_keys(host_dir, &record) else { return Ok(()) };
     if !record.administers {
-        host_dir.save(&Record { administers: true, ..record })?;
+        host_dir.save(&Record { administers: true, ..record.clone() })?;
     }
     admin_keys::copy_key(host_dir, signing)?;
-    if host_dir.path().join("admin").exists() { Ok(()) } else { admin_keys::install_certificate(host_dir, None) }
+    if host_dir.path().join("admin").exists() {
+        admin_keys::replace_if_refused(host_dir, &record)
+    } else {
+        admin_keys::install_certificate(host_dir, None)
+    }
 }

@@ -76,8 +76,9 @@ pub async fn run(host_dir: &HostDir, mut join: HostJoin) -> Result<()> {
 
 fn parse(text: &str) -> Result<Token> {
     // Standard input may hold the whole command.
-    let rest = text.trim().strip_prefix("holdfast host join ").unwrap_or(text);
-    let Ok(token) = Token::parse(rest.trim_end().trim_end_matches(" --client")) else {
+    let words = ["echo", "|", "holdfast", "host", "join", "--client"];
+    let Ok(token) = Token::parse(&text.split_whitespace().filter(|word| !words.contains(word)).collect::<String>())
+    else {
         bail!("the token is incomplete or damaged; {REMEDY}")
     };
     ensure!(token.server == REGISTRAR_TOKEN, "this token is for `holdfast join DIR`; {REMEDY}");

@@ -7,6 +7,7 @@
 //! * The first host keeps the administrator's key and the registrar for as long as it has the roster.
 
 use crate::caller::{self, Caller, Unanswered};
+use crate::commands::secrets;
 use crate::compat::{roster_file, shared_credential};
 use crate::local::host_dir::{self, HostDir, Progress, Record};
 use crate::local::paths::host_command;
@@ -273,6 +274,15 @@ async fn depart(host_dir: &HostDir, record: &Record) -> Result<()> {
     if let Some(id) = record.metadata_ids.iter().find(|id| status.servers.contains(id)) {
         bail!("metadata server {id} still votes; on a voter, run: holdfast admin metadata remove {id}");
     }
+    let Some(id) = record.storage else { return Ok(()) };
+    let status = secrets::await_end(status, async || registrar.poll(record).await).await?;
+    if let Some(key) = secrets::kept_key(&status) {
+        eprintln!(
+            "A copy of this host still has {key}. If one may be in the wrong hands, run on a voter: holdfast host remove \
+             {id} --rotate-ca"
+        );
+    }
+    secrets::report(&status).iter().for_each(|line| eprintln!("{line}"));
     Ok(())
 }
 

@@ -7,6 +7,7 @@ pub mod join;
 pub mod leave;
 mod rejoin;
 pub mod remove;
+mod secrets;
 pub mod shards;
 pub mod token;
 pub mod update;

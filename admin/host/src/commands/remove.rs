@@ -2,12 +2,13 @@
 
 use crate::caller::{Caller, Unanswered};
 use crate::commands::leave::{Confirm, Waiting};
+use crate::commands::secrets;
 use crate::compat::succession;
 use crate::local::host_dir::HostDir;
 use crate::local::paths::host_command;
 use crate::membership::last_copy::STRANDED;
 use crate::membership::tokens;
-use crate::protocol::{AdminCommand, Described, Request};
+use crate::protocol::{AdminCommand, Described, PollResponse, Request};
 use anyhow::{Result, bail, ensure};
 use holdfast_args::{HostRemoval, TOKEN_LIFETIME};
 use holdfast_client::Cluster;
@@ -48,15 +49,24 @@ pub async fn run(
     if host.credential.is_some() {
         await_revocation(host_dir, id).await?;
     }
+    // This host's certificate may change with the signing key.
+    let describe = async || -> Result<Described> {
+        Caller::of_administrator(host_dir, &record)?
+            .ask(&request(AdminCommand::Describe { host: id.to_string() }))
+            .await
+    };
     let mut waiting = Waiting::new();
     let Described { host, status, .. } = loop {
-        let now: Described = registrar.ask(&request(AdminCommand::Describe { host: id.to_string() })).await?;
+        let now = describe().await?;
         let is_cut_off = !now.status.votes && !now.status.is_up;
         // A rotation does not wait for the rebuild, and a last replica would hold that up for ever.
         if ((removal.rotate_ca || now.status.is_needed) && is_cut_off) || waiting.is_over(&now.status).await? {
             break now;
         }
     };
+    let status = secrets::await_end(status, async || Ok(describe().await?.status)).await?;
+    // A registrar of release 0.5.0 does not send this.
+    let status = PollResponse { has_voted: host.has_voted, ..status };
     match status.stage {
         Stage::Left => {
             println!("host {id} was removed; if it runs again, `holdfast host leave` there deletes its files")
@@ -75,12 +85,11 @@ pub async fn run(
                 "storage node {id} runs, and would get a new certificate; switch host {id} off, and repeat this command"
             );
         }
-        registrar.ask::<()>(&request(AdminCommand::RevokeTokens)).await?;
+        Caller::of_administrator(host_dir, &record)?.ask::<()>(&request(AdminCommand::RevokeTokens)).await?;
         rotate(&host_dir.cluster_path(), id, &host).await?;
     } else {
-        let shares = !status.is_shared_revoked && !status.never_shared;
         let remedy = host_command(host_dir.path(), &format!("remove {id} --rotate-ca"));
-        match kept_key(&host, shares) {
+        match secrets::kept_key(&status) {
             Some(key) => println!("It still has {key}. If it may be in the wrong hands, run: {remedy}"),
             None => {
                 println!("Its credential is revoked. `holdfast host token --revoke` ends the tokens that it may know.")
@@ -88,24 +97,13 @@ pub async fn run(
         }
     }
     if host.has_servers() {
+        secrets::report(&status).iter().for_each(|line| println!("{line}"));
         println!("Its disks may still hold file data, which is readable unless they are encrypted.");
     }
     if status.stage == Stage::Lost {
         tokens::print_join_command(host_dir, &record, false, TOKEN_LIFETIME).await?;
     }
     Ok(())
-}
-
-/// The strongest key of a removed host that the cluster still accepts.
-fn kept_key(host: &Host, shares: bool) -> Option<&'static str> {
-    if host.has_voted {
-        Some("the cluster's signing key, because it had a vote, and can make itself any certificate")
-    } else if shares {
-        Some("any key of the shared credential client-1 that it has had, which mounts until client-1 is revoked")
-    } else {
-        (host.stage == Stage::Lost)
-            .then_some("the key of its storage node, which receives new data if it runs before it is replaced")
-    }
 }
 
 /// Waits until the storage nodes refuse the host's mounts.

@@ -4,7 +4,7 @@ use crate::caller::{self, Caller};
 use crate::compat::roster_file;
 use crate::local::host_dir::{HostDir, Record};
 use crate::protocol::digest;
-use crate::rules::members;
+use crate::rules::{members, tokens};
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
 use holdfast_wire::hosts::Roster;
@@ -19,7 +19,11 @@ pub fn merged(host_dir: &HostDir, record: &Record, replicated: &Roster) -> Resul
         host.secret = if only_mounts { String::new() } else { digest(&host.secret) };
     }
     let mut merged = replicated.clone();
+    let made_here: Vec<u64> = file.tokens.keys().copied().collect();
     members::merge(&mut merged, file);
+    if let Some(own) = record.storage {
+        tokens::attribute(&mut merged, made_here, own);
+    }
     Ok(merged)
 }
 

@@ -14,11 +14,12 @@ use holdfast_rpc::ca::{self, Applicant};
 use holdfast_rpc::token::Token;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_setup::join::REGISTRAR_TOKEN;
-use holdfast_setup::random;
 use holdfast_wire::authority::TOKEN_LIFETIME_MAX;
 use holdfast_wire::hosts::Permit;
 
 /// Makes a token. Standard output gets only the command, so that a script can pass it on.
+///
+/// Every shell has `echo` built in, so the token is no argument of any process, where `ps` would show it.
 pub async fn print_join_command(
     host_dir: &HostDir,
     record: &Record,
@@ -28,12 +29,12 @@ pub async fn print_join_command(
     let token = create(host_dir, record, is_for_clients, lifetime).await?;
     if is_for_clients {
         eprintln!("Within {lifetime}, run this as root on each host that only mounts. Keep it secret:");
-        println!("holdfast host join {token} --client");
+        println!("echo {token} | holdfast host join --client");
     } else {
         eprintln!(
             "Within {lifetime}, run this as root on each new host, and add --disk DIR for each disk. Keep it secret:"
         );
-        println!("holdfast host join {token}");
+        println!("echo {token} | holdfast host join");
     }
     Ok(())
 }
@@ -41,10 +42,9 @@ pub async fn print_join_command(
 async fn create(host_dir: &HostDir, record: &Record, is_for_clients: bool, lifetime: Span) -> Result<String> {
     let seconds = lifetime.0.as_secs();
     ensure!((1..=TOKEN_LIFETIME_MAX).contains(&seconds), "--expires {lifetime}: a token lasts between 1 s and 24 h");
-    // No credential has such an id.
-    let id = random::next_u128()? as u64 | 1 << 63;
     let bearer = Applicant::new()?;
     let application = bearer.application();
+    let id = ca::key_id(&application).bearer();
     let permit = Permit { is_for_clients, until: ca::wall_clock() + seconds };
     let issued = if roster_file::change_if_present(host_dir, || roster_file::add_token(host_dir, id, permit))?.is_some()
     {

@@ -3,7 +3,7 @@
 use crate::compat::roster_file;
 use crate::local::admin_keys;
 use crate::protocol::{
-    AdminCommand, Change, Described, Failure, IssuedToken, PollResponse, REGISTRAR, Request, check_addresses,
+    AdminCommand, Change, Described, Failure, IssuedToken, KeysLeft, PollResponse, REGISTRAR, Request, check_addresses,
 };
 use crate::registrar::admission;
 use crate::registrar::registry::Registry;
@@ -72,7 +72,7 @@ impl RequestHandler {
             }
             Request::Admin { secret, command } => {
                 require_voter(registry, from, &secret)?;
-                administer(registry, command).await?
+                administer(registry, &secret, command).await?
             }
         })
     }
@@ -121,10 +121,10 @@ async fn poll(registry: &mut Registry<'_>, secret: &str, profile: Option<Profile
     {
         registry.amend(id, |host| host.profile = profile).await?;
     }
-    host_status(registry, &registry.roster, id)
+    host_status(registry, &registry.roster, id).await
 }
 
-fn host_status(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<PollResponse> {
+async fn host_status(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<PollResponse> {
     let view = &registry.view;
     let host = roster.hosts.get(&id).ok_or(Failure::Unknown)?;
     let is_own = |metadata_id| view.addresses.get(metadata_id) == Some(&host.metadata_address);
@@ -150,6 +150,12 @@ fn host_status(registry: &Registry<'_>, roster: &Roster, id: u64) -> Result<Poll
         is_needed: view.nodes.get(&id).is_some_and(|node| node.is_awaited() && !node.last_replicas.is_empty()),
         lacks_data: registry.lacks_data,
         is_half_encrypted: view.is_half_encrypted,
+        has_voted: host.has_voted,
+        keys: if host.stage == Stage::Member || !host.has_servers() {
+            KeysLeft::Valid
+        } else {
+            registry.keys_left(id).await
+        },
     })
 }
 
@@ -185,12 +191,13 @@ async fn update(registry: &mut Registry<'_>, id: u64, change: Change) -> Result<
     }
 }
 
-async fn administer(registry: &mut Registry<'_>, command: AdminCommand) -> Result<Value> {
+async fn administer(registry: &mut Registry<'_>, secret: &str, command: AdminCommand) -> Result<Value> {
     let mut roster = registry.roster.clone();
     match command {
         AdminCommand::CreateToken { id, is_for_clients, seconds, application } => {
             let permit = Permit { is_for_clients, until: ca::wall_clock() + seconds.min(TOKEN_LIFETIME_MAX) };
-            Ok(json!(create_token(registry, id, permit, &application).await?))
+            let maker = registry.caller(secret).ok().map(|(host, _)| host);
+            Ok(json!(create_token(registry, (id, permit), maker, &application).await?))
         }
         AdminCommand::RevokeTokens => {
             roster.tokens.clear();
@@ -201,7 +208,7 @@ async fn administer(registry: &mut Registry<'_>, command: AdminCommand) -> Resul
             let id = members::named(&roster, &host, &registry.view).map_err(Error::msg)?;
             members::presume(&mut roster, id, &registry.view).map_err(Error::msg)?;
             let host = Host { secret: String::new(), ..roster.hosts[&id].clone() };
-            Ok(json!(Described { id, host, status: host_status(registry, &roster, id)? }))
+            Ok(json!(Described { id, host, status: host_status(registry, &roster, id).await? }))
         }
         AdminCommand::Remove { id } => {
             members::presume(&mut roster, id, &registry.view).map_err(Error::msg)?;
@@ -213,8 +220,8 @@ async fn administer(registry: &mut Registry<'_>, command: AdminCommand) -> Resul
 
 async fn create_token(
     registry: &mut Registry<'_>,
-    id: u64,
-    permit: Permit,
+    (id, permit): (u64, Permit),
+    maker: Option<u64>,
     application: &Application,
 ) -> Result<IssuedToken> {
     ensure!(CredentialId(id).is_bearer(), "{id} is not the id of a token");
@@ -228,6 +235,9 @@ async fn create_token(
     }
     let mut roster = registry.roster.clone();
     tokens::add(&mut roster, id, permit, ca::wall_clock()).map_err(Error::msg)?;
+    if let Some(maker) = maker {
+        tokens::attribute(&mut roster, [id], maker);
+    }
     registry.commit(roster).await?;
     // Release 0.3.0 can still join to mount, and reads only one address.
     for host in registry.roster.hosts.values().filter(|host| host.metadata_id.is_some() && !permit.is_for_clients) {

@@ -9,16 +9,18 @@ use crate::compat::roster_file::{self, Presence};
 use crate::compat::{handover, succession};
 use crate::local::host_dir::{self, HostDir, Record};
 use crate::local::{admin_keys, servers};
-use crate::protocol::{Failure, digest};
+use crate::protocol::{Failure, KeysLeft, digest};
 use crate::rules::{View, members, voters};
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::Code;
-use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_rpc::{PeerIdentity, Role, retired};
 use holdfast_setup::layout;
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::authority::{Application, Certified, Holder, LIFETIME_DEFAULT, Validity};
+use holdfast_wire::authority::{
+    Application, AuthorityAnswer, AuthorityRequest, Certified, Holder, LIFETIME_DEFAULT, Validity,
+};
 use holdfast_wire::encryption::DiskKeyRequest;
 use holdfast_wire::health::{Finding, Health, Severity};
 use holdfast_wire::hosts::{ABSENT_AFTER, Amendment, Host, HostAnswer, HostRequest, Purpose, Reading, Roster, Stage};
@@ -49,6 +51,8 @@ pub struct Registry<'a> {
     pub silent: BTreeMap<u64, Instant>,
     /// When the roster or the cluster was last seen to change.
     pub changed: Instant,
+    /// Whether the cluster replaces its signing key when a host departs.
+    retires_keys: bool,
     cluster: Cluster,
     /// Where that connection looks for each metadata server. It never changes an address.
     connected: BTreeMap<u64, String>,
@@ -76,6 +80,7 @@ impl<'a> Registry<'a> {
             has_duty: false,
             silent: BTreeMap::new(),
             changed: Instant::now(),
+            retires_keys: false,
             nonce,
             version: None,
             presence: Presence::default(),
@@ -183,6 +188,7 @@ impl<'a> Registry<'a> {
         let ready = std::mem::take(&mut self.view.ready);
         self.view = View { present: reading.present, revoked: reading.revoked, ready, ..view };
         self.roster = reading.roster;
+        self.retires_keys = status.level.has(Feature::RetiredKeys);
         self.has_duty = reading.has_duty;
         self.silent.retain(|_, _| reading.has_duty);
         // A candidate behind a firewall must not keep the vote from another host.
@@ -313,6 +319,23 @@ impl<'a> Registry<'a> {
             bail!(Failure::Busy(format!("storage node {id} counts as up, but does not answer at {}", node.address)));
         }
         Ok(true)
+    }
+
+    /// What has become of a departed host's keys. They have ended only once this voter's own files show that.
+    pub async fn keys_left(&self, host: u64) -> KeysLeft {
+        let Some(roster) = self.version.filter(|_| self.retires_keys) else { return KeysLeft::Valid };
+        let record = self.host_dir.record().ok().flatten().unwrap_or_default();
+        let Some(own) = record.metadata.map(ServerId) else { return KeysLeft::Ending };
+        let request = AdminRequest::Authority(AuthorityRequest::Departure { host, roster });
+        match self.cluster.ask_server(own, request, caller::PROBE_TIMEOUT).await {
+            Some(AdminAnswer::Authority(AuthorityAnswer::NoKey)) => KeysLeft::Valid,
+            Some(AdminAnswer::Authority(AuthorityAnswer::Done)) => {
+                let ended =
+                    |roots: String| KeysLeft::Ended { unrecorded: retired::read(&roots).vouched.unrecorded.len() };
+                admin_keys::followed_roots(self.host_dir, &record).map_or(KeysLeft::Ending, ended)
+            }
+            Some(_) | None => KeysLeft::Ending,
+        }
     }
 
     /// If the metadata servers cannot sign, the key in ca/ does.

@@ -81,10 +81,10 @@ pub async fn run(host_dir: &HostDir) -> Result<()> {
     }
 }
 
-/// What a registrar starts with. A rotation, a new credential or a new address changes it.
+/// What a registrar starts with. A new authority, a new credential or a new address changes it.
 fn inputs(host_dir: &HostDir) -> impl PartialEq + use<> {
-    let files =
-        ["admin/key.pem", "client/ca.pem", "ca/ca.key"].map(|name| std::fs::read(host_dir.path().join(name)).ok());
+    let files = ["admin/key.pem", "client/ca.pem", "ca/ca.key", "ca/ca.pem"]
+        .map(|name| std::fs::read(host_dir.path().join(name)).ok());
     (
         files,
         restore::stamp(host_dir),

@@ -151,6 +151,7 @@ async fn check(
     let has_key = host_dir.path().join("ca/ca.key").exists();
     let authority =
         if has_key { signing::local_authority(host_dir.path(), cluster)? } else { Authority::create(cluster)? };
+    admin_keys::refuse_retired(host_dir, authority.certificate())?;
     let identity = authority.issue(PeerIdentity { role: Role::Admin, id: 1 })?.identity()?;
     let mut former = host_dir.cluster_file().map(|file| file.metadata).unwrap_or_default();
     former.extend(Pending::load(host_dir)?.into_iter().flat_map(|pending| pending.former));

@@ -202,7 +202,9 @@ async fn write_if_ready(
     let path = pending::backup(host_dir);
     let (head, survey, _) = restore::survey(&path, &mut |_| {})?;
     let (volumes, inodes) = survey.totals();
+    let authority = signing::local_authority(host_dir.path(), facts.head.cluster)?.key_id();
     let amend = |plan: &mut Plan| {
+        plan.authority = Some(authority);
         let stored = |(id, host): (&u64, &Host)| (*id, Host { secret: digest(&host.secret), ..host.clone() });
         plan.hosts = pending.joined.iter().map(stored).collect();
         plan.accept_servers = true;

@@ -130,6 +130,7 @@ pub(super) fn adopt(
     (client, node): (&Issued, Option<&Issued>),
     listed: &[MetadataAddress],
 ) -> Result<()> {
+    admin_keys::refuse_retired(host_dir, &client.authority)?;
     let services = Services::of(host_dir);
     let own = Issued::read(&Files::within(&host_dir.path().join("client")));
     let is_trusted = own.is_ok_and(|own| own.is_signed_by(&client.authority));

@@ -7,7 +7,7 @@
 //! * A host that moves gets a new metadata server, unless it has the only one, or the others were given its address.
 
 use super::view::{Node, View};
-use super::voters;
+use super::{tokens, voters};
 use holdfast_types::DiskId;
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::hosts::{Host, Roster, Stage, machine_of};
@@ -289,12 +289,13 @@ pub fn merge(roster: &mut Roster, file: Roster) {
     roster.last_shard = HeldShard(roster.last_shard.0.max(file.last_shard.0));
 }
 
-/// Records that a host is [`Stage::Lost`] or [`Stage::Leaving`], and takes its credential. One that is down loses its
-/// vote at once, because that vote helps no majority.
+/// Records that a host is [`Stage::Lost`] or [`Stage::Leaving`], and ends its credential and its tokens. One that is
+/// down loses its vote at once, because that vote helps no majority.
 pub fn remove(roster: &mut Roster, id: u64, stage: Stage, view: &View) {
     if view.nodes.get(&id).is_some_and(|node| !node.is_alive) {
         voters::dismiss(roster, id, view);
     }
+    tokens::end_those_of(roster, id);
     if let Some(host) = roster.hosts.get_mut(&id) {
         host.stage = stage;
         host.credential = None;

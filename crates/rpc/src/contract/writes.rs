@@ -181,7 +181,7 @@ fn scripted(room: usize) -> (Arc<Shared>, Socket, tokio::task::JoinHandle<io::Re
     let bounds = Bounds { bytes_max: 1 << 20, heartbeat: LONG, beat: LONG, idle_timeout: LONG };
     let socket = Socket::default();
     let shared = Shared::new(client_identity(), "script".into(), bounds, Shared::semaphore(&bounds), Arc::default());
-    shared.up(server_identity().me(), server_identity().build());
+    shared.up(server_identity().me(), server_identity().build(), None);
     socket.allow(room);
     let owner = shared.clone();
     let writer = Writer::new(Box::new(socket.clone()));

@@ -3,7 +3,7 @@
 //! Expiry is measured in the cluster's *age*: the seconds for which it has run with a quorum and a signing key. No
 //! wall clock affects the age, and it stands still while the cluster is off.
 
-use holdfast_types::{NodeId, ServerId};
+use holdfast_types::{LogIndex, NodeId, ServerId};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -286,6 +286,14 @@ pub enum AuthorityRequest {
     },
     /// The bearer of a join token uses it up. Answer: `Joined`.
     Join(Application),
+    // ---- feature level 6 ----
+    /// Whether a departed host's keys have ended. Answer: `Done`, `NoKey`, or `Unavailable` until then.
+    Departure {
+        /// The host.
+        host: u64,
+        /// A version of the roster that has its departure.
+        roster: LogIndex,
+    },
 }
 
 /// Answers to [`AuthorityRequest`].

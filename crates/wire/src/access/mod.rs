@@ -3,4 +3,5 @@
 pub mod authority;
 pub mod credential;
 pub mod refusals;
+pub mod retirement;
 pub(crate) mod roles;

@@ -42,6 +42,8 @@ pub mod tag {
     pub const SHARD_LIST: u16 = 42;
     /// [`crate::hosts::HostList`]
     pub const HOST_LIST: u16 = 72;
+    /// [`crate::hosts::TokenMakers`]
+    pub const TOKEN_MAKERS: u16 = 73;
     /// [`crate::audit::AuditReport`]
     pub const AUDIT_REPORT: u16 = 25;
     /// [`crate::audit::AuditOrders`]

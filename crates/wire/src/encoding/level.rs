@@ -256,6 +256,10 @@ pub enum Feature {
     BackupPlaces,
     /// Storage nodes give a restore the copies of the metadata that are on their disks.
     MetadataCopies,
+    /// Shard 0 records the certified keys, and the signing key is replaced when a host that knows it departs.
+    RetiredKeys,
+    /// Storage nodes keep the revocations, for a metadata restore.
+    KeptRevocations,
 }
 
 impl Feature {
@@ -360,6 +364,8 @@ impl Feature {
             Self::Rereads => (Level::V5, "a turn beside active readers"),
             Self::BackupPlaces => (Level::V6, "remembering the terms and places of backups"),
             Self::MetadataCopies => (Level::V6, "a restore from the data disks"),
+            Self::RetiredKeys => (Level::V6, "retiring a signing key"),
+            Self::KeptRevocations => (Level::V6, "keeping revocations for a restore"),
         }
     }
 }

@@ -200,6 +200,8 @@ pub enum AdminRequest {
     // ---- protocol level 6 ----
     /// A request about the copies of the metadata on a storage node's disks. Answer: `MetadataCopies`.
     MetadataCopies(crate::metadata_copy::CopyRequest),
+    /// The newest revocations that a storage node has seen, in this process or an earlier one. Answer: `Revocations`.
+    HeldRevocations,
 }
 
 /// Answers to [`AdminRequest`].
@@ -292,6 +294,8 @@ pub enum AdminAnswer {
     // ---- protocol level 6 ----
     /// An answer about the copies of the metadata.
     MetadataCopies(crate::metadata_copy::CopyAnswer),
+    /// The revocations that a storage node knows.
+    Revocations(Box<crate::revocations::Revocations>),
 }
 
 /// A version of a chunk in which one disk has damaged blocks.

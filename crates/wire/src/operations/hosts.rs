@@ -156,9 +156,19 @@ pub struct Roster {
     /// The join tokens, by the id in their certificates.
     #[serde(default)]
     pub tokens: BTreeMap<u64, Permit>,
-    /// None so far.
+    /// [`TokenMakers`].
     #[serde(default)]
     pub extensions: Extensions,
+}
+
+/// The host that has made each join token. A token ends when that host departs.
+///
+/// It needs no feature level, because shard 0 stores a roster as it comes, and only registrars read this.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenMakers(pub BTreeMap<u64, u64>);
+
+impl Extension for TokenMakers {
+    const TAG: u16 = tag::TOKEN_MAKERS;
 }
 
 /// A change of the roster. It revokes each credential that it takes from a host.
@@ -218,6 +228,9 @@ pub enum HostRequest {
         /// `HOST:PORT`.
         address: String,
     },
+    // ---- feature level 6 ----
+    /// A metadata server has a public key recorded. Answer: `Response::Done`.
+    RecordKey(crate::retirement::KeyRecord),
 }
 
 /// Answers to [`HostRequest`].

@@ -7,6 +7,7 @@ pub mod health;
 pub mod hosts;
 pub mod launch;
 pub mod metadata_copy;
+pub mod revocations;
 pub mod shards;
 pub(crate) mod status;
 pub mod traffic;

@@ -702,6 +702,10 @@ pub enum Response {
     // ---- feature level 5 ----
     /// The snapshots that a mount shows. `None` if its volume has that switched off.
     Shown(Option<Vec<crate::browsing::ShownSnapshot>>),
+
+    // ---- feature level 6 ----
+    /// Replaces `MapV2` for a storage node that may lack a revocation.
+    MapWithRevocations(MapUpdate, Box<MapAccess>, Box<crate::revocations::Revocations>),
 }
 
 /// Why a request failed.

@@ -8,6 +8,7 @@ use crate::admin::AdminRequest;
 use crate::authority::AuthorityRequest;
 use crate::credential::Role;
 use crate::encryption::DiskKeyRequest;
+use crate::hosts::HostRequest;
 use crate::loss::LossRequest;
 use crate::metadata::Request;
 use crate::moves::MoveRequest;
@@ -23,6 +24,7 @@ impl Request {
     /// The roles that may send it.
     pub fn roles(&self) -> Roles {
         match self {
+            Self::Hosts(HostRequest::RecordKey(_)) => Roles::METADATA,
             Self::GetMap { .. } => Roles::ALL,
             Self::Snapshot(request) => match **request {
                 SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => Roles::INSPECT,
@@ -145,6 +147,7 @@ impl AdminRequest {
             | Self::HeldMap
             | Self::HeldFamilies
             | Self::MetadataCopies(_)
+            | Self::HeldRevocations
             | Self::ListVersions { .. }
             | Self::ListNumberedChunks { .. }
             | Self::DropKept
@@ -162,7 +165,7 @@ impl AdminRequest {
             Self::Authority(request) => match request {
                 AuthorityRequest::Poll(_) | AuthorityRequest::Renew(_) => Roles::ALL,
                 AuthorityRequest::Exchange(..) => Roles::METADATA,
-                AuthorityRequest::Survey => Roles::OBSERVE,
+                AuthorityRequest::Survey | AuthorityRequest::Departure { .. } => Roles::OBSERVE,
                 AuthorityRequest::Issue { .. } => Roles::PROVISION,
                 AuthorityRequest::Import(_) | AuthorityRequest::Change { .. } | AuthorityRequest::Invite { .. } => {
                     Roles::ADMINISTER

@@ -30,6 +30,7 @@ impl Machine for Cluster {
         machine.schedules = Schedules::load(view)?;
         machine.ceilings = super::ceilings::ceiling_table::Ceilings::load(view)?;
         machine.hosts = super::hosts::host_table::Hosts::load(view)?;
+        machine.keys = super::hosts::key_table::Keys::load(view)?;
         machine.shards = Shards::load(view)?;
         machine.moves = super::moves::move_table::Moves::load(view)?;
         machine.unmarked = super::volumes::loss_table::Unmarked::load(view)?;

@@ -59,7 +59,7 @@ use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::Snapshot;
 use holdfast_wire::volume::{Labels, VolumeRecord};
-use hosts::host_table;
+use hosts::{host_table, key_table};
 use map::deltas::{Change, Deltas};
 use moves::move_table;
 use parameters::{NewSession, NewVolume};
@@ -84,6 +84,7 @@ pub(crate) struct Cluster {
     pub(crate) events: EventList,
     pub(crate) credentials: Credentials,
     pub(crate) hosts: host_table::Hosts,
+    pub(crate) keys: key_table::Keys,
     pub(crate) schedules: Schedules,
     pub(crate) moves: move_table::Moves,
     pub(crate) unmarked: loss_table::Unmarked,
@@ -93,6 +94,8 @@ pub(crate) struct Cluster {
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     shards: Shards,
     deltas: Deltas,
+    /// The entry that has last changed the revocations. It is not stored, because a loaded state has no deltas either.
+    revocations_changed: MapVersion,
     node_visits: Visits,
 }
 

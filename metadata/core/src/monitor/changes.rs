@@ -108,9 +108,11 @@ fn credential_changes(request: &HostRequest, cluster: &Cluster) -> Vec<Request> 
             let dropped = cluster.hosts.dropped_by(amendment).into_iter().filter_map(|id| cluster.credentials.get(id));
             dropped.map(|row| Request::RevokeCredential { name: row.name.clone() }).collect()
         }
-        HostRequest::Begin | HostRequest::Read { .. } | HostRequest::Heard { .. } | HostRequest::MoveServer { .. } => {
-            Vec::new()
-        }
+        HostRequest::Begin
+        | HostRequest::Read { .. }
+        | HostRequest::Heard { .. }
+        | HostRequest::MoveServer { .. }
+        | HostRequest::RecordKey(_) => Vec::new(),
     }
 }
 

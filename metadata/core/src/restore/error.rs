@@ -11,6 +11,12 @@ pub enum RestoreError {
     /// The backup's rows are invalid.
     #[error("the backup has invalid rows: {0}. Use another backup")]
     Rows(String),
+    /// The restored cluster would sign with a key that was replaced.
+    #[error(
+        "the signing key in ca/ was retired, and a host that has left may know it. Restore on a voter that has the \
+         current key, or move ca/ away and repeat the command, which then makes a new authority"
+    )]
+    RetiredKey,
     /// It is from the future.
     #[error(
         "the backup's time ({created} s) is later than this host's clock ({now} s): set the clock right. The \

@@ -13,6 +13,7 @@
 //! * File data is not rolled back, so the rows follow what happened to it since (`families`, `namespace`).
 //! * A group that no storage node has listed, or only one that may have missed writes, serves only after the running cluster has compared it.
 //! * Each volume starts a new branch of its history, so that its backups do not displace those from before.
+//! * A credential, a host or a signing key that has ended since the backup stays ended (`revocations`, `hosts`).
 //! * All other metadata servers are permanently removed, and their messages are ignored. The storage nodes' maps
 //!   identify those that joined after the backup.
 //!
@@ -28,6 +29,7 @@ pub mod leap;
 mod namespace;
 mod outcome;
 mod plan;
+mod revocations;
 mod servers;
 #[cfg(test)]
 mod tests;
@@ -67,7 +69,7 @@ use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
 use holdfast_wire::hosts::Host;
 use holdfast_wire::level::{Feature, Level};
-use holdfast_wire::map::ClusterMap;
+use holdfast_wire::map::{ClusterMap, NodeRecord};
 use holdfast_wire::standby::{Point, Standby};
 use holdfast_wire::volume::VolumeRecord;
 use leap::Leap;
@@ -453,7 +455,7 @@ impl Restoration {
                 batch.put(key, value);
             }
         }
-        hosts::write(&machine, &plan.hosts, LogIndex(version.0), &mut batch);
+        self.rights(&machine, plan, &mut batch)?;
         self.keep_unmarked(&machine, newest);
         let mut settings = machine.settings;
         settings.version = version;
@@ -494,6 +496,18 @@ impl Restoration {
         servers::write(&machine, plan, &mut batch);
         self.cluster = batch;
         Ok(())
+    }
+
+    /// Builds the rows of hosts, credentials and keys.
+    fn rights(&mut self, machine: &Cluster, plan: &Plan, batch: &mut Batch) -> Result<(), RestoreError> {
+        let since = revocations::since(machine, plan);
+        self.outcome.are_revocations_unknown = plan.revocations.version == MapVersion(0);
+        if let Some(since) = since {
+            revocations::write_credentials(machine, since, &mut self.outcome, batch);
+        }
+        let hosts = hosts::restored(machine, plan, since, &mut self.outcome);
+        hosts::write(machine, &hosts, self.at[&ShardId::CLUSTER].index, batch);
+        revocations::write_keys(machine, plan, &hosts, batch)
     }
 
     /// The metadata may have been lost while it marked given-up data, or compared groups after an earlier restore.
@@ -642,6 +656,11 @@ fn nodes(machine: &Cluster, newest: Option<&ClusterMap>, plan: &Plan) -> BTreeMa
         if let Some(host) = plan.hosts.get(&id.0) {
             row.record.address.clone_from(&host.storage_address);
         }
+    }
+    // A node that came and went after the backup still has its certificate.
+    for &id in &plan.revocations.nodes_gone {
+        let record = NodeRecord { id, address: String::new(), labels: Vec::new(), disks: Vec::new(), alive: false };
+        nodes.entry(id).or_insert(NodeRow { record, place: StoragePlace::Gone });
     }
     nodes
 }

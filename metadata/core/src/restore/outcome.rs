@@ -45,6 +45,12 @@ pub struct Outcome {
     pub files_dropped: u64,
     /// The level to which the restore has raised the cluster, to mark lost files or blocks.
     pub raised_to: Option<Level>,
+    /// The credentials that were revoked or have expired after the backup, and stay so.
+    pub revoked: Vec<String>,
+    /// The hosts that have departed after the backup, and stay out.
+    pub hosts_removed: Vec<u64>,
+    /// No storage node could say which those are.
+    pub are_revocations_unknown: bool,
     /// The shards without volumes that have got no server.
     pub shards_dropped: Vec<ShardId>,
 }

@@ -4,6 +4,8 @@ use holdfast_types::{NodeId, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::HeldByNode;
 use holdfast_wire::hosts::Host;
 use holdfast_wire::inventory::KnownFamilies;
+use holdfast_wire::retirement::KeyId;
+use holdfast_wire::revocations::Revocations;
 use std::collections::BTreeMap;
 
 /// A server that a restore writes.
@@ -34,6 +36,10 @@ pub struct Plan {
     pub held: BTreeMap<NodeId, HeldByNode>,
     /// The newest families that any of them knows.
     pub families: KnownFamilies,
+    /// The newest revocations that any of them knows.
+    pub revocations: Revocations,
+    /// The key that the restored cluster is to sign with, if that is known.
+    pub authority: Option<KeyId>,
     /// Whether one of them is too old to mark lost blocks, so that no group can be compared later.
     pub has_old_node: bool,
     /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.

@@ -63,6 +63,9 @@ pub(super) fn write(machine: &Cluster, plan: &Plan, batch: &mut Batch) {
         let unknown = || ServerRow { address: address.clone(), incarnation: 0, place: ServerPlace::Gone };
         servers.entry(*id).or_insert_with(unknown);
     }
+    for id in &plan.revocations.servers_gone {
+        servers.entry(*id).or_insert(ServerRow { address: String::new(), incarnation: 0, place: ServerPlace::Gone });
+    }
     for row in servers.values_mut() {
         row.place = ServerPlace::Gone;
     }

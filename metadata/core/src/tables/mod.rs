@@ -78,6 +78,8 @@
 //! | 0x7b | 1 | volume, inode, session | the same, of an ended session |
 //! | 0x84 | 0 | place | [`schedule::PlaceRow`] |
 //! | 0x85 | 0 | name of a target | [`holdfast_wire::repositories::Terms`] |
+//! | 0x90 | 0 | – | [`keys::AuthoritiesRow`] |
+//! | 0x91 | 0 | kind of holder, id | [`keys::HolderRow`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -93,6 +95,7 @@ pub(crate) mod hosts;
 pub(crate) mod hot;
 pub(crate) mod inode;
 pub(crate) mod kept;
+pub(crate) mod keys;
 pub(crate) mod lease;
 pub(crate) mod level;
 pub(crate) mod lock;

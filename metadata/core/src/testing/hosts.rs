@@ -10,11 +10,11 @@ use holdfast_wire::hosts::{Amendment, Host, HostAnswer, HostRequest, Purpose, Re
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 
-fn ask(world: &mut World, request: HostRequest) -> Result<Response, MetadataError> {
+pub(super) fn ask(world: &mut World, request: HostRequest) -> Result<Response, MetadataError> {
     world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, Request::Hosts(request))).result
 }
 
-fn read(world: &mut World, registrar: u64) -> Reading {
+pub(super) fn read(world: &mut World, registrar: u64) -> Reading {
     match ask(world, HostRequest::Read { registrar, silent: [].into() }) {
         Ok(Response::Hosts(HostAnswer::Reading(reading))) => *reading,
         other => panic!("no roster: {other:?}"),

@@ -24,6 +24,7 @@ mod holes;
 mod hostile;
 mod hosts;
 mod inspections;
+mod keys;
 mod late_commands;
 mod lease_memory;
 mod leased_queries;

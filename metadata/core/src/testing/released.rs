@@ -394,6 +394,23 @@ fn commands_of_level_4() -> [Command; 5] {
     ]
 }
 
+#[test]
+fn commands_and_rows_about_keys_keep_their_bytes() {
+    use crate::tables::keys;
+    use holdfast_wire::authority::Holder;
+    use holdfast_wire::retirement::{KeyId, KeyRecord};
+    let mut lines = Lines::default();
+    let (holder, key) = (Holder::Storage(NodeId(2)), KeyId(3));
+    let record = crate::command::HostCommand::RecordKey(KeyRecord::Certified { holder, key, generation: 5 });
+    let command = Command::Cluster(ClusterCommand::Hosts(record));
+    assert!(!release_reads_entry(Level::V5, &codec::encode(&Proposal { stamp: time(1), command: command.clone() })));
+    lines.command(command);
+    let row = keys::AuthoritiesRow { keys: vec![key], is_recording: true, strangers: [4].into() };
+    lines.row("authorities", keys::authorities(), row);
+    lines.row("holder", keys::holder(holder), keys::HolderRow { holder, keys: vec![(key, 5)], is_incomplete: true });
+    lines.assert_are(include_str!("fixtures/0.6.0-keys.txt"));
+}
+
 fn roster() -> Roster {
     Roster { metadata_ids: [12].into(), has_formed: true, ..Roster::default() }
 }

@@ -4,9 +4,12 @@
 //! * The keys go only to current members, and only from a server that has a leader and so knows the members.
 //! * The server acts for others only while it is *current*: it leads shard 0 or has just heard from the leader.
 //!   Otherwise its age could be far behind, and what it signs would be expired already.
+//! * A certificate leaves the server only after shard 0 has recorded its key, so no retirement can lock its holder out.
 //! * It does nothing below feature level 2, where certificates cannot be revoked and a rollback is possible.
 
 mod keeper;
+mod records;
+mod retirement;
 mod sightings;
 mod store;
 

@@ -35,6 +35,12 @@ impl Sightings {
         self.servers.clone()
     }
 
+    /// Whether every connected server has reported this generation of the authorities.
+    pub fn have_followed(&self, generation: u64) -> bool {
+        let mut connected = self.links.values().filter_map(|sighting| self.servers.get(&sighting.holder));
+        connected.all(|report| report.generation >= generation)
+    }
+
     /// Leaves out the connection that asks: that command has had no time to report.
     pub fn all(&self, me: Holder, asking: &Link) -> Vec<Sighting> {
         let servers = self.servers.iter().map(|(&holder, &report)| Sighting {

@@ -4,95 +4,30 @@
 //! ```text
 //! .families:  "HFFAM001" | crc32 of the rest | the families (codec)
 //! ```
-//! Invariant: a node stores a deletion or a rollback before its cores learn of it, because they then overwrite and
-//! delete versions. It waits at most [`PATIENCE`] for that, since the other nodes store the same.
 
+use crate::kept::witnessed::{Witnessed, WitnessedFile};
 use crate::kept::{Format, KeptFile};
 use holdfast_types::MapVersion;
 use holdfast_wire::family::Family;
 use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::map::MapUpdate;
-use parking_lot::Mutex;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::Instant;
-
-const FILE: KeptFile<KnownFamilies> = KeptFile::new(".families", Format::Sealed(b"HFFAM001"));
-/// How long a map waits for the first disk. By eye: many syncs, and far less than a node may be silent.
-const PATIENCE: Duration = Duration::from_millis(300);
 
 /// The file in each of a node's disk directories.
-pub(crate) struct FamiliesFile {
-    copies: Vec<FileCopy>,
-    state: Mutex<State>,
-    /// The newest version that is durable on some disk.
-    saved: watch::Sender<MapVersion>,
-}
+pub(crate) type FamiliesFile = WitnessedFile<KnownFamilies>;
 
-struct FileCopy {
-    directory: PathBuf,
-    /// A write has yet to begin, so a hung disk holds at most two threads.
-    is_queued: AtomicBool,
-    /// Serializes writes, so that older families never overwrite newer ones.
-    writing: Mutex<()>,
-}
+impl Witnessed for KnownFamilies {
+    const FILE: KeptFile<Self> = KeptFile::new(".families", Format::Sealed(b"HFFAM001"));
 
-struct State {
-    known: KnownFamilies,
-    due: Due,
-}
-
-/// The last version that had to be saved, and until when maps wait for that.
-#[derive(Clone, Copy)]
-struct Due {
-    version: MapVersion,
-    deadline: Instant,
+    fn version(&self) -> MapVersion {
+        self.version
+    }
 }
 
 impl FamiliesFile {
-    pub fn open(directories: Vec<PathBuf>) -> Self {
-        let stored = directories.iter().filter_map(|directory| FILE.read(directory));
-        let known = stored.max_by_key(|known: &KnownFamilies| known.version).unwrap_or_default();
-        let copy = |directory| FileCopy { directory, is_queued: AtomicBool::new(false), writing: Mutex::default() };
-        Self {
-            copies: directories.into_iter().map(copy).collect(),
-            saved: watch::Sender::new(known.version),
-            state: Mutex::new(State { known, due: Due { version: MapVersion(0), deadline: Instant::now() } }),
-        }
-    }
-
-    /// The families that were last read or taken.
-    pub fn newest(&self) -> KnownFamilies {
-        self.state.lock().known.clone()
-    }
-
-    /// Follows an update of the map. Returns when the cores may act on it.
+    /// Follows an update of the map. Returns when the cores may overwrite and delete versions for it.
     pub async fn take(self: &Arc<Self>, update: &MapUpdate, changed: &[Family]) {
-        let Due { version, deadline } = {
-            let mut state = self.state.lock();
-            if state.known.follow(update, changed) {
-                state.due = Due { version: state.known.version, deadline: Instant::now() + PATIENCE };
-                for at in (0..self.copies.len()).filter(|at| !self.copies[*at].is_queued.swap(true, Ordering::AcqRel)) {
-                    let file = Arc::clone(self);
-                    tokio::task::spawn_blocking(move || file.write(&file.copies[at]));
-                }
-            }
-            state.due
-        };
-        let mut saved = self.saved.subscribe();
-        let _ = tokio::time::timeout_at(deadline, saved.wait_for(|saved| *saved >= version)).await;
-    }
-
-    fn write(&self, copy: &FileCopy) {
-        let _writing = copy.writing.lock();
-        copy.is_queued.store(false, Ordering::Release);
-        let known = self.newest();
-        if FILE.save(&copy.directory, &known) {
-            self.saved.send_modify(|saved| *saved = known.version.max(*saved));
-        }
+        self.change(|known| known.follow(update, changed)).await;
     }
 }
 

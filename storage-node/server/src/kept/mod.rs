@@ -9,9 +9,11 @@ pub(crate) mod map;
 pub(crate) mod metadata_copies;
 pub(crate) mod operators;
 pub(crate) mod records;
+pub(crate) mod revocations;
 pub(crate) mod scrub;
 pub(crate) mod servers;
 pub(crate) mod watermark;
+pub(crate) mod witnessed;
 
 use holdfast_types::checksum::crc32;
 use holdfast_wire::codec;

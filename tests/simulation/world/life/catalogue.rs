@@ -32,7 +32,7 @@ catalogue! {
             ListDamage FindPaths ListNumberedChunks ReportLaunches Launches ListGivenUp
             ListKept DropKept ListIntact ReadBlocks DiskKeys
         ]
-        others: [MetadataCopies]
+        others: [MetadataCopies HeldRevocations]
     }
     kind_of_request(Request) {
         issued: [

@@ -107,6 +107,7 @@ impl Sim {
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::MetadataCopies(_)
+            | AdminRequest::HeldRevocations
             | AdminRequest::ListDamage
             | AdminRequest::ListGivenUp { .. }
             | AdminRequest::ListKept

@@ -146,7 +146,9 @@ impl Nodes {
             (Errand::Beat { sent_at }, Ok(Response::HeardV2 { version, .. })) => {
                 self.step(network, at, Input::LeaderHeard { sent_at, version });
             }
-            (_, Ok(Response::MapV2(update, access))) => self.step(network, at, Input::MapWithAccess(update, access)),
+            (_, Ok(Response::MapV2(update, access) | Response::MapWithRevocations(update, access, _))) => {
+                self.step(network, at, Input::MapWithAccess(update, access))
+            }
             _ => {}
         }
         let node = &mut self.0[at];

@@ -5,9 +5,10 @@
 //! * A valid administrator without an expiry always remains.
 //! * Lifetimes count the time in which the metadata service runs. No wall clock is involved.
 //!
-//! The submodules apply its commands, and keep the clock by which credentials expire.
+//! The submodules apply its commands, tell storage nodes what has ended, and keep the clock by which credentials expire.
 
 mod owners;
+mod revocations;
 pub(crate) mod rights;
 pub(super) mod uptime;
 
@@ -122,7 +123,8 @@ impl Credentials {
         self.all.iter().map(|(id, row)| (*id, row))
     }
 
-    fn valid(&self) -> impl Iterator<Item = (CredentialId, &CredentialRow)> {
+    /// The valid credentials, by id.
+    pub(crate) fn valid(&self) -> impl Iterator<Item = (CredentialId, &CredentialRow)> {
         self.all().filter(|(_, row)| row.standing == CredentialState::Valid)
     }
 

@@ -131,6 +131,7 @@ impl Cluster {
                 let level = self.level();
                 let id = self.credentials.create(txn, context, new, *uptime_ms, level)?;
                 if matches!(new.scope.role(), Role::Administrator | Role::Observer) {
+                    self.note_revocation(context);
                     self.publish(txn, context, Change::default());
                 }
                 return Ok(Response::Credentials(self.describe(|other, _| other == id, *uptime_ms)));
@@ -248,6 +249,7 @@ impl Cluster {
 
     /// Fences the sessions of credentials that are no longer valid, and tells the storage nodes.
     pub(crate) fn fence_retired(&mut self, txn: &mut Txn<'_>, context: &mut Context<'_>, retired: &[CredentialId]) {
+        self.note_revocation(context);
         if retired.contains(&CredentialId::CLIENT) {
             // A session from before the upgrade that has not renewed since counts as that credential's.
             for session in self.live.keys().copied().collect::<Vec<_>>() {

@@ -5,10 +5,12 @@
 //! * The entry that takes a credential from a host also revokes it, and fences its sessions. The cluster's last permanent
 //!   administrator is never revoked, because no credential could replace it.
 //!
-//! The submodules keep its rows, and when each host last called.
+//! The submodules keep its rows, when each host last called, and the keys that the cluster has certified.
 
 pub(super) mod host_contacts;
 pub(super) mod host_table;
+pub(super) mod key_table;
+pub(crate) mod keys;
 
 use super::Cluster;
 use super::map::deltas::Change;
@@ -35,6 +37,10 @@ pub(super) fn apply(
             issue(cluster, txn, context, *host, *purpose)?;
         }
         HostCommand::MoveServer { server, address } => cluster.move_server(txn, context, *server, address),
+        HostCommand::RecordKey(record) => {
+            keys::apply(cluster, txn, context, *record);
+            return Ok(Response::Done);
+        }
         HostCommand::Amend(_) | HostCommand::Issue { .. } => return Ok(Response::Hosts(HostAnswer::Outdated)),
     }
     Ok(Response::Hosts(HostAnswer::Version(cluster.hosts.version())))
@@ -65,6 +71,8 @@ fn amend(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, am
             cluster.move_server(txn, context, metadata_id, &host.metadata_address);
         }
     }
+    keys::forget_replaced(cluster, txn, amendment);
+    cluster.note_revocation(context);
     cluster.hosts.amend(txn, context.index, amendment);
 }
 
@@ -89,6 +97,7 @@ fn issue(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: u6
     }
     let changed = Roster { hosts: [(id, host)].into(), ..cluster.hosts.head().clone() };
     let amendment = Amendment { version: cluster.hosts.version(), changed, forgotten: Vec::new() };
+    cluster.note_revocation(context);
     cluster.hosts.amend(txn, context.index, &amendment);
     Ok(())
 }

@@ -36,6 +36,10 @@ pub(super) fn plan(
             machine.level().require(Feature::MovedServers)?;
             HostCommand::MoveServer { server, address }
         }
+        HostRequest::RecordKey(record) => {
+            machine.level().require(Feature::RetiredKeys)?;
+            HostCommand::RecordKey(record)
+        }
     };
     Ok(Plan::Propose(ClusterCommand::Hosts(command)))
 }

@@ -106,7 +106,10 @@ impl Subscribers {
         let update = self.update(cx, have);
         if have.part == Part::Access {
             let access = Box::new(cx.replica.machine.access_for(&update));
-            Response::MapV2(update, access)
+            match cx.replica.machine.revocations_for(&update) {
+                Some(revocations) => Response::MapWithRevocations(update, access, Box::new(revocations)),
+                None => Response::MapV2(update, access),
+            }
         } else {
             Response::Map(update)
         }
