@@ -433,9 +433,11 @@ fn a_restore_revives_no_revoked_credential_although_the_storage_nodes_have_resta
     cluster.admin(&["metadata", "backup", text(&backup)])?;
     cluster.admin(&["credential", "revoke", "former"])?;
     cluster.servers().iter_mut().try_for_each(|server| server.kill())?;
-    SERVERS[3..].iter().try_for_each(|name| cluster.restart(name))?;
+    // A storage node is not ready without a metadata server, but answers a restore.
+    SERVERS[3..].iter().try_for_each(|name| cluster.server(name)?.start())?;
     std::fs::remove_dir_all(home(&cluster, "metadata-1/data"))?;
-    let said = cluster.admin(&["metadata", "restore", text(&backup), "--config", text(&config)])?;
+    let restore = ["metadata", "restore", text(&backup), "--config", text(&config)];
+    let said = until("the storage nodes to listen", LIMIT, || cluster.admin(&restore))?;
     assert!(said.contains("after the backup, and still so: former"), "{said}");
     cluster.restart("metadata-1")?;
     let list = |directory: &Path| admin_with(&directory.join("cluster.toml"), &["credential", "list"]);
