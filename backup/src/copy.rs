@@ -5,7 +5,7 @@ use crate::changes::{IfDamaged, changes};
 use crate::cluster::{Purpose, Reading, Staging};
 use crate::control::{Control, Phase, Progress};
 use crate::error::Result;
-use crate::local::{Destination, DirectorySource};
+use crate::local::{Destination, DirectorySource, stored_bytes};
 use crate::select::Selection;
 use crate::volume::{Sink, Source};
 use crate::walk::Walk;
@@ -39,7 +39,7 @@ pub struct Extract {
 /// Copies a directory into a new volume, which appears under its name only once it is complete and durable.
 ///
 /// # Errors
-/// If the name is taken, or a file cannot be read or changes while it is read.
+/// If the name is taken, the pool has too little room, or a file cannot be read or changes while it is read.
 pub fn import<'a>(
     cluster: &'a ClusterFile,
     directory: &'a Path,
@@ -50,9 +50,10 @@ pub fn import<'a>(
     async move {
         let source: Arc<dyn Source> = Arc::new(DirectorySource::open(directory)?);
         let work = |sink| copy(Arc::clone(&source), Walk::new(Arc::clone(&source)), sink, control).boxed();
-        control
-            .guard(Staging::begin(cluster, volume))
-            .await?
+        let staging = control.guard(Staging::begin(cluster, volume)).await?;
+        let bytes = control.guard(async { Ok(stored_bytes(directory).await) }).await?;
+        staging
+            .needing(bytes)
             .fill(placement, Default::default(), Default::default(), Default::default(), control, work)
             .await
     }

@@ -100,6 +100,19 @@ pub enum Error {
         /// The cause.
         source: FileError,
     },
+    /// A restore or an import is larger than the free space of its pool.
+    #[error(
+        "the volume needs {}, and its pool has room for {}, so nothing was written; free some space, for example with \
+         `holdfast admin volume purge`, add disks, or choose another pool with --pool",
+        holdfast_types::readable::bytes(*needed),
+        holdfast_types::readable::bytes(*available)
+    )]
+    NoRoom {
+        /// The bytes of its files.
+        needed: u64,
+        /// The bytes that fit before a disk is full.
+        available: u64,
+    },
     /// [`crate::Control::cancel`] became true.
     #[error("interrupted; run the command again to continue")]
     Cancelled,

@@ -194,7 +194,7 @@ impl Repository {
             let name = wanted.volume.as_ref().unwrap_or(&manifest.backup.origin.volume);
             let origin = &manifest.backup.origin;
             let replicas = wanted.placement.replicas.or(holdfast_types::SetId::of(origin.family).replicas());
-            let staging = control.guard(Staging::begin(cluster, name)).await?;
+            let staging = control.guard(Staging::begin(cluster, name)).await?.needing(manifest.backup.bytes);
             let pool = match (&wanted.placement.pool, manifest.backup.labels.get(POOL_LABEL)) {
                 (None, Some(former)) => control.guard(staging.can_use(former, replicas)).await?.then(|| former.clone()),
                 (given, _) => given.clone(),

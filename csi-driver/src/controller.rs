@@ -114,6 +114,7 @@ impl<C: Cluster> ControllerService<C> {
             schedule: schedule.map_err(Status::invalid_argument)?,
             rates: mutable.rates.after(parameters.rates.after(Rates::default())),
             browse_snapshots: mutable.browse_snapshots.or(parameters.browse_snapshots).unwrap_or(false),
+            is_unretained: parameters.is_unretained,
             parameters: parameters.written,
             ephemeral_on: None,
         };

@@ -156,6 +156,8 @@ pub(crate) struct Parameters {
     pub(crate) rates: RateChange,
     /// Whether mounts show the snapshots.
     pub(crate) browse_snapshots: Option<bool>,
+    /// Whether a deletion purges the volume at once.
+    pub(crate) is_unretained: bool,
     /// The parameters as given, without those that the orchestrator adds.
     pub(crate) written: BTreeMap<String, String>,
 }
@@ -189,9 +191,17 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
                 Ok(is_on) => read.browse_snapshots = Some(is_on),
                 Err(reason) => return invalid(format!("parameter browseSnapshots: {reason}")),
             },
+            ("retention", "none", _) => read.is_unretained = true,
+            ("retention", "default", _) => {}
+            ("retention", ..) => {
+                return invalid(format!(
+                    "parameter retention: {value:?} must be none or default; `holdfast admin volume retention` sets \
+                     the default"
+                ));
+            }
             (key, ..) if Root::KEYS.contains(&key) || SCHEDULE.contains(&key) || RATES.contains(&key) => {}
             _ => {
-                let more = [&Root::KEYS[..], &SCHEDULE, &["browseSnapshots"], &RATES].concat().join(", ");
+                let more = [&Root::KEYS[..], &SCHEDULE, &["browseSnapshots", "retention"], &RATES].concat().join(", ");
                 return invalid(format!(
                     "unknown parameter {key:?}; the parameters are inodes, open, openWait, pool, replicas, {more}"
                 ));
@@ -210,7 +220,7 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
 
 /// Parses the parameters of a volume attributes class, which may change later.
 pub(crate) fn mutable_parameters(given: &HashMap<String, String>) -> Result<Parameters, Status> {
-    if let Some(key) = ["pool", "replicas"].iter().find(|key| given.contains_key(**key)) {
+    if let Some(key) = ["pool", "replicas", "retention"].iter().find(|key| given.contains_key(**key)) {
         return invalid(format!("parameter {key} cannot be changed; set it in the storage class"));
     }
     match Root::KEYS.iter().find(|key| given.contains_key(**key)) {

@@ -224,6 +224,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
             schedule: wanted.schedule.clone().unwrap_or_default(),
             rates: wanted.rates.after(Rates::default()),
             browse_snapshots: wanted.browse_snapshots.unwrap_or(false),
+            is_unretained: false,
             parameters: parameters
                 .into_iter()
                 // A volume without it keeps the parameters that earlier releases gave it.

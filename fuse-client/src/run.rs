@@ -650,13 +650,25 @@ async fn heed(
                     "an invariant of the mount is broken; remount soon, and please report this bug"
                 );
             }
-            Notice::WriteLost { inode, error } => {
+            Notice::WriteLost { inode, error, .. } => {
                 tracing::error!(%inode, %error, "buffered writes could not be stored")
             }
+            Notice::Holding { is_holding } => log_holding(is_holding),
             Notice::ChangeLost { change, error } => {
                 tracing::error!(change, %error, "the leader refused a change that the mount had acknowledged; please report this bug");
             }
         }
+    }
+}
+
+fn log_holding(is_holding: bool) {
+    if is_holding {
+        tracing::warn!(
+            "the pool is full: buffered writes and the changes behind them wait for space, and new writes fail with \
+             ENOSPC; see `holdfast admin status`"
+        );
+    } else {
+        tracing::info!("no buffered write waits for space any more");
     }
 }
 

@@ -220,43 +220,103 @@ fn a_full_pool_fails_the_write_or_the_close_and_fallocate() {
     check_and_empty(&mut cluster, [], &filled);
 }
 
+/// A mount that has acknowledged a closed file, and whose pool another program has filled before the flush.
+struct Surprised {
+    cluster: Cluster,
+    number: usize,
+    at: PathBuf,
+    filler: PathBuf,
+}
+
+impl Surprised {
+    const TOOLS: [&str; 3] = ["losetup", "mkfs.ext4", "fallocate"];
+
+    /// The other program takes this much of the disk's reserve.
+    fn new(of_reserve: u64) -> Self {
+        let small_disks = Some((vec!["storage-1".to_owned()], 4096 * MIB));
+        let mut cluster = Cluster::start(&Options { small_disks, ..one_node() }).expect("healthy");
+        let quarantine = cluster.folder().join("quarantine");
+        let (number, at) = mount(&mut cluster, &format!("writeback_delay=5s,quarantine={}", quarantine.display()));
+        let free = until("enough free space that `close` does not wait", LIMIT, || {
+            let free = rustix::fs::statvfs(&at).map(|shown| shown.f_bavail * shown.f_frsize)?;
+            ensure!(free < 3600 * MIB && free > 2200 * MIB, "{free} bytes");
+            Ok(free)
+        })
+        .expect("known");
+        let mut closed = File::options().create(true).append(true).open(at.join("closed")).expect("made");
+        closed.write_all(&[7]).and_then(|()| closed.sync_all()).expect("synced");
+        // A new file would be stored within milliseconds of its close. One append to an old file stays in the buffer.
+        closed.write_all(&[7; FILE_BYTES - 1]).expect("written");
+        drop(closed);
+        let filler = cluster.folder().join("cluster/storage-1/filler");
+        // The mount would flush as soon as it heard of the shortage, and the node must know of it first.
+        let worker = cluster.mounted(number).process();
+        worker.suspend().expect("frozen");
+        shell(&format!("fallocate -l {} {}", free + of_reserve, quote(&filler)), LIMIT).expect("filled");
+        until("the node to notice", LIMIT, || {
+            ensure!(cluster.server("storage-1")?.log().contains("low-space threshold"));
+            Ok(())
+        })
+        .expect("in time");
+        cluster.mounted(number).process().signal(Signal::CONT).expect("resumed");
+        Self { cluster, number, at, filler }
+    }
+
+    fn await_hold(&mut self) {
+        until("the mount to keep the bytes", LIMIT, || {
+            ensure!(self.cluster.mounted(self.number).process().log().contains("wait for space"));
+            Ok(())
+        })
+        .expect("in time");
+    }
+
+    fn assert_refuses_new_writes(&self) {
+        let error = std::fs::write(self.at.join("new"), [1]).expect_err("the pool is full");
+        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
+    }
+
+    fn assert_stored(mut self) {
+        self.cluster.mounted(self.number).unmount().expect("unmounts");
+        let (number, at) = mount(&mut self.cluster, "");
+        assert!(std::fs::read(at.join("closed")).expect("read") == [7; FILE_BYTES]);
+        self.cluster.mounted(number).unmount().expect("unmounts");
+    }
+}
+
 #[test]
-fn a_closed_file_is_stored_although_the_pool_fills_at_once() {
-    let name = "no_space::a_closed_file_is_stored_although_the_pool_fills_at_once";
-    if !can_mount(name, &["losetup", "mkfs.ext4", "fallocate"]) {
+fn a_closed_file_uses_the_reserve_of_a_pool_that_fills_at_once() {
+    if can_mount("no_space::a_closed_file_uses_the_reserve_of_a_pool_that_fills_at_once", &Surprised::TOOLS) {
+        let surprised = Surprised::new(48 * MIB);
+        File::open(surprised.at.join("closed")).and_then(|file| file.sync_all()).expect("stored");
+        surprised.assert_refuses_new_writes();
+        surprised.assert_stored();
+    }
+}
+
+#[test]
+fn a_closed_file_waits_for_space_if_the_reserve_is_gone_too() {
+    if can_mount("no_space::a_closed_file_waits_for_space_if_the_reserve_is_gone_too", &Surprised::TOOLS) {
+        let mut surprised = Surprised::new(250 * MIB);
+        surprised.await_hold();
+        surprised.assert_refuses_new_writes();
+        std::fs::remove_file(&surprised.filler).expect("removed");
+        surprised.assert_stored();
+    }
+}
+
+#[test]
+fn an_unmount_quarantines_what_a_full_pool_does_not_take() {
+    if !can_mount("no_space::an_unmount_quarantines_what_a_full_pool_does_not_take", &Surprised::TOOLS) {
         return;
     }
-    let small_disks = Some((vec!["storage-1".to_owned()], 4096 * MIB));
-    let mut cluster = Cluster::start(&Options { small_disks, ..one_node() }).expect("healthy");
-    let (number, at) = mount(&mut cluster, "writeback_delay=5s");
-    let free = until("enough free space that `close` does not wait", LIMIT, || {
-        let free = rustix::fs::statvfs(&at).map(|shown| shown.f_bavail * shown.f_frsize)?;
-        ensure!(free < 3600 * MIB && free > 2200 * MIB, "{free} bytes");
-        Ok(free)
-    })
-    .expect("known");
-
-    // A new file would be stored within milliseconds of its close. One append to an old file stays in the buffer.
-    let mut closed = File::options().create(true).append(true).open(at.join("closed")).expect("made");
-    closed.write_all(&[7]).and_then(|()| closed.sync_all()).expect("synced");
-    closed.write_all(&[7; FILE_BYTES - 1]).expect("written");
-    drop(closed);
-    let filler = quote(cluster.folder().join("cluster/storage-1/filler"));
-    shell(&format!("fallocate -l {} {filler}", free + 48 * MIB), LIMIT).expect("filled");
-    let mut probes = 0;
-    until("the pool to refuse writes", LIMIT, || {
-        probes += 1;
-        let file = File::create(at.join(format!("probe-{probes}")))?;
-        let result = file.write_all_at(&[1], 0).and_then(|()| file.sync_all());
-        ensure!(result.is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull), "it takes them");
-        Ok(())
-    })
-    .expect("the grace ends");
-    File::open(at.join("closed")).and_then(|file| file.sync_all()).expect("nothing of it was refused");
-    cluster.mounted(number).unmount().expect("unmounts");
-    let (number, at) = mount(&mut cluster, "");
-    assert!(std::fs::read(at.join("closed")).expect("read") == [7; FILE_BYTES]);
-    cluster.mounted(number).unmount().expect("unmounts");
+    let mut surprised = Surprised::new(250 * MIB);
+    surprised.await_hold();
+    let Surprised { cluster, number, at, .. } = &mut surprised;
+    shell(&format!("umount {}", quote(&*at)), LIMIT).expect("returns");
+    assert_eq!(cluster.mounted(*number).process().wait_ended(LIMIT).expect("ends").code(), Some(1));
+    let copies = format!("{}/*/ino*closed", quote(cluster.folder().join("quarantine")));
+    let kept = shell(&format!("tail -c +2 {copies} | tr -cd '\\007' | wc -c"), LIMIT).expect("counted");
+    assert_eq!(kept.trim(), (FILE_BYTES - 1).to_string());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Deleting and undeleting volumes as an operator does, and a pool that needs the space of deleted volumes.
+//! Deleting and undeleting volumes as an operator does, and a pool that their space fills.
 
 use anyhow::ensure;
 use holdfast_tests::command::{holdfast, quote, shell};
@@ -14,6 +14,10 @@ fn admin(cluster: &Cluster, line: &str) -> anyhow::Result<String> {
 
 fn json(cluster: &Cluster, line: &str) -> Value {
     serde_json::from_str(&admin(cluster, &format!("{line} --json")).expect(line)).expect("JSON")
+}
+
+fn refusal(cluster: &Cluster, line: &str) -> String {
+    format!("{:#}", admin(cluster, line).expect_err(line))
 }
 
 fn deleted_ids(cluster: &Cluster) -> Vec<u64> {
@@ -53,7 +57,6 @@ fn a_deleted_volume_comes_back_until_it_is_purged() {
     assert!(!on_terminal(&cluster, "volume delete main --yes", "n").contains("[y/N]"));
     assert_eq!(deleted_ids(&cluster), [1, 2]);
     assert_eq!(json(&cluster, "fsck")["chunks"], 2, "the check is clean, and covers deleted volumes");
-    let refusal = |cluster: &Cluster, line| format!("{:#}", admin(cluster, line).expect_err(line));
     assert!(refusal(&cluster, "volume purge main").contains("--id"));
     assert_eq!(json(&cluster, "volume undelete main")["id"], 2, "the last one");
     assert_eq!(in_main(&mut cluster, "cat file").trim(), "second");
@@ -75,8 +78,8 @@ fn a_deleted_volume_comes_back_until_it_is_purged() {
 }
 
 #[test]
-fn a_writer_gets_the_space_of_deleted_volumes_and_no_error() {
-    let name = "undelete::a_writer_gets_the_space_of_deleted_volumes_and_no_error";
+fn a_full_pool_keeps_deleted_volumes_and_refuses_what_cannot_fit() {
+    let name = "undelete::a_full_pool_keeps_deleted_volumes_and_refuses_what_cannot_fit";
     if !can_mount(name, &["losetup", "mkfs.ext4", "fallocate"]) {
         return;
     }
@@ -86,14 +89,30 @@ fn a_writer_gets_the_space_of_deleted_volumes_and_no_error() {
     let free: u64 =
         in_main(&mut cluster, "df --output=avail -BM . | tail -1 | tr -d 'M '").trim().parse().expect("MiB");
     let write = |percent: u64| format!("dd if=/dev/zero of=file bs=1M count={} conv=fsync", free * percent / 100);
-    for percent in [55, 10] {
-        in_main(&mut cluster, &write(percent));
-        admin(&cluster, "volume delete main").and_then(|_| admin(&cluster, "volume create main")).expect("again");
+    in_main(&mut cluster, &write(55));
+    let repository = cluster.folder().join("repository");
+    admin(&cluster, &format!("backup create main {}", repository.display())).expect("backed up");
+    admin(&cluster, "volume delete main").and_then(|_| admin(&cluster, "volume create main")).expect("again");
+    let shown = &json(&cluster, "status")["deleted"];
+    assert!(shown["volumes"] == 1 && shown["bytes_used"] == (free * 55 / 100) << 20, "{shown}");
+    assert!(admin(&cluster, "status").expect("healthy").contains("`holdfast admin volume purge` frees"));
+
+    until("the space to count", LIMIT, || {
+        ensure!(json(&cluster, "status")["pool"]["available"].as_u64().is_some_and(|bytes| bytes < free << 19));
+        Ok(())
+    })
+    .expect("in time");
+    let directory = cluster.folder().join("large");
+    shell(&format!("mkdir {0} && fallocate -l {free}M {0}/file", quote(&directory)), LIMIT).expect("made");
+    for line in [
+        format!("backup restore {} main --as restored", repository.display()),
+        format!("volume import {} imported", directory.display()),
+    ] {
+        let said = refusal(&cluster, &line);
+        assert!(said.contains("nothing was written"), "{said}");
     }
-    assert_eq!(deleted_ids(&cluster), [1, 2]);
-    in_main(&mut cluster, &format!("fallocate -l {}M file && {}", free * 60 / 100, write(60)));
-    assert_eq!(deleted_ids(&cluster), [2], "the oldest was enough");
-    assert!(admin(&cluster, "events").expect("listed").contains("volume_purged_early"));
-    let said = in_main(&mut cluster, &format!("! {} 2>&1", write(150)));
-    assert!(said.contains("No space left") && deleted_ids(&cluster).is_empty(), "{said}");
+
+    let said = in_main(&mut cluster, &format!("! {} 2>&1 && rm file", write(150)));
+    assert!(said.contains("No space left"), "{said}");
+    assert_eq!(json(&cluster, "volume undelete main --as back")["bytes_used"], (free * 55 / 100) << 20);
 }

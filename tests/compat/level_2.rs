@@ -7,7 +7,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::{Build, Commit, Version};
-use holdfast_wire::deletion::{DeletedPage, DeletedVolume, Reclaimable};
+use holdfast_wire::deletion::{DeletedPage, DeletedVolume};
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage, Phase};
 use holdfast_wire::evidence::{BlockedGroups, DiskEvidence, DiskFaults, IncarnationRecord, NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
@@ -22,6 +22,14 @@ use holdfast_wire::reach::{Locate, Located, PathReport};
 use holdfast_wire::resume::{Claim, Resumable, Resume, Resumed, Use, UseReport};
 use holdfast_wire::traffic::{Tally, Traffic};
 use holdfast_wire::upgrade::{ClusterStatusV2, MountBuild, ServerUpgrade, TakeoverFailure};
+
+/// An extension that releases before 0.6.0 send in the answer to a heartbeat. Storage nodes now skip it.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Reclaimable;
+
+impl holdfast_wire::extensions::Extension for Reclaimable {
+    const TAG: u16 = 150;
+}
 
 fn build() -> Build {
     let version = Version { major: 1, minor: 2, patch: 3 };

@@ -22,6 +22,7 @@ mod places;
 mod predecessors;
 mod releases;
 mod repositories;
+mod reserves;
 mod retirement;
 mod revalidation;
 mod samples;

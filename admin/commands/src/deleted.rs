@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError};
 use holdfast_config::Span;
 use holdfast_types::{ShardId, VolumeId, escape, readable};
-use holdfast_wire::deletion::{DeletedPage, DeletedVolume, INLINE_LABEL};
+use holdfast_wire::deletion::{DeletedPage, DeletedVolume, INLINE_LABEL, UNRETAINED_LABEL};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::scheduler::is_scheduled;
 use holdfast_wire::snapshot::{Snapshot, split_name};
@@ -29,6 +29,30 @@ pub struct DeletedReport {
     inodes_used: u64,
     deleted_at: String,
     seconds_left: u64,
+}
+
+/// The totals of the deleted volumes in `status --json`. Fields may only be added.
+#[derive(Serialize)]
+pub struct DeletedTotals {
+    volumes: usize,
+    bytes_used: u64,
+}
+
+impl DeletedTotals {
+    /// `None` if the leader does not tell in time.
+    pub(crate) async fn ask(cluster: &Cluster, patience: Duration) -> Option<Self> {
+        let volumes = tokio::time::timeout(patience, all(cluster)).await.ok()?.ok()?;
+        let bytes_used = volumes.iter().map(|volume| volume.bytes).fold(0, u64::saturating_add);
+        Some(Self { volumes: volumes.len(), bytes_used })
+    }
+
+    /// The line in `status`, if there are any.
+    pub(crate) fn line(&self) -> Option<String> {
+        let volumes =
+            if self.volumes == 1 { "1 volume holds".into() } else { format!("{} volumes hold", self.volumes) };
+        let bytes = readable::bytes(self.bytes_used);
+        (self.volumes > 0).then(|| format!("deleted   {volumes} {bytes}; `holdfast admin volume purge` frees that now"))
+    }
 }
 
 async fn ask(cluster: &Cluster, request: Request) -> Result<Response, RequestError> {
@@ -121,11 +145,12 @@ pub(crate) async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Pro
     };
     let id = facts.record.id;
     let retention = retention_seconds(cluster).await?;
-    let kept = if now || facts.labels.contains_key(INLINE_LABEL) { 0 } else { retention };
+    let is_unretained = [INLINE_LABEL, UNRETAINED_LABEL].iter().any(|label| facts.labels.contains_key(*label));
+    let kept = if now || is_unretained { 0 } else { retention };
     let period = period(kept);
     prompt.ask(&match kept {
         0 => format!("This deletes volume {name:?} and purges all its files at once. It cannot be undeleted."),
-        _ => format!("This deletes volume {name:?}. It can be undeleted for {period}, unless the pool fills up."),
+        _ => format!("This deletes volume {name:?}. It can be undeleted for {period}."),
     })?;
     let snapshots = names::snapshots_of(cluster, id).await?;
     if let Err(error) = delete_seen(cluster, facts).await {
@@ -139,7 +164,7 @@ pub(crate) async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Pro
     }
     let text = match kept {
         0 => "deleted; its space is freed in the background".into(),
-        _ => format!("deleted; `holdfast admin volume undelete` restores it within {period}, unless the pool fills up"),
+        _ => format!("deleted; `holdfast admin volume undelete` restores it within {period}"),
     };
     print_deleted(id, name, kept, text, &snapshots, output)
 }

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::format::random;
 use crate::volume::Sink;
 use futures_util::future::BoxFuture;
-use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots, list_pools};
+use holdfast_client::{Cluster, ClusterFile, MountError, RequestError, Snapshots, list_pools};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::open::OpenPolicy;
@@ -33,6 +33,7 @@ pub struct Staging<'a> {
     wanted: &'a str,
     temporary: String,
     session: Option<Session>,
+    bytes_needed: u64,
 }
 
 impl<'a> Staging<'a> {
@@ -53,7 +54,12 @@ impl<'a> Staging<'a> {
             return Err(Error::VolumeExists(wanted.into()));
         }
         let temporary = format!("{}{:08x}", prefix(wanted), u32::from_le_bytes(random()));
-        Ok(Self { file, cluster, wanted, temporary, session: None })
+        Ok(Self { file, cluster, wanted, temporary, session: None, bytes_needed: 0 })
+    }
+
+    /// Makes [`Self::fill`] fail before it writes anything, if the pool lacks room for so many bytes.
+    pub fn needing(self, bytes_needed: u64) -> Self {
+        Self { bytes_needed, ..self }
     }
 
     /// Whether the cluster has a pool of this name that is up.
@@ -119,6 +125,11 @@ impl<'a> Staging<'a> {
             };
         let level = ask_map(&self.cluster).await?.level();
         let session = self.session.insert(Session::open(self.file, &self.temporary, id, false).await?);
+        // Only the volume knows its groups, and so the disk that would be full first.
+        let usage = session.client.usage().await.map_err(MountError::Client)?;
+        if self.bytes_needed > usage.bytes_available && !usage.has_no_storage() {
+            return Err(Error::NoRoom { needed: self.bytes_needed, available: usage.bytes_available });
+        }
         Ok(Arc::new(VolumeSink::new(session, level)))
     }
 

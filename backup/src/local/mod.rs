@@ -1,9 +1,11 @@
 //! Local directories as sources and sinks.
 
 mod sink;
+mod size;
 mod source;
 
 pub use sink::Destination;
+pub use size::stored_bytes;
 pub use source::{DirectorySource, FileSource};
 
 use crate::volume::Answer;

@@ -194,6 +194,8 @@ impl ClientCore {
     pub fn unflushed(&mut self) -> Vec<LostFile> {
         match &self.mount.cx.resume {
             Some(attempt) => attempt.lost().to_vec(),
+            // It restores the files last, and storage may keep it from getting that far.
+            None if self.mount.cx.recovery.is_active() => self.mount.cx.recovery.unflushed(),
             None => sync::lost_files(&self.mount.cx.names, &mut self.mount.data.files, false),
         }
     }

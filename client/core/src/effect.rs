@@ -270,6 +270,13 @@ pub enum Notice {
         inode: InodeId,
         /// Why.
         error: ClientError,
+        /// Some of them may have been acknowledged. Otherwise only their own calls have failed.
+        is_acknowledged: bool,
+    },
+    /// Acknowledged writes wait for space in the pool and new ones fail, or that is over: for the log.
+    Holding {
+        /// Which of the two.
+        is_holding: bool,
     },
     /// The service has refused an acknowledged asynchronous directory operation: a fault in either.
     ChangeLost {

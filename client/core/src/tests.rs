@@ -13,6 +13,7 @@ mod fake;
 mod fallocate;
 mod files;
 mod footprints;
+mod full_pool;
 mod guards;
 mod herd;
 mod holes;

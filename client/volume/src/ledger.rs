@@ -7,6 +7,7 @@
 //! | `holdfast.io/parameters` | its parameters, as a JSON object |
 //! | `holdfast.io/source` | for a clone, its [`Source`] as a JSON object |
 //! | `holdfast.io/ephemeral` | for an inline volume, the node of its pod |
+//! | `holdfast.io/no-retention` | `true` if its deletion purges it at once |
 //! | `holdfast.io/generation` | the highest generation of any attachment or detachment |
 //! | `holdfast.io/node.DIGEST` | an [`Attachment`] as a JSON object; DIGEST is of the orchestrator and the node's id |
 //!
@@ -15,7 +16,7 @@
 use crate::attachment::Attachment;
 use crate::error::VolumeError;
 use crate::spec::{Source, VolumeSpec};
-use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
+use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL, UNRETAINED_LABEL};
 use holdfast_wire::volume::{LABELS_BYTES_MAX, Labels, VolumeFacts, labels_bytes};
 use std::collections::BTreeMap;
 
@@ -61,6 +62,9 @@ impl Ledger {
         spec.schedule.write(&mut labels);
         spec.rates.write(&mut labels);
         holdfast_wire::browsing::set(&mut labels, spec.browse_snapshots);
+        if spec.is_unretained {
+            labels.insert(UNRETAINED_LABEL.into(), "true".into());
+        }
         if let Some(node) = &spec.ephemeral_on {
             labels.insert(INLINE_LABEL.into(), node.clone());
         }

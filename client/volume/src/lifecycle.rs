@@ -244,7 +244,7 @@ impl<C: Cluster> Volumes<C> {
         Ok(None)
     }
 
-    /// Atomically deletes a volume. Succeeds if there is none. An administrator can undelete any but an inline volume.
+    /// Atomically deletes a volume. Succeeds if there is none. An administrator can undelete it, unless it is inline or unretained.
     ///
     /// The attachments in `lost` belong to silent nodes, and do not block the deletion. A mount does, and so does a
     /// newer attachment.

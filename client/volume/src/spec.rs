@@ -100,6 +100,8 @@ pub struct VolumeSpec {
     pub rates: Rates,
     /// Its mounts show its snapshots in `.snapshots`.
     pub browse_snapshots: bool,
+    /// Its deletion purges it at once, whatever the cluster's retention.
+    pub is_unretained: bool,
     /// The orchestrator's further parameters. A repeated request must match them.
     pub parameters: BTreeMap<String, String>,
     /// For an inline volume, the node of its pod.

@@ -101,6 +101,9 @@ export function tiles(status, volumes) {
   };
   const led = status.value && hasLeader(status.value) ? status.value : null;
   const pool = led?.pool;
+  const deleted = led?.deleted?.volumes ? bytes(led.deleted.bytes_used) : null;
+  const held = deleted ? `; deleted volumes hold ${deleted} until “volume purge”, or their retention ends` : "";
+  const total = pool && `of ${bytes(pool.total)}${held}`;
   const stored = volumes.value?.every((volume) => volume.bytes_used !== null)
     ? `${bytes(volumes.value.reduce((total, volume) => total + volume.bytes_used, 0))} in files`
     : "usage unknown";
@@ -109,7 +112,7 @@ export function tiles(status, volumes) {
     {},
     servers("Metadata servers", status.value?.metadata),
     servers("Storage nodes", led?.storage),
-    tile("#nodes", "Free space", status, pool ? bytes(pool.available) : null, pool && `of ${bytes(pool.total)}`),
+    tile("#nodes", "Free space", status, pool ? bytes(pool.available) : null, total),
     tile("#volumes", "Volumes", volumes, volumes.value && count(volumes.value.length), stored),
     tile("#mounts", "Mounts", status, led && count(led.sessions), "open sessions"),
   );

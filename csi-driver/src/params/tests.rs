@@ -55,6 +55,10 @@ fn misspelt_parameters_fail_and_orchestrator_parameters_pass() {
     assert_eq!(of("pool", "hdd").expect("read").placement.named_pool(), Some("hdd"));
     assert_eq!(code(mutable_parameters(&[("pool".to_owned(), "hdd".to_owned())].into())), Code::InvalidArgument);
     assert_eq!(code(mutable_parameters(&[("replicas".to_owned(), "1".to_owned())].into())), Code::InvalidArgument);
+    assert!(of("retention", "none").expect("read").is_unretained);
+    assert!(!of("retention", "default").expect("read").is_unretained);
+    assert_eq!(code(of("retention", "7")), Code::InvalidArgument);
+    assert_eq!(code(mutable_parameters(&[("retention".to_owned(), "none".to_owned())].into())), Code::InvalidArgument);
     let read = of("open", "single-writer").expect("read");
     assert_eq!((read.open, read.open_wait), (Some(OpenRule::SingleWriter), None));
     let before = OpenPolicy { rule: OpenRule::Exclusive, wait: 7 };

@@ -220,6 +220,8 @@ csi:
 
 # A claim's access modes, not its class, decide whether one node or many can use it.
 # The parameter `pool` chooses a storage pool (docs/operations/pools.md). This chart's own storage nodes are in the default pool.
+# A deleted claim's volume keeps its space for a day, so that it can be undeleted. For scratch data, a class with
+# `parameters: { retention: none }` frees it at once.
 storageClasses:
   # For ReadWriteOnce and general use.
   - name: holdfast

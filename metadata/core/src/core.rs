@@ -52,8 +52,6 @@ use std::time::Duration;
 
 /// How long a request from another server is worked on before that server must retry.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The ticks between two summations of the deleted volumes' bytes.
-const DELETED_TICKS: u64 = 10;
 
 /// The metadata service on one server. Owns the Raft nodes and state machines of shard 0 and of one shard of volumes.
 pub struct MetadataCore {
@@ -219,9 +217,6 @@ impl MetadataCore {
             Input::ChunkDone { job, result } => self.on_volumes(|lead, cx| lead.chunk_done(cx, job, result)),
         }
         self.run();
-        if self.space.lacks_deletion(&self.cluster.machine) {
-            self.sum_deleted();
-        }
         self.resume_postponed();
         for (asker, shard) in self.replies.take_redirects() {
             self.refuse(asker, shard, MetadataError::NotLeader { hint: self.other_leader(shard) });
@@ -503,9 +498,6 @@ impl MetadataCore {
         if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
             self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
         }
-        if tick.is_multiple_of(DELETED_TICKS) {
-            self.sum_deleted();
-        }
         self.space.tick(&self.cluster.machine, self.cluster_lead.heard(), me, tick, &mut self.out);
         self.tick_monitor();
         self.handover.tick(&mut self.cluster, &mut self.volumes, tick);
@@ -531,11 +523,6 @@ impl MetadataCore {
             let sources = Sources { cluster: &self.cluster, shards, room: &self.room, clock: self.clock };
             self.monitor.look(seen, sources, &mut self.out);
         }
-    }
-
-    fn sum_deleted(&mut self) {
-        let bytes = monitor::deleted_replicas(&self.cluster.machine, self.facts());
-        self.space.set_deleted(&self.cluster.machine, bytes);
     }
 
     /// Hands over both shards, if this server is about to stop.

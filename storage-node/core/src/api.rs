@@ -257,8 +257,6 @@ pub enum Input {
         /// The size of a quantum.
         bytes: usize,
     },
-    /// Whether the metadata leader can free space by purging deleted volumes. Writes to a nearly full disk then wait.
-    Reclaimable(bool),
     /// The rate limits in the answer to a heartbeat. A volume that it leaves out has none.
     Rates(VolumeRates),
     /// The orders in the answer to a heartbeat, even if it has none.

@@ -48,6 +48,6 @@ pub use access::NotPermitted;
 pub use api::{Awaited, Config, Counters, Effect, Input, Limits, Scrubbed};
 pub use catch_up::{CatchUp, Moment};
 pub use lineage::Lineage;
-pub use low_mark::{Leeway, LowMark};
+pub use low_mark::Leeway;
 pub use node::StorageCore;
 pub use slice::{Route, Slices};

@@ -12,8 +12,8 @@
 //! * A `LocalOp` may have the *same* number as its predecessor (repairs for one member do), but never a smaller one.
 //! * A failed `Apply` (`NoSpace`, `BadBlock`) changed nothing. Later `Apply`s that were already submitted may still
 //!   succeed. The core stops using the member or repairs it, so the store need not stop.
-//! * The shell reports [`crate::Leeway::Low`] while there is still room for everything in flight
-//!   ([`crate::LowMark`]). The core then numbers no change that needs more space. `NoSpace` means that this reserve is
+//! * The shell reports [`crate::Leeway::Spent`] while there is still room for everything in flight
+//!   ([`crate::Leeway::of`]). The core then numbers no change that needs more space. `NoSpace` means that this reserve is
 //!   used up too.
 //!
 //! ## What the store must keep

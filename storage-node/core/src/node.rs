@@ -272,7 +272,6 @@ impl StorageCore {
             Input::LocalDone { ticket, result } => self.local_done(now, ticket, result, effects),
             Input::ViewAnswer { token: _, result } => self.view_answer(now, result, effects),
             Input::LeaderHeard { sent_at, version } => self.node_state.contact.hear(sent_at, version),
-            Input::Reclaimable(is) => self.node_state.reclaimable = is,
             Input::Rates(rates) => self.node_state.served.learn(&rates, now),
             Input::Audits(orders) => {
                 let (replicas, mut ctx) = self.split(now, effects);
@@ -488,12 +487,11 @@ impl StorageCore {
         }
     }
 
-    /// Records a disk's leeway. Its members tell their primaries only whether it is low.
+    /// Records a disk's leeway, which its members tell their primaries.
     fn space_changed(&mut self, now: Instant, disk: DiskId, leeway: Leeway, effects: &mut Vec<Effect>) {
-        let was_low = self.node_state.leeway(disk) == Leeway::Low;
-        let is_low = leeway == Leeway::Low;
+        let before = self.node_state.leeway(disk);
         self.node_state.leeways.insert(disk, leeway);
-        if is_low != was_low {
+        if leeway != before {
             let (replicas, mut ctx) = self.split(now, effects);
             replicas.with_each(&mut ctx, |group, ctx| group.space_changed(ctx, disk));
         }

@@ -63,8 +63,6 @@ pub(crate) struct NodeState {
     pub(crate) scrubs: Scrubs,
     /// The leeway that each disk has last reported.
     pub(crate) leeways: BTreeMap<DiskId, Leeway>,
-    /// Whether the leader will make room on the disks that are nearly full.
-    pub(crate) reclaimable: bool,
     /// Nodes whose stream is gone, and since when.
     pub(crate) lost: BTreeMap<NodeId, Instant>,
     /// Nodes that refused a connection, and when that was last reported to the leader.

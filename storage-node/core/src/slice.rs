@@ -81,7 +81,6 @@ impl Slices {
             | Input::DropKept
             | Input::Space { .. }
             | Input::Quantum { .. }
-            | Input::Reclaimable(_)
             | Input::Rates(_)
             | Input::Audits(_)
             | Input::DiskUse { .. }

@@ -21,7 +21,7 @@ use crate::metrics::{Metrics, add};
 use crate::status::Vitals;
 use holdfast_storage_core::local::{CommandTicket, LocalCommand, LocalError, LocalOp, LocalOutcome};
 use holdfast_storage_core::write_queue::{Priority, WriteQueue};
-use holdfast_storage_core::{Input, Leeway, LowMark};
+use holdfast_storage_core::{Input, Leeway};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
@@ -174,7 +174,6 @@ pub(crate) fn start(
             last_checkpoint: now(),
             checkpoint_took: Duration::ZERO,
             punches,
-            low_mark: LowMark::default(),
             leeway: Leeway::Ample,
             damage: DamageTotals::default(),
         };
@@ -252,7 +251,6 @@ struct WriterThread {
     last_checkpoint: Instant,
     checkpoint_took: Duration,
     punches: Sender<Punch>,
-    low_mark: LowMark,
     /// What the core was last told.
     leeway: Leeway,
     /// The damage totals already added to the metrics.
@@ -400,13 +398,11 @@ impl WriterThread {
             Ok(space) => {
                 self.vitals.set_space(&space);
                 self.vitals.failure.look(&space);
-                let leeway = self.low_mark.measure(now(), space.free, space.low_bytes);
+                let leeway = Leeway::of(space.free, space.low_bytes);
                 if leeway != self.leeway {
                     self.leeway = leeway;
                     tracing::warn!(disk = %self.id, free = space.free, ?leeway, "free disk space crossed the low-space threshold");
-                    // A volume may have been deleted since the last heartbeat, so writers wait for the next one.
-                    let presumed = (leeway != Leeway::Ample).then_some(Input::Reclaimable(true));
-                    (self.report)(presumed.into_iter().chain([Input::Space { disk: self.id, leeway }]).collect());
+                    (self.report)(vec![Input::Space { disk: self.id, leeway }]);
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.store.give_up(error.to_string()),

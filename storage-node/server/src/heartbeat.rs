@@ -11,7 +11,6 @@ use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{MapVersion, NodeId};
-use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports, MisplacedDisks};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
@@ -193,11 +192,9 @@ impl Beat {
                     self.watermark_file.take(watermark);
                 }
                 if let Some(owner) = self.owner.upgrade() {
-                    let reclaimable = matches!(extensions.get(), Ok(Some(Reclaimable)));
                     let rates = extensions.get().ok().flatten().unwrap_or_default();
                     owner.submit([
                         Input::LeaderHeard { sent_at, version },
-                        Input::Reclaimable(reclaimable),
                         Input::Rates(rates),
                         Input::Audits(extensions.get().ok().flatten().unwrap_or_default()),
                     ]);

@@ -145,7 +145,9 @@ impl RequestTimings {
             return request.span.context();
         }
         match (&message.body, &self.step) {
-            (GroupBody::Persisted { .. }, Step::Local(took)) => Delay::of(self.me, Stage::Disk, *took).encode(),
+            (GroupBody::Persisted { .. } | GroupBody::PersistedLow { .. }, Step::Local(took)) => {
+                Delay::of(self.me, Stage::Disk, *took).encode()
+            }
             _ => TraceContext::default(),
         }
     }

@@ -123,6 +123,7 @@ impl Sim {
                     Some(&Stray(group, from)),
                     GroupBody::Confirmed { .. }
                     | GroupBody::Persisted { .. }
+                    | GroupBody::PersistedLow { .. }
                     | GroupBody::Idle { .. }
                     | GroupBody::Query { .. },
                 ) if (group, from) == (message.group, message.to) => {

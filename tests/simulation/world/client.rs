@@ -20,7 +20,7 @@ use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, MetadataError, Request, Response};
-use holdfast_wire::namespace::{FileKind, Mutation, Outcome, Query};
+use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
 use holdfast_wire::predecessor::Predecessor;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -522,10 +522,11 @@ impl Sim {
                     self.world.after(actor, delay.sample(&mut self.prng), Local::MappingsWrittenBack { number, inode });
                 }
             }
-            Notice::WriteLost { inode, error: ClientError::Damaged } if self.losses.has_hit(inode) => {}
+            Notice::WriteLost { inode, error: ClientError::Damaged, .. } if self.losses.has_hit(inode) => {}
             // This also reports a write whose own call fails. The jobs check the accepted ones.
-            Notice::WriteLost { error, .. } if self.setup.fills_volume && error.is_out_of_space() => {}
-            Notice::WriteLost { inode, error } => self.fail(format!("writes of {inode} were lost: {error}")),
+            Notice::WriteLost { error: ClientError::Namespace(NamespaceError::Quota), .. }
+                if self.setup.fills_volume => {}
+            Notice::WriteLost { inode, error, .. } => self.fail(format!("writes of {inode} were lost: {error}")),
             Notice::ChangeLost { change, error } => {
                 self.fail(format!("{change} was acknowledged, then refused: {error}"))
             }
@@ -547,7 +548,7 @@ impl Sim {
             Notice::Changes(changes) => self.clients[at].changes = changes,
             Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Refused { .. } | Notice::Resumed { .. } => {}
             // Only a core with an injected bug says so, and the checkers must find that bug by its effect.
-            Notice::InvariantBroken { .. } => {}
+            Notice::InvariantBroken { .. } | Notice::Holding { .. } => {}
         }
     }
 

@@ -7,6 +7,7 @@ pub use report::{FindingReport, Report};
 pub(crate) use text::finding_lines;
 
 use crate::common::{PROBE_TIMEOUT, ask_status_v2};
+use crate::deleted::DeletedTotals;
 use crate::disk_key::{self, DirectoryReport};
 use crate::output::Output;
 use crate::remedies::{self, Known};
@@ -123,9 +124,10 @@ async fn with_leader(
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),
     };
+    let deleted = DeletedTotals::ask(cluster, PROBE_TIMEOUT).await;
     let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &health.findings).await;
     let shards = shards.0.iter().map(ShardReport::of).collect();
-    Ok(Report { standbys, shards, directories, ..Report::new(&probes, &status, health, survey, &remedies) })
+    Ok(Report { deleted, standbys, shards, directories, ..Report::new(&probes, &status, health, survey, &remedies) })
 }
 
 /// Replaces the advice about servers that only lack their key. Returns each server's report on its directories.

@@ -2,6 +2,7 @@
 //! number is null.
 
 use crate::clock::date;
+use crate::deleted::DeletedTotals;
 use crate::disk_key::DirectoryReport;
 use crate::pools::PoolReport;
 use crate::remedies::{Remedies, Step};
@@ -40,6 +41,8 @@ pub struct Report {
     /// The default pool, in bytes of file data.
     pub(crate) pool: Option<PoolSpace>,
     pub(crate) pools: Vec<PoolReport>,
+    /// The volumes that can be undeleted. `None` without a leader, or if the certificate may not see them.
+    pub(crate) deleted: Option<DeletedTotals>,
     pub(crate) groups: GroupsReport,
     /// Data that is moving between storage nodes.
     pub(crate) rebuild: RebuildReport,
@@ -198,6 +201,7 @@ impl Report {
             directories: Vec::new(),
             pool: None,
             pools: Vec::new(),
+            deleted: None,
             groups: GroupsReport::default(),
             rebuild: RebuildReport::default(),
             sessions: None,

@@ -105,6 +105,7 @@ fn leader_lines(report: &Report, column: HostColumn) -> Option<Vec<String>> {
     lines.extend(report.storage.iter().map(|node| node.line(column)));
     let named = pools::lines(&report.pools);
     lines.extend(if named.is_empty() { vec![format!("pool      {}", pools::space(report.pool))] } else { named });
+    lines.extend(report.deleted.as_ref().and_then(|deleted| deleted.line()));
     lines.push(format!(
         "groups    {} in all, {} degraded, {} waiting",
         groups.total?, groups.degraded?, groups.waiting?

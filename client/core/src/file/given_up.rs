@@ -32,6 +32,7 @@ pub(crate) fn write_again(file: &mut File, now: Instant) {
             file.insert(start, piece.slice((start - at) as usize..(end - at) as usize), FIRST_WRITE, now);
         }
     }
+    file.losses.acknowledge(FIRST_WRITE);
     file.size.on_storage_lost();
     // A sync of the mount skips a file whose last number is synced.
     file.data.next_number();

@@ -1,4 +1,4 @@
-//! Space grants: a full volume or pool fails the `write`, or at the latest the `close`.
+//! Space grants: a full volume or pool fails the `write` that does not fit, and none that has returned.
 //!
 //! ```text
 //! write ──a grant covers it──▶ charged, and answered from the buffer
@@ -7,13 +7,14 @@
 //! | | the volume's limit | the pool |
 //! | --- | --- | --- |
 //! | exclusive mount | `write` waits | `write` waits; `close` too while the pool is low |
-//! | sole mount | `write` waits | `close` waits until the bytes are stored |
+//! | sole mount | `write` waits | `write` waits while the pool is low; `close` waits until the bytes are stored |
 //! | shared mount | `write` waits until the bytes are reserved | as above |
 //!
 //! * Under the volume lease, only this mount uses up the free space. Acknowledged writes may exceed a limit that is
 //!   lowered meanwhile. Below feature level 2 they may not, so `close` waits for their reservation.
 //! * The session has a share of the pool ([`VolumeUsage::pool_share`]), to which overwrites are charged too. The share
-//!   is not reserved, so it is not trusted while the pool is low: nearly full, or filling fast.
+//!   is not reserved, so it is not trusted while the pool is low: nearly full, or filling fast. What the pool
+//!   refuses all the same is kept (`ops/writing/full_pool.rs`).
 //! * An idle mount does not ask for the free space. Its grants are then outdated, and cover nothing until the answer to
 //!   the query that its next write causes.
 //! * Doubtful bytes count twice. That costs speed near the limit and never an error, because only the cluster refuses.
@@ -147,6 +148,8 @@ pub(crate) struct Space {
     is_limited: bool,
     pool: SpaceGrant,
     is_pool_low: bool,
+    /// Storage has refused a request for lack of space, which answers may not show before this time.
+    full_until: Instant,
     filling: Filling,
     /// The end of each file's writes that were acknowledged on the strength of `volume`.
     promised: BTreeMap<InodeId, u64>,
@@ -185,6 +188,10 @@ fn unseen(file: &File, end: u64) -> u128 {
     [written, blocks(end) - blocks(file.length()), freed, file.queue.allocating_bytes()].map(u128::from).iter().sum()
 }
 
+fn is_nearly_full(usage: &VolumeUsage) -> bool {
+    usage.bytes_available < POOL_LOW_BYTES && (usage.shows_pool() || usage.pool_share < SHARE_LOW_BYTES)
+}
+
 impl Space {
     pub fn new(is_exclusive: bool) -> Self {
         Self { is_exclusive, ..Self::default() }
@@ -220,7 +227,8 @@ impl Space {
         let fits = || self.volume.charged + u128::from(self.growth(need, file)) <= self.volume.granted;
         let fits_volume = !grows || !self.counts_volume(leases) || (fits() && !self.is_outdated);
         let pool_left = if self.is_outdated { 0 } else { self.pool.left() };
-        fits_volume && (!self.is_exclusive || need.pool_bytes <= pool_left)
+        let counts_pool = self.is_exclusive || self.is_pool_low;
+        fits_volume && (!counts_pool || need.pool_bytes <= pool_left)
     }
 
     /// Whether a write must wait for its reservation or claim, because other mounts use up the same limit.
@@ -296,6 +304,15 @@ impl Space {
         self.is_query_due |= self.charged.remove(&inode).is_some();
     }
 
+    /// Storage has refused a request for lack of space. The mount acknowledges no more, and flushes what it has.
+    pub fn on_pool_full(&mut self, files: &mut Files, now: Instant) {
+        self.full_until = now + POOL_LAG;
+        self.pool.set(self.pool.charged);
+        if !std::mem::replace(&mut self.is_pool_low, true) {
+            files.touch_where(|file| !file.data.dirty().is_empty());
+        }
+    }
+
     // ---- closing ----
 
     pub fn is_pool_ample(&self) -> bool {
@@ -349,8 +366,12 @@ impl Space {
         self.is_query_due = true;
     }
 
-    /// Once `df` shows a limit, the grant must not wait for the next renewal to follow it.
+    /// Once `df` shows a limit or a nearly full pool, the grants must not wait for the next renewal to follow it.
     pub fn on_shown(&mut self, usage: &VolumeUsage) {
+        if is_nearly_full(usage) && !usage.has_no_storage() && usage.pool_share < self.pool.left() {
+            self.pool.set(self.pool.charged + u128::from(usage.pool_share));
+            self.is_pool_low = true;
+        }
         self.is_query_due |= usage.is_limited() && self.volume.left() > usage.bytes_free;
     }
 
@@ -421,11 +442,9 @@ impl Space {
             self.stored.pop_front();
         }
         // An outage of all storage nodes does not fill the pool.
-        if !usage.has_no_storage() || self.is_exclusive {
+        if (!usage.has_no_storage() || self.is_exclusive) && now >= self.full_until {
             self.pool.set(self.stored.front().map_or(0, |(_, stored)| *stored) + u128::from(usage.pool_share));
-            let is_nearly_full =
-                usage.bytes_available < POOL_LOW_BYTES && (usage.shows_pool() || usage.pool_share < SHARE_LOW_BYTES);
-            self.is_pool_low = self.filling.is_fast(usage, now) || is_nearly_full;
+            self.is_pool_low = self.filling.is_fast(usage, now) || is_nearly_full(&usage);
         }
         for inode in self.closers.keys() {
             files.touch(*inode);

@@ -164,6 +164,11 @@ impl File {
         self.has_unsafe_data() && !self.open.is_unshared()
     }
 
+    /// Whether no program can read it any more, on any host.
+    pub fn is_unreadable(&self) -> bool {
+        self.is_gone || (self.base.links == 0 && !self.open.is_open() && self.open.is_unshared())
+    }
+
     /// Whether a sync of the mount waits for it. What `fsync` has covered is durable even if its size is uncommitted.
     pub fn is_unsynced(&self) -> bool {
         self.data.synced_below() <= self.data.last_number() && (!self.data.is_clean() || self.needs_commit(false))

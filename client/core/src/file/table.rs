@@ -16,8 +16,9 @@ use super::state::File;
 use super::streak::ClosedStreaks;
 use super::stream::Stream;
 use super::writeback::Flush;
-use crate::call::{CallId, HandleId, OpenMode, Reopened, Reply};
+use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::config::Config;
+use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::journal::{Journal, LostFile};
 use crate::lease::{Cover, Leases};
@@ -40,6 +41,8 @@ struct Handle {
     inode: InodeId,
     mode: OpenMode,
     stream: Stream,
+    /// A descriptor of it was closed. A mapping may still use it.
+    was_closed: bool,
 }
 
 pub(crate) struct Files {
@@ -390,8 +393,19 @@ impl Files {
             file.streak.on_first_writer(now);
         }
         file.open.add(mode.write, now);
-        self.handles.insert(handle, Handle { inode, mode, stream: Stream::default() });
+        self.handles.insert(handle, Handle { inode, mode, stream: Stream::default(), was_closed: false });
         Some(file)
+    }
+
+    pub fn on_close(&mut self, handle: HandleId) {
+        self.handles.entry(handle).and_modify(|open| open.was_closed = true);
+    }
+
+    /// Whether a call writes back what a program has stored to a mapping after its `close`. The program may never hear
+    /// of a refusal, because `munmap` reports none, so these bytes count as acknowledged.
+    pub fn is_store_after_close(&self, call: &Call) -> bool {
+        let Call::Write { handle, from_cache: true, .. } = call else { return false };
+        self.handles.get(handle).is_some_and(|open| open.was_closed)
     }
 
     pub fn remove_handle(&mut self, handle: HandleId, now: Instant) -> Result<(), ClientError> {
@@ -467,6 +481,7 @@ impl Files {
         if is_acknowledged && *error != ClientError::Stale {
             losses.add(inode, &file.losses, error, is_synced, &mut sink.journal);
         }
+        sink.notify(Notice::WriteLost { inode, error: error.clone(), is_acknowledged });
         Some(failed)
     }
 

@@ -107,6 +107,10 @@ impl WriteBack {
         self.in_flight.values()
     }
 
+    pub fn flush_at(&self, start: u64) -> Option<&Flush> {
+        self.in_flight.get(&start)
+    }
+
     pub fn is_flushing(&self) -> bool {
         !self.in_flight.is_empty()
     }

@@ -10,8 +10,8 @@
 //! * A file has at most one such operation: a truncation waits until the file's earlier ones are committed.
 //! * An operation whose content is not `Stored` yet is not sent, and neither is any later one.
 //! * It is sent in one batch with the operations that precede its content: its [span](super::spans).
-//! * Content is given up only if the cluster refuses it. Content that a rename *requires* never is, because an empty
-//!   file would then replace a whole one.
+//! * Content is never given up, because its `close` has returned. What the cluster refuses goes into another round.
+//! * Content that a rename *requires* does not change before it is committed.
 //! * The journal has the content from the `close` until the operation is sent.
 
 use super::spans::{Span, Spans};
@@ -28,7 +28,7 @@ use std::time::Duration;
 /// The longest that an operation waits for its file to be closed. By eye: a program that writes a small file needs far
 /// less, also on a busy host. All later operations wait too.
 const CLOSE_TIMEOUT_MAX: Duration = Duration::from_millis(500);
-/// The time from one round to the next if the cluster refuses required content. A full pool is slow to change.
+/// The time from one round to the next if the cluster refuses content, which takes a fault.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ enum Progress {
     Writing {
         generation: Generation,
     },
-    /// The content is required, and goes into another round after a pause.
+    /// The content goes into another round after a pause.
     Refused,
     Stored {
         generation: Generation,
@@ -87,8 +87,6 @@ pub(crate) struct Staging {
     spans: Spans,
     /// When the content that the last round could not store goes into another.
     retry_at: Option<Instant>,
-    /// The files whose content was forgotten in this step.
-    given_up: Vec<InodeId>,
     /// The content that an ended session had not committed, until its replay begins.
     left_over: BTreeMap<InodeId, ClosedContent>,
 }
@@ -305,12 +303,8 @@ impl Staging {
     }
 
     /// The leader or storage has refused a file of the round.
-    pub fn on_refused(&mut self, inode: InodeId, journal: &mut Journal) {
-        if self.is_required(inode) {
-            self.advance(inode, Progress::Refused);
-        } else {
-            self.forget(inode, journal);
-        }
+    pub fn on_refused(&mut self, inode: InodeId) {
+        self.advance(inode, Progress::Refused);
     }
 
     /// The leader has recorded a file of the round. Returns the bytes to write.
@@ -319,14 +313,14 @@ impl Staging {
     }
 
     /// Storage has answered the write to a generation.
-    pub fn on_written(&mut self, inode: InodeId, written: Generation, is_stored: bool, journal: &mut Journal) {
+    pub fn on_written(&mut self, inode: InodeId, written: Generation, is_stored: bool) {
         if self.progress(inode) != Some(Progress::Writing { generation: written }) {
             return;
         }
         if is_stored {
             self.advance(inode, Progress::Stored { generation: written });
         } else {
-            self.on_refused(inode, journal);
+            self.on_refused(inode);
         }
     }
 
@@ -369,7 +363,10 @@ impl Staging {
                 journal.remove(Key(Kind::Staged, inode.0, 0));
                 self.files.entry(inode).and_modify(|file| file.is_sent = true);
             }
-            None => self.forget(inode, journal),
+            None => {
+                let content = self.files.remove(&inode).and_then(|file| file.content);
+                assert!(content.is_none(), "{inode} is committed without its content");
+            }
         }
         stored
     }
@@ -384,19 +381,6 @@ impl Staging {
         let stored = self.stored(inode)?;
         let mtime = stored.mtime.filter(|_| !self.files[&inode].has_set_mtime);
         Some((Staged { mtime, ..stored }, self.remove(inode)?))
-    }
-
-    /// A file's operation will commit no content.
-    fn forget(&mut self, inode: InodeId, journal: &mut Journal) {
-        if self.remove(inode).is_some() {
-            journal.remove(Key(Kind::Staged, inode.0, 0));
-            self.given_up.push(inode);
-        }
-    }
-
-    /// The closed files that have to flush their content themselves after all.
-    pub fn take_given_up(&mut self) -> Vec<InodeId> {
-        std::mem::take(&mut self.given_up)
     }
 
     fn remove(&mut self, inode: InodeId) -> Option<ClosedContent> {

@@ -10,11 +10,11 @@ use super::sessions::{feed, overwrites, pause, session};
 use super::state::context::{Context, FileData, PendingWrites};
 use super::state::mount::Mount;
 use super::state::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
-use super::writing::{append, blocks, close, copy, declare, given_up, setattr, size, write, zero};
+use super::writing::{append, blocks, close, copy, declare, full_pool, given_up, setattr, size, write, zero};
 use super::{chunks, dispatch};
 use crate::call::Reply;
 use crate::compat;
-use crate::effect::{Failure, Ticket};
+use crate::effect::{Failure, Notice, Ticket};
 use crate::error::{ClientError, End};
 use crate::file::{Allocated, Files, Guards, MountLosses, Space};
 use crate::namespace::Staging;
@@ -23,7 +23,7 @@ use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{Done, MetadataRequest, StorageRequest, Tag};
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
-use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
 use holdfast_wire::lease::{Leased, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
@@ -394,7 +394,17 @@ pub(crate) fn storage(
 ) -> Result<(), End> {
     let PendingWrites { space, staging, losses, .. } = writes;
     let is_urgent = |purpose: &StoragePurpose| purpose.is_urgent(&cx.leases);
-    let done = data.storage.on_answer(&mut cx.sink, cx.metadata.cluster.map(), ticket, result, is_urgent)?;
+    let is_acknowledged = |request: &StorageRequest<StoragePurpose>| full_pool::is_acknowledged(&data.files, request);
+    let is_full = result.as_ref().is_ok_and(|reply| matches!(reply.answer, ChunkAnswer::Refused(Refusal::NoSpace)));
+    let was_holding = data.storage.is_holding();
+    let map = cx.metadata.cluster.map();
+    let done = data.storage.on_answer(&mut cx.sink, map, ticket, result, is_urgent, is_acknowledged)?;
+    if is_full {
+        space.on_pool_full(&mut data.files, cx.sink.now());
+    }
+    if data.storage.is_holding() != was_holding {
+        cx.sink.notify(Notice::Holding { is_holding: !was_holding });
+    }
     chunks::send_due(&mut cx.requester(), data);
     let Some(Done { request: done, result }) = done else { return Ok(()) };
     // A write that an earlier recovery has replayed is still in the journal only if it succeeded.
@@ -408,10 +418,7 @@ pub(crate) fn storage(
         StoragePurpose::Flush { inode, start, .. } => {
             write::on_answer(&mut cx.requester(), data, losses, inode, start, &done.op, result.map(drop))
         }
-        StoragePurpose::Stage(inode, generation) => {
-            // After a refusal, the file flushes its bytes once the operation commits, and reports it if that fails.
-            staging.on_written(inode, generation, result.is_ok(), &mut cx.sink.journal)
-        }
+        StoragePurpose::Stage(inode, generation) => staging.on_written(inode, generation, result.is_ok()),
         StoragePurpose::Zero(inode) => zero::on_zeroed(&mut cx.sink, data, losses, inode, result.map(drop)),
         StoragePurpose::Copy(inode) => copy::on_answer(&mut cx.requester(), data, inode, &done.op, result.is_ok()),
         StoragePurpose::Preallocate(inode, index) => {

@@ -10,7 +10,7 @@ use super::state::context::FileData;
 use super::state::mount::Mount;
 use super::state::purpose::{Purpose, Tagged};
 use super::state::requester::Requester;
-use super::writing::{blocks, close, copy, setattr, write, zero};
+use super::writing::{blocks, close, copy, full_pool, setattr, write, zero};
 use crate::call::{Call, CallId, Caller, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
@@ -127,6 +127,7 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         _ => {}
     }
     if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call)
+        && let Some(call) = full_pool::admit(&mut cx.sink, data, id, call)
         && let Some(call) = revalidate::admit(cx, &mut data.files, id, call)
         && let Some(call) = throttle::admit(mount, id, call)
         && let Some(call) = barriers::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)

@@ -130,14 +130,6 @@ impl Barriers {
         }
     }
 
-    /// A file's operation will not commit its content after all. Only the latches after `last_operation`, the newest
-    /// one that its flush waits for, can wait for it.
-    pub fn on_unstaged(&mut self, inode: InodeId, last_operation: u64) {
-        let earlier = self.latches.iter().take_while(|latch| latch.operation <= last_operation);
-        let first = earlier.map(|latch| latch.barrier).fold(self.passed, Barrier::max).next();
-        self.set_first(inode, first);
-    }
-
     fn set_first(&mut self, inode: InodeId, first: Barrier) {
         let new = Written { first, is_syncing: false, after_sync: None, calls: BTreeMap::new() };
         let file = self.files.entry(inode).or_insert(new);

@@ -3,7 +3,7 @@
 use super::replay::PlacedAppend;
 use crate::call::{CallId, Reopened};
 use crate::error::ClientError;
-use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, StoredWrite, WAITING, final_result};
+use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, LostFile, Origin, StoredWrite, WAITING, final_result};
 use crate::recovery_journal::{JournalRecords, Key, Kind, Value};
 use crate::rpc::StorageRequest;
 use crate::sink::Sink;
@@ -144,6 +144,11 @@ impl Recovery {
     /// The number of acknowledged asynchronous operations that may be uncommitted, until the recovery is done.
     pub fn uncommitted(&self) -> Option<usize> {
         self.is_active().then(|| self.journaled().changes_lost())
+    }
+
+    /// The previous worker's buffered writes.
+    pub fn unflushed(&self) -> Vec<LostFile> {
+        self.journaled().lost()
     }
 
     /// Whether the previous worker has left nothing that a sync would wait for.

@@ -6,6 +6,8 @@
 //! * A change is *contended* if other sessions may change the same bytes. A chunk remembers only each session's last
 //!   change to detect a resend, so it has one contended change in flight at a time.
 //! * An *overwrite* changes bytes that other hosts would see. It waits until the session has declared its file.
+//! * A full pool fails only a write whose caller can still hear of it. An acknowledged one is sent again, with the right
+//!   to use the disks' reserve. If that is spent too, the write is *held*: it is retried as if its group were down.
 //! * The lease that a read names may change between attempts. So every method only marks requests as due, and the
 //!   caller then sends them with [`StorageRpc::next_due`] and [`StorageRpc::send`].
 
@@ -62,6 +64,8 @@ pub(crate) struct StorageRequest<T> {
     /// The view of the last attempt.
     pub epoch: Epoch,
     was_sent: bool,
+    /// A full pool has refused it, and the mount has acknowledged its bytes.
+    uses_reserve: bool,
     ticket: Option<Ticket>,
     /// Finished attempts in this view.
     attempts: u32,
@@ -110,6 +114,7 @@ impl<T> StorageRequest<T> {
             is_prefetch: false,
             epoch: Epoch(0),
             was_sent: false,
+            uses_reserve: false,
             ticket: None,
             attempts: 0,
             damaged: 0,
@@ -198,6 +203,8 @@ pub(crate) struct StorageRpc<T> {
     due: VecDeque<u64>,
     /// Requests that wait for a map in which their group has a primary.
     unrouted: BTreeSet<u64>,
+    /// Acknowledged writes that the reserve has refused too.
+    held: BTreeSet<u64>,
     /// Each chunk's contended changes. The first is in flight.
     chunk_queues: BTreeMap<ChunkKey, VecDeque<u64>>,
     pub declarations: Declarations,
@@ -217,6 +224,7 @@ impl<T: Copy> StorageRpc<T> {
             unanswered: BTreeMap::new(),
             due: VecDeque::new(),
             unrouted: BTreeSet::new(),
+            held: BTreeSet::new(),
             chunk_queues: BTreeMap::new(),
             declarations: Declarations::default(),
             retries: Retries::default(),
@@ -333,7 +341,7 @@ impl<T: Copy> StorageRpc<T> {
             sequence: pending.sequence.unwrap_or_default(),
             floor: oldest.copied().unwrap_or(Sequence(sink.journal.peek(Counter::ChunkChange))),
             map_min: session.map_min,
-            term,
+            term: if pending.uses_reserve { ChunkRequest::ACKNOWLEDGED } else { term },
             snapshot: session.volume.snapshot,
             group: pending.group,
             epoch,
@@ -359,6 +367,11 @@ impl<T: Copy> StorageRpc<T> {
     /// The tag of the request that has this attempt in flight.
     pub fn tag_of(&self, ticket: Ticket) -> Option<T> {
         self.requests.get(self.by_ticket.get(&ticket)?).map(|request| request.tag)
+    }
+
+    /// Whether acknowledged writes wait for space in the pool.
+    pub fn is_holding(&self) -> bool {
+        !self.held.is_empty()
     }
 
     /// Whether anything since the last call suggests that the map is outdated.
@@ -407,7 +420,7 @@ impl<T: Copy> StorageRpc<T> {
     }
 
     /// Returns the request with its result if that is final, and otherwise arranges a retry. A reply that is returned
-    /// is intact and of the kind that the request calls for.
+    /// is intact and of the kind that the request calls for. `is_acknowledged`: a full pool must not fail the request.
     pub fn on_answer(
         &mut self,
         sink: &mut Sink,
@@ -415,6 +428,7 @@ impl<T: Copy> StorageRpc<T> {
         ticket: Ticket,
         result: Result<ChunkReply, Failure>,
         is_urgent: impl Fn(&T) -> bool,
+        is_acknowledged: impl Fn(&StorageRequest<T>) -> bool,
     ) -> Result<Option<Done<T>>, End> {
         let Some(number) = self.by_ticket.remove(&ticket) else { return Ok(None) };
         let Some(request) = self.requests.get_mut(&number) else { return Ok(None) };
@@ -429,6 +443,11 @@ impl<T: Copy> StorageRpc<T> {
         let verdict = match judge(request, result, &mut self.suspects_map)? {
             // The program may never open the file. A read that has joined the prefetch starts again, alone.
             Verdict::Retry { .. } if request.is_prefetch => Verdict::Done(Err(ClientError::TimedOut)),
+            Verdict::Done(Err(ClientError::NoSpace)) if is_acknowledged(request) => {
+                let is_spent = std::mem::replace(&mut request.uses_reserve, true);
+                self.held.extend(is_spent.then_some(number));
+                Verdict::Retry { is_free: !is_spent }
+            }
             verdict => verdict,
         };
         match verdict {
@@ -451,6 +470,7 @@ impl<T: Copy> StorageRpc<T> {
 
     fn remove(&mut self, journal: &mut Journal, number: u64) -> StorageRequest<T> {
         let done = self.requests.remove(&number).expect("answered once");
+        self.held.remove(&number);
         if let Some((sequence, open)) = done.sequence.zip(self.unanswered.get_mut(&done.group)) {
             open.remove(&sequence);
             if open.is_empty() {

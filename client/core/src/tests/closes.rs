@@ -444,12 +444,28 @@ fn a_truncation_is_not_deferred_if_the_cluster_has_content_that_no_close_saw() {
 }
 
 #[test]
-fn content_that_storage_refuses_is_reported_lost() {
+fn content_that_a_full_pool_refuses_leaves_no_empty_file_and_is_stored_later() {
     let mut world = early(1, false);
-    let (inode, has_waited) = put(&mut world, "f", &[7; SMALL]);
+    let data = [7; SMALL];
+    let (inode, has_waited) = put(&mut world, "f", &data);
     assert!(!has_waited);
     world.service.full = true;
-    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::NoSpace));
+    let sync = world.start(Call::Fsync { inode, handle: None, data_only: false });
+    world.run_for(Duration::from_secs(30));
+    assert!(!world.completed.contains_key(&sync) && surviving(&world, "f").is_none());
+    world.service.full = false;
+    assert_always(&mut world, "f", &[None, Some(&data)]);
+    assert_eq!(world.wait(sync), Ok(Reply::Done));
+}
+
+#[test]
+fn a_new_worker_that_cannot_store_closed_content_has_it_for_the_quarantine() {
+    let mut world = early(1, true);
+    put(&mut world, "f", &[7; SMALL]);
+    world.service.full = true;
+    world.kill();
+    world.run_for(Duration::from_secs(30));
+    assert_eq!(world.core.unflushed().iter().map(crate::LostFile::bytes).sum::<u64>(), SMALL as u64);
 }
 
 #[test]

@@ -126,6 +126,10 @@ pub struct Service {
     pub full: bool,
     /// Storage has no space even for the record of a hole.
     pub refuses_zeroing: bool,
+    /// Although it is `full`, its reserve takes acknowledged writes.
+    pub has_reserve: bool,
+    /// Every write meets a damaged block.
+    pub refuses_writes: bool,
     /// The volume's limit, and bytes that storage takes yet.
     pub bytes_max: u64,
     pub pool: u64,
@@ -247,6 +251,8 @@ impl Service {
             floors: BTreeMap::new(),
             full: false,
             refuses_zeroing: false,
+            has_reserve: false,
+            refuses_writes: false,
             bytes_max: u64::MAX,
             pool: u64::MAX,
             space_queries: 0,
@@ -1148,11 +1154,12 @@ impl Service {
             ChunkOp::Write { .. } | ChunkOp::Patch { .. } if self.data_seen.contains(&request.sequence) => {
                 (done, Bytes::new())
             }
+            ChunkOp::Write { .. } if self.refuses_writes => (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new()),
             ChunkOp::Write { chunk, offset, sums } => {
                 assert_eq!(*sums, holdfast_types::checksum::piece_sums(*offset, payload), "sums fit the bytes");
                 self.full |= self.pool < payload.len() as u64;
                 self.pool = self.pool.saturating_sub(payload.len() as u64);
-                if self.full {
+                if self.full && !(self.has_reserve && request.is_acknowledged()) {
                     return (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new());
                 }
                 self.check_bound(chunk, u64::from(*offset) + payload.len() as u64);

@@ -38,14 +38,14 @@ fn a_truncation_within_uncommitted_writes_makes_no_hole() {
 }
 
 #[test]
-fn a_truncation_works_although_the_writes_before_it_find_no_room() {
+fn a_truncation_works_although_storage_refuses_the_writes_before_it() {
     let mut world = World::new(1);
     world.mount();
     let (inode, handle) = world.create("a");
-    world.service.full = true;
+    world.service.refuses_writes = true;
     world.write(handle, 0, vec![7; 9000]).expect("buffered");
     world.ask(truncate(inode, 5000)).expect("truncated");
-    assert_eq!(world.ask(Call::Fsync { inode, handle: Some(handle), data_only: false }), Err(ClientError::NoSpace));
+    assert_eq!(world.ask(Call::Fsync { inode, handle: Some(handle), data_only: false }), Err(ClientError::Damaged));
 }
 
 #[test]
@@ -407,12 +407,12 @@ fn many_reads_of_lost_blocks_fail_as_soon_as_one() {
     assert!(world.now < begun + Duration::from_secs(2), "from {begun:?} to {:?}", world.now);
 }
 
-/// A file whose buffered bytes found no room, and no call has reported that yet.
+/// A file whose buffered bytes storage has refused, and no call has reported that yet.
 fn with_lost_bytes() -> (World, InodeId, HandleId) {
     let mut world = World::new(7);
     world.mount();
     let (inode, handle) = world.create("a");
-    world.service.full = true;
+    world.service.refuses_writes = true;
     world.write(handle, 0, vec![1; 4096]).expect("buffered");
     world.run_for(Duration::from_secs(2));
     (world, inode, handle)
@@ -421,32 +421,32 @@ fn with_lost_bytes() -> (World, InodeId, HandleId) {
 #[test]
 fn a_loss_that_a_write_reports_is_reported_by_fsync_too() {
     let (mut world, inode, handle) = with_lost_bytes();
-    world.service.full = false;
+    world.service.refuses_writes = false;
     // The kernel makes several of one write(2); of this error it would make a short write, which is none to its caller.
-    assert_eq!(world.write(handle, 4096, vec![1; 4096]), Err(ClientError::NoSpace));
-    assert_eq!(world.write(handle, 4096, vec![1; 4096]), Err(ClientError::NoSpace));
+    assert_eq!(world.write(handle, 4096, vec![1; 4096]), Err(ClientError::Damaged));
+    assert_eq!(world.write(handle, 4096, vec![1; 4096]), Err(ClientError::Damaged));
     world.write(handle, 4096, vec![1; 4096]).expect("who asks no further goes on");
-    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::NoSpace));
+    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::Damaged));
     assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Ok(Reply::Done));
 }
 
 #[test]
 fn a_write_that_cannot_be_stored_is_reported_once() {
     let (mut world, inode, handle) = with_lost_bytes();
-    assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::NoSpace));
+    assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::Damaged));
     assert_eq!(world.ask(Call::Flush { handle }), Ok(Reply::Done));
     world.write(handle, 0, vec![2; 4096]).expect("buffered");
-    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::NoSpace));
+    assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::Damaged));
     // An interrupted call, or a sync of the mount, has not told the file's user.
     world.write(handle, 0, vec![2; 4096]).expect("buffered");
     let interrupted = world.start(Call::Fsync { inode, handle: None, data_only: false });
     world.step(Input::Cancel { id: interrupted });
     world.run_for(Duration::from_secs(2));
-    assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::NoSpace));
+    assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::Damaged));
     world.write(handle, 0, vec![2; 4096]).expect("buffered");
-    assert_eq!(world.ask(Call::SyncAll), Err(ClientError::NoSpace));
-    assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::NoSpace));
-    world.service.full = false;
+    assert_eq!(world.ask(Call::SyncAll), Err(ClientError::Damaged));
+    assert_eq!(world.ask(Call::Flush { handle }), Err(ClientError::Damaged));
+    world.service.refuses_writes = false;
     world.write(handle, 0, vec![3; 4096]).expect("buffered");
     assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Ok(Reply::Done));
     assert_eq!(world.service.content(inode), [3; 4096]);

@@ -8,7 +8,7 @@ use crate::{Call, ClientError, Config, Durability, HandleId, OpenMode, Reply};
 use holdfast_types::{ChunkIndex, InodeId, LogIndex, SetId};
 use std::time::Duration;
 
-const FULL: Result<Reply, ClientError> = Err(ClientError::NoSpace);
+const LOST: Result<Reply, ClientError> = Err(ClientError::Damaged);
 const DONE: Result<Reply, ClientError> = Ok(Reply::Done);
 
 fn with_file() -> (World, InodeId, HandleId) {
@@ -29,12 +29,17 @@ fn fsync(inode: InodeId, handle: HandleId) -> Call {
     Call::Fsync { inode, handle: Some(handle), data_only: false }
 }
 
+/// A new worker knows that bytes were lost, but not that a damaged block was the cause.
+pub(super) fn plain(result: Result<Reply, ClientError>) -> Result<Reply, ClientError> {
+    if matches!(result, Err(ClientError::Protocol { .. })) { LOST } else { result }
+}
+
 #[test]
 fn each_writer_is_told_once_whichever_call_was_told_first() {
     for (first, killed) in ["close", "fsync", "write"].into_iter().flat_map(|first| [(first, false), (first, true)]) {
         let (mut world, inode, closes) = with_file();
         let [syncs, other] = [Durability::Buffered, Durability::Data].map(|durable| open(&mut world, inode, durable));
-        world.service.full = true;
+        world.service.refuses_writes = true;
         world.write(closes, 0, vec![1; 100]).expect("buffered");
         let told = match first {
             "close" => {
@@ -44,14 +49,18 @@ fn each_writer_is_told_once_whichever_call_was_told_first() {
             "fsync" => world.ask(fsync(inode, other)),
             _ => world.write(other, 100, vec![2; 100]),
         };
-        assert_eq!(told, FULL, "{first}");
+        assert_eq!(told, LOST, "{first}");
         let later = open(&mut world, inode, Durability::Buffered);
         assert_eq!(world.ask(Call::Flush { handle: later }), DONE, "{first}: it was opened after the report");
         if killed {
             world.kill();
         }
         for call in [Call::Flush { handle: closes }, fsync(inode, syncs)] {
-            assert_eq!([world.ask(call.clone()), world.ask(call)], [FULL, DONE], "{first}, killed: {killed}");
+            assert_eq!(
+                [world.ask(call.clone()), world.ask(call)].map(plain),
+                [LOST, DONE],
+                "{first}, killed: {killed}"
+            );
         }
     }
 }
@@ -60,8 +69,8 @@ fn each_writer_is_told_once_whichever_call_was_told_first() {
 fn a_write_that_is_refused_at_once_fails_no_other_call() {
     let (mut world, inode, handle) = with_file();
     let durable = open(&mut world, inode, Durability::Data);
-    world.service.full = true;
-    assert_eq!(world.write(durable, 0, vec![1; 100]), FULL);
+    world.service.refuses_writes = true;
+    assert_eq!(world.write(durable, 0, vec![1; 100]), LOST);
     for call in [fsync(inode, handle), Call::Flush { handle }, Call::SyncAll, Call::Unmount] {
         assert_eq!(world.ask(call), DONE);
     }
@@ -71,18 +80,18 @@ fn a_write_that_is_refused_at_once_fails_no_other_call() {
 fn a_sync_reports_every_loss_and_the_unmount_those_that_no_writer_was_told() {
     for (told, killed) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut world, _, handle) = with_file();
-        world.service.full = true;
+        world.service.refuses_writes = true;
         world.write(handle, 0, vec![1; 100]).expect("buffered");
         world.run_for(Duration::from_secs(2));
         if told {
-            assert_eq!(world.ask(Call::Flush { handle }), FULL);
+            assert_eq!(world.ask(Call::Flush { handle }), LOST);
         }
         if killed {
             world.kill();
         }
-        assert_eq!([world.ask(Call::SyncAll), world.ask(Call::SyncAll)], [FULL, DONE], "{told}, {killed}");
+        assert_eq!([world.ask(Call::SyncAll), world.ask(Call::SyncAll)].map(plain), [LOST, DONE], "{told}, {killed}");
         world.ask(Call::Release { handle }).expect("closed");
-        assert_eq!(world.ask(Call::Unmount), if told { DONE } else { FULL }, "{told}, {killed}");
+        assert_eq!(plain(world.ask(Call::Unmount)), if told { DONE } else { LOST }, "{told}, {killed}");
     }
 }
 
@@ -90,7 +99,7 @@ fn a_sync_reports_every_loss_and_the_unmount_those_that_no_writer_was_told() {
 fn an_fsync_after_the_last_close_reports_the_loss() {
     for killed in [false, true] {
         let (mut world, inode, handle) = with_file();
-        world.service.full = true;
+        world.service.refuses_writes = true;
         world.write(handle, 0, vec![1; 100]).expect("buffered");
         world.ask(Call::Release { handle }).expect("closed");
         world.run_for(Duration::from_secs(2));
@@ -98,7 +107,11 @@ fn an_fsync_after_the_last_close_reports_the_loss() {
             world.kill();
         }
         let later = open(&mut world, inode, Durability::Buffered);
-        assert_eq!([world.ask(fsync(inode, later)), world.ask(fsync(inode, later))], [FULL, DONE], "killed: {killed}");
+        assert_eq!(
+            [world.ask(fsync(inode, later)), world.ask(fsync(inode, later))].map(plain),
+            [LOST, DONE],
+            "killed: {killed}"
+        );
     }
 }
 

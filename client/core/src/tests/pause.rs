@@ -152,10 +152,10 @@ fn a_flush_ends_although_a_writer_goes_on() {
 #[test]
 fn a_flush_leaves_the_report_of_a_loss_to_the_applications() {
     let (mut world, inode, handle) = buffered(config());
-    world.service.full = true;
+    world.service.refuses_writes = true;
     ask(&mut world, 1, Event::Flush);
     for call in [Call::Fsync { inode, handle: Some(handle), data_only: false }, Call::SyncAll] {
-        assert_eq!(world.ask(call), Err(ClientError::NoSpace));
+        assert_eq!(world.ask(call), Err(ClientError::Damaged));
     }
 }
 

@@ -8,7 +8,7 @@ use holdfast_types::size::MIB;
 use holdfast_wire::namespace::{NamespaceError, SetAttributes};
 use std::time::Duration;
 
-fn mounted(seed: u64, exclusive: bool, (bytes_max, pool): (u64, u64)) -> World {
+pub(super) fn mounted(seed: u64, exclusive: bool, (bytes_max, pool): (u64, u64)) -> World {
     let mut config = Config { async_ops_max: 100, keeps_journal: true, ..config() };
     let mut service = Service::new();
     config.client.exclusive = exclusive;
@@ -58,16 +58,12 @@ fn overfill(world: &mut World, seed: u64) -> bool {
 }
 
 #[test]
-fn what_an_exclusive_mount_has_acknowledged_is_not_refused_later() {
-    for room in [(3 * MIB, u64::MAX), (u64::MAX, 3 * MIB)] {
+fn what_a_mount_has_acknowledged_is_not_refused_later() {
+    for (exclusive, room) in [(true, (3 * MIB, u64::MAX)), (true, (u64::MAX, 3 * MIB)), (false, (u64::MAX, 3 * MIB))] {
         for seed in 0..15 {
-            assert!(overfill(&mut mounted(seed, true, room), seed), "seed {seed}, {room:?}");
+            assert!(overfill(&mut mounted(seed, exclusive, room), seed), "seed {seed}, {exclusive}, {room:?}");
         }
     }
-    assert!(
-        (0..5).any(|seed| !overfill(&mut mounted(seed, false, (u64::MAX, 3 * MIB)), seed)),
-        "the control: other mounts report a full pool at `close`"
-    );
 }
 
 #[test]
@@ -115,6 +111,7 @@ fn close_waits_for_the_data_only_while_the_pool_is_low() {
 fn no_closed_file_is_lost_while_other_hosts_fill_a_large_pool_fast() {
     for (exclusive, limit) in [(false, u64::MAX), (true, u64::MAX), (false, 64 * MIB)] {
         let mut world = mounted(4, exclusive, (limit, 100_000 * MIB));
+        world.service.has_reserve = true;
         let mut closed = Vec::new();
         // 4 GB a second.
         for number in 0..260 {
@@ -164,9 +161,7 @@ fn the_first_file_after_idleness_is_refused_if_the_space_has_gone_meanwhile() {
         let mut world = idle(exclusive, (u64::MAX, 100_000 * MIB));
         world.service.pool = 0;
         let (_, handle) = world.create("f");
-        let written = world.write(handle, 0, vec![1; 5000]);
-        assert!(written.is_err() || !exclusive, "an exclusive mount fails the write");
-        assert!(written.and_then(|_| world.ask(Call::Flush { handle })).is_err());
+        assert_eq!(world.write(handle, 0, vec![1; 5000]), Err(crate::ClientError::NoSpace));
 
         let mut world = idle(exclusive, (u64::MAX, u64::MAX));
         world.service.bytes_max = 20_000;
@@ -236,9 +231,9 @@ fn a_sync_of_the_mount_reports_bytes_that_were_refused_after_their_close() {
     let (_, handle) = world.create("f");
     world.write(handle, 0, vec![1; 5000]).expect("buffered");
     world.ask(Call::Release { handle }).expect("closed");
-    world.service.full = true;
+    world.service.refuses_writes = true;
     world.run_for(Duration::from_secs(5));
-    assert_eq!(world.ask(Call::SyncAll).err(), Some(crate::ClientError::NoSpace));
+    assert_eq!(world.ask(Call::SyncAll).err(), Some(crate::ClientError::Damaged));
     world.ask(Call::SyncAll).expect("reported once");
 }
 

@@ -111,23 +111,23 @@ fn zeros(world: &mut World) {
     world.ask(Call::Unmount).expect("flushed");
 }
 
-/// Bytes that find no room: one caller is told, and not again.
-fn full_disk(world: &mut World) {
+/// Bytes that storage refuses: one caller is told, and not again.
+fn refused_writes(world: &mut World) {
     world.mount();
     let write = OpenMode { write: true, ..OpenMode::default() };
     let (inode, handle) = make(world, "f", NewNode::File, Some(write));
     let handle = handle.expect("opened");
     let sync = Call::Fsync { inode, handle: Some(handle), data_only: false };
     for told in [sync.clone(), Call::Flush { handle }] {
-        world.service.full = true;
+        world.service.refuses_writes = true;
         world.write(handle, 0, vec![7; 4096]).expect("buffered");
         if matches!(told, Call::Flush { .. }) {
             world.run_for(Duration::from_secs(2));
         }
-        assert_eq!(world.ask(told), Err(ClientError::NoSpace));
+        assert_eq!(super::losses::plain(world.ask(told)), Err(ClientError::Damaged));
         // A write that was made again is lost again.
         assert!((0..2).any(|_| world.ask(sync.clone()) == Ok(Reply::Done)));
-        world.service.full = false;
+        world.service.refuses_writes = false;
     }
     world.write(handle, 0, vec![8; 4096]).expect("buffered");
     world.ask(sync).expect("durable");
@@ -169,7 +169,7 @@ fn a_client_that_is_killed_after_any_effect_goes_on_as_if_nothing_had_happened()
         kill_anywhere(story, holds_volume, 80);
         kill_anywhere(zeros, holds_volume, 10);
     }
-    kill_anywhere(full_disk, true, 20);
+    kill_anywhere(refused_writes, true, 20);
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn a_rename_over_a_file_waits_for_durable_bytes_under_any_worker() {
     let write = OpenMode { write: true, ..OpenMode::default() };
     let (old, _) = make(&mut world, "conf", NewNode::File, None);
     let (_, handle) = make(&mut world, "conf.new", NewNode::File, Some(write));
-    world.service.full = true;
+    world.service.refuses_writes = true;
     world.write(handle.expect("opened"), 0, vec![7; 4096]).expect("buffered");
     let renamed = world.start(Call::Rename {
         from_parent: InodeId::ROOT,
@@ -262,7 +262,7 @@ fn a_rename_over_a_file_waits_for_durable_bytes_under_any_worker() {
         mode: RenameMode::Replace,
     });
     world.kill();
-    assert_eq!(world.wait(renamed), Err(ClientError::NoSpace));
+    assert_eq!(world.wait(renamed), Err(ClientError::Damaged));
     assert_eq!(world.service.entries[&(InodeId::ROOT, name("conf"))].0, old);
 }
 

@@ -435,7 +435,7 @@ impl World {
                     matches!(reply.answer, ChunkAnswer::Done { .. } | ChunkAnswer::Refused(Refusal::StaleSequence))
                 });
                 if let Some(sequence) = self.outstanding.remove(&ticket)
-                    && (done || self.service.full)
+                    && (done || self.service.full || self.service.refuses_writes)
                 {
                     self.writing.remove(&sequence);
                 }

@@ -56,8 +56,7 @@ pub mod tag {
     pub const KEPT_REPLICAS: u16 = 82;
     /// [`crate::health::MisplacedDisks`]
     pub const MISPLACED_DISKS: u16 = 83;
-    /// [`crate::deletion::Reclaimable`]
-    pub const RECLAIMABLE: u16 = 150;
+    // 150 is retired: releases before 0.6.0 send it in the answer to a heartbeat.
     /// [`crate::footprint::ResumeRule`]
     pub const RESUME_RULE: u16 = 160;
 }

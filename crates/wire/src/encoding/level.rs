@@ -260,6 +260,8 @@ pub enum Feature {
     RetiredKeys,
     /// Storage nodes keep the revocations, for a metadata restore.
     KeptRevocations,
+    /// A full member tells its primary that its reserve still takes acknowledged writes.
+    MemberReserves,
 }
 
 impl Feature {
@@ -366,6 +368,7 @@ impl Feature {
             Self::MetadataCopies => (Level::V6, "a restore from the data disks"),
             Self::RetiredKeys => (Level::V6, "retiring a signing key"),
             Self::KeptRevocations => (Level::V6, "keeping revocations for a restore"),
+            Self::MemberReserves => (Level::V6, "a report of a disk's reserve"),
         }
     }
 }

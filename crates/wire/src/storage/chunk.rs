@@ -28,6 +28,9 @@ pub struct ChunkRequest {
     /// client sets it if its lease excludes other writers, and it has confirmed this epoch since the last of them
     /// finished (docs/design/overview.md, "Reads"). The value is the lease's term, for diagnosis only.
     ///
+    /// In a session's write, [`ChunkRequest::ACKNOWLEDGED`] lets the bytes use the disks' reserve. Releases before 0.6.0
+    /// ignore it.
+    ///
     /// In a request of the metadata service, it is the term in which the sender leads its shard. A term below that
     /// shard's in the map's `service_terms` is refused.
     pub term: Term,
@@ -47,6 +50,17 @@ pub struct ChunkRequest {
     pub repeated: bool,
     /// The operation.
     pub op: ChunkOp,
+}
+
+impl ChunkRequest {
+    /// The `term` of a write whose bytes the mount has acknowledged, so that no caller could hear of a refusal.
+    pub const ACKNOWLEDGED: Term = Term(1);
+
+    /// Whether it is such a write.
+    pub fn is_acknowledged(&self) -> bool {
+        let is_write = matches!(self.op, ChunkOp::Write { .. } | ChunkOp::Patch { .. });
+        is_write && !self.session.is_service() && self.term == Self::ACKNOWLEDGED
+    }
 }
 
 /// Why a chunk records the sequence number of a change. Up to release 0.4.0 this was a `bool`, whose two values have the

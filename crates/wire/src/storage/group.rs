@@ -206,6 +206,20 @@ pub enum GroupBody {
     DiskUse(crate::disk_use::DiskUse),
     /// To the primary: its operation has met a long queue at the sender's disk, where other volumes' small writes wait.
     Crowded,
+    // ---- feature level 6 ----
+    /// A `Persisted` with `low`, from a member whose reserve still takes the writes that mounts have acknowledged.
+    PersistedLow {
+        /// Which stream.
+        stream: u64,
+        /// All positions up to this one are durable on the member.
+        durable: u64,
+        /// All positions up to this one have arrived.
+        received: u64,
+        /// The primary must resend from `received` + 1.
+        gap: bool,
+        /// The member cannot continue in this epoch.
+        stuck: bool,
+    },
 }
 
 /// In place of a stream: the `Compare` only asks which blocks a disk has, which may be outside the view. The answer

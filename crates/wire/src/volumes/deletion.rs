@@ -1,6 +1,5 @@
 //! Deleted volumes, which keep their data until they are purged. Feature level 2.
 
-use crate::extensions::{Extension, tag};
 use crate::volume::VolumeRecord;
 use holdfast_types::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -12,6 +11,8 @@ pub const RETENTION_SECONDS_MAX: u64 = 365 * RETENTION_SECONDS_DEFAULT;
 
 /// The label of an inline volume, which names the node of its pod. Such a volume is purged when it is deleted.
 pub const INLINE_LABEL: &str = "holdfast.io/ephemeral";
+/// The label of a volume that is purged when it is deleted, because its storage class asks for no retention.
+pub const UNRETAINED_LABEL: &str = "holdfast.io/no-retention";
 /// The label with an orchestrator's name for a volume. A volume loses it when it is undeleted under another name.
 pub const NAME_LABEL: &str = "holdfast.io/name";
 
@@ -39,13 +40,4 @@ pub struct DeletedPage {
     pub retention_seconds: u64,
     /// The volumes, by id. Empty only if there are no more.
     pub volumes: Vec<DeletedVolume>,
-}
-
-/// An extension of the answer to a heartbeat: the leader can free space by purging deleted volumes. A storage node
-/// whose disk is full then tells writers to retry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reclaimable;
-
-impl Extension for Reclaimable {
-    const TAG: u16 = tag::RECLAIMABLE;
 }

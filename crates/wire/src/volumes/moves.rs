@@ -53,8 +53,8 @@ pub fn original_of(snapshot: &Snapshot) -> Option<VolumeId> {
     snapshot.labels.get(ORIGINAL_LABEL)?.parse().ok().map(VolumeId)
 }
 
-/// The free bytes that a move leaves on a disk of this size, beyond the disk's reserve. That is more than the margin at
-/// which deleted volumes are purged early, and gives the leader a few heartbeats to stop a fast mover.
+/// The free bytes that a move leaves on a disk of this size, beyond the disk's reserve. It gives the leader a few
+/// heartbeats to stop a fast mover before the pool's other volumes find it full.
 pub fn headroom_bytes(capacity: u64) -> u64 {
     (capacity / 10).min(2 << 30)
 }

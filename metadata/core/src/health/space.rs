@@ -31,7 +31,7 @@ fn overfull(name: &str) -> Finding {
 
 /// Every file is spread over all groups, so the fullest disk decides.
 fn pool(seen: &Observation, pool: &PoolStatus) -> Option<Finding> {
-    let deleted_bytes = seen.deleted.bytes.get(&pool.id?).copied().unwrap_or(0);
+    let deleted_bytes = seen.deleted.bytes.get(&pool.id?);
     let name = if seen.pools.are_named() { format!("pool {}", pool.name) } else { "the pool".into() };
     let mut full = Vec::new();
     let mut nearly = Vec::new();
@@ -40,37 +40,30 @@ fn pool(seen: &Observation, pool: &PoolStatus) -> Option<Finding> {
             let Some(facts) = seen.disks.get(&(node.id, disk.id)) else { continue };
             let room = disk.free.saturating_sub(facts.reserve);
             let size = disk.capacity.saturating_sub(facts.reserve);
-            // Writes wait while deleted volumes are purged.
-            if room < CHUNK_BYTES && deleted_bytes == 0 {
+            if room < CHUNK_BYTES {
                 full.push(disk_subject(node.id, disk.id));
             } else if room < size / 100 * DISK_FREE_PERCENT {
                 nearly.push(format!("{} has {} left", disk_subject(node.id, disk.id), readable::bytes(room)));
             }
         }
     }
-    let action = "Remove files or volumes (holdfast admin volume list --usage), free those disks of other data, or add a \
-                  node.";
+    let action = "Remove files, or delete and purge volumes (holdfast admin volume list --usage), free those disks of other \
+                  data, or add a node.";
+    let action = match deleted_bytes {
+        None => action.to_owned(),
+        Some(bytes) => format!(
+            "Deleted volumes hold {} until their retention ends (holdfast admin volume list --deleted). `holdfast admin \
+             volume purge` frees that space now, and cannot be undone. {action}",
+            readable::bytes(*bytes)
+        ),
+    };
     if !full.is_empty() {
-        let action = match seen.deleted.volumes {
-            0 => action.to_owned(),
-            _ => format!(
-                "{action} The old volume of a move stays until a scheduled metadata backup succeeds, unless you purge it \
-                 (holdfast admin volume list --deleted)."
-            ),
-        };
         return Some(Code::PoolFull.finding(
             pool_subject(pool),
             format!("{name} is full: no space on {}", some_of(&full)),
             action,
         ));
     }
-    let action = match deleted_bytes {
-        0 => action.to_owned(),
-        bytes => format!(
-            "Deleted volumes hold {} and will be purged early (holdfast admin volume list --deleted). {action}",
-            readable::bytes(bytes)
-        ),
-    };
     let summary = || format!("{name} is nearly full: {}, not counting the reserve", some_of(&nearly));
     (!nearly.is_empty()).then(|| Code::PoolNearlyFull.finding(pool_subject(pool), summary(), action))
 }

@@ -13,6 +13,7 @@ use crate::health::{node_subject, server_subject, shard_subject};
 use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::credential::{CredentialState, NewCredential, Scope};
+use holdfast_wire::deletion::UNRETAINED_LABEL;
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::hosts::HostRequest;
 use holdfast_wire::lineage;
@@ -224,7 +225,8 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         Request::DeleteVolume { name, .. } => {
             let entry = cluster.named(name)?;
             let kept = format!("is kept for {}", readable::seconds(cluster.deleted.retention().seconds));
-            let fate = if cluster.is_retained(entry) { &kept } else { "purged" };
+            let is_kept = cluster.is_retained(entry) && !entry.labels.contains_key(UNRETAINED_LABEL);
+            let fate = if is_kept { &kept } else { "purged" };
             ("volume_deleted", volume_subject(name), format!("(id {}) was deleted and {fate}", entry.record.id.0))
         }
         Request::UndeleteVolume { volume, name } => {

@@ -18,7 +18,7 @@ mod usage;
 
 pub(crate) use own::Condition;
 use usage::deleted;
-pub(crate) use usage::{deleted_replicas, usage};
+pub(crate) use usage::usage;
 
 use crate::api::{Audit, Caller, Effect, ticks};
 use crate::clock::Clock;

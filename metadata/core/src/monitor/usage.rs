@@ -1,10 +1,9 @@
 //! Sums up the usage of volumes.
 
 use crate::cluster::Cluster;
-use crate::cluster::deleted::retired;
 use crate::health::DeletedUse;
 use crate::shard_facts::ShardFacts;
-use holdfast_types::{PoolId, SetId};
+use holdfast_types::PoolId;
 use holdfast_wire::health::VolumeUse;
 use std::collections::BTreeMap;
 
@@ -20,23 +19,13 @@ pub(crate) fn usage(cluster: &Cluster, shards: ShardFacts<'_>, name: Option<&str
     described.collect()
 }
 
-/// The number of deleted volumes, and the bytes in those that a full pool would purge.
+/// The number of deleted volumes, and their bytes in each pool.
 pub(crate) fn deleted(cluster: &Cluster, shards: ShardFacts<'_>) -> DeletedUse {
-    DeletedUse { volumes: cluster.deleted.rows().len() as u64, bytes: deleted_bytes(cluster, shards, |_| 1) }
-}
-
-/// The bytes in all replicas of each pool's deleted volumes.
-pub(crate) fn deleted_replicas(cluster: &Cluster, shards: ShardFacts<'_>) -> BTreeMap<PoolId, u64> {
-    deleted_bytes(cluster, shards, |set| cluster.replicas(set))
-}
-
-fn deleted_bytes(cluster: &Cluster, shards: ShardFacts<'_>, copies: impl Fn(SetId) -> u32) -> BTreeMap<PoolId, u64> {
     let mut pools: BTreeMap<PoolId, u64> = BTreeMap::new();
-    for row in retired::purgeable(cluster) {
+    for row in cluster.deleted.rows().values() {
         let Some((bytes, _)) = shards.used(row.entry.record.id) else { continue };
-        let set = SetId::of(row.entry.record.family());
-        let sum = pools.entry(set.pool()).or_default();
-        *sum = sum.saturating_add(bytes.saturating_mul(copies(set).into()));
+        let sum = pools.entry(row.entry.record.pool()).or_default();
+        *sum = sum.saturating_add(bytes);
     }
-    pools
+    DeletedUse { volumes: cluster.deleted.rows().len() as u64, bytes: pools }
 }

@@ -1,4 +1,4 @@
-//! Deleted volumes: they come back whole, and are purged only by request, elapsed time or a lack of space.
+//! Deleted volumes: they come back whole, and are purged only by request or elapsed time.
 
 use super::{RESERVE, World, envelope, name};
 use crate::api::{Caller, Input, ticks};
@@ -6,7 +6,7 @@ use crate::report::Report;
 use holdfast_types::{Generation, InodeId, NodeId, SessionId, ShardId, VolumeId};
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::deletion::{DeletedVolume, INLINE_LABEL, NAME_LABEL, Reclaimable};
+use holdfast_wire::deletion::{DeletedVolume, INLINE_LABEL, NAME_LABEL, UNRETAINED_LABEL};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query};
@@ -62,15 +62,6 @@ fn removed(world: &World) -> Vec<u64> {
 
 pub(super) fn undelete(world: &mut World, id: u64, name: &str) -> Result<Response, MetadataError> {
     admin(world, Request::UndeleteVolume { volume: VolumeId(id), name: name.into() })
-}
-
-/// Whether the leader's last answer to a heartbeat tells writers to a full disk to wait.
-pub(super) fn writers_wait(world: &World) -> bool {
-    let said = world.answers.values().rev().find_map(|answer| match &answer.result {
-        Ok(Response::HeardV2 { extensions, .. }) => Some(extensions.get::<Reclaimable>().unwrap().is_some()),
-        _ => None,
-    });
-    said.expect("a heartbeat was answered")
 }
 
 #[test]
@@ -130,50 +121,32 @@ fn retention_counts_elapsed_time_through_elections_restarts_and_clock_jumps() {
 }
 
 #[test]
-fn the_space_of_a_deleted_volume_counts_as_free_at_once() {
+fn a_full_pool_keeps_its_deleted_volumes_and_counts_their_space_as_used() {
     let mut world = World::formed(3, 3);
-    world.storage.get_mut(&2).unwrap().free = RESERVE + 2 * GIB;
-    world.run(2 * SECOND);
-    for deleted in 1..=5 {
-        fill_and_delete(&mut world, GIB);
-        create(&mut world, &[]);
-        let (session, _) = world.attach();
+    fill_and_delete(&mut world, 30 * GIB);
+    create(&mut world, &[]);
+    let (session, _) = world.attach();
+    for room in [2 * GIB, 0] {
+        world.storage.get_mut(&2).unwrap().free = RESERVE + room;
+        world.run(10 * SECOND);
         let Ok(Outcome::Usage(usage)) = world.query(session, Query::StatVolume) else { panic!("no usage") };
-        assert_eq!(usage.bytes_available, (2 + deleted) * GIB);
-        world.call(ShardId::VOLUMES, session, Request::Detach).unwrap();
+        assert_eq!(usage.bytes_available, room);
     }
+    assert_eq!((removed(&world), ids(&mut world)), (vec![], vec![1]));
+    undelete(&mut world, 1, "back").unwrap();
+    world.check();
 }
 
 #[test]
-fn a_filling_pool_purges_the_oldest_volumes_with_data_and_no_more() {
+fn a_volume_whose_class_asks_for_no_retention_is_purged_when_it_is_deleted() {
     let mut world = World::formed(3, 3);
-    for bytes in [0, GIB / 2, 30 * GIB, 30 * GIB, 30 * GIB] {
-        fill_and_delete(&mut world, bytes);
-        create(&mut world, &[]);
-    }
-    let set_room = |world: &mut World, bytes| world.storage.get_mut(&2).unwrap().free = RESERVE + bytes;
-    set_room(&mut world, 2 * GIB);
-    world.run(5 * SECOND);
-    assert!(writers_wait(&world) && removed(&world).is_empty(), "nearly full is no reason");
-    let (session, _) = world.attach();
-    let Ok(Outcome::Usage(usage)) = world.query(session, Query::StatVolume) else { panic!("no usage") };
-    assert_eq!((usage.bytes_available, usage.pool_share), (92 * GIB + GIB / 2, GIB), "`df` counts their space");
-    // The leader wants 1 GiB of room.
-    set_room(&mut world, 0);
-    world.until("two are purged", |world| removed(world) == [2, 3]);
-    world.run(SECOND);
-    set_room(&mut world, 32 * GIB);
-    world.run(10 * SECOND);
-    assert_eq!(ids(&mut world), [1, 4, 5]);
-    // Sparse files free nothing, so one volume follows the other.
-    set_room(&mut world, 0);
-    world.until("the last is purged", |world| {
-        assert!(writers_wait(world));
-        removed(world) == [2, 3, 4, 5]
-    });
-    world.until("writers get ENOSPC", |world| !writers_wait(world));
-    let events: Vec<String> = world.recorded("volume_purged_early").into_iter().map(|event| event.message).collect();
-    assert!(events.len() == 4 && events[0].contains("(id 2, 512.0 MiB)"), "{events:?}");
+    fill_and_delete(&mut world, 4096);
+    create(&mut world, &[UNRETAINED_LABEL]);
+    let stale = admin(&mut world, Request::DeleteVolume { name: "main".into(), seen: Some((VolumeId(1), 0)) });
+    assert!(stale.is_err(), "it means the earlier volume of that name: {stale:?}");
+    fill_and_delete(&mut world, 4096);
+    world.run(2 * SECOND);
+    assert_eq!((removed(&world), ids(&mut world)), (vec![2], vec![1]));
     world.check();
 }
 

@@ -1,6 +1,6 @@
 //! Tests of storage pools: each is placed, measured and repaired by itself, and no replica leaves its own.
 
-use super::deleted::{fill_and_delete_mounted, listed, writers_wait};
+use super::deleted::{fill_and_delete_mounted, listed};
 use super::rebuild::{place, work};
 use super::sets::{REMOVED, health, opened, purge, usage};
 use super::snapshots::{admin, ask, finish, mount, new_snapshot, unmount};
@@ -288,7 +288,7 @@ fn earlier_releases_see_only_the_default_pool() {
 }
 
 #[test]
-fn a_full_pool_costs_only_its_own_deleted_volumes() {
+fn a_full_pool_names_the_space_of_its_own_deleted_volumes_and_how_to_free_it() {
     let mut world = formed(&["", "", "", "hdd"]);
     create(&mut world, "cold", "hdd", Some(1)).unwrap();
     create(&mut world, "kept", "hdd", Some(1)).unwrap();
@@ -296,12 +296,14 @@ fn a_full_pool_costs_only_its_own_deleted_volumes() {
         let (session, _) = mount(&mut world, name);
         fill_and_delete_mounted(&mut world, session, name, 30 * GIB);
     }
-    world.storage.get_mut(&4).unwrap().free = RESERVE;
-    work(&mut world, 15);
-    assert!(listed(&mut world).iter().map(|volume| &volume.record.name).eq(["main"]));
-    assert!(!writers_wait(&world), "no purge can help the last node");
-    let full = findings(&mut world, "pool_full");
-    assert!(full.iter().map(|finding| &finding.subject).eq(["pool hdd"]), "{full:?}");
+    for (room, code) in [(10 * GIB, "pool_nearly_full"), (0, "pool_full")] {
+        world.storage.get_mut(&4).unwrap().free = RESERVE + room;
+        work(&mut world, 15);
+        let found = findings(&mut world, code);
+        assert!(found.iter().map(|finding| &finding.subject).eq(["pool hdd"]), "{found:?}");
+        assert!(["hold 30.0 GiB", "volume purge"].iter().all(|words| found[0].action.contains(words)), "{found:?}");
+    }
+    assert!(listed(&mut world).iter().map(|volume| &volume.record.name).eq(["main", "cold"]));
     let (session, _) = mount(&mut world, "kept");
     assert_eq!(usage(&mut world, session).bytes_available, 0);
 }

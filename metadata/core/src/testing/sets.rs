@@ -3,7 +3,7 @@
 use super::fences::begin_fence;
 use super::rebuild::{place, pool, work};
 use super::snapshots::{admin, ask, mount, new_snapshot, unmount};
-use super::{RESERVE, World, deleted, envelope, levels, restore};
+use super::{RESERVE, World, envelope, levels, restore};
 use crate::api::Caller;
 use crate::restore::RestoreError;
 use holdfast_types::{Generation, GroupRange, InodeId, MapVersion, NodeId, SessionId, SetId, ShardId};
@@ -340,23 +340,6 @@ fn a_lost_group_does_not_hold_up_the_drain_of_its_new_home() {
     assert!(map.groups().all(|(group, _)| map.homes_of(group).iter().all(|place| place.0 != drained)));
     assert!(map.homes_of(lost).iter().any(|place| place.0 == NodeId(2)), "its only replica is kept");
     world.check();
-}
-
-#[test]
-fn a_purge_in_a_blocked_set_delays_an_early_purge_only_for_a_while() {
-    let mut world = World::new(1, 3, |_| {}).when_formed();
-    let scratch = create(&mut world, "scratch", Some(1)).unwrap();
-    let (session, _) = mount(&mut world, "scratch");
-    unmount(&mut world, session);
-    deleted::fill_and_delete(&mut world, 1 << 30);
-    world.storage.get_mut(&2).unwrap().alive = false;
-    world.chunks_stuck = true;
-    purge(&mut world, &scratch);
-    world.storage.get_mut(&1).unwrap().free = RESERVE;
-    work(&mut world, 30);
-    assert_eq!(deleted::listed(&mut world).len(), 1, "the purge may still free enough");
-    work(&mut world, 40);
-    assert!(deleted::listed(&mut world).is_empty());
 }
 
 #[test]

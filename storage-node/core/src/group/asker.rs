@@ -13,6 +13,8 @@ pub(crate) struct Asker {
     pub(crate) id: u64,
     pub(crate) origin: Origin,
     pub(crate) requester: Requester,
+    /// The mount has acknowledged the bytes, so they may use the disks' reserve.
+    pub(crate) is_acknowledged: bool,
     /// The request has stayed in the queue beyond the step in which it arrived.
     pub(crate) awaits_admission: bool,
 }

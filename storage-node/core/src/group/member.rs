@@ -21,6 +21,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MemberId, OpNumber, SessionId, check};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::{CHANGED_RANGES_MAX, ChunkDigest, GroupBody, Origin};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -350,8 +351,12 @@ impl Member {
         let stream = self.stream;
         let received = self.received;
         let stuck = self.stuck;
-        let low = ctx.node_state.leeway(base.me.disk) == Leeway::Low;
-        let body = GroupBody::Persisted { stream, durable, received, gap, low, stuck };
+        let body = match ctx.node_state.leeway(base.me.disk) {
+            Leeway::Low if ctx.has(Feature::MemberReserves) => {
+                GroupBody::PersistedLow { stream, durable, received, gap, stuck }
+            }
+            leeway => GroupBody::Persisted { stream, durable, received, gap, low: leeway != Leeway::Ample, stuck },
+        };
         base.send(ctx, base.view.primary, body, Bytes::new());
     }
 

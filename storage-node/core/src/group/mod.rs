@@ -42,6 +42,7 @@ mod waiting;
 pub(crate) mod watch;
 
 use crate::local::{CommandTicket, LocalError, LocalOutcome};
+use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use crate::pace::CopyTicket;
 use base::{Base, Tag};
@@ -529,6 +530,7 @@ fn to_member(
         | GroupBody::Fetched { .. }
         | GroupBody::Checked { .. }
         | GroupBody::Persisted { .. }
+        | GroupBody::PersistedLow { .. }
         | GroupBody::Report { .. }
         | GroupBody::Differences { .. } => {}
     }
@@ -556,7 +558,11 @@ fn to_primary(
             }
         }
         GroupBody::Persisted { stream, durable, received, gap, low, stuck } => {
-            primary.on_ack(base, ctx, from, stream, Ack { durable, received, gap, low, stuck });
+            let leeway = if low { Leeway::Spent } else { Leeway::Ample };
+            primary.on_ack(base, ctx, from, stream, Ack { durable, received, gap, leeway, stuck });
+        }
+        GroupBody::PersistedLow { stream, durable, received, gap, stuck } => {
+            primary.on_ack(base, ctx, from, stream, Ack { durable, received, gap, leeway: Leeway::Low, stuck });
         }
         GroupBody::Report { stream, last, settled, changed } => {
             primary.report(base, ctx, from, stream, Report { last, settled, changed });

@@ -364,13 +364,7 @@ impl Pipeline {
     }
 
     /// Records this disk's result for an operation. Returns whether the operation is pending.
-    pub(crate) fn record_local_result(
-        &mut self,
-        base: &Base,
-        ctx: &Ctx<'_>,
-        count: OpCount,
-        result: Result<(), LocalError>,
-    ) -> bool {
+    pub(crate) fn record_local_result(&mut self, base: &Base, count: OpCount, result: Result<(), LocalError>) -> bool {
         let holds = |member| self.stream(member).is_some_and(|stream| stream.acked_count >= count);
         let members_hold_it = base.others_in_sync().chain(self.promoting()).all(holds);
         let Some(op) = self.ops.get_mut(&count) else { return false };
@@ -381,9 +375,7 @@ impl Pipeline {
             }
             Err(error) => {
                 let uncertain = || Refusal::NotServing { reason: format!("outcome unknown: {error}") };
-                // Reservations in flight can overshoot the low mark of a small disk. A purge will make room.
-                let may_pass = error == LocalError::NoSpace && ctx.node_state.reclaimable;
-                op.failed = Some(if op.is_renumbered || may_pass { uncertain() } else { refusal(error) });
+                op.failed = Some(if op.is_renumbered { uncertain() } else { refusal(error) });
             }
         }
         true
@@ -663,10 +655,11 @@ impl Pipeline {
         }
     }
 
-    /// Whether this disk or a counted member is low on space.
-    pub(crate) fn is_low(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        let low = |member: &MemberId| self.streams.get(member).is_some_and(|stream| stream.low);
-        ctx.node_state.leeway(base.me.disk) == Leeway::Low || self.counted(base, ctx.config.bugs).iter().any(low)
+    /// The leeway of the fullest among this disk and the counted members.
+    pub(crate) fn leeway(&self, base: &Base, ctx: &Ctx<'_>) -> Leeway {
+        let counted = self.counted(base, ctx.config.bugs);
+        let members = counted.iter().filter_map(|member| self.streams.get(member));
+        members.map(|stream| stream.leeway).fold(ctx.node_state.leeway(base.me.disk), Leeway::max)
     }
 
     /// Asks the members that last reported low space whether that is still so.

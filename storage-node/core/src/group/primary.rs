@@ -171,7 +171,7 @@ impl Primary {
         count: OpCount,
         result: Result<(), LocalError>,
     ) {
-        if !self.pipeline.record_local_result(base, ctx, count, result) {
+        if !self.pipeline.record_local_result(base, count, result) {
             return;
         }
         if result.is_err() {

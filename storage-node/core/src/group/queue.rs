@@ -23,7 +23,6 @@ use crate::group::take_back::{TakeBack, note_cut};
 use crate::group::versions::{Goal, Intent, Step, Versions};
 use crate::group::waiting::{Lookup, Waiting, Wanted};
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Origin};
-use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use crate::plan::is_read;
 use crate::span::Span;
@@ -91,8 +90,9 @@ impl RequestQueue {
     ) -> Result<Option<Waiting>, Refusal> {
         let ChunkRequest { session, sequence, tracking, ends, .. } = request;
         let origin = Origin { session, sequence, tracking, ends };
+        let requester = Requester { session, layer: request.snapshot };
         let asker =
-            Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_admission: false };
+            Asker { id, origin, requester, is_acknowledged: request.is_acknowledged(), awaits_admission: false };
         let history = self.sessions.entry(request.session).or_default();
         history.raise_floor(request.floor);
         let tenant = ctx.tenant(session, request.op.volume());
@@ -406,10 +406,7 @@ impl RequestQueue {
         if !edges.admit(&self.lost, base, ctx, *asker, change)? {
             return Ok(None);
         }
-        // An `fallocate` spreads over its volume's groups, so it stops soon even if only some of them refuse it.
-        let takes_headroom =
-            matches!(change, Change::Allocate { .. }) && ctx.node_state.leeway(base.me.disk) == Leeway::Grace;
-        if takes_headroom || (change.needs(0).is_some() && pipeline.is_low(base, ctx)) {
+        if change.needs(0).is_some() && !pipeline.leeway(base, ctx).takes(asker.is_acknowledged) {
             pipeline.poll_low_members(base, ctx);
             if !space.admits(base, ctx, *asker, change)? {
                 return Ok(None);

@@ -48,9 +48,6 @@ impl SpaceCheck {
             }
             Self::Asked(..) => Ok(false),
             Self::Enough => Ok(true),
-            Self::Lacking if ctx.node_state.reclaimable => {
-                Err(Refusal::NotServing { reason: "a disk is full until deleted volumes are purged".into() })
-            }
             Self::Lacking => Err(Refusal::NoSpace),
         }
     }

@@ -7,6 +7,7 @@ use crate::api::Limits;
 use crate::change;
 use crate::group::base::Base;
 use crate::local::Change;
+use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use crate::pace::Permit;
 use bytes::Bytes;
@@ -50,7 +51,7 @@ pub(crate) struct Ack {
     pub(crate) durable: u64,
     pub(crate) received: u64,
     pub(crate) gap: bool,
-    pub(crate) low: bool,
+    pub(crate) leeway: Leeway,
     pub(crate) stuck: bool,
 }
 
@@ -77,8 +78,8 @@ pub(crate) struct StreamOut {
     asked_at: Instant,
     /// When, and up to which position, items were last sent again.
     resent: Option<(Instant, u64)>,
-    /// The member's disk is nearly full.
-    pub(crate) low: bool,
+    /// What the member's disk takes.
+    pub(crate) leeway: Leeway,
     /// Since when the member's disk has been refusing a change.
     pub(crate) stuck: Option<Instant>,
     /// The settled number last sent to the member.
@@ -100,7 +101,7 @@ impl StreamOut {
             has_progressed: false,
             asked_at: now,
             resent: None,
-            low: false,
+            leeway: Leeway::Ample,
             stuck: None,
             told: OpNumber::default(),
         }
@@ -189,7 +190,7 @@ impl StreamOut {
 
     /// Applies an acknowledgement, and resends after a gap.
     pub(crate) fn acknowledge(&mut self, base: &Base, ctx: &mut Ctx<'_>, ack: Ack) {
-        self.low = ack.low;
+        self.leeway = ack.leeway;
         if ack.stuck && self.stuck.is_none() {
             self.stuck = Some(ctx.now);
         }
@@ -236,7 +237,7 @@ impl StreamOut {
 
     /// Polls a member that last reported low space. With writes refused, nothing else would prompt a new report.
     pub(crate) fn ask_whether_low(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        if self.low && ctx.now.since(self.asked_at) >= ctx.config.limits.resend {
+        if self.is_low() && ctx.now.since(self.asked_at) >= ctx.config.limits.resend {
             self.ask(base, ctx);
         }
     }
@@ -245,7 +246,7 @@ impl StreamOut {
     /// empty stream, because its report of free space may have been lost.
     pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let resend = ctx.config.limits.resend;
-        let late = match (self.items.is_empty(), self.low) {
+        let late = match (self.items.is_empty(), self.is_low()) {
             (false, _) => ctx.now.since(self.asked_at) >= resend,
             (true, true) => ctx.now.since(self.asked_at) >= resend * LOW_ASKED,
             (true, false) => false,
@@ -257,6 +258,10 @@ impl StreamOut {
 
     /// Whether nothing is in flight, the member knows the settled number, and it did not last report low space.
     pub(crate) fn at_rest(&self, settled: OpNumber) -> bool {
-        self.items.is_empty() && self.told >= settled && !self.low
+        self.items.is_empty() && self.told >= settled && !self.is_low()
+    }
+
+    fn is_low(&self) -> bool {
+        self.leeway != Leeway::Ample
     }
 }

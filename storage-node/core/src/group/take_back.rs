@@ -63,7 +63,7 @@ impl TakeBack {
         write: &Change,
     ) -> Result<Option<Step>, Refusal> {
         let &Change::Write { chunk, offset, ref bytes, .. } = write else { return Err(Refusal::Malformed) };
-        if pipeline.is_low(base, ctx) {
+        if !pipeline.leeway(base, ctx).takes(false) {
             pipeline.poll_low_members(base, ctx);
             return Err(Refusal::NoSpace);
         }

@@ -341,8 +341,6 @@ fn a_nearly_full_disk_refuses_growth_but_overwrites_and_truncates() {
         step(core, Input::LocalDone { ticket, result: Ok(LocalOutcome::Cover { cover, versions: Vec::new() }) })
     };
     assert_eq!(refusal(&write_with(&mut core, 1, Cover::Lacking)), Refusal::NoSpace);
-    step(&mut core, Input::Reclaimable(true));
-    assert!(matches!(refusal(&write_with(&mut core, 3, Cover::Lacking)), Refusal::NotServing { .. }), "it retries");
     let effects = write_with(&mut core, 4, Cover::Own);
     assert!(effects.iter().any(|effect| matches!(effect, Effect::Local { command: LocalCommand::Apply(_), .. })));
     let mut asked = request(ChunkOp::Cut { chunk: chunk(), length: 0 });
@@ -352,31 +350,34 @@ fn a_nearly_full_disk_refuses_growth_but_overwrites_and_truncates() {
 }
 
 #[test]
-fn a_disk_in_its_grace_refuses_fallocate_and_takes_writes() {
+fn only_acknowledged_writes_use_the_reserve_and_only_until_it_is_spent() {
     let mut core = serving(Limits::default());
     let mut at_level_2 = map(1);
     at_level_2.version = at_level_2.version.next();
     at_level_2.feature_level = 2;
     let effects = step(&mut core, Input::Map(MapUpdate::Full(at_level_2.into())));
     finish(&mut core, effects);
-    let change = |core: &mut StorageCore, id, (op, payload)| {
-        ask(core, id, ChunkRequest { sequence: Sequence(id), ..request(op) }, payload)
-    };
     let allocate = || (ChunkOp::Allocate { chunk: chunk(), offset: 8192, length: 4096 }, Bytes::new());
-    let is_applied = |effects: Vec<Effect>| {
-        effects.iter().any(|effect| matches!(effect, Effect::Local { command: LocalCommand::Apply(_), .. }))
+    let mut id = 0;
+    let mut is_taken = |leeway, term, (op, payload)| {
+        id += 1;
+        step(&mut core, Input::Space { disk: DISK, leeway });
+        let effects = ask(&mut core, id, ChunkRequest { sequence: Sequence(id), term, ..request(op) }, payload);
+        let [Effect::Local { ticket, command: LocalCommand::Cover { .. }, .. }] = effects[..] else {
+            let applies = |effect: &Effect| matches!(effect, Effect::Local { command: LocalCommand::Apply(_), .. });
+            assert!(effects.iter().any(applies), "{effects:?}");
+            finish(&mut core, effects);
+            return true;
+        };
+        let result = Ok(LocalOutcome::Cover { cover: Cover::Lacking, versions: Vec::new() });
+        assert_eq!(refusal(&step(&mut core, Input::LocalDone { ticket, result })), Refusal::NoSpace);
+        false
     };
-
-    step(&mut core, Input::Space { disk: DISK, leeway: Leeway::Grace });
-    let effects = change(&mut core, 1, allocate());
-    let [Effect::Local { ticket, command: LocalCommand::Cover { .. }, .. }] = effects[..] else {
-        panic!("{effects:?}")
-    };
-    let result = Ok(LocalOutcome::Cover { cover: Cover::Lacking, versions: Vec::new() });
-    assert_eq!(refusal(&step(&mut core, Input::LocalDone { ticket, result })), Refusal::NoSpace);
-    assert!(is_applied(change(&mut core, 2, write(0, b"x"))));
-    step(&mut core, Input::Space { disk: DISK, leeway: Leeway::Ample });
-    assert!(is_applied(change(&mut core, 3, allocate())));
+    assert!(!is_taken(Leeway::Low, ChunkRequest::ACKNOWLEDGED, allocate()));
+    assert!(!is_taken(Leeway::Low, Term(0), write(0, b"x")));
+    assert!(!is_taken(Leeway::Spent, ChunkRequest::ACKNOWLEDGED, write(0, b"x")));
+    assert!(is_taken(Leeway::Low, ChunkRequest::ACKNOWLEDGED, write(0, b"x")));
+    assert!(is_taken(Leeway::Ample, Term(0), allocate()));
 }
 
 #[test]

@@ -142,7 +142,9 @@ impl Sim {
     pub(crate) fn watch_space(&mut self, at: usize) {
         let running = self.nodes[at].process.as_ref().map(|process| process.incarnation);
         if self.hosts.full.get_mut(&at).is_some_and(|told| std::mem::replace(told, running) != running) {
-            self.node_input(at, Input::Space { disk: crate::node::DISK, leeway: Leeway::Low });
+            // On every other node, the other data has taken the reserve too.
+            let leeway = if at.is_multiple_of(2) { Leeway::Spent } else { Leeway::Low };
+            self.node_input(at, Input::Space { disk: crate::node::DISK, leeway });
         }
     }
 

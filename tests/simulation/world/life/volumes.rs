@@ -260,8 +260,7 @@ impl Keeper {
             Ok(_) => self.hands.album().add(Member { name, ..volume }),
             // A late duplicate of the volume's creation has taken the name. The next attempt may draw another.
             Err(MetadataError::VolumeExists { .. }) if name == volume.name => self.deleted.push(volume),
-            // A full pool purges early.
-            Err(MetadataError::Invalid { .. }) if self.may_expire || self.hands.album().excuses.was_pool_full => {}
+            Err(MetadataError::Invalid { .. }) if self.may_expire => {}
             Err(error) => return Err(unexpected(error)),
         }
         Ok(())

@@ -126,8 +126,10 @@ impl Sim {
             Effect::Notify(Notice::VolumeRecalled { event }) => {
                 self.world.at_local(actor, now, Local::Invalidated { event });
             }
-            Effect::Notify(Notice::WriteLost { inode, error: ClientError::Damaged }) if self.losses.has_hit(inode) => {}
-            Effect::Notify(Notice::WriteLost { error, .. })
+            Effect::Notify(Notice::WriteLost { inode, error: ClientError::Damaged, .. })
+                if self.losses.has_hit(inode) => {}
+            // A lack of space may fail a write, but none that has returned.
+            Effect::Notify(Notice::WriteLost { error, is_acknowledged: false, .. })
                 if self.operator().album.borrow().excuses.covers(&error) => {}
             Effect::Notify(notice @ (Notice::WriteLost { .. } | Notice::ChangeLost { .. })) => {
                 self.fail(format!("snapshots: {notice:?}"));

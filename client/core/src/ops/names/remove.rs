@@ -46,8 +46,8 @@ fn is_unsafe(file: &File) -> bool {
     file.has_unsafe_data() && !file.mode().is_through()
 }
 
-/// Whether a rename need not wait for its file's content, because the file's create commits that first. No call could
-/// report that storage has refused the content, so the pool must be far from full.
+/// Whether a rename need not wait for its file's content, because the file's create commits that first. All later
+/// changes would wait for content that storage refuses, so the pool must be far from full.
 fn is_stored_by_create(cx: &Requester<'_>, writes: &PendingWrites, file: &File, call: &Call) -> bool {
     let Call::Rename { from_parent, from_name, mode: RenameMode::Replace, .. } = call else { return false };
     writes.staging.covers(file.inode(), file.data.last_number())

@@ -113,16 +113,10 @@ pub(super) fn is_unsafe(leases: &Leases, file: &File) -> bool {
 }
 
 /// Issues the barriers of local unlocks, touches the files that are due, and sends the requests that have waited.
-pub(in crate::ops) fn settle(cx: &mut Context, data: &mut FileData, writes: &mut PendingWrites, sharing: &mut Sharing) {
+pub(in crate::ops) fn settle(cx: &mut Context, data: &mut FileData, writes: &PendingWrites, sharing: &mut Sharing) {
     let now = cx.now();
-    let unstaged = writes.staging.take_given_up();
     if cx.is_recovering() {
         return;
-    }
-    for inode in unstaged {
-        let last = cx.log.last_change_of(inode).max(cx.waiters.last_write(inode).last_operation());
-        cx.barriers.on_unstaged(inode, writes.staging.span_around(last).map_or(last, |span| span.last));
-        data.files.touch(inode);
     }
     for (inode, lock) in sharing.locks.take_released() {
         if cx.requester().has_unsafe_changes() {

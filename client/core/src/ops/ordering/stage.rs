@@ -47,7 +47,7 @@ pub(in crate::ops) fn on_close(cx: &mut Requester<'_>, file: &mut File, space: &
     }
     let size = file.length();
     let is_one_write = size <= cx.config.request_bytes.min(STAGED_BYTES_MAX) && file.data.dirty().bytes() == size;
-    // No limit refuses an asynchronous operation, and no caller would hear that the pool has refused the content.
+    // No limit refuses an asynchronous operation, and all later ones would wait for content that the pool refuses.
     let has_space = space.is_granted(file, size) && staging.accepts(inode, size, cx.config.flush_bytes_in_flight);
     // Only a size commit clears the set-id bits.
     let may_stage = is_one_write && has_space && !file.size.attributes().clear_set_ids;
@@ -167,7 +167,7 @@ pub(in crate::ops) fn on_announced(
             Ok(Outcome::Staged { generation }) => {
                 write(cx.sink, &cx.session, &mut data.storage, staging, inode, *generation)
             }
-            Ok(_) | Err(_) => staging.on_refused(inode, &mut cx.sink.journal),
+            Ok(_) | Err(_) => staging.on_refused(inode),
         }
     }
     chunks::send_due(cx, data);

@@ -1,7 +1,6 @@
 //! `fsync`, the sync of the mount, and the reports of lost writes.
 
 use crate::call::{Call, CallId, Caller, HandleId, Reply};
-use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Then};
 use crate::journal::LostFile;
@@ -98,7 +97,6 @@ pub(in crate::ops) fn lose(
             }
         }
     }
-    sink.notify(Notice::WriteLost { inode, error });
 }
 
 /// What is lost if the session ends now. `all_written`: include every file that is open for writing, because the

@@ -30,12 +30,17 @@ pub(in crate::ops) fn flush(
 ) {
     let Some((file, mode)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
+    let has_writers = file.open.has_writers();
+    // With the kernel's write-back cache, programs close duplicates and go on writing. Their last `close` still reports.
+    if !cx.config.kernel_write_back {
+        files.on_close(handle);
+    }
     // Beside readers, the size commit also gives their kernels the size.
     if mode.write && (cx.config.flush_on_close || cx.leases.is_beside_readers(inode)) {
         cx.sink.calls.restart(id, Call::Fsync { inode, handle: Some(handle), data_only: false });
     } else if mode.write {
         close_writer(cx, files, writes, id, inode, handle);
-    } else if file.open.has_writers() {
+    } else if has_writers {
         // A reader must not consume the error that a writer is to get.
         cx.sink.complete(id, Ok(Reply::Done));
     } else {

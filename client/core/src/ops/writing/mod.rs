@@ -10,6 +10,7 @@
 //! | [`setattr`] | changes attributes, extended attributes and ACLs |
 //! | [`size`] | runs a file's size commits, size reservations, refreshes and queued changes |
 //! | [`declare`] | tells the leader which files the mount may overwrite |
+//! | [`full_pool`] | keeps the acknowledged bytes that a full pool refuses |
 //! | [`given_up`] | stores uncommitted bytes again after the operator has given up data |
 //! | [`close`] | `close(2)`, and the end of a file's use |
 
@@ -18,6 +19,7 @@ pub(super) mod blocks;
 pub(super) mod close;
 pub(super) mod copy;
 pub(super) mod declare;
+pub(super) mod full_pool;
 pub(super) mod given_up;
 pub(super) mod setattr;
 pub(super) mod size;

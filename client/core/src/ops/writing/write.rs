@@ -3,7 +3,7 @@
 //! With the right to buffer, a write is answered from the buffer. Otherwise it is written through: it takes the same
 //! path, and the call waits until its bytes are durable and its size is committed.
 
-use super::declare;
+use super::{declare, full_pool};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
@@ -69,9 +69,11 @@ fn reaches_lost_tail(file: &File, mode: OpenMode, call: &Call) -> bool {
     file.base().lost_from().is_some_and(|from| mode.append || offset.saturating_add(data.len() as u64) > from)
 }
 
-/// Whether there is memory and space for a call beside what is buffered.
+/// Whether a call need not wait for the buffer: there is memory and space for it, or it is about to fail.
 pub(in crate::ops) fn fits(leases: &Leases, data: &FileData, space: &Space, call: &Call) -> bool {
-    data.buffer.bytes() == 0 || (data.buffer.has_memory_for(call) && has_space(leases, &data.files, space, call))
+    data.buffer.bytes() == 0
+        || full_pool::refuses(data, call)
+        || (data.buffer.has_memory_for(call) && has_space(leases, &data.files, space, call))
 }
 
 fn has_space(leases: &Leases, files: &Files, space: &Space, call: &Call) -> bool {
@@ -113,10 +115,10 @@ impl Acknowledge {
             _ if is_through => Self::Committed,
             Durability::Full => Self::Committed,
             Durability::Data => Self::Stored,
-            Durability::Buffered if needs_grant => Self::Granted,
-            Durability::Buffered if has_space => Self::Buffered,
             // The cluster may refuse the bytes, and this call must then fail.
-            Durability::Buffered => Self::Stored,
+            Durability::Buffered if !has_space => Self::Stored,
+            Durability::Buffered if needs_grant => Self::Granted,
+            Durability::Buffered => Self::Buffered,
         }
     }
 }
@@ -124,6 +126,7 @@ impl Acknowledge {
 /// Puts a write into the buffer. The end of the step flushes it if that is due ([`flush_due`]).
 pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
     let need = Need::of(&call, &data.files);
+    let is_store_after_close = data.files.is_store_after_close(&call);
     let stamp = cx.stamp();
     let now = cx.now();
     let Call::Write { handle, offset, data: bytes, clear_set_ids, from_cache } = call else { return };
@@ -167,6 +170,9 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         file.run.on_other_change();
     }
     let number = file.write(offset, bytes.clone(), by, now);
+    if is_store_after_close {
+        file.losses.acknowledge(number);
+    }
     data.buffer.recount(file);
     if !is_through {
         order::on_write(cx, inode);
@@ -354,14 +360,17 @@ fn on_flushed(
     }
     data.buffer.end_flush(end - start);
     flush.is_last |= cx.config.bugs.has(InjectedBug::SizeNotCommitted);
-    match result {
+    match &result {
         Ok(()) => data.files.on_flushed(inode, flush, is_cacheable),
         Err(_) => data.files.on_flush_failed(inode, &flush),
     }
     let file = data.files.get_mut(inode).expect("just seen");
     file.data.unjournal(start, end);
     data.buffer.recount(file);
-    if let Err(error) = result {
+    // The removal of a file gives up the bytes that wait for space, so that its own space can be freed.
+    let is_given_up =
+        result == Err(ClientError::NoSpace) && file.is_unreadable() && file.losses.is_acknowledged(number);
+    if let Some(error) = result.err().filter(|_| !is_given_up) {
         sync::lose(cx.sink, data, losses, inode, number, error);
     }
 }

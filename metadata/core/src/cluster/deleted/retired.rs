@@ -26,30 +26,18 @@ use std::collections::BTreeMap;
 /// a run with a greater one was opened after the switch.
 const UPTIME_LABEL: &str = "holdfast.io/retired-at";
 
-/// Whether the newest scheduled metadata backups still need a retired volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Backups {
-    /// A target's newest one is older than the switch.
-    Awaited,
-    /// Every target has one that knows the new place.
-    Taken,
-    /// There is no schedule, and the newest backup in a file may need it.
-    Unknown,
-}
-
-/// `None` if the volume is not retired.
-pub(crate) fn backups(cluster: &Cluster, row: &DeletedRow) -> Option<Backups> {
+/// Whether a volume is retired, and a target's newest scheduled metadata backup is older than its switch.
+fn awaits_backup(cluster: &Cluster, row: &DeletedRow) -> bool {
     // A user can set any label, but must not keep a volume from being purged for ever.
     let is_past = |at_ms: &u64| *at_ms <= cluster.credentials.uptime_ms();
-    let switched_ms = row.entry.labels.get(UPTIME_LABEL)?.parse().ok().filter(is_past)?;
+    let switched_ms = row.entry.labels.get(UPTIME_LABEL).and_then(|text| text.parse().ok()).filter(is_past);
     let began_ms = |id| cluster.schedules.progress().get(&(id, Task::MetadataBackup))?.success.map(|(at_ms, _)| at_ms);
-    let Some(oldest_ms) = backup_tasks(cluster).map(began_ms).min() else { return Some(Backups::Unknown) };
-    Some(if oldest_ms > Some(switched_ms) { Backups::Taken } else { Backups::Awaited })
+    switched_ms.is_some() && backup_tasks(cluster).any(|id| began_ms(id) <= switched_ms)
 }
 
 /// The deleted volumes that the leader may purge.
 pub(crate) fn purgeable(cluster: &Cluster) -> impl Iterator<Item = &DeletedRow> {
-    cluster.deleted.rows().values().filter(|row| backups(cluster, row) != Some(Backups::Awaited))
+    cluster.deleted.rows().values().filter(|row| !awaits_backup(cluster, row))
 }
 
 fn backup_tasks(cluster: &Cluster) -> impl Iterator<Item = VolumeId> + '_ {

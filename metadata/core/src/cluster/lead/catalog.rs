@@ -66,10 +66,7 @@ pub(super) fn plan(
             Plan::Propose(ClusterCommand::LabelVolume { volume, version, labels })
         }
         CatalogRequest::Limit { name, limits } => Plan::Propose(ClusterCommand::LimitVolume { name, limits }),
-        CatalogRequest::Delete { name, seen } if machine.level().has(Feature::RetainedVolumes) => {
-            Plan::Propose(ClusterCommand::RetainVolume { name, seen, clock_ms: retention.clock_ms(cx) })
-        }
-        CatalogRequest::Delete { name, seen } => Plan::Propose(ClusterCommand::DeleteVolume { name, seen }),
+        CatalogRequest::Delete { name, seen } => Plan::Propose(retention.delete(cx, name, seen)?),
         CatalogRequest::Undelete { volume, name } => {
             // A volume of release 0.1.0 may get its old name back, even if a new volume may not have that name.
             let was = machine.deleted.rows().get(&volume).map(|row| &row.entry.record.name);

@@ -5,13 +5,11 @@ use super::plan::{Plan, Planned, Read, ReplyExtras};
 use crate::api::Caller;
 use crate::cluster::ceilings::auditor::{Auditor, Setting};
 use crate::cluster::context::ClusterContext;
-use crate::cluster::deleted::retention::Retention;
 use crate::cluster::fences::Fences;
 use crate::cluster::liveness::heard::Extras;
 use crate::cluster::nodes::Nodes;
 use holdfast_types::NodeId;
 use holdfast_wire::audit::AuditOrders;
-use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::Watermark;
@@ -49,7 +47,7 @@ impl Listeners<'_> {
         let Some(extensions) = extensions else { return Ok(Plan::Read(Read::Heard(None))) };
         let orders = self.audit(cx, node, &extensions);
         let in_use = extensions.get().ok().flatten().unwrap_or_default();
-        Ok(Plan::Read(Read::Heard(Some(ReplyExtras { node, in_use, orders }))))
+        Ok(Plan::Read(Read::Heard(Some(ReplyExtras { in_use, orders }))))
     }
 
     /// Handles a heartbeat whose sender seemed to be ahead, now that this server has confirmed that it leads.
@@ -81,19 +79,16 @@ impl Listeners<'_> {
 }
 
 /// The reply to a heartbeat, in the form that its sender expects.
-pub(super) fn reply(cx: &ClusterContext<'_>, retention: &Retention, extras: Option<ReplyExtras>) -> Response {
+pub(super) fn reply(cx: &ClusterContext<'_>, extras: Option<ReplyExtras>) -> Response {
     let machine = &cx.replica.machine;
     let (version, now) = (machine.version(), cx.clock.stamp());
-    let Some(ReplyExtras { node, in_use, orders }) = extras else { return Response::Heard { version, now } };
+    let Some(ReplyExtras { in_use, orders }) = extras else { return Response::Heard { version, now } };
     let mut extensions = Extensions::default();
     if orders != AuditOrders::default() {
         extensions.set(&orders);
     }
     if let Some(rates) = machine.rates_of(&in_use) {
         extensions.set(&rates);
-    }
-    if retention.is_reclaimable(machine, node) {
-        extensions.set(&Reclaimable);
     }
     if machine.level().has(Feature::Watermarks) {
         extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]).within(cx.config.shard));

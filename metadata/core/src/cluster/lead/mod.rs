@@ -278,7 +278,7 @@ impl ClusterLead {
         let machine = &cx.replica.machine;
         let response = match read {
             Read::Map { have, wait } => return self.subscribers.ask(cx, waiter, have, wait),
-            Read::Heard(extras) => heartbeats::reply(cx, &self.retention, extras),
+            Read::Heard(extras) => heartbeats::reply(cx, extras),
             Read::Ahead(said) => {
                 let (heartbeat, evidence) = *said;
                 let planned = self.listeners().hear_again(cx, heartbeat, &evidence);
@@ -354,7 +354,7 @@ impl ClusterLead {
         }
         if self.is_ready(cx)
             && !self.pending.has(Work::Retention)
-            && let Some(command) = self.nodes.heard().and_then(|heard| self.retention.tick(cx, heard))
+            && let Some(command) = self.retention.tick(cx)
         {
             self.pending.propose_work(cx, Work::Retention, command);
         }

@@ -79,7 +79,6 @@ pub(super) enum Read {
 /// What the extensions of a heartbeat's reply depend on.
 #[derive(Debug)]
 pub(super) struct ReplyExtras {
-    pub(super) node: NodeId,
     pub(super) in_use: VolumesInUse,
     pub(super) orders: AuditOrders,
 }

@@ -12,19 +12,20 @@ use crate::api::{Effect, ticks};
 use crate::cluster::Cluster;
 use crate::cluster::attempts::move_rules;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::deleted::retention::is_blocked;
 use crate::cluster::groups::pools::Pool;
 use crate::cluster::liveness::Liveness;
+use crate::cluster::liveness::heard::Heard;
 use crate::cluster::nodes::space::shortfall_of;
 use crate::command::{ClusterCommand, MoveCommand};
 use crate::report::Report;
 use crate::shard_facts::ShardFacts;
-use holdfast_types::{GroupId, PoolId, SetId, ShardId, VolumeId, prng};
+use holdfast_types::{GroupId, NodeId, PoolId, SetId, ShardId, VolumeId, prng};
 use holdfast_wire::events::{Actor, ClusterEvent, Phase};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{Severity, volume_subject};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::moves::{Activity, Move, MoveChange, headroom_bytes};
+use holdfast_wire::quorum;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -133,6 +134,16 @@ pub(crate) fn outage(live: Liveness<'_>, shards: ShardFacts<'_>, copy: VolumeId)
     }
     is_blocked(live.machine, live.heard(), set)
         .then(|| format!("groups in pool {} take no writes", live.machine.pool_name(Pool::Numbered(set.pool()))))
+}
+
+/// Whether a group of a set takes no writes.
+fn is_blocked(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, set: SetId) -> bool {
+    machine.groups.in_set(set).any(|(group, row)| {
+        let primary = row.view.primary;
+        row.view.in_sync.len() < quorum::members_needed(group, machine.min_in_sync(group), row.kept().len())
+            || machine.nodes.get(&primary.node).is_none_or(|node| !node.record.alive)
+            || heard.get(&primary.node).is_some_and(|node| node.usable(primary.disk) != Some(primary.incarnation))
+    })
 }
 
 /// Why a copy in this pool and shard would take space that other volumes need, if it would.

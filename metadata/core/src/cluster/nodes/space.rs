@@ -7,7 +7,6 @@
 //!   available space is what can be written until the first disk is full.
 //! * A volume's figures depend on its pool, on its set's number of replicas, and on the disks that its own groups are on.
 //! * A dead node has no free space and receives no writes.
-//! * Mounts see the space of deleted volumes as free, because the leader purges those for a writer that needs it.
 
 use crate::api::{Effect, ticks};
 use crate::cluster::Cluster;
@@ -24,10 +23,6 @@ use std::time::Duration;
 
 /// Ticks between two broadcasts.
 const SAY_TICKS: u64 = ticks(Duration::from_secs(1));
-/// A disk is about to refuse writes when less than this percentage of it, and less than so many bytes, are free above its
-/// reserve. The margin only shortens the writers' wait for a purge, and each byte of it costs undo.
-const SHORT_PERCENT: u64 = 2;
-const SHORT_BYTES: u64 = 1 << 30;
 
 /// This server's knowledge of the pools' space.
 #[derive(Debug, Default)]
@@ -39,10 +34,6 @@ pub(crate) struct Space {
     said: u64,
     /// What this server has measured since the last tick.
     measured: RefCell<Vec<(GroupRange, Option<PoolSpace>)>>,
-    /// The bytes in all replicas of each pool's deleted volumes.
-    deleted: BTreeMap<PoolId, u64>,
-    /// The number of deleted volumes in that sum.
-    deleted_volumes: usize,
 }
 
 impl Space {
@@ -53,17 +44,6 @@ impl Space {
         heard: Option<&'a BTreeMap<NodeId, Heard>>,
     ) -> PoolGauge<'a> {
         PoolGauge { machine, heard, stored: self, range: machine.formed() }
-    }
-
-    /// Stores the bytes in all replicas of each pool's deleted volumes.
-    pub(crate) fn set_deleted(&mut self, machine: &Cluster, bytes: BTreeMap<PoolId, u64>) {
-        self.deleted = bytes;
-        self.deleted_volumes = machine.deleted.rows().len();
-    }
-
-    /// Whether a volume was deleted since then. Its space must count at once, or the next `fallocate` would fail.
-    pub(crate) fn lacks_deletion(&self, machine: &Cluster) -> bool {
-        machine.deleted.rows().len() > self.deleted_volumes
     }
 
     /// Stores the value sent by shard 0's leader.
@@ -135,14 +115,11 @@ impl PoolGauge<'_> {
 
     /// The pool's space, as far as this server knows.
     pub(crate) fn space(&self) -> PoolSpace {
-        let PoolSpace { total, free, available } = self.measure().unwrap_or_else(|| {
+        self.measure().unwrap_or_else(|| {
             // The leader or the range is new, and no value has arrived yet.
             let total = capacity(self.machine, self.range);
             PoolSpace { total, free: total, available: total }
-        });
-        let deleted = self.stored.deleted.get(&self.range.set.pool()).copied().unwrap_or(0);
-        let more = (deleted / replicas(self.machine, self.range)).min(total.saturating_sub(free));
-        PoolSpace { total, free: free + more, available: available + more }
+        })
     }
 
     /// The space that each of so many sessions may count on, or 0 while the pool's space is unknown. Half is held back
@@ -231,11 +208,6 @@ pub(super) fn of_pool(
 
 fn replicas(machine: &Cluster, range: GroupRange) -> u64 {
     machine.replicas(range.set).max(1).into()
-}
-
-/// The bytes of file data to remove from a pool so that none of its disks is about to refuse writes. 0 if none is.
-pub(crate) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, pool: PoolId) -> u64 {
-    shortfall_of(machine, heard, pool, |capacity| (capacity / 100 * SHORT_PERCENT).min(SHORT_BYTES))
 }
 
 /// The bytes of file data to remove from a pool so that each disk has the `margin` for its capacity free above its reserve.

@@ -86,31 +86,23 @@ fn a_switch_at_level_3_does_what_release_0_3_does() {
 }
 
 #[test]
-fn a_full_pool_keeps_the_old_volume_until_a_backup_that_began_after_the_move_has_succeeded() {
+fn the_old_volume_outlasts_its_retention_until_a_backup_that_began_after_the_move_has_succeeded() {
     let mut world = with_deleted_neighbour();
     schedule_metadata_backups(&mut world);
     move_main(&mut world);
     assert_eq!(schedules::work(&mut world), 1, "this one began before the move");
+    let purgeable = |world: &World| {
+        let rows = crate::cluster::deleted::retired::purgeable(cluster(world));
+        rows.map(|row| row.entry.record.name.clone()).collect::<Vec<_>>()
+    };
+    world.run(15 * SECOND);
+    assert_eq!(purgeable(&world), ["oops"]);
+    assert_eq!(schedules::work(&mut world), 1, "the move has made another one due");
+    assert_eq!(purgeable(&world), ["main.before-move", "oops"]);
     set_room(&mut world, 0);
     world.run(15 * SECOND);
-    assert_eq!(deleted_names(&mut world), ["main.before-move"]);
-    assert!(world.finding("pool_full").unwrap().action.contains("The old volume of a move"));
-    assert_eq!(schedules::work(&mut world), 1, "the move has made another one due");
-    world.until("it is purged", |world| cluster(world).deleted.rows().is_empty());
+    assert_eq!(deleted_names(&mut world), ["main.before-move", "oops"], "a full pool purges neither");
     assert_eq!(schedules::work(&mut world), 0);
-}
-
-#[test]
-fn a_full_pool_purges_an_old_volume_that_no_backup_needs_before_one_that_a_user_deleted() {
-    let mut world = with_deleted_neighbour();
-    schedule_metadata_backups(&mut world);
-    schedules::work(&mut world);
-    move_main(&mut world);
-    world.run(SECOND);
-    assert_eq!(schedules::work(&mut world), 1);
-    set_room(&mut world, 0);
-    world.until("one is purged", |world| cluster(world).deleted.rows().len() < 2);
-    assert_eq!(deleted_names(&mut world), ["oops"]);
 }
 
 #[test]
