@@ -10,7 +10,7 @@ const LIMIT_PER_SEED: Duration = Duration::from_secs(600);
 
 #[test]
 fn recovery_never_destroys_the_last_good_copy() {
-    if !can_mount("recovery_never_destroys_the_last_good_copy", &["python3", "setpriv", "ip"]) {
+    if !can_mount("recovery_never_destroys_the_last_good_copy", &["python3", "setpriv", "ip", "mkfs.ext4"]) {
         return;
     }
     let (first, seeds) = if long() { (seed(), 500) } else { (seed_given().unwrap_or(1), 1) };

@@ -117,6 +117,16 @@ class Cluster:
     def move_disk(self, node):
         self._set(node, "path", self.disk(node).rename(self._processes.new_path("disk")))
 
+    def copy_disk(self, node, target):
+        """Restarts a node with its directory at another place, which may be on another file system."""
+        self.stop(node)
+        # Holes would take the place of the space that the node has preallocated.
+        subprocess.run(["cp", "-a", "--sparse=never", self.disk(node), target], check=True)
+        shutil.rmtree(self.disk(node))
+        self._set(node, "path", target)
+        self.start(node)
+        self.wait_for(lambda status: status["groups"]["waiting"] == 0, "a node does not serve its copied directory")
+
     def renumber(self, node):
         self._set(node, "address", _free_address(socket.SOCK_STREAM))
 

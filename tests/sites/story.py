@@ -11,6 +11,7 @@ from random import Random
 from cluster import Cluster
 from copies import Copies
 from disasters import Disasters
+from filling import Filling
 from operators.advice import commands_of
 from operators.finding import Finding, attempts
 from processes import kill
@@ -38,6 +39,7 @@ OTHER_STEPS = [
     "two_faults",
     "rebuild_source",
     "slip",
+    "fill_disk",
 ]
 
 # The commands with which an operator accepts a break in the volume's history.
@@ -238,6 +240,10 @@ class Story:
     def slip(self):
         self._uses_second_shard.add(self._source.cluster)
         Slips(self._processes, self._source.cluster, self._random).make_some()
+
+    def fill_disk(self):
+        self._uses_second_shard.add(self._source.cluster)
+        Filling(self._processes, self._source.cluster, self._random).run()
 
     def back_up_namesake(self):
         if self._namesake is None:
