@@ -203,6 +203,11 @@ fn a_full_pool_fails_the_write_or_the_close_and_fallocate() {
     // Another program takes nearly all of the disk, and a stream takes the rest.
     let ballast = cluster.folder().join("cluster/storage-1/ballast");
     shell(&format!("fallocate -l {} {}", left - 16 * MIB, quote(&ballast)), LIMIT).expect("filled");
+    until("the mount to know", LIMIT, || {
+        ensure!(available(&at)? <= 20 * MIB);
+        Ok(())
+    })
+    .expect("in time");
     let stream = format!("! dd if=/dev/zero of={} bs=1M count=512 2> /dev/null", quote(at.join("stream")));
     shell(&stream, LIMIT).expect("dd fails");
     cluster.mounted(number).unmount().expect("unmounts");
@@ -235,6 +240,9 @@ impl Surprised {
     fn new(of_reserve: u64) -> Self {
         let small_disks = Some((vec!["storage-1".to_owned()], 4096 * MIB));
         let mut cluster = Cluster::start(&Options { small_disks, ..one_node() }).expect("healthy");
+        let (number, at) = mount(&mut cluster, "");
+        std::fs::write(at.join("closed"), [7]).expect("written");
+        cluster.mounted(number).unmount().expect("unmounts");
         let quarantine = cluster.folder().join("quarantine");
         let (number, at) = mount(&mut cluster, &format!("writeback_delay=5s,quarantine={}", quarantine.display()));
         let free = until("enough free space that `close` does not wait", LIMIT, || {
@@ -243,8 +251,7 @@ impl Surprised {
             Ok(free)
         })
         .expect("known");
-        let mut closed = File::options().create(true).append(true).open(at.join("closed")).expect("made");
-        closed.write_all(&[7]).and_then(|()| closed.sync_all()).expect("synced");
+        let mut closed = File::options().append(true).open(at.join("closed")).expect("opened");
         // A new file would be stored within milliseconds of its close. One append to an old file stays in the buffer.
         closed.write_all(&[7; FILE_BYTES - 1]).expect("written");
         drop(closed);

@@ -106,7 +106,7 @@ fn a_full_pool_keeps_deleted_volumes_and_refuses_what_cannot_fit() {
     shell(&format!("mkdir {0} && fallocate -l {free}M {0}/file", quote(&directory)), LIMIT).expect("made");
     for line in [
         format!("backup restore {} main --as restored", repository.display()),
-        format!("volume import {} imported", directory.display()),
+        format!("volume import imported {}", directory.display()),
     ] {
         let said = refusal(&cluster, &line);
         assert!(said.contains("nothing was written"), "{said}");

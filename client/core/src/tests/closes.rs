@@ -4,7 +4,7 @@ use super::async_ops::{ROOT, WRITE, early, make, rename};
 use super::delegations::delegated;
 use super::replay::{GRANTED, fence};
 use super::world::{World, name, write_at};
-use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
+use crate::{Call, HandleId, Input, Notice, Reply};
 use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{GroupId, InodeId};
 use holdfast_wire::metadata::Event;

@@ -260,7 +260,7 @@ pub enum Feature {
     RetiredKeys,
     /// Storage nodes keep the revocations, for a metadata restore.
     KeptRevocations,
-    /// A full member tells its primary that its reserve still takes acknowledged writes.
+    /// A disk's reserve takes only acknowledged writes, and members tell their primaries whether it still does.
     MemberReserves,
 }
 

@@ -355,7 +355,7 @@ impl Member {
             Leeway::Low if ctx.has(Feature::MemberReserves) => {
                 GroupBody::PersistedLow { stream, durable, received, gap, stuck }
             }
-            leeway => GroupBody::Persisted { stream, durable, received, gap, low: leeway != Leeway::Ample, stuck },
+            leeway => GroupBody::Persisted { stream, durable, received, gap, low: leeway == Leeway::Spent, stuck },
         };
         base.send(ctx, base.view.primary, body, Bytes::new());
     }

@@ -406,7 +406,10 @@ impl RequestQueue {
         if !edges.admit(&self.lost, base, ctx, *asker, change)? {
             return Ok(None);
         }
-        if change.needs(0).is_some() && !pipeline.leeway(base, ctx).takes(asker.is_acknowledged) {
+        // Mounts before release 0.6.0 do not say which writes they have acknowledged.
+        let may_be_acknowledged = !ctx.has(Feature::MemberReserves) && !matches!(change, Change::Allocate { .. });
+        let may_use_reserve = asker.is_acknowledged || may_be_acknowledged;
+        if change.needs(0).is_some() && !pipeline.leeway(base, ctx).takes(may_use_reserve) {
             pipeline.poll_low_members(base, ctx);
             if !space.admits(base, ctx, *asker, change)? {
                 return Ok(None);

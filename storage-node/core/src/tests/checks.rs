@@ -331,7 +331,7 @@ fn a_queued_duplicate_is_dropped_when_a_later_change_arrives() {
 #[test]
 fn a_nearly_full_disk_refuses_growth_but_overwrites_and_truncates() {
     let mut core = serving(Limits::default());
-    step(&mut core, Input::Space { disk: DISK, leeway: Leeway::Low });
+    step(&mut core, Input::Space { disk: DISK, leeway: Leeway::Spent });
     let write_with = |core: &mut StorageCore, id, cover| {
         let (op, payload) = write(0, b"x");
         let effects = ask(core, id, request(op), payload);
@@ -351,11 +351,18 @@ fn a_nearly_full_disk_refuses_growth_but_overwrites_and_truncates() {
 
 #[test]
 fn only_acknowledged_writes_use_the_reserve_and_only_until_it_is_spent() {
+    check_use_of_reserve(6, false);
+}
+
+#[test]
+fn below_level_6_every_write_may_be_an_acknowledged_one() {
+    check_use_of_reserve(5, true);
+}
+
+fn check_use_of_reserve(feature_level: u32, takes_unmarked: bool) {
     let mut core = serving(Limits::default());
-    let mut at_level_2 = map(1);
-    at_level_2.version = at_level_2.version.next();
-    at_level_2.feature_level = 2;
-    let effects = step(&mut core, Input::Map(MapUpdate::Full(at_level_2.into())));
+    let raised = ClusterMap { version: map(1).version.next(), feature_level, ..map(1) };
+    let effects = step(&mut core, Input::Map(MapUpdate::Full(raised.into())));
     finish(&mut core, effects);
     let allocate = || (ChunkOp::Allocate { chunk: chunk(), offset: 8192, length: 4096 }, Bytes::new());
     let mut id = 0;
@@ -374,7 +381,7 @@ fn only_acknowledged_writes_use_the_reserve_and_only_until_it_is_spent() {
         false
     };
     assert!(!is_taken(Leeway::Low, ChunkRequest::ACKNOWLEDGED, allocate()));
-    assert!(!is_taken(Leeway::Low, Term(0), write(0, b"x")));
+    assert_eq!(is_taken(Leeway::Low, Term(0), write(0, b"x")), takes_unmarked);
     assert!(!is_taken(Leeway::Spent, ChunkRequest::ACKNOWLEDGED, write(0, b"x")));
     assert!(is_taken(Leeway::Low, ChunkRequest::ACKNOWLEDGED, write(0, b"x")));
     assert!(is_taken(Leeway::Ample, Term(0), allocate()));

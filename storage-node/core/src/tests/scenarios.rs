@@ -280,7 +280,7 @@ fn growth_is_refused_only_while_a_backup_is_nearly_full() {
         let disk = world.authority.map.views[0].primary.disk;
         written(&mut world, 0, 0, 4000);
         // The backup reports it without any write.
-        world.step(backup, Input::Space { disk, leeway: Leeway::Low });
+        world.step(backup, Input::Space { disk, leeway: Leeway::Spent });
         world.run(2_000);
         write(&mut world, 0, 0, 9000);
         world.until("the write is refused", 1_000, |w| w.clients[0].is_idle());

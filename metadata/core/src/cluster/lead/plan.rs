@@ -6,7 +6,7 @@ use crate::cluster::nodes::Nodes;
 use crate::command::{ClusterCommand, ViewChange};
 use crate::replies::leader_is_new;
 use crate::requests::cluster::ReplyForm;
-use holdfast_types::{GroupId, NodeId, SessionId, VolumeId};
+use holdfast_types::{GroupId, SessionId, VolumeId};
 use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::credential::{CredentialId, Scope};
 use holdfast_wire::evidence::NodeEvidence;

@@ -158,7 +158,8 @@ pub(crate) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, range: G
         }
     }
     let total = capacity(machine, range);
-    let free = (free / replicas(machine, range)).min(total);
+    // Mounts take no free space at all for an outage of all storage nodes, so a live disk counts as one byte at least.
+    let free = (free / replicas(machine, range)).max(u64::from(available != u64::MAX)).min(total);
     Some(PoolSpace { total, free, available: available.min(free) })
 }
 
