@@ -89,7 +89,8 @@ fn row(argument: &Arg) -> String {
         };
         let values: Vec<String> = argument.get_possible_values().iter().map(value).collect();
         parts.extend((!values.is_empty()).then(|| format!("One of {}", values.join(", "))));
-        parts.extend(argument.get_default_values().iter().map(|value| format!("Default: `{}`", value.display())));
+        let defaults = argument.get_default_values().iter().filter(|_| !argument.is_hide_default_value_set());
+        parts.extend(defaults.map(|value| format!("Default: `{}`", value.display())));
     }
     parts.extend(argument.get_env().map(|name| format!("Environment variable: `{}`", name.display())));
     let meaning: Vec<String> = parts.iter().map(|part| sentence(part)).collect();

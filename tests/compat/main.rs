@@ -15,6 +15,7 @@ mod level_2;
 mod level_3;
 mod level_4;
 mod losses;
+mod metadata_copies;
 mod moved_servers;
 mod moves;
 mod overwrites;

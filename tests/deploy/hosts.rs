@@ -1,5 +1,7 @@
 //! `holdfast host` without systemd: each host is a directory with a loopback address, and runs the printed commands.
 
+mod data_disks;
+
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use holdfast_rpc::ca::{Authority, Issued};

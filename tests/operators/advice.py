@@ -16,8 +16,11 @@ from operators.answer import Answer, Problem, Status
 _COMMAND = re.compile(r"holdfast (?:host|admin|volume|backup) [a-z].*?(?=`|[.,;:] | \(|\.?$)", re.MULTILINE)
 # These change nothing, or start what the test's machines start by themselves.
 _IS_IDLE = re.compile(r" (--help|status|list|wait|fsck|sessions|events|info|token|serve)\b")
-# What only a person may decide: which side of a history wins, that zeros will do, or whom to lock out.
-_DECIDES = re.compile(r" (accept|accept-zeros|promote|standby create|revoke|--rotate-ca|delete|move \S+$)(?!\S)")
+# What only a person may decide: which side of a history wins, that zeros will do, whom to lock out, or that the
+# metadata is lost for good.
+_DECIDES = re.compile(
+    r" (accept|accept-zeros|promote|standby create|revoke|--rotate-ca|delete|restore --disk DIR|move \S+$)(?!\S)"
+)
 _REMOVES = re.compile(r" (host|storage|metadata) (?:remove|replace) (\S+)")
 _GIVES_UP = re.compile(r" (--accept-data-loss|--force|--cancel|--drop|purge|leave)\b")
 

@@ -3,13 +3,13 @@
 //! The command reads only shard 0, from this host's own copy, to learn who belongs to the cluster. The rows that are
 //! restored come later, from the newest copies that any storage node has.
 
-use super::finish::Facts;
 use super::pending::{self, Pending};
 use crate::local::host_dir::HostDir;
 use crate::rules::copies::{self, Choice, Located};
 use anyhow::{Result, bail, ensure};
 use bytes::{Buf, Bytes};
 use holdfast_metadata_server::copy::{AssembleError, CopyDirectory, Source, assemble, copies_in};
+use holdfast_metadata_server::restore::{Before, survey_rows};
 use holdfast_setup::restore::Nodes;
 use holdfast_types::{ClusterId, ShardId, readable};
 use holdfast_wire::hosts::machine_of;
@@ -62,15 +62,17 @@ pub fn stage_own(stores: &[PathBuf], cluster: Option<ClusterId>, to: &Path) -> R
 }
 
 /// Replaces the staged file by a whole backup, from the newest copies that can be read. Returns lines for the report.
-pub async fn gather(host_dir: &HostDir, facts: &Facts, pending: &Pending, nodes: &Nodes<'_>) -> Result<Vec<String>> {
+pub async fn gather(host_dir: &HostDir, before: &Before, pending: &Pending, nodes: &Nodes<'_>) -> Result<Vec<String>> {
+    let cluster = host_dir.cluster_file()?.cluster;
+    let shards: Vec<ShardId> = pending.servers.keys().copied().map(ShardId).collect();
     let mut held = nodes.copies().await?;
-    held.values_mut().for_each(|held| held.copies.retain(|(_, copy)| copy.cluster == facts.head.cluster));
-    let servers = facts.before.servers.keys().map(|id| (*id, facts.before.shards[id])).collect();
+    held.values_mut().for_each(|held| held.copies.retain(|(_, copy)| copy.cluster == cluster));
+    let servers = before.servers.keys().map(|id| (*id, before.shards[id])).collect();
     let staged = pending::backup(host_dir).with_extension("new");
     let mut lines = Vec::new();
     let choice = loop {
         let earlier: String = lines.iter().map(|line| format!("{line}; ")).collect();
-        let choice = match copies::choose(&held, &facts.shards, &servers) {
+        let choice = match copies::choose(&held, &shards, &servers) {
             Ok(choice) => choice,
             Err(ShardId(shard)) => bail!(
                 "{earlier}no storage node has a copy of metadata shard {shard}. Join a host that ran a server of that shard, \
@@ -93,8 +95,9 @@ pub async fn gather(host_dir: &HostDir, facts: &Facts, pending: &Pending, nodes:
             Err(error) => return Err(error.into()),
         }
     };
+    let (_, survey, _) = survey_rows(&staged, &mut |_| {})?;
     ensure!(
-        Facts::read(&staged)?.shards.iter().all(|shard| facts.shards.contains(shard)),
+        survey.needed_shards()?.iter().all(|shard| shards.contains(shard)),
         "this host's copy is older than a metadata shard. Run `holdfast host restore` on the host of storage node {} instead",
         choice.of_cluster.node.0
     );

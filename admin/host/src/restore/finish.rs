@@ -178,7 +178,7 @@ async fn write_if_ready(
     let recorded = nodes.servers().chain([&facts.before.servers]).flat_map(Clone::clone);
     ensure_stopped(identity, former.chain(recorded)).await?;
     let sources = match pending.is_from_copies {
-        true => copies::gather(host_dir, facts, pending, nodes).await?,
+        true => copies::gather(host_dir, &facts.before, pending, nodes).await?,
         false => Vec::new(),
     };
     let configs = configs(host_dir, facts, pending)?;

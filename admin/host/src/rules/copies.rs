@@ -85,3 +85,69 @@ fn has_majority(copies: impl Iterator<Item = Located>, shard: ShardId, servers: 
     let writers: BTreeSet<ServerId> = copies.map(|copy| copy.manifest.server).filter(is_member).collect();
     writers.len() * 2 > servers.keys().filter(|id| is_member(id)).count()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::{ClusterId, Term};
+    use holdfast_wire::history::Watermark;
+
+    const SECOND: ShardId = ShardId(2);
+
+    fn time(seconds: i64) -> Timestamp {
+        Timestamp { seconds, nanos: 0 }
+    }
+
+    /// Node N has the copy of server N, at these indexes and of this time. Servers 1 to 3 hold shard 1, and 4 to 6 shard 2.
+    /// Node 9 has stored a watermark with the indexes 50 and 500 at the time 100.
+    fn chosen(copies: &[(u64, [u64; 2], i64)], shards: &[ShardId]) -> Result<Choice, ShardId> {
+        let shard_of = |server| if server <= 3 { ShardId::VOLUMES } else { SECOND };
+        let mut held = BTreeMap::new();
+        for &(server, at, seconds) in copies {
+            let manifest = Manifest {
+                cluster: ClusterId(1),
+                server: ServerId(server),
+                shard: shard_of(server),
+                rows_format: 16,
+                generation: server,
+                base_bytes: 1,
+                log_bytes: 0,
+                at: at.map(|index| (LogIndex(index), Term(1))),
+                current_at: time(seconds),
+                extensions: Default::default(),
+            };
+            held.insert(NodeId(server), HeldCopies { copies: vec![(DiskId(1), manifest)], watermarks: Vec::new() });
+        }
+        let watermark = Watermark([50, 500].map(|index| (Term(1), LogIndex(index))));
+        held.insert(NodeId(9), HeldCopies { copies: Vec::new(), watermarks: vec![(watermark, time(100))] });
+        choose(&held, shards, &(1..=6).map(|id| (ServerId(id), shard_of(id))).collect())
+    }
+
+    #[test]
+    fn the_furthest_copy_of_each_shard_is_taken_whatever_the_clocks_say() {
+        let copies = [(1, [40, 400], 900), (2, [50, 500], 99), (4, [51, 7], 99), (5, [49, 6], 99)];
+        let choice = chosen(&copies, &[ShardId::VOLUMES, SECOND]).unwrap();
+        let nodes: Vec<u64> = choice.of_volumes.iter().map(|copy| copy.node.0).collect();
+        assert_eq!((choice.of_cluster.node.0, nodes, choice.outdated), (4, vec![2, 4], None));
+        assert_eq!(chosen(&copies[..2], &[ShardId::VOLUMES, SECOND]), Err(SECOND));
+    }
+
+    #[test]
+    fn a_copy_is_outdated_if_a_watermark_is_both_further_and_later() {
+        let outdated = |at, seconds| chosen(&[(1, at, seconds)], &[ShardId::VOLUMES]).unwrap().outdated;
+        assert_eq!(outdated([49, 499], 90), None, "it lacks only the last seconds");
+        assert_eq!(outdated([50, 500], 5), None, "nothing has changed since");
+        assert_eq!(outdated([50, 499], 89), Some((ShardId::VOLUMES, 11)));
+        assert_eq!(outdated([49, 500], 5), Some((ShardId::CLUSTER, 95)));
+    }
+
+    #[test]
+    fn an_old_copy_of_a_further_shard_needs_those_of_most_of_its_servers() {
+        let outdated = |copies: &[_]| chosen(copies, &[ShardId::VOLUMES, SECOND]).unwrap().outdated;
+        let first = (1, [50, 500], 100);
+        assert_eq!(outdated(&[first, (4, [50, 7], 95)]), None);
+        assert_eq!(outdated(&[first, (4, [50, 7], 40)]), Some((SECOND, 60)));
+        assert_eq!(outdated(&[first, (4, [50, 7], 40), (7, [50, 7], 40)]), Some((SECOND, 60)), "a former server");
+        assert_eq!(outdated(&[first, (4, [50, 7], 40), (5, [50, 7], 40)]), None);
+    }
+}

@@ -78,7 +78,9 @@ impl Own {
                     None => self.waiting.end(me, "votes again", "it has compared its history and caught up", clock),
                     Some(reason) => self.waiting.hold(health::waiting(me, &reason), "it has started", clock),
                 };
-                admission.into_iter().chain(quorum).chain(self.tick_copy(clock)).collect()
+                // Release 0.5.0 does not know this code, and would apply a start as that of a finding of the leader.
+                let copy = self.tick_copy(clock).map(|draft| Draft { phase: Phase::Once, ..draft });
+                admission.into_iter().chain(quorum).chain(copy).collect()
             }
         }
     }

@@ -30,6 +30,8 @@ mod disks;
 mod files;
 mod log;
 mod tap;
+#[cfg(test)]
+mod tests;
 mod writer;
 
 pub use assemble::{AssembleError, Source, assemble};

@@ -146,17 +146,22 @@ impl Writer {
         Ok(chosen)
     }
 
-    /// The manifest in a store, if its log ends at the last cut.
+    /// The manifest in a store, if its log ends at the last cut. Tables that have gone back in time may reach the same
+    /// position with other rows.
     fn continued(&self, store: &Path) -> Option<Manifest> {
-        self.own_manifest(store).filter(|found| found.at == self.position)
+        self.own_manifest(store).filter(|found| found.at == self.position && !self.was_ahead(found))
     }
 
     /// Whether the copy in a store may have changes that the cluster has lost.
     fn is_protected(&self, store: &Path) -> bool {
-        let Some((start, former)) = self.start.zip(self.own_manifest(store)) else { return false };
-        let was_ahead = (0..2).any(|slot| former.at[slot].0 > start[slot].0);
+        let Some(former) = self.own_manifest(store).filter(|former| self.was_ahead(former)) else { return false };
         let witnessed_from = former.current_at.seconds.saturating_add(WITNESS_SECONDS);
-        was_ahead && self.disks.last_watermark().is_some_and(|stored| stored <= witnessed_from)
+        self.disks.last_watermark().is_some_and(|stored| stored <= witnessed_from)
+    }
+
+    /// Whether a copy from before this start was ahead of the tables.
+    fn was_ahead(&self, former: &Manifest) -> bool {
+        self.start.is_some_and(|start| (0..2).any(|slot| former.at[slot].0 > start[slot].0))
     }
 
     fn own_manifest(&self, store: &Path) -> Option<Manifest> {
@@ -229,12 +234,13 @@ impl Writer {
         Ok(())
     }
 
-    /// Removes the former generation, which may be on another disk. A disk that has failed is left alone.
+    /// Removes the former generation, which may be on another disk. A disk that has failed is left alone. So is one that
+    /// awaits its conversion, which must find the plain copy to overwrite it.
     fn remove_former(&self, store: &Path) {
         CopyDirectory::new(store, self.owner.shard).sweep();
         let others = self.disks.configured().into_iter().filter(|disk| Some(&disk.path) != self.disk.as_ref());
-        for disk in others.filter(|disk| !self.failed.contains(&disk.path)) {
-            let former = CopyDirectory::new(&holdfast_datadir::store_of(&disk.path), self.owner.shard);
+        for other in others.filter(|disk| !self.failed.contains(&disk.path)).filter_map(|disk| disk.store().ok()) {
+            let former = CopyDirectory::new(&other, self.owner.shard);
             // A restore prefers the newer copy, so one that stays only takes space.
             let _ = std::fs::remove_dir_all(former.path());
         }
