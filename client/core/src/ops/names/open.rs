@@ -56,6 +56,11 @@ pub(in crate::ops) fn create(
             on_created(cx, &mut data.files, id, call, answered, Ok(outcome));
         }
         (Some(outcome), None) => lookup::reply(cx, data, space, id, Ok(outcome)),
+        // It could wait behind the bytes that a full pool holds up, only for its first write to fail.
+        (None, Some(Access::Write)) if data.storage.is_holding() => {
+            cx.unlock_names(id);
+            cx.sink.fail(id, ClientError::NoSpace);
+        }
         (None, Some(_)) => cx.mutate(mutation, Purpose::Create(id, Box::new(call))),
         (None, None) => cx.mutate(mutation, Purpose::Reply(id)),
     }
