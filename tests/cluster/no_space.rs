@@ -321,7 +321,7 @@ fn an_unmount_quarantines_what_a_full_pool_does_not_take() {
     let Surprised { cluster, number, at, .. } = &mut surprised;
     shell(&format!("umount {}", quote(&*at)), LIMIT).expect("returns");
     assert_eq!(cluster.mounted(*number).process().wait_ended(LIMIT).expect("ends").code(), Some(1));
-    let copies = format!("{}/*/ino*closed", quote(cluster.folder().join("quarantine")));
+    let copies = format!("{}/*/ino*", quote(cluster.folder().join("quarantine")));
     let kept = shell(&format!("tail -c +2 {copies} | tr -cd '\\007' | wc -c"), LIMIT).expect("counted");
     assert_eq!(kept.trim(), (FILE_BYTES - 1).to_string());
 }
