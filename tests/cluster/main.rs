@@ -64,6 +64,7 @@ mod process_loss;
 mod rates;
 mod rebuild;
 mod released_data;
+mod released_logs;
 mod replicas;
 mod restored_data;
 mod resume;

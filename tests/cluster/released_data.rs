@@ -11,11 +11,11 @@ use holdfast_tests::{can_mount, releases, until};
 use std::process::Command;
 
 /// The servers of the second shard, which the data sets have from release 0.3.0 on.
-const SHARD_2: [&str; 3] = ["metadata-4", "metadata-5", "metadata-6"];
-const PROGRAMS: [&str; 4] = ["python3", "xz", "ip", "nsenter"];
+pub(crate) const SHARD_2: [&str; 3] = ["metadata-4", "metadata-5", "metadata-6"];
+pub(crate) const PROGRAMS: [&str; 4] = ["python3", "xz", "ip", "nsenter"];
 
 /// A site with one of a release's archives.
-fn unpacked(version: &str, name: &str) -> Site {
+pub(crate) fn unpacked(version: &str, name: &str) -> Site {
     let site = Site::new().expect("a site");
     let archive = repository().join(format!("tests/compat/fixtures/{version}/{name}.tar.xz"));
     must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(site.folder()), LIMIT).expect("unpacked");
@@ -24,7 +24,7 @@ fn unpacked(version: &str, name: &str) -> Site {
 }
 
 /// One site for each release, with that release's archive of this name.
-fn sites(name: &str) -> impl Iterator<Item = Site> {
+pub(crate) fn sites(name: &str) -> impl Iterator<Item = Site> {
     releases::all().into_iter().map(move |release| unpacked(release.version, name))
 }
 
@@ -36,7 +36,7 @@ fn sampled_sites(name: &str) -> impl Iterator<Item = Site> {
 }
 
 /// Those of `names` that the data set has.
-fn present<'a>(site: &Site, names: &[&'a str]) -> Vec<&'a str> {
+pub(crate) fn present<'a>(site: &Site, names: &[&'a str]) -> Vec<&'a str> {
     names.iter().copied().filter(|name| site.cluster().join(name).exists()).collect()
 }
 
@@ -58,7 +58,7 @@ fn assert_recovered(found: &str, expected: &str) {
 }
 
 /// Mounts each volume afresh, and compares it with the release's description.
-fn compare(site: &mut Site, when: &str) -> Result<()> {
+pub(crate) fn compare(site: &mut Site, when: &str) -> Result<()> {
     let expected = |site: &Site, name: &str| std::fs::read_to_string(site.folder().join(format!("{name}.txt")));
     assert_eq!(site.admin(&["volume", "list", "--long"])?, expected(site, "volumes")?, "{when}");
     let volumes = site.admin(&["volume", "list"])?;
@@ -203,6 +203,13 @@ fn the_hosts_of_release_0_3_serve_and_admit_another() {
 fn the_hosts_of_release_0_4_serve_and_admit_another() {
     if can_mount("the_hosts_of_release_0_4_serve_and_admit_another", &["python3", "xz", "ip", "unshare"]) {
         check_hosts("0.4.0");
+    }
+}
+
+#[test]
+fn the_hosts_of_release_0_5_serve_and_admit_another() {
+    if can_mount("the_hosts_of_release_0_5_serve_and_admit_another", &["python3", "xz", "ip", "unshare"]) {
+        check_hosts("0.5.0");
     }
 }
 

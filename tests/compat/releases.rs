@@ -28,12 +28,15 @@ fn every_release_has_a_changelog_section_and_fixtures() {
     let versions: Vec<&str> = all().iter().map(|release| release.version).chain([env!("CARGO_PKG_VERSION")]).collect();
     assert_eq!(sections, versions, "the changelog has a section for each line of releases.txt, and for this version");
     for Release { version, .. } in all() {
-        for path in [
-            format!("metadata/core/src/testing/fixtures/{version}.txt"),
-            format!("tests/compat/fixtures/{version}.txt"),
-            format!("tests/compat/fixtures/{version}/clean.tar.xz"),
-            format!("tests/compat/fixtures/{version}/killed.tar.xz"),
-        ] {
+        for folder in ["metadata/core/src/testing/fixtures", "tests/compat/fixtures"] {
+            let mut names = std::fs::read_dir(repository().join(folder)).expect("listed").flatten();
+            let is_sample = |name: &str| name.starts_with(version) && name.ends_with(".txt");
+            assert!(names.any(|entry| is_sample(&entry.file_name().to_string_lossy())), "{folder} lacks {version}");
+        }
+        let logs = ["logs-unfinalized", "logs-finalized", "logs-encrypted"];
+        let logs = if numbers(version) >= numbers("0.5.0") { &logs[..] } else { &[] };
+        for name in ["clean", "killed"].iter().chain(logs) {
+            let path = format!("tests/compat/fixtures/{version}/{name}.tar.xz");
             assert!(repository().join(&path).exists(), "{path} is missing; see CONTRIBUTING.md");
         }
     }

@@ -189,6 +189,17 @@ impl Site {
         Ok(serde_json::from_str(&self.admin(&[words, &["--json"]].concat())?)?)
     }
 
+    /// The metrics of a server that is ready.
+    ///
+    /// # Errors
+    /// When it does not answer.
+    pub fn metrics(&self, name: &str) -> Result<String> {
+        let address = crate::metrics::address(&self.folder, name)?;
+        let mut command = Command::new(&self.enter[0]);
+        command.args(&self.enter[1..]).args(["curl", "--fail", "--silent", "--noproxy", "*"]);
+        must(command.arg(format!("http://{address}/metrics")), LIMIT)
+    }
+
     /// Waits until `admin status` exits with 0.
     ///
     /// # Errors

@@ -228,6 +228,10 @@ mod tests {
         memory: include_str!("../../../tests/compat/fixtures/0.4.0/journal-memory.txt"),
         records: include_str!("../../../tests/compat/fixtures/0.4.0/journal-records.txt"),
     };
+    const RELEASE_0_5: Released = Released {
+        memory: include_str!("../../../tests/compat/fixtures/0.5.0/journal-memory.txt"),
+        records: include_str!("../../../tests/compat/fixtures/0.5.0/journal-records.txt"),
+    };
 
     fn unhex(hex: &str) -> Bytes {
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
@@ -252,6 +256,11 @@ mod tests {
     #[test]
     fn the_recovery_journal_of_release_0_4_is_adopted() {
         adopt(&RELEASE_0_4);
+    }
+
+    #[test]
+    fn the_recovery_journal_of_release_0_5_is_adopted() {
+        adopt(&RELEASE_0_5);
     }
 
     fn adopt(released: &Released) {

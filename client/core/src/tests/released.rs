@@ -10,6 +10,7 @@ use holdfast_wire::metadata::ClientRecord;
 /// Each line has a record's key, message and data. `tests/compat/released_formats.py` says what the mount was doing.
 const RELEASE_0_3: &str = include_str!("../../../../tests/compat/fixtures/0.3.0/journal-records.txt");
 const RELEASE_0_4: &str = include_str!("../../../../tests/compat/fixtures/0.4.0/journal-records.txt");
+const RELEASE_0_5: &str = include_str!("../../../../tests/compat/fixtures/0.5.0/journal-records.txt");
 
 fn unhex(hex: &str) -> Bytes {
     (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
@@ -23,6 +24,11 @@ fn the_journal_records_of_release_0_3_are_taken_over() {
 #[test]
 fn the_journal_records_of_release_0_4_are_taken_over() {
     take_over(RELEASE_0_4);
+}
+
+#[test]
+fn the_journal_records_of_release_0_5_are_taken_over() {
+    take_over(RELEASE_0_5);
 }
 
 fn take_over(released: &str) {
