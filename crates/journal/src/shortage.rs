@@ -118,7 +118,8 @@ impl RestartBackoff {
 enum Logged {
     /// It only follows from an earlier error.
     Poisoned,
-    DeviceError,
+    /// The device has failed, or a sync of the table's journal.
+    Lasting,
     NoDescriptors,
     Other,
 }
@@ -132,8 +133,8 @@ impl Logged {
         };
         if line.contains("Poisoned") {
             Self::Poisoned
-        } else if names(Errno::IO) || names(Errno::ROFS) {
-            Self::DeviceError
+        } else if line.starts_with("Failed to fsync") || names(Errno::IO) || names(Errno::ROFS) {
+            Self::Lasting
         } else if names(Errno::MFILE) || names(Errno::NFILE) {
             Self::NoDescriptors
         } else {
@@ -159,7 +160,7 @@ impl log::Log for TableErrors {
         let logged = Logged::parse(&record.args().to_string());
         let mut last = self.0.lock();
         // One table's shortage must not hide another's broken disk.
-        if logged != Logged::Poisoned && *last != Some(Logged::DeviceError) {
+        if logged != Logged::Poisoned && *last != Some(Logged::Lasting) {
             *last = Some(logged);
         }
     }
@@ -193,16 +194,20 @@ impl ShortageWatch {
         self.look();
         match Shortage::of(fault) {
             None if is_lasting(fault) => None,
+            None if fault == FaultKind::Poisoned => self.explain_poison(is_full),
             _ if is_full => Some(Shortage::Space),
-            None if fault == FaultKind::Poisoned => self.explain_poison(),
             named => named,
         }
     }
 
-    fn explain_poison(&self) -> Option<Shortage> {
-        // Other logged errors may come from a sync, which fjall does not say.
-        let is_logged = *TABLE_ERRORS.0.lock() == Some(Logged::NoDescriptors);
-        (is_logged || self.seen.load(Ordering::Relaxed)).then_some(Shortage::Process)
+    fn explain_poison(&self, is_full: bool) -> Option<Shortage> {
+        match *TABLE_ERRORS.0.lock() {
+            // fjall syncs the journal before each flush, and on btrfs that sync can fail for lack of space.
+            Some(Logged::Lasting) => None,
+            _ if is_full => Some(Shortage::Space),
+            Some(Logged::NoDescriptors) => Some(Shortage::Process),
+            _ => self.seen.load(Ordering::Relaxed).then_some(Shortage::Process),
+        }
     }
 }
 
@@ -270,5 +275,14 @@ mod tests {
             log::error!(target: "fjall::worker_pool", "Worker #1 crashed: Poisoned");
             assert_eq!(calm.explain(FaultKind::Poisoned, false), shortage);
         }
+
+        // A full disk explains a failed flush, but does not make a failed sync pass.
+        *TABLE_ERRORS.0.lock() = None;
+        let full = error(Errno::NOSPC);
+        log::error!(target: "fjall::worker_pool", "Worker #0 crashed: Io({full:?})");
+        assert_eq!(calm.explain(FaultKind::Poisoned, true), Some(Shortage::Space));
+        log::error!(target: "fjall::journal::writer", "Failed to fsync journal file at 0.jnl: {full:?}");
+        log::error!(target: "fjall::worker_pool", "Worker #0 crashed: Io({full:?})");
+        assert_eq!(short.explain(FaultKind::Poisoned, true), None);
     }
 }

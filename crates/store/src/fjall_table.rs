@@ -1,9 +1,9 @@
 //! An on-disk table backed by fjall 3, an LSM tree with its own journal.
 //!
 //! * **One keyspace per table.** A crash must leave a prefix of the commits. fjall guarantees that within one keyspace:
-//!   it flushes a memtable only after syncing and sealing the journal that holds its commits, and recovery stops at the
-//!   first incomplete batch. Keyspaces are flushed independently, so one could keep commits that another lost with the
-//!   journal's tail. fjall's documentation does not rule that out.
+//!   from 3.1.14 on it syncs the journal before it flushes a memtable, and recovery skips the flushed batches and stops
+//!   at the first incomplete one. Keyspaces are flushed independently, so one could keep commits that another lost with
+//!   the journal's tail. fjall's documentation does not rule that out.
 //! * A commit reaches the kernel before it returns, so a process crash loses nothing. It reaches the disk at
 //!   [`Table::persist`]; a power loss may lose later commits.
 //! * The data lives in a subdirectory `content-N`, and the file `CURRENT` names the active one. A replacement is built

@@ -129,13 +129,19 @@ fn assert_damaged_or_prefix(directory: &Path, case: &str) {
 
 #[test]
 fn a_flipped_bit_in_the_journal_leaves_a_prefix_of_the_commits_or_is_reported() {
-    let directory = tempfile::tempdir().unwrap();
-    let (path, whole) = journal_of_commits(directory.path(), 3);
-    for place in whole.len() / 3..whole.len() * 2 / 3 {
-        let mut bytes = whole.clone();
-        bytes[place] ^= 0x02;
-        fs::write(&path, bytes).unwrap();
-        assert_damaged_or_prefix(directory.path(), &format!("byte {place}"));
+    // After a flush, replaying only the first commit over the flushed rows would leave a state that never was.
+    for is_flushed in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, whole) = journal_of_commits(directory.path(), 3);
+        if is_flushed {
+            FjallTable::open(directory.path(), FjallConfig::default()).unwrap().flush_for_test().unwrap();
+        }
+        for place in whole.len() / 3..whole.len() * 2 / 3 {
+            let mut bytes = whole.clone();
+            bytes[place] ^= 0x02;
+            fs::write(&path, bytes).unwrap();
+            assert_damaged_or_prefix(directory.path(), &format!("byte {place}, flushed: {is_flushed}"));
+        }
     }
 }
 
