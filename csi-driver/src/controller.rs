@@ -49,7 +49,7 @@ fn size(bytes: Option<u64>) -> i64 {
     bytes.map_or(0, |bytes| i64::try_from(bytes).unwrap_or(i64::MAX))
 }
 
-pub(crate) fn condition(of: &Condition) -> VolumeCondition {
+fn condition(of: &Condition) -> VolumeCondition {
     VolumeCondition { abnormal: of.abnormal, message: of.message.clone() }
 }
 

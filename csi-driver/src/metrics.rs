@@ -27,6 +27,7 @@ const CALLS: [&str; 22] = [
     "NodePublishVolume",
     "NodeUnpublishVolume",
     "NodeGetVolumeStats",
+    "NodeGetVolumeHealth",
     "NodeExpandVolume",
 ];
 

@@ -1,6 +1,6 @@
 //! The CSI node service: mounts each attached volume once, and binds it into every pod that uses it.
 
-use crate::controller::{GENERATION, INSTANCE, condition};
+use crate::controller::{GENERATION, INSTANCE};
 use crate::group::{self, PodGroup};
 use crate::kept::{Credentials, Kept};
 use crate::metrics::Metrics;
@@ -8,19 +8,20 @@ use crate::params::{self, Inline, Wanted};
 use crate::proto::node_server::Node;
 use crate::proto::node_service_capability::rpc::Type as RpcType;
 use crate::proto::node_service_capability::{Rpc, Type};
+use crate::proto::volume_health::VolumeHealthEntry;
 use crate::proto::volume_usage::Unit;
 use crate::proto::{
     NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetCapabilitiesRequest, NodeGetCapabilitiesResponse,
-    NodeGetInfoRequest, NodeGetInfoResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
-    NodePublishVolumeRequest, NodePublishVolumeResponse, NodeServiceCapability, NodeStageVolumeRequest,
-    NodeStageVolumeResponse, NodeUnpublishVolumeRequest, NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest,
-    NodeUnstageVolumeResponse, Topology, VolumeUsage,
+    NodeGetInfoRequest, NodeGetInfoResponse, NodeGetVolumeHealthRequest, NodeGetVolumeHealthResponse,
+    NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodePublishVolumeResponse,
+    NodeServiceCapability, NodeStageVolumeRequest, NodeStageVolumeResponse, NodeUnpublishVolumeRequest,
+    NodeUnpublishVolumeResponse, NodeUnstageVolumeRequest, NodeUnstageVolumeResponse, Topology, VolumeCondition,
+    VolumeHealth, VolumeHealthErrorType, VolumeUsage,
 };
 use crate::root::Root;
 use crate::status::{comes_back, finish, status, status_of_path};
 use holdfast_volume::{
-    Access, Amounts, Attachment, Cluster, Condition, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, Volumes,
-    volume_name,
+    Access, Amounts, Attachment, Cluster, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, Volumes, volume_name,
 };
 use std::collections::HashMap;
 use std::path::Path;
@@ -36,6 +37,11 @@ pub(crate) struct NodeService<C> {
     pub(crate) topology: Topology,
     pub(crate) inline_bytes_max: Option<u64>,
     pub(crate) metrics: Metrics,
+}
+
+/// An adverse condition of a volume. `reason` is a word in camel case, for programs.
+fn trouble(status: VolumeHealthErrorType, reason: &str, message: impl ToString) -> VolumeHealthEntry {
+    VolumeHealthEntry { status: status.into(), reason: reason.into(), message: message.to_string() }
 }
 
 /// Converts bytes or inodes to CSI's form.
@@ -276,16 +282,43 @@ impl<C: Cluster> NodeService<C> {
         let at = Path::new(params::required("volume_path", &request.volume_path)?);
         // Does not ask the cluster, which may be the cause of the trouble.
         self.mounts.find(name, at).await.map_err(status_of_path)?;
-        let (usage, now) = match self.mounts.usage(at).await {
+        let (usage, trouble) = self.measure(at).await;
+        let abnormal = trouble.is_some();
+        let message = trouble.map_or_else(|| "mounted and responding".into(), |trouble| trouble.message);
+        Ok(NodeGetVolumeStatsResponse { usage, volume_condition: Some(VolumeCondition { abnormal, message }) })
+    }
+
+    /// Unlike the statistics, this may be asked about a volume whose staging or publishing has failed.
+    async fn health(self, request: NodeGetVolumeHealthRequest) -> Result<NodeGetVolumeHealthResponse, Status> {
+        let name = params::required("volume_id", &request.volume_id)?;
+        let answer = |trouble: Option<VolumeHealthEntry>| NodeGetVolumeHealthResponse {
+            volume_health: Some(VolumeHealth { volume_id: name.into(), health_statuses: Vec::from_iter(trouble) }),
+        };
+        for at in [&request.volume_publish_path, &request.staging_target_path].map(Path::new) {
+            if at.is_absolute() && self.mounts.find(name, at).await.is_ok() {
+                return Ok(answer(self.measure(at).await.1));
+            }
+        }
+        match self.volumes.get(name).await {
+            Ok(_) => Ok(answer(None)),
+            Err(error @ VolumeError::Unavailable { .. }) => {
+                Ok(answer(Some(trouble(VolumeHealthErrorType::Inaccessible, "ClusterUnavailable", error))))
+            }
+            Err(error) => Err(status(error)),
+        }
+    }
+
+    /// The usage of the mount at a path, and what keeps programs from using it.
+    async fn measure(&self, at: &Path) -> (Vec<VolumeUsage>, Option<VolumeHealthEntry>) {
+        match self.mounts.usage(at).await {
             Ok(found) => {
                 let usage = vec![usage(found.bytes, Unit::Bytes), usage(found.inodes, Unit::Inodes)];
-                let abnormal = usage.iter().any(|usage| usage.available == 0);
-                let message = if abnormal { "the volume or the pool is full" } else { "mounted and responding" };
-                (usage, Condition { abnormal, message: message.into() })
+                let is_full = usage.iter().any(|usage| usage.available == 0);
+                let full = || trouble(VolumeHealthErrorType::Degraded, "Full", "the volume or the pool is full");
+                (usage, is_full.then(full))
             }
-            Err(error) => (Vec::new(), Condition { abnormal: true, message: error.to_string() }),
-        };
-        Ok(NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition(&now)) })
+            Err(error) => (Vec::new(), Some(trouble(VolumeHealthErrorType::Inaccessible, "MountFailing", error))),
+        }
     }
 
     async fn expand(self, request: NodeExpandVolumeRequest) -> Result<NodeExpandVolumeResponse, Status> {
@@ -346,6 +379,13 @@ impl<C: Cluster> Node for NodeService<C> {
         finish(&self.metrics, "NodeGetVolumeStats", self.clone().stats(request.into_inner())).await
     }
 
+    async fn node_get_volume_health(
+        &self,
+        request: Request<NodeGetVolumeHealthRequest>,
+    ) -> Result<Response<NodeGetVolumeHealthResponse>, Status> {
+        finish(&self.metrics, "NodeGetVolumeHealth", self.clone().health(request.into_inner())).await
+    }
+
     async fn node_expand_volume(
         &self,
         request: Request<NodeExpandVolumeRequest>,
@@ -364,6 +404,7 @@ impl<C: Cluster> Node for NodeService<C> {
             RpcType::VolumeCondition,
             RpcType::SingleNodeMultiWriter,
             RpcType::VolumeMountGroup,
+            RpcType::GetVolumeHealth,
         ];
         let capability = |kind: RpcType| NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: kind.into() })) };
         let capabilities = kinds.into_iter().map(capability).collect();

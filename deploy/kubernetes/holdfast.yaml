@@ -300,8 +300,12 @@ rules:
     verbs: [patch]
   # For snapshots, and claims that are restored from them.
   - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshots, volumesnapshotclasses]
+    resources: [volumesnapshotclasses]
     verbs: [get, list, watch]
+  # The provisioner keeps a snapshot from being deleted during a restore, with a finalizer.
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots]
+    verbs: [get, list, watch, update]
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents]
     verbs: [get, list, watch, update, patch]
@@ -630,7 +634,7 @@ spec:
             # Per-mount credentials, kept in the host's memory while the mount exists.
             - { name: run, mountPath: /run/holdfast }
         - name: registrar
-          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
+          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
           args:
             - --csi-address=/csi/csi.sock
             # The plugin tries the cluster for some seconds before it answers.
@@ -732,7 +736,7 @@ spec:
             - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: socket, mountPath: /csi }
         - name: provisioner
-          image: registry.k8s.io/sig-storage/csi-provisioner:v6.1.0
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -744,7 +748,7 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: attacher
-          image: registry.k8s.io/sig-storage/csi-attacher:v4.8.0
+          image: registry.k8s.io/sig-storage/csi-attacher:v4.13.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -760,7 +764,7 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: resizer
-          image: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election

@@ -76,7 +76,7 @@ spec:
             - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: socket, mountPath: /csi }
         - name: provisioner
-          image: registry.k8s.io/sig-storage/csi-provisioner:v6.1.0
+          image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -88,7 +88,7 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: attacher
-          image: registry.k8s.io/sig-storage/csi-attacher:v4.8.0
+          image: registry.k8s.io/sig-storage/csi-attacher:v4.13.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -104,7 +104,7 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: resizer
-          image: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
@@ -116,11 +116,12 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: snapshotter
-          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.0
+          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
           args:
             - --csi-address=/csi/csi.sock
             - --leader-election
             - --timeout=120s
+            - --feature-gates=CSIVolumeGroupSnapshot=false
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

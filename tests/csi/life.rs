@@ -1,12 +1,13 @@
 //! A volume's lifecycle, with each call made twice: an orchestrator that misses an answer retries.
 
 use crate::orchestrator::{MIB, OnNode, capability, code, create, delete, gone, made, publish, unpublish};
-use crate::world::world;
+use crate::world::{Driver, world};
 use holdfast_csi_driver::proto::volume_capability::access_mode::Mode;
 use holdfast_csi_driver::proto::{
     CapacityRange, ControllerExpandVolumeRequest, ControllerGetVolumeRequest, ControllerModifyVolumeRequest,
     GetCapacityRequest, GetPluginInfoRequest, ListVolumesRequest, NodeExpandVolumeRequest, NodeGetInfoRequest,
-    NodeGetVolumeStatsRequest, NodePublishVolumeRequest, ProbeRequest, Topology, ValidateVolumeCapabilitiesRequest,
+    NodeGetVolumeHealthRequest, NodeGetVolumeStatsRequest, NodePublishVolumeRequest, ProbeRequest, Topology,
+    ValidateVolumeCapabilitiesRequest, VolumeHealthErrorType,
 };
 use rustix::process::{Signal, kill_process_group};
 use std::io::Write;
@@ -168,15 +169,29 @@ async fn a_dead_mount_is_detected_and_remounted() {
     };
     let answer = a.node.node_get_volume_stats(stats()).await.expect("an answer").into_inner();
     assert!(answer.volume_condition.expect("a condition").abnormal);
+    let target = on_a.target.to_string_lossy();
+    assert_eq!(troubles(&mut a, &id, &target).await.expect("an answer"), [VolumeHealthErrorType::Inaccessible]);
     // The orchestrator repeats its earlier calls.
     a.node.node_stage_volume(on_a.stage()).await.expect("staged anew");
     a.node.node_publish_volume(on_a.publish(false)).await.expect("published anew");
     assert_eq!(std::fs::read_to_string(on_a.target.join("file")).expect("there"), "durable");
     let answer = a.node.node_get_volume_stats(stats()).await.expect("an answer").into_inner();
     assert!(!answer.volume_condition.expect("a condition").abnormal);
+    assert_eq!(troubles(&mut a, &id, &target).await.expect("an answer"), []);
     on_a.down(&mut a).await;
+    assert_eq!(troubles(&mut a, &id, "").await.expect("an answer for a volume that is not mounted"), []);
     gone(&mut a, &id).await;
+    assert_eq!(troubles(&mut a, &id, &target).await.expect_err("deleted").code(), Code::NotFound);
     world.assert_nothing_left(&[]);
+}
+
+/// What `NodeGetVolumeHealth` reports of a volume.
+async fn troubles(driver: &mut Driver, id: &str, path: &str) -> Result<Vec<VolumeHealthErrorType>, tonic::Status> {
+    let request =
+        NodeGetVolumeHealthRequest { volume_id: id.into(), volume_publish_path: path.into(), ..Default::default() };
+    let health = driver.node.node_get_volume_health(request).await?.into_inner().volume_health.expect("a health");
+    assert_eq!(health.volume_id, id);
+    Ok(health.health_statuses.iter().map(|entry| entry.status()).collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -72,7 +72,9 @@ fn group_snapshots_get_the_sidecar_class_and_rights_for_the_served_api() {
         return;
     }
     let served = |version: &str| format!("--api-versions=groupsnapshot.storage.k8s.io/{version}");
-    assert!(!render(&[SNAPSHOT_API, &served("v1")]).to_lowercase().contains("groupsnapshot"), "it is off by default");
+    let usual = render(&[SNAPSHOT_API, &served("v1")]).to_lowercase();
+    assert_eq!(usual.matches("groupsnapshot").count(), 1, "it is off by default");
+    assert!(usual.contains("--feature-gates=csivolumegroupsnapshot=false"));
     for (version, tag) in [("v1beta1", "v8.2.0"), ("v1beta2", "v8.5.0"), ("v1", "v8.6.0")] {
         let words = [ENABLED, &served("v1beta1"), &served(version)];
         let text = render(&words);

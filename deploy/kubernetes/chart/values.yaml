@@ -215,8 +215,8 @@ csi:
     provisioner: ""
     resizer: ""
     snapshotter: ""
-    attacher: registry.k8s.io/sig-storage/csi-attacher:v4.8.0
-    registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
+    attacher: registry.k8s.io/sig-storage/csi-attacher:v4.13.0
+    registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.0
 
 # A claim's access modes, not its class, decide whether one node or many can use it.
 # The parameter `pool` chooses a storage pool (docs/operations/pools.md). This chart's own storage nodes are in the default pool.

@@ -13,7 +13,8 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags};
 /// A way to the root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
-    /// A new mount of the file system. It needs `CAP_SYS_ADMIN`, and Linux 5.15 unless the mount is `fuseblk`.
+    /// A new mount of the file system. It needs `CAP_SYS_ADMIN`, and Linux 5.15. An older kernel may refuse it even
+    /// for `fuseblk`, and the performer then takes the next route.
     Fresh,
     /// A clone of the mount at the mount point. It needs `CAP_SYS_ADMIN`.
     Clone,

@@ -6,13 +6,13 @@
 {{- $sidecars = append $sidecars "snapshotter" }}
 {{- end }}
 {{- /* Each version of these sidecars knows one API of VolumeAttributesClass. The newer ones look for v1 when they start. */}}
-{{- $tags := dict "provisioner" "v6.1.0" "resizer" "v2.0.0" }}
+{{- $tags := dict "provisioner" "v6.3.0" "resizer" "v2.2.1" }}
 {{- if and $beta (not (.Capabilities.APIVersions.Has "storage.k8s.io/v1/VolumeAttributesClass")) }}
 {{- $tags = dict "provisioner" "v5.2.0" "resizer" "v1.13.1" }}
 {{- end }}
 {{- /* Each version of the snapshotter knows one API of VolumeGroupSnapshot. */}}
 {{- $groups := include "holdfast.groupSnapshots" . }}
-{{- $_ := set $tags "snapshotter" (get (dict "v1beta2" "v8.5.0" "v1" "v8.6.0") $groups | default "v8.2.0") }}
+{{- $_ := set $tags "snapshotter" (get (dict "v1beta1" "v8.2.0" "v1beta2" "v8.5.0") $groups | default "v8.6.0") }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -80,8 +80,9 @@ spec:
             - --leader-election-renew-deadline=8s
             - --leader-election-retry-period=1s
             {{- end }}
-            {{- if and $groups (eq $sidecar "snapshotter") }}
-            - --feature-gates=CSIVolumeGroupSnapshot=true
+            {{- if eq $sidecar "snapshotter" }}
+            {{- /* From v8.7 the gate is on by default, and the sidecar would then lack the rights for groups. */}}
+            - --feature-gates=CSIVolumeGroupSnapshot={{ not (empty $groups) }}
             {{- end }}
             {{- if has $sidecar (list "provisioner" "resizer") }}
             {{- if $beta }}

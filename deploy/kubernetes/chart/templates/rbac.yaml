@@ -43,8 +43,12 @@ rules:
     verbs: [patch]
   # For snapshots, and claims that are restored from them.
   - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshots, volumesnapshotclasses]
+    resources: [volumesnapshotclasses]
     verbs: [get, list, watch]
+  # The provisioner keeps a snapshot from being deleted during a restore, with a finalizer.
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots]
+    verbs: [get, list, watch, update]
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshotcontents]
     verbs: [get, list, watch, update, patch]
