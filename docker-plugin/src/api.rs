@@ -1,6 +1,7 @@
 //! Docker's volume plugin protocol: one path per call, JSON in both directions, and errors in `Err`.
 //!
-//! A refused call gets status 200, so that the engine shows `Err` unchanged. Other statuses are for malformed requests.
+//! A refused call gets status 500, because Podman takes any answer with status 200 for a success. Both engines show
+//! `Err`. A malformed request gets a status from 400 on.
 
 use crate::error::CallError;
 use crate::handlers::{Caller, Plugin};
@@ -99,7 +100,7 @@ pub async fn answer<V: Volumes>(plugin: &Plugin<V>, path: &str, body: &[u8], cal
             if !matches!(error, CallError::NoVolume(_)) {
                 tracing::warn!(call, volume = name, request = id, reason, "refused");
             }
-            Answer::refusal(StatusCode::OK, &reason)
+            Answer::refusal(StatusCode::INTERNAL_SERVER_ERROR, &reason)
         }
     }
 }

@@ -5,6 +5,7 @@
 //!   the engine gets its answer.
 //! * Each Mount needs its own Unmount, also under an id that is open already: `docker cp` sends both with a running
 //!   container's id. The file stores the repeats as `ID#2`, `ID#3`, which keeps the first release's format.
+//! * Podman counts its containers itself. It has one request for all of them, which outlives the process that sent it.
 //! * No container survives a reboot, so requests of an earlier boot are void.
 
 use crate::engine::Engine;
@@ -20,6 +21,9 @@ const LOCK: &str = "lock";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// The version of the file format.
 const VERSION: u32 = 1;
+/// The id of all of Podman's requests. Podman sends Mount only for a volume that it takes for unmounted, and gives the
+/// answer's path to later containers without asking again.
+const PODMAN_ID: &str = "2f73349cfc4630255319c6c8dfc1b46a8996ace9d14d8e07563b165915918ec2";
 
 /// The file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,10 +142,10 @@ impl Requests {
         self.kept.volumes.keys().map(String::as_str)
     }
 
-    /// Whether all engines with requests for a volume have ended.
+    /// Whether all engines with requests for a volume have ended, so that no Unmount will come.
     pub fn are_left_behind(&self, volume: &str) -> bool {
-        let mut engines = self.kept.volumes.get(volume).into_iter().flat_map(BTreeMap::values);
-        engines.all(|engine| engine.is_some_and(|engine| !engine.is_alive()))
+        let mut requests = self.kept.volumes.get(volume).into_iter().flatten();
+        requests.all(|(id, engine)| id != PODMAN_ID && engine.is_some_and(|engine| !engine.is_alive()))
     }
 
     /// Closes all requests for a volume, durably.
@@ -161,13 +165,13 @@ impl Requests {
         self.change(volume, id, |ids| ids.retain(|key, _| id_of(key) != id))
     }
 
-    /// Opens one more request of an id, durably.
+    /// Opens one more request of an id, durably. Podman's replaces its earlier one, for which no Unmount will come.
     ///
     /// # Errors
     /// [`RequestsError::Io`]; then it is not open.
     pub fn add(&mut self, volume: &str, id: &str, by: Option<Engine>) -> Result<(), RequestsError> {
         self.change(volume, id, |ids| {
-            let free = keys_of(id).find(|key| !ids.contains_key(key));
+            let free = keys_of(id).find(|key| id == PODMAN_ID || !ids.contains_key(key));
             ids.extend(free.map(|key| (key, by)));
         })
     }
@@ -221,6 +225,19 @@ mod tests {
 
     fn folder() -> tempfile::TempDir {
         tempfile::tempdir().expect("a temporary folder")
+    }
+
+    #[test]
+    fn podmans_request_outlives_its_process_and_ends_with_one_unmount() {
+        let folder = folder();
+        let mut requests = Requests::open(folder.path()).expect("opens");
+        requests.add("db", "container", Some(Engine::dead())).expect("kept");
+        assert!(requests.are_left_behind("db"));
+        for _ in 0..2 {
+            requests.add("logs", PODMAN_ID, Some(Engine::dead())).expect("kept");
+        }
+        assert!(!requests.are_left_behind("logs"));
+        assert_eq!(requests.remove("logs", PODMAN_ID).expect("kept"), 0);
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod copies;
 mod life;
 mod managed;
 mod outage;
+mod podman;
 mod provisioner;
 mod zombie;
 

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::command::{Said, find, holdfast, must, quote, run, shell};
+use crate::command::{Said, find, holdfast, must, quote, repository, run, shell};
 use crate::host::{Host, child_of};
 use crate::process::Process;
 
@@ -208,6 +208,42 @@ impl DockerHost {
     /// When it times out.
     pub fn try_docker(&self, words: &[&str]) -> Result<Said> {
         run(&mut self.command(words)?, COMMAND_LIMIT)
+    }
+
+    /// Runs `podman` on this host with these arguments, and allows it to fail. It has the image after
+    /// [`DockerHost::set_up_podman`].
+    ///
+    /// # Errors
+    /// When it times out.
+    pub fn try_podman(&self, words: &[&str]) -> Result<Said> {
+        let config = format!("CONTAINERS_CONF={}", self.folder.join("containers.conf").display());
+        let words = self.machine.inside(&[&["env", &config, "podman", "--storage-driver=vfs"], words].concat())?;
+        run(Command::new(&words[0]).args(&words[1..]), COMMAND_LIMIT)
+    }
+
+    /// Runs `podman` with these arguments and returns its output.
+    ///
+    /// # Errors
+    /// When it fails, with its output.
+    pub fn podman(&self, words: &[&str]) -> Result<String> {
+        let said = self.try_podman(words)?;
+        ensure!(said.success, "podman {} failed:\n{}{}", words.join(" "), said.stdout, said.stderr);
+        Ok(said.stdout.trim().to_owned())
+    }
+
+    /// Configures Podman as the manual says, and loads the image.
+    ///
+    /// # Errors
+    /// When Podman fails.
+    pub fn set_up_podman(&self) -> Result<()> {
+        let guide = std::fs::read_to_string(repository().join("docs/guide/docker.md"))?;
+        let (_, rest) = guide.split_once("```toml\n[engine]\n").context("the guide's settings for Podman")?;
+        let settings = rest.split("```").next().unwrap_or_default();
+        // These namespaces have no systemd, and their root may not raise its limits.
+        let local = "[containers]\ndefault_ulimits = []\n[engine]\nruntime = \"runc\"\ncgroup_manager = \"cgroupfs\"\n\
+            events_logger = \"none\"\nlock_type = \"file\"\n";
+        std::fs::write(self.folder.join("containers.conf"), format!("{local}{settings}"))?;
+        self.podman(&["import", &self.folder.join("image.tar").to_string_lossy(), IMAGE]).map(drop)
     }
 
     /// Creates a volume with options.

@@ -54,6 +54,7 @@ const FURTHER_PROGRAMS: &[(&str, &str)] = &[
     ("jq", "jq"),
     ("cc", "gcc"),
     ("runc", "runc"),
+    ("podman", "podman"),
     ("chromium", "chromium"),
     ("promtool", "prometheus"),
     ("smbd", "samba"),
