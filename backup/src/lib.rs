@@ -78,7 +78,7 @@ pub use place::{holds_repository, place_as_written, place_names};
 pub use prune::{ABANDON_AFTER, Prune, Pruned};
 pub use repository::{NewBackup, Repository, Restore};
 pub use restore::Restored;
-pub use scratch::temporary_directory;
+pub use scratch::{Spool, temporary_directory};
 pub use verify::{Affected, UNREAD_CAUSE, Verified};
 
 #[cfg(test)]

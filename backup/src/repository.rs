@@ -14,6 +14,7 @@ use crate::location::{Location, Options, directory_of};
 use crate::markers;
 use crate::prune::{Prune, Pruned, prune};
 use crate::restore::{Restored, restore};
+use crate::scratch::Spool;
 use crate::select::Selection;
 use crate::verify::{UNREAD_CAUSE, Verified, verify};
 use futures_util::FutureExt;
@@ -23,7 +24,6 @@ use holdfast_types::{FileName, Timestamp};
 use holdfast_wire::pools::Placement;
 use holdfast_wire::scheduler::StandbyStatus;
 use holdfast_wire::volume::{Labels, check_labels};
-use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -161,7 +161,7 @@ impl Repository {
     pub fn create_of_file<'a>(
         &'a self,
         name: FileName,
-        file: File,
+        file: Spool,
         origin: &'a Origin,
         labels: &'a Labels,
         control: &'a Control,

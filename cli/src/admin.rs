@@ -5,8 +5,8 @@ use holdfast_admin::confirm::Prompt;
 use holdfast_admin::destination::{Destination, may_name_target};
 use holdfast_admin::output::Output;
 use holdfast_admin::{
-    admission, authorize, backup, ca, credential, disk_key, events, holders, in_pods, metadata, schedule, scrub,
-    sessions, snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
+    admission, authorize, backup, ca, credential, disk_key, events, holders, in_pods, metadata, quarantine, schedule,
+    scrub, sessions, snapshot, standby, status, storage, token, upgrade, volume, volume_backup,
 };
 use holdfast_args::terminal::error::format_chain;
 use holdfast_args::{Admin, AdminCommand, BackupCommand, CLUSTER_DEFAULT, MetadataCommand, RepositoryArguments};
@@ -121,6 +121,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Upgrade(command) => upgrade::run(&cluster, command, prompt, output).await,
         AdminCommand::Token(command) => token::run(&path, &file, &cluster, command, output).await,
         AdminCommand::DiskKey(command) => disk_key::run(&file, &cluster, command, output).await,
+        AdminCommand::Quarantine { folder, to } => quarantine::open(&cluster, &folder, &to, output).await,
         AdminCommand::Ca(command) => ca::run(&path, &file, &cluster, command, output).await,
     }
 }

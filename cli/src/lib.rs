@@ -6,6 +6,7 @@ mod admin;
 mod args;
 mod cache;
 mod claim;
+mod core_dumps;
 mod csi;
 mod helper;
 mod launch;
@@ -32,6 +33,7 @@ use std::process::ExitCode;
 
 /// Runs the program and returns its exit status.
 pub fn main() -> ExitCode {
+    core_dumps::forbid();
     version::announce();
     let arguments: Vec<_> = std::env::args_os().collect();
     let done =

@@ -13,7 +13,7 @@ use holdfast_types::escape;
 use holdfast_volume::{DISK_CACHE_SIZE_VARIABLE, DISK_CACHE_VARIABLE, ZONE_VARIABLE};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -106,9 +106,11 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
         holdfast_volume::leave_cgroup()?;
     }
     let log = log_file(&mount.directory)?;
-    let errors = mount_log::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
+    let errors = mount_log::open(&log).with_context(|| format!("cannot write {}", log.display()))?;
     // Open the log now: its path is unreachable after the root changes.
-    let logged = File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
+    let mut logged = File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
+    // Skip the lines of earlier mounts. A device may have no end.
+    let _ = logged.seek(SeekFrom::End(0));
     let cluster = std::path::absolute(&mount.cluster)?;
     let point = std::path::absolute(&mount.directory)?;
     let (mut command, cluster) = match &mount.leave_root {

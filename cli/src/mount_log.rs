@@ -1,27 +1,32 @@
 //! The log file of a background mount, which may run for years. Its supervisor keeps it from filling the disk.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
 /// A log above this size is cut to its last quarter. That is days of warnings, at one a second.
 const BYTES_MAX: u64 = 64 << 20;
+const MODE: u32 = 0o600;
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// Opens an empty log, in such a way that a process can cut it through its standard error.
-pub fn create(path: &Path) -> io::Result<File> {
-    let log = File::options().read(true).append(true).create(true).open(path)?;
+/// Opens a log that only its owner can read, in such a way that a process can cut it through its standard error. The
+/// lines of earlier mounts stay, because they may be the only report of lost writes.
+pub fn open(path: &Path) -> io::Result<File> {
+    let log = File::options().read(true).append(true).create(true).mode(MODE).open(path)?;
     // It may be a link to a device.
     if log.metadata()?.is_file() {
-        log.set_len(0)?;
+        // An earlier release has left it public.
+        log.set_permissions(Permissions::from_mode(MODE))?;
+        // A mount that keeps failing never lives to do this.
+        cut(&log, BYTES_MAX)?;
     }
     Ok(log)
 }
 
-/// Keeps standard error short, for ever. It must come from [`create`].
+/// Keeps standard error short, for ever. It must come from [`open`].
 pub async fn keep_short() {
     loop {
         tokio::time::sleep(PAUSE).await;
@@ -51,11 +56,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_log_of_an_earlier_mount_is_kept_and_made_private() -> io::Result<()> {
+        let earlier = tempfile::NamedTempFile::new()?;
+        std::fs::write(&earlier, "a loss\n")?;
+        earlier.as_file().set_permissions(Permissions::from_mode(0o644))?;
+        writeln!(open(earlier.path())?, "later")?;
+        assert_eq!(std::fs::read_to_string(&earlier)?, "a loss\nlater\n");
+        assert_eq!(earlier.as_file().metadata()?.permissions().mode() & 0o777, 0o600);
+        Ok(())
+    }
+
+    #[test]
     fn a_long_log_keeps_its_last_whole_lines() -> io::Result<()> {
         let folder = tempfile::tempdir()?;
         let path = folder.path().join("log");
-        std::fs::write(&path, "an earlier mount\n")?;
-        let log = create(&path)?;
+        let log = open(&path)?;
         let mut worker = log.try_clone()?;
         (0..10).try_for_each(|number| writeln!(worker, "line {number}"))?;
         cut(&log, 70)?;

@@ -69,6 +69,7 @@ pub async fn run(up: Up) -> Result<ExitCode> {
     let servers = Servers::start(&data)?;
     let result = serve(&data, &mount, console, up.console_changes, stopped, servers).await;
     drop(stop);
+    encryption::release_keys(&layout::servers(&data, "metadata")?, &layout::servers(&data, "storage")?);
     result
 }
 

@@ -10,8 +10,9 @@ use crate::mount::{self, MountError};
 use crate::options::Options;
 use crate::supervisor::Keeper;
 use crate::survival::Found;
-use holdfast_client::LostFile;
-use holdfast_client::recovery_journal::Kind;
+use holdfast_client::recovery_journal::{Key, Kind};
+use holdfast_client::{Client, LostFile};
+use holdfast_wire::encryption::SealingKey;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,6 +29,8 @@ pub(crate) struct Aftermath {
     pub quarantine: Option<PathBuf>,
     /// The recovery journal. It holds the lost writes until they are quarantined, in case this process exits first.
     pub store: Option<Arc<Store>>,
+    /// Knows whether the cluster is encrypted, which may change while the mount runs.
+    pub client: Client,
     /// Used to check whether the kernel connection is still up.
     pub channel: Arc<Channel>,
     pub health: Arc<MountHealth>,
@@ -84,9 +87,15 @@ impl Aftermath {
     }
 
     fn keep_of(&self, session: u64, reason: &str, files: &[LostFile]) -> String {
-        let ended = Ended { volume: &self.volume, session, mount_point: &self.point, reason };
+        let sealing_key = self.client.sealing_key().or_else(|| recorded_key(self.store.as_deref()?));
+        let ended = Ended { volume: &self.volume, session, mount_point: &self.point, reason, sealing_key };
         keep(self.quarantine.as_deref(), &ended, files, self.store.as_deref())
     }
+}
+
+/// The sealing key of the last map that any worker of this mount has had.
+fn recorded_key(store: &Store) -> Option<SealingKey> {
+    store.memory().get(Key::SEALING_KEY)?.read().ok()?
 }
 
 /// Joins the quarantine message with the count of lost namespace changes, which are not saved anywhere.
@@ -127,6 +136,7 @@ pub fn give_up(volume: &str, options: &Options, keeper: &Keeper) -> Result<(), E
             session: memory.session().map_or(0, |session| session.0),
             mount_point: found.mount.point(),
             reason: "no worker could resume the mount",
+            sealing_key: recorded_key(&found.store),
         };
         let kept = keep(options.quarantine.folder().as_deref(), &ended, &files, Some(&found.store));
         where_to = format!("{bytes} bytes had not reached the cluster, {kept}");

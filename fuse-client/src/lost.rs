@@ -3,14 +3,18 @@
 //!
 //! * Each incident gets its own folder in the quarantine, with one sparse file per affected file and a description. The
 //!   operator compares and copies the data by hand; nothing is sent to the cluster automatically.
+//! * In an encrypted cluster, those files are in one sealed archive, which only the cluster can open.
 //! * The folder's contents are durable before it gets its final name. A name that ends in `.partial` is incomplete.
 
 use crate::callers::Callers;
+use bytes::Bytes;
 use holdfast_client::LostFile;
+use holdfast_sealed::archive;
+use holdfast_wire::encryption::SealingKey;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -27,6 +31,11 @@ pub enum OnLost {
     Kill,
 }
 
+/// The description of an incident.
+const ABOUT: &str = "ABOUT.txt";
+/// What it says beside a sealed archive.
+const ABOUT_SEALED: &str = "These writes are encrypted, because their cluster is. An administrator of that cluster reads them with:\n\
+                            holdfast admin quarantine THIS_FOLDER --to NEW_DIRECTORY\n";
 /// Bytes to leave free on the quarantine's disk.
 const KEPT_FREE: u64 = 64 << 20;
 /// The most bytes of a file's path used in the name of its copy.
@@ -48,6 +57,8 @@ pub struct Ended<'a> {
     pub mount_point: &'a Path,
     /// Why the session ended.
     pub reason: &'a str,
+    /// The key of an encrypted cluster.
+    pub sealing_key: Option<SealingKey>,
 }
 
 /// The default quarantine directory.
@@ -92,28 +103,37 @@ pub fn keep(quarantine: &Path, ended: &Ended<'_>, lost: &[LostFile]) -> io::Resu
         ended.mount_point.display(),
         ended.reason
     );
-    for file in lost {
-        describe(&mut text, file, &copy(&made, file)?);
+    let names: Vec<String> = lost.iter().map(name_of).collect();
+    lost.iter().zip(&names).for_each(|(file, name)| describe(&mut text, file, name));
+    let about = [(0, Bytes::from(text))];
+    let copies = names.iter().zip(lost).map(|(name, file)| (name.as_str(), file.pieces.as_slice()));
+    let mut files = [(ABOUT, about.as_slice())].into_iter().chain(copies);
+    match ended.sealing_key {
+        None => files.try_for_each(|(name, pieces)| write_plain(&made.join(name), pieces))?,
+        Some(key) => {
+            let mut sealed = archive::Writer::new(File::create_new(made.join(archive::FILE_NAME))?, key)?;
+            files.try_for_each(|(name, pieces)| sealed.add(name, pieces))?;
+            sealed.finish()?.sync_all()?;
+            write_plain(&made.join(ABOUT), &[(0, ABOUT_SEALED.into())])?;
+        }
     }
-    let mut about = File::create_new(made.join("ABOUT.txt"))?;
-    about.write_all(text.as_bytes())?;
-    about.sync_all()?;
     File::open(&made)?.sync_all()?;
     std::fs::rename(&made, &folder)?;
     File::open(quarantine)?.sync_all()?;
     Ok(folder)
 }
 
-/// Writes a file's lost data, and returns the name of the copy.
-fn copy(folder: &Path, file: &LostFile) -> io::Result<String> {
+/// The name of a file's copy.
+fn name_of(file: &LostFile) -> String {
     let known = file.path.as_deref().map(harmless).unwrap_or_default();
-    let name = if known.is_empty() { file.inode.to_string() } else { format!("{}-{known}", file.inode) };
-    let made = File::create_new(folder.join(&name))?;
-    for (at, piece) in &file.pieces {
-        made.write_all_at(piece, *at)?;
-    }
-    made.sync_all()?;
-    Ok(name)
+    if known.is_empty() { file.inode.to_string() } else { format!("{}-{known}", file.inode) }
+}
+
+/// Writes a new sparse file. Its content is durable on return.
+fn write_plain(path: &Path, pieces: &[(u64, Bytes)]) -> io::Result<()> {
+    let made = File::create_new(path)?;
+    pieces.iter().try_for_each(|(at, piece)| made.write_all_at(piece, *at))?;
+    made.sync_all()
 }
 
 fn describe(text: &mut String, file: &LostFile, name: &str) {
@@ -176,7 +196,6 @@ pub fn kill_users(device: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
     use holdfast_types::InodeId;
 
     fn lost() -> Vec<LostFile> {
@@ -203,6 +222,35 @@ mod tests {
         ]
     }
 
+    fn contents(folder: &Path) -> BTreeSet<(std::ffi::OsString, Vec<u8>)> {
+        let entries = std::fs::read_dir(folder).expect("listed").flatten();
+        entries.map(|entry| (entry.file_name(), std::fs::read(entry.path()).expect("read"))).collect()
+    }
+
+    #[test]
+    fn a_sealed_quarantine_shows_no_name_or_content_and_opens_as_the_plain_one() {
+        let [plain, sealed, opened] = [(); 3].map(|()| tempfile::tempdir().expect("a folder"));
+        let pair = archive::new_pair();
+        let ended = |sealing_key| Ended {
+            volume: "main",
+            session: 12,
+            mount_point: Path::new("/mnt"),
+            reason: "fenced",
+            sealing_key,
+        };
+        let plain = keep(plain.path(), &ended(None), &lost()).expect("kept");
+        let sealed = keep(sealed.path(), &ended(Some(pair.public)), &lost()).expect("kept");
+        let visible = format!(
+            "{:?}",
+            contents(&sealed).iter().map(|(name, bytes)| (name, String::from_utf8_lossy(bytes))).collect::<Vec<_>>()
+        );
+        assert!(!["hello", "wal 1", "wal_1"].iter().any(|secret| visible.contains(secret)));
+        let reader = archive::Reader::new(File::open(sealed.join(archive::FILE_NAME)).expect("opened")).expect("read");
+        let secret = archive::shared_secret(&pair, reader.seal().sender).expect("a valid key");
+        reader.extract(&secret, opened.path()).expect("extracted");
+        assert!(contents(opened.path()) == contents(&plain));
+    }
+
     #[test]
     fn lost_writes_are_quarantined_at_their_offsets_and_described() {
         let quarantine = tempfile::tempdir().expect("a folder");
@@ -211,6 +259,7 @@ mod tests {
             session: 12,
             mount_point: Path::new("/mnt"),
             reason: "fenced by an administrator",
+            sealing_key: None,
         };
         let folder = keep(&quarantine.path().join("q"), &ended, &lost()).expect("kept");
         let names: BTreeSet<String> = std::fs::read_dir(&folder)

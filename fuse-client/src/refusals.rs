@@ -32,7 +32,8 @@ impl Refusals {
     pub fn record(&self, client: &Client, inode: InodeId, error: NamespaceError, waited: Duration) {
         self.count.inc();
         let Some(suppressed) = self.log.wants(waited) else { return };
-        let path = self.recorder.path(inode);
+        // The log is a plain file.
+        let path = self.recorder.path(inode).filter(|_| !client.is_cluster_encrypted());
         let client = client.clone();
         tokio::spawn(async move {
             let answer = client.xattr(inode, Bytes::from_static(HELD_BY_XATTR)).await;

@@ -473,6 +473,7 @@ async fn serve(
         on_lost: config.options.on_lost,
         quarantine: config.options.quarantine.folder(),
         store: mounted.store.clone(),
+        client: fs.volume().clone(),
         channel: mounted.session.channel(),
         health: health.clone(),
     });

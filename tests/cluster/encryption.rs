@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(600);
-const PROGRAMS: [&str; 6] = ["python3", "mkfs.ext4", "losetup", "strace", "curl", "jq"];
+const PROGRAMS: [&str; 7] = ["python3", "mkfs.ext4", "losetup", "filefrag", "strace", "curl", "jq"];
 
 fn scenes() -> Command {
     let mut command = Command::new("python3");

@@ -139,6 +139,7 @@ pub fn map() -> ClusterMap {
         holders: [].into(),
         unmarked: [].into(),
         breaks: Default::default(),
+        extensions: Default::default(),
     }
 }
 

@@ -9,191 +9,39 @@ import base64
 import contextlib
 import fcntl
 import http.server
-import itertools
 import json
 import os
 import re
 import shutil
-import socket
 import struct
 import subprocess
 import sys
 import tempfile
 import threading
 import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 sys.path[:0] = [str(Path(__file__).parents[1])]
 
-from operators.finding import attempts
+from encryption import leaks
+from encryption.cluster import (
+    BINARY,
+    PRIVATE_KEY,
+    SERVERS,
+    Cluster,
+    declare_new,
+    free_address,
+    holdfast,
+    marks,
+    must,
+    refused,
+    until,
+)
 from operators.images import Image
 
-BINARY = str(Path(sys.argv[1]).resolve())
 GUIDE = Path(__file__).parents[2] / "docs/operations/encryption.md"
-SERVERS = ("metadata", "storage")
-PRIVATE_KEY = b"PRIVATE KEY"
 EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
-
-
-def marks(batch: str) -> set[bytes]:
-    return {f"MARKED-{what}-{batch}".encode() for what in ("NAME", "CONTENT", "TARGET", "ATTRIBUTE")}
-
-
-def holdfast(*words: object, binary: str = BINARY) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([binary, *map(str, words)], capture_output=True, text=True, timeout=120, check=False)
-
-
-def must(answer: subprocess.CompletedProcess[str]) -> str:
-    assert answer.returncode == 0, answer
-    return answer.stdout
-
-
-def refused(answer: subprocess.CompletedProcess[str], *words: str) -> None:
-    assert answer.returncode != 0 and all(word in answer.stderr for word in words), (words, answer)
-
-
-def until(what: str, condition: Callable[[], object]) -> None:
-    assert any(condition() for _ in attempts()), f"waited in vain for {what}"
-
-
-def declare_new(directory: Path) -> None:
-    directory.mkdir()
-    (directory / "new-disk").touch()
-
-
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return f"127.0.0.1:{listener.getsockname()[1]}"
-
-
-class Cluster:
-    def __init__(self, folder: Path, stack: contextlib.ExitStack) -> None:
-        self.folder = folder
-        self.disks = {name: stack.enter_context(Image(folder / name, "512M").mounted()) for name in SERVERS}
-        self.directory = stack.enter_context(Image(folder / "system", "64M").mounted()).point / "cluster"
-        self.key = folder / "disk.key"
-        self.key.write_bytes(os.urandom(32))
-        self.running: dict[str, subprocess.Popen[bytes]] = {}
-        # The program of the servers.
-        self.binary = BINARY
-        self._batches: list[str] = []
-        stack.callback(self.kill)
-
-    def init(self, *options: object) -> None:
-        sizes = ("--metadata=1", "--storage=1", "--replicas=1", "--groups=4")
-        must(holdfast("init", self.directory, *sizes, *options, binary=self.binary))
-        subprocess.run(["mv", self.directory / "metadata-1/data", self.data("metadata")], check=True)
-        for name in SERVERS:
-            self.config(name).write_text(self.config(name).read_text().replace('"data"', f'"{self.data(name)}"'))
-
-    def data(self, name: str) -> Path:
-        return self.disks[name].point / "data"
-
-    def config(self, name: str) -> Path:
-        return self.directory / f"{name}-1/config.toml"
-
-    def log(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text()
-
-    def launch(self, name: str, *options: str, wrapper: tuple[str, ...] = ()) -> None:
-        with open(self.folder / f"{name}.log", "wb") as log:
-            server = [self.binary, name, f"--config={self.config(name)}", *options]
-            command = ["setpriv", "--pdeathsig=KILL", *wrapper, *server]
-            self.running[name] = subprocess.Popen(command, stdout=log, stderr=log)
-
-    def start(self, *options: str) -> None:
-        for name in SERVERS:
-            if name not in self.running:
-                self.launch(name, *options)
-        until("a healthy cluster", lambda: all("ready role" in self.log(it) for it in SERVERS) and self.is_healthy())
-
-    def kill(self, *names: str) -> None:
-        for name in names or list(self.running):
-            process = self.running.pop(name)
-            process.kill()
-            process.wait()
-
-    def reboot(self) -> None:
-        self.kill()
-        for disk in self.disks.values():
-            disk.reboot()
-
-    def crash_at_each_step(
-        self, name: str, stage: Callable[[], object], is_done: Callable[[], bool], *options: str
-    ) -> int:
-        """Kills a starting server before its first sync, then before its second, and so on. It counts anew whenever the
-        directory has reached another `stage`, because the next start then skips the earlier steps."""
-        # Of the copied files, only the identity counts: a crash at any other leaves the same state.
-        parts = ("", "wrapped-key.new", "encrypting", "encrypting/identity", "encrypting/IDENTITY")
-        watched = [f"--trace-path={self.data(name) / part}" for part in parts]
-        crashes = 0
-        while not is_done():
-            reached = stage()
-            for step in itertools.count(1):
-                # With -D, the server is this process's child.
-                inject = f"--inject=fsync:signal=KILL:when={step}"
-                tracer = ("strace", "-Dfqq", "-o/dev/null", "--trace=fsync", inject, *watched)
-                self.launch(name, *options, wrapper=tracer)
-                until("a crash", lambda: self.running[name].poll() is not None or is_done())
-                assert self.running[name].poll() in (None, -9), self.log(name)
-                self.kill(name)
-                crashes += 1
-                if is_done() or stage() != reached:
-                    break
-        return crashes
-
-    def admin(self, *words: object) -> subprocess.CompletedProcess[str]:
-        return holdfast("admin", "--cluster", self.directory / "cluster.toml", "--yes", *words)
-
-    def status(self) -> Any:
-        return json.loads(self.admin("status", "--json").stdout)
-
-    def is_healthy(self) -> bool:
-        return bool(self.status()["healthy"])
-
-    def codes(self) -> set[str]:
-        return {finding["code"] for finding in self.status()["findings"]}
-
-    def expect(self, encryption: str) -> None:
-        until(encryption, lambda: [it["encryption"] for it in self.status()["directories"]] == [encryption] * 2)
-
-    def fingerprints(self) -> list[list[str]]:
-        return [it["keys"] for it in json.loads(must(self.admin("disk-key", "status", "--json")))]
-
-    @contextlib.contextmanager
-    def mounted(self) -> Iterator[Path]:
-        mount = self.folder / "mnt"
-        mount.mkdir(exist_ok=True)
-        must(holdfast("mount", "main", mount, "--background", "--cluster", self.directory / "cluster.toml"))
-        try:
-            yield mount
-        finally:
-            subprocess.run(["umount", mount], check=True)
-
-    def use(self, batch: str | None = None) -> None:
-        """Reads all marked files, and writes a further batch."""
-        with self.mounted() as mount:
-            for each in self._batches + ([batch] if batch else []):
-                attribute, content, name, target = sorted(marks(each))
-                file, link = mount / name.decode(), mount / f"link-{each}"
-                if each == batch:
-                    file.write_bytes(content * 20000)
-                    os.setxattr(file, "user.mark", attribute)
-                    link.symlink_to(target.decode())
-                    subprocess.run(["sync", file, mount], check=True)
-                    self._batches.append(batch)
-                assert file.read_bytes() == content * 20000 and os.getxattr(file, "user.mark") == attribute
-                assert os.readlink(link) == target.decode()
-
-    def search(self, markers: set[bytes]) -> set[bytes]:
-        # The server saves its signing key a few seconds after its first start.
-        until("the signing key's file", lambda: list(self.data("metadata").rglob("AUTHORITY")))
-        return {marker for disk in self.disks.values() for marker in disk.search(markers)}
-
-    def listing(self) -> list[tuple[Path, int]]:
-        return sorted((path, path.lstat().st_ctime_ns) for it in self.disks.values() for path in it.point.rglob("*"))
 
 
 @contextlib.contextmanager
@@ -215,8 +63,12 @@ def vault(cluster: Cluster) -> Iterator[str]:
     (cluster.folder / "header").write_text("X-Vault-Token: right\n")
     with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        command = found[1].replace("https://vault.example:8200", f"http://127.0.0.1:{server.server_port}")
-        yield command.replace("/etc/holdfast-vault.header", str(cluster.folder / "header"))
+        command = found[1].replace(
+            "https://vault.example:8200", f"http://127.0.0.1:{server.server_port}"
+        )
+        yield command.replace(
+            "/etc/holdfast-vault.header", str(cluster.folder / "header")
+        )
         server.shutdown()
 
 
@@ -230,11 +82,16 @@ def nothing_is_readable_and_a_wrong_key_harms_nothing(cluster: Cluster) -> None:
         right = cluster.key.read_bytes()
         secrets = {right, base64.b64encode(right), right.hex().encode()}
         assert cluster.search(marks("a") | secrets | {PRIVATE_KEY}) == set()
-        assert not any(secret in cluster.log(name).encode() for secret in secrets for name in SERVERS)
+        assert not any(
+            secret in cluster.log(name).encode()
+            for secret in secrets
+            for name in SERVERS
+        )
         must(cluster.admin("metadata", "backup", cluster.folder / "backup"))
 
         (cluster.folder / "header").write_text("X-Vault-Token: expired\n")
-        assert "403" in cluster.admin("disk-key", "status").stderr
+        said = cluster.admin("disk-key", "status").stderr
+        assert "the key command has" in said and "curl" not in said, said
         until("the finding", lambda: "disk_key_lost" in cluster.codes())
         (cluster.folder / "header").write_text("X-Vault-Token: right\n")
 
@@ -243,10 +100,21 @@ def nothing_is_readable_and_a_wrong_key_harms_nothing(cluster: Cluster) -> None:
         before = cluster.listing()
         for name in SERVERS:
             cluster.launch(name)
-        until("both complaints", lambda: all(fingerprint in cluster.log(name) for name in SERVERS))
+        until(
+            "both complaints",
+            lambda: all(fingerprint in cluster.log(name) for name in SERVERS),
+        )
         advice = json.dumps(cluster.status()["findings"])
-        assert fingerprint in advice and not re.search("metadata (replace|restore)", advice), advice
-        restore = ("metadata", "restore", cluster.folder / "backup", "--config", cluster.config("metadata"))
+        assert fingerprint in advice and not re.search(
+            "metadata (replace|restore)", advice
+        ), advice
+        restore = (
+            "metadata",
+            "restore",
+            cluster.folder / "backup",
+            "--config",
+            cluster.config("metadata"),
+        )
         refused(cluster.admin(*restore), fingerprint)
         assert cluster.listing() == before
         cluster.key.write_bytes(right)
@@ -273,10 +141,20 @@ def a_plain_cluster_converts_and_rotates_through_crashes(cluster: Cluster) -> No
     cluster.kill("storage")
     ballast = cluster.disks["storage"].point / "other data"
     space = os.statvfs(ballast.parent)
-    subprocess.run(["fallocate", f"--length={space.f_bavail * space.f_frsize - (30 << 20)}", ballast], check=True)
+    subprocess.run(
+        [
+            "fallocate",
+            f"--length={space.f_bavail * space.f_frsize - (30 << 20)}",
+            ballast,
+        ],
+        check=True,
+    )
     cluster.launch("storage", option)
     until("the finding", lambda: "are free" in json.dumps(cluster.status()["findings"]))
-    assert "directory_plain" in cluster.codes() and not (cluster.data("storage") / "wrapped-key").exists()
+    assert (
+        "directory_plain" in cluster.codes()
+        and not (cluster.data("storage") / "wrapped-key").exists()
+    )
     ballast.unlink()
 
     cluster.kill()
@@ -285,7 +163,10 @@ def a_plain_cluster_converts_and_rotates_through_crashes(cluster: Cluster) -> No
         crashes = cluster.crash_at_each_step(
             name,
             lambda: ((data / identity).read_bytes(), (data / "encrypted").exists()),  # noqa: B023
-            lambda: set(os.listdir(data)) == {identity, ".lock", "wrapped-key", "wrapped-key.copy", "encrypted"},  # noqa: B023
+            lambda: (
+                set(os.listdir(data))
+                == {identity, ".lock", "wrapped-key", "wrapped-key.copy", "encrypted"}
+            ),  # noqa: B023
             option,
         )
         assert crashes >= 8, crashes
@@ -297,17 +178,35 @@ def a_plain_cluster_converts_and_rotates_through_crashes(cluster: Cluster) -> No
 
     [[first], _] = cluster.fingerprints()
     cluster.kill("storage")
-    until("a hint at the key", lambda: f"waits for the disk key {first}" in json.dumps(cluster.status()["findings"]))
+    until(
+        "a hint at the key",
+        lambda: (
+            f"waits for the disk key {first}"
+            in json.dumps(cluster.status()["findings"])
+        ),
+    )
     former = cluster.key.rename(f"{cluster.key}.old")
     cluster.key.write_text(os.urandom(32).hex() + "\r\n")
     refused(cluster.admin("disk-key", "rotate"), "disk 1 of storage node 1")
-    refused(cluster.admin("disk-key", "retire", first), "still needed by disk 1 of storage node 1")
-    copies = [cluster.data("storage") / name for name in ("wrapped-key", "wrapped-key.copy")]
+    refused(
+        cluster.admin("disk-key", "retire", first),
+        "still needed by disk 1 of storage node 1",
+    )
+    copies = [
+        cluster.data("storage") / name for name in ("wrapped-key", "wrapped-key.copy")
+    ]
     unrotated = copies[1].read_text()
-    cluster.crash_at_each_step("storage", copies[0].read_text, lambda: copies[1].read_text() != unrotated, option)
+    cluster.crash_at_each_step(
+        "storage",
+        copies[0].read_text,
+        lambda: copies[1].read_text() != unrotated,
+        option,
+    )
     cluster.start(option)
     mistyped = first[:-1] + ("1" if first.endswith("0") else "0")
-    refused(cluster.admin("disk-key", "retire", mistyped), f"the former keys are {first}")
+    refused(
+        cluster.admin("disk-key", "retire", mistyped), f"the former keys are {first}"
+    )
     must(cluster.admin("disk-key", "retire", first))
     must(cluster.admin("disk-key", "retire", first))
     former.unlink()
@@ -315,7 +214,9 @@ def a_plain_cluster_converts_and_rotates_through_crashes(cluster: Cluster) -> No
 
     # The only copy of the key is lost while the servers run, and one copy of a wrapped key rots.
     cluster.key.write_bytes(os.urandom(32))
-    assert all(len(keys) == 1 for keys in cluster.fingerprints()), "a wrong key must not become a right one by itself"
+    assert all(len(keys) == 1 for keys in cluster.fingerprints()), (
+        "a wrong key must not become a right one by itself"
+    )
     until("the finding", lambda: "disk_key_lost" in cluster.codes())
     must(cluster.admin("disk-key", "rotate"))
     cluster.reboot()
@@ -336,7 +237,9 @@ def a_source_that_is_gone_is_replaced_without_a_restart(cluster: Cluster) -> Non
     successor.write_bytes(os.urandom(32))
     for name in SERVERS:
         text = cluster.config(name).read_text()
-        cluster.config(name).write_text(text.replace(f'key-command = "{command}"', f'key-file = "{successor}"'))
+        cluster.config(name).write_text(
+            text.replace(f'key-command = "{command}"', f'key-file = "{successor}"')
+        )
     must(cluster.admin("disk-key", "rotate"))
     cluster.reboot()
     cluster.start()
@@ -357,20 +260,41 @@ def a_new_key_file_survives_a_power_cut(cluster: Cluster) -> None:
 
 def what_cannot_work_is_refused_before_anything_is_written(cluster: Cluster) -> None:
     with Image(cluster.folder / "old", "64M", can_encrypt=False).mounted() as old:
-        for command in (("init", old.point / "new"), ("up", "--data", old.point / "new")):
-            refused(holdfast(*command, "--disk-key-file", cluster.key), "tune2fs -O encrypt /dev/loop")
+        for command in (
+            ("init", old.point / "new"),
+            ("up", "--data", old.point / "new"),
+        ):
+            refused(
+                holdfast(*command, "--disk-key-file", cluster.key),
+                "tune2fs -O encrypt /dev/loop",
+            )
         assert os.listdir(old.point) == ["lost+found"]
     with tempfile.TemporaryDirectory(dir="/dev/shm") as other:
-        refused(holdfast("init", Path(other) / "new", "--disk-key-file", cluster.key), "tmpfs file system", "LUKS")
+        refused(
+            holdfast("init", Path(other) / "new", "--disk-key-file", cluster.key),
+            "tmpfs file system",
+            "LUKS",
+        )
         assert not os.listdir(other)
-    refused(holdfast("init", cluster.directory, "--disk-key-command", "echo 00ff"), "/dev/urandom")
-    refused(holdfast("init", cluster.directory, "--disk-key-command", "echo sealed >&2; false"), "sealed")
+    refused(
+        holdfast("init", cluster.directory, "--disk-key-command", "echo 00ff"),
+        "/dev/urandom",
+    )
+    refused(
+        holdfast(
+            "init", cluster.directory, "--disk-key-command", "echo sealed >&2; false"
+        ),
+        "exit status: 1",
+    )
     assert not cluster.directory.exists()
 
     cluster.init("--disk-encrypted")
     declared = cluster.config("storage").read_text()
     cluster.config("storage").write_text(declared.replace("declared = true", ""))
-    refused(holdfast("storage", "--config", cluster.config("storage")), "plain directory in an encrypted cluster")
+    refused(
+        holdfast("storage", "--config", cluster.config("storage")),
+        "plain directory in an encrypted cluster",
+    )
     assert not cluster.data("storage").exists()
     cluster.config("storage").write_text(declared)
     cluster.start()
@@ -409,10 +333,18 @@ def a_half_converted_cluster_gets_no_plain_server(cluster: Cluster) -> None:
     refused(cluster.admin("disk-key", "retire", first), "may have been converted")
     cluster.start()
 
-    def join(name: str, address: str, *options: str) -> subprocess.CompletedProcess[str]:
+    def join(
+        name: str, address: str, *options: str
+    ) -> subprocess.CompletedProcess[str]:
         token = cluster.admin("token", "create", name, "2", address)
         assert "--disk-key-command" in token.stderr, token
-        return holdfast("join", cluster.disks[name].point / "joined", "--token", must(token).strip(), *options)
+        return holdfast(
+            "join",
+            cluster.disks[name].point / "joined",
+            "--token",
+            must(token).strip(),
+            *options,
+        )
 
     command = f"cat {cluster.key}"
     for name in SERVERS:
@@ -420,11 +352,21 @@ def a_half_converted_cluster_gets_no_plain_server(cluster: Cluster) -> None:
         refused(join(name, address), "plain directory", "--disk-key-command")
         assert not os.listdir(joined)
         must(join(name, address, f"--disk-key-command={command}"))
-        assert tomllib.loads((joined / "config.toml").read_text())["encryption"] == {"key-command": command}
+        assert tomllib.loads((joined / "config.toml").read_text())["encryption"] == {
+            "key-command": command
+        }
 
     must(cluster.admin("storage", "add", "3", free_address()))
-    assert tomllib.loads((cluster.directory / "storage-3/config.toml").read_text())["encryption"] == {}
-    refused(cluster.admin("disk-key", "retire", first), "no record lists the keys of metadata server 2")
+    assert (
+        tomllib.loads((cluster.directory / "storage-3/config.toml").read_text())[
+            "encryption"
+        ]
+        == {}
+    )
+    refused(
+        cluster.admin("disk-key", "retire", first),
+        "no record lists the keys of metadata server 2",
+    )
 
 
 def no_mistake_locks_a_directory(cluster: Cluster) -> None:
@@ -433,7 +375,12 @@ def no_mistake_locks_a_directory(cluster: Cluster) -> None:
     cluster.use("a")
     with cluster.mounted() as mount:
         (mount / "disk.key").write_bytes(cluster.key.read_bytes())
-        refused(holdfast("init", cluster.folder / "new", "--disk-key-file", mount / "disk.key"), "Holdfast volume")
+        refused(
+            holdfast(
+                "init", cluster.folder / "new", "--disk-key-file", mount / "disk.key"
+            ),
+            "Holdfast volume",
+        )
 
     # Plain data stays in use if the source fails in the server, or lies in the directory.
     cluster.kill()
@@ -441,8 +388,13 @@ def no_mistake_locks_a_directory(cluster: Cluster) -> None:
     inside.write_bytes(cluster.key.read_bytes())
     cluster.launch("metadata", "--disk-key-command=echo sealed >&2; false")
     cluster.launch("storage", f"--disk-key-file={inside}")
-    reasons = ("sealed", "its own key file")
-    until("both reasons", lambda: all(reason in json.dumps(cluster.status()["findings"]) for reason in reasons))
+    reasons = ("exit status: 1", "its own key file")
+    until(
+        "both reasons",
+        lambda: all(
+            reason in json.dumps(cluster.status()["findings"]) for reason in reasons
+        ),
+    )
     cluster.use()
     cluster.kill()
     inside.unlink()
@@ -453,7 +405,12 @@ def no_mistake_locks_a_directory(cluster: Cluster) -> None:
     for name, stray in zip(SERVERS, strays, strict=True):
         stray.mkdir()
         cluster.launch(name, option)
-    until("both complaints", lambda: all("which is not the server's" in cluster.log(name) for name in SERVERS))
+    until(
+        "both complaints",
+        lambda: all(
+            "which is not the server's" in cluster.log(name) for name in SERVERS
+        ),
+    )
     cluster.use()
     cluster.kill()
     for stray in strays:
@@ -461,16 +418,31 @@ def no_mistake_locks_a_directory(cluster: Cluster) -> None:
     cluster.start(option)
     cluster.expect("fscrypt")
     ballast = cluster.data("storage") / "encrypted/ballast"
-    until("the ballast", lambda: ballast.exists() and 0 < ballast.stat().st_size <= ballast.stat().st_blocks * 512)
+    until(
+        "the ballast",
+        lambda: (
+            ballast.exists()
+            and 0 < ballast.stat().st_size <= ballast.stat().st_blocks * 512
+        ),
+    )
     [[first], _] = cluster.fingerprints()
 
     # On a kernel without fscrypt, a directory is locked and not damaged.
     cluster.reboot()
     before = cluster.listing()
     for name in SERVERS:
-        inject = ("--trace=ioctl", "--inject=ioctl:error=EOPNOTSUPP", f"--trace-path={cluster.data(name)}/encrypted")
-        cluster.launch(name, option, wrapper=("strace", "-Dfqq", "-o/dev/null", *inject))
-    until("both complaints", lambda: all("has no fscrypt" in cluster.log(name) for name in SERVERS))
+        inject = (
+            "--trace=ioctl",
+            "--inject=ioctl:error=EOPNOTSUPP",
+            f"--trace-path={cluster.data(name)}/encrypted",
+        )
+        cluster.launch(
+            name, option, wrapper=("strace", "-Dfqq", "-o/dev/null", *inject)
+        )
+    until(
+        "both complaints",
+        lambda: all("has no fscrypt" in cluster.log(name) for name in SERVERS),
+    )
     assert "waits for its disk key" in json.dumps(cluster.status()["findings"])
     assert cluster.listing() == before
     cluster.kill()
@@ -483,7 +455,11 @@ def no_mistake_locks_a_directory(cluster: Cluster) -> None:
         cluster.launch(name, option)
     until("the finding", lambda: "groups_need_recovery" in cluster.codes())
     must(cluster.admin("storage", "recover", "--accept-data-loss"))
-    refused(cluster.admin("storage", "salvage", "--disk", replaced), first, "--disk-key-file")
+    refused(
+        cluster.admin("storage", "salvage", "--disk", replaced),
+        first,
+        "--disk-key-file",
+    )
     must(cluster.admin("storage", "salvage", "--disk", replaced, option))
     cluster.use()
 
@@ -499,8 +475,14 @@ def no_mistake_locks_a_directory(cluster: Cluster) -> None:
     cluster.key.write_bytes(os.urandom(32))
     for name in SERVERS:
         cluster.launch(name, option)
-    until("the node's report", lambda: [it["disk"] for it in cluster.status()["directories"]] == [None, 1, 2])
-    refused(cluster.admin("disk-key", "retire", first), "still needed by disk 1 of storage node 1.")
+    until(
+        "the node's report",
+        lambda: [it["disk"] for it in cluster.status()["directories"]] == [None, 1, 2],
+    )
+    refused(
+        cluster.admin("disk-key", "retire", first),
+        "still needed by disk 1 of storage node 1.",
+    )
 
 
 def a_conversion_before_the_finalization_locks_no_one_out(cluster: Cluster) -> None:
@@ -521,7 +503,11 @@ def a_conversion_before_the_finalization_locks_no_one_out(cluster: Cluster) -> N
     for stop in (cluster.kill, cluster.reboot):
         stop()
         for name in SERVERS:
-            refused(holdfast(name, "--config", cluster.config(name), binary=previous), "format", "newer")
+            refused(
+                holdfast(name, "--config", cluster.config(name), binary=previous),
+                "format",
+                "newer",
+            )
     cluster.start(option)
     cluster.use("b")
     assert cluster.search(marks("b")) == set()
@@ -536,8 +522,12 @@ def main() -> None:
         what_cannot_work_is_refused_before_anything_is_written,
         a_half_converted_cluster_gets_no_plain_server,
         no_mistake_locks_a_directory,
+        *leaks.SCENES,
     ]
-    by_name = {scene.__name__: scene for scene in (*scenes, a_conversion_before_the_finalization_locks_no_one_out)}
+    by_name = {
+        scene.__name__: scene
+        for scene in (*scenes, a_conversion_before_the_finalization_locks_no_one_out)
+    }
     for scene in [by_name[name] for name in sys.argv[2:]] or scenes:
         parent = os.environ.get("HOLDFAST_TEST_DATA")
         with (

@@ -128,6 +128,14 @@ pub enum AdminCommand {
     /// Show, rotate and retire the keys of encrypted data directories.
     #[command(subcommand)]
     DiskKey(crate::DiskKeyCommand),
+    /// Decrypt the unsent writes that a mount of an encrypted cluster has saved.
+    Quarantine {
+        /// The folder that the mount's log names, or a copy of it.
+        folder: PathBuf,
+        /// A new directory for the files. They are plain, so choose one in a volume or in memory.
+        #[arg(long, value_name = "DIRECTORY")]
+        to: PathBuf,
+    },
     /// Show the progress of an upgrade, or finalize it.
     #[command(subcommand)]
     Upgrade(UpgradeCommand),

@@ -81,6 +81,7 @@ pub fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Ca(CaCommand::Status) => ("ca status", Roles::OBSERVE),
         AdminCommand::Ca(CaCommand::Renew) => ("ca renew", Roles::of(&Role::ALL)),
         AdminCommand::Ca(_) => ("ca", Roles::ADMINISTER),
+        AdminCommand::Quarantine { .. } => ("quarantine", Roles::ADMINISTER),
         AdminCommand::DiskKey(_) => ("disk-key", Roles::ADMINISTER),
         AdminCommand::Token(_) => ("token create", Roles::ADMINISTER),
         AdminCommand::Upgrade(UpgradeCommand::Status) => ("upgrade status", Roles::INSPECT),

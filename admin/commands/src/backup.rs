@@ -104,9 +104,9 @@ async fn backup(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes a backup into an open file.
-pub async fn write_metadata(file: &ClusterFile, cluster: &Cluster, to: &File) -> Result<Totals> {
-    let write = async |head: &Head, held: &HeldTables<'_>| {
+/// Writes a backup into a stream.
+pub async fn write_metadata(file: &ClusterFile, cluster: &Cluster, to: impl Write) -> Result<Totals> {
+    let write = async move |head: &Head, held: &HeldTables<'_>| {
         let (mut out, totals) = held.write(head, BufWriter::with_capacity(1 << 20, to)).await?;
         Ok(out.flush().map(|()| totals)?)
     };

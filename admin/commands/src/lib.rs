@@ -34,6 +34,7 @@ pub mod own_mount;
 mod owners;
 mod pools;
 pub mod progress;
+pub mod quarantine;
 mod rates;
 mod recover;
 pub mod remedies;

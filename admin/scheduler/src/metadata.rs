@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use holdfast_admin::backup::{FILE_NAME, VOLUME_NAME};
-use holdfast_backup::{Control, Origin, Repository, branch_labels, temporary_directory};
+use holdfast_backup::{Control, Origin, Repository, Spool, branch_labels, temporary_directory};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::{FileName, Timestamp, VolumeId};
 use holdfast_wire::branches::{Branch, Branches, Cause, FIRST_BRANCH, Moment};
@@ -19,11 +19,11 @@ pub async fn back_up(
     labels: &Labels,
     control: &Control,
 ) -> Result<()> {
-    let directory = temporary_directory();
-    let temporary = tempfile::tempfile_in(&directory).with_context(|| {
+    let mut temporary = Spool::new().with_context(|| {
+        let directory = temporary_directory();
         format!("cannot write a temporary file in {directory:?}; give the metadata servers a directory in TMPDIR")
     })?;
-    let bytes = holdfast_admin::backup::write_metadata(file, cluster, &temporary).await?.bytes;
+    let bytes = holdfast_admin::backup::write_metadata(file, cluster, &mut temporary).await?.bytes;
     let origin =
         Origin { cluster: file.cluster, volume: VOLUME_NAME.into(), source: VOLUME, taken, bytes, ..Origin::default() };
     let mut labels = labels.clone();

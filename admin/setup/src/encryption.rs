@@ -9,11 +9,12 @@ use holdfast_metadata_server::config as metadata;
 use holdfast_storage_server::chunk_store::DiskIdentity;
 use holdfast_storage_server::config as storage;
 use holdfast_types::{ClusterId, DiskId, NodeId};
+use holdfast_wire::encryption::Protection;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// What every conversion says at its end.
-pub const OLD_BLOCKS: &str = "The blocks of the former plain files stay readable until they are overwritten or discarded. \
+pub const OLD_BLOCKS: &str = "A conversion overwrites the plain files, but blocks that were freed before it stay readable. \
                               Run fstrim on a disk that supports it, and erase any disk before it leaves.";
 
 /// The ways to avoid a plain directory, as the end of a sentence about a command.
@@ -58,6 +59,17 @@ pub fn check_new(directory: &Path, encryption: Option<&Encryption>, stays_here: 
     if stays_here {
         DataDirectory::of_metadata(directory.join("metadata-1/data")).check(encryption)?;
     }
+    Ok(())
+}
+
+/// Refuses a directory that a restore would fill in plain. No leader runs then that could.
+pub(crate) fn refuse_plain(config: &metadata::Config) -> Result<()> {
+    // A server with settings makes no plain directory.
+    ensure!(
+        config.encryption.is_some() || holdfast_datadir::protection(&config.data, false) != Protection::Plain,
+        "this cluster encrypts its disks, and {} would be plain. Repeat this command {OPTIONS}",
+        config.data.display()
+    );
     Ok(())
 }
 
@@ -106,6 +118,20 @@ pub(crate) fn for_joining(directory: &Path, config: &str, given: &DiskEncryption
     let mut table: toml::Table = config.parse()?;
     table.insert(TABLE.into(), toml::Value::try_from(&settings)?);
     Ok(toml::to_string(&table)?)
+}
+
+/// Takes the keys of these servers, none of which may run, from the kernel. A directory that its source no longer opens
+/// keeps its key, because that is the last way to its data.
+pub fn release_keys(of_metadata: &[PathBuf], of_storage: &[PathBuf]) {
+    let metadata = of_metadata.iter().flat_map(|path| metadata::Config::read(path));
+    let storage = of_storage.iter().flat_map(|path| storage::Config::read(path));
+    let disks =
+        storage.flat_map(|config| config.disks.into_iter().map(move |disk| (disk.path, config.encryption.clone())));
+    for (path, settings) in metadata.map(|config| (config.data, config.encryption)).chain(disks) {
+        if holdfast_datadir::unlock(&path, settings.as_ref()).is_ok() {
+            holdfast_datadir::release(&path);
+        }
+    }
 }
 
 /// Gives these settings to the servers with these configurations, none of which may run. It can be repeated.

@@ -117,6 +117,9 @@ impl<'a> Nodes<'a> {
         amend: impl FnOnce(&mut Plan),
         progress: Progress<'_>,
     ) -> Result<Outcome> {
+        if self.maps().any(ClusterMap::is_encrypted) {
+            configs.iter().try_for_each(crate::encryption::refuse_plain)?;
+        }
         let (families, spoken) = self.families().await?;
         let revocations = self.revocations().await?;
         let before = survey.before()?;

@@ -4,7 +4,7 @@
 
 use super::blocking;
 use crate::error::{Error, Result};
-use crate::scratch::{Log, Map};
+use crate::scratch::{Log, Map, Spool};
 use crate::volume::{Answer, Source, SourceFile, Stat, Visitor, ready};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -206,18 +206,18 @@ impl Source for DirectorySource {
     }
 }
 
-/// A directory with one open file, which needs no name of its own.
+/// A directory with one file, whose bytes are in a spool.
 pub struct FileSource {
     name: FileName,
     stat: Stat,
-    file: LocalFile,
+    file: SpooledFile,
 }
 
 impl FileSource {
-    pub fn new(name: FileName, file: File) -> io::Result<Self> {
-        let found = file.metadata()?;
-        let stat = Stat { mode: 0o600, links: 1, xattrs: false, ..Inodes::default().add(PathBuf::new(), &found)? };
-        Ok(Self { name, stat, file: LocalFile { file: Arc::new(file), listed: state(&found) } })
+    pub fn new(name: FileName, mut spool: Spool) -> io::Result<Self> {
+        let found = Inodes::default().add(PathBuf::new(), &spool.metadata()?)?;
+        let stat = Stat { mode: 0o600, links: 1, size: spool.length(), sparse: false, xattrs: false, ..found };
+        Ok(Self { name, stat, file: SpooledFile(Arc::new(spool)) })
     }
 }
 
@@ -245,6 +245,20 @@ impl Source for FileSource {
 
     fn open(&self, _: InodeId) -> Answer<'_, Arc<dyn SourceFile>> {
         ready(Arc::new(self.file.clone()) as Arc<dyn SourceFile>)
+    }
+}
+
+#[derive(Clone)]
+struct SpooledFile(Arc<Spool>);
+
+impl SourceFile for SpooledFile {
+    fn extents(&self) -> Answer<'_, Vec<Range<u64>>> {
+        ready(std::iter::once(0..self.0.length()).collect())
+    }
+
+    fn read(&self, range: Range<u64>) -> Answer<'_, Bytes> {
+        let spool = Arc::clone(&self.0);
+        blocking(move || spool.read(range).map(Bytes::from))
     }
 }
 

@@ -1,10 +1,9 @@
-//! Bytes at any offset, initially zero: a cache of pages in front of a file without a name.
+//! Bytes at any offset, initially zero: a cache of pages in front of an encrypted file without a name.
 
+use holdfast_sealed::Pages;
 use std::collections::HashMap;
-use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 /// Small, because most accesses are random and need some dozen bytes.
@@ -29,7 +28,7 @@ pub struct Space {
 /// The pages that are in no frame.
 #[derive(Default)]
 struct Backing {
-    file: Option<File>,
+    file: Option<Pages>,
     has_failed: bool,
     /// The pages that were evicted after a write had failed.
     unwritten: HashMap<u64, Page>,
@@ -39,6 +38,11 @@ struct Backing {
 pub fn temporary_directory() -> PathBuf {
     let is_chosen = std::env::var_os("TMPDIR").is_some_and(|directory| !directory.is_empty());
     if is_chosen { std::env::temp_dir() } else { "/var/tmp".into() }
+}
+
+/// Makes a temporary file. It is always encrypted, because it holds the names of files.
+pub(super) fn temporary_pages(page_bytes: usize) -> io::Result<Pages> {
+    Ok(Pages::new(tempfile::tempfile_in(temporary_directory())?, page_bytes))
 }
 
 /// Splits `length` bytes at `offset` by page: its number, the offset in it, and the range of those bytes.
@@ -101,9 +105,9 @@ impl Backing {
     fn write(&mut self, frame: &Frame) -> io::Result<()> {
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(tempfile::tempfile_in(temporary_directory())?),
+            none => none.insert(temporary_pages(PAGE_BYTES)?),
         };
-        file.write_all_at(&frame.page[..], frame.number * PAGE_BYTES as u64)
+        file.write(frame.number, &frame.page[..])
     }
 
     fn load(&mut self, number: u64) -> Frame {
@@ -111,12 +115,10 @@ impl Backing {
             return Frame { number, is_dirty: true, page };
         }
         let mut page = Box::new([0; PAGE_BYTES]);
-        match self.file.as_ref().map(|file| file.read_exact_at(&mut page[..], number * PAGE_BYTES as u64)) {
-            Some(Err(error)) if error.kind() != ErrorKind::UnexpectedEof => {
-                panic!("cannot read a temporary file in {}: {error}", temporary_directory().display())
-            }
-            Some(_) | None => Frame { number, is_dirty: false, page },
+        if let Some(Err(error)) = self.file.as_ref().map(|file| file.read(number, &mut page[..])) {
+            panic!("cannot read a temporary file in {}: {error}", temporary_directory().display())
         }
+        Frame { number, is_dirty: false, page }
     }
 }
 
@@ -133,8 +135,10 @@ mod tests {
             space.write(offset(number), &[number; 100]);
         }
         assert!(space.backing.unwritten.is_empty() && space.frames.len() == 2);
-        let descriptor = std::os::fd::AsRawFd::as_raw_fd(space.backing.file.as_ref().unwrap());
-        space.backing.file = Some(File::open(format!("/proc/self/fd/{descriptor}")).unwrap());
+        let file = space.backing.file.as_mut().unwrap().file();
+        let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file));
+        assert!(!std::fs::read(&path).unwrap().windows(20).any(|bytes| bytes == [1; 20]), "the file is plain");
+        *file = std::fs::File::open(path).unwrap();
         for number in 2..6 {
             space.write(offset(number), &[number + 10; 100]);
         }

@@ -130,6 +130,25 @@ impl Directory {
         }
     }
 
+    /// Overwrites a file's data with zeros. Durable on return. A reader then finds a damaged entry, which is a miss.
+    pub fn overwrite(&self, file: &Listed) -> io::Result<()> {
+        let path = format!("{}/{}", shard_name(file.shard), file.name.to_string_lossy());
+        let opened = match self.file(&path, OFlags::WRONLY) {
+            // It has vanished, or is no regular file.
+            Err(Errno::NOENT | Errno::LOOP | Errno::NXIO) => return Ok(()),
+            opened => opened?,
+        };
+        let mut end = 0;
+        loop {
+            let start = match rustix::fs::seek(&opened, rustix::fs::SeekFrom::Data(end)) {
+                Err(Errno::NXIO) => return opened.sync_data(),
+                start => start?,
+            };
+            end = rustix::fs::seek(&opened, rustix::fs::SeekFrom::Hole(start))?;
+            std::os::unix::fs::FileExt::write_all_at(&opened, &vec![0; (end - start) as usize], start)?;
+        }
+    }
+
     fn shard(&self, shard: usize) -> rustix::io::Result<OwnedFd> {
         open_directory(self, shard_name(shard), OFlags::NOFOLLOW)
     }

@@ -24,6 +24,9 @@ use std::os::unix::fs::FileExt;
 use std::sync::OnceLock;
 use std::time::Instant;
 
+/// What a plain entry has in its name, where another has the id of its key.
+const PLAIN: &str = "plain";
+
 /// Unused buffers are kept up to this size: a few windows of read-ahead.
 const BUFFER_BYTES_MAX: usize = 32 * MIB as usize;
 
@@ -101,7 +104,7 @@ impl Entries {
     fn place(&self, caching: Caching, chunk: ChunkKey) -> Place<'_> {
         let key = (caching == Caching::Encrypted).then(|| self.key());
         let ChunkKey { volume, inode, generation, index, .. } = chunk;
-        let kind = key.map_or("plain", |key| &key.id);
+        let kind = key.map_or(PLAIN, |key| &key.id);
         let name = format!("{}.{kind}.{:x}.{:x}.{:x}.{:x}", self.cluster, volume.0, inode.0, generation.0, index.0);
         let shard = crc32(name.as_bytes()) as usize % SHARDS;
         Place { shard, path: format!("{}/{name}", shard_name(shard)), key }
@@ -178,7 +181,7 @@ impl Entries {
     }
 
     /// Removes an encrypted cluster's entries that lack the current key, unless a mount has done so. They are plain ones from
-    /// before its conversion, or useless ones from before the last boot.
+    /// before its conversion, which it overwrites first, or useless ones from before the last boot.
     pub fn remove_outdated(&self, ledger: &mut Ledger<'_>) -> io::Result<()> {
         let id = &self.key().id;
         let marker = ledger.directory().file(&format!("key-{}", self.cluster), OFlags::RDWR | OFlags::CREATE)?;
@@ -190,6 +193,9 @@ impl Entries {
             for file in ledger.list(shard)? {
                 let rest = file.name.as_bytes().strip_prefix(of_cluster.as_bytes());
                 if rest.is_some_and(|rest| !rest.starts_with(id.as_bytes())) {
+                    if rest.is_some_and(|rest| rest.starts_with(PLAIN.as_bytes())) {
+                        ledger.directory().overwrite(&file)?;
+                    }
                     ledger.remove(&file)?;
                 }
             }

@@ -98,6 +98,8 @@ fn encrypted_entries_hide_their_bytes_and_displace_the_clusters_others() {
         files(root.path()).iter().filter(is_readable).count()
     };
     before.store(PLAIN, 1);
+    let plain = files(root.path()).into_iter().find(|file| file.to_string_lossy().contains(".plain.")).unwrap();
+    let mut plain = std::fs::File::open(plain).unwrap();
     other.store(PLAIN, 1);
     before.store(ENCRYPTED, 2);
     assert!(before.has(ENCRYPTED, 2) && !before.has(ENCRYPTED, 1) && !after.has(ENCRYPTED, 2));
@@ -107,6 +109,9 @@ fn encrypted_entries_hide_their_bytes_and_displace_the_clusters_others() {
     after.entries.remove_outdated(&mut Ledger::lock(&after.directory).unwrap()).unwrap();
     assert_eq!((measure(root.path()).unwrap().entries, readable()), (2, 1));
     assert!(after.has(ENCRYPTED, 3) && other.has(PLAIN, 1));
+    let mut freed = Vec::new();
+    std::io::Read::read_to_end(&mut plain, &mut freed).unwrap();
+    assert!(!freed.is_empty() && freed.iter().all(|byte| *byte == 0), "the plain entry is overwritten");
 }
 
 #[test]

@@ -185,6 +185,11 @@ impl ClientCore {
         self.mount.cx.metadata.cluster.has(feature)
     }
 
+    /// The newest cluster map that the mount has. It is empty at first.
+    pub fn map(&self) -> &holdfast_wire::map::ClusterMap {
+        self.mount.cx.metadata.cluster.map()
+    }
+
     /// Whether the session keeps all other sessions off its volume.
     pub fn is_exclusive(&self) -> bool {
         self.mount.cx.config.client.exclusive

@@ -73,6 +73,8 @@ impl Key {
     pub const MOUNT: Self = Self(Kind::Mount, 0, 0);
     /// The metadata servers of the newest cluster map, with their addresses. Release 0.1 neither writes nor reads it.
     pub const METADATA_SERVERS: Self = Self(Kind::Mount, 1, 0);
+    /// The sealing key of the newest cluster map, or `None`. Releases before 0.6 ignore it.
+    pub const SEALING_KEY: Self = Self(Kind::Mount, 12, 0);
     /// With an inode as the second number: its append of several requests. Releases 0.1 and 0.2 ignore it.
     pub const SPLIT_APPENDS: Self = Self(Kind::Mount, 20, 0);
     /// With a slot as the second number: the snapshot that has it in `.snapshots`. Releases before 0.5 ignore it.

@@ -328,6 +328,16 @@ impl Client {
         self.shared.lock().core.has_feature(feature)
     }
 
+    /// Whether the cluster is known to be encrypted, so that this host must write no name or content in plain.
+    pub fn is_cluster_encrypted(&self) -> bool {
+        self.shared.lock().core.map().is_encrypted()
+    }
+
+    /// The key with which this host encrypts what it saves, if the cluster is known to have one.
+    pub fn sealing_key(&self) -> Option<holdfast_wire::encryption::SealingKey> {
+        self.shared.lock().core.map().sealing_key()
+    }
+
     /// Whether the session keeps all other sessions off its volume.
     pub fn is_exclusive(&self) -> bool {
         self.shared.lock().core.is_exclusive()

@@ -286,8 +286,7 @@ impl<C: Cluster> Mounts<C> {
         if closed.is_some_and(|waited| waited || was_there)
             && let Some(log) = holdfast_mounts::log_file(&point)
         {
-            // After a clean unmount the log is not needed, and logs would pile up for every path ever used.
-            let _ = std::fs::remove_file(log);
+            blocking(move || remove_if_uneventful(&log)).await?;
         }
         Ok(())
     }
@@ -521,9 +520,31 @@ pub(crate) async fn is_on_top(name: &str, point: &Path) -> Result<bool, VolumeEr
     }
 }
 
+/// Removes a mount's log, because logs would pile up for every path ever used. One with an error stays: it may be the only
+/// report of the writes that this mount or an earlier one has lost.
+fn remove_if_uneventful(log: &Path) {
+    let has_error = |text: &str| text.contains("ERROR") || text.lines().any(|line| line.starts_with("holdfast: "));
+    if std::fs::read(log).is_ok_and(|bytes| !has_error(&String::from_utf8_lossy(&bytes))) {
+        let _ = std::fs::remove_file(log);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_log_without_errors_is_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = folder.path().join("log");
+        for (line, stays) in
+            [("INFO unmounted", false), ("ERROR bytes were lost", true), ("holdfast: not flushed", true)]
+        {
+            std::fs::write(&log, format!("{line}\nINFO a later mount\n")).unwrap();
+            remove_if_uneventful(&log);
+            assert_eq!(log.exists(), stays, "{line}");
+        }
+    }
 
     fn options(text: &str) -> Vec<String> {
         vec![text.into(), "noatime".into()]

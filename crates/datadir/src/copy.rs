@@ -1,4 +1,4 @@
-//! Copies a store for a conversion, and verifies the copy. Holes stay holes.
+//! Copies a store for a conversion, verifies the copy, and overwrites the original. Holes stay holes.
 //!
 //! Invariant: a file counts as copied only after it was synced, read back from the disk, and found equal.
 
@@ -71,11 +71,57 @@ impl Tree {
     }
 }
 
+/// Overwrites the data of a file, or of all files below a directory, with zeros. Durable on return. It follows no link,
+/// and spares a file with a further name, which is not the server's to destroy.
+pub(crate) fn overwrite(path: &Path, stop: &AtomicBool) -> io::Result<()> {
+    let found = match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    if found.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| overwrite(&entry?.path(), stop));
+    }
+    if !found.is_file() || found.nlink() > 1 {
+        return Ok(());
+    }
+    write_zeros(&File::options().write(true).open(path)?, stop)
+}
+
+/// Has `replace` put a new file at a path, and then overwrites the former one if it can, so that no key survives in a freed
+/// block. A conversion could not reach it there.
+///
+/// # Errors
+/// Those of `replace`.
+pub fn replace_secret<E>(path: &Path, replace: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+    let former = File::options().write(true).open(path);
+    replace()?;
+    if let Ok(former) = former
+        && former.metadata().is_ok_and(|found| found.nlink() == 0)
+    {
+        let _ = write_zeros(&former, &AtomicBool::new(false));
+    }
+    Ok(())
+}
+
+fn write_zeros(file: &File, stop: &AtomicBool) -> io::Result<()> {
+    for piece in pieces(file)? {
+        check_running(stop)?;
+        file.write_all_at(&vec![0; (piece.end - piece.start) as usize], piece.start)?;
+    }
+    // The deletion would discard pages that are still dirty.
+    file.sync_data()
+}
+
+fn check_running(stop: &AtomicBool) -> io::Result<()> {
+    match stop.load(Ordering::Relaxed) {
+        true => Err(io::Error::new(io::ErrorKind::Interrupted, "the server is stopping")),
+        false => Ok(()),
+    }
+}
+
 fn copy_file(original: &File, copy: &File, stop: &AtomicBool) -> io::Result<()> {
     let read = |file: &File, piece: &Range<u64>| {
-        if stop.load(Ordering::Relaxed) {
-            return Err(io::Error::new(io::ErrorKind::Interrupted, "the server is stopping"));
-        }
+        check_running(stop)?;
         let mut bytes = vec![0; (piece.end - piece.start) as usize];
         file.read_exact_at(&mut bytes, piece.start).map(|()| bytes)
     };

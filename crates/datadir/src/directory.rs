@@ -10,7 +10,7 @@
 //! A new directory is a plain one without data, so one sequence serves both:
 //!
 //! ```text
-//! wrapped-key ──▶ encrypting/, copied and verified ──▶ marker ──▶ renamed to encrypted/ ──▶ plain files deleted
+//! wrapped-key ──▶ encrypting/, copied and verified ──▶ marker ──▶ renamed to encrypted/ ──▶ plain files erased
 //! ╰───── a crash leaves the plain store, and starts over ─────╯╰────── a crash leaves the rest to the next start ──────╯
 //! ```
 //!
@@ -18,11 +18,12 @@
 //! * The marker replaces the plain store's identity, so no release can ever run on a stale plain copy.
 //! * `encrypted/` is deleted only in exchange for a verified copy of it.
 //! * Only the names that the server's [`Layout`] claims are moved or deleted.
+//! * A plain file is overwritten before it is deleted.
 
-use crate::copy::Tree;
+use crate::copy::{Tree, overwrite};
 use crate::device;
 use crate::error::Error;
-use crate::fscrypt::{self, Policy};
+use crate::fscrypt::{self, KeyId, Policy};
 use crate::key::Key;
 use crate::slots::{self, DirectoryKey, Slots};
 use crate::source::Encryption;
@@ -309,18 +310,19 @@ impl Held {
         // Only now is it certain that no server changes the store.
         let tree = plain_tree(&self.path, layout)?;
         let copy = || {
-            remove(&unfinished)?;
+            erase(&unfinished, stop)?;
             let mut slots = Slots::default();
             slots.add(key, &inner);
             slots.write(&self.path)?;
             fs::DirBuilder::new().mode(0o700).create(&unfinished)?;
-            fscrypt::set_policy(&unfinished, fscrypt::add_key(&self.path, &inner.0)?)?;
+            let id = fscrypt::add_key(&self.path, &inner.0)?;
+            fscrypt::set_policy(&unfinished, id).inspect_err(|_| drop(fscrypt::remove_key(&self.path, id)))?;
             tree.copy_to(&unfinished, stop)?;
             (layout.after_copy)(&plain, &unfinished)?;
             self.sync()
         };
         if let Err(error) = copy() {
-            let _ = remove(&unfinished);
+            let _ = erase(&unfinished, stop);
             return Err(Error::at(&self.path)(error));
         }
         let committed = if plain == self.path {
@@ -333,7 +335,7 @@ impl Held {
     }
 
     /// Completes an encryption whose marker is written, and mends a damaged marker.
-    pub fn finish(&self, layout: &Layout) -> Result<(), Error> {
+    pub fn finish(&self, layout: &Layout, stop: &AtomicBool) -> Result<(), Error> {
         let io = Error::at(&self.path);
         let (mut plain, _) = entries(&self.path, layout).map_err(io)?;
         plain.retain(|name| name != Path::new(layout.identity));
@@ -354,11 +356,45 @@ impl Held {
         }
         // A killed process may not have synced the marker or the rename.
         self.sync().map_err(io)?;
-        plain.into_iter().chain([UNFINISHED.into()]).try_for_each(|name| remove(&self.path.join(name))).map_err(io)
+        plain.into_iter().chain([UNFINISHED.into()]).try_for_each(|name| erase(&self.path.join(name), stop)).map_err(io)
     }
 
     fn sync(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()
+    }
+}
+
+/// Deletes a file or a tree of a data directory so that nothing of it stays: neither plain blocks, nor its own key.
+fn erase(path: &Path, stop: &AtomicBool) -> io::Result<()> {
+    let key = own_key(path);
+    if key.is_none() {
+        overwrite(path, stop)?;
+    }
+    remove(path)?;
+    release_key(path, key);
+    Ok(())
+}
+
+/// The key of a directory, unless it has inherited that from its parent, whose other files need it.
+fn own_key(directory: &Path) -> Option<KeyId> {
+    // Opening anything else might block, or follow a link.
+    directory.symlink_metadata().ok().filter(fs::Metadata::is_dir)?;
+    let Ok(Policy::Key(key)) = fscrypt::policy(directory) else { return None };
+    (fscrypt::policy(directory.parent()?).ok()? != Policy::Key(key)).then_some(key)
+}
+
+/// Takes the key of a directory, which may have been deleted, from the kernel. The kernel may well lack it.
+fn release_key(directory: &Path, key: Option<KeyId>) {
+    if let Some((parent, key)) = directory.parent().zip(key) {
+        let _ = fscrypt::remove_key(parent, key);
+    }
+}
+
+/// Takes the keys of a data directory that no server uses from the kernel, where they count against their user's quota.
+/// Call it before the directory is deleted. A server that starts on it adds them again.
+pub fn release(directory: &Path) {
+    for store in [STORE, UNFINISHED].map(|name| directory.join(name)) {
+        release_key(&store, own_key(&store));
     }
 }
 

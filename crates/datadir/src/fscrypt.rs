@@ -1,6 +1,6 @@
 //! The kernel's calls for fscrypt policies of version 2 (Linux 5.4). They need no privilege.
 //!
-//! A key belongs to a file system, and stays until that is unmounted. Meanwhile the files' modes alone decide who may
+//! A key belongs to a file system, and stays until it is removed or that is unmounted. Meanwhile the files' modes alone decide who may
 //! read them.
 
 #![allow(unsafe_code, reason = "no crate in use wraps these ioctls")]
@@ -17,6 +17,8 @@ pub const KEY_BYTES: usize = 64;
 const SET_POLICY: u32 = 0x800c_6613;
 const GET_POLICY_EX: u32 = 0xc009_6616;
 const ADD_KEY: u32 = 0xc050_6617;
+const REMOVE_KEY: u32 = 0xc040_6618;
+const REMOVE_KEY_ALL_USERS: u32 = 0xc040_6619;
 const GET_KEY_STATUS: u32 = 0xc080_661a;
 const KEY_SPEC_IDENTIFIER: u32 = 2;
 const KEY_STATUS_PRESENT: u32 = 2;
@@ -66,7 +68,26 @@ pub fn add_key(directory: &Path, key: &[u8; KEY_BYTES]) -> io::Result<KeyId> {
     argument.0[..4].copy_from_slice(&KEY_SPEC_IDENTIFIER.to_ne_bytes());
     argument.0[40..44].copy_from_slice(&(KEY_BYTES as u32).to_ne_bytes());
     argument.0[80..].copy_from_slice(key);
-    call(&File::open(directory)?, ADD_KEY, &mut argument).map(|()| argument.key_id(8))
+    match call(&File::open(directory)?, ADD_KEY, &mut argument) {
+        Ok(()) => Ok(argument.key_id(8)),
+        // The kernel's own words would point to the disk.
+        Err(error) if error.raw_os_error() == Some(libc::EDQUOT) => Err(io::Error::other(
+            "this user's quota of kernel keys is used up. The key of a directory that was deleted by hand stays until its \
+             file system is unmounted. Unmount that, or raise the sysctls kernel.keys.maxkeys and kernel.keys.maxbytes",
+        )),
+        Err(error) => Err(error),
+    }
+}
+
+/// Takes a key from the file system of `directory`, which frees its quota. Root takes it from all users who have added it.
+///
+/// # Errors
+/// What the kernel reports, also if it lacks the key.
+pub fn remove_key(directory: &Path, key: KeyId) -> io::Result<()> {
+    // struct fscrypt_remove_key_arg: a specifier, then the status.
+    let mut argument = Argument::of_key(key);
+    let directory = File::open(directory)?;
+    call(&directory, REMOVE_KEY_ALL_USERS, &mut argument).or_else(|_| call(&directory, REMOVE_KEY, &mut argument))
 }
 
 /// Makes an empty directory encrypt all that is created in it, with a key that this user has added.
@@ -87,9 +108,7 @@ pub fn set_policy(directory: &Path, key: KeyId) -> io::Result<()> {
 /// What the kernel reports.
 pub fn has_key(directory: &Path, key: KeyId) -> io::Result<bool> {
     // struct fscrypt_get_key_status_arg: a specifier, 24 bytes of zeros, then the status.
-    let mut argument = Argument::default();
-    argument.0[..4].copy_from_slice(&KEY_SPEC_IDENTIFIER.to_ne_bytes());
-    argument.0[8..24].copy_from_slice(&key.0);
+    let mut argument = Argument::of_key(key);
     call(&File::open(directory)?, GET_KEY_STATUS, &mut argument)?;
     Ok(argument.0[64..68] == KEY_STATUS_PRESENT.to_ne_bytes())
 }
@@ -105,6 +124,14 @@ impl Default for Argument {
 }
 
 impl Argument {
+    /// One that begins with the specifier of a key.
+    fn of_key(key: KeyId) -> Self {
+        let mut argument = Self::default();
+        argument.0[..4].copy_from_slice(&KEY_SPEC_IDENTIFIER.to_ne_bytes());
+        argument.0[8..24].copy_from_slice(&key.0);
+        argument
+    }
+
     fn key_id(&self, at: usize) -> KeyId {
         KeyId(self.0[at..at + 16].try_into().expect("sixteen bytes"))
     }

@@ -36,6 +36,8 @@ const READ_AGAIN: Duration = Duration::from_secs(5);
 /// `REPORT_EVERY`.
 const REPORT_AGAIN: Duration = Duration::from_millis(100);
 const REPORT_EVERY: Duration = Duration::from_secs(30);
+/// Its limit while there is no server to report to. A joining metadata server gets no data before its first report.
+const REPORT_UNHEARD: Duration = Duration::from_secs(1);
 const REPORT_DEADLINE: Duration = Duration::from_secs(2);
 
 /// One of a server's data directories.
@@ -207,7 +209,7 @@ impl Keeper {
         entry.unlock(supplied)?;
         let Place { path, layout, .. } = entry.place.clone();
         if is_encrypted(&path) {
-            Held::take(&path)?.finish(&layout)?;
+            Held::take(&path)?.finish(&layout, &self.is_stopping)?;
         }
         match self.convert(&entry.place, supplied) {
             Ok(key) => entry.key = key.or(entry.key.take()),
@@ -237,12 +239,9 @@ impl Keeper {
         tracing::info!(path = %path.display(), bytes, key = %key.fingerprint, "encrypting the directory");
         let held = Held::take(path)?;
         let inner = held.encrypt(layout, key, &self.is_stopping)?;
-        held.finish(layout)?;
+        held.finish(layout, &self.is_stopping)?;
         if has_data {
-            tracing::warn!(
-                path = %path.display(),
-                "the directory is encrypted now, but its old blocks stay readable until they are overwritten or discarded"
-            );
+            tracing::info!(path = %path.display(), "the directory is encrypted now, and its plain files are overwritten");
         }
         Ok(Some(inner))
     }
@@ -330,8 +329,10 @@ impl Keeper {
         let mut pause = REPORT_AGAIN;
         loop {
             let report = reports.borrow_and_update().clone();
+            let servers = servers();
+            let pause_max = if servers.is_empty() { REPORT_UNHEARD } else { REPORT_EVERY };
             let message = report.map(|report| AdminRequest::DiskKeys(DiskKeyRequest::Report(report.into())).encode());
-            for (server, message) in servers().into_iter().filter_map(|server| Some((server, message.clone()?))) {
+            for (server, message) in servers.into_iter().filter_map(|server| Some((server, message.clone()?))) {
                 match server.build() {
                     Some(build) if build.knows(Feature::DiskKeys) => {
                         server.call_then(Kind::Admin as u16, message, Bytes::new(), REPORT_DEADLINE, drop);
@@ -342,7 +343,7 @@ impl Keeper {
                 }
             }
             let has_changed = tokio::time::timeout(pause, reports.changed()).await.is_ok();
-            pause = if has_changed { REPORT_AGAIN } else { REPORT_EVERY.min(pause * 2) };
+            pause = if has_changed { REPORT_AGAIN } else { pause_max.min(pause * 2) };
         }
     }
 

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `keeper` | a running server's directories: their keys, the hourly reading, and the reports |
 //! | `directory` | the layout of an encrypted directory, and the steps that create, convert and unlock one |
-//! | `copy` | the verified copy of a conversion |
+//! | `copy` | the verified copy of a conversion, and the overwriting of its original |
 //! | `slots` | the file that holds a directory's key, wrapped by each of the operator's |
 //! | `source`, `key` | where the operator's keys come from, and their forms |
 //! | `device` | what lies below a file system |
@@ -24,9 +24,10 @@ mod key;
 mod slots;
 mod source;
 
+pub use copy::replace_secret;
 pub use directory::{
-    Layout, MARK, check, is_converted, is_converting, is_encrypted, is_leftover, is_readable, protection, store_of,
-    unlock,
+    Layout, MARK, check, is_converted, is_converting, is_encrypted, is_leftover, is_readable, protection, release,
+    store_of, unlock,
 };
 pub use error::Error;
 pub use keeper::{Keeper, Place};

@@ -10,6 +10,7 @@
 //! * There are two copies, because one bad block would otherwise cost the whole directory.
 //! * Each is replaced atomically, and every version that is ever written opens with a key that was just read.
 
+use crate::copy::replace_secret;
 use crate::fscrypt::KEY_BYTES;
 use crate::key::{Key, from_hex, to_hex};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -17,9 +18,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use holdfast_durable::Replacement;
 use holdfast_wire::encryption::Fingerprint;
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::io;
 use std::path::Path;
 
 /// The names of the two copies. The first one counts if it is intact.
@@ -72,10 +71,7 @@ impl Slots {
             if std::fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
                 continue;
             }
-            let former = File::options().write(true).open(&path);
-            Replacement::begin(&path, 0o600)?.commit(text.as_bytes())?;
-            // A retired slot should not survive in a freed block.
-            let _ = former.and_then(overwrite);
+            replace_secret(&path, || Replacement::begin(&path, 0o600)?.commit(text.as_bytes()))?;
         }
         Ok(())
     }
@@ -120,14 +116,4 @@ impl Slots {
         let slot = |line: &str| line.split_once(' ').and_then(|(key, wrapped)| key.parse().ok().zip(from_hex(wrapped)));
         Some(Self(body.lines().map(slot).collect::<Option<_>>()?)).filter(|slots| slots.encode().as_bytes() == bytes)
     }
-}
-
-/// Overwrites a file that has no name any more.
-fn overwrite(mut file: File) -> io::Result<()> {
-    let found = file.metadata()?;
-    if found.nlink() == 0 {
-        file.write_all(&vec![0; found.len().min(1 << 20) as usize])?;
-        file.sync_data()?;
-    }
-    Ok(())
 }

@@ -1,11 +1,11 @@
 //! A server's encryption settings, and the reading of its key source.
 //!
-//! Invariant: an error never contains what a key command has printed on standard output.
+//! Invariant: an error never contains what a key command has printed. Its standard error is discarded, because no
+//! filter can tell which of its words are secret.
 
 use crate::error::Error;
 use crate::key::{Key, Supplier};
 use holdfast_config::{Nonsense, nonsense};
-use holdfast_types::escape;
 use holdfast_wire::encryption::Fingerprint;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -21,12 +21,6 @@ use std::time::{Duration, Instant};
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(10);
 const SUPPLIED_BYTES_MAX: u64 = 64 << 10;
-/// So much of the end of a key command's standard error is reported.
-const COMPLAINT_CHARS_MAX: usize = 300;
-/// A word of this length may be a key or a token, as when the command traces itself.
-const SECRET_CHARS_MIN: usize = 40;
-/// So may a word of this length that is also on its standard output.
-const PRINTED_CHARS_MIN: usize = 8;
 
 /// Encryption at rest. With this table, the server creates no plain data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,10 +171,9 @@ fn sync(file: &Path) {
 /// Returns the keys that a command prints. An error completes the sentence "the command ...".
 fn run(mut command: Command, timeout: Duration) -> Result<Vec<Key>, String> {
     let failed = |error: io::Error| format!("cannot be run: {error}");
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
     let mut child = command.spawn().map_err(failed)?;
     let output = collect(child.stdout.take().expect("piped"));
-    let errors = collect(child.stderr.take().expect("piped"));
     let deadline = Instant::now() + timeout;
     let mut status = None;
     let printed = output.recv_timeout(timeout);
@@ -192,19 +185,15 @@ fn run(mut command: Command, timeout: Duration) -> Result<Vec<Key>, String> {
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let _ = child.wait();
     }
-    let secrets = String::from_utf8_lossy(printed.as_deref().unwrap_or_default()).into_owned();
-    let outcome = match (status, printed) {
-        (_, Ok(printed)) if printed.len() as u64 > SUPPLIED_BYTES_MAX => "has printed more than 64 KiB".into(),
-        (Some(status), Ok(printed)) if status.success() => match Key::parse_all(&printed, Supplier::Command) {
-            Ok(keys) => return Ok(keys),
-            // The first command of a pipeline may have failed.
-            Err(reason) => format!("has printed no key ({reason})"),
-        },
-        (Some(status), Ok(_)) => format!("has failed ({status})"),
-        (None, _) | (_, Err(_)) => format!("has not ended within {} s", timeout.as_secs()),
-    };
-    let complaint = complaint(&errors.recv_timeout(Duration::from_secs(1)).unwrap_or_default(), &secrets);
-    Err(if complaint.is_empty() { outcome } else { format!("{outcome}: {complaint}") })
+    match (status, printed) {
+        (_, Ok(printed)) if printed.len() as u64 > SUPPLIED_BYTES_MAX => Err("has printed more than 64 KiB".into()),
+        // The first command of a pipeline may have failed.
+        (Some(status), Ok(printed)) if status.success() => {
+            Key::parse_all(&printed, Supplier::Command).map_err(|reason| format!("has printed no key ({reason})"))
+        }
+        (Some(status), Ok(_)) => Err(format!("has failed ({status}); run it as the server's user to see why")),
+        (None, _) | (_, Err(_)) => Err(format!("has not ended within {} s", timeout.as_secs())),
+    }
 }
 
 /// Reads a pipe on a thread, so that a command which keeps it open cannot hold the caller.
@@ -219,21 +208,6 @@ fn collect(pipe: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
     receiver
 }
 
-/// The end of a command's standard error as one line, without what may be a secret.
-fn complaint(errors: &[u8], printed: &str) -> String {
-    let secrets = printed.split_whitespace().filter(|word| word.len() >= PRINTED_CHARS_MIN);
-    let text = secrets.fold(String::from_utf8_lossy(errors).into_owned(), |text, word| text.replace(word, "[hidden]"));
-    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let is_of_key = |c: char| c.is_ascii_alphanumeric() || "+/=-_".contains(c);
-    let hide = |piece: &str| match piece.trim_end_matches(|c| !is_of_key(c)) {
-        word if word.len() >= SECRET_CHARS_MIN && !word.starts_with('/') => piece.replacen(word, "[hidden]", 1),
-        _ => piece.to_owned(),
-    };
-    let text: String = text.split_inclusive(|c| !is_of_key(c)).map(hide).collect();
-    let skipped = text.chars().count().saturating_sub(COMPLAINT_CHARS_MAX);
-    escape::line(&text.chars().skip(skipped).collect::<String>()).to_string()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -243,12 +217,11 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_command_is_reported_with_its_error_but_without_the_key() {
-        let key = "5f".repeat(32);
-        let error = error_of(&format!("set -x; echo {key}; echo permission denied >&2; exit 3"));
-        assert!(error.contains("exit status: 3") && error.contains("permission denied"), "{error}");
-        assert!(!error.contains(&key), "{error}");
-        assert!(error_of("echo sealed >&2 | cat").ends_with("base64): sealed"));
+    fn a_failed_command_is_reported_with_its_status_and_nothing_that_it_has_printed() {
+        let key = format!("/{}=", "5f".repeat(21));
+        let error = error_of(&format!("set -x; key={key}; echo hunter2 >&2; exit 3"));
+        assert!(error.contains("exit status: 3") && !error.contains("5f") && !error.contains("hunter2"), "{error}");
+        assert!(!error_of("echo hunter2 >&2 | cat").contains("hunter2"));
         let denied = error_of(r#"echo '{"errors":["permission denied"]}'"#);
         assert!(denied.contains("neither hex nor base64") && !denied.contains("permission"), "{denied}");
         let coloured = error_of(r"printf '\033[31mZugriff verweigert: der Token ist ungültig\033[0m\n'");
@@ -259,7 +232,7 @@ mod tests {
     #[test]
     fn a_command_that_hangs_is_ended() {
         let hangs = Encryption::default().shell("echo no route >&2; sleep 1000 | cat");
-        assert_eq!(run(hangs, Duration::from_secs(2)).err().unwrap(), "has not ended within 2 s: no route");
+        assert_eq!(run(hangs, Duration::from_secs(2)).err().unwrap(), "has not ended within 2 s");
     }
 
     #[test]

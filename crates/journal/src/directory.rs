@@ -11,10 +11,11 @@ use crate::io_backend::IoBackend;
 use crate::uring::reads::ReadRing;
 use crate::uring::{Operation, Ring, Transfer};
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Advice, AtFlags, Mode, OFlags, StatxFlags};
 use rustix::io::ReadWriteFlags;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -25,6 +26,9 @@ const LOCK_NAME: &str = ".lock";
 
 /// Alignment of the offset, length and memory address of direct I/O. Enough for disks with blocks of up to 4 KiB.
 const DIRECT_BYTES: u64 = 4096;
+
+/// The page cache's largest folio on x86-64. The kernel evicts only the folios that lie wholly within a range.
+const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// Maximum idle rings that a disk keeps: roughly the number of threads that use rings at the same time.
 const IDLE_RINGS_MAX: usize = 4;
@@ -324,6 +328,23 @@ impl DirectoryFile {
     }
 }
 
+/// Whether `O_DIRECT` bypasses the page cache. ext4 accepts the flag and ignores it with `data=journal`, and before
+/// Linux 7.3 for most encrypted files. False if the kernel does not say, as before Linux 6.1.
+fn has_direct_io(file: &File) -> bool {
+    rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).is_ok_and(|status| {
+        let is_known = StatxFlags::from_bits_retain(status.stx_mask).contains(StatxFlags::DIOALIGN);
+        is_known && (1..=DIRECT_BYTES).contains(&status.stx_dio_offset_align.into())
+    })
+}
+
+/// Drops the clean cached pages around a range.
+fn evict(file: &File, offset: u64, length: usize) {
+    let start = offset - offset % FOLIO_BYTES_MAX;
+    let end = (offset + length as u64).next_multiple_of(FOLIO_BYTES_MAX);
+    // It is advice, so a failure says nothing about the disk.
+    let _ = rustix::fs::fadvise(file, start, NonZeroU64::new(end - start), Advice::DontNeed);
+}
+
 /// Writes all bytes to an `O_DIRECT` file with `RWF_DSYNC`, so each part is durable when its call returns.
 fn write_all_durable(file: &File, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
     while !bytes.is_empty() {
@@ -367,6 +388,19 @@ impl DiskFile for DirectoryFile {
             Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => self.read_at(buffer, offset),
             Some(done) => done,
         }
+    }
+
+    fn read_medium_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        let direct = self.direct_for(buffer, offset);
+        // With syncs skipped, an eviction would write dirty pages back.
+        if direct.is_some_and(has_direct_io) || self.disk.syncing == Syncing::SkippedForTest {
+            return self.read_past_cache_at(buffer, offset);
+        }
+        evict(&self.file, offset, buffer.len());
+        let read = self.read_past_cache_at(buffer, offset);
+        // Otherwise a scrub would push the whole disk through the page cache.
+        evict(&self.file, offset, buffer.len());
+        read
     }
 
     fn descriptor(&self, is_direct: bool) -> Option<BorrowedFd<'_>> {

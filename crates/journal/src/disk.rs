@@ -154,13 +154,22 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Like [`DiskFile::read_at`], but with direct I/O where possible, to check what is on the disk without disturbing
-    /// the page cache. It sees earlier writes. Direct I/O needs a block-aligned offset, length and memory address.
+    /// Like [`DiskFile::read_at`], but with direct I/O where possible, so that it does not disturb the page cache. It
+    /// sees earlier writes. Direct I/O needs a block-aligned offset, length and memory address.
     ///
     /// # Errors
     /// As [`DiskFile::read_at`].
     fn read_past_cache_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         self.read_at(buffer, offset)
+    }
+
+    /// Like [`DiskFile::read_past_cache_at`], to check what is on the disk: where the file system would serve that from
+    /// the page cache, it evicts the pages first. Only bytes that are not written back yet come from memory.
+    ///
+    /// # Errors
+    /// As [`DiskFile::read_at`].
+    fn read_medium_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.read_past_cache_at(buffer, offset)
     }
 
     /// The descriptor for a read on a [`ReadRing`], with direct I/O if that is wanted and possible. `None` if the read

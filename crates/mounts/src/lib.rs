@@ -97,7 +97,7 @@ pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Returns the log file of a background mount: one per mount point, truncated at each mount. Returns `None` if this
+/// Returns the log file of a background mount: one per mount point, which each mount continues. Returns `None` if this
 /// user has no directory for it.
 pub fn log_file(point: &Path) -> Option<PathBuf> {
     let base = match std::env::var_os("XDG_STATE_HOME") {

@@ -159,7 +159,7 @@ impl<T: Transport> KernelCache for Notifier<T> {
 
     fn forget_name(&self, parent: InodeId, name: &[u8]) {
         if let Err(errno) = self.notify(NOTIFY_INVAL_ENTRY, &encode::expire_entry(self.node(parent), name)) {
-            tracing::warn!(%parent, name = %name.escape_ascii(), %errno, "kernel did not invalidate a name");
+            tracing::warn!(%parent, %errno, "kernel did not invalidate a name");
         }
     }
 
@@ -175,7 +175,7 @@ impl<T: Transport> KernelCache for Notifier<T> {
 
     fn drop_name(&self, parent: InodeId, name: &[u8]) {
         if let Err(errno) = self.notify(NOTIFY_INVAL_ENTRY, &encode::invalidate_entry(self.node(parent), name, 0)) {
-            tracing::warn!(%parent, name = %name.escape_ascii(), %errno, "kernel did not drop a name");
+            tracing::warn!(%parent, %errno, "kernel did not drop a name");
         }
     }
 }

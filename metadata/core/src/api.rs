@@ -74,6 +74,8 @@ pub struct Config {
     pub first_volume: String,
     /// This server's build. The pool forms at its highest level, unless an older server has connected.
     pub build: Build,
+    /// A random key pair, which becomes the cluster's if this server leads when the cluster first needs one.
+    pub sealing: Option<holdfast_wire::encryption::SealingPair>,
     /// Limits that tests and the simulator reduce.
     pub limits: Limits,
     /// Empty outside tests.
@@ -99,6 +101,7 @@ impl Config {
             resume_after: Some(RESUME_AFTER),
             first_volume: "main".into(),
             build: Build::THIS,
+            sealing: None,
             limits: Limits::default(),
             bugs: InjectedBugs::default(),
         }

@@ -358,6 +358,9 @@ pub(crate) enum ClusterCommand {
     Loss(LossCommand),
     /// Concerns the hosts of `holdfast host`.
     Hosts(HostCommand),
+    // ---- feature level 6 ----
+    /// Records whether the cluster is encrypted. The key pair counts only if the cluster has none yet.
+    RecordEncryption(crate::tables::sealing::SealingRow),
 }
 
 /// Shard 0's commands about hosts. Feature level 4.

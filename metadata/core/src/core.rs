@@ -9,6 +9,7 @@ use crate::builds::Builds;
 use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::cluster::context::ClusterContext;
+use crate::cluster::encryption;
 use crate::cluster::hosts::keys;
 use crate::cluster::lead::ClusterLead;
 use crate::cluster::nodes::space::Space;
@@ -223,6 +224,7 @@ impl MetadataCore {
         }
         self.reporter.drive(&self.cluster, &self.volumes, self.clock.ticks(), &mut self.out);
         self.peers.tell_addresses(&self.cluster, &self.admission, &mut self.out);
+        encryption::withhold_from_plain_servers(&self.cluster.machine, self.monitor.directories(), &mut self.out);
         peers::add_incarnations(&self.cluster.machine, &mut self.out);
         self.monitor.note_takeovers(&self.out, &self.cluster.machine, self.clock);
         self.screen.apply(&self.cluster.machine, &mut self.out);
@@ -364,6 +366,11 @@ impl MetadataCore {
     /// The map as applied here; may be behind the leader's.
     pub fn map(&self) -> holdfast_wire::map::ClusterMap {
         self.cluster.machine.whole_map()
+    }
+
+    /// The cluster's sealing key, as applied here. `None` if it has never been encrypted.
+    pub fn sealing_pair(&self) -> Option<&holdfast_wire::encryption::SealingPair> {
+        self.cluster.machine.sealing.as_ref().map(|row| &row.pair)
     }
 
     /// The rebuild's progress, up to a second old. `None` if this server does not lead shard 0.
@@ -727,6 +734,7 @@ impl MetadataCore {
             assess: &|cluster, seen| monitor.health(seen, Sources { cluster, shards, room, clock }),
             config: &self.config,
             builds: &self.builds,
+            directories: monitor.directories(),
             replica: &mut self.cluster,
             shards,
             volumes_applied: self.volumes.applied_end(),

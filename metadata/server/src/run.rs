@@ -506,6 +506,7 @@ fn core_config(config: &Config, birth: &Birth) -> CoreConfig {
         listed: config.servers.iter().map(|server| ServerId(server.id)).collect(),
         incarnation: birth.incarnation,
         build: holdfast_rpc::this_build(),
+        sealing: Some(holdfast_sealed::archive::new_pair()),
         ..CoreConfig::new(config.server_id(), config.cluster_id(), voters, seed)
     }
 }

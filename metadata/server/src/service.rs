@@ -77,13 +77,21 @@ impl Parts {
         });
     }
 
-    fn about_disk_keys(&self, request: DiskKeyRequest, respond: Responder) {
+    fn about_disk_keys(&self, core: &MetadataCore, request: DiskKeyRequest, respond: Responder) {
         let answer = match request {
             DiskKeyRequest::Report(report) => {
                 self.register.hear(respond.link().peer().into(), *report);
                 AdminAnswer::Noted
             }
             DiskKeyRequest::List => AdminAnswer::Directories(self.register.all()),
+            DiskKeyRequest::Unseal(seal) => {
+                let pair = core.sealing_pair().filter(|pair| pair.public == seal.recipient);
+                let secret = pair.and_then(|pair| holdfast_sealed::archive::shared_secret(pair, seal.sender));
+                secret.map_or_else(
+                    || AdminAnswer::Refused("it was not sealed with this cluster's key".into()),
+                    AdminAnswer::Unsealed,
+                )
+            }
             DiskKeyRequest::Keys(action) => {
                 let keeper = Arc::clone(&self.disk_keeper);
                 return self.in_the_background(respond, move || keeper.act(action));
@@ -130,7 +138,7 @@ impl Desk for Parts {
                 AdminAnswer::Noted
             }
             AdminRequest::Launches(servers) => AdminAnswer::Launches(self.launches.of(&servers)),
-            AdminRequest::DiskKeys(request) => return self.about_disk_keys(request, respond),
+            AdminRequest::DiskKeys(request) => return self.about_disk_keys(core, request, respond),
             // The core has done all that these ask for.
             AdminRequest::Authorize { .. } | AdminRequest::ReportAudit(_) => AdminAnswer::Noted,
             AdminRequest::Admission => AdminAnswer::Admission { waiting: core.waiting() },

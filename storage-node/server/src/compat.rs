@@ -23,7 +23,7 @@ pub(crate) fn takes_reports(server: &Peer) -> bool {
 /// An answer in the form that a tool understands.
 pub(crate) fn answer_for(tool: &Build, mut answer: AdminAnswer) -> AdminAnswer {
     if let AdminAnswer::Node(held) = &mut answer
-        && let Some(known) = holdfast_wire::compat::without_losses(tool, &held.map)
+        && let Some(known) = holdfast_wire::compat::without_later_fields(tool, &held.map)
     {
         held.map = known;
     }

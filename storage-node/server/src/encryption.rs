@@ -3,10 +3,11 @@
 use crate::blank::CONSENT;
 use crate::chunk_store::{DiskIdentity, IDENTITY_FILE};
 use crate::config::{Config, DiskConfig};
+use crate::disk::Store;
 use holdfast_datadir::{Keeper, Layout, Place};
 use holdfast_types::DiskId;
 use holdfast_wire::authority::Holder;
-use holdfast_wire::encryption::Directories;
+use holdfast_wire::encryption::{Directories, Protection};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -51,6 +52,15 @@ pub fn keeper(config: &Config) -> Arc<Keeper> {
         layout: layout(config.owner_of(disk)),
     };
     Keeper::new(Holder::Storage(config.node_id()), config.encryption.clone(), config.disks.iter().map(place).collect())
+}
+
+/// The open disks that are plain, and have no replica of any group. Blocks on I/O.
+pub(crate) fn blank_and_plain(config: &Config, stores: &[(DiskId, Store)]) -> Vec<DiskId> {
+    let is_declared = config.encryption.as_ref().is_some_and(|settings| settings.declared);
+    let is_blank =
+        |disk: &&DiskConfig| stores.iter().any(|(id, store)| *id == disk.disk_id() && store.groups().is_empty());
+    let is_plain = |disk: &&DiskConfig| holdfast_datadir::protection(&disk.path, is_declared) == Protection::Plain;
+    config.disks.iter().filter(is_blank).filter(is_plain).map(DiskConfig::disk_id).collect()
 }
 
 /// Returns once a disk that is locked now has got its key.

@@ -166,6 +166,10 @@ impl Beat {
         if self.shared_status.misplaced != MisplacedDisks::default() {
             extensions.set(&self.shared_status.misplaced);
         }
+        let blank = self.shared_status.blank_plain_disks();
+        if !blank.0.is_empty() {
+            extensions.set(&blank);
+        }
         let times = self.path_times.borrow();
         if !times.0.is_empty() {
             extensions.set(&*times);

@@ -350,6 +350,7 @@ impl Node {
         }
         let lineage = Lineage::new(map.version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
         let misplaced = crate::open::misplaced(config, &stores);
+        let opened_blank_and_plain = encryption::blank_and_plain(config, &stores);
         let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
         let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
         let families = Arc::new(FamiliesFile::open(directories.clone()));
@@ -366,6 +367,7 @@ impl Node {
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),
             missing,
             misplaced,
+            opened_blank_and_plain,
             keeper,
             arrived: OnceLock::new(),
             leaving: AtomicBool::new(false),

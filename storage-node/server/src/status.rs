@@ -8,6 +8,7 @@ use crate::kept::revocations::RevocationsFile;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_storage_core::readiness::Readiness;
 use holdfast_types::{DiskId, GroupId, Incarnation, Instant};
+use holdfast_wire::encryption::BlankPlainDisks;
 use holdfast_wire::health::MisplacedDisks;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -32,6 +33,8 @@ pub(crate) struct SharedStatus {
     pub missing: BTreeMap<DiskId, Missing>,
     /// Open disks in places that a new one would not get.
     pub misplaced: MisplacedDisks,
+    /// Plain disks that held no group when they were opened.
+    pub opened_blank_and_plain: Vec<DiskId>,
     /// Holds the keys of the encrypted disks.
     pub keeper: Arc<holdfast_datadir::Keeper>,
     /// A missing disk that may open now, and waits for the node to restart.
@@ -46,6 +49,14 @@ pub(crate) struct SharedStatus {
     pub shared_views: watch::Sender<usize>,
     /// Whether the node is catching up.
     pub readiness: Mutex<Readiness>,
+}
+
+impl SharedStatus {
+    /// The plain disks that were opened without a group, and store no data.
+    pub fn blank_plain_disks(&self) -> BlankPlainDisks {
+        let empty = self.disks.iter().filter(|(.., vitals)| vitals.stored.load(Ordering::Relaxed) == 0);
+        BlankPlainDisks(empty.map(|(id, ..)| *id).filter(|id| self.opened_blank_and_plain.contains(id)).collect())
+    }
 }
 
 /// Why a configured disk is not open.

@@ -13,7 +13,7 @@ use holdfast_wire::authority::{Application, AuthorityRequest, Change, Holder, In
 use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::credential::{AuditReport, Caller, CredentialId, NewCredential, Scope};
-use holdfast_wire::encryption::{DiskKeyRequest, KeyAction};
+use holdfast_wire::encryption::{DiskKeyRequest, KeyAction, Seal, SealingKey};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::group::{CopyRun, KeyRange};
 use holdfast_wire::level::Level;
@@ -215,6 +215,14 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("MS", "-", AdminRequest::ReportLaunches(Vec::new())),
         ("aopc", "-", AdminRequest::DiskKeys(DiskKeyRequest::List)),
         ("a", "a", AdminRequest::DiskKeys(DiskKeyRequest::Keys(KeyAction::Check))),
+        (
+            "a",
+            "-",
+            AdminRequest::DiskKeys(DiskKeyRequest::Unseal(Seal {
+                recipient: SealingKey([9; 32]),
+                sender: SealingKey([9; 32]),
+            })),
+        ),
         ("aopc", "-", AdminRequest::Usage { name: None }),
         ("ao", "-", AdminRequest::Events { after: u64::MAX }),
         ("ao", "ao", AdminRequest::Traffic),

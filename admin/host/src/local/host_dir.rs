@@ -295,8 +295,9 @@ fn try_lock(path: &Path) -> Result<Option<File>> {
     }
 }
 
-/// Removes a file or a tree, if it exists.
+/// Removes a file or a tree, if it exists. The kernel's key of an encrypted data directory goes with it.
 pub fn remove(path: &Path) -> Result<()> {
+    holdfast_datadir::release(path);
     let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
     match removed {
         Err(error) if error.kind() != ErrorKind::NotFound => {

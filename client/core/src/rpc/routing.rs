@@ -15,7 +15,7 @@ use holdfast_types::prng::mix;
 use holdfast_types::size::KIB;
 use holdfast_types::{ChunkKey, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId};
 use holdfast_wire::level::Feature;
-use holdfast_wire::map::{ClusterMap, ENCRYPTED_LABEL, KERNEL_LABEL, NodeRecord, View, ZONE_LABEL};
+use holdfast_wire::map::{ClusterMap, KERNEL_LABEL, NodeRecord, View, ZONE_LABEL};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -85,8 +85,7 @@ impl Routing {
         };
         self.distances = map.nodes.values().map(|node| (node.id, distance(node))).collect();
         if self.has_disk_cache && map.level().has(Feature::DiskCaches) {
-            let is_encrypted = map.nodes.values().any(|node| node.label(ENCRYPTED_LABEL).is_some());
-            self.caching = Some(if is_encrypted { Caching::Encrypted } else { Caching::Plain });
+            self.caching = Some(if map.is_encrypted() { Caching::Encrypted } else { Caching::Plain });
         }
     }
 
@@ -250,7 +249,7 @@ mod tests {
         assert_eq!(caching(&map), [None, None]);
         map.feature_level = Level::V5.0;
         assert_eq!(caching(&map), [Some(Caching::Plain), None]);
-        map.nodes.get_mut(&NodeId(5)).unwrap().labels.push((ENCRYPTED_LABEL.into(), "yes".into()));
+        map.nodes.get_mut(&NodeId(5)).unwrap().labels.push((holdfast_wire::map::ENCRYPTED_LABEL.into(), "yes".into()));
         assert_eq!(caching(&map), [Some(Caching::Encrypted), None]);
         assert_eq!([SMALL, LARGE].map(|length| chosen(&routing, at(0), &map, length)), [[1], [1]]);
     }

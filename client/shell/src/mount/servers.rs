@@ -1,5 +1,5 @@
 //! Keeps the current metadata servers in the recovery journal. A mount may outlive every server in its cluster file, and
-//! its next worker must still find the cluster.
+//! its next worker must still find the cluster. The sealing key is kept with them, for a worker that reaches no server.
 
 use crate::options::RecoveryJournal;
 use crate::transport::Transport;
@@ -21,7 +21,10 @@ impl RecordedServers {
         let mut recorded = self.0.lock();
         if map.version > *recorded && !map.servers.is_empty() {
             *recorded = map.version;
-            journal.remember(vec![Change::Put(Key::METADATA_SERVERS, Value::of(&map.servers, Vec::new()))]);
+            journal.remember(vec![
+                Change::Put(Key::METADATA_SERVERS, Value::of(&map.servers, Vec::new())),
+                Change::Put(Key::SEALING_KEY, Value::of(&map.sealing_key(), Vec::new())),
+            ]);
         }
     }
 }

@@ -59,6 +59,10 @@ pub mod tag {
     // 150 is retired: releases before 0.6.0 send it in the answer to a heartbeat.
     /// [`crate::footprint::ResumeRule`]
     pub const RESUME_RULE: u16 = 160;
+    /// [`crate::map::SealingKey`]
+    pub const SEALING_KEY: u16 = 198;
+    /// [`crate::encryption::BlankPlainDisks`]
+    pub const BLANK_PLAIN_DISKS: u16 = 199;
 }
 
 /// A value that travels or is stored under a tag.

@@ -262,6 +262,8 @@ pub enum Feature {
     KeptRevocations,
     /// A disk's reserve takes only acknowledged writes, and members tell their primaries whether it still does.
     MemberReserves,
+    /// An encrypted cluster has a key pair, with which mounts encrypt their quarantines.
+    SealingKeys,
 }
 
 impl Feature {
@@ -369,6 +371,7 @@ impl Feature {
             Self::RetiredKeys => (Level::V6, "retiring a signing key"),
             Self::KeptRevocations => (Level::V6, "keeping revocations for a restore"),
             Self::MemberReserves => (Level::V6, "a report of a disk's reserve"),
+            Self::SealingKeys => (Level::V6, "an encrypted quarantine"),
         }
     }
 }

@@ -296,6 +296,8 @@ pub enum AdminAnswer {
     MetadataCopies(crate::metadata_copy::CopyAnswer),
     /// The revocations that a storage node knows.
     Revocations(Box<crate::revocations::Revocations>),
+    /// The secret of one sealed archive.
+    Unsealed(crate::encryption::SealingSecret),
 }
 
 /// A version of a chunk in which one disk has damaged blocks.

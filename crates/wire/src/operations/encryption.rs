@@ -1,11 +1,13 @@
 //! How each server's data directories are encrypted, and the requests that change their keys. Protocol level 5.
+//! From level 6, an encrypted cluster also has a [`SealingKey`].
 //!
 //! Invariants:
-//! * No message carries a key. A key is named by its [`Fingerprint`].
+//! * No message carries a disk key. Such a key is named by its [`Fingerprint`].
 //! * Reports are not in the Raft log: a server that waits for its key must be heard without a quorum.
 
 use crate::authority::Holder;
-use crate::extensions::Extensions;
+use crate::extensions::{Extension, Extensions, tag};
+pub use crate::map::SealingKey;
 use holdfast_types::DiskId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -103,6 +105,11 @@ impl Directories {
         }
     }
 
+    /// Whether this server makes its cluster an encrypted one. One that was started without its key still does.
+    pub fn is_encrypting(&self) -> bool {
+        self.wants_encryption || self.directories.iter().any(|directory| !directory.keys.is_empty())
+    }
+
     /// Whether the server could not open this directory after a restart.
     pub fn lacks_key_of(&self, directory: &Directory) -> bool {
         let is_encrypted = directory.protection == Protection::Fscrypt && !directory.keys.is_empty();
@@ -119,6 +126,9 @@ pub enum DiskKeyRequest {
     List,
     /// The server reads its key source, and then does this. Answer: `Directories`, with its own report.
     Keys(KeyAction),
+    // ---- feature level 6 ----
+    /// A metadata server computes the secret of one sealed archive. Answer: `Unsealed`.
+    Unseal(Seal),
 }
 
 /// What a server does with the keys that it has just read.
@@ -130,4 +140,40 @@ pub enum KeyAction {
     Rotate,
     /// This key is removed from each directory that another supplied key opens.
     Retire(Fingerprint),
+}
+
+/// The open disks of a storage node that are plain and hold nothing: an extension of its heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlankPlainDisks(pub Vec<DiskId>);
+
+impl Extension for BlankPlainDisks {
+    const TAG: u16 = tag::BLANK_PLAIN_DISKS;
+}
+
+/// A private X25519 key, or the secret that two keys agree on. It does not show itself.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealingSecret(pub [u8; 32]);
+
+impl fmt::Debug for SealingSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("(secret)")
+    }
+}
+
+/// Both halves of a key. A cluster's pair never leaves the metadata.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealingPair {
+    /// What encrypts.
+    pub public: SealingKey,
+    /// What decrypts.
+    pub private: SealingSecret,
+}
+
+/// The public keys from which the secret of one sealed archive derives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seal {
+    /// The cluster's.
+    pub recipient: SealingKey,
+    /// The writer's, whose private half it has forgotten.
+    pub sender: SealingKey,
 }

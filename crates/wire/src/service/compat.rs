@@ -1,4 +1,4 @@
-//! Compatibility with the releases that speak only protocol levels 1 to 3. Needed while [`Build::THIS`] speaks those
+//! Compatibility with the releases that speak only protocol levels 1 to 5. Needed while [`Build::THIS`] speaks those
 //! levels.
 
 use crate::admin::ClusterStatus;
@@ -32,7 +32,7 @@ pub fn request_for(server: &Build, request: Request) -> Request {
 /// Converts a result to a form that `caller` can decode and act on. `None` if it needs no conversion.
 pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> Option<Result<Response, MetadataError>> {
     if let Ok(Response::Map(MapUpdate::Full(map))) = result
-        && let Some(known) = without_losses(caller, map)
+        && let Some(known) = without_later_fields(caller, map)
     {
         let known = Ok(Response::Map(MapUpdate::Full(known.into())));
         return result_for(caller, &known).or(Some(known));
@@ -41,12 +41,15 @@ pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> O
     for_level(caller, first.as_ref().unwrap_or(result)).or(first)
 }
 
-/// A map without the fields of level 4, if it has any and `caller` cannot decode them. Such a mount need not know the
+/// A map without the fields of levels 4 and 6 that `caller` cannot decode, if it has any. Such a mount need not know the
 /// unmarked groups, because the storage nodes make its requests wait.
-pub fn without_losses(caller: &Build, map: &ClusterMap) -> Option<ClusterMap> {
-    let has_losses = !map.unmarked.is_empty() || !map.breaks.is_empty();
-    let known = || ClusterMap { unmarked: [].into(), breaks: Default::default(), ..map.clone() };
-    (has_losses && !caller.speaks(Level::V4)).then(known)
+pub fn without_later_fields(caller: &Build, map: &ClusterMap) -> Option<ClusterMap> {
+    let drops_losses = (!map.unmarked.is_empty() || !map.breaks.is_empty()) && !caller.speaks(Level::V4);
+    let drops_extensions = map.extensions != Extensions::default() && !caller.speaks(Level::V6);
+    (drops_losses || drops_extensions).then(|| {
+        let known = ClusterMap { extensions: Extensions::default(), ..map.clone() };
+        if drops_losses { ClusterMap { unmarked: [].into(), breaks: Default::default(), ..known } } else { known }
+    })
 }
 
 /// Converts a response for a release that knows only shard 1.

@@ -160,7 +160,7 @@ impl AdminRequest {
             Self::ReportLaunches(_) => Roles::STORAGE.and(&[Role::Metadata]),
             Self::DiskKeys(DiskKeyRequest::Report(_)) => Roles::STORAGE.and(&[Role::Metadata]),
             Self::DiskKeys(DiskKeyRequest::List) => Roles::INSPECT,
-            Self::DiskKeys(DiskKeyRequest::Keys(_)) => Roles::ADMINISTER,
+            Self::DiskKeys(DiskKeyRequest::Keys(_) | DiskKeyRequest::Unseal(_)) => Roles::ADMINISTER,
             Self::Authorize { roles, .. } => *roles,
             Self::Authority(request) => match request {
                 AuthorityRequest::Poll(_) | AuthorityRequest::Renew(_) => Roles::ALL,

@@ -6,6 +6,7 @@
 //! * A session id at or below `session_newest` that is not in `sessions` has ended permanently.
 
 use crate::branches::Breaks;
+use crate::extensions::{Extension, Extensions, tag};
 use crate::level::{Feature, Level};
 use crate::service_terms::ServiceTerms;
 use holdfast_types::{
@@ -71,7 +72,7 @@ pub struct DiskRecord {
 /// boot id and the inode number of the node's network namespace. It only guides reads.
 pub const KERNEL_LABEL: &str = ".kernel";
 
-/// The label that a storage node gives itself if its configuration asks for encryption. Mounts then encrypt their disk caches.
+/// The label that a storage node gives itself if its configuration asks for encryption.
 pub const ENCRYPTED_LABEL: &str = ".encrypted";
 
 /// The label that names a storage node's zone.
@@ -132,6 +133,15 @@ pub struct AddedGroups {
     pub sets: BTreeMap<SetId, GroupSet>,
 }
 
+/// A public X25519 key. An encrypted cluster's own is an extension of its map: with it, a host that has no disk key can
+/// write what only the cluster can read. Feature level 6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealingKey(pub [u8; 32]);
+
+impl Extension for SealingKey {
+    const TAG: u16 = tag::SEALING_KEY;
+}
+
 /// Everything a node or client needs to route and to validate requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterMap {
@@ -168,9 +178,21 @@ pub struct ClusterMap {
     pub unmarked: BTreeSet<(ShardId, GroupId)>,
     /// The breaks that a metadata restore must not forget. Feature level 4.
     pub breaks: Breaks,
+    /// Later fields. Feature level 6.
+    pub extensions: Extensions,
 }
 
 impl ClusterMap {
+    /// The key with which hosts encrypt what they keep outside of data directories. Only an encrypted cluster has one.
+    pub fn sealing_key(&self) -> Option<SealingKey> {
+        self.extensions.get().ok().flatten()
+    }
+
+    /// Whether no host may write names or contents in plain. Below feature level 6, only the storage nodes' labels tell.
+    pub fn is_encrypted(&self) -> bool {
+        self.sealing_key().is_some() || self.nodes.values().any(|node| node.label(ENCRYPTED_LABEL).is_some())
+    }
+
     /// Whether a server can lead a shard, now or once the servers that are joining have arrived.
     pub fn may_lead(&self, server: ServerId, shard: ShardId) -> bool {
         let held = self.holders.get(&server).copied().unwrap_or(ShardId::VOLUMES);
@@ -335,8 +357,10 @@ const HAS_ADDED: u32 = 1 << 31;
 const HAS_HOLDERS: u32 = 1 << 30;
 /// Likewise for `unmarked`, which follows those.
 const HAS_UNMARKED: u32 = 1 << 29;
-/// Likewise for `breaks`, which come last.
+/// Likewise for `breaks`, which follow those.
 const HAS_BREAKS: u32 = 1 << 28;
+/// Likewise for `extensions`, which come last.
+const HAS_EXTENSIONS: u32 = 1 << 27;
 
 impl Serialize for ClusterMap {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -344,7 +368,8 @@ impl Serialize for ClusterMap {
         let flags = flag(HAS_ADDED, self.added.is_some())
             | flag(HAS_HOLDERS, !self.holders.is_empty())
             | flag(HAS_UNMARKED, !self.unmarked.is_empty())
-            | flag(HAS_BREAKS, !self.breaks.is_empty());
+            | flag(HAS_BREAKS, !self.breaks.is_empty())
+            | flag(HAS_EXTENSIONS, self.extensions != Extensions::default());
         let replicas = self.replicas | flags;
         let mut fields = serializer.serialize_tuple(2 + flags.count_ones() as usize)?;
         fields.serialize_element(&(self.version, self.feature_level, replicas, self.min_in_sync))?;
@@ -362,13 +387,16 @@ impl Serialize for ClusterMap {
         if !self.breaks.is_empty() {
             fields.serialize_element(&self.breaks)?;
         }
+        if flags & HAS_EXTENSIONS != 0 {
+            fields.serialize_element(&self.extensions)?;
+        }
         fields.end()
     }
 }
 
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_tuple(6, MapVisitor)
+        deserializer.deserialize_tuple(7, MapVisitor)
     }
 }
 
@@ -400,10 +428,15 @@ impl<'de> Visitor<'de> for MapVisitor {
         } else {
             parts.next_element()?.ok_or_else(|| short(5))?
         };
+        let extensions = if flagged & HAS_EXTENSIONS == 0 {
+            Extensions::default()
+        } else {
+            parts.next_element()?.ok_or_else(|| short(6))?
+        };
         Ok(ClusterMap {
             version,
             feature_level,
-            replicas: flagged & !(HAS_ADDED | HAS_HOLDERS | HAS_UNMARKED | HAS_BREAKS),
+            replicas: flagged & !(HAS_ADDED | HAS_HOLDERS | HAS_UNMARKED | HAS_BREAKS | HAS_EXTENSIONS),
             min_in_sync,
             nodes,
             views,
@@ -416,6 +449,7 @@ impl<'de> Visitor<'de> for MapVisitor {
             holders,
             unmarked,
             breaks,
+            extensions,
         })
     }
 }

@@ -35,6 +35,7 @@ impl Machine for Cluster {
         machine.moves = super::moves::move_table::Moves::load(view)?;
         machine.unmarked = super::volumes::loss_table::Unmarked::load(view)?;
         machine.breaks = super::volumes::loss_table::load_breaks(view)?;
+        machine.sealing = super::encryption::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -133,6 +134,7 @@ impl Cluster {
             ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
             ClusterCommand::Move(command) => moves::apply(self, txn, context, command)?,
             ClusterCommand::Loss(command) => losses::apply(self, txn, context, command)?,
+            ClusterCommand::RecordEncryption(wanted) => super::encryption::record(self, txn, context, wanted),
             ClusterCommand::Hosts(command) => hosts::apply(self, txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);

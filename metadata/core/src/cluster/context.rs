@@ -10,6 +10,7 @@ use crate::replica::{Replica, Token};
 use crate::replies::{self, Asker, Replies};
 use crate::shard_facts::ShardFacts;
 use holdfast_types::{LogIndex, VolumeId};
+use holdfast_wire::encryption::Directories;
 use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{MetadataError, Response};
 
@@ -20,6 +21,8 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) replica: &'a mut Replica<Cluster>,
     /// What this server knows about the shards of volumes, which may be stale.
     pub(crate) shards: ShardFacts<'a>,
+    /// Each server's last report on its data directories.
+    pub(crate) directories: &'a [Directories],
     /// Completes the leader's observation with what the rest of the server knows, and assesses it.
     pub(crate) assess: &'a dyn Fn(&Replica<Cluster>, Observation) -> Health,
     /// The last entry that this server has applied in its shard of volumes.

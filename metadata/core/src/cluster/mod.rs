@@ -15,6 +15,7 @@ mod ceilings;
 pub(crate) mod context;
 pub(crate) mod credentials;
 pub(crate) mod deleted;
+pub(crate) mod encryption;
 pub(crate) mod events;
 mod fences;
 pub(crate) mod groups;
@@ -89,6 +90,7 @@ pub(crate) struct Cluster {
     pub(crate) moves: move_table::Moves,
     pub(crate) unmarked: loss_table::Unmarked,
     pub(crate) breaks: holdfast_wire::branches::Breaks,
+    pub(crate) sealing: Option<crate::tables::sealing::SealingRow>,
     pub(crate) pool_names: rows::PoolNamesRow,
     ceilings: ceiling_table::Ceilings,
     last_writable: BTreeMap<GroupId, LastWritableRow>,

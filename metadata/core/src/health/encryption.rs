@@ -8,7 +8,7 @@ use super::observation::{Observation, disk_subject};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::authority::Holder;
 use holdfast_wire::encryption::{Directories, Directory, Fingerprint, Protection};
-use holdfast_wire::health::Finding;
+use holdfast_wire::health::{Finding, Severity};
 
 /// The action for a server that is down because a directory is locked.
 pub const KEY_FIRST: &str = "Follow the finding about its key. It then starts by itself.";
@@ -73,6 +73,27 @@ pub fn of_directories(report: &Directories, is_encrypted: bool) -> Vec<Finding> 
         }
     }
     findings
+}
+
+/// Says which plain directories the leader keeps empty. Such a disk counts as failed, but needs no replacement.
+pub(super) fn note_refusals(findings: &mut Vec<Finding>, seen: &Observation) {
+    let disks =
+        seen.refused_as_plain.iter().flat_map(|(node, disks)| disks.iter().map(|disk| disk_subject(*node, *disk)));
+    let joining = seen.status.metadata.iter().filter(|server| matches!(server.place, ServerPlace::Joining { .. }));
+    let joining = joining.map(|server| Holder::Metadata(server.id).to_string());
+    let is_plain =
+        |subject: &String| findings.iter().any(|it| Code::DirectoryPlain.matches(it) && it.subject == *subject);
+    for subject in disks.chain(joining.filter(is_plain)).collect::<Vec<_>>() {
+        let is_explained = |it: &Finding| Code::DiskFailed.matches(it) || Code::DirectoryPlain.matches(it);
+        findings.retain(|finding| !(is_explained(finding) && finding.subject == subject));
+        let summary = format!("{subject} is new and not encrypted, so this encrypted cluster stores nothing on it");
+        let action = "Restart its server with a disk key. If its storage encrypts, declare that.";
+        findings.push(Finding {
+            severity: Severity::Degraded,
+            effect: "The cluster goes without it, and may lack a replica or a vote.".into(),
+            ..Code::DirectoryPlain.finding(subject, summary, action)
+        });
+    }
 }
 
 /// Withdraws the advice about failures that a locked directory explains.

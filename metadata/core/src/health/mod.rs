@@ -66,6 +66,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     findings.extend(hosts::findings(seen));
     findings.extend(domains::findings(seen));
     findings.extend(encryption::findings(seen));
+    encryption::note_refusals(&mut findings, seen);
     note_locks(&mut findings);
     encryption::note_keys(&mut findings, &seen.directories);
     encryption::note_plain_hosts(&mut findings);

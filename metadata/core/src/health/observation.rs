@@ -42,6 +42,8 @@ pub struct Observation {
     pub kept: BTreeMap<(NodeId, DiskId), BTreeSet<GroupId>>,
     /// The disks in places that a new one would not get.
     pub misplaced: BTreeMap<NodeId, MisplacedDisks>,
+    /// The new disks that get no group, because they are plain in an encrypted cluster.
+    pub refused_as_plain: BTreeMap<NodeId, Vec<DiskId>>,
     /// Each server's last report on its data directories.
     pub directories: Vec<Directories>,
     /// The default pool's space.
@@ -117,6 +119,7 @@ impl Observation {
             lost_files: Vec::new(),
             kept: BTreeMap::new(),
             misplaced: BTreeMap::new(),
+            refused_as_plain: BTreeMap::new(),
             directories: Vec::new(),
             pool: None,
             pools: Pools::default(),

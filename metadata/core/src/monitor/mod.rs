@@ -197,6 +197,11 @@ impl Monitor {
         self.directories = reports;
     }
 
+    /// Each server's last report on its data directories.
+    pub(crate) fn directories(&self) -> &[Directories] {
+        &self.directories
+    }
+
     /// Takes what the shell knows about the servers' certificates.
     pub(crate) fn hear_certificates(&mut self, certificates: Certificates) {
         self.certificates = Some(certificates);
@@ -401,7 +406,14 @@ impl Monitor {
 
     fn note(&mut self, drafts: impl IntoIterator<Item = Draft>, clock: Clock, out: &mut Vec<Effect>) {
         for draft in drafts {
-            out.push(Effect::Report(Report::Event(Box::new(self.outbox.note(draft, clock.stamp())))));
+            let mut logged = self.outbox.note(draft, clock.stamp());
+            // The error of a backup or a standby may name files, and the server's log is a plain file.
+            let may_name_files = matches!(Code::named(&logged.code), Some(Code::BackupFailed | Code::StandbyFailed));
+            if may_name_files && self.directories.iter().any(Directories::is_encrypting) {
+                logged.message = format!("{}: see `holdfast admin events`", logged.subject);
+                logged.cause.clear();
+            }
+            out.push(Effect::Report(Report::Event(Box::new(logged))));
         }
     }
 }

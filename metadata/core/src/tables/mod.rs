@@ -80,6 +80,7 @@
 //! | 0x85 | 0 | name of a target | [`holdfast_wire::repositories::Terms`] |
 //! | 0x90 | 0 | – | [`keys::AuthoritiesRow`] |
 //! | 0x91 | 0 | kind of holder, id | [`keys::HolderRow`] |
+//! | 0x98 | 0 | – | [`sealing::SealingRow`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -106,6 +107,7 @@ pub(crate) mod moves;
 pub(crate) mod overwrites;
 pub(crate) mod purge;
 pub(crate) mod schedule;
+pub(crate) mod sealing;
 pub(crate) mod session;
 pub(crate) mod shard;
 pub(crate) mod snapshot;

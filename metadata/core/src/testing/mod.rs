@@ -9,6 +9,7 @@ mod credentials;
 mod delegations;
 mod deleted;
 mod disk;
+mod encryption;
 mod exactly_once;
 mod exclusive;
 mod feeds;
@@ -508,6 +509,9 @@ impl World {
                 extensions.set(&node.path_times);
                 if let Some((volume, map)) = node.stuck.zip(version) {
                     extensions.set(&OpenFences { map, volumes: [volume].into() });
+                }
+                if node.is_blank_and_plain {
+                    extensions.set(&holdfast_wire::encryption::BlankPlainDisks(vec![DiskId(0)]));
                 }
                 if let Some(watermark) = &node.watermark {
                     extensions.set(watermark);

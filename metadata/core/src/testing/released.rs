@@ -443,6 +443,18 @@ fn commands_and_rows_about_losses_keep_their_bytes() {
 }
 
 #[test]
+fn the_command_and_the_row_of_the_sealing_key_keep_their_bytes() {
+    use crate::tables::sealing;
+    use holdfast_wire::encryption::{SealingKey, SealingPair, SealingSecret};
+    let mut lines = Lines::default();
+    let pair = SealingPair { public: SealingKey([1; 32]), private: SealingSecret([2; 32]) };
+    let row = sealing::SealingRow { pair, is_encrypted: true };
+    lines.command(Command::Cluster(ClusterCommand::RecordEncryption(row.clone())));
+    lines.row("sealing", sealing::key(), row);
+    lines.assert_are(include_str!("fixtures/0.6.0-sealing.txt"));
+}
+
+#[test]
 fn rows_of_kept_files_and_traces_keep_their_bytes() {
     use crate::tables::kept;
     let mut lines = Lines::default();

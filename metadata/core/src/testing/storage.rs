@@ -41,6 +41,7 @@ pub(crate) struct Storage {
     pub(crate) diskless: bool,
     /// It has a second disk, in the same state as the first.
     pub(crate) has_two_disks: bool,
+    pub(crate) is_blank_and_plain: bool,
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) free: u64,
     pub(crate) stored: u64,
@@ -68,6 +69,7 @@ impl Storage {
             failed: false,
             diskless: false,
             has_two_disks: false,
+            is_blank_and_plain: false,
             labels: Vec::new(),
             free: 1 << 39,
             stored: 0,

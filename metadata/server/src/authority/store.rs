@@ -50,6 +50,7 @@ fn seed(config: &Config, own: &Renewal) -> Option<Signing> {
 pub(super) async fn save(path: PathBuf, custody: &Custody) -> Result<(), String> {
     let mut bytes = codec::encode(custody).to_vec();
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-    let written = tokio::task::spawn_blocking(move || files::replace(&path, &bytes, files::PRIVATE)).await;
+    let write = move || holdfast_datadir::replace_secret(&path, || files::replace(&path, &bytes, files::PRIVATE));
+    let written = tokio::task::spawn_blocking(write).await;
     written.map_err(|error| error.to_string())?.map_err(|error| format!("cannot save the signing keys: {error}"))
 }

@@ -20,7 +20,7 @@
 //! Invariants:
 //! * No commit waits for the data disk. If the queue overflows, the next generation closes the gap.
 //! * A copy is always a state that the two tables really had together.
-//! * A copy holds only rows, so it has no key. It is inside a storage node's store, and shares that store's encryption.
+//! * A copy holds only rows, so it has no signing key. It is inside a storage node's store, and shares that store's encryption.
 //! * Only a server that is level with its leaders replaces a copy.
 
 mod assemble;

@@ -105,7 +105,7 @@ impl<D: Disk> Reader<D> {
         let Some(extent) = row.extent_of(at).filter(|_| run > 0) else { return Ok(false) };
         let offset = u64::from(extent.start + (at - extent.at)) * BLOCK_BYTES;
         let file = self.shared.files.open_to_read(extent.file).map_err(Miss::Fatal)?;
-        Ok(file.read_past_cache_at(bytes, offset).is_ok())
+        Ok(file.read_medium_at(bytes, offset).is_ok())
     }
 
     /// Rereads a block with the writer locked out. Returns its bytes, or the expected checksum if it is damaged.

@@ -71,5 +71,5 @@ pub(super) fn write(file: &impl DiskFile) -> io::Result<()> {
 
 /// Reads the block from the disk itself.
 pub(super) fn read(file: &impl DiskFile) -> io::Result<()> {
-    file.read_past_cache_at(Memory::new().block(), 0)
+    file.read_medium_at(Memory::new().block(), 0)
 }

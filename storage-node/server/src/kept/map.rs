@@ -108,7 +108,7 @@ impl MapFile {
     }
 }
 
-/// Hashes the views, homes, feature level, nodes, servers, replaced volumes and unmarked groups. Sessions change
+/// Hashes the views, homes, feature level, nodes, servers, replaced volumes, unmarked groups and encryption. Sessions change
 /// constantly, and are irrelevant once the metadata service is lost.
 fn sum(map: &ClusterMap) -> u64 {
     let epochs = map.groups().fold(0, |sum: u64, (_, view)| sum.wrapping_add(view.epoch.0));
@@ -120,7 +120,9 @@ fn sum(map: &ClusterMap) -> u64 {
     let replaced = map.breaks.replaced.values().fold(servers, |sum, index| prng::mix(sum ^ index.0));
     // A restore marks the unmarked groups, which would undo the zeros that the operator has accepted since.
     let unmarked = prng::mix(replaced ^ map.unmarked.len() as u64);
-    prng::mix(epochs) ^ prng::mix(unmarked ^ u64::from(map.feature_level))
+    // A restore refuses a plain directory in an encrypted cluster.
+    let encrypted = prng::mix(unmarked ^ u64::from(map.is_encrypted()));
+    prng::mix(epochs) ^ prng::mix(encrypted ^ u64::from(map.feature_level))
 }
 
 #[cfg(test)]

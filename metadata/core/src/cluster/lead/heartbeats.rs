@@ -5,6 +5,7 @@ use super::plan::{Plan, Planned, Read, ReplyExtras};
 use crate::api::Caller;
 use crate::cluster::ceilings::auditor::{Auditor, Setting};
 use crate::cluster::context::ClusterContext;
+use crate::cluster::encryption;
 use crate::cluster::fences::Fences;
 use crate::cluster::liveness::heard::Extras;
 use crate::cluster::nodes::Nodes;
@@ -29,18 +30,23 @@ impl Listeners<'_> {
     pub(super) fn hear(
         &mut self,
         cx: &mut ClusterContext<'_>,
-        heartbeat: Heartbeat,
+        mut heartbeat: Heartbeat,
         extensions: Option<Extensions>,
     ) -> Planned {
         cx.builds.admit(Caller::Storage(heartbeat.node), cx.replica.machine.level())?;
-        let evidence = match extensions.as_ref().map_or(Ok(None), Extensions::get::<NodeEvidence>) {
+        let blank = extensions.as_ref().and_then(|extensions| extensions.get().ok().flatten()).unwrap_or_default();
+        let evidence = extensions.as_ref().map_or(Ok(None), Extensions::get::<NodeEvidence>);
+        let refused =
+            encryption::refuse_disks(cx, &mut heartbeat, evidence.as_ref().ok().and_then(Option::as_ref), &blank);
+        let evidence = match evidence {
             Ok(Some(evidence)) if cx.replica.machine.is_behind(&evidence) => {
                 return Ok(Plan::Read(Read::Ahead(Box::new((heartbeat, evidence)))));
             }
             Ok(evidence) => evidence,
             Err(error) => return Err(MetadataError::Invalid { reason: error.to_string() }),
         };
-        let extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
+        let mut extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
+        extras.refused_as_plain = refused;
         let node = heartbeat.node;
         self.fences.hear(node);
         self.nodes.hear(cx, heartbeat, evidence, extras)?;

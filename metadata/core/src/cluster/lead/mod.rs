@@ -26,6 +26,7 @@ use super::ceilings::auditor::Auditor;
 use super::context::ClusterContext;
 use super::credentials::uptime::Uptime;
 use super::deleted::retention::Retention;
+use super::encryption;
 use super::fences::Fences;
 use super::hosts::host_contacts::HostContacts;
 use super::liveness::heard::Heard;
@@ -369,6 +370,12 @@ impl ClusterLead {
             && let Some(command) = scheduling::look(cx, &mut self.uptime)
         {
             self.pending.propose_work(cx, Work::Schedules, ClusterCommand::Schedule(command));
+        }
+        if self.is_ready(cx)
+            && !self.pending.has(Work::Encryption)
+            && let Some(command) = encryption::due(cx)
+        {
+            self.pending.propose_work(cx, Work::Encryption, command);
         }
         if self.is_ready(cx)
             && !self.pending.has(Work::Age)

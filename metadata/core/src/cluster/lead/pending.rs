@@ -42,6 +42,7 @@ pub(super) enum Work {
     Snapshot,
     Schedules,
     Audit,
+    Encryption,
 }
 
 /// The commands and reads in flight.

@@ -48,6 +48,8 @@ pub(crate) struct Extras {
     pub(crate) path_times: PathTimes,
     pub(crate) kept: KeptReplicas,
     pub(crate) misplaced: MisplacedDisks,
+    /// The disks that count as failed because they are new and plain in an encrypted cluster. The leader sets it.
+    pub(crate) refused_as_plain: Vec<DiskId>,
 }
 
 impl Extras {
@@ -58,6 +60,7 @@ impl Extras {
             path_times: extensions.get().ok().flatten().unwrap_or_default(),
             kept: extensions.get().ok().flatten().unwrap_or_default(),
             misplaced: extensions.get().ok().flatten().unwrap_or_default(),
+            refused_as_plain: Vec::new(),
         }
     }
 }

@@ -7,6 +7,7 @@ pub(super) mod subscribers;
 
 use super::Cluster;
 use holdfast_types::{GroupId, MapVersion, SessionId, SetId, ShardId, VolumeId};
+use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::{AddedGroups, ClusterMap, GroupSet};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +41,17 @@ impl Cluster {
             holders: self.further_servers(),
             unmarked: self.unmarked_groups(),
             breaks: self.breaks.clone(),
+            extensions: self.map_extensions(),
         }
+    }
+
+    /// See [`ClusterMap::extensions`].
+    fn map_extensions(&self) -> Extensions {
+        let mut extensions = Extensions::default();
+        if let Some(row) = self.sealing.as_ref().filter(|row| row.is_encrypted) {
+            extensions.set(&row.pair.public);
+        }
+        extensions
     }
 
     /// See [`ClusterMap::unmarked`].

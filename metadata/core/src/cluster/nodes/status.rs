@@ -76,6 +76,11 @@ pub(crate) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         slow_paths: RoundTrips::of(live).outliers(is_far_slower),
         kept: kept(live),
         misplaced: live.heard().iter().map(|(node, heard)| (*node, heard.extras.misplaced.clone())).collect(),
+        refused_as_plain: live
+            .heard()
+            .iter()
+            .map(|(node, heard)| (*node, heard.extras.refused_as_plain.clone()))
+            .collect(),
         level: machine.level(),
         ..Observation::of_status(status)
     }
