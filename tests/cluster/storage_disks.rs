@@ -118,7 +118,7 @@ fn a_restored_disk_never_wins() {
     kill(&mut cluster, &["storage-3"]);
     restore(&cluster, "storage-3");
     cluster.restart("storage-3").expect("ready");
-    wait_for_reason(&cluster, "continue with fewer members: holdfast admin storage recover");
+    wait_for_reason(&cluster, "holdfast admin storage recover");
     cluster.start_all().expect("healthy");
     assert_holds(&mut cluster, 3);
     cluster.scrub().expect("all replicas are equal");
@@ -162,6 +162,35 @@ fn a_single_replica_restarts_but_not_from_an_old_copy() {
     cluster.admin(&["storage", "recover", "--accept-data-loss"]).expect("recovered");
     cluster.wait_healthy(LIMIT).expect("healthy");
     assert_holds(&mut cluster, 1);
+}
+
+#[test]
+fn a_copy_of_the_running_incarnation_is_exposed_by_the_metadata() {
+    if !can_mount("a_copy_of_the_running_incarnation_is_exposed_by_the_metadata", &[]) {
+        return;
+    }
+    let mut cluster = start(Options { storage: 1, replicas: 1, ..Options::default() });
+    write(&mut cluster, 1);
+    snapshot(&mut cluster, "storage-1");
+    // The node reports a write, the leader records that, and the node stores the answer. Each takes a heartbeat.
+    let file = home(&cluster, "storage-1").join("data/.watermark");
+    for _ in 0..3 {
+        let before = std::fs::read(&file).ok();
+        write(&mut cluster, 2);
+        until("a newer watermark", LIMIT, || {
+            anyhow::ensure!(std::fs::read(&file).ok() != before, "it is unchanged");
+            Ok(())
+        })
+        .unwrap();
+    }
+    kill(&mut cluster, &["metadata-1", "storage-1"]);
+    sh(&cluster, "mv storage-1/data ../current && mv ../copy storage-1/data");
+    cluster.restart("metadata-1").and_then(|()| cluster.restart("storage-1")).expect("ready");
+    wait_for_reason(&cluster, "Put the current data back; or give up the newer writes");
+    stop(&mut cluster, "storage-1");
+    sh(&cluster, "rm -r storage-1/data && mv ../current storage-1/data");
+    cluster.start_all().expect("healthy");
+    assert_holds(&mut cluster, 2);
 }
 
 #[test]
@@ -306,9 +335,7 @@ fn storage_nodes_reject_rolled_back_metadata() {
     sh(&cluster, "mv metadata-1/data ../current && mv ../copy metadata-1/data");
     cluster.restart("metadata-1").expect("ready");
     NODES[1..].iter().for_each(|node| cluster.server(node).unwrap().start().expect("started"));
-    for node in 1..=3 {
-        wait_for_reason(&cluster, &format!("storage node {node} has seen a newer cluster map"));
-    }
+    wait_for_reason(&cluster, "changes that were seen by storage node 1, storage node 2, storage node 3");
     stop(&mut cluster, "metadata-1");
     sh(&cluster, "rm -r metadata-1/data && mv ../current metadata-1/data");
     cluster.start_all().expect("healthy");

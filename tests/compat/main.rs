@@ -34,6 +34,7 @@ mod snapshot_groups;
 mod snapshots;
 mod standby;
 mod takings;
+mod timeline;
 mod variants;
 mod writes;
 

@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import socket
 import subprocess
 import threading
@@ -110,6 +111,20 @@ class Cluster:
     def disk(self, node):
         return self._directory / node / self._first_disk(node)["path"]
 
+    def data(self, server):
+        return self.disk(server) if server.startswith("storage") else self._directory / server / "data"
+
+    @contextlib.contextmanager
+    def frozen(self, servers):
+        """Stops these servers meanwhile, so that a copy of their data is of one instant."""
+        processes = [self._servers[server] for server in servers]
+        for process in processes:
+            process.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
+        yield
+        for process in processes:
+            process.send_signal(signal.SIGCONT)
+
     def _set(self, node, key, value):
         file = self.configuration(node)
         file.write_text(re.sub(rf"(?m)^{key} = .*", f'{key} = "{value}"', file.read_text(), count=1))
@@ -170,7 +185,7 @@ class Cluster:
         self._processes.note(f"{self.name} loses the data of {server}")
         kill(self._servers[server])
         self.written_off.add(server)
-        shutil.rmtree(self.disk(server) if server.startswith("storage") else self._directory / server / "data")
+        shutil.rmtree(self.data(server))
 
     def start_with_new_disk(self, node):
         self.disk(node).mkdir()

@@ -22,14 +22,14 @@ class Disasters:
         self._cluster = volume.cluster
         self._random = random
         self._backups = []
-        self._disks_lost = 0
+        self.disks_lost = 0
 
     def back_up_metadata(self):
         file = self._processes.new_path("metadata")
         self._cluster.must("metadata", "backup", file)
         self._cluster.must("metadata", "verify", file)
         contents, snapshots = copy.deepcopy((self._volume.contents, self._volume.snapshots))
-        self._backups.append(MetadataBackup(file, contents, snapshots, self._disks_lost))
+        self._backups.append(MetadataBackup(file, contents, snapshots, self.disks_lost))
 
     def renew_metadata_backups(self):
         """Discards the backups from before a change of the servers, or of the volume's role."""
@@ -40,7 +40,7 @@ class Disasters:
         return self._random.choice(self._cluster.running("storage"))
 
     def _take_down(self, server):
-        self._cluster.wait_for(self._are_nodes_up, "a node that runs does not join")
+        self._cluster.wait_for(self.are_nodes_up, "a node that runs does not join")
         self._cluster.stop(server)
 
         def is_reported(status):
@@ -50,9 +50,13 @@ class Disasters:
 
     def _destroy_node(self, node):
         self._take_down(node)
-        self._volume.check.lose_disk(self._cluster.disk(node))
+        self.forget_disk(node)
         self._cluster.destroy(node)
-        self._disks_lost += 1
+
+    def forget_disk(self, node):
+        """Tells the check that what a stopped node's disk holds is about to be gone."""
+        self._volume.check.lose_disk(self._cluster.disk(node))
+        self.disks_lost += 1
 
     def lose_disk(self):
         node = self._any_node()
@@ -93,11 +97,11 @@ class Disasters:
                 self._cluster.loose_disks.append(self._cluster.disk(node))
             else:
                 self._cluster.start(node)
-                self._cluster.wait_for(self._are_nodes_up, "a node that returns does not join")
+                self._cluster.wait_for(self.are_nodes_up, "a node that returns does not join")
 
         return bring_back
 
-    def _are_nodes_up(self, status):
+    def are_nodes_up(self, status):
         return sum(node["state"] == "up" for node in status["storage"]) == len(self._cluster.running("storage"))
 
     def restore_metadata(self, is_in_trouble):
@@ -105,13 +109,16 @@ class Disasters:
 
         Restores any backup, which is often not the newest.
         """
-        self._cluster.wait_for(self._are_nodes_up, "a node that runs does not join")
+        self._cluster.wait_for(self.are_nodes_up, "a node that runs does not join")
         backup = self._random.choice(self._backups)
         unchanged = [name for name, kept in backup.contents.items() if kept and self._volume.contents.get(name) == kept]
         if self._random.random() < 0.6 and unchanged and not is_in_trouble:
             self._volume.remove(unchanged[0])
+        self.restore(backup, [self._any_node()] if self._random.random() < 0.4 else [])
+
+    def restore(self, backup, absent):
+        """Replaces the metadata servers with this backup, while the `absent` nodes are off."""
         servers = self._cluster.running("metadata")
-        absent = [self._any_node()] if self._random.random() < 0.4 else []
         for node in absent:
             self._cluster.stop(node)
         for server in servers:
@@ -129,7 +136,7 @@ class Disasters:
             raise Finding("a restored metadata server does not serve")
         for node in absent:
             self._cluster.start(node)
-        self._cluster.wait_for(self._are_nodes_up, "a node does not join the restored cluster")
-        if absent and backup.disks_lost < self._disks_lost:
+        self._cluster.wait_for(self.are_nodes_up, "a node does not join the restored cluster")
+        if absent and backup.disks_lost < self.disks_lost:
             self._volume.check.recall_lost_disk()
         self._volume.go_back_to(backup.contents, backup.snapshots)

@@ -15,6 +15,7 @@ from filling import Filling
 from operators.advice import commands_of
 from operators.finding import Finding, attempts
 from processes import kill
+from rollbacks import Rollbacks
 from slips import Slips
 from versions import LOST, Versions
 from volume import Volume, expect
@@ -38,6 +39,8 @@ OTHER_STEPS = [
     "move_disk",
     "two_faults",
     "rebuild_source",
+    "roll_back_system_disks",
+    "roll_back_data_disks",
     "slip",
     "fill_disk",
 ]
@@ -349,6 +352,17 @@ class Story:
         if site is self._standby:
             self._follow()
         self._may_be_broken = True
+
+    def _rollbacks(self):
+        return Rollbacks(self._processes, self._source, self._disasters[self._source], self._random)
+
+    def roll_back_system_disks(self):
+        self._rollbacks().of_system_disks()
+        self._after_lost_data(self._source)
+
+    def roll_back_data_disks(self):
+        self._rollbacks().of_data_disks()
+        self._after_lost_data(self._source)
 
     def rebuild_source(self):
         """The source's site burns down. A new cluster restores the volume under its name, and the standby must follow."""

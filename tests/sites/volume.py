@@ -58,6 +58,12 @@ class Volume:
             self._change_file(point / name, "remove", 0)
             _sync_directory(point)
 
+    def add_file(self, name):
+        with self.cluster.mounted("db") as point:
+            self._put(point / name, heir_of=point / name)
+            _sync_directory(point)
+        return name
+
     def _change_file(self, file: Path, change: str, step: int) -> None:
         old = self.contents.get(file.name)
         if old is LOST or change == "replace":

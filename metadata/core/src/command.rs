@@ -361,6 +361,17 @@ pub(crate) enum ClusterCommand {
     // ---- feature level 6 ----
     /// Records whether the cluster is encrypted. The key pair counts only if the cluster has none yet.
     RecordEncryption(crate::tables::sealing::SealingRow),
+    /// Concerns the detection of rollbacks.
+    Timeline(TimelineCommand),
+}
+
+/// Shard 0's commands about its timeline. Feature level 6.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum TimelineCommand {
+    /// Makes this entry the newest point, and records how far the journals of these disks are durable.
+    Advance { journals: Vec<(MemberId, u64)> },
+    /// Records that the metadata servers were rolled back, or that no witness says so any more.
+    SetRollback(Option<crate::tables::timeline::Rollback>),
 }
 
 /// Shard 0's commands about hosts. Feature level 4.

@@ -3,7 +3,8 @@
 //! A missing chunk reads as zeros, like a hole. So the restore must find what was removed since the backup:
 //! * A file without holes has every byte below its size.
 //! * Of a file with holes only the end tells, because blocks count as used before they are written. A truncation and a
-//!   purge both remove the last used block.
+//!   purge both remove the last used block, except for a truncation within it. The metadata counts only whole blocks, so
+//!   the chunk says whether it was cut there.
 
 use crate::leftovers::{by_chunk, resolve};
 use crate::tables::inode::{InodeRow, blocks};
@@ -50,6 +51,11 @@ impl Contents {
         self.chunks.get(&index).map_or(0, StoredVersion::extent)
     }
 
+    /// Whether a truncation within a block has given a chunk its length.
+    pub(crate) fn is_cut(&self, index: u64) -> bool {
+        self.chunks.get(&index).is_some_and(StoredVersion::is_cut)
+    }
+
     /// The offset just past the last written byte.
     pub(crate) fn written_end(&self) -> u64 {
         let last = self.chunks.iter().rfind(|(_, version)| version.length > 0);
@@ -88,7 +94,8 @@ impl Contents {
             return (self.chunks.is_empty() && is_listed(0) && is_listed(last)).then_some(0);
         }
         let stored = self.extent(used_end);
-        (is_listed(last) && blocks(stored) < used_end).then_some(stored)
+        let is_cut = self.is_cut(last) && stored < used_end;
+        (is_listed(last) && (blocks(stored) < used_end || is_cut)).then_some(stored)
     }
 }
 
@@ -130,6 +137,8 @@ mod tests {
     fn a_file_with_holes_is_lost_only_if_its_last_used_block_is() {
         let end = 2 * CHUNK_BYTES + 8192;
         assert_eq!(lost_from(true, end, &[(2, 4097, 0)]), None);
+        assert_eq!(lost_from(true, end, &[(2, 4097, 4097)]), Some(end - 4095), "cut within that block");
+        assert_eq!(lost_from(true, end - 4095, &[(2, 4097, 4097)]), None, "cut before the backup");
         assert_eq!(lost_from(true, end, &[(2, 0, 8192)]), None, "set aside, and never written");
         assert_eq!(lost_from(true, end, &[(0, 70, 0)]), Some(70));
         assert_eq!(lost_from(true, end, &[]), Some(0));

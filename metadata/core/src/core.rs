@@ -14,6 +14,7 @@ use crate::cluster::hosts::keys;
 use crate::cluster::lead::ClusterLead;
 use crate::cluster::nodes::space::Space;
 use crate::cluster::servers::shard_choice;
+use crate::cluster::timeline::doubts::{self, Doubts};
 use crate::command::VolumesCommand;
 use crate::departure::Departure;
 use crate::disk_space::DiskSpace;
@@ -29,6 +30,7 @@ use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Addressing, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
+use crate::requests::cluster::ClusterRequest;
 use crate::requests::translation::{Translated, translate};
 use crate::requests::volumes::{SessionHeader, SessionRequest, VolumesRequest};
 use crate::screen::Screen;
@@ -63,6 +65,7 @@ pub struct MetadataCore {
     pub(crate) cluster: Replica<Cluster>,
     pub(crate) volumes: Replica<Volumes>,
     admission: ServerAdmission,
+    doubts: Doubts,
     cluster_lead: ClusterLead,
     volumes_lead: VolumesLead,
     volumes_pending: Pending,
@@ -116,6 +119,7 @@ impl MetadataCore {
             cluster,
             volumes,
             admission,
+            doubts: Doubts::default(),
             cluster_lead: ClusterLead::default(),
             volumes_lead: VolumesLead::default(),
             volumes_pending: Pending::default(),
@@ -501,6 +505,11 @@ impl MetadataCore {
         self.reports.note_census(self.census.counts());
         self.peers.check_shard(&self.config, &self.cluster.machine, &mut self.out);
         self.on_cluster(ClusterLead::record_servers);
+        if self.cluster.is_leader() {
+            let others = self.admission.applied_elsewhere(&self.cluster.machine);
+            let volumes = self.volumes.applied_index().0.wrapping_add(others);
+            self.on_cluster(|lead, cx| lead.record_timeline(cx, volumes));
+        }
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);
         if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
             self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
@@ -563,17 +572,19 @@ impl MetadataCore {
         if self.awaits_successor(shard) {
             return self.postponed.push(Postponed { waiter, from, speaks, envelope });
         }
-        if let Err(mut error) = self.admit(from, &mut envelope) {
+        let admitted = self.admit(from, &mut envelope);
+        // A storage node sends its heartbeats to every voter.
+        if let Ok(()) | Err(MetadataError::NotLeader { .. }) = admitted
+            && let Caller::Storage(node) = from
+            && let Request::HeartbeatV2 { extensions, .. } = &envelope.request
+        {
+            self.admission.hear_node(node, extensions);
+            self.doubts.hear(&self.cluster.machine.timeline, node, extensions.get().ok().flatten(), self.clock.ticks());
+        }
+        if let Err(mut error) = admitted {
             if let MetadataError::Denied { reason } = &error {
                 self.monitor.refused(from, reason, &self.cluster.machine, self.clock, &mut self.out);
                 error = access::as_understood(&self.cluster.machine, from, &envelope, reason.clone());
-            }
-            // A storage node sends its heartbeats to every voter.
-            if let MetadataError::NotLeader { .. } = error
-                && let Caller::Storage(node) = from
-                && let Request::HeartbeatV2 { extensions, .. } = &envelope.request
-            {
-                self.admission.hear_node(node, extensions);
             }
             return self.refuse(waiter.asker, shard, error);
         }
@@ -590,6 +601,9 @@ impl MetadataCore {
             shard == ShardId::CLUSTER,
             "admitted for its shard"
         );
+        if self.is_held(from, &request) {
+            return self.refuse(waiter.asker, shard, doubts::refusal(&self.cluster.machine.timeline));
+        }
         let request = match request {
             Translated::Cluster(request) => return self.on_cluster(|lead, cx| lead.request(cx, waiter, from, request)),
             Translated::Volumes(request) => request,
@@ -607,6 +621,19 @@ impl MetadataCore {
         }
         let header = SessionHeader { session, sequence, answered_below, term, bypassed, speaks };
         self.on_volumes(|lead, cx| lead.request(cx, waiter, header, request));
+    }
+
+    /// Whether a request must wait, because this server's state may have been rolled back.
+    fn is_held(&self, from: Caller, request: &Translated) -> bool {
+        let timeline = &self.cluster.machine.timeline;
+        match (from, request) {
+            // A node with an empty disk fetches one map before its first heartbeat, and does not keep it.
+            (Caller::Storage(node), Translated::Cluster(ClusterRequest::GetMap { wait: true, .. })) => {
+                self.doubts.hold_maps(timeline, node)
+            }
+            (_, Translated::Cluster(_) | Translated::Volumes(VolumesRequest::Inspect(_))) => false,
+            (_, Translated::Volumes(_)) => self.doubts.hold_volumes(timeline, self.clock.ticks()),
+        }
     }
 
     /// Checks that the caller may make a request, and that this server can take it.
@@ -756,6 +783,7 @@ impl MetadataCore {
             pending: &mut self.volumes_pending,
             liveness: &mut self.liveness,
             cluster: &self.cluster,
+            doubts: &self.doubts,
             pool: self.space.gauge(&self.cluster.machine, self.cluster_lead.heard()),
             now: self.clock.now(),
             ticks: self.clock.ticks(),

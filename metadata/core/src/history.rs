@@ -15,6 +15,6 @@ pub struct History {
     pub own: Mark,
     /// The furthest progress that this server has seen of each peer.
     pub peers: BTreeMap<ServerId, Mark>,
-    /// None so far.
+    /// [`holdfast_wire::history::EarlierApplied`].
     pub extensions: Extensions,
 }

@@ -97,6 +97,9 @@ pub struct Limits {
     pub window_ops: usize,
     /// Their bytes, per group.
     pub window_bytes: usize,
+    /// The most counts that a new primary skips. Two histories of a group draw the same number once in this many, and
+    /// the counts last for about 2^35 primaries.
+    pub count_leap_max: u64,
     /// Requests of a group that wait to be admitted.
     pub waiting_requests: usize,
     /// Bytes of all waiting requests and unsettled operations of the node; beyond it changes are refused.
@@ -144,6 +147,7 @@ impl Default for Limits {
         Self {
             window_ops: 512,
             window_bytes: 32 << 20,
+            count_leap_max: 1 << 30,
             waiting_requests: 1024,
             node_bytes: 512 << 20,
             piece_bytes: 16 << 10,

@@ -1,7 +1,7 @@
 //! The last [tracked](Tracking) change that each session made to a chunk.
 //!
 //! The list is part of the chunk: it is written in the same record as the data and travels with every copy. It answers
-//! four questions:
+//! five questions:
 //!
 //! * Was a retried change already applied? A session that shares a file has one change per chunk in flight. If the
 //!   reply is lost and the view changes, applying the retry again would undo other sessions' later writes.
@@ -11,6 +11,8 @@
 //!   at most one entry records this.
 //! * Has an ended session changed bytes whose time it has not committed? A sole writer's overwrites are recorded only
 //!   for this. Each replaces the record of the previous sole writer, so the list does not grow with every mount.
+//! * Does the chunk end where a truncation has cut it? A metadata restore must tell that from bytes that were never
+//!   written. The entry of no session, the *cut mark*, has the length of the last truncation.
 //!
 //! No session is listed twice. Beyond `CONTENDERS_MAX` entries, the session with the oldest last change is dropped.
 
@@ -19,6 +21,9 @@ use holdfast_types::{Sequence, SessionId};
 use holdfast_wire::chunk::Tracking;
 use holdfast_wire::group::{Contender, Origin};
 use holdfast_wire::overwrites::LastChange;
+
+/// The session of the cut mark.
+const CUT_MARK: SessionId = SessionId::NONE;
 
 /// A chunk's contender list. See the [module documentation](self).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,7 +64,7 @@ impl Contenders {
     /// Records a change whose data ends at `end` (0 if it wrote nothing). Replaying a change, followed by all later
     /// changes and cuts, yields the same list and the same answers.
     pub fn note(&mut self, origin: Origin, end: u32) {
-        if origin.ends {
+        if origin.ends && !origin.session.is_service() {
             self.came_to(origin.session, end);
         }
         let Origin { session, sequence, .. } = origin;
@@ -97,10 +102,11 @@ impl Contenders {
     /// Records that the sole writer made the file durable up to `end`. Any earlier sole writer has ended or has
     /// committed its size.
     fn came_to(&mut self, session: SessionId, end: u32) {
-        for known in self.0.iter_mut().filter(|known| known.session != session) {
+        let keeps_end = |known: &Contender| known.session == session || known.session == CUT_MARK;
+        for known in self.0.iter_mut().filter(|known| !keeps_end(known)) {
             known.end = 0;
         }
-        self.0.retain(|known| known.last.0 > 0 || known.session == session);
+        self.0.retain(|known| known.last.0 > 0 || keeps_end(known));
         let known = self.take(session);
         self.push(Contender { end: known.end.max(end), ..known });
     }
@@ -125,6 +131,19 @@ impl Contenders {
             contender.end = contender.end.min(length);
         }
         self.0.retain(|known| known.last.0 > 0 || known.end > 0);
+    }
+
+    /// Sets the cut mark, if the metadata leader says that a cut to `length` is a truncation.
+    pub fn mark_cut(&mut self, origin: Origin, length: u32) {
+        if origin.ends && origin.session.is_service() && length > 0 {
+            let mark = self.take(CUT_MARK);
+            self.push(Contender { end: length, ..mark });
+        }
+    }
+
+    /// Whether the last truncation has cut the chunk to this length.
+    pub fn is_cut_to(&self, length: u32) -> bool {
+        length > 0 && self.end(CUT_MARK) == length
     }
 
     /// The offset up to which the session made the file durable as its sole writer.
@@ -182,6 +201,24 @@ mod tests {
         assert_eq!(contenders.made(SessionId(1), Sequence(5)), Made::Stands);
         assert_eq!(contenders.made(SessionId(1), Sequence(8)), Made::No);
         assert_eq!(contenders.made(SessionId(3), Sequence(1)), Made::No);
+    }
+
+    #[test]
+    fn a_cut_mark_and_the_end_of_a_sole_writer_leave_each_other_alone() {
+        let ending = |session| Origin { session, tracking: Tracking::Untracked, ends: true, ..origin(0, 1) };
+        let (writer, leader) = (ending(SessionId(1)), ending(SessionId::SERVICE));
+        let mut contenders = Contenders::default();
+        contenders.note(writer, 3000);
+        contenders.mark_cut(Origin { ends: false, ..leader }, 3000);
+        assert!(!contenders.is_cut_to(3000), "a trim of leftovers is no truncation");
+        contenders.note(leader, 0);
+        contenders.cut(2000);
+        contenders.mark_cut(leader, 2000);
+        assert_eq!(contenders.end(writer.session), 2000);
+        contenders.note(ending(SessionId(2)), 100);
+        assert!(contenders.is_cut_to(2000) && !contenders.is_cut_to(2500));
+        contenders.cut(0);
+        assert!(contenders.is_empty());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use crate::blocks::BlockSet;
 use crate::contenders::Contenders;
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, OpNumber};
 use holdfast_wire::group::SharedBlocks;
 use holdfast_wire::inventory::{Listing, StoredVersion};
@@ -33,6 +34,8 @@ pub struct Version {
     pub has_contenders: bool,
     /// The offset just past its reservation; 0 without one.
     pub reserved_end: u32,
+    /// Whether a truncation has given it its length.
+    pub is_cut: bool,
     /// Its blocks that no other version shares, if they were counted.
     pub unshared_blocks: u32,
 }
@@ -50,11 +53,14 @@ impl Version {
 
     /// A listing in the form in which it is sent.
     pub fn listing(versions: &[Self], through: ChunkKey) -> Listing {
-        let sent = |&Self { chunk, length, reserved_end, has_contenders, .. }: &Self| StoredVersion {
-            chunk,
-            length,
-            reserved_end,
-            has_contenders,
+        let sent = |&Self { chunk, length, reserved_end, has_contenders, is_cut, .. }: &Self| {
+            let ends_at_cut = is_cut && reserved_end <= length.next_multiple_of(BLOCK_BYTES as u32);
+            StoredVersion {
+                chunk,
+                length,
+                reserved_end: if ends_at_cut { length } else { reserved_end },
+                has_contenders,
+            }
         };
         Listing { versions: versions.iter().map(sent).collect(), through }
     }

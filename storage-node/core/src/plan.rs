@@ -142,6 +142,7 @@ mod tests {
             length: blocks * 4096,
             has_contenders: false,
             reserved_end: 0,
+            is_cut: false,
             unshared_blocks: *blocks,
         };
         layers.iter().map(version).collect()

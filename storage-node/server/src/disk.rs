@@ -128,7 +128,7 @@ pub(crate) fn start(
     let mut threads = Threads { disks: Vec::new(), readers: Vec::new() };
     for (id, store) in stores {
         let changes = Mailbox::new();
-        let vitals = Arc::new(Vitals::default());
+        let vitals = Arc::new(Vitals { earlier_ends: store.earlier_ends(), ..Vitals::default() });
         if let Ok(space) = store.space() {
             // The first heartbeat needs these. The writer's first periodic check reports low space.
             vitals.set_space(&space);
@@ -358,6 +358,7 @@ impl WriterThread {
             is_reported = true;
             report_results(vec![Ok(()); ops.len()]);
         });
+        self.vitals.changed_to.store(self.store.changed_to(), Ordering::Relaxed);
         let quantum = self.queue.on_stored(begun.elapsed(), joined_after);
         if results.contains(&Err(LocalError::NoSpace)) {
             self.look_at_space();

@@ -2,7 +2,7 @@
 
 use crate::clock::now;
 use crate::control::Control;
-use crate::kept::watermark::WatermarkFile;
+use crate::kept::watermark::{WatermarkFile, Witnessed};
 use crate::metrics::Metrics;
 use crate::owner::Owner;
 use crate::shell::{fetch_map, take_map};
@@ -11,6 +11,7 @@ use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{MapVersion, NodeId};
+use holdfast_wire::evidence::{JournalPositions, NodeEvidence};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports, MisplacedDisks};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
@@ -122,6 +123,20 @@ impl Beat {
         }
     }
 
+    fn journal_positions(&self, evidence: &NodeEvidence) -> JournalPositions {
+        let mut positions = JournalPositions::default();
+        for (disk, incarnation, vitals) in &self.shared_status.disks {
+            if let Some(evidence) = evidence.disk(*disk) {
+                positions.add(
+                    evidence,
+                    (*incarnation, vitals.changed_to.load(Ordering::Relaxed)),
+                    &vitals.earlier_ends,
+                );
+            }
+        }
+        positions
+    }
+
     /// Sends heartbeats forever.
     pub async fn run(self: Arc<Self>) {
         let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
@@ -146,7 +161,9 @@ impl Beat {
     }
 
     fn extensions(&self, owner: &Owner) -> Extensions {
-        let mut extensions = Extensions::default().with(&owner.evidence()).with(&self.disk_reports());
+        let evidence = owner.evidence();
+        let mut extensions =
+            Extensions::default().with(&evidence).with(&self.journal_positions(&evidence)).with(&self.disk_reports());
         if let Some(open) = owner.open_fences() {
             extensions.set(&open);
         }
@@ -156,8 +173,11 @@ impl Beat {
         if let Some(report) = owner.audit_report() {
             extensions.set(&report);
         }
-        if let Some(watermark) = self.watermark_file.newest() {
+        if let Some(Witnessed { watermark, point }) = self.watermark_file.newest() {
             extensions.set(&watermark);
+            if let Some(point) = point {
+                extensions.set(&point);
+            }
         }
         let kept = owner.kept();
         if !kept.0.is_empty() {
@@ -193,7 +213,7 @@ impl Beat {
                 *self.failing.lock() = Failing::default();
                 self.contact.send_if_modified(|contact| std::mem::replace(contact, Contact::Heard) != Contact::Heard);
                 if let Ok(Some(watermark)) = extensions.get() {
-                    self.watermark_file.take(watermark);
+                    self.watermark_file.take(Witnessed { watermark, point: extensions.get().ok().flatten() });
                 }
                 if let Some(owner) = self.owner.upgrade() {
                     let rates = extensions.get().ok().flatten().unwrap_or_default();

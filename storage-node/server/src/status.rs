@@ -91,6 +91,9 @@ pub(crate) struct Vitals {
     /// The low-space threshold in bytes.
     pub reserve: AtomicU64,
     pub stored: AtomicU64,
+    /// The journal position after the last durable change, and those at which the earlier incarnations ended.
+    pub changed_to: AtomicU64,
+    pub earlier_ends: BTreeMap<Incarnation, u64>,
     /// Blocks that are damaged now, and blocks repaired since the disk was opened.
     pub damaged: AtomicU64,
     pub repaired: AtomicU64,

@@ -10,8 +10,9 @@ use holdfast_storage_core::Input;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::shards::next_server;
 use holdfast_types::{Instant, ShardId, Term};
+use holdfast_wire::evidence::{JournalPositions, NodeEvidence};
 use holdfast_wire::health::{DiskDamage, DiskReports};
-use holdfast_wire::history::Watermark;
+use holdfast_wire::history::{TimelinePoint, Watermark};
 use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::{Answer, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use std::collections::BTreeMap;
@@ -53,13 +54,14 @@ pub(super) struct Control {
     term: Term,
     /// The recent copies, by call id: the server, and the deadline.
     copies: BTreeMap<u64, (usize, Instant)>,
-    /// The leader's last watermark.
+    /// The leader's last watermark and point.
     pub(super) watermark: Option<Watermark>,
+    pub(super) point: Option<TimelinePoint>,
 }
 
 impl Control {
-    pub(super) fn new(leader: usize, watermark: Option<Watermark>) -> Self {
-        Self { questions: BTreeMap::new(), next: 1, leader, term: Term(0), copies: BTreeMap::new(), watermark }
+    pub(super) fn new(leader: usize, watermark: Option<Watermark>, point: Option<TimelinePoint>) -> Self {
+        Self { questions: BTreeMap::new(), next: 1, leader, term: Term(0), copies: BTreeMap::new(), watermark, point }
     }
 
     fn count(&self, is: impl Fn(&Purpose) -> bool) -> usize {
@@ -202,6 +204,7 @@ impl Sim {
                 if let Ok(Response::HeardV2 { version, extensions, .. }) = result {
                     if let Ok(Some(watermark)) = extensions.get() {
                         process.control.watermark = Some(watermark);
+                        process.control.point = extensions.get().ok().flatten();
                     }
                     let behind = version > process.cores.map_version();
                     process.gauges.heard(self.world.local_now(actor), sent_at);
@@ -309,6 +312,15 @@ impl Sim {
         if let Some(watermark) = &process.control.watermark {
             extensions.set(watermark);
         }
+        if let Some(point) = &process.control.point {
+            extensions.set(point);
+        }
+        let evidence: NodeEvidence = extensions.get().ok().flatten().expect("the cores give evidence");
+        let mut journals = JournalPositions::default();
+        for disk in &evidence.disks {
+            journals.add(disk, (process.incarnation, process.store.changed_to()), &process.store.earlier_ends());
+        }
+        extensions.set(&journals);
         Some(Request::HeartbeatV2 { heartbeat, extensions })
     }
 }

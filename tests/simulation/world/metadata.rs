@@ -28,6 +28,7 @@ use holdfast_types::{
 };
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::history::TimelinePoint;
 use holdfast_wire::history::Trust;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Heartbeat, Request, Response};
@@ -464,10 +465,12 @@ impl Sim {
                 let request = process.request_next;
                 process.request_next += 1;
                 match &envelope.request {
-                    // A deposed leader cannot judge a node that has seen a newer map, so it does not count it.
+                    // A deposed leader cannot judge a node that has seen a newer map or point, so it does not count it.
                     Request::HeartbeatV2 { extensions, .. }
                         if (extensions.get::<NodeEvidence>().ok().flatten())
-                            .is_some_and(|evidence| evidence.map_seen > process.core.map_version()) =>
+                            .is_some_and(|evidence| evidence.map_seen > process.core.map_version())
+                            || (extensions.get::<TimelinePoint>().ok().flatten())
+                                .is_some_and(|point| point.index > process.core.shards()[0].applied) =>
                     {
                         None
                     }

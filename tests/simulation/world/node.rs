@@ -25,7 +25,7 @@ use holdfast_types::{
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::credential::Caller;
 use holdfast_wire::group::GroupBody;
-use holdfast_wire::history::Watermark;
+use holdfast_wire::history::{TimelinePoint, Watermark};
 use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -52,8 +52,9 @@ pub(super) struct Node {
     pub(super) rotten: BTreeSet<(GroupId, ChunkKey)>,
     /// Set on the one node whose disk is restored from copies.
     pub(super) restores: Option<Restores>,
-    /// The watermark on its disk.
+    /// The watermark and the point on its disk.
     pub(super) watermark: Option<Watermark>,
+    pub(super) point: Option<TimelinePoint>,
     /// The newest families, kept across restarts.
     pub(super) families: KnownFamilies,
     /// The highest operation of each group that its disk has ever finished.
@@ -116,6 +117,7 @@ impl Node {
             rotten: BTreeSet::new(),
             restores: None,
             watermark: None,
+            point: None,
             families: KnownFamilies::default(),
             stored: BTreeMap::new(),
         }
@@ -187,7 +189,7 @@ impl Sim {
             requests: BTreeMap::new(),
             request_next: 1,
             peers: BTreeMap::new(),
-            control: Control::new(self.prng.below(3) as usize, node.watermark),
+            control: Control::new(self.prng.below(3) as usize, node.watermark, node.point),
             map_told: MapVersion(0),
             acknowledged: MapVersion(0),
             failed: false,
@@ -462,9 +464,9 @@ impl Sim {
         if let Node { restores: Some(restores), disk, table, .. } = &mut self.nodes[at] {
             restores.maybe_copy(disk, table);
         }
-        let Node { actor, process: Some(process), watermark, .. } = &mut self.nodes[at] else { return };
+        let Node { actor, process: Some(process), watermark, point, .. } = &mut self.nodes[at] else { return };
         let actor = *actor;
-        *watermark = process.control.watermark;
+        (*watermark, *point) = (process.control.watermark, process.control.point);
         process.chores += 1;
         process.store.tick();
         if let Some(job) = process.store.begin_punch() {

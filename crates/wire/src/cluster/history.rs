@@ -4,8 +4,9 @@
 //! Protocol level 2. The rules are in `metadata/core/src/admission`.
 
 use crate::extensions::{Extension, Extensions, tag};
-use holdfast_types::{LogIndex, ServerId, ShardId, Term};
+use holdfast_types::{LogIndex, ServerId, ShardId, Term, Timestamp};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// One start of a server after which it took part in Raft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,4 +112,31 @@ impl Watermark {
 
 impl Extension for Watermark {
     const TAG: u16 = tag::WATERMARK;
+}
+
+/// A point in the history of shard 0. Unlike a [`Watermark`], it is still exact after servers that were rolled back have
+/// used its term and its index again. Feature level 6.
+///
+/// The leader adds it to its answer to a heartbeat. The storage node stores it, and adds it to its own heartbeats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TimelinePoint {
+    /// The index of a committed entry.
+    pub index: LogIndex,
+    /// That entry's term.
+    pub term: Term,
+    /// The leader's time at the first point of that term. It tells two terms with the same number apart.
+    pub began: Timestamp,
+}
+
+impl Extension for TimelinePoint {
+    const TAG: u16 = tag::TIMELINE_POINT;
+}
+
+/// How far servers of other shards had applied their shards of volumes, before they restarted with less. An extension of
+/// the history that a metadata server stores.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierApplied(pub BTreeMap<ServerId, LogIndex>);
+
+impl Extension for EarlierApplied {
+    const TAG: u16 = tag::EARLIER_APPLIED;
 }

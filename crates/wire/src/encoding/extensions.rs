@@ -22,6 +22,12 @@ pub mod tag {
     pub const NODE_EVIDENCE: u16 = 10;
     /// [`crate::evidence::DiskFaults`]
     pub const DISK_FAULTS: u16 = 11;
+    /// [`crate::evidence::JournalPositions`]
+    pub const JOURNAL_POSITIONS: u16 = 12;
+    /// [`crate::history::TimelinePoint`]
+    pub const TIMELINE_POINT: u16 = 13;
+    /// [`crate::history::EarlierApplied`]
+    pub const EARLIER_APPLIED: u16 = 14;
     /// [`crate::fences::OpenFences`]
     pub const OPEN_FENCES: u16 = 20;
     /// [`crate::reach::PathTimes`]

@@ -264,6 +264,10 @@ pub enum Feature {
     MemberReserves,
     /// An encrypted cluster has a key pair, with which mounts encrypt their quarantines.
     SealingKeys,
+    /// The metadata servers and the storage disks each record how far the other side has come.
+    Timelines,
+    /// A chunk records the length to which a truncation has cut it.
+    CutMarks,
 }
 
 impl Feature {
@@ -372,6 +376,8 @@ impl Feature {
             Self::KeptRevocations => (Level::V6, "keeping revocations for a restore"),
             Self::MemberReserves => (Level::V6, "a report of a disk's reserve"),
             Self::SealingKeys => (Level::V6, "an encrypted quarantine"),
+            Self::Timelines => (Level::V6, "recording the cluster's progress"),
+            Self::CutMarks => (Level::V6, "recording where a chunk was cut"),
         }
     }
 }

@@ -45,6 +45,8 @@ pub struct ChunkRequest {
     pub tracking: Tracking,
     /// For a write under the volume lease: once this write is durable, so is the file up to the write's end. The chunk
     /// records that position until the session commits the size or ends (docs/design/overview.md, "File sizes").
+    ///
+    /// For a metadata leader's cut, from feature level 6: the file was truncated here, which the chunk records.
     pub ends: bool,
     /// This is a retry, and an earlier attempt may have been applied.
     pub repeated: bool,

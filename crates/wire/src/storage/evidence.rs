@@ -1,13 +1,14 @@
 //! What storage disks can prove about their contents, and what the leader reports when that is not enough to restart a
 //! group.
 //!
-//! A disk's directory may have been restored from an older copy, so its name proves nothing. Heartbeats carry two facts
-//! instead: the incarnations that this directory has been through, which never repeat, and the last operation that it
-//! holds of each group.
+//! A disk's directory may have been restored from an older copy, so its name proves nothing. Heartbeats carry three facts
+//! instead: the incarnations that this directory has been through, which never repeat, how far its journal came in
+//! them, and the last operation that it holds of each group.
 
 use crate::extensions::{Extension, tag};
 use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, NodeId, OpNumber};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// One start of a disk's store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +62,25 @@ impl NodeEvidence {
 
 impl Extension for NodeEvidence {
     const TAG: u16 = tag::NODE_EVIDENCE;
+}
+
+/// How far the journals of a node's disks are durable, for each incarnation: an extension of its heartbeat. From feature
+/// level 6, the leader records the positions. A disk that later reports a lower one was rolled back.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalPositions(pub BTreeMap<(DiskId, Incarnation), u64>);
+
+impl JournalPositions {
+    /// Adds a disk. `current` is its incarnation with the end of its last change, and `ends` has the position at which
+    /// each earlier incarnation ended. The leader needs those only while the disk is out of sync in some group.
+    pub fn add(&mut self, evidence: &DiskEvidence, current: (Incarnation, u64), ends: &BTreeMap<Incarnation, u64>) {
+        let needed = evidence.earlier.iter().filter(|_| !evidence.groups.is_empty());
+        let earlier = needed.filter_map(|record| Some((record.incarnation, *ends.get(&record.incarnation)?)));
+        self.0.extend(earlier.chain([current]).map(|(incarnation, position)| ((evidence.disk, incarnation), position)));
+    }
+}
+
+impl Extension for JournalPositions {
+    const TAG: u16 = tag::JOURNAL_POSITIONS;
 }
 
 /// How much risk an operator accepts to restart groups that wait for members. Ordered by risk.

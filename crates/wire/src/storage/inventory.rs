@@ -3,6 +3,7 @@
 
 use crate::family::Family;
 use crate::map::MapUpdate;
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, MapVersion, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ pub struct StoredVersion {
     pub chunk: ChunkKey,
     /// The offset just past its last written byte.
     pub length: u32,
-    /// The offset just past the last block that is allocated to it.
+    /// The offset just past the last block that is allocated to it. See also [`Self::is_cut`].
     pub reserved_end: u32,
     /// Whether its contender list has entries, which outlast a truncation.
     pub has_contenders: bool,
@@ -24,6 +25,13 @@ impl StoredVersion {
     /// The offset within the chunk from which it takes no space.
     pub fn extent(&self) -> u32 {
         self.length.max(self.reserved_end)
+    }
+
+    /// Whether a truncation within a block has given it its length. Feature level 6.
+    ///
+    /// Released types cannot gain a field, so `reserved_end` then equals the length. It is otherwise a whole block.
+    pub fn is_cut(&self) -> bool {
+        self.reserved_end == self.length && !u64::from(self.length).is_multiple_of(BLOCK_BYTES)
     }
 
     /// Whether all that it does is hide older versions.

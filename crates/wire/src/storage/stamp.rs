@@ -1,7 +1,8 @@
 //! Stamps, by which a storage node validates a mount's disk cache. Feature level 5.
 //!
 //! Every change of a chunk gives it a new stamp, and no stamp returns: operation numbers rise with the epoch, and a metadata
-//! restore makes the epochs leap. Members may have different stamps for the same content, for example after a resync.
+//! restore makes the epochs leap. Each primary also skips a random number of counts, because a cluster that is installed
+//! again or rolled back as a whole repeats its epochs. Members may have different stamps for the same content, for example after a resync.
 
 use holdfast_types::{OpNumber, SnapshotNumber};
 use serde::{Deserialize, Serialize};

@@ -354,6 +354,14 @@ groups:
           summary: "{{ $labels.subject }} stores more than twice its limit"
           description: "Its writes wait. See: holdfast admin status"
           runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#a-volume-is-full
+      - alert: HoldfastMetadataRolledBack
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_rolled_back"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "The metadata servers run from older copies of their directories"
+          description: "All mounts wait. See: holdfast admin status"
+          runbook_url: file:///usr/share/doc/holdfast/operations/runbooks.md#all-metadata-servers-were-rolled-back
       - alert: HoldfastFilesLost
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="files_lost"})
         keep_firing_for: 6s

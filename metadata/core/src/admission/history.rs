@@ -6,7 +6,7 @@
 use crate::api::ticks;
 use crate::history::History;
 use holdfast_types::{LogIndex, ServerId};
-use holdfast_wire::history::{Mark, Run, Trust};
+use holdfast_wire::history::{EarlierApplied, Mark, Run, Trust};
 use std::time::Duration;
 
 /// Minimum time between writes that only raise applied indexes. Chosen by eye to be rare compared with log syncs.
@@ -49,9 +49,17 @@ impl Recorder {
         self.current.own.applied = applied;
     }
 
-    pub(super) fn saw(&mut self, peer: ServerId, mark: Mark) {
+    /// Takes a peer's mark. A server of another shard begins its run before it has compared its own shard, so what it had
+    /// applied there is kept.
+    pub(super) fn saw(&mut self, peer: ServerId, mark: Mark, is_of_other_shard: bool) {
         let known = self.current.peers.entry(peer).or_default();
         if mark.run.number > known.run.number {
+            if is_of_other_shard && mark.applied[1] < known.applied[1] {
+                let mut earlier: EarlierApplied = self.current.extensions.get().ok().flatten().unwrap_or_default();
+                let furthest = earlier.0.entry(peer).or_default();
+                *furthest = known.applied[1].max(*furthest);
+                self.current.extensions.set(&earlier);
+            }
             *known = mark;
         } else if mark.run == known.run {
             known.applied = [0, 1].map(|shard| known.applied[shard].max(mark.applied[shard]));

@@ -19,6 +19,8 @@
 //! * A directory may date from when its server was the only voter. It rejoins only if the server has not since used it
 //!   to lead alone.
 //! * A server stops waiting for a silent peer only if the operator says so, or if the witnesses agree (`resume`).
+//! * No server joins one of several shards if the others have seen that shard go further than its logs. The storage nodes
+//!   notice the rollback of all servers of shard 0 (`cluster/timeline`).
 
 mod history;
 #[cfg(test)]
@@ -157,6 +159,8 @@ pub(crate) struct ServerAdmission {
     resume: Resume,
     /// Whether the server will stop waiting by itself, as of the last tick. `None` if no silent peer holds it up.
     outlook: Option<Outlook>,
+    /// Who proves that all servers of this one's shard of volumes were rolled back.
+    exposed_by: Option<Caller>,
     /// Injected bug: every directory is trusted.
     trusting: bool,
 }
@@ -199,6 +203,7 @@ impl ServerAdmission {
             waiting_since: None,
             resume: Resume::new(config.resume_after, config.shard),
             outlook: None,
+            exposed_by: None,
             trusting,
         })
     }
@@ -417,7 +422,8 @@ impl ServerAdmission {
         }
         // Keep the old mark until the peer has received it, because it may prove that the peer was rolled back.
         if let Some(run) = report.run.filter(|_| !report.asks) {
-            self.recorder.saw(from, Mark { run, applied: [0, 1].map(|shard| report.shards[shard].applied) });
+            let mark = Mark { run, applied: [0, 1].map(|shard| report.shards[shard].applied) };
+            self.recorder.saw(from, mark, other_shards::witness(report).is_some());
         }
     }
 
@@ -530,7 +536,9 @@ impl ServerAdmission {
             shards.0.admit(spent(0), waited);
             self.phase = Phase::InCluster;
         }
-        if self.phase == Phase::InCluster && (!is_sharded || self.is_met(Scope::Both)) {
+        let has_reports = self.phase == Phase::InCluster && (!is_sharded || self.is_met(Scope::Both));
+        self.exposed_by = (has_reports && is_sharded).then(|| self.witness_of_loss(logs[1].last)).flatten();
+        if has_reports && self.exposed_by.is_none() {
             shards.1.admit(spent(1), waited);
             self.phase = Phase::Admitted;
         }
@@ -558,6 +566,21 @@ impl ServerAdmission {
         let keeps = self.phase == Phase::Comparing || rule::is_suspect(self.trust);
         self.recorder.set_trust(if keeps { self.trust } else { Trust::Unclean });
         out.extend(self.recorder.write_due(self.ticks).map(|history| Effect::PersistHistory(Box::new(history))));
+    }
+
+    /// A witness of entries that the shard of volumes has lost. Enough of its servers have reported to hold all that it
+    /// has committed. One that is running has passed this check, and its reports may lag the witness's.
+    fn witness_of_loss(&self, own: LogEnd) -> Option<Caller> {
+        let is_running =
+            |(id, peer): (&ServerId, &Peer)| self.roster.votes_in(1, *id) && peer.trust == Some(Trust::Current);
+        let logs = self.peers.values().map(|peer| peer.logs[1]).chain([own]);
+        self.resume.witnesses.beyond_volumes(logs).filter(|_| !self.peers.iter().any(is_running))
+    }
+
+    /// A number that changes whenever a server of another shard is seen to apply an entry of that shard.
+    pub(crate) fn applied_elsewhere(&self, machine: &Cluster) -> u64 {
+        let others = self.recorder.history().peers.iter().filter(|(id, _)| machine.shard_of(**id) != self.shard);
+        others.fold(0, |sum, (_, mark)| sum.wrapping_add(mark.applied[1].0))
     }
 
     /// Whether the server may begin its run.
@@ -630,6 +653,9 @@ impl ServerAdmission {
     /// What the server waits for and what the operator can do. `None` once it is admitted and has caught up.
     pub(crate) fn waiting(&self) -> Option<String> {
         let me = self.me;
+        if let Some(witness) = self.exposed_by {
+            return Some(notice::shard_rolled_back(me, self.shard, witness));
+        }
         let awaited = self.awaited();
         match self.phase {
             Phase::Comparing if !awaited.is_empty() => Some(notice::predates(me, self.trust, &awaited)),

@@ -111,22 +111,37 @@ fn prospect(outlook: Option<Outlook>) -> String {
             format!("the directory of metadata server {} may be out of date", id.0)
         }
         Some(Outlook::Blocked(Obstacle::Contradicted(witness))) => {
-            let witness = match witness {
-                Caller::Storage(node) => format!("storage node {}", node.0),
-                Caller::Server(server) => list(&[server]),
-                other => other.certificate_name(),
-            };
-            format!("{witness} has seen changes that the running servers lack, so a directory was rolled back")
+            format!("{} has seen changes that the running servers lack, so a directory was rolled back", name(witness))
         }
     };
     format!("It does not resume by itself, because {reason}. ")
+}
+
+/// The servers of one of several shards lack entries that `witness` has seen.
+pub(super) fn shard_rolled_back(me: ServerId, shard: ShardId, witness: Caller) -> String {
+    format!(
+        "metadata server {me} does not vote in shard {shard}: {} has seen changes that its servers lack, so their directories were \
+         rolled back. Start any that is down, or put the current directories back. Otherwise make a backup with `holdfast admin \
+         metadata backup FILE --unconfirmed {me}`, stop the metadata servers, and load it with `holdfast admin metadata restore`",
+        name(witness),
+        me = me.0,
+        shard = shard.0
+    )
+}
+
+fn name(witness: Caller) -> String {
+    match witness {
+        Caller::Storage(node) => format!("storage node {}", node.0),
+        Caller::Server(server) => list(&[server]),
+        other => other.certificate_name(),
+    }
 }
 
 fn proceed(without: &[ServerId]) -> String {
     let flags: Vec<String> = without.iter().map(|id| format!("--without {}", id.0)).collect();
     format!(
         "If they are lost for good, run `holdfast admin metadata proceed {}`; a directory that was rolled back then loses the changes \
-         that only they hold",
+         that only they hold, and needs a metadata restore",
         flags.join(" ")
     )
 }

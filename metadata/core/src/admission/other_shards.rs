@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::history::History;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::history::{HistoryReport, ShardHistory};
+use holdfast_wire::history::{EarlierApplied, HistoryReport, ShardHistory};
 use holdfast_wire::shards::{HeldShard, ShardWitness};
 
 /// The extensions of a report to `to`, from a server that holds `own`.
@@ -20,7 +20,10 @@ pub(super) fn extensions(machine: &Cluster, history: &History, own: ShardId, to:
     let theirs = machine.shard_of(to);
     if machine.is_sharded() && machine.servers.contains_key(&to) && theirs != own {
         let voters = machine.voters_of(theirs);
-        let applied = voters.iter().filter_map(|id| Some(history.peers.get(id)?.applied[1])).max();
+        let earlier: EarlierApplied = history.extensions.get().ok().flatten().unwrap_or_default();
+        let furthest =
+            |id: &ServerId| history.peers.get(id).map(|mark| mark.applied[1]).max(earlier.0.get(id).copied());
+        let applied = voters.iter().filter_map(furthest).max();
         extensions.set(&ShardWitness { voters, applied: applied.unwrap_or_default() });
     }
     extensions

@@ -59,6 +59,12 @@ impl Witnesses {
         self.0.insert(Caller::Server(server), of_indexes(applied));
     }
 
+    /// A witness that has seen the shard of volumes apply more than the longest of these `logs` holds.
+    pub(super) fn beyond_volumes(&self, logs: impl Iterator<Item = LogEnd>) -> Option<Caller> {
+        let longest = logs.map(|(_, index)| index).max().unwrap_or_default();
+        self.0.iter().find(|(_, seen)| seen.0[1].1 > longest).map(|(witness, _)| *witness)
+    }
+
     /// Checks that the `survivors` may resume in the shards of `scope`. They must be a majority of each of the `sets` of
     /// voters. `alive` are the storage nodes that were running as far as this server's log tells, if they are witnesses.
     pub(super) fn check<'a>(

@@ -9,7 +9,7 @@ use super::schedules::Schedules;
 use super::servers::shard_table::Shards;
 use super::snapshots::families::Families;
 use super::volumes::losses;
-use super::{Cluster, hosts, moves, snapshots};
+use super::{Cluster, hosts, moves, snapshots, timeline};
 use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
@@ -36,6 +36,7 @@ impl Machine for Cluster {
         machine.unmarked = super::volumes::loss_table::Unmarked::load(view)?;
         machine.breaks = super::volumes::loss_table::load_breaks(view)?;
         machine.sealing = super::encryption::load(view)?;
+        machine.timeline = timeline::timeline_table::Timeline::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -136,6 +137,7 @@ impl Cluster {
             ClusterCommand::Loss(command) => losses::apply(self, txn, context, command)?,
             ClusterCommand::RecordEncryption(wanted) => super::encryption::record(self, txn, context, wanted),
             ClusterCommand::Hosts(command) => hosts::apply(self, txn, context, command)?,
+            ClusterCommand::Timeline(command) => timeline::apply(self, txn, context, command),
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done

@@ -31,6 +31,7 @@ pub(crate) mod placement;
 pub(crate) mod schedules;
 pub(crate) mod servers;
 pub(crate) mod snapshots;
+pub(crate) mod timeline;
 mod volumes;
 
 use crate::command::{NodeChange, ViewChange, ViewStep, home};
@@ -68,6 +69,7 @@ use schedules::Schedules;
 use servers::shard_table::Shards;
 use snapshots::families::Families;
 use std::collections::BTreeMap;
+use timeline::timeline_table::Timeline;
 use volumes::loss_table;
 use volumes::volume_table::VolumeTable;
 
@@ -92,6 +94,7 @@ pub(crate) struct Cluster {
     pub(crate) breaks: holdfast_wire::branches::Breaks,
     pub(crate) sealing: Option<crate::tables::sealing::SealingRow>,
     pub(crate) pool_names: rows::PoolNamesRow,
+    pub(crate) timeline: Timeline,
     ceilings: ceiling_table::Ceilings,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     shards: Shards,

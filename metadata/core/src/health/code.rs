@@ -35,6 +35,7 @@ macro_rules! codes {
 codes! {
     NoQuorum "no_quorum" Unavailable "Mounts wait for every call that needs the metadata service, and new mounts wait.";
     ShardUnavailable "shard_unavailable" Unavailable "The mounts of this shard's volumes wait. Other shards are not affected.";
+    MetadataRolledBack "metadata_rolled_back" Unavailable "All mounts wait. The storage nodes keep the newer data untouched.";
     MetadataServerDown "metadata_server_down" Degraded "None while a majority of the metadata servers runs.";
     MetadataServerHalted "metadata_server_halted" Degraded "None while a majority of the metadata servers works.";
     MetadataServerWaiting "metadata_server_waiting" Degraded "The server does not count towards the quorum yet.";

@@ -38,6 +38,8 @@ pub struct Observation {
     pub uncompared: usize,
     /// The names of the volumes with files that a metadata restore has marked, each with their number.
     pub lost_files: Vec<(String, u64)>,
+    /// The storage nodes that prove a rollback of the metadata servers.
+    pub rollback_witnesses: BTreeSet<NodeId>,
     /// The disks that keep blocks which were given up, each with those groups.
     pub kept: BTreeMap<(NodeId, DiskId), BTreeSet<GroupId>>,
     /// The disks in places that a new one would not get.
@@ -117,6 +119,7 @@ impl Observation {
             unmarked: BTreeSet::new(),
             uncompared: 0,
             lost_files: Vec::new(),
+            rollback_witnesses: BTreeSet::new(),
             kept: BTreeMap::new(),
             misplaced: BTreeMap::new(),
             refused_as_plain: BTreeMap::new(),

@@ -51,6 +51,7 @@ use crate::tables::loss::{self, UNCOMPARED, UnmarkedRow};
 use crate::tables::members;
 use crate::tables::schedule;
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
+use crate::tables::timeline::{self, TimelineRow};
 use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Row, number_at, overwrites, snapshot, taking};
@@ -185,7 +186,7 @@ impl Survey {
         let machine = Cluster::load(&self.cluster)?;
         let gone = machine.nodes.iter().filter(|(_, row)| row.place == StoragePlace::Gone);
         Ok(Before {
-            version: machine.version(),
+            version: machine.shared_version(),
             storage: machine.present().map(|(id, row)| (*id, row.record.address.clone())).collect(),
             servers: machine.addresses(),
             shards: machine.servers.keys().map(|id| (*id, machine.shard_of(*id))).collect(),
@@ -235,7 +236,7 @@ impl Survey {
         let leap = Leap::between(plan.created, plan.now)
             .ok_or(RestoreError::Clock { created: plan.created.seconds, now: plan.now.seconds })?;
         let newer = |held: &&HeldByNode| {
-            held.map.version > machine.settings.version && held.map.formed() == machine.settings.groups
+            held.map.version > machine.shared_version() && held.map.formed() == machine.settings.groups
         };
         let newest = plan.held.iter().filter(|(_, held)| newer(held)).max_by_key(|(_, held)| held.map.version);
         let maps = || plan.held.values().map(|held| &held.map);
@@ -331,6 +332,10 @@ impl Restoration {
         let uncompared = uncompared.flat_map(|group| self.servers.keys().map(|shard| ((*shard, *group), UNCOMPARED)));
         for ((shard, group), epoch) in uncompared.chain(self.given_up.clone()) {
             batch.put(loss::key(shard, group), UnmarkedRow { epoch }.encode());
+        }
+        if self.level().has(Feature::Timelines) {
+            batch
+                .put(timeline::key(), TimelineRow { floor: self.at[&ShardId::CLUSTER].index, rollback: None }.encode());
         }
         if self.level().has(Feature::Branches) {
             batch.put(loss::breaks(), self.history.breaks(&self.outcome).encode());
@@ -448,6 +453,10 @@ impl Restoration {
             rows::LAST_WRITABLE,
             // Left out: storage may hold chunks that the backup does not know, so each volume needs a new baseline.
             crate::tables::ceiling::CEILING,
+            // Left out: a new history begins, which takes the disks as they are.
+            timeline::TIMELINE,
+            timeline::TERM,
+            timeline::JOURNAL,
         ];
         for pair in survey.cluster.range(KeyRange::all()) {
             let (key, value) = pair?;
@@ -471,6 +480,7 @@ impl Restoration {
         settings.volume_newest = VolumeId(self.leap.volume(newest_volume.0).ok_or(RestoreError::Exhausted("volume"))?);
         self.settings = settings;
         self.decided.groups = settings.groups;
+        self.decided.forked = machine.timeline.rollback().map(|rollback| rollback.forked);
         let nodes = nodes(&machine, newest, plan);
         for (id, row) in &nodes {
             batch.put(rows::node(*id), row.encode());

@@ -8,6 +8,8 @@
 //! | a file was emptied and written again | queues its new chunks for removal, which counts as a loss of its volume |
 //! | a file or a volume was made | queues its chunks for removal |
 //!
+//! A file that rolled-back servers have made gets none of the stored bytes.
+//!
 //! What depends on a group that was not listed is left to the running cluster (`volumes/purge/comparer.rs`).
 
 use super::error::RestoreError;
@@ -57,6 +59,8 @@ pub(super) struct Decided {
     pub(super) emptied: BTreeSet<GroupId>,
     /// The number of groups that the pool was formed with.
     pub(super) groups: u32,
+    /// When the servers began to go on from older copies of their directories, if the backup is of such servers.
+    pub(super) forked: Option<Timestamp>,
 }
 
 impl Decided {
@@ -247,13 +251,16 @@ impl File<'_> {
             let is_unchanged =
                 || family.snapshots().keys().filter_map(of).any(|(_, same, other)| contents.is_same(row, &other, same));
             let lost_from = contents.lost_from(row, used_end, &is_listed).filter(|_| !is_unchanged());
+            // Its inode number may have been given out before the rollback too, so the chunks may be another file's.
+            let is_namesake = self.decided.forked.is_some_and(|forked| row.btime >= forked);
+            let lost_from = if is_namesake && row.size > 0 && contents.written_end() > 0 { Some(0) } else { lost_from };
             let lost_from = self.defer(&mut op, row, lost_from, outcome)?;
             if let Some(from) = lost_from {
                 op.lose_tail(inode, from)?;
             }
             let is_lost = lost_from.or(row.lost_from()).is_some();
             outcome.files_lost += u64::from(is_lost);
-            let is_extended = self.fit_end(&mut op, row, &contents, is_lost, &is_listed)?;
+            let is_extended = self.fit_end(&mut op, row, &contents, is_lost || is_namesake, &is_listed)?;
             outcome.files_extended += u64::from(is_extended);
             // The trimmed bytes may be appends that a backup or a standby has.
             let is_trimmed = contents.written_end() > row.size && !is_extended;

@@ -80,6 +80,9 @@
 //! | 0x85 | 0 | name of a target | [`holdfast_wire::repositories::Terms`] |
 //! | 0x90 | 0 | – | [`keys::AuthoritiesRow`] |
 //! | 0x91 | 0 | kind of holder, id | [`keys::HolderRow`] |
+//! | 0x88 | 0 | – | [`timeline::TimelineRow`] |
+//! | 0x89 | 0 | term | [`timeline::TermRow`] |
+//! | 0x8a | 0 | node, disk | [`timeline::JournalRow`] |
 //! | 0x98 | 0 | – | [`sealing::SealingRow`] |
 
 pub(crate) mod absence;
@@ -112,6 +115,7 @@ pub(crate) mod session;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
 pub(crate) mod taking;
+pub(crate) mod timeline;
 pub(crate) mod versions;
 pub(crate) mod volume;
 

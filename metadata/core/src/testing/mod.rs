@@ -469,7 +469,7 @@ impl World {
         for node in self.storage.values_mut() {
             let answer = self.answers.remove(&node.heartbeat).map(|answer| answer.result);
             if let Some(Ok(Response::HeardV2 { extensions, .. })) = answer {
-                node.watermark = extensions.get().unwrap();
+                (node.watermark, node.point) = (extensions.get().unwrap(), extensions.get().unwrap());
             }
         }
         let version = leader.map(|leader| self.core(leader).map_version());
@@ -515,6 +515,9 @@ impl World {
                 }
                 if let Some(watermark) = &node.watermark {
                     extensions.set(watermark);
+                }
+                if let Some(point) = &node.point {
+                    extensions.set(point);
                 }
                 let request = Request::HeartbeatV2 { heartbeat: heartbeat.clone(), extensions };
                 let asked = envelope(ShardId::CLUSTER, SessionId::NONE, request);

@@ -566,6 +566,22 @@ fn the_commands_and_rows_about_places_of_backups_keep_their_bytes() {
 }
 
 #[test]
+fn the_commands_and_rows_of_the_timeline_keep_their_bytes() {
+    use crate::command::TimelineCommand as T;
+    use crate::tables::timeline::{self, JournalRow, Rollback, TermRow, TimelineRow};
+    let mut lines = Lines::default();
+    let member = MemberId { node: NODE, disk: DISK.id, incarnation: DISK.incarnation };
+    let rollback = Some(Rollback { witnesses: [NODE].into(), shared: LogIndex(9), forked: time(2) });
+    for command in [T::Advance { journals: vec![(member, 11)] }, T::SetRollback(rollback.clone())] {
+        lines.command(Command::Cluster(ClusterCommand::Timeline(command)));
+    }
+    lines.row("timeline", timeline::key(), TimelineRow { floor: LogIndex(4), rollback });
+    lines.row("term", timeline::term(Term(5)), TermRow { began: time(3), last: LogIndex(6) });
+    lines.row("journal", timeline::journal((NODE, DISK.id)), JournalRow([(DISK.incarnation, 11)].into()));
+    lines.assert_are(include_str!("fixtures/0.6.0-timeline.txt"));
+}
+
+#[test]
 fn the_commands_of_a_group_snapshot_keep_their_bytes() {
     use crate::command::{FamilyChange, FamilyCommand, SnapshotCommand, TakeSnapshot};
     use holdfast_wire::snapshot::{NewSnapshot, Seal};

@@ -1,6 +1,7 @@
 //! A server whose directory is rolled back catches up or waits; it never decides an election with what it has
 //! forgotten.
 
+mod all_servers;
 mod power_cut;
 mod shards;
 

@@ -2,9 +2,10 @@
 
 use holdfast_types::{MapVersion, OpNumber, Sequence, VolumeId};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
-use holdfast_wire::history::Watermark;
+use holdfast_wire::history::{TimelinePoint, Watermark};
 use holdfast_wire::overwrites::LastChange;
 use holdfast_wire::reach::PathTimes;
+use std::collections::BTreeMap;
 
 /// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`, and have made
 /// their last change with `sequence`.
@@ -35,6 +36,10 @@ pub(crate) struct Storage {
     /// The leader's last watermark, and the number of the heartbeat whose answer brings the next.
     pub(crate) watermark: Option<Watermark>,
     pub(crate) heartbeat: u64,
+    /// The leader's last point.
+    pub(crate) point: Option<TimelinePoint>,
+    /// How far its journal has come in each incarnation.
+    pub(crate) journal: BTreeMap<u64, u64>,
     pub(crate) leaving: bool,
     pub(crate) failed: bool,
     /// It could not open its disk, and does not report it.
@@ -65,6 +70,8 @@ impl Storage {
             stuck: None,
             watermark: None,
             heartbeat: 0,
+            point: None,
+            journal: BTreeMap::new(),
             leaving: false,
             failed: false,
             diskless: false,

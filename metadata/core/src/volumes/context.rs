@@ -8,6 +8,7 @@ use super::reply_cache::live;
 use crate::api::{Config, Counters, Effect, ticks};
 use crate::cluster::Cluster;
 use crate::cluster::nodes::space::PoolGauge;
+use crate::cluster::timeline::doubts::Doubts;
 use crate::command::{Command, VolumesCommand};
 use crate::error::{Applied, Fail};
 use crate::forwards::{Forwards, ShardRequest};
@@ -42,6 +43,7 @@ pub(crate) struct VolumesContext<'a> {
     pub(crate) liveness: &'a mut Liveness,
     /// This server's replica of shard 0, which may be stale.
     pub(crate) cluster: &'a Replica<Cluster>,
+    pub(crate) doubts: &'a Doubts,
     pub(crate) pool: PoolGauge<'a>,
     pub(crate) now: Instant,
     pub(crate) ticks: u64,

@@ -209,7 +209,7 @@ impl Cleaner {
             // Clear before scanning the queues: a target that was queued again during its report is new work.
             self.reported.clear();
         }
-        if cx.cluster.machine.settings.groups > 0 {
+        if cx.cluster.machine.settings.groups > 0 && !cx.doubts.hold_volumes(&cx.cluster.machine.timeline, cx.ticks) {
             self.find_jobs(cx);
             let term = cx.volumes.term();
             let said = cx.cluster.machine.service_term(cx.volumes.shard).unwrap_or_default();

@@ -14,7 +14,8 @@
 //! * While the primary serves, each stream carries every pending operation that its member lacks, in order.
 //! * `settled` follows `committed`, but enters a new epoch only once everything pending from older epochs is durable
 //!   everywhere again (`hold`). Otherwise a successor would skip chunks in which members may still differ.
-//! * A count is assigned once per epoch, and counts rise across epochs.
+//! * A count is assigned once per epoch, and counts rise across epochs. A primary's first count leaps by a random number,
+//!   so that a cluster that is installed again, or rolled back as a whole, does not repeat the numbers in disk caches.
 //! * A fence passes only once the operations that it waits for are committed, or left to the next primary.
 //! * The member with the greatest number holds everything. Marks (operations that change nothing) keep that true when
 //!   no client writes: one follows each reconciliation, one begins each epoch that takes no writes, and one precedes
@@ -30,6 +31,7 @@ use crate::low_mark::Leeway;
 use crate::node_state::{Ctx, Fence, NodeState};
 use crate::pace::Permit;
 use crate::span::Span;
+use holdfast_types::prng::mix;
 use holdfast_types::{
     ChunkKey, InjectedBug, InjectedBugs, Instant, MemberId, NodeId, OpCount, OpNumber, Sequence, SessionId, VolumeId,
     check,
@@ -92,6 +94,8 @@ struct PendingOp {
 pub(crate) struct Pipeline {
     phase: Phase,
     next_count: OpCount,
+    /// Whether this primary has numbered an operation.
+    has_numbered: bool,
     /// Every operation up to this count is durable here and on every counted member.
     committed: OpCount,
     /// `settled` does not advance until this count is committed.
@@ -121,6 +125,7 @@ impl Pipeline {
         Self {
             phase: Phase::Draining,
             next_count: base.last.count.next(),
+            has_numbered: false,
             committed: base.last.count,
             hold: base.last.count,
             era_mark: None,
@@ -305,6 +310,11 @@ impl Pipeline {
     /// Numbers a change, and submits it to the disk and to every stream.
     pub(crate) fn append(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, new: NewOp) {
         let NewOp { origin, change, request, reshapes, is_piece } = new;
+        // The leap would hide the injected bug.
+        if !std::mem::replace(&mut self.has_numbered, true) && !ctx.config.bugs.has(InjectedBug::CountsReused) {
+            let random = mix(ctx.config.seed ^ mix(ctx.now.0 ^ u64::from(base.group.0)));
+            self.next_count.0 += random % (ctx.config.limits.count_leap_max + 1);
+        }
         let count = self.next_count;
         self.next_count = count.next();
         let number = base.number(count);

@@ -77,7 +77,7 @@ impl Rig {
             lineage,
             seed: 0,
             bugs: InjectedBugs::default(),
-            limits: Limits { piece_bytes_min: 16 << 10, ..Limits::default() },
+            limits: Limits { piece_bytes_min: 16 << 10, count_leap_max: 0, ..Limits::default() },
             scrubbed: Vec::new(),
         };
         let mut map = ClusterMap { replicas: 3, min_in_sync: 2, session_newest: SESSION, ..ClusterMap::default() };

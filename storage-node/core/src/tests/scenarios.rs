@@ -142,6 +142,17 @@ fn a_reboot_within_one_heartbeat_is_another_member() {
     world.settle();
 }
 
+/// Otherwise a disk cache would take its entries for those of a cluster that was installed again.
+#[test]
+fn two_installations_number_the_same_write_differently() {
+    let [first, second] = [2, 4].map(|seed| {
+        let mut world = faultless(seed, 4, 3, InjectedBugs::default());
+        written(&mut world, 0, 0, 9000);
+        world.nodes[primary(&world)].store.groups[&G].last
+    });
+    assert!(first.epoch == second.epoch && first.count != second.count, "{first} and {second}");
+}
+
 #[test]
 fn the_same_count_in_two_epochs_names_two_operations() {
     let mut world = faultless(7, 4, 3, InjectedBugs::default());

@@ -346,6 +346,7 @@ impl FakeStore {
             }
             LocalCommand::Versions { group, range, limit, .. } => {
                 let version = |(chunk, content): (&ChunkKey, &Vec<u8>)| Version {
+                    is_cut: false,
                     chunk: *chunk,
                     length: content.len() as u32,
                     has_contenders: false,

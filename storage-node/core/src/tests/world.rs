@@ -113,6 +113,8 @@ impl World {
             // With small chunks, only small limits take effect: one copy at a time, or a few per second.
             copy_bytes: if seed.is_multiple_of(2) { 1 } else { Limits::default().copy_bytes },
             rebuild_rate: if seed.is_multiple_of(3) { 4 << 20 } else { Limits::default().rebuild_rate },
+            // Without the leap, a new primary may use a count of its predecessor.
+            count_leap_max: if seed.is_multiple_of(2) { Limits::default().count_leap_max } else { 0 },
             ..Limits::default()
         };
         let mut world = Self {

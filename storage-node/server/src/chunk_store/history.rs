@@ -5,7 +5,8 @@
 //! entry:    incarnation (8) | journal position (8) | closed (1)
 //! ```
 //! Little-endian. The file is replaced as a whole before the identity file names a new incarnation, and at a clean
-//! stop.
+//! stop. The next start gives an entry the position at which its incarnation ended. That is lower in a copy that was
+//! taken while the incarnation ran.
 //! * Reading drops each entry whose incarnation is above the identity file's, or whose position is beyond the end of
 //!   the journal. If a restore rolled back those files but left this one in place, the disk therefore does not claim
 //!   incarnations whose data it has lost.
@@ -18,6 +19,7 @@ use holdfast_journal::Disk;
 use holdfast_types::Incarnation;
 use holdfast_types::checksum::crc32;
 use holdfast_wire::evidence::IncarnationRecord;
+use std::collections::BTreeMap;
 
 const NAME: &str = "history";
 const MAGIC: &[u8; 8] = b"HFLIVES1";
@@ -63,6 +65,13 @@ impl History {
         Ok(history)
     }
 
+    /// Notes where the last incarnation has left the journal. [`Self::begin`] makes that durable.
+    pub(super) fn end_last(&mut self, position: u64) {
+        if let Some(last) = self.entries.last_mut() {
+            last.position = position;
+        }
+    }
+
     /// Records a new incarnation, greater than all others. Durable on return.
     pub(super) fn begin<D: Disk>(
         &mut self,
@@ -85,7 +94,16 @@ impl History {
 
     /// The incarnations before the current one, ascending.
     pub(super) fn earlier(&self) -> Vec<IncarnationRecord> {
-        self.entries[..self.entries.len().saturating_sub(1)].iter().map(|entry| entry.record).collect()
+        self.earlier_entries().iter().map(|entry| entry.record).collect()
+    }
+
+    /// The journal position at which each of them ended.
+    pub(super) fn ends(&self) -> BTreeMap<Incarnation, u64> {
+        self.earlier_entries().iter().map(|entry| (entry.record.incarnation, entry.position)).collect()
+    }
+
+    fn earlier_entries(&self) -> &[Entry] {
+        &self.entries[..self.entries.len().saturating_sub(1)]
     }
 
     fn encode(&self) -> Vec<u8> {

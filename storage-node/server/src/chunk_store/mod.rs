@@ -92,6 +92,7 @@ use holdfast_wire::evidence::IncarnationRecord;
 use shared::{Shared, group_bit};
 use stage::Writer;
 use staged::{StageError, Staged};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -125,6 +126,8 @@ pub struct ChunkStore<D: Disk> {
     journal: Journal<D>,
     incarnation: Incarnation,
     history: History,
+    /// The journal position after this incarnation's last durable change, or 0.
+    changed_to: u64,
     options: StoreOptions,
     /// Files that the running checkpoint must sync.
     syncing: Vec<Arc<D::File>>,
@@ -158,6 +161,16 @@ impl<D: Disk> ChunkStore<D> {
     /// The earlier incarnations that this directory has been through, ascending.
     pub fn earlier_incarnations(&self) -> Vec<IncarnationRecord> {
         self.history.earlier()
+    }
+
+    /// The journal position at which each earlier incarnation ended.
+    pub fn earlier_ends(&self) -> BTreeMap<Incarnation, u64> {
+        self.history.ends()
+    }
+
+    /// The journal position after this incarnation's last durable change, or 0. A checkpoint does not move it.
+    pub fn changed_to(&self) -> u64 {
+        self.changed_to
     }
 
     /// The state of each group, in group order, for starting the core.
@@ -405,7 +418,7 @@ impl<D: Disk> ChunkStore<D> {
             let head = record.encode_head();
             self.journal.append(&record.parts(&head)).map_err(|error| self.fail_with("journal", &error))?;
         }
-        self.journal.sync().map_err(|error| self.fail_with("journal", &error))?;
+        self.changed_to = self.journal.sync().map_err(|error| self.fail_with("journal", &error))?.0;
 
         // The batch is durable. What follows *places* it: makes it visible to reads.
         let shared = Arc::clone(&self.shared);

@@ -85,8 +85,9 @@ impl<D: Disk + Clone> ChunkStore<D> {
             files_cached_max: options.files_cached_max,
             files_dirty_max: options.files_dirty_max,
         };
-        let history =
+        let mut history =
             if stored.ready { History::read(&disk, stored.incarnation, journal.end().0)? } else { History::default() };
+        history.end_last(journal.end().0);
         let mut extents = Extents::new(disk.clone(), limits);
         for position in positions.into_iter().filter(|position| position.0 >= from) {
             replay(&journal, position, table.as_ref(), &mut extents)?;
@@ -134,6 +135,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
             journal,
             incarnation,
             history,
+            changed_to: 0,
             options,
             syncing: Vec::new(),
             checkpoint: 0,

@@ -509,6 +509,7 @@ impl<D: Disk> Writer<D> {
         row.contenders.note(op.origin, 0);
         if cut {
             row.contenders.cut(from);
+            row.contenders.mark_cut(op.origin, from);
         }
         let block = BLOCK as u32;
         let mut whole = from.div_ceil(block)..to / block;

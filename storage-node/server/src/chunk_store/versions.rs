@@ -136,7 +136,15 @@ fn describe(found: &[Found], measures: bool, versions: &mut Vec<Version>) {
         let unshared_blocks = parts.filter(|(_, count)| *count == 1).map(|(part, _)| part.blocks).sum();
         let has_contenders = !row.contenders.is_empty();
         let reserved_end = row.reserved.ranges().last().map_or(0, |last| last.end * BLOCK_BYTES as u32);
-        versions.push(Version { chunk: *chunk, length: row.length, has_contenders, reserved_end, unshared_blocks });
+        let is_cut = row.contenders.is_cut_to(row.length);
+        versions.push(Version {
+            chunk: *chunk,
+            length: row.length,
+            has_contenders,
+            reserved_end,
+            is_cut,
+            unshared_blocks,
+        });
     }
 }
 

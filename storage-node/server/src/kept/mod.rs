@@ -86,7 +86,8 @@ impl<T: Serialize + DeserializeOwned> KeptFile<T> {
         })
     }
 
-    fn decode(&self, bytes: &[u8]) -> Option<T> {
+    /// The value in a file's content, or `None` if that is damaged or of another format.
+    pub fn decode(&self, bytes: &[u8]) -> Option<T> {
         match self.format {
             Format::Sealed(magic) => {
                 let (sum, encoded) = bytes.strip_prefix(magic)?.split_first_chunk::<4>()?;

@@ -1,8 +1,9 @@
-//! Stores the newest [`Watermark`] beside the data. Metadata servers that restart without a peer compare their logs
-//! with it.
+//! Stores the newest [`Watermark`] and [`TimelinePoint`] beside the data. Metadata servers that restart compare their
+//! logs with them.
 //!
 //! ```text
 //! .watermark:  "HFMARK01" | crc32 of the rest | encoded `Stored`
+//!              "HFMARK02" | crc32 of the rest | encoded `Stored` | encoded `StoredPoint`      from feature level 6
 //! ```
 //! * The file has a fixed size and is overwritten in place, so a write needs no space and one sync.
 //! * Each write goes to the next of the node's disks. A start takes the furthest watermark that it finds.
@@ -10,7 +11,7 @@
 
 use crate::kept::{Format, KeptFile};
 use holdfast_types::{LogIndex, Term, Timestamp};
-use holdfast_wire::history::Watermark;
+use holdfast_wire::history::{TimelinePoint, Watermark};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -20,36 +21,53 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 
 const FILE: KeptFile<Stored> = KeptFile::new(".watermark", Format::Sealed(b"HFMARK01"));
+const FILE_WITH_POINT: KeptFile<(Stored, StoredPoint)> = KeptFile::new(".watermark", Format::Sealed(b"HFMARK02"));
 /// Minimum interval between writes, and how long one may take before the next disk is tried.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The term and the index of each shard. They are little-endian bytes, because the encoded size of a number varies.
 type Stored = [[[u8; 8]; 2]; 2];
+/// The index, the term, and the time in nanoseconds.
+type StoredPoint = ([u8; 8], [u8; 8], [u8; 16]);
+
+/// What a leader has said of its logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Witnessed {
+    pub watermark: Watermark,
+    pub point: Option<TimelinePoint>,
+}
+
+impl Witnessed {
+    fn furthest(self, other: Self) -> Self {
+        Self { watermark: self.watermark.furthest(other.watermark), point: self.point.max(other.point) }
+    }
+}
 
 /// The file in each of a node's disk directories, and the newest watermark.
 pub(crate) struct WatermarkFile {
     /// Each is locked while it is written.
     directories: Vec<Arc<Mutex<PathBuf>>>,
     /// What the files held at the start.
-    found: Option<Watermark>,
-    newest: watch::Sender<Option<Watermark>>,
+    found: Option<Witnessed>,
+    newest: watch::Sender<Option<Witnessed>>,
 }
 
 impl WatermarkFile {
     pub fn open(directories: Vec<PathBuf>) -> Self {
-        let found = directories.iter().filter_map(|directory| read(directory)).reduce(Watermark::furthest);
+        let found = directories.iter().filter_map(|directory| read(directory)).reduce(Witnessed::furthest);
         let directories = directories.into_iter().map(|directory| Arc::new(Mutex::new(directory))).collect();
         Self { directories, found, newest: watch::channel(found).0 }
     }
 
     /// The watermark that was last read or taken.
-    pub fn newest(&self) -> Option<Watermark> {
+    pub fn newest(&self) -> Option<Witnessed> {
         *self.newest.borrow()
     }
 
-    /// Takes the leader's watermark. A lower one counts too, because an operator may have given up the last changes.
-    pub fn take(&self, watermark: Watermark) {
-        self.newest.send_if_modified(|newest| newest.replace(watermark) != Some(watermark));
+    /// Takes the word of a leader that has accepted this node's own. A lower watermark counts too: below feature level 6,
+    /// an operator may have given up the last changes.
+    pub fn take(&self, witnessed: Witnessed) {
+        self.newest.send_if_modified(|newest| newest.replace(witnessed) != Some(witnessed));
     }
 
     /// Writes changed watermarks forever.
@@ -58,12 +76,12 @@ impl WatermarkFile {
         let mut stored = self.found;
         for directory in self.directories.iter().cycle() {
             let changed = newest.wait_for(|newest| *newest != stored).await.map(|newest| *newest);
-            let Ok(Some(watermark)) = changed else { return };
+            let Ok(Some(witnessed)) = changed else { return };
             let next = tokio::time::Instant::now() + PAUSE;
             if let Ok(directory) = Arc::clone(directory).try_lock_owned() {
-                let writing = tokio::task::spawn_blocking(move || write(&directory, watermark));
+                let writing = tokio::task::spawn_blocking(move || write(&directory, witnessed));
                 match tokio::time::timeout_at(next, writing).await {
-                    Ok(Ok(Ok(()))) => stored = Some(watermark),
+                    Ok(Ok(Ok(()))) => stored = Some(witnessed),
                     outcome => tracing::debug!(?outcome, "the watermark is not saved yet; will retry"),
                 }
             }
@@ -72,36 +90,65 @@ impl WatermarkFile {
     }
 }
 
-fn write(directory: &Path, watermark: Watermark) -> io::Result<()> {
+fn write(directory: &Path, Witnessed { watermark, point }: Witnessed) -> io::Result<()> {
     let stored: Stored = watermark.0.map(|(term, index)| [term.0, index.0].map(u64::to_le_bytes));
-    let content = FILE.encode(&stored)?;
-    match File::options().write(true).open(FILE.path(directory)) {
+    let content = match point {
+        None => FILE.encode(&stored)?,
+        Some(TimelinePoint { index, term, began }) => FILE_WITH_POINT
+            .encode(&(stored, (index.0.to_le_bytes(), term.0.to_le_bytes(), began.as_nanos().to_le_bytes())))?,
+    };
+    let path = FILE.path(directory);
+    match File::options().write(true).open(&path) {
         Ok(file) if file.metadata()?.len() == content.len() as u64 => {
             file.write_all_at(&content, 0)?;
             file.sync_data()
         }
-        Ok(_) | Err(_) => FILE.replace(directory, &stored),
+        Ok(_) | Err(_) => holdfast_durable::replace(&path, &content),
     }
 }
 
-fn read(directory: &Path) -> Option<Watermark> {
-    let stored: Stored = FILE.read(directory)?;
+fn read(directory: &Path) -> Option<Witnessed> {
+    let (stored, point) = match FILE_WITH_POINT.decode(&std::fs::read(FILE.path(directory)).ok()?) {
+        Some((stored, point)) => (stored, Some(point)),
+        None => (FILE.read(directory)?, None),
+    };
     let numbers = stored.map(|position| position.map(u64::from_le_bytes));
-    Some(Watermark(numbers.map(|[term, index]| (Term(term), LogIndex(index)))))
+    let point = point.map(|(index, term, began)| TimelinePoint {
+        index: LogIndex(u64::from_le_bytes(index)),
+        term: Term(u64::from_le_bytes(term)),
+        began: Timestamp::from_nanos(i128::from_le_bytes(began)),
+    });
+    Some(Witnessed { watermark: Watermark(numbers.map(|[term, index]| (Term(term), LogIndex(index)))), point })
 }
 
 /// The watermark in a directory, and when it was written.
 pub(crate) fn with_time(directory: &Path) -> Option<(Watermark, Timestamp)> {
     let seconds = FILE.path(directory).metadata().ok()?.mtime();
-    Some((read(directory)?, Timestamp { seconds, nanos: 0 }))
+    Some((read(directory)?.watermark, Timestamp { seconds, nanos: 0 }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn watermark(index: u64) -> Watermark {
-        Watermark([(Term(1), LogIndex(index)), (Term(2), LogIndex(index + 1))])
+    fn watermark(index: u64) -> Witnessed {
+        let began = Timestamp { seconds: 1_800_000_000, nanos: 7 };
+        Witnessed {
+            watermark: Watermark([(Term(1), LogIndex(index)), (Term(2), LogIndex(index + 1))]),
+            point: Some(TimelinePoint { index: LogIndex(index), term: Term(1), began }),
+        }
+    }
+
+    #[test]
+    fn a_watermark_without_a_point_keeps_the_released_format() {
+        let disk = tempfile::tempdir().expect("a directory");
+        for (witnessed, magic) in
+            [(Witnessed { point: None, ..watermark(5) }, b"HFMARK01"), (watermark(6), b"HFMARK02")]
+        {
+            write(disk.path(), witnessed).expect("written");
+            assert!(std::fs::read(FILE.path(disk.path())).expect("written").starts_with(magic));
+            assert_eq!(read(disk.path()), Some(witnessed));
+        }
     }
 
     #[test]

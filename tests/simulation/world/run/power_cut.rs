@@ -77,7 +77,9 @@ fn cut_power(sim: &mut Sim, survivors: Survivors) -> Result<(), String> {
         put_back(sim, second, copy);
     }
     if survivors == Survivors::RolledBackUnseen {
-        sim.nodes.iter_mut().for_each(|node| node.watermark = Some(Watermark([(Term(1), LogIndex(1)); 2])));
+        for node in &mut sim.nodes {
+            (node.watermark, node.point) = (Some(Watermark([(Term(1), LogIndex(1)); 2])), None);
+        }
     }
     all.retain(|actor| ![sim.servers[lost].actor, sim.nodes[lost].actor].contains(actor));
     sim.prng.shuffle(&mut all);

@@ -147,7 +147,16 @@ impl Group {
         let row =
             GroupRow { view: state.view.clone(), changed: MapVersion(1), homes: HOMES.into(), leaving: Vec::new() };
         let (last_writable, unchecked) = (state.last_writable.as_ref(), !self.has(Rule::Comparison));
-        Candidates { group: GROUP, row: &row, last_writable, presence, may_be_outdated: false, unchecked }.verdict()
+        Candidates {
+            group: GROUP,
+            row: &row,
+            last_writable,
+            presence,
+            rolled_back: Vec::new(),
+            may_be_outdated: false,
+            unchecked,
+        }
+        .verdict()
     }
 
     fn leader_steps(&self, state: &State, steps: &mut Vec<(Label, State)>) {

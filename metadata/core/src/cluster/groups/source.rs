@@ -1,7 +1,10 @@
 //! Chooses the disks that a group restarts from when no in-sync member has kept its incarnation.
 //!
-//! One disk may be back as an older copy of itself. Two checks expose it:
+//! A disk may be back as an older copy of itself. Three checks expose it:
 //! * *History.* A copy from before the listed incarnation began does not descend from it.
+//! * *Position.* The journal of a later copy ends before the position in shard 0's timeline. That exposes even the copies
+//!   of all members, unless they lack only their last second. The whole disk is then outdated, because any of its groups
+//!   may have been written in that second.
 //! * *Comparison.* A copy taken while the listed incarnation ran descends from it, but its last operation is lower than
 //!   that of any member that kept its data. So a second member must be back, and only the members with the highest
 //!   number stay in sync.
@@ -50,7 +53,7 @@ struct Replica {
 enum Trust {
     /// It holds nothing of any group.
     Empty,
-    /// It holds data, but does not descend from the member.
+    /// It holds data, but does not descend from the member, or lacks some of its writes.
     Outdated,
     /// It descends from the member.
     Descends,
@@ -64,6 +67,8 @@ pub(crate) struct Candidates<'a, F> {
     pub(crate) row: &'a GroupRow,
     pub(crate) last_writable: Option<&'a LastWritableRow>,
     pub(crate) presence: F,
+    /// The members whose disks are back with less than they have written.
+    pub(crate) rolled_back: Vec<MemberId>,
     /// A metadata restore has taken the view from its backup, so the others may have gone on after a clean stop.
     pub(crate) may_be_outdated: bool,
     /// Injected bug: every disk that descends from a member counts as complete.
@@ -131,7 +136,7 @@ impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
             return Some(Replica { member, last: OpNumber::default(), trust });
         };
         let last = evidence.last(self.group)?;
-        let record = evidence.record(listed.incarnation);
+        let record = evidence.record(listed.incarnation).filter(|_| !self.rolled_back.contains(&listed));
         let served_since =
             self.last_writable.is_some_and(|row| row.members.contains(&listed) && last.epoch > row.epoch);
         let trust = match record {

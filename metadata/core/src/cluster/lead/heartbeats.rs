@@ -3,12 +3,14 @@
 use super::pending::{Pending, Work};
 use super::plan::{Plan, Planned, Read, ReplyExtras};
 use crate::api::Caller;
+use crate::cluster::Cluster;
 use crate::cluster::ceilings::auditor::{Auditor, Setting};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::encryption;
 use crate::cluster::fences::Fences;
 use crate::cluster::liveness::heard::Extras;
 use crate::cluster::nodes::Nodes;
+use crate::cluster::timeline::keeper::{Keeper, members_of};
 use holdfast_types::NodeId;
 use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::evidence::NodeEvidence;
@@ -22,6 +24,7 @@ pub(super) struct Listeners<'a> {
     pub(super) nodes: &'a mut Nodes,
     pub(super) fences: &'a mut Fences,
     pub(super) auditor: &'a mut Auditor,
+    pub(super) timeline: &'a mut Keeper,
     pub(super) pending: &'a mut Pending,
 }
 
@@ -34,22 +37,21 @@ impl Listeners<'_> {
         extensions: Option<Extensions>,
     ) -> Planned {
         cx.builds.admit(Caller::Storage(heartbeat.node), cx.replica.machine.level())?;
-        let blank = extensions.as_ref().and_then(|extensions| extensions.get().ok().flatten()).unwrap_or_default();
+        let machine = &cx.replica.machine;
         let evidence = extensions.as_ref().map_or(Ok(None), Extensions::get::<NodeEvidence>);
-        let refused =
-            encryption::refuse_disks(cx, &mut heartbeat, evidence.as_ref().ok().and_then(Option::as_ref), &blank);
-        let evidence = match evidence {
-            Ok(Some(evidence)) if cx.replica.machine.is_behind(&evidence) => {
-                return Ok(Plan::Read(Read::Ahead(Box::new((heartbeat, evidence)))));
-            }
-            Ok(evidence) => evidence,
-            Err(error) => return Err(MetadataError::Invalid { reason: error.to_string() }),
-        };
+        let evidence = evidence.map_err(|error| MetadataError::Invalid { reason: error.to_string() })?;
+        if let Some(extensions) = extensions.as_ref().filter(|it| is_ahead(machine, evidence.as_ref(), it)) {
+            return Ok(Plan::Read(Read::Ahead(Box::new((heartbeat, extensions.clone())))));
+        }
+        let blank = extensions.as_ref().and_then(|extensions| extensions.get().ok().flatten()).unwrap_or_default();
         let mut extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
-        extras.refused_as_plain = refused;
-        let node = heartbeat.node;
+        extras.refused_as_plain = encryption::refuse_disks(cx, &mut heartbeat, evidence.as_ref(), &blank);
+        let (node, members, journals) = (heartbeat.node, members_of(&heartbeat), extras.journals.clone());
         self.fences.hear(node);
         self.nodes.hear(cx, heartbeat, evidence, extras)?;
+        if machine.level().has(Feature::Timelines) {
+            self.timeline.hear(machine, &members, &journals);
+        }
         let Some(extensions) = extensions else { return Ok(Plan::Read(Read::Heard(None))) };
         let orders = self.audit(cx, node, &extensions);
         let in_use = extensions.get().ok().flatten().unwrap_or_default();
@@ -61,12 +63,13 @@ impl Listeners<'_> {
         &mut self,
         cx: &mut ClusterContext<'_>,
         heartbeat: Heartbeat,
-        evidence: &NodeEvidence,
+        extensions: Extensions,
     ) -> Planned {
-        if cx.replica.machine.is_behind(evidence) {
+        if is_ahead(&cx.replica.machine, extensions.get().ok().flatten().as_ref(), &extensions) {
+            self.timeline.hear_witness(extensions.get().ok().flatten());
             return Err(self.nodes.refuse_ahead(&heartbeat, cx.clock.ticks()));
         }
-        self.hear(cx, heartbeat, Some(Extensions::default().with(evidence)))
+        self.hear(cx, heartbeat, Some(extensions))
     }
 
     /// Handles what a heartbeat says about the space of volumes.
@@ -84,6 +87,12 @@ impl Listeners<'_> {
     }
 }
 
+/// Whether a node has seen something that this state lacks.
+fn is_ahead(machine: &Cluster, evidence: Option<&NodeEvidence>, extensions: &Extensions) -> bool {
+    evidence.is_some_and(|evidence| machine.is_behind(evidence))
+        || extensions.get().ok().flatten().is_some_and(|point| !machine.timeline.contains(point))
+}
+
 /// The reply to a heartbeat, in the form that its sender expects.
 pub(super) fn reply(cx: &ClusterContext<'_>, extras: Option<ReplyExtras>) -> Response {
     let machine = &cx.replica.machine;
@@ -98,6 +107,9 @@ pub(super) fn reply(cx: &ClusterContext<'_>, extras: Option<ReplyExtras>) -> Res
     }
     if machine.level().has(Feature::Watermarks) {
         extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]).within(cx.config.shard));
+    }
+    if let Some(point) = machine.timeline.newest() {
+        extensions.set(&point);
     }
     Response::HeardV2 { version, now, level: machine.level(), extensions }
 }

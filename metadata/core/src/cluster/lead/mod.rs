@@ -36,6 +36,8 @@ use super::nodes::Nodes;
 use super::schedules::scheduling;
 use super::servers::membership::{Membership, are_servers_on_record};
 use super::snapshots::browsers;
+use super::timeline::doubts;
+use super::timeline::keeper::Keeper;
 use crate::api::Caller;
 use crate::cluster::snapshots::check_group;
 use crate::command::ClusterCommand;
@@ -51,6 +53,7 @@ use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::RebuildStatus;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::hosts::HostAnswer;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::reach::PathReport;
 use losses::MarkedGroups;
@@ -78,6 +81,7 @@ pub(crate) struct ClusterLead {
     expiry: Expiry,
     removals: Removals,
     marked: MarkedGroups,
+    timeline: Keeper,
 }
 
 impl ClusterLead {
@@ -143,6 +147,9 @@ impl ClusterLead {
         let needs_map =
             matches!(request, ClusterRequest::Access(AccessRequest::OpenSession { .. } | AccessRequest::Browse(_)))
                 || is_storage && matches!(request, ClusterRequest::GetMap { .. });
+        if needs_map && cx.replica.machine.timeline.rollback().is_some() {
+            return Err(doubts::refusal(&cx.replica.machine.timeline));
+        }
         if let Some(error) = self.nodes.rolled_back(cx.clock.ticks()).filter(|_| needs_map) {
             return Err(error);
         }
@@ -243,6 +250,7 @@ impl ClusterLead {
                     self.pending.propose(cx, Purpose::CancelMove(copy), record);
                 }
             }
+            (Purpose::Own(Work::Timeline), _) => {}
             (Purpose::Own(Work::Age), Outcome::Applied(output)) => self.expiry.applied(output.result),
             (Purpose::Answer(asker), Outcome::Applied(output)) => {
                 cx.answer(asker, Some(output.at), output.result);
@@ -281,8 +289,8 @@ impl ClusterLead {
             Read::Map { have, wait } => return self.subscribers.ask(cx, waiter, have, wait),
             Read::Heard(extras) => heartbeats::reply(cx, extras),
             Read::Ahead(said) => {
-                let (heartbeat, evidence) = *said;
-                let planned = self.listeners().hear_again(cx, heartbeat, &evidence);
+                let (heartbeat, extensions) = *said;
+                let planned = self.listeners().hear_again(cx, heartbeat, extensions);
                 return self.carry_out(cx, waiter, planned);
             }
             Read::View(group) => return cx.answer(asker, None, views::answer(machine, group)),
@@ -338,6 +346,7 @@ impl ClusterLead {
         self.retention = Retention::default();
         self.move_guard = MoveGuard::default();
         self.auditor = Auditor::default();
+        self.timeline = Keeper::default();
         self.uptime.stop();
     }
 
@@ -349,6 +358,9 @@ impl ClusterLead {
             cx.refuse(asker, MetadataError::Unavailable { reason });
         }
         self.nodes.tick(cx);
+        if cx.replica.machine.timeline.rollback().is_some() {
+            return;
+        }
         if self.is_ready(cx) {
             let cancellations = self.move_guard.cancel_crowded(cx, self.nodes.liveness(cx));
             self.pending.cancel_moves(cx, cancellations);
@@ -395,9 +407,23 @@ impl ClusterLead {
         }
     }
 
+    /// Records the cluster's progress, or its rollback. `volumes` changes whenever a shard of volumes applies an entry.
+    pub(crate) fn record_timeline(&mut self, cx: &mut ClusterContext<'_>, volumes: u64) {
+        let machine = &cx.replica.machine;
+        if !self.is_ready(cx) || self.pending.has(Work::Timeline) || !machine.level().has(Feature::Timelines) {
+            return;
+        }
+        let tick = cx.clock.ticks();
+        let change = self.timeline.rollback_change(self.nodes.liveness(cx), self.nodes.ahead(tick), cx.clock.stamp());
+        let command = change.or_else(|| self.timeline.next_point(machine, cx.replica.applied_index(), volumes, tick));
+        if let Some(command) = command {
+            self.pending.propose_work(cx, Work::Timeline, ClusterCommand::Timeline(command));
+        }
+    }
+
     /// Acts on what has changed: fences, nodes and views, deleted volumes.
     pub(crate) fn drive(&mut self, cx: &mut ClusterContext<'_>) {
-        if !self.is_ready(cx) {
+        if !self.is_ready(cx) || cx.replica.machine.timeline.rollback().is_some() {
             return;
         }
         if !self.pending.has(Work::Fence) {
@@ -429,6 +455,7 @@ impl ClusterLead {
             nodes: &mut self.nodes,
             fences: &mut self.fences,
             auditor: &mut self.auditor,
+            timeline: &mut self.timeline,
             pending: &mut self.pending,
         }
     }

@@ -43,6 +43,7 @@ pub(super) enum Work {
     Schedules,
     Audit,
     Encryption,
+    Timeline,
 }
 
 /// The commands and reads in flight.

@@ -9,7 +9,7 @@ use crate::requests::cluster::ReplyForm;
 use holdfast_types::{GroupId, SessionId, VolumeId};
 use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::credential::{CredentialId, Scope};
-use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Response};
 use holdfast_wire::rate_cap::VolumesInUse;
@@ -46,7 +46,7 @@ pub(super) enum Read {
     /// The reply to a heartbeat. It has no extras if the heartbeat had no extensions.
     Heard(Option<ReplyExtras>),
     /// The sender seems to be ahead of this server, which only a confirmed leader can tell.
-    Ahead(Box<(Heartbeat, NodeEvidence)>),
+    Ahead(Box<(Heartbeat, Extensions)>),
     View(GroupId),
     Catalog(CatalogRead),
     Snapshots {

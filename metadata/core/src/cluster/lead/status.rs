@@ -87,6 +87,7 @@ impl Observer<'_> {
             unmarked: unmarked.into_iter().chain(self.marked.uncounted(self.nodes.liveness(cx))).collect(),
             uncompared: uncompared.len(),
             lost_files,
+            rollback_witnesses: machine.timeline.rollback().map(|it| it.witnesses.clone()).unwrap_or_default(),
             empty_shards: machine
                 .shards_in_use()
                 .filter(|id| *id != ShardId::VOLUMES && !machine.holds_data(*id))

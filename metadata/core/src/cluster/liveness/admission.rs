@@ -4,12 +4,13 @@
 //!   refused. A process at the same address counts as a restart, but if its predecessor keeps sending heartbeats, the
 //!   predecessor gets the node back. A single one may have been delayed past its sender's death. The processes'
 //!   evidence tells a leader which is the predecessor if it has not seen the restart.
-//! * *No node ahead of the metadata.* A node that has seen a newer map than this leader's proves that the metadata
-//!   service was rolled back. The refusal lasts for as long as this server leads, because the leader's map version
-//!   would soon pass the node's and hide the rollback.
+//! * *No node ahead of the metadata.* A node that has seen a newer map than this leader's, or a point that its
+//!   timeline lacks, proves that the metadata service was rolled back. The refusal lasts for as long as this server
+//!   leads, because the leader's map version would soon pass the node's and hide the rollback.
 
 use super::heard::Heard;
 use crate::api::ticks;
+use crate::health::AFTER_ROLLBACK;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{DiskId, Incarnation, NodeId};
 use holdfast_wire::evidence::NodeEvidence;
@@ -135,9 +136,8 @@ impl NodeAdmission {
     /// Records that a heartbeat's sender is ahead of this confirmed leader, and returns the refusal.
     pub(crate) fn refuse_ahead(&mut self, heartbeat: &Heartbeat, tick: u64) -> MetadataError {
         let reason = format!(
-            "storage node {} has seen a newer cluster map than the metadata servers hold: their directories are older copies. \
-             Put the current directories back, or make a backup with `holdfast admin metadata backup` and load it with \
-             `holdfast admin metadata restore`",
+            "storage node {} has seen a newer cluster map or later changes than the metadata servers hold: their \
+             directories are older copies. {AFTER_ROLLBACK}",
             heartbeat.node.0
         );
         self.ahead.insert(heartbeat.node, (incarnations(&heartbeat.disks), Refusal { reason: reason.clone(), tick }));
@@ -148,6 +148,11 @@ impl NodeAdmission {
     pub(crate) fn rolled_back(&self, tick: u64) -> Option<MetadataError> {
         let (_, refusal) = self.ahead.values().find(|(_, refusal)| refusal.is_current(tick))?;
         Some(MetadataError::Unavailable { reason: refusal.reason.clone() })
+    }
+
+    /// The running nodes that prove that.
+    pub(crate) fn ahead(&self, tick: u64) -> impl Iterator<Item = NodeId> + '_ {
+        self.ahead.iter().filter(move |(_, (_, refusal))| refusal.is_current(tick)).map(|(node, _)| *node)
     }
 
     /// The processes that are being refused, and why.

@@ -4,7 +4,7 @@ use crate::api::ticks;
 use crate::cluster::groups::source::Presence;
 use crate::command::NodeChange;
 use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId, VolumeId};
-use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::evidence::{JournalPositions, NodeEvidence};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::health::MisplacedDisks;
@@ -50,6 +50,7 @@ pub(crate) struct Extras {
     pub(crate) misplaced: MisplacedDisks,
     /// The disks that count as failed because they are new and plain in an encrypted cluster. The leader sets it.
     pub(crate) refused_as_plain: Vec<DiskId>,
+    pub(crate) journals: JournalPositions,
 }
 
 impl Extras {
@@ -61,6 +62,7 @@ impl Extras {
             kept: extensions.get().ok().flatten().unwrap_or_default(),
             misplaced: extensions.get().ok().flatten().unwrap_or_default(),
             refused_as_plain: Vec::new(),
+            journals: extensions.get().ok().flatten().unwrap_or_default(),
         }
     }
 }

@@ -216,6 +216,13 @@ impl<'a> Liveness<'a> {
         heard.is_some_and(|heard| !heard.is_leaving() && self.ticks >= heard.incarnations_since + STEADY_TICKS)
     }
 
+    /// Whether a member's disk says that its journal ended before the position that is on record for that incarnation.
+    pub(super) fn is_rolled_back(&self, member: MemberId) -> bool {
+        let heard = self.heard().get(&member.node);
+        let end = heard.and_then(|heard| heard.extras.journals.0.get(&(member.disk, member.incarnation)));
+        end.zip(self.machine.timeline.position(member)).is_some_and(|(end, recorded)| *end < recorded)
+    }
+
     pub(super) fn health(&self, member: MemberId) -> DiskHealth {
         if self.is_silent(member.node) {
             return DiskHealth::Gone;

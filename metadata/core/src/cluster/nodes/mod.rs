@@ -121,6 +121,11 @@ impl Nodes {
         self.heartbeats.admission().rolled_back(tick)
     }
 
+    /// The running nodes that have seen more than the leader.
+    pub(super) fn ahead(&self, tick: u64) -> impl Iterator<Item = NodeId> + '_ {
+        self.heartbeats.admission().ahead(tick)
+    }
+
     /// Takes a report on the paths to storage nodes, if this server leads.
     pub(super) fn hear_paths(&mut self, tick: u64, from: Caller, report: PathReport) {
         if self.is_leading() {

@@ -274,7 +274,9 @@ fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> Verdict {
     };
     let unchecked = live.config.bugs.has(InjectedBug::RestoredDiskTrusted);
     let (last_writable, may_be_outdated) = (machine.last_writable.get(&group), machine.is_uncompared(group));
-    Candidates { group, row, last_writable, presence, may_be_outdated, unchecked }.verdict()
+    let members = row.view.in_sync.iter().chain(last_writable.iter().flat_map(|row| &row.members));
+    let rolled_back = members.copied().filter(|member| !unchecked && live.is_rolled_back(*member)).collect();
+    Candidates { group, row, last_writable, presence, rolled_back, may_be_outdated, unchecked }.verdict()
 }
 
 /// Those of `groups` that wait for an operator, each with the view change that restarts it.

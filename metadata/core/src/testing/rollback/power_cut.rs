@@ -26,13 +26,13 @@ fn cluster(servers: u64, change: impl FnOnce(&mut Config)) -> (World, SessionId)
 
 impl World {
     /// Crashes every server, and starts those that are not `lost`.
-    fn cut_power(&mut self, lost: &[u64]) {
+    pub(super) fn cut_power(&mut self, lost: &[u64]) {
         let all: Vec<u64> = self.servers.keys().copied().collect();
         all.iter().for_each(|id| self.crash(*id, *id));
         all.into_iter().filter(|id| !lost.contains(id)).for_each(|id| self.start(id));
     }
 
-    fn set_alive(&mut self, nodes: &[u64], alive: bool) {
+    pub(super) fn set_alive(&mut self, nodes: &[u64], alive: bool) {
         nodes.iter().for_each(|node| self.storage.get_mut(node).unwrap().alive = alive);
     }
 }
@@ -127,7 +127,7 @@ fn a_storage_node_exposes_rolled_back_survivors() {
 }
 
 #[test]
-fn changes_that_an_operator_gave_up_do_not_block_the_next_restart() {
+fn servers_that_proceed_without_witnessed_changes_need_a_restore() {
     let (mut world, s) = cluster(3, |_| {});
     let [a, b, c] = world.roles();
     world.crash(c, 1);
@@ -140,10 +140,9 @@ fn changes_that_an_operator_gave_up_do_not_block_the_next_restart() {
     world.cut_power(&[a]);
     assert!(world.waits(b).contains("was rolled back"));
     [b, c].into_iter().for_each(|id| world.step(id, Input::Proceed { without: vec![ServerId(a)] }));
-    world.create(s, ROOT, "afterwards", NewNode::File);
-    world.run(30);
-    world.cut_power(&[a]);
-    assert!(world.has(s, "afterwards"));
+    // They would give the inode numbers of the lost files to new ones, which would then show their bytes.
+    world.run(100);
+    world.assert_refuses(s);
 }
 
 #[test]

@@ -201,7 +201,11 @@ impl<'a> Comparison<'a> {
 
 /// Those of a chunk's used blocks that lie beyond its end. The others are written, punched or preallocated.
 fn missing(Version { row, contents, .. }: &Version<'_>, index: u64, mut marks: Marks) -> Option<Marks> {
+    // Like the end of a chunk without holes, that of a cut one loses the rest of its block.
+    let is_cut = contents.is_cut(index) && contents.extent_of(index) < marks.end;
+    marks.is_dense |= is_cut;
     let first = match row.sparse {
+        true if is_cut => contents.extent_of(index) / BLOCK_BYTES as u32,
         true => contents.extent_of(index).div_ceil(BLOCK_BYTES as u32),
         false => (contents.gap_in(index, stored_end(row))? % CHUNK_BYTES / BLOCK_BYTES) as u32,
     };

@@ -10,9 +10,10 @@
 
 use super::jobs::{JOB_WEIGHT_MAX, Job, Target, nothing_of};
 use crate::api::{Effect, ticks};
+use crate::tables::inode::{self, InodeRow};
 use crate::volumes::context::VolumesContext;
 use holdfast_types::{GroupId, InjectedBug, Sequence, SetId};
-use holdfast_wire::chunk::{ChunkRequest, Tracking};
+use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Tracking};
 use holdfast_wire::envelope::REQUESTS_MAX;
 use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
@@ -177,7 +178,7 @@ impl Dispatcher {
                 group,
                 epoch,
                 tracking: Tracking::Untracked,
-                ends: false,
+                ends: is_truncation(cx, *target, &op),
                 repeated: false,
                 op,
             };
@@ -222,4 +223,11 @@ impl Dispatcher {
             self.requests.retain(|_, (_, group)| self.batches.contains_key(group));
         }
     }
+}
+
+/// Whether a request cuts a file that has been shortened. Other trims remove only what was never part of the file.
+fn is_truncation(cx: &VolumesContext<'_>, target: Target, op: &ChunkOp) -> bool {
+    let (Target::Trim(volume, id), ChunkOp::Cut { .. }) = (target, op) else { return false };
+    let row = cx.look(|txn| txn.get::<InodeRow>(&inode::key(volume, id)));
+    cx.cluster.machine.level().has(Feature::CutMarks) && row.is_ok_and(|row| row.is_some_and(|row| row.cuts > 0))
 }

@@ -68,7 +68,16 @@ fn verdict_if(may_be_outdated: bool, in_sync: &[u64], former: &[u64], disks: [Di
         ViewStep::Replace { member } => format!("only {}", member.node.0),
         other => panic!("{other:?}"),
     };
-    match (Candidates { group: GROUP, row: &row, last_writable, presence, may_be_outdated, unchecked: false }).verdict()
+    match (Candidates {
+        group: GROUP,
+        row: &row,
+        last_writable,
+        presence,
+        rolled_back: Vec::new(),
+        may_be_outdated,
+        unchecked: false,
+    })
+    .verdict()
     {
         Verdict::Undecided => "undecided".into(),
         Verdict::Restart { step, is_final } => format!("{} {}", if is_final { "now" } else { "soon" }, from(step)),
