@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The calls that are counted; those that only describe the driver are not.
-const CALLS: [&str; 22] = [
+const CALLS: [&str; 23] = [
     "CreateVolume",
     "DeleteVolume",
     "ControllerPublishVolume",

@@ -163,10 +163,7 @@ def a_plain_cluster_converts_and_rotates_through_crashes(cluster: Cluster) -> No
         crashes = cluster.crash_at_each_step(
             name,
             lambda: ((data / identity).read_bytes(), (data / "encrypted").exists()),  # noqa: B023
-            lambda: (
-                set(os.listdir(data))
-                == {identity, ".lock", "wrapped-key", "wrapped-key.copy", "encrypted"}
-            ),  # noqa: B023
+            lambda: set(os.listdir(data)) == {identity, ".lock", "wrapped-key", "wrapped-key.copy", "encrypted"},  # noqa: B023
             option,
         )
         assert crashes >= 8, crashes

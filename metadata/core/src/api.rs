@@ -74,8 +74,8 @@ pub struct Config {
     pub first_volume: String,
     /// This server's build. The pool forms at its highest level, unless an older server has connected.
     pub build: Build,
-    /// A random key pair, which becomes the cluster's if this server leads when the cluster first needs one.
-    pub sealing: Option<holdfast_wire::encryption::SealingPair>,
+    /// Random key pairs. If this server leads when the cluster needs a new sealing key, it takes an unused one.
+    pub sealing: Vec<holdfast_wire::encryption::SealingPair>,
     /// Limits that tests and the simulator reduce.
     pub limits: Limits,
     /// Empty outside tests.
@@ -101,7 +101,7 @@ impl Config {
             resume_after: Some(RESUME_AFTER),
             first_volume: "main".into(),
             build: Build::THIS,
-            sealing: None,
+            sealing: Vec::new(),
             limits: Limits::default(),
             bugs: InjectedBugs::default(),
         }

@@ -359,10 +359,10 @@ pub(crate) enum ClusterCommand {
     /// Concerns the hosts of `holdfast host`.
     Hosts(HostCommand),
     // ---- feature level 6 ----
-    /// Records whether the cluster is encrypted. The key pair counts only if the cluster has none yet.
-    RecordEncryption(crate::tables::sealing::SealingRow),
     /// Concerns the detection of rollbacks.
     Timeline(TimelineCommand),
+    /// Records whether the cluster is encrypted. The row keeps a key pair that this replaces.
+    RecordEncryption(crate::tables::sealing::Sealing),
 }
 
 /// Shard 0's commands about its timeline. Feature level 6.

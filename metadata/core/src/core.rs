@@ -372,9 +372,9 @@ impl MetadataCore {
         self.cluster.machine.whole_map()
     }
 
-    /// The cluster's sealing key, as applied here. `None` if it has never been encrypted.
-    pub fn sealing_pair(&self) -> Option<&holdfast_wire::encryption::SealingPair> {
-        self.cluster.machine.sealing.as_ref().map(|row| &row.pair)
+    /// Every sealing key that the cluster has had, as applied here.
+    pub fn sealing_pairs(&self) -> impl Iterator<Item = &holdfast_wire::encryption::SealingPair> {
+        self.cluster.machine.sealing.iter().flat_map(|row| row.pairs())
     }
 
     /// The rebuild's progress, up to a second old. `None` if this server does not lead shard 0.

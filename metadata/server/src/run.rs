@@ -506,7 +506,8 @@ fn core_config(config: &Config, birth: &Birth) -> CoreConfig {
         listed: config.servers.iter().map(|server| ServerId(server.id)).collect(),
         incarnation: birth.incarnation,
         build: holdfast_rpc::this_build(),
-        sealing: Some(holdfast_sealed::archive::new_pair()),
+        // Each departure of a voter uses one up, and a server restarts long before it has led through so many.
+        sealing: (0..64).map(|_| holdfast_sealed::archive::new_pair()).collect(),
         ..CoreConfig::new(config.server_id(), config.cluster_id(), voters, seed)
     }
 }

@@ -85,7 +85,7 @@ impl Parts {
             }
             DiskKeyRequest::List => AdminAnswer::Directories(self.register.all()),
             DiskKeyRequest::Unseal(seal) => {
-                let pair = core.sealing_pair().filter(|pair| pair.public == seal.recipient);
+                let pair = core.sealing_pairs().find(|pair| pair.public == seal.recipient);
                 let secret = pair.and_then(|pair| holdfast_sealed::archive::shared_secret(pair, seal.sender));
                 secret.map_or_else(
                     || AdminAnswer::Refused("it was not sealed with this cluster's key".into()),

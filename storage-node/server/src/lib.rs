@@ -45,5 +45,6 @@ pub use blank::CONSENT;
 pub use error::Error;
 pub use holdfast_journal::volatile::in_memory_warning;
 pub use holdfast_storage_core::offers;
+pub use kept::map::was_encrypted;
 pub use kept::servers::last_known_servers;
 pub use run::{Listening, run};

@@ -106,8 +106,9 @@ fn open_directories(
     // Of several clusters, the backup tells which is meant. `set_up` then insists on the key of its stores.
     let mut locked = stores.iter().filter(|_| cluster.is_some() || encryption.is_none());
     locked.try_for_each(|store| disk_key::unlock(store, encryption.as_ref()))?;
-    // A host that is not converted yet has no settings.
-    let is_encrypted = member.is_some_and(|record| record.is_half_encrypted);
+    // A host that is not converted yet has no settings, and a reinstalled one has lost its declaration.
+    let is_encrypted = member.is_some_and(|record| record.is_half_encrypted)
+        || stores.iter().any(|store| holdfast_storage_server::was_encrypted(store));
     pending::open_folder(host_dir, encryption.or_else(|| is_encrypted.then(Default::default)))?;
     Ok(stores)
 }

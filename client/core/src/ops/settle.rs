@@ -46,7 +46,7 @@ pub(crate) fn run(mount: &mut Mount) {
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);
         order::settle(&mut mount.cx.requester(), &mut mount.data, &mount.writes.pause);
-        barriers::settle(&mut mount.cx, &mut mount.data, &mut mount.writes, &mut mount.sharing);
+        barriers::settle(&mut mount.cx, &mut mount.data, &mount.writes, &mut mount.sharing);
         lease::settle(&mut mount.cx, &mut mount.data.files, &mount.sharing);
         // That has restarted the reads of released files, and woken the calls that waited for leases. It may also have
         // begun a recall that waits for the kernel.

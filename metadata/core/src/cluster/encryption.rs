@@ -7,7 +7,8 @@
 //! * A plain disk that holds nothing gets no group. The disks that the pool was formed with, and those with data, go on
 //!   serving, because a cluster is converted one server at a time.
 //! * A joining metadata server gets no entry and no snapshot until it reports an encrypted directory.
-//! * The key pair never changes.
+//! * The key pair changes with the signing key, so that a departed voter cannot open later quarantines. No pair is
+//!   forgotten.
 
 use super::Cluster;
 use super::context::ClusterContext;
@@ -16,7 +17,7 @@ use crate::api::Effect;
 use crate::command::{ClusterCommand, home};
 use crate::error::Applied;
 use crate::machine::Context;
-use crate::tables::sealing::{self, SealingRow};
+use crate::tables::sealing::{self, Sealing, SealingRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::View;
 use holdfast_types::{DiskId, MemberId, ServerId};
@@ -38,9 +39,9 @@ pub(super) fn load(view: &dyn View) -> Applied<Option<SealingRow>> {
 }
 
 /// Applies [`ClusterCommand::RecordEncryption`].
-pub(super) fn record(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, wanted: &SealingRow) -> Response {
-    let pair = cluster.sealing.as_ref().unwrap_or(wanted).pair.clone();
-    let row = SealingRow { pair, is_encrypted: wanted.is_encrypted };
+pub(super) fn record(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, wanted: &Sealing) -> Response {
+    let former = cluster.sealing.iter().flat_map(SealingRow::pairs).filter(|pair| **pair != wanted.pair);
+    let row = SealingRow { current: wanted.clone(), former: former.cloned().collect() };
     txn.put(sealing::key(), &row);
     cluster.sealing = Some(row);
     cluster.publish(txn, context, Change::default());
@@ -55,14 +56,23 @@ pub(super) fn due(cx: &ClusterContext<'_>) -> Option<ClusterCommand> {
     if !cluster.level().has(Feature::SealingKeys) {
         return None;
     }
-    let pair = cx.config.sealing.as_ref()?;
     let is_encrypted = is_encrypted(cluster, cx.directories);
-    (is_encrypted != is_recorded(cluster))
-        .then(|| ClusterCommand::RecordEncryption(SealingRow { pair: pair.clone(), is_encrypted }))
+    let authority = cluster.keys.authorities.keys.last().copied();
+    let recorded = cluster.sealing.as_ref().map(|row| &row.current);
+    let wanted = match recorded {
+        None if !is_encrypted => return None,
+        Some(current) if !is_encrypted || current.authority == authority => Sealing { is_encrypted, ..current.clone() },
+        _ => {
+            let is_used = |pair| cluster.sealing.iter().flat_map(SealingRow::pairs).any(|used| used == pair);
+            let pair = cx.config.sealing.iter().find(|pair| !is_used(*pair))?.clone();
+            Sealing { pair, authority, is_encrypted }
+        }
+    };
+    (recorded != Some(&wanted)).then_some(ClusterCommand::RecordEncryption(wanted))
 }
 
 fn is_recorded(cluster: &Cluster) -> bool {
-    cluster.sealing.as_ref().is_some_and(|row| row.is_encrypted)
+    cluster.sealing.as_ref().is_some_and(|row| row.current.is_encrypted)
 }
 
 /// Whether any server asks for encryption. The record stands for those that have not reported to this server.

@@ -10,6 +10,7 @@ use holdfast_wire::encryption::{Directories, Directory, Protection, SealingKey, 
 use holdfast_wire::health::Severity;
 use holdfast_wire::map::ENCRYPTED_LABEL;
 use holdfast_wire::namespace::NewNode;
+use holdfast_wire::retirement::{KeyId, KeyRecord};
 use std::time::Duration;
 
 const LONG: u64 = ticks(Duration::from_secs(30));
@@ -45,7 +46,7 @@ fn metadata(id: u64, protection: Protection) -> Directories {
 
 /// One metadata server and three storage nodes, of which the first is converted.
 fn half_converted(build: Build) -> World {
-    let mut world = World::new(1, 3, |config| (config.sealing, config.build) = (Some(pair(1)), build));
+    let mut world = World::new(1, 3, |config| (config.sealing, config.build) = (vec![pair(1), pair(3)], build));
     world.storage.get_mut(&1).unwrap().labels.push((ENCRYPTED_LABEL.into(), "yes".into()));
     world.storage.get_mut(&3).unwrap().is_blank_and_plain = true;
     let mut world = world.when_formed();
@@ -100,7 +101,7 @@ fn a_joining_server_gets_no_rows_until_it_reports_an_encrypted_directory() {
 }
 
 #[test]
-fn the_key_is_published_while_any_server_encrypts_and_never_changes() {
+fn the_key_is_published_while_any_server_encrypts_and_outlasts_a_restart() {
     let mut world = half_converted(Build::THIS);
     assert_eq!(world.map().sealing_key(), Some(pair(1).public));
 
@@ -109,7 +110,7 @@ fn the_key_is_published_while_any_server_encrypts_and_never_changes() {
     world.step(1, Input::Directories(nodes.chain([metadata(1, Protection::Plain)]).collect()));
     world.until("the cluster is plain again", |world| !world.map().is_encrypted());
 
-    world.config.sealing = Some(pair(2));
+    world.config.sealing = vec![pair(2)];
     world.crash(1, 1);
     world.start(1);
     world.step(1, Input::Directories(vec![metadata(1, Protection::Fscrypt)]));
@@ -119,7 +120,16 @@ fn the_key_is_published_while_any_server_encrypts_and_never_changes() {
 }
 
 #[test]
+fn a_new_signing_key_brings_a_new_sealing_key_and_the_old_one_stays() {
+    let mut world = half_converted(Build::THIS);
+    world.step(1, Input::RecordKey(KeyRecord::Authority(KeyId(10))));
+    world.run(LONG);
+    assert_eq!(world.map().sealing_key(), Some(pair(3).public));
+    assert!(world.core(1).sealing_pairs().eq(&[pair(1), pair(3)]));
+}
+
+#[test]
 fn no_key_is_recorded_before_the_upgrade_is_finalized() {
     let mut world = half_converted(Build::RELEASE_0_5);
-    assert!(world.map().is_encrypted() && world.core(1).sealing_pair().is_none());
+    assert!(world.map().is_encrypted() && world.core(1).sealing_pairs().next().is_none());
 }

@@ -448,9 +448,10 @@ fn the_command_and_the_row_of_the_sealing_key_keep_their_bytes() {
     use holdfast_wire::encryption::{SealingKey, SealingPair, SealingSecret};
     let mut lines = Lines::default();
     let pair = SealingPair { public: SealingKey([1; 32]), private: SealingSecret([2; 32]) };
-    let row = sealing::SealingRow { pair, is_encrypted: true };
-    lines.command(Command::Cluster(ClusterCommand::RecordEncryption(row.clone())));
-    lines.row("sealing", sealing::key(), row);
+    let authority = Some(holdfast_wire::retirement::KeyId(3));
+    let current = sealing::Sealing { pair: pair.clone(), authority, is_encrypted: true };
+    lines.command(Command::Cluster(ClusterCommand::RecordEncryption(current.clone())));
+    lines.row("sealing", sealing::key(), sealing::SealingRow { current, former: vec![pair] });
     lines.assert_are(include_str!("fixtures/0.6.0-sealing.txt"));
 }
 

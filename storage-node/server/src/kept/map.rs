@@ -12,7 +12,7 @@ use crate::kept::{Format, KeptFile};
 use holdfast_types::{MapVersion, prng};
 use holdfast_wire::map::ClusterMap;
 use parking_lot::Mutex;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -106,6 +106,11 @@ impl MapFile {
         }
         written
     }
+}
+
+/// Whether the last map on a storage disk is that of an encrypted cluster.
+pub fn was_encrypted(disk: &Path) -> bool {
+    MapFile::new(vec![holdfast_datadir::store_of(disk)]).read().is_encrypted()
 }
 
 /// Hashes the views, homes, feature level, nodes, servers, replaced volumes, unmarked groups and encryption. Sessions change

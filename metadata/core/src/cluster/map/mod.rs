@@ -48,7 +48,7 @@ impl Cluster {
     /// See [`ClusterMap::extensions`].
     fn map_extensions(&self) -> Extensions {
         let mut extensions = Extensions::default();
-        if let Some(row) = self.sealing.as_ref().filter(|row| row.is_encrypted) {
+        if let Some(row) = self.sealing.as_ref().map(|row| &row.current).filter(|row| row.is_encrypted) {
             extensions.set(&row.pair.public);
         }
         extensions
