@@ -13,7 +13,7 @@ use holdfast_wire::authority::{Application, AuthorityRequest, Change, Holder, In
 use holdfast_wire::browsing::BrowseRequest;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::credential::{AuditReport, Caller, CredentialId, NewCredential, Scope};
-use holdfast_wire::encryption::{DiskKeyRequest, KeyAction, Seal, SealingKey};
+use holdfast_wire::encryption::{DiskKeyRequest, KeyAction, SealingKey};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::group::{CopyRun, KeyRange};
 use holdfast_wire::level::Level;
@@ -218,7 +218,7 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         (
             "a",
             "-",
-            AdminRequest::DiskKeys(DiskKeyRequest::Unseal(Seal {
+            AdminRequest::DiskKeys(DiskKeyRequest::Unseal(holdfast_wire::encryption::Seal {
                 recipient: SealingKey([9; 32]),
                 sender: SealingKey([9; 32]),
             })),

@@ -130,6 +130,6 @@ fn a_new_signing_key_brings_a_new_sealing_key_and_the_old_one_stays() {
 
 #[test]
 fn no_key_is_recorded_before_the_upgrade_is_finalized() {
-    let mut world = half_converted(Build::RELEASE_0_5);
+    let world = half_converted(Build::RELEASE_0_5);
     assert!(world.map().is_encrypted() && world.core(1).sealing_pairs().next().is_none());
 }

@@ -389,6 +389,8 @@ fn old_copy_learns_the_membership_from_its_peers() {
 fn copy_that_led_alone_stops_on_meeting_later_servers() {
     for (trust, restarts) in [(Trust::Copied, false), (Trust::Unclean, false), (Trust::Copied, true)] {
         let (mut world, s) = grown(1, 3, trust);
+        // A storage node would expose the rollback first.
+        world.set_alive(&[1, 2, 3], false);
         world.start(1);
         world.create(s, ROOT, "alone", NewNode::File);
         if restarts {
@@ -412,6 +414,8 @@ fn copy_that_led_alone_stops_on_meeting_later_servers() {
 fn sole_voters_copy_waits_for_its_configured_peers() {
     for lost in [false, true] {
         let (mut world, s) = grown(1, 3, Trust::Copied);
+        // A storage node would expose the rollback first.
+        world.set_alive(&[1, 2, 3], false);
         world.config.listed = [1, 2, 3].map(ServerId).into();
         world.start(1);
         world.run(100);
