@@ -103,7 +103,7 @@ impl Options {
     pub(crate) fn not_found(&self, url: &str, found: Option<String>) -> Error {
         match self.expected.first().cloned() {
             Some(expected) => Error::OtherRepository { url: url.into(), expected, found },
-            None if self.is_to_start() => Error::NeedsKey(url.into()),
+            None if self.is_to_start() && !self.may_start() => Error::NeedsKey(url.into()),
             None => Error::NoRepository(url.into()),
         }
     }

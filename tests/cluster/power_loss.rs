@@ -71,8 +71,8 @@ fn synced_data_survives_total_power_loss() {
     reports.iter().enumerate().for_each(|(load, report)| check(cuts, load, report));
 }
 
-/// The control run: every fdatasync of the storage nodes is a no-op. The metadata servers still sync, so the cluster
-/// recovers, but acknowledged bytes are missing.
+/// The control run: every fdatasync of the storage nodes is a no-op. The metadata servers still sync, so they notice that
+/// the disks have gone back, unless they had not recorded the journals' positions yet. Acknowledged bytes are then missing.
 #[test]
 fn a_power_cut_with_syncs_skipped_loses_data() {
     let name = "a_power_cut_with_syncs_skipped_loses_data";
@@ -89,7 +89,11 @@ fn a_power_cut_with_syncs_skipped_loses_data() {
     load.wait_for(600).expect("acknowledged");
     cluster.cut_power().expect("cut");
     let report = load.stop();
-    cluster.restore_power().expect("comes back");
+    if let Err(error) = cluster.restore_power() {
+        let findings = cluster.status().expect("a status")["findings"].to_string();
+        assert!(findings.contains("returned outdated"), "{error:#}");
+        return note("control run without syncs lost data, as it must: the cluster refuses the outdated disks");
+    }
     let missing = report.missing();
     assert!(!missing.is_empty(), "nothing was lost although nothing was synced: the power cut does not test syncs");
     note(&format!("control run without syncs lost data, as it must: {} findings, first {}", missing.len(), missing[0]));

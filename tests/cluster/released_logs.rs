@@ -12,6 +12,9 @@ use holdfast_tests::{can_mount, metrics, until};
 use holdfast_types::ShardId;
 use std::collections::BTreeSet;
 
+/// Shard 0's tables of the applied position and of the events. The cluster records each backup as an event.
+const CHANGED_BY_A_BACKUP: [u8; 2] = [0x00, 0x27];
+
 /// Starts the cluster with two servers that have only their logs, and compares its files and its servers' rows.
 fn replay(site: &mut Site) -> Result<()> {
     for server in &SERVERS[..2] {
@@ -25,29 +28,32 @@ fn replay(site: &mut Site) -> Result<()> {
         let installed = metrics::value(&site.metrics(server)?, "holdfast_metadata_snapshots_installed_total")?;
         assert!(installed < 1.0, "{server} has copied the tables instead of replaying its log");
     }
-    let [replayed, also_replayed, released] = until("three servers at one position", LIMIT, || {
-        let [first, second, third] = [rows(site, "1")?, rows(site, "2")?, rows(site, "3")?];
-        ensure!(first.0 == third.0 && second.0 == third.0, "they are at {}, {} and {}", first.0, second.0, third.0);
-        Ok([first.1, second.1, third.1])
-    })?;
-    for replayed in [replayed, also_replayed] {
-        let differing: Vec<_> = replayed.symmetric_difference(&released).take(6).collect();
-        assert!(differing.is_empty(), "a replay gives other rows than the release had: {differing:?}");
-    }
-    Ok(())
+    // The cluster may still be cleaning up after the mounts. A wrong replay never becomes equal.
+    until("the rows that the release had", LIMIT, || {
+        let released = rows(site, "3")?;
+        for server in ["1", "2"] {
+            let replayed = rows(site, server)?;
+            let differing: Vec<_> = replayed.symmetric_difference(&released).take(6).collect();
+            ensure!(differing.is_empty(), "server {server} differs in {differing:?}");
+        }
+        Ok(())
+    })
 }
 
-/// A server's position in the logs of shards 0 and 1, and its rows of them.
-fn rows(site: &Site, server: &str) -> Result<(String, BTreeSet<(ShardId, Row)>)> {
+/// A server's rows of shards 0 and 1, without those that this backup of them changes.
+fn rows(site: &Site, server: &str) -> Result<BTreeSet<(ShardId, Row)>> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("backup");
     site.admin(&["metadata", "backup", &file.to_string_lossy(), "--unconfirmed", server])?;
-    let (mut reader, head) = Reader::open(std::fs::File::open(file)?)?;
+    let (mut reader, _) = Reader::open(std::fs::File::open(file)?)?;
+    let is_compared = |(shard, (key, _)): &(ShardId, Row)| {
+        *shard == ShardId::VOLUMES || (*shard == ShardId::CLUSTER && !CHANGED_BY_A_BACKUP.contains(&key[0]))
+    };
     let mut all = BTreeSet::new();
     while let Some((shard, rows)) = reader.next_rows()? {
-        all.extend(rows.into_iter().map(|row| (shard, row)).filter(|_| shard <= ShardId(1)));
+        all.extend(rows.into_iter().map(|row| (shard, row)).filter(is_compared));
     }
-    Ok((format!("{:?}", head.at), all))
+    Ok(all)
 }
 
 #[test]

@@ -176,7 +176,8 @@ fn silent_holder_is_fenced_for_an_open_but_not_a_lookup() {
     assert_eq!(taken.len(), 1, "told once: {taken:?}");
     let by = taken[0].by.as_ref().map(|(session, _)| *session);
     assert_eq!((taken[0].session, by, taken[0].cause), (first, Some(second), Cause::Silence));
-    assert!(taken[0].took > Duration::from_secs(1) && taken[0].took < SESSION_TTL * 2, "{:?}", taken[0].took);
+    // How much it takes beyond the margin depends on when the nodes' next heartbeats are due.
+    assert!(taken[0].took >= DRIFT_MARGIN && taken[0].took < SESSION_TTL * 2, "{:?}", taken[0].took);
     world.check();
 }
 
