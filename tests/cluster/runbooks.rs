@@ -233,6 +233,9 @@ fn the_runbooks_of_storage_nodes_and_volumes_work_as_written() -> Result<()> {
         if command.contains("NAME") {
             operator.run(&format!("holdfast admin volume create {name}"))?;
         }
+        if command.contains("purge NAME") {
+            operator.run(&format!("holdfast admin volume delete {name}"))?;
+        }
         operator
             .run(&command.replace("NAME", &name).replace("FILE", &name).replace("ID", "1").replace("URL", "backups"))?;
     }

@@ -2,12 +2,15 @@
 
 use super::blocking;
 use holdfast_types::limits::BLOCK_BYTES;
+use rustix::fs::{Dir, Mode, OFlags};
+use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// A lower bound for the space that a copy of a directory takes. It leaves out what cannot be read, which the copy
-/// reports. It follows no symbolic link below the top.
+/// reports, and other users' directories unless root calls it. It follows no symbolic link below the top.
 pub async fn stored_bytes(top: &Path) -> u64 {
     let mut sum = 0_u64;
     let mut due = vec![top.to_path_buf()];
@@ -25,11 +28,18 @@ pub async fn stored_bytes(top: &Path) -> u64 {
 fn measure(directory: &Path) -> io::Result<(u64, Vec<PathBuf>)> {
     let mut bytes = 0_u64;
     let mut below = Vec::new();
-    for entry in directory.read_dir()? {
+    // The copy must find the directory's access time as it was.
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME | OFlags::CLOEXEC;
+    for entry in Dir::new(rustix::fs::open(directory, flags, Mode::empty())?)? {
         let entry = entry?;
-        let found = entry.metadata()?;
+        let name = OsStr::from_bytes(entry.file_name().to_bytes());
+        if name == "." || name == ".." {
+            continue;
+        }
+        let path = directory.join(name);
+        let found = path.symlink_metadata()?;
         if found.is_dir() {
-            below.push(entry.path());
+            below.push(path);
         } else if found.is_file() {
             // Holes take nothing, and the names of one file share its space.
             let stored = found.len().next_multiple_of(BLOCK_BYTES).min(found.blocks().saturating_mul(512));
