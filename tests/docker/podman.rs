@@ -34,7 +34,7 @@ fn podman_shows_each_refusal_and_keeps_its_data_in_the_cluster() -> Result<()> {
     one.podman(&container(&["--rm"], "echo first > /data/file"))?;
     assert_eq!(one.mounted()?, [""; 0]);
 
-    // The process that has asked for this mount is gone, and a starting plugin removes the mounts that nobody needs.
+    // The process that has asked for this mount is gone, and a starting plugin removes the mounts without a request.
     one.podman(&["volume", "mount", "db"])?;
     one.kill_plugin()?;
     one.start_plugin()?;

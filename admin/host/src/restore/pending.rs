@@ -133,7 +133,7 @@ pub fn open_folder(host_dir: &HostDir, encryption: Option<Encryption>) -> Result
         kept: &[],
         after_copy: |_, _| Ok(()),
     };
-    // No server has this id, and the keeper reports to nobody.
+    // No server has this id, and the keeper reports to no metadata server.
     let keeper = Keeper::new(Holder::Metadata(ServerId(0)), encryption, vec![Place { disk: None, path, layout }]);
     keeper.unlock()?;
     Ok(keeper.open(None).map(drop)?)

@@ -13,7 +13,7 @@ pub(crate) const SEALING: u8 = 0x98;
 pub(crate) struct Sealing {
     /// The pair with which mounts seal now.
     pub(crate) pair: SealingPair,
-    /// The signing key at the time when the pair was chosen. Whoever has had that key may know the pair too.
+    /// The signing key at the time when the pair was chosen. A voter that had that key may know the pair too.
     pub(crate) authority: Option<KeyId>,
     /// False once no server asks for encryption any more.
     pub(crate) is_encrypted: bool,
