@@ -12,7 +12,8 @@
 //! * Has an ended session changed bytes whose time it has not committed? A sole writer's overwrites are recorded only
 //!   for this. Each replaces the record of the previous sole writer, so the list does not grow with every mount.
 //! * Does the chunk end where a truncation has cut it? A metadata restore must tell that from bytes that were never
-//!   written. The entry of no session, the *cut mark*, has the length of the last truncation.
+//!   written. The entry of no session, the *cut mark*, has the length of the last truncation, until the file is
+//!   extended.
 //!
 //! No session is listed twice. Beyond `CONTENDERS_MAX` entries, the session with the oldest last change is dropped.
 
@@ -133,10 +134,13 @@ impl Contenders {
         self.0.retain(|known| known.last.0 > 0 || known.end > 0);
     }
 
-    /// Sets the cut mark, if the metadata leader says that a cut to `length` is a truncation.
+    /// Sets the cut mark if the metadata leader says that the file ends at this cut, and clears it if the file goes on.
     pub fn mark_cut(&mut self, origin: Origin, length: u32) {
-        if origin.ends && origin.session.is_service() && length > 0 {
-            let mark = self.take(CUT_MARK);
+        if !origin.session.is_service() {
+            return;
+        }
+        let mark = self.take(CUT_MARK);
+        if origin.ends && length > 0 {
             self.push(Contender { end: length, ..mark });
         }
     }
@@ -217,6 +221,9 @@ mod tests {
         assert_eq!(contenders.end(writer.session), 2000);
         contenders.note(ending(SessionId(2)), 100);
         assert!(contenders.is_cut_to(2000) && !contenders.is_cut_to(2500));
+        contenders.mark_cut(Origin { ends: false, ..leader }, 2000);
+        assert!(!contenders.is_cut_to(2000), "the file has been extended");
+        contenders.mark_cut(leader, 2000);
         contenders.cut(0);
         assert!(contenders.is_empty());
     }

@@ -349,6 +349,7 @@ pub(super) struct Names {
     level_3: bool,
     level_4: bool,
     level_5: bool,
+    level_6: bool,
     /// The first change that ignored a write lease.
     pub(super) conflict: Option<String>,
 }
@@ -447,6 +448,7 @@ impl Names {
                 self.level_3 |= *to >= Level::V3;
                 self.level_4 |= *to >= Level::V4;
                 self.level_5 |= *to >= Level::V5;
+                self.level_6 |= *to >= Level::V6;
             }
             VolumesEntry::Resume { session, resume, footprint } if self.admitted.contains(&index) => {
                 self.resume(*session, resume, footprint.is_some())
@@ -1468,12 +1470,15 @@ impl Names {
         is_cut: bool,
     ) -> Result<Outcome> {
         if let Some(size) = set.size {
-            let (level_2, level_3, floor) = (self.level_2, self.level_3, self.generation_floor);
+            let (level_2, level_3, level_6, floor) = (self.level_2, self.level_3, self.level_6, self.generation_floor);
             let file = self.file(inode)?;
             let (end, is_cut) = (file.end(), is_cut || size <= file.size);
             let is_counted_above = |size: u64| file.counted_to > size.next_multiple_of(BLOCK_BYTES);
             let extent = if is_counted_above(file.size) { end.max(file.counted_to) } else { end };
             let frees = is_cut && is_counted_above(size.max(file.size));
+            let is_reserved = !file.bounds.is_empty() || !file.late.is_empty() || is_counted_above(file.size);
+            let may_end_at_cut = file.cuts > 0 && !file.size.is_multiple_of(BLOCK_BYTES) && !is_reserved;
+            let may_outgrow_cut = level_6 && size > file.size && may_end_at_cut;
             if is_cut {
                 file.counted_to = 0;
             }
@@ -1488,6 +1493,8 @@ impl Names {
                 let from = if file.stale_bound > file.size && !file.may_grow() { file.size.min(size) } else { size };
                 file.unbind(session);
                 file.trim_from(from, extent);
+            } else if may_outgrow_cut {
+                file.trim_from(file.size, extent + 1);
             }
             file.cuts += u64::from(size < file.size || (frees && level_3));
             let unit = if level_3 { 1 } else { BLOCK_BYTES };

@@ -97,6 +97,7 @@ impl Op<'_, '_> {
         let extent = row.extent();
         let is_cut = resize.is_cut || size <= row.size;
         let frees_preallocated = is_cut && row.tail() > blocks(size.max(row.size));
+        let may_outgrow_cut = size > row.size && row.may_end_at_cut() && self.txn.level()?.has(Feature::CutMarks);
         if size > 0 {
             block_map::before_resize(self, inode, row, size, resize.written, is_cut)?;
         }
@@ -127,6 +128,10 @@ impl Op<'_, '_> {
             let from = if row.stale_bound > row.size && !live { row.size.min(size) } else { size };
             self.release(inode, row);
             self.start_trim(inode, row, from, extent);
+        } else if may_outgrow_cut {
+            // The rest of the block is now a hole of the file, and a metadata restore must not take it for lost. This
+            // trim removes nothing but the chunk's cut mark. It reaches further than one under way, so it replaces that.
+            self.start_trim(inode, row, row.size, extent + 1);
         }
         row.cuts += u64::from(size < row.size || (frees_preallocated && self.txn.level()?.has(Feature::ExactResizes)));
         if size == 0 {

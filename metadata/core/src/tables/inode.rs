@@ -150,6 +150,12 @@ impl InodeRow {
         if self.tail() > blocks(self.size) { self.end().max(self.tail()) } else { self.end() }
     }
 
+    /// Whether a truncation may have left the last chunk with a length within a block, and nothing can lie beyond it.
+    pub(crate) fn may_end_at_cut(&self) -> bool {
+        let is_reserved = !self.bounds.is_empty() || !self.late.is_empty() || self.tail() > blocks(self.size);
+        self.cuts > 0 && blocks(self.size) != self.size && !is_reserved
+    }
+
     /// The end of the chunks that a purge of this generation must visit, including the empty ones.
     pub(crate) fn purge_end(&self) -> u64 {
         self.extent().max(self.emptied_end)

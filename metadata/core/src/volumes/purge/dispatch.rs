@@ -225,9 +225,11 @@ impl Dispatcher {
     }
 }
 
-/// Whether a request cuts a file that has been shortened. Other trims remove only what was never part of the file.
+/// Whether a request cuts a shortened file at its present end. Other trims remove only what was never part of the file,
+/// or what is a hole of it by now.
 fn is_truncation(cx: &VolumesContext<'_>, target: Target, op: &ChunkOp) -> bool {
     let (Target::Trim(volume, id), ChunkOp::Cut { .. }) = (target, op) else { return false };
     let row = cx.look(|txn| txn.get::<InodeRow>(&inode::key(volume, id)));
-    cx.cluster.machine.level().has(Feature::CutMarks) && row.is_ok_and(|row| row.is_some_and(|row| row.cuts > 0))
+    let ends_there = |row: InodeRow| row.cuts > 0 && row.trim.is_some_and(|(from, _)| from >= row.size);
+    cx.cluster.machine.level().has(Feature::CutMarks) && row.is_ok_and(|row| row.is_some_and(ends_there))
 }
