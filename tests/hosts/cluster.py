@@ -1,6 +1,6 @@
 """The cluster of hosts as the shared check sees it, and the test of its claim that any host may fail."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from random import Random
 
 from files import MAIN, Files
@@ -88,6 +88,14 @@ class Cluster:
         except Finding as finding:
             details = f"without {host.name}: {finding}\n{describe(status)}"
             raise Finding("status says healthy, but I/O stops when one host fails", details) from None
+
+    def restart_all(self, change: Callable[[Machine], None]) -> None:
+        """Changes each host while all are off."""
+        for host in self.hosts:
+            host.switch_off()
+        for host in self.hosts:
+            change(host)
+            host.switch_on()
 
     def wait_until_healthy(self) -> None:
         self.operator.wait_for(

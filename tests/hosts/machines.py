@@ -135,6 +135,17 @@ class Machine:
             (system / KEY_FILE[1:]).touch(0o600)
             (system / KEY_FILE[1:]).write_text(f"{self._rack.key}\n")
 
+    def take_system_snapshot(self) -> None:
+        """The machine must be off. The snapshot has only the metadata servers' directories, which must be plain."""
+        for data in self.directory.glob("system/lib/holdfast/metadata-*"):
+            subprocess.run(["cp", "-a", "--sparse=always", data, self.directory / f"snapshot-{data.name}"], check=True)
+
+    def roll_back_system(self) -> None:
+        for snapshot in self.directory.glob("snapshot-*"):
+            data = self.directory / "system/lib/holdfast" / snapshot.name.removeprefix("snapshot-")
+            shutil.rmtree(data)
+            snapshot.rename(data)
+
     def put_key(self, key: str | None, former: str | None = None) -> None:
         for suffix, text in (("", key), (".old", former)):
             file = self.directory / f"system{KEY_FILE}{suffix}"

@@ -16,7 +16,7 @@ from machines import Machine, Rack
 from operators.answer import Status, describe
 from operators.finding import Finding, attempts
 from reports import METRICS_PORT, check_metrics, check_names
-from system_disks import lose_all_systems
+from system_disks import lose_all_systems, roll_back_all_systems
 
 from admin import token_in
 
@@ -87,7 +87,7 @@ class Story:
         """Restarts all hosts with another program, and does not finalize."""
         self._rack.note(f"EVENT upgrade to {binary}")
         self._rack.binary = binary
-        self._restart_all(lambda _: None)
+        self._cluster.restart_all(lambda _: None)
         self._cluster.wait_until_healthy()
 
     def step(self, event: str | None, position: int | None, is_hasty: bool | None) -> None:
@@ -176,13 +176,6 @@ class Story:
         self._operator.affected = machine
         self._operator.join(machine, *options)
         self._hosts.append(machine)
-
-    def _restart_all(self, change: Callable[[Machine], None]) -> None:
-        for host in self._hosts:
-            host.switch_off()
-        for host in self._hosts:
-            change(host)
-            host.switch_on()
 
     def _lose_disks(self, host: Machine) -> list[object]:
         return [self._check.lose_disk(host.outside(disk)) for disk in host.disks]
@@ -303,7 +296,7 @@ class Story:
             network, _, last = self._rack.new_address().rpartition(".")
             host.address = f"{network}.{host.address.rpartition('.')[2] if keeps_last_part else last}"
 
-        self._restart_all(move)
+        self._cluster.restart_all(move)
         for host in self._random.sample(self._hosts, len(self._hosts)):
             self._operator.achieve(host, ["holdfast", "host", "update"])
 
@@ -374,7 +367,7 @@ class Story:
             raise Finding("`metadata backup` fails", answer)
         shutil.move(voter.directory / backup, host.directory / backup)
         removed = self._files.remove(host, self._random.sample(sorted(self._files.synced), 3))
-        self._restart_all(Machine.install_system if self._toss() else Machine.lose_metadata)
+        self._cluster.restart_all(Machine.install_system if self._toss() else Machine.lose_metadata)
         self._files.synced |= removed
         restored = self._operator.achieve(host, ["holdfast", "host", "restore", f"/var/{backup}", *host.disk_options()])
         (host.directory / backup).unlink()
@@ -384,6 +377,11 @@ class Story:
 
     def lose_systems(self, host: Machine) -> None:
         lose_all_systems(self._cluster, host, self._random)
+
+    def roll_back_systems(self, host: Machine) -> None:
+        # A copy of files cannot stand in for the snapshot of an encrypted directory.
+        event = lose_all_systems if self._rack.key else roll_back_all_systems
+        event(self._cluster, host, self._random)
 
     def steal(self, _: Machine) -> None:
         """A host that only mounts is stolen, and the operator revokes the credential that it got."""
@@ -422,6 +420,7 @@ EVENTS: dict[str, Callable[[Story, Machine], None]] = {
     "restore": Story.restore,
     "steal": Story.steal,
     "lose-systems": Story.lose_systems,
+    "roll-back-systems": Story.roll_back_systems,
 }
 # These wait for health themselves, or use all volumes, before their first command.
-_NEED_WHOLE_CLUSTER = {"clone", "leave", "lose-systems", "restore", "steal"}
+_NEED_WHOLE_CLUSTER = {"clone", "leave", "lose-systems", "restore", "roll-back-systems", "steal"}

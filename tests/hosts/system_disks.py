@@ -1,4 +1,4 @@
-"""The loss of all system disks. The data disks must be enough, although nobody has made a backup."""
+"""The loss or the rollback of all system disks. The data disks must be enough, although the operator has not made a backup."""
 
 import time
 from random import Random
@@ -21,12 +21,35 @@ def lose_all_systems(cluster: Cluster, host: Machine, random: Random) -> None:
     cluster.files.remove(host, random.sample(sorted(cluster.files.synced), 3))
     cluster.files.add_and_read(host)
     time.sleep(_PROMISED_SECONDS)
-    for machine in cluster.hosts:
-        machine.switch_off()
-    for machine in cluster.hosts:
-        machine.install_system()
-        machine.switch_on()
+    cluster.restart_all(Machine.install_system)
+    _restore_from_data_disks(cluster, host, voters, random)
 
+
+def roll_back_all_systems(cluster: Cluster, host: Machine, random: Random) -> None:
+    """Every system disk goes back to a snapshot. Status must say so, and the runbook must bring the newer files back."""
+    operator = cluster.operator
+    # The witnesses need feature level 6.
+    operator.must(["holdfast", "admin", "upgrade", "finalize", "--yes"])
+    voters = operator.voters(operator.status())
+    cluster.restart_all(Machine.take_system_snapshot)
+    cluster.wait_until_healthy()
+    cluster.files.add_and_read(host)
+    time.sleep(_PROMISED_SECONDS)
+    cluster.restart_all(Machine.roll_back_system)
+    operator.wait_for(
+        lambda status: any(finding["code"] == "metadata_rolled_back" for finding in status["findings"]),
+        "status does not report that all system disks were rolled back",
+    )
+    for machine in cluster.hosts:
+        for server in machine.metadata_servers():
+            data = f"/var/lib/holdfast/metadata-{server}"
+            machine.run(["systemctl", "disable", "--now", f"holdfast-metadata@{server}.service"])
+            machine.run(["mv", data, f"{data}.old"])
+    _restore_from_data_disks(cluster, host, voters, random)
+
+
+def _restore_from_data_disks(cluster: Cluster, host: Machine, voters: list[Machine], random: Random) -> None:
+    operator = cluster.operator
     first = host
     if host not in voters and not (answer := host.run(_restore(host))):
         if _NO_COPY not in answer.errors:

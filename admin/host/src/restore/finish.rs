@@ -88,7 +88,7 @@ pub async fn ensure_stopped(identity: &Identity, servers: impl Iterator<Item = (
         "cannot restore: a metadata server runs at {address}. If a majority runs, nothing is lost: join this host with a \
          token from a voter. Otherwise, if its data is intact, it is newer than any backup: save it on its host with \
          `holdfast admin metadata backup FILE --unconfirmed {id}`, and restore that file. Stop it in any case, also if it \
-         belongs to another cluster: `systemctl disable --now {}`",
+         was rolled back or belongs to another cluster: `systemctl disable --now {}`",
         Service::Metadata(id).unit()
     )
 }
