@@ -76,7 +76,7 @@ fn is_recorded(cluster: &Cluster) -> bool {
 }
 
 /// Whether any server asks for encryption. The record stands for those that have not reported to this server.
-fn is_encrypted(cluster: &Cluster, reports: &[Directories]) -> bool {
+pub(super) fn is_encrypted(cluster: &Cluster, reports: &[Directories]) -> bool {
     let is_member = |server: Holder| match server {
         Holder::Metadata(id) => cluster.place(id).is_some_and(|place| place != ServerPlace::Gone),
         Holder::Storage(id) => cluster.nodes.get(&id).is_some_and(|row| row.place != StoragePlace::Gone),

@@ -14,19 +14,14 @@ use holdfast_wire::health::{Finding, Severity};
 pub const KEY_FIRST: &str = "Follow the finding about its key. It then starts by itself.";
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
-    let is_member = |report: &&Directories| match report.server {
-        Holder::Metadata(id) => seen.status.metadata.iter().any(|it| it.id == id && it.place != ServerPlace::Gone),
-        Holder::Storage(id) => seen.status.storage.iter().any(|node| node.id == id),
-        Holder::Client(_) | Holder::Admin(_) => false,
-    };
     let has_left = |report: &Directories| match report.server {
         Holder::Storage(id) => seen.status.storage_gone.contains(&id),
-        Holder::Metadata(_) | Holder::Client(_) | Holder::Admin(_) => !is_member(&report),
+        Holder::Metadata(id) => !seen.status.metadata.iter().any(|it| it.id == id && it.place != ServerPlace::Gone),
+        Holder::Client(_) | Holder::Admin(_) => true,
     };
     // A new storage node that waits for its key has not registered yet.
-    let reports: Vec<&Directories> = seen.directories.iter().filter(|report| !has_left(report)).collect();
-    let is_encrypted = reports.iter().copied().filter(is_member).any(|report| report.wants_encryption);
-    reports.into_iter().flat_map(|report| of_directories(report, is_encrypted)).collect()
+    let reports = seen.directories.iter().filter(|report| !has_left(report));
+    reports.flat_map(|report| of_directories(report, seen.is_encrypted)).collect()
 }
 
 /// The subject of a finding about a directory.

@@ -46,6 +46,8 @@ pub struct Observation {
     pub misplaced: BTreeMap<NodeId, MisplacedDisks>,
     /// The new disks that get no group, because they are plain in an encrypted cluster.
     pub refused_as_plain: BTreeMap<NodeId, Vec<DiskId>>,
+    /// Whether the cluster is encrypted.
+    pub is_encrypted: bool,
     /// Each server's last report on its data directories.
     pub directories: Vec<Directories>,
     /// The default pool's space.
@@ -123,6 +125,7 @@ impl Observation {
             kept: BTreeMap::new(),
             misplaced: BTreeMap::new(),
             refused_as_plain: BTreeMap::new(),
+            is_encrypted: false,
             directories: Vec::new(),
             pool: None,
             pools: Pools::default(),

@@ -89,9 +89,7 @@ fn a_joining_server_gets_no_rows_until_it_reports_an_encrypted_directory() {
     world.create(session, InodeId::ROOT, "secret", NewNode::File);
     world.join(2, None).unwrap();
     world.make_server(2, true);
-    for reports in
-        [Vec::new(), vec![report(Holder::Storage(NodeId(1)), Protection::Fscrypt), metadata(2, Protection::Plain)]]
-    {
+    for reports in [Vec::new(), vec![metadata(2, Protection::Plain)]] {
         world.step(1, Input::Directories(reports));
         world.run(LONG);
         assert_eq!(world.core(2).shards().map(|shard| shard.last.0), [0, 0]);

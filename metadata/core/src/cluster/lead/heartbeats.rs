@@ -43,9 +43,8 @@ impl Listeners<'_> {
         if let Some(extensions) = extensions.as_ref().filter(|it| is_ahead(machine, evidence.as_ref(), it)) {
             return Ok(Plan::Read(Read::Ahead(Box::new((heartbeat, extensions.clone())))));
         }
-        let blank = extensions.as_ref().and_then(|extensions| extensions.get().ok().flatten()).unwrap_or_default();
         let mut extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
-        extras.refused_as_plain = encryption::refuse_disks(cx, &mut heartbeat, evidence.as_ref(), &blank);
+        extras.refused_as_plain = encryption::refuse_disks(cx, &mut heartbeat, evidence.as_ref(), &extras.blank);
         let (node, members, journals) = (heartbeat.node, members_of(&heartbeat), extras.journals.clone());
         self.fences.hear(node);
         self.nodes.hear(cx, heartbeat, evidence, extras)?;

@@ -4,6 +4,7 @@ use super::losses::MarkedGroups;
 use crate::cluster::attempts::move_rules;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::credentials::uptime::Uptime;
+use crate::cluster::encryption;
 use crate::cluster::hosts::host_contacts::{HostContacts, hosts_of_sessions};
 use crate::cluster::moves::move_guard;
 use crate::cluster::nodes::Nodes;
@@ -87,6 +88,7 @@ impl Observer<'_> {
             unmarked: unmarked.into_iter().chain(self.marked.uncounted(self.nodes.liveness(cx))).collect(),
             uncompared: uncompared.len(),
             lost_files,
+            is_encrypted: encryption::is_encrypted(machine, cx.directories),
             rollback_witnesses: machine.timeline.rollback().map(|it| it.witnesses.clone()).unwrap_or_default(),
             empty_shards: machine
                 .shards_in_use()

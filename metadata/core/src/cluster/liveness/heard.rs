@@ -4,6 +4,7 @@ use crate::api::ticks;
 use crate::cluster::groups::source::Presence;
 use crate::command::NodeChange;
 use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId, VolumeId};
+use holdfast_wire::encryption::BlankPlainDisks;
 use holdfast_wire::evidence::{JournalPositions, NodeEvidence};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
@@ -48,6 +49,7 @@ pub(crate) struct Extras {
     pub(crate) path_times: PathTimes,
     pub(crate) kept: KeptReplicas,
     pub(crate) misplaced: MisplacedDisks,
+    pub(crate) blank: BlankPlainDisks,
     /// The disks that count as failed because they are new and plain in an encrypted cluster. The leader sets it.
     pub(crate) refused_as_plain: Vec<DiskId>,
     pub(crate) journals: JournalPositions,
@@ -61,6 +63,7 @@ impl Extras {
             path_times: extensions.get().ok().flatten().unwrap_or_default(),
             kept: extensions.get().ok().flatten().unwrap_or_default(),
             misplaced: extensions.get().ok().flatten().unwrap_or_default(),
+            blank: extensions.get().ok().flatten().unwrap_or_default(),
             refused_as_plain: Vec::new(),
             journals: extensions.get().ok().flatten().unwrap_or_default(),
         }
