@@ -57,22 +57,8 @@ impl<'a> Caller<'a> {
         Ok((codec::decode(&response.message).expect("decoded"), response.payload))
     }
 
-    /// Like any client, this repeats a request that a starting server holds back.
     pub fn send(&self, envelope: &Envelope) -> Result<Response, MetadataError> {
-        let answer = holdfast_tests::until("the server to have heard a witness", LIMIT, || {
-            match self
-                .call::<Answer>(&self.metadata, Kind::Metadata, envelope, Bytes::new())
-                .expect("answered")
-                .0
-                .result
-            {
-                Err(MetadataError::Unavailable { reason }) if reason.contains("comparing its history") => {
-                    anyhow::bail!(reason)
-                }
-                result => Ok(result),
-            }
-        });
-        answer.expect("answered")
+        self.call::<Answer>(&self.metadata, Kind::Metadata, envelope, Bytes::new()).expect("answered").0.result
     }
 
     /// Sends a request of a session, as its mutation number `sequence`.

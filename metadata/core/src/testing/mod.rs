@@ -97,9 +97,6 @@ use holdfast_wire::volume::VolumeRecord;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// The time at which a world begins.
-const START: Instant = Instant(1_000_000_000);
-
 /// Bytes reserved on every disk.
 const RESERVE: u64 = 1 << 30;
 
@@ -190,7 +187,7 @@ impl World {
             messages: VecDeque::new(),
             copies_heartbeats: false,
             isolated: BTreeSet::new(),
-            now: START,
+            now: Instant(1_000_000_000),
             wall_ahead: Duration::ZERO,
             ticks: 0,
             requests: 0,
@@ -461,11 +458,6 @@ impl World {
             self.tick();
         }
         panic!("it does not come to this: {what}");
-    }
-
-    /// Runs until the first servers have stopped listening for a witness of a rollback, and take requests about volumes.
-    pub(crate) fn pass_start(&mut self) {
-        self.until("the servers have listened", |world| world.now.since(START) > Duration::from_millis(1_500));
     }
 
     /// Sends each storage node's heartbeat to the leader, or to every server if there is none or the nodes copy it.

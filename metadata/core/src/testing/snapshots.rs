@@ -89,7 +89,6 @@ pub(super) fn finish(
     new: &NewSnapshot,
     writer: Option<SessionId>,
 ) -> Result<Snapshot, MetadataError> {
-    world.pass_start();
     let request = begin(world, new);
     world.until("the snapshot has a result", |world| {
         writer.and_then(|session| obey(world, session));

@@ -25,14 +25,14 @@ pub(crate) struct Doubts {
     agreed: BTreeSet<NodeId>,
     /// The other nodes, each with its point and the tick of its last heartbeat.
     ahead: BTreeMap<NodeId, (TimelinePoint, u64)>,
-    /// Whether any node has shown a point.
+    /// Whether any node has shown a point, or was heard before the cluster had one.
     has_witness: bool,
 }
 
 impl Doubts {
     /// Takes the point in a heartbeat.
     pub(crate) fn hear(&mut self, timeline: &Timeline, node: NodeId, point: Option<TimelinePoint>, tick: u64) {
-        self.has_witness |= point.is_some();
+        self.has_witness |= point.is_some() || timeline.newest().is_none();
         if let Some(point) = point.filter(|point| !self.agreed.contains(&node) && !timeline.contains(*point)) {
             self.ahead.insert(node, (point, tick));
         } else {
