@@ -31,6 +31,7 @@ use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::namespace::VolumeUsage;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -255,14 +256,17 @@ impl Space {
         is_covered
     }
 
-    /// Lets `close` rely on the grant for a buffered write, instead of waiting for its reservation. Under a limit that
-    /// needs `may_overdraw`: a service that can exceed a lowered limit.
-    pub fn promise(&mut self, file: &mut File, end: u64, leases: &Leases, is_limited: bool, may_overdraw: bool) {
+    /// Lets `close` rely on the grant for a buffered write, instead of waiting for its reservation. That needs a
+    /// service at a `level` that lets this mount exceed a limit which it learns of too late.
+    pub fn promise(&mut self, file: &mut File, end: u64, leases: &Leases, is_limited: bool, level: Level) {
         let inode = file.inode();
         let is_unlimited = !self.is_outdated && !self.is_limited && !is_limited;
         let may = match self.counts_volume(leases) {
-            true => is_unlimited || may_overdraw,
-            false => is_unlimited && leases.is_held(inode) && leases.covers(inode, Rights::CHANGE),
+            true => is_unlimited || level.has(Feature::Overdrafts),
+            false => {
+                let may_overdraw = leases.covers(inode, Rights::CHANGE) || level.has(Feature::DelegatedOverdrafts);
+                is_unlimited && leases.is_held(inode) && may_overdraw
+            }
         };
         if may {
             let promised = self.promised.entry(inode).or_default();

@@ -1027,7 +1027,9 @@ impl Service {
             }
             Mutation::AsyncOps { first, changes } => {
                 let has_turn = self.turns.as_ref().is_some_and(|turns| !turns.is_empty());
-                assert!(self.holds_volume || self.write_leases.is_some() || has_turn, "early changes need a lease");
+                let only_reserves = changes.iter().all(|early| matches!(early.mutation, Mutation::Reserve { .. }));
+                let is_leased = self.holds_volume || self.write_leases.is_some() || has_turn;
+                assert!(is_leased || (self.delegates && only_reserves), "early changes need a lease");
                 let now = self.now;
                 let mut refused = Vec::new();
                 for (place, early) in (0..).zip(changes) {

@@ -288,6 +288,21 @@ fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
 }
 
 #[test]
+fn delegated_writes_that_were_acknowledged_before_a_first_limit_was_known_are_stored() {
+    let mut service = Service::new();
+    (service.holds_volume, service.leases, service.delegates) = (false, true, true);
+    let mut world = World::with(1, config(), service);
+    world.mount();
+    world.run_for(Duration::from_secs(2));
+    let (inode, handle) = world.create("f");
+    world.service.bytes_max = 4096;
+    world.at_once(write_at(handle, 0, vec![1; 50_000])).expect("buffered");
+    world.ask(Call::Flush { handle }).expect("closed");
+    world.ask(Call::SyncAll).expect("durable");
+    assert_eq!(world.service.content(inode), [1; 50_000]);
+}
+
+#[test]
 fn a_shared_mount_acknowledges_no_write_beyond_the_limit_and_seldom_waits() {
     const RECORD: usize = 10_000;
     let mut service = Service::new();

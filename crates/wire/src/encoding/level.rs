@@ -268,6 +268,8 @@ pub enum Feature {
     Timelines,
     /// A chunk records the length to which a truncation has cut it.
     CutMarks,
+    /// The holder of a delegation may exceed a limit that it did not know of, as the holder of a write lease may.
+    DelegatedOverdrafts,
 }
 
 impl Feature {
@@ -378,6 +380,7 @@ impl Feature {
             Self::SealingKeys => (Level::V6, "an encrypted quarantine"),
             Self::Timelines => (Level::V6, "recording the cluster's progress"),
             Self::CutMarks => (Level::V6, "recording where a chunk was cut"),
+            Self::DelegatedOverdrafts => (Level::V6, "a reservation beyond a limit under a delegation"),
         }
     }
 }

@@ -81,7 +81,8 @@ impl Op<'_, '_> {
                 Ok(covers_name(from_parent, from_name)? && covers_name(to_parent, to_name)?)
             }
             Mutation::Link { inode, parent, name } => Ok(covers_name(parent, name)? && self.holds_lease(*inode)?),
-            Mutation::Reserve { inode, .. } => self.holds_lease(*inode),
+            Mutation::Reserve { inode, .. } => Ok(self.holds_lease(*inode)?
+                || (self.txn.level()?.has(Feature::DelegatedOverdrafts) && self.delegation(*inode)?.is_some())),
             other => other.altered_inode().map_or(Ok(false), |inode| self.holds_lease(inode)),
         }
     }

@@ -193,8 +193,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     match acknowledge {
         Acknowledge::Buffered => {
             cx.sink.ensure(cx.leases.cover(inode).keeps_others_out(), "only a lease lets a write return early");
-            let may_overdraw = cx.metadata.cluster.has(Feature::Overdrafts);
-            space.promise(file, end, &cx.leases, cx.is_limited(), may_overdraw);
+            space.promise(file, end, &cx.leases, cx.is_limited(), cx.metadata.cluster.level());
             file.losses.acknowledge(number);
             cx.barriers.on_write(inode);
             cx.sink.complete(id, Ok(reply));
