@@ -32,6 +32,7 @@ class Attributes(NamedTuple):
 
     @classmethod
     def of(cls, seen):
+        assert seen.st_ino < 1 << 53, f"inode number {seen.st_ino} is not exact as a double"
         # POSIX leaves the size of a directory open.
         size = 0 if stat.S_ISDIR(seen.st_mode) else seen.st_size
         identity = (seen.st_mode, seen.st_nlink, seen.st_uid, seen.st_gid, size, seen.st_rdev)

@@ -83,6 +83,12 @@ fn a_user_gets_a_folder_back_and_can_change_nothing() {
         r#"
         old=.snapshots/monday
         [ "$(stat -c %i reports/big)" != "$(stat -c %i $old/reports/big)" ]
+        python3 -c 'if True:
+            import os
+            tops = [".snapshots", *(top for top, _, _ in os.walk(".snapshots/monday"))]
+            numbers = [(entry.inode(), os.lstat(entry).st_ino) for top in tops for entry in os.scandir(top)]
+            assert all(listed == seen < 2**53 for listed, seen in numbers) and os.stat(tops[0]).st_ino < 2**53, numbers
+            assert len(set(numbers)) == len(numbers) - 1, "only big and same are one file"'
         user rm -r reports; chmod 644 private; setfacl -b granted
         user cp -a $old/reports .
         is "$(sha256sum <reports/big)" "$(cat sum)"

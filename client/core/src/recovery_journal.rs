@@ -79,6 +79,8 @@ impl Key {
     pub const SPLIT_APPENDS: Self = Self(Kind::Mount, 20, 0);
     /// With a slot as the second number: the snapshot that has it in `.snapshots`. Releases before 0.5 ignore it.
     pub const SNAPSHOT_SLOTS: Self = Self(Kind::Mount, 30, 0);
+    /// With a range of nodes in `.snapshots` as the second number: the range of their inode numbers. From release 0.6.
+    pub const SNAPSHOT_NUMBERS: Self = Self(Kind::Mount, 31, 0);
     /// The threads that have repeated other hosts' changes, for the option `notify`.
     pub const ECHO_THREADS: Self = Self(Kind::Mount, 40, 0);
     /// The position up to which they have.

@@ -95,3 +95,7 @@ const _: () = assert!(SESSION_RENEWAL.as_millis() * 3 <= SESSION_TTL.as_millis()
 const _: () =
     assert!(LEASE_RENEWAL.as_millis() * 3 <= LEASE_TTL.as_millis() && LEASE_TTL.as_millis() < SESSION_TTL.as_millis());
 const _: () = assert!(NODE_HEARTBEAT.as_millis() * 4 <= NODE_TTL.as_millis(), "a node may lose a few heartbeats");
+
+/// A volume's inode numbers stay below 2 to this power. The files in `.snapshots` get the next bit, so that each number
+/// that a program sees is exact as a double, in which JavaScript keeps it.
+pub const INODE_NUMBER_BITS: u32 = 52;

@@ -58,7 +58,7 @@ impl Lesson {
     /// `target` is the request's inode: the file, or the directory of the name.
     fn learn(self, target: InodeId, answer: &Answer, recorder: &Recorder) {
         match (self, answer) {
-            (Self::Name(name), Answer::Entry(entry)) => recorder.paths().named(target, name, entry.attributes.inode),
+            (Self::Name(name), Answer::Entry(entry)) => recorder.paths().named(target, name, entry.node),
             (Self::Name(name), Answer::Created(entry, ..)) => {
                 let mut paths = recorder.paths();
                 paths.named(target, name, entry.attributes.inode);

@@ -6,9 +6,10 @@
 //! * A listing never replaces one that was asked for later.
 
 use super::nodes::Slot;
+use super::numbers::Numbers;
 use crate::journal::Store;
 use holdfast_client::recovery_journal::{Key, Kind};
-use holdfast_types::{FileName, Timestamp, VolumeId};
+use holdfast_types::{FileName, InodeId, Timestamp, VolumeId};
 use holdfast_wire::browsing::ShownSnapshot;
 use holdfast_wire::namespace::Attributes;
 use std::collections::BTreeMap;
@@ -48,6 +49,9 @@ pub(super) struct Catalog {
     /// A listing that was asked for before this is outdated.
     expired: Option<Instant>,
     roots: BTreeMap<Slot, Root>,
+    /// The last listing while browsing was on. A snapshot that it lacks is gone for good.
+    existing: Arc<[Entry]>,
+    numbers: Numbers,
 }
 
 impl Catalog {
@@ -56,7 +60,7 @@ impl Catalog {
         let memory = store.as_ref().map(|store| store.memory()).unwrap_or_default();
         let recorded = memory.all_of(Kind::Mount, Key::SNAPSHOT_SLOTS.1);
         let slots = recorded.filter_map(|(key, value)| Some((value.read().ok()?, Slot::new(key.2)?))).collect();
-        Self { store, slots, ..Self::default() }
+        Self { numbers: Numbers::new(store.clone()), store, slots, ..Self::default() }
     }
 
     /// Whether this worker or a previous one has listed a snapshot.
@@ -86,6 +90,9 @@ impl Catalog {
         self.roots.retain(|slot, _| find(&entries, *slot).is_some());
         let listing: Listing = is_on.then(|| entries.into());
         self.listing = Some((asked, listing.clone()));
+        if let Some(entries) = &listing {
+            self.existing = entries.clone();
+        }
         listing
     }
 
@@ -105,6 +112,11 @@ impl Catalog {
         }
         self.slots.insert(id, slot);
         Some(slot)
+    }
+
+    /// The inode number that programs see for a node.
+    pub fn number_of(&mut self, node: InodeId) -> InodeId {
+        self.numbers.of(node, |slot| find(&self.existing, slot).map(|entry| &entry.name))
     }
 
     /// A snapshot's root, if that was read before. It never changes.

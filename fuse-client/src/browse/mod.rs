@@ -8,7 +8,8 @@
 //! | `tree` | answers a call from the catalog, or passes it to a browser |
 //! | `browsers` | opens a browser when it is needed, and closes it when it is not |
 //! | `catalog` | the listing, and the slot of each snapshot |
-//! | `nodes` | the inode numbers that the kernel sees |
+//! | `nodes` | the node ids that the kernel sees |
+//! | `numbers` | the inode numbers that programs see |
 //!
 //! Invariant: nothing that the kernel holds names a browser. So open files and working directories outlive a browser,
 //! a session and a worker, and fail with `ESTALE` only once their snapshot is no longer shown.
@@ -16,6 +17,7 @@
 mod browsers;
 mod catalog;
 pub(crate) mod nodes;
+pub(crate) mod numbers;
 mod tree;
 mod volume;
 

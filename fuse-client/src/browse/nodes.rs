@@ -1,10 +1,10 @@
-//! The inode numbers of `.snapshots` and of all that is in it.
+//! The node ids of `.snapshots` and of all that is in it. Programs see [other numbers](super::numbers).
 //!
 //! ```text
 //!  63   62 ........ 48   47 ................... 0
 //! | 1 |      slot      |  inode in the snapshot  |
 //! ```
-//! A volume's own numbers stay below 2^63. They rise by 2^20 for each second that a metadata restore goes back, so 48
+//! A volume's own numbers stay below 2^52. They rise by 2^20 for each second that a metadata restore goes back, so 48
 //! bits last for eight years of such gaps. Slot 0 is `.snapshots` itself.
 
 use holdfast_types::InodeId;

@@ -2,6 +2,7 @@
 
 use super::browsers::Browsers;
 use super::catalog::{Catalog, Entry};
+use super::nodes::is_browsed;
 use super::tree::Tree;
 use crate::journal::Store;
 use crate::volume::{Done, Volume};
@@ -68,6 +69,11 @@ impl SnapshotVolume {
         let browsers = Browsers::new(browsing.clone(), options, Box::new(on_end));
         let tree = Arc::new(Tree { browsing, catalog, browsers, root });
         Self { tree, soft, runtime: Handle::current(), call_next: AtomicU64::new(1), waiting: Arc::default() }
+    }
+
+    /// The inode number that programs see for a node, or for an inode of the live volume.
+    pub fn number_of(&self, node: InodeId) -> InodeId {
+        if is_browsed(node) { self.tree.catalog.lock().number_of(node) } else { node }
     }
 }
 

@@ -260,13 +260,14 @@ impl DirectoryBuffer {
         self.bytes.0.is_empty()
     }
 
-    /// The names and inodes that were added.
+    /// The names that were added, each with its node id if it has one, and else with its inode number.
     pub fn names(&self) -> impl Iterator<Item = (&[u8], holdfast_types::InodeId)> {
         let start = if self.plus { ENTRY_BYTES } else { 0 };
         let mut rest = self.bytes.0.as_slice();
         std::iter::from_fn(move || {
             let (dirent, after) = rest.get(start..)?.split_first_chunk::<DIRENT_BYTES>()?;
-            let inode = u64::from_ne_bytes(*dirent.first_chunk()?);
+            let node = rest[..start].first_chunk::<8>().filter(|node| **node != [0; 8]);
+            let inode = u64::from_ne_bytes(*node.or(dirent.first_chunk())?);
             let length = u32::from_ne_bytes(*dirent[16..].first_chunk()?) as usize;
             rest = rest.get((start + DIRENT_BYTES + length).next_multiple_of(8)..)?;
             Some((after.get(..length)?, holdfast_types::InodeId(inode)))

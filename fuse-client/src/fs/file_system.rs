@@ -12,6 +12,7 @@ use super::remote_renames::RemoteRenames;
 use super::snapshots::Snapshots;
 use super::view::View;
 use super::write_back::WriteBack;
+use crate::browse::SnapshotVolume;
 use crate::browse::nodes::TOP;
 use crate::cache::Name;
 use crate::device::KernelCache;
@@ -89,7 +90,7 @@ impl<V: Volume> FileSystem<V> {
     }
 
     /// Sets what `.snapshots` shows. Call this once, before [`Self::server`]. Tests may run without it.
-    pub(crate) fn set_snapshots(&self, snapshots: impl Volume) {
+    pub(crate) fn set_snapshots(&self, snapshots: SnapshotVolume) {
         self.snapshots.get_or_init(|| Snapshots::new(&self.common, Arc::new(snapshots)));
     }
 

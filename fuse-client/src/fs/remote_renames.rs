@@ -15,7 +15,7 @@
 use super::common::Common;
 use super::retries::is_gone;
 use super::view::MountView;
-use crate::browse::nodes::is_browsed;
+use crate::browse::numbers::is_of_snapshot;
 use crate::cache::{Cache, Place};
 use crate::callers::{Callers, WorkingDirectory};
 use crate::device::kernel;
@@ -133,7 +133,7 @@ impl RemoteRenames {
                 .and_then(|device| Callers::host().working_directories(device).ok())
                 .unwrap_or_default();
             // Nothing moves in a snapshot.
-            let live = in_use.into_iter().filter(|found| !is_browsed(found.directory));
+            let live = in_use.into_iter().filter(|found| !is_of_snapshot(found.directory));
             for WorkingDirectory { directory, is_nameless } in live {
                 if is_nameless || !this.is_pinned_by_leases(directory) {
                     this.follow(directory, is_nameless);

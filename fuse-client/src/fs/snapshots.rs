@@ -14,8 +14,8 @@ use super::open_flags::open_mode;
 use super::replies::Replies;
 use super::view::MountView;
 use super::xattrs::Xattrs;
-use crate::browse::LISTING_AGE_MAX;
 use crate::browse::nodes::{TOP, is_browsed};
+use crate::browse::{LISTING_AGE_MAX, SnapshotVolume};
 use crate::cache::Place;
 use crate::device::{Answer, DirectoryBuffer, Entry, Listed, OpenHints, Operation, Reply, Request, Sink};
 use crate::errno;
@@ -35,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The part of the file system that shows snapshots.
 pub(super) struct Snapshots {
-    volume: Arc<dyn Volume>,
+    volume: Arc<SnapshotVolume>,
     view: Arc<MountView>,
     calls: Arc<Calls>,
     xattrs: Arc<Xattrs>,
@@ -45,7 +45,7 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    pub fn new(live: &Common, volume: Arc<dyn Volume>) -> Arc<Self> {
+    pub fn new(live: &Common, volume: Arc<SnapshotVolume>) -> Arc<Self> {
         let own = Common::with_view(volume.clone(), live.view.clone());
         let xattrs = Xattrs::new(&own);
         Arc::new(Self {
@@ -174,7 +174,12 @@ impl Snapshots {
         let version =
             if node == TOP { self.replacements.load(Ordering::Relaxed) } else { attributes.generation.0 as u32 };
         let generation = self.view.generation_of(node) ^ version;
-        Entry { node, generation, attributes, name_valid, attributes_valid: timeout(node) }
+        Entry { node, generation, attributes: self.shown(attributes), name_valid, attributes_valid: timeout(node) }
+    }
+
+    /// A node's attributes as programs see them.
+    fn shown(&self, attributes: Attributes) -> Attributes {
+        Attributes { inode: self.volume.number_of(attributes.inode), ..attributes }
     }
 
     fn look_up(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
@@ -191,8 +196,11 @@ impl Snapshots {
         });
     }
 
-    fn get_attributes(&self, reply: Reply, inode: InodeId, answer: fn(Attributes, Duration) -> Answer) {
-        self.calls.ask_attributes(reply, inode, move |reply, found| reply.finish(Ok(answer(found, timeout(inode)))));
+    fn get_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, answer: fn(Attributes, Duration) -> Answer) {
+        let this = self.clone();
+        self.calls.ask_attributes(reply, inode, move |reply, found| {
+            reply.finish(Ok(answer(this.shown(found), timeout(inode))));
+        });
     }
 
     fn open(&self, reply: Reply, inode: InodeId, flags: u32) {
@@ -229,13 +237,14 @@ impl Snapshots {
         let call = Call::ReadDirectory { inode, after, limit: buffer.capacity().min(ENTRIES_MAX), plus };
         self.calls.ask(reply, call, move |reply, answered| {
             let Answered::Directory { entries, parent, .. } = answered else { return unexpected(reply) };
-            if add_dots(&mut buffer, read, parent) {
+            let [own, parent] = [inode, parent].map(|node| this.volume.number_of(node));
+            if add_dots(&mut buffer, DirectoryRead { inode: own, ..read }, parent) {
                 for listed in entries {
                     let entry = listed.attributes.map(|found| this.entry(*found, timeout(inode)));
                     let (name, entry) = (listed.name.as_bytes(), entry.as_ref());
                     if !buffer.add(&Listed {
                         name,
-                        inode: listed.inode,
+                        inode: this.volume.number_of(listed.inode),
                         kind: listed.kind,
                         cookie: listed.cookie,
                         entry,

@@ -26,7 +26,7 @@ const TERM: Pace = Pace { margin: 1 << 12, per_second: 2, bits: 32 };
 const EPOCH: Pace = Pace { margin: 1 << 16, per_second: 1 << 10, bits: 63 };
 const SESSION: Pace = Pace { margin: 1 << 20, per_second: 1 << 16, bits: 63 };
 const VOLUME: Pace = Pace { margin: 1 << 16, per_second: 1 << 10, bits: holdfast_types::sets::SERIAL_BITS };
-const INODE: Pace = Pace { margin: 1 << 32, per_second: 1 << 20, bits: 63 };
+const INODE: Pace = Pace { margin: 1 << 32, per_second: 1 << 20, bits: holdfast_types::limits::INODE_NUMBER_BITS };
 const GENERATION: Pace = Pace { margin: 1 << 32, per_second: 1 << 20, bits: 63 };
 
 /// The leaps for a span of time.
