@@ -100,8 +100,8 @@ pub fn keep(quarantine: &Path, ended: &Ended<'_>, lost: &[LostFile]) -> io::Resu
          Each file here holds the unsent bytes at their original offsets, with holes between them. Other mounts may have changed the originals since.\n",
         holdfast_types::escape::name(ended.volume),
         ended.session,
-        ended.mount_point.display(),
-        ended.reason
+        holdfast_types::escape::path(ended.mount_point),
+        holdfast_types::escape::line(ended.reason)
     );
     let names: Vec<String> = lost.iter().map(name_of).collect();
     lost.iter().zip(&names).for_each(|(file, name)| describe(&mut text, file, name));
@@ -257,8 +257,8 @@ mod tests {
         let ended = Ended {
             volume: "ma/in",
             session: 12,
-            mount_point: Path::new("/mnt"),
-            reason: "fenced by an administrator",
+            mount_point: Path::new("/mnt\n"),
+            reason: "fenced by an administrator of \x1b[2J",
             sealing_key: None,
         };
         let folder = keep(&quarantine.path().join("q"), &ended, &lost()).expect("kept");
@@ -275,7 +275,8 @@ mod tests {
         for part in [
             "volume ma/in",
             "session 12",
-            "fenced by an administrator",
+            r"mounted at /mnt\n)",
+            r"fenced by an administrator of \u{1b}[2J",
             "db/../wal 1 (ino7); size 12288 on this mount, 4096 in the cluster",
             "bytes 0 to 3\n",
             "bytes 4096 to 12288\n",

@@ -16,6 +16,8 @@ use std::time::Duration;
 const INSTANCE_BYTES_MAX: usize = 253;
 /// As for the value of a Kubernetes label.
 const ZONE_BYTES_MAX: usize = 63;
+/// More than a host's memory is of no use, and the mount takes three times as much address space.
+const WRITE_BUFFER_BYTES_MAX: u64 = 1 << 40;
 
 /// How a volume is to be mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -365,7 +367,7 @@ impl Options {
             ("cache", value) => self.cache_bytes = Some(size(name, value.unwrap_or(""))?),
             ("disk_cache", value) => self.disk_cache = Some(disk_cache(value.unwrap_or(""))?),
             ("disk_cache_size", value) => self.disk_cache_bytes = Some(disk_cache_size(value.unwrap_or(""))?),
-            ("write_buffer", value) => self.write_buffer_bytes = Some(size(name, value.unwrap_or(""))?),
+            ("write_buffer", value) => self.write_buffer_bytes = Some(write_buffer(value.unwrap_or(""))?),
             _ if is_for_others => {}
             _ => return Err(OptionError::Unknown { given: given.into(), nearest: nearest(name, value.is_some()) }),
         }
@@ -495,6 +497,12 @@ fn telemetry(value: &str) -> Result<String, OptionError> {
     Err(OptionError::Value { name: "telemetry".into(), value: value.into(), wanted })
 }
 
+fn write_buffer(value: &str) -> Result<u64, OptionError> {
+    let wanted = "a size of at most 1 TiB, such as 256M or 4G";
+    let too_large = || OptionError::Value { name: "write_buffer".into(), value: value.into(), wanted };
+    Some(size("write_buffer", value)?).filter(|bytes| *bytes <= WRITE_BUFFER_BYTES_MAX).ok_or_else(too_large)
+}
+
 /// Parses a positive size.
 fn size(name: &str, value: &str) -> Result<u64, OptionError> {
     value.parse().ok().map(|Size(bytes)| bytes).filter(|bytes| *bytes > 0).ok_or_else(|| OptionError::Value {
@@ -594,6 +602,7 @@ mod tests {
             "soft=-1",
             "soft=1x",
             "cache=1X",
+            "write_buffer=1000T",
             "disk_cache",
             "disk_cache=here",
             "disk_cache_size=1G",

@@ -237,7 +237,7 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
     let at = out.join(layout::CLUSTER_FILE);
     let shown = escape::path(&at);
     let usage = match &report.volume {
-        Some(volume) => format!("holdfast mount --cluster {shown} {} DIRECTORY", escape::name(volume)),
+        Some(volume) => format!("holdfast mount --cluster {shown} {} DIRECTORY", escape::argument(volume)),
         None => format!("--cluster {shown}"),
     };
     let text = format!("created credential {}. Copy the directory to its host, and use: {usage}", report.name);

@@ -170,7 +170,7 @@ fn action(volume: &str, cause: Cause, deleted: &[DeletedVolume]) -> String {
              `holdfast admin storage salvage --disk DIR`. A standby fetches the data again by itself. Otherwise restore \
              or remove the files that `holdfast admin fsck` lists, and delete the snapshots that have them. To read zeros \
              instead: holdfast admin volume accept-zeros {}",
-            quote(volume)
+            holdfast_types::escape::argument(volume)
         ),
     }
 }

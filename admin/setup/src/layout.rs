@@ -78,6 +78,10 @@ impl Plan<'_> {
             "--metadata {metadata}: use 1, 3, 5 or 7, so that a vote cannot tie"
         );
         ensure!((1..=7).contains(&replicas), "--replicas {replicas}: use 1 to 7");
+        ensure!(
+            storage <= STORAGE_NODES_MAX,
+            "--storage {storage}: use at most {STORAGE_NODES_MAX}, and add further nodes to the running cluster"
+        );
         ensure!(storage >= replicas, "--storage {storage}: {replicas} replicas need at least {replicas} storage nodes");
         ensure!(
             self.groups.is_power_of_two() && self.groups <= 65_536,
@@ -172,7 +176,12 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
     refuse_foreign_content(directory)?;
     let cluster = ClusterId(random::next_u128()?);
     let authority = Authority::create(cluster)?;
-    let ports = Ports::reserve(plan)?;
+    let ports = Ports::reserve(plan).with_context(|| {
+        format!(
+            "--storage {}: cannot hold two ports for each node; use fewer, or raise `ulimit -n`",
+            plan.sizes.storage
+        )
+    })?;
     let (metadata_addresses, storage_addresses) = plan.addresses(&ports)?;
     write_authority(directory, &authority)?;
     for (name, role) in [("client", Role::Client), ("admin", Role::Admin)] {
@@ -377,6 +386,9 @@ fn refuse_foreign_content(directory: &Path) -> Result<()> {
     }
     Ok(())
 }
+
+/// The most storage nodes of a new cluster. Each needs two of the about 22,000 ports that [`Ports`] chooses from.
+const STORAGE_NODES_MAX: u32 = 4096;
 
 /// Free local ports. They stay bound until the configuration is written, so that none is assigned twice.
 struct Ports {

@@ -46,7 +46,21 @@ pub fn argument(name: &str) -> String {
     if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
         return format!("{options_end}{name}");
     }
-    format!("{options_end}'{}'", name.replace('\'', r"'\''"))
+    format!("{options_end}{}", quoted(name))
+}
+
+/// One word for a shell. A character that [`line()`] would escape is written as its bytes, in the quotes `$'...'`, so
+/// that the printed command still means the same name.
+pub fn quoted(text: &str) -> String {
+    if !text.contains(is_unsafe) {
+        return format!("'{}'", text.replace('\'', r"'\''"));
+    }
+    let escaped = |c: char| match c {
+        '\'' | '\\' => format!("\\{c}"),
+        _ if is_unsafe(c) => c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect(),
+        _ => c.to_string(),
+    };
+    format!("$'{}'", text.chars().map(escaped).collect::<String>())
 }
 
 #[cfg(test)]
@@ -60,5 +74,10 @@ mod tests {
         }
         assert_eq!(name(" a\nb\x1b[0m\u{9b}\u{202e} "), r"\u{20}a\nb\u{1b}[0m\u{9b}\u{202e}\u{20}");
         assert_eq!(line("  a\rb "), r"  a\rb ");
+    }
+
+    #[test]
+    fn an_argument_keeps_its_meaning_when_its_line_is_escaped() {
+        assert_eq!(line(&argument("-it's\u{202e}\\1")), r"-- $'-it\'s\342\200\256\\1'");
     }
 }

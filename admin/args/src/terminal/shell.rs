@@ -3,5 +3,5 @@
 /// A text as one word.
 pub fn quote(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-@:".contains(c));
-    if is_plain { text.into() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    if is_plain { text.into() } else { holdfast_types::escape::quoted(text) }
 }
