@@ -63,6 +63,7 @@ class Story:
         self._admit(second)
         if self._rack.key:
             self._keys.rotate_beside_candidate(second)
+            third.put_key(self._rack.key)
         if has_firewall:
             assert third.run(["nft", _FIREWALL]), "cannot set up a firewall"
         self._admit(third)
