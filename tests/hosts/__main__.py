@@ -67,13 +67,17 @@ def play(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path) 
         return
     directory.chmod(0o755)
     with Image(directory / "rack", "24G").mounted() as image:
-        tell(arguments, seed, image.point, logs, has_keys=True)
+        is_encrypted = tell(arguments, seed, image.point, logs, has_keys=True)
         is_found = bool(image.search({CONTENT}))
-    if is_found == (seed % KEYS_EVERY == ENCRYPTED):
-        raise Finding("the raw disks show the files" if is_found else "the search does not find plain files")
+    # A conversion overwrites the files, but not the blocks that were freed before it. The search may go either way then.
+    if is_found and seed % KEYS_EVERY == ENCRYPTED:
+        raise Finding("the raw disks show the files")
+    if not is_found and not is_encrypted:
+        raise Finding("the search does not find plain files")
 
 
-def tell(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path, has_keys: bool) -> None:
+def tell(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path, has_keys: bool) -> bool:
+    """Returns whether the cluster is encrypted in the end."""
     with contextlib.closing(Rack(seeds.first_binary(arguments, seed), directory)) as rack:
         story = Story(rack, seed, has_keys)
         if seed % KEYS_EVERY == ENCRYPTED:
@@ -90,6 +94,7 @@ def tell(arguments: argparse.Namespace, seed: int, directory: Path, logs: Path, 
             story.finish()
         finally:
             rack.save_logs(logs)
+        return rack.key is not None
 
 
 def main() -> int:
