@@ -77,7 +77,7 @@ impl Reclaim {
         let will_release = |file: &File| !self.is_refused(file.inode()) && has_spare(file);
         let may_wait_long = !self.refused.iter().copied().any(holds_up_log);
         let is_awaited = |file: &File| will_release(file) && (is_patient || (may_wait_long && is_held_up(file)));
-        if self.refused.is_empty() || files.iter().any(is_awaited) {
+        if self.refused.is_empty() || files.any_waits(is_awaited) {
             return;
         }
         if is_late {

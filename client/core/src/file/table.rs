@@ -29,6 +29,7 @@ use holdfast_types::{InodeId, Instant, LogIndex};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::{Attributes, Staged};
 use holdfast_wire::open::Access;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most files that one `fsync` flushes ahead, and the most dirty bytes of each. By eye.
@@ -60,6 +61,8 @@ pub(crate) struct Files {
     /// ended.
     closed_during_create: BTreeSet<InodeId>,
     closed_streaks: ClosedStreaks,
+    /// The file that [`Self::any_waits`] has found last.
+    awaited: Cell<InodeId>,
     versions: u64,
     request_bytes: u64,
     /// The cluster has feature level 2.
@@ -79,6 +82,7 @@ impl Files {
             opening: BTreeMap::new(),
             closed_during_create: BTreeSet::new(),
             closed_streaks: ClosedStreaks::default(),
+            awaited: Cell::new(InodeId(0)),
             versions: 0,
             request_bytes: config.request_bytes,
             counts_blocks: false,
@@ -99,6 +103,13 @@ impl Files {
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut File> {
         self.files.values_mut()
+    }
+
+    /// Whether any file holds up a drain. Each step of the drain asks, so the search begins where the last one has ended.
+    pub fn any_waits(&self, waits: impl Fn(&File) -> bool) -> bool {
+        let start = self.awaited.get();
+        let mut files = self.files.range(start..).chain(self.files.range(..start));
+        files.find(|(_, file)| waits(file)).inspect(|(inode, _)| self.awaited.set(**inode)).is_some()
     }
 
     pub fn is_open(&self, inode: InodeId) -> bool {

@@ -197,7 +197,7 @@ fn of_namespace(
     let is_create = tag.purpose.is_create();
     let opens = is_mutation && (is_create || matches!(tag.purpose, Purpose::Open(..) | Purpose::Reopen(_)));
     continue_with(mount, tag, &request, at, result)?;
-    if is_create && !mount.cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
+    if is_create && !mount.cx.metadata.opens().any(|tag| tag.purpose.is_create()) {
         mount.data.files.on_creates_done();
     }
     if let Some(grant) = delegation.filter(|_| opens) {

@@ -22,7 +22,7 @@ use holdfast_types::{
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NamespaceError, Outcome, Query};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The timeout of an attempt.
@@ -39,6 +39,8 @@ const WINDOW: u64 = ANSWERS_PER_SESSION_MAX as u64 / 2;
 pub(crate) trait Tag {
     /// The call whose reply is the answer, if that call must not take effect twice.
     fn caller(&self) -> Option<CallId>;
+    /// Whether it belongs to a program's open or create.
+    fn opens(&self) -> bool;
     /// Whether an aborted mutation need not be submitted again.
     fn is_abandoned(&self, calls: &Calls) -> bool;
     /// Why its request is sent.
@@ -79,6 +81,9 @@ pub(crate) struct MetadataRpc<T> {
     shard: ShardId,
     requests: BTreeMap<u64, MetadataRequest<T>>,
     by_ticket: BTreeMap<Ticket, u64>,
+    /// The requests that many steps look for. There may be one other request for each open file.
+    opens: BTreeSet<u64>,
+    unannounced: BTreeSet<u64>,
     last_number: u64,
     /// Each with the number of mutations before it. Sequences cannot tell that, because chunk changes take some too.
     unanswered: BTreeMap<Sequence, u64>,
@@ -105,6 +110,8 @@ impl<T: Tag> MetadataRpc<T> {
             shard: ShardId::VOLUMES,
             requests: BTreeMap::new(),
             by_ticket: BTreeMap::new(),
+            opens: BTreeSet::new(),
+            unannounced: BTreeSet::new(),
             last_number: 0,
             unanswered: BTreeMap::new(),
             mutations: 0,
@@ -138,6 +145,29 @@ impl<T: Tag> MetadataRpc<T> {
         self.requests.values()
     }
 
+    /// The tags of the requests for which [`Tag::opens`] holds.
+    pub fn opens(&self) -> impl Iterator<Item = &T> {
+        self.opens.iter().map(|number| &self.requests[number].tag)
+    }
+
+    /// Marks the changes that began under the volume lease, which has ended. The leader may apply them without recalling
+    /// leases granted since.
+    pub fn mark_unannounced(&mut self, is_change: impl Fn(&T) -> bool) {
+        let changes = self.requests.iter().filter(|(_, pending)| is_change(&pending.tag));
+        self.unannounced = changes.map(|(number, _)| *number).collect();
+    }
+
+    /// Whether such a change is unanswered.
+    pub fn has_unannounced(&self) -> bool {
+        !self.unannounced.is_empty()
+    }
+
+    fn remove(&mut self, number: u64) -> Option<MetadataRequest<T>> {
+        self.opens.remove(&number);
+        self.unannounced.remove(&number);
+        self.requests.remove(&number)
+    }
+
     /// The tag of the request that has this attempt in flight.
     pub fn tag_of(&self, ticket: Ticket) -> Option<&T> {
         self.requests.get(self.by_ticket.get(&ticket)?).map(|pending| &pending.tag)
@@ -150,6 +180,7 @@ impl<T: Tag> MetadataRpc<T> {
     /// Registers a request for [`Self::start`], and returns its number.
     pub fn add(&mut self, request: Request, tag: T, hold: Option<Duration>) -> u64 {
         self.last_number += 1;
+        self.opens.extend(tag.opens().then_some(self.last_number));
         let pending = MetadataRequest {
             request,
             tag,
@@ -203,7 +234,7 @@ impl<T: Tag> MetadataRpc<T> {
     /// Gives up a query, unless it has ended.
     pub fn cancel(&mut self, sink: &mut Sink, number: u64) {
         self.forget_attempt(sink, number);
-        let sequence = self.requests.remove(&number).and_then(|pending| pending.sequence);
+        let sequence = self.remove(number).and_then(|pending| pending.sequence);
         assert!(sequence.is_none(), "a request with a sequence number is retried automatically");
     }
 
@@ -427,7 +458,7 @@ impl<T: Tag> MetadataRpc<T> {
             }
             _ => {}
         }
-        let done = self.requests.remove(&number).expect("answered once");
+        let done = self.remove(number).expect("answered once");
         if let Some(key) = compat::release_key(&done.request) {
             sink.journal.remove(key);
         }

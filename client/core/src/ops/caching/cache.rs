@@ -121,8 +121,7 @@ pub(in crate::ops) fn cacheable(
     answer: &Answer,
 ) -> Option<Leased> {
     let leased = cx.leases.cacheable(request, tag.cache_epoch, sent_at, answer, cx.now())?;
-    let may_change = !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)
-        && cx.metadata.requests().any(|pending| pending.tag.is_unannounced);
+    let may_change = !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS) && cx.metadata.has_unannounced();
     (!may_change).then_some(leased)
 }
 

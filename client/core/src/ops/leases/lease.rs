@@ -19,7 +19,7 @@ use crate::ops::caching::{cache, revalidate};
 use crate::ops::chunks;
 use crate::ops::reading::atime;
 use crate::ops::state::context::{Context, FileData, Sharing};
-use crate::ops::state::purpose::{Purpose, SessionPurpose};
+use crate::ops::state::purpose::SessionPurpose;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex, check};
 use holdfast_wire::lease::{BATCH_MAX, Grant, Leased, Release, Rights, Scope};
@@ -186,10 +186,8 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
         }
         Scope::Volume => {
             // The service may not record a create, or an open from an earlier cache epoch.
-            let is_opening = cx.metadata.requests().map(|pending| &pending.tag).any(|tag| {
-                tag.purpose.is_create()
-                    || (matches!(tag.purpose, Purpose::Open(..)) && tag.cache_epoch != cx.leases.cache_epoch())
-            });
+            let is_opening =
+                cx.metadata.opens().any(|tag| tag.purpose.is_create() || tag.cache_epoch != cx.leases.cache_epoch());
             // Locks and guards end with the session, so an unmount alone does not wait for them.
             let is_handing_over = cx.leases.is_releasable(scope)
                 && (!sharing.locks.hand_overs.is_empty()
@@ -200,7 +198,7 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
                 && !check!("the volume's release waits for directory operations", !cx.log.is_empty())
                 && !check!(
                     "the volume's release waits for writes",
-                    !files.iter().all(|file| is_flushed(&cx.config, file))
+                    files.any_waits(|file| !is_flushed(&cx.config, file))
                 )
         }
     }
@@ -369,8 +367,8 @@ fn begin_sharing(cx: &mut Context, data: &mut FileData) {
     cx.metadata.adapter.on_volume_released(cx.sink.now());
     for tag in cx.metadata.tags_mut() {
         tag.bypasses_cache = true;
-        tag.is_unannounced = tag.changed.all().next().is_some();
     }
+    cx.metadata.mark_unannounced(|tag| tag.changed.all().next().is_some());
     restart_reads_and_seeks(&mut cx.sink, data);
     for file in data.files.touch_all() {
         file.open.note(if file.open.is_open() { Record::Yes } else { Record::No }, false);

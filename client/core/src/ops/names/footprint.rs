@@ -97,7 +97,10 @@ pub(in crate::ops) fn state(cx: &Context, left: &Left<'_>) -> Statement {
     if left.is_unordered {
         return Statement { footprint, tails };
     }
-    for (log, tail) in left.files.iter().filter_map(|file| shared_log(cx, left, file)) {
+    let overwriters = left.handles.iter().filter(|open| open.mode.write && !open.mode.append);
+    let overwritten: BTreeSet<InodeId> = overwriters.map(|open| open.inode).collect();
+    let appended = left.files.iter().filter(|file| !overwritten.contains(&file.inode()));
+    for (log, tail) in appended.filter_map(|file| shared_log(cx, left, file)) {
         footprint.logs.push(log);
         tails.insert(log.inode, tail);
     }
@@ -134,9 +137,8 @@ fn shared_log(cx: &Context, left: &Left<'_>, file: &File) -> Option<(SharedLog, 
     if !(if has_changes { file.run.is_appending() } else { has_writers }) {
         return None;
     }
-    let only_appends = left.handles.iter().all(|open| open.inode != inode || open.mode.append || !open.mode.write);
     let is_changing = file.is_gone() || file.queue.has_data_change() || left.changed.contains(&inode);
-    if !only_appends || is_changing || left.guards.has(inode) || cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
+    if is_changing || left.guards.has(inode) || cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
         return None;
     }
     // The leader may recover a length that includes an append whose caller waits, and the call would be made again.

@@ -81,8 +81,8 @@ pub(in crate::ops) fn settle(
 fn is_drained(cx: &Requester<'_>, files: &Files) -> bool {
     !cx.is_recovering()
         && cx.log.is_empty()
+        && !files.any_waits(has_changes)
         && !cx.metadata.requests().any(|pending| leads_to_change(&pending.request, &pending.tag.purpose))
-        && !files.iter().any(has_changes)
 }
 
 fn has_changes(file: &File) -> bool {

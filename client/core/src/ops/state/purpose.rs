@@ -286,8 +286,6 @@ pub(crate) struct Tagged {
     pub changed: Changed,
     /// The volume is shared, and the mount serves nothing of `changed` until the answer. That spares it a recall.
     pub bypasses_cache: bool,
-    /// It began under the volume lease, which has ended. The leader may apply it without recalling leases granted since.
-    pub is_unannounced: bool,
     /// It has waited for the asynchronous operations before it.
     pub has_waited: bool,
 }
@@ -299,6 +297,10 @@ impl Tag for Tagged {
             Purpose::File(_, FilePurpose::Set { id, .. }) => Some(id),
             _ => None,
         }
+    }
+
+    fn opens(&self) -> bool {
+        self.purpose.is_create() || matches!(self.purpose, Purpose::Open(..))
     }
 
     fn is_abandoned(&self, calls: &Calls) -> bool {

@@ -253,7 +253,7 @@ impl Requester<'_> {
         let is_leased = matches!(request, Request::Query(_)) && purpose.is_cache_miss() && self.may_name_lease();
         let term = if confirms || is_leased { self.leases.term() } else { Term(0) };
         let cache_epoch = self.leases.cache_epoch();
-        Tagged { purpose, cache_epoch, term, changed, bypasses_cache, is_unannounced: false, has_waited: false }
+        Tagged { purpose, cache_epoch, term, changed, bypasses_cache, has_waited: false }
     }
 
     /// Whether a query that begins now may be answered without ReadIndex. A deposed leader then misses only changes

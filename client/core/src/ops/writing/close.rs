@@ -225,7 +225,7 @@ fn send(cx: &mut Context, files: &mut Files, inode: InodeId, keep_reading: bool)
 }
 
 fn submit(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, mutation: Mutation, purpose: FilePurpose) {
-    if cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
+    if cx.metadata.opens().any(|tag| tag.purpose.is_create()) {
         files.on_close_during_create(inode);
     }
     cx.mutate(mutation, Purpose::File(inode, purpose));
