@@ -386,9 +386,29 @@ def one_of_two_equal_renames_succeeds(a, b):
                 os.mkdir(path)
             else:
                 put(path, b"")
+                if number // 8 % 2:
+                    os.link(path, f"{path}.link")
     yield
     together(claim(a, SEED), claim(b, SEED + 1))
     assert sorted(claimed) == list(range(rounds))
+
+
+def a_renamed_inode_is_usable_under_its_new_name(a, b):
+    os.mkdir(f"{a}/renamed")
+    yield
+    uses = (os.stat, get, os.unlink, lambda path: os.rename(path, f"{path}.again"), lambda path: put(path, b"new"))
+    for number, use in enumerate(uses * 2):
+        old, new = f"renamed/old-{number}", f"renamed/new-{number}"
+        for name in [old, new][: 1 + number % 2]:
+            put(f"{a}/{name}", b"old")
+            os.stat(f"{b}/{name}")
+        os.rename(f"{a}/{old}", f"{a}/{new}")
+        use(f"{b}/{new}")
+    # Two names of one file are no race.
+    put(f"{a}/renamed/one")
+    os.link(f"{a}/renamed/one", f"{a}/renamed/two")
+    os.rename(f"{b}/renamed/one", f"{b}/renamed/two")
+    assert os.stat(f"{b}/renamed/one").st_nlink == 2
 
 
 def a_name_that_is_replaced_or_removed_never_gives_estale(a, b):
@@ -637,6 +657,7 @@ CHECKS = [
     what_another_host_has_removed_stays_usable,
     a_removed_directory_never_seems_to_have_lost_its_attributes,
     one_of_two_equal_renames_succeeds,
+    a_renamed_inode_is_usable_under_its_new_name,
     a_name_that_is_replaced_or_removed_never_gives_estale,
     a_link_to_a_file_that_is_being_removed_gives_no_eperm,
     an_open_file_outlives_a_removal_on_its_own_host,

@@ -29,6 +29,34 @@ fn copies_and_file_handles_follow_another_host_at_once() {
     }
 }
 
+/// Each mount has a PID namespace of its own, as in a sidecar container.
+#[test]
+fn equal_renames_have_one_winner_on_mounts_that_see_no_caller() {
+    if !can_mount("kernel_state::equal_renames_have_one_winner_on_mounts_that_see_no_caller", &["python3", "unshare"]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("cluster");
+    let paths = [(); 2].map(|()| {
+        let number = cluster.prepare_mount().expect("prepared");
+        let mount = cluster.mounted(number);
+        // Its namespace must not keep the mounts of other tests alive.
+        let script = "findmnt -rn -t fuse.holdfast,fuseblk.holdfast -o TARGET | tac | xargs -r umount -lc; exec \"$@\"";
+        mount.process().run_through(&["unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-c", script, "sh"]);
+        mount.restart().expect("mounted");
+        format!("/proc/{}/root{}", mount.process().pid().expect("runs"), mount.path().display())
+    });
+    let program = repository().join("tests/cluster/kernel_state.py");
+    let names = ["one_of_two_equal_renames_succeeds", "a_renamed_inode_is_usable_under_its_new_name"];
+    let mut checks = Told::start(Command::new("python3").arg("-IB").arg(program).args(paths).args(names));
+    loop {
+        match checks.answers.recv_timeout(LIMIT).expect("it answers").as_str() {
+            "next check" | "alone" => checks.begin("done"),
+            last => return assert_eq!(last, "failed: []"),
+        }
+    }
+}
+
 fn run_checks(script: &str) {
     let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
     let mut cluster = Cluster::start(&options).expect("cluster");

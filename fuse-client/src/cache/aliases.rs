@@ -1,26 +1,93 @@
-//! The name under which the kernel got each inode last.
+//! The names under which the kernel has got each inode, and whether a `rename(2)` in progress may have one as its source.
+//!
+//! A rename holds its directories' locks from the lookup of its source to its end. So a name is *settled*, and no
+//! rename's source, once the mount has held the directory's lock at a time when the kernel could no longer use the name
+//! without asking. `fs::races` needs to know that.
 //!
 //! Names are kept as hashes. A collision costs at most one check or one retry.
 
+use super::invalidate::TIMEOUT_MARGIN;
 use super::places::Place;
 use foldhash::HashMap;
 use holdfast_types::InodeId;
+use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
 use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, Instant};
+
+/// The most earlier names kept of one inode.
+const EARLIER_MAX: usize = 4;
+
+/// Microseconds since the table was made. Half the size of an `Instant`, and there are two for each inode.
+type Time = u64;
+const SETTLED: Time = 0;
+const NEVER: Time = Time::MAX;
+
+/// How a reply lets the kernel use a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Usable {
+    /// For no rename that another host could overtake.
+    Safely,
+    /// For the call that has asked, and then for this timeout.
+    For(Duration),
+    /// The same, on a mount that need not find out when the name is settled.
+    Indefinitely,
+}
+
+struct Alias {
+    name: u64,
+    told: Time,
+    /// The kernel may use it without asking until then.
+    until: Time,
+    /// Set if the file has other names too.
+    link: Option<Box<Place>>,
+}
 
 #[derive(Default)]
 struct Table {
-    names: HashMap<InodeId, u64>,
+    newest: HashMap<InodeId, Alias>,
+    earlier: HashMap<InodeId, Vec<Alias>>,
+    /// The names that the kernel has, valid or not.
     inodes: HashMap<u64, InodeId>,
+    /// The first and the last time at which an unsettled name of each directory times out.
+    unsettled: HashMap<InodeId, (Time, Time)>,
+    /// The names that have timed out before this are settled.
+    horizon: Time,
+    is_settling: bool,
 }
 
 impl Table {
-    fn put(&mut self, inode: InodeId, name: u64) {
-        match self.names.insert(inode, name) {
-            Some(old) if old != name => self.vacate(inode, old),
-            Some(_) | None => {}
+    fn all(&self, inode: InodeId) -> impl Iterator<Item = &Alias> {
+        self.newest.get(&inode).into_iter().chain(self.earlier.get(&inode).into_iter().flatten())
+    }
+
+    fn all_mut(&mut self, inode: InodeId) -> impl Iterator<Item = &mut Alias> {
+        self.newest.get_mut(&inode).into_iter().chain(self.earlier.get_mut(&inode).into_iter().flatten())
+    }
+
+    fn put(&mut self, inode: InodeId, parent: InodeId, mut alias: Alias) {
+        if let Some(same) = self.take(inode, alias.name) {
+            alias.until = alias.until.max(same.until);
         }
-        self.inodes.insert(name, inode);
+        if !matches!(alias.until, SETTLED | NEVER) {
+            let (first, last) = self.unsettled.entry(parent).or_insert((alias.until, alias.until));
+            (*first, *last) = (alias.until.min(*first), alias.until.max(*last));
+        }
+        self.inodes.insert(alias.name, inode);
+        if let Some(old) = self.newest.insert(inode, alias) {
+            let earlier = self.earlier.entry(inode).or_default();
+            earlier.insert(0, old);
+            if let Some(oldest) = (earlier.len() > EARLIER_MAX).then(|| earlier.remove(EARLIER_MAX)) {
+                self.vacate(inode, oldest.name);
+            }
+        }
+    }
+
+    fn take(&mut self, inode: InodeId, name: u64) -> Option<Alias> {
+        if self.newest.get(&inode).is_some_and(|newest| newest.name == name) {
+            return self.newest.remove(&inode);
+        }
+        self.earlier.get_mut(&inode)?.extract_if(.., |alias| alias.name == name).next()
     }
 
     fn vacate(&mut self, inode: InodeId, name: u64) {
@@ -30,11 +97,25 @@ impl Table {
     }
 }
 
-/// The last names of the inodes that the kernel knows.
-#[derive(Default)]
+/// The names of the inodes that the kernel knows.
 pub struct Aliases {
     table: Mutex<Table>,
     hasher: RandomState,
+    epoch: Instant,
+}
+
+impl Default for Aliases {
+    fn default() -> Self {
+        Self { table: Mutex::default(), hasher: RandomState::new(), epoch: Instant::now() }
+    }
+}
+
+/// Another name of an inode that may be the source of a rename.
+pub enum Source {
+    /// It was the inode's only name.
+    Sole,
+    /// The inode may still have it.
+    Link(Place),
 }
 
 impl Aliases {
@@ -42,63 +123,197 @@ impl Aliases {
         self.hasher.hash_one(place)
     }
 
-    /// Records that the kernel gets an inode under this name.
-    pub fn put(&self, inode: InodeId, place: &Place) {
-        self.table.lock().put(inode, self.hash(place));
+    fn time(&self, at: Instant) -> Time {
+        at.duration_since(self.epoch).as_micros() as Time + 1
     }
 
-    /// Whether the kernel got an inode under another name last.
-    pub fn has_other(&self, inode: InodeId, place: &Place) -> bool {
-        self.table.lock().names.get(&inode).is_some_and(|last| *last != self.hash(place))
+    /// Records that the kernel gets an inode under this name, which it must look up again before any use.
+    pub fn put(&self, inode: InodeId, place: &Place) {
+        let alias = Alias { name: self.hash(place), told: self.time(Instant::now()), until: SETTLED, link: None };
+        self.table.lock().put(inode, place.parent, alias);
+    }
+
+    /// Records a name that is about to be sent.
+    pub fn told(&self, attributes: &Attributes, place: &Place, usable: Usable) {
+        let (inode, name) = (attributes.inode, self.hash(place));
+        let is_directory = attributes.kind == FileKind::Directory;
+        let link = (attributes.links > 1 && !is_directory).then(|| Box::new(place.clone()));
+        let mut table = self.table.lock();
+        let now = Instant::now();
+        let until = match usable {
+            Usable::Safely => SETTLED,
+            Usable::For(Duration::ZERO) => self.time(now),
+            Usable::For(valid) => self.time(now + valid + TIMEOUT_MARGIN),
+            Usable::Indefinitely => NEVER,
+        };
+        // The kernel moves the one name that it has for a directory.
+        if let Some(old) = table.newest.get(&inode).map(|old| old.name).filter(|_| is_directory) {
+            table.vacate(inode, old);
+        }
+        table.put(inode, place.parent, Alias { name, told: self.time(now), until, link });
+    }
+
+    /// The newest other name of an inode that is not settled.
+    pub fn other_source(&self, inode: InodeId, place: &Place) -> Option<Source> {
+        let name = self.hash(place);
+        let table = self.table.lock();
+        let other = table.all(inode).find(|alias| alias.name != name && alias.until > table.horizon)?;
+        Some(other.link.as_ref().map_or(Source::Sole, |link| Source::Link((**link).clone())))
+    }
+
+    /// Records that no rename in progress can have an inode's present names as its source any more.
+    pub fn settle(&self, inode: InodeId) {
+        self.table.lock().all_mut(inode).for_each(|alias| alias.until = SETTLED);
+    }
+
+    /// Whether the kernel has a name, so that its next lookup only revalidates it.
+    pub fn has(&self, place: &Place) -> bool {
+        self.table.lock().inodes.contains_key(&self.hash(place))
+    }
+
+    /// Records that the kernel drops a name. Returns whether it had it.
+    pub fn vacate(&self, place: &Place) -> bool {
+        self.table.lock().inodes.remove(&self.hash(place)).is_some()
+    }
+
+    /// Records a removal on this host.
+    pub fn removed(&self, place: &Place) {
+        let name = self.hash(place);
+        let mut table = self.table.lock();
+        if let Some(inode) = table.inodes.remove(&name) {
+            table.take(inode, name);
+        }
     }
 
     /// The inode that the kernel got under this name, unless it has got it under another since.
     pub fn inode_at(&self, place: &Place) -> Option<InodeId> {
-        self.table.lock().inodes.get(&self.hash(place)).copied()
+        let name = self.hash(place);
+        let table = self.table.lock();
+        let is_newest = |inode: &InodeId| table.newest.get(inode).is_some_and(|newest| newest.name == name);
+        table.inodes.get(&name).copied().filter(is_newest)
     }
 
-    /// Records a rename on this host.
+    /// Records a rename on this host. The kernel moves a name together with its timeout.
     pub fn renamed(&self, from: &Place, to: &Place, is_exchange: bool) {
-        let from = self.hash(from);
-        let to = self.hash(to);
         let mut table = self.table.lock();
-        let source = table.inodes.remove(&from);
-        let target = table.inodes.remove(&to);
-        if let Some(source) = source {
-            table.put(source, to);
-        }
-        if let Some(target) = target.filter(|_| is_exchange) {
-            table.put(target, from);
+        let mut take = |place: &Place| {
+            let name = self.hash(place);
+            let inode = table.inodes.remove(&name)?;
+            Some((inode, table.take(inode, name)?))
+        };
+        let source = take(from);
+        let target = take(to).filter(|_| is_exchange);
+        for ((inode, alias), place) in [source.zip(Some(to)), target.zip(Some(from))].into_iter().flatten() {
+            let link = alias.link.as_ref().map(|_| Box::new(place.clone()));
+            table.put(inode, place.parent, Alias { name: self.hash(place), link, ..alias });
         }
     }
 
     /// Removes an inode that the kernel has forgotten.
     pub fn remove(&self, inode: InodeId) {
         let mut table = self.table.lock();
-        if let Some(name) = table.names.remove(&inode) {
-            table.vacate(inode, name);
+        let earlier = table.earlier.remove(&inode).unwrap_or_default();
+        for alias in table.newest.remove(&inode).into_iter().chain(earlier) {
+            table.vacate(inode, alias.name);
         }
+    }
+
+    // ---- settling ----
+
+    /// Records that an expiry of a name, which began at this time, has passed the directory's lock.
+    pub(super) fn expired(&self, place: &Place, began: Instant) {
+        let (name, began) = (self.hash(place), self.time(began));
+        let mut table = self.table.lock();
+        let Some(inode) = table.inodes.get(&name).copied() else { return };
+        for alias in table.all_mut(inode).filter(|alias| alias.name == name && alias.told < began) {
+            alias.until = SETTLED;
+        }
+    }
+
+    pub(super) fn has_unsettled(&self) -> bool {
+        !self.table.lock().unsettled.is_empty()
+    }
+
+    /// The directories with names that have timed out by now, unless there are none or a round is in progress. The
+    /// caller must pass their locks, and then call [`Self::end_round`] with the same time.
+    pub(super) fn begin_round(&self, now: Instant) -> Option<Vec<InodeId>> {
+        let now = self.time(now);
+        let mut table = self.table.lock();
+        if table.is_settling {
+            return None;
+        }
+        let mut due = Vec::new();
+        table.unsettled.retain(|directory, (first, last)| {
+            if *first <= now {
+                due.push(*directory);
+            }
+            *last > now
+        });
+        table.is_settling = !due.is_empty();
+        table.is_settling.then_some(due)
+    }
+
+    pub(super) fn end_round(&self, began: Instant) {
+        let mut table = self.table.lock();
+        (table.horizon, table.is_settling) = (self.time(began), false);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_types::FileName;
+    use crate::attrs::deleted_file;
+    use holdfast_types::{FileName, Timestamp};
+
+    const A: InodeId = InodeId(7);
+    const B: InodeId = InodeId(8);
+
+    fn places() -> [Place; 3] {
+        ["x", "y", "z"]
+            .map(|text| Place { parent: InodeId::ROOT, name: FileName::new(text.as_bytes()).expect("a name") })
+    }
+
+    fn file(inode: InodeId) -> Attributes {
+        Attributes { links: 1, ..deleted_file(inode, Timestamp::default()) }
+    }
 
     #[test]
     fn only_a_name_that_no_local_rename_explains_is_another() {
-        let aliases = Aliases::default();
-        let [a, b] = [InodeId(7), InodeId(8)];
-        let [x, y, z] = ["x", "y", "z"]
-            .map(|text| Place { parent: InodeId::ROOT, name: FileName::new(text.as_bytes()).expect("a name") });
-        aliases.put(a, &x);
-        aliases.put(b, &y);
+        let (aliases, [x, y, z]) = (Aliases::default(), places());
+        let has_other = |inode, place| aliases.other_source(inode, place).is_some();
+        aliases.told(&file(A), &x, Usable::Indefinitely);
+        aliases.told(&file(B), &y, Usable::Indefinitely);
         aliases.renamed(&x, &y, true);
         aliases.renamed(&x, &z, false);
-        assert!(!aliases.has_other(a, &y) && !aliases.has_other(b, &z));
-        assert!(aliases.has_other(a, &x) && aliases.has_other(b, &Place { parent: a, ..z }));
-        aliases.remove(a);
-        assert!(!aliases.has_other(a, &x));
+        assert!(!has_other(A, &y) && !has_other(B, &z) && !aliases.has(&x));
+        assert!(has_other(A, &x) && has_other(B, &y));
+        aliases.remove(A);
+        assert!(!has_other(A, &x) && !aliases.has(&y));
+    }
+
+    #[test]
+    fn the_kernel_keeps_a_files_earlier_name() {
+        let (aliases, [x, y, _]) = (Aliases::default(), places());
+        aliases.told(&file(A), &x, Usable::Indefinitely);
+        aliases.told(&file(A), &y, Usable::Indefinitely);
+        assert!(aliases.has(&x) && aliases.other_source(A, &y).is_some());
+        assert_eq!([aliases.inode_at(&x), aliases.inode_at(&y)], [None, Some(A)]);
+    }
+
+    #[test]
+    fn a_name_is_settled_once_the_lock_is_passed_after_its_timeout_or_its_expiry() {
+        let (aliases, [x, y, z]) = (Aliases::default(), places());
+        let is_source = |inode| aliases.other_source(inode, &z).is_some();
+        let before = Instant::now();
+        aliases.told(&file(A), &x, Usable::For(Duration::ZERO));
+        aliases.told(&file(B), &y, Usable::For(Duration::from_secs(60)));
+        let later = Instant::now() + Duration::from_secs(1);
+        assert_eq!(aliases.begin_round(later), Some(vec![InodeId::ROOT]));
+        assert!(is_source(A), "a rename holds the lock");
+        aliases.end_round(later);
+        aliases.expired(&y, before);
+        assert!(!is_source(A) && is_source(B), "the name was sent again during its expiry");
+        aliases.expired(&y, later);
+        assert!(!is_source(B));
     }
 }

@@ -41,7 +41,7 @@ mod places;
 mod readers;
 mod size;
 
-pub use aliases::Aliases;
+pub use aliases::{Aliases, Source};
 pub use ends::PageRead;
 pub use file_cache::Busy;
 pub use inodes::Known;
@@ -77,7 +77,6 @@ pub struct Cache {
     names: Arc<NameCache>,
     listings: Arc<ListingCache>,
     files: Arc<FileCache>,
-    aliases: Aliases,
     /// Notified when the sweep gets work.
     pub gone_stale: Arc<Notify>,
 }
@@ -91,7 +90,7 @@ impl Default for Cache {
         let names = Arc::new(NameCache::new(link.clone(), gone_stale.clone(), attributes.clone(), listings.clone()));
         let files = Arc::new(FileCache::new(link.clone(), gone_stale.clone(), attributes.clone()));
         let replies = ReplyLock::default();
-        Self { link, replies, attributes, names, listings, files, aliases: Aliases::default(), gone_stale }
+        Self { link, replies, attributes, names, listings, files, gone_stale }
     }
 }
 
@@ -151,7 +150,7 @@ impl Cache {
 
     /// The names under which the kernel got its inodes.
     pub fn aliases(&self) -> &Aliases {
-        &self.aliases
+        self.names.aliases()
     }
 
     /// Keeps the kernel's inodes in the recovery journal from now on. Call this before any request is served.
@@ -172,7 +171,7 @@ impl Cache {
             self.files.forgotten(inode);
             self.listings.take(inode);
             self.places().remove(inode);
-            self.aliases.remove(inode);
+            self.aliases().remove(inode);
         }
     }
 

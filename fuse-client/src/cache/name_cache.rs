@@ -1,5 +1,6 @@
 //! Expires the kernel's stale names, and holds the requests that would use them. `names` and `places` hold the records.
 
+use super::aliases::{Aliases, Usable};
 use super::attribute_cache::AttributeCache;
 use super::delivery::Delivery;
 use super::invalidate::Name;
@@ -30,6 +31,7 @@ pub struct NameCache {
     listings: Arc<ListingCache>,
     names: Names,
     places: Places,
+    aliases: Aliases,
     /// A path walk has come from outside the mount's PID namespace.
     has_hidden_caller: AtomicBool,
 }
@@ -70,6 +72,7 @@ impl NameCache {
             listings,
             names: Names::default(),
             places: Places::default(),
+            aliases: Aliases::default(),
             has_hidden_caller: AtomicBool::new(false),
         }
     }
@@ -79,6 +82,11 @@ impl NameCache {
         for directory in self.names.remember(store.clone()) {
             self.attributes.invalidate(directory);
         }
+    }
+
+    /// The names under which the kernel got its inodes.
+    pub(super) fn aliases(&self) -> &Aliases {
+        &self.aliases
     }
 
     // ---- places ----
@@ -146,6 +154,22 @@ impl NameCache {
     /// Records a name that is about to be sent with the timeout `valid`. Returns false if the reply must use timeout 0.
     pub(super) fn told(&self, place: &Place, valid: Duration, under: Under, to: Option<Delivery>) -> bool {
         self.names.told(place.parent, place.name.as_bytes(), valid, under, to)
+    }
+
+    /// Records a name of an inode that is about to be sent. `valid` is `None` if no rename that another host could
+    /// overtake will use it.
+    pub(super) fn told_alias(&self, attributes: &Attributes, place: &Place, valid: Option<Duration>) {
+        let usable = match valid {
+            None => Usable::Safely,
+            // Only a caller that the mount cannot read pays for an unsettled name.
+            Some(_) if self.sees_callers() => Usable::Indefinitely,
+            Some(valid) => Usable::For(valid),
+        };
+        let wakes_sweep = matches!(usable, Usable::For(_)) && !self.aliases.has_unsettled();
+        self.aliases.told(attributes, place, usable);
+        if wakes_sweep {
+            self.gone_stale.notify_one();
+        }
     }
 
     /// Records that a rename is about to move a cached name, with its timeout, to a name that has a lease or not.
@@ -221,7 +245,11 @@ impl NameCache {
             let cache = self.clone();
             let expire = move || {
                 if let Some(kernel) = cache.link.kernel() {
-                    cache.names.expire(directory, kernel);
+                    cache.names.expire(directory, kernel, |name, began| {
+                        if let Ok(name) = FileName::new(name) {
+                            cache.aliases.expired(&Place { parent: directory, name }, began);
+                        }
+                    });
                 }
             };
             if std::thread::Builder::new().name("inval-names".into()).spawn(expire).is_err() {
@@ -230,15 +258,24 @@ impl NameCache {
         }
     }
 
-    /// Continues the requests whose stale names have timed out.
-    pub(super) fn sweep(&self, now: Instant) {
+    /// Continues the requests whose stale names have timed out, and settles the aliases that have.
+    pub(super) fn sweep(self: &Arc<Self>, now: Instant) {
         for request in self.names.sweep(now) {
             request();
+        }
+        if let Some(directories) = self.aliases.begin_round(now) {
+            let cache = self.clone();
+            crate::pool::run(move || {
+                if let Some(kernel) = cache.link.kernel() {
+                    directories.into_iter().for_each(|directory| kernel.await_write_calls(directory));
+                }
+                cache.aliases.end_round(now);
+            });
         }
     }
 
     /// Whether stale names wait for [`Self::sweep`], or places for their check.
     pub(super) fn needs_sweep(&self) -> bool {
-        self.names.needs_sweep() || self.places.is_in_doubt()
+        self.names.needs_sweep() || self.aliases.has_unsettled() || self.places.is_in_doubt()
     }
 }

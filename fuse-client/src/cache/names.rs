@@ -310,7 +310,8 @@ impl Names {
     }
 
     /// Expires a directory's stale names, then continues the held requests. Blocks on the directory's lock.
-    pub fn expire(&self, directory: InodeId, kernel: &dyn KernelCache) {
+    /// `expired` gets each name afterwards, with the time at which its expiry began.
+    pub fn expire(&self, directory: InodeId, kernel: &dyn KernelCache, expired: impl Fn(&[u8], Instant)) {
         let held = loop {
             let mut table = self.table.lock();
             let Some(barrier) = table.barriers.get_mut(&directory) else { return };
@@ -324,7 +325,9 @@ impl Names {
                 if let Some(reply) = cached.revalidated {
                     reply.wait();
                 }
+                let began = Instant::now();
                 kernel.forget_name(directory, &name);
+                expired(&name, began);
             }
         };
         self.expired.notify_all();
@@ -413,7 +416,7 @@ mod tests {
         assert!(names.hold(A, 0, move || events.send("request".into()).expect("the test listens")).is_none());
         assert!(names.hold(B, 0, || ()).is_some());
         assert!(names.begin_expiry(A) && !names.begin_expiry(A));
-        names.expire(A, &kernel);
+        names.expire(A, &kernel, |_, _| {});
         assert_eq!(seen.try_iter().collect::<Vec<_>>(), ["ino7/x", "request"]);
         assert!(!names.has_stale(A) && !tell(&names, A, b"x"), "the directory is contended");
     }

@@ -144,6 +144,12 @@ impl<'a> Pass<'a> {
         if may_cache { valid } else { Duration::ZERO }
     }
 
+    /// Records the inode of such a name. `is_lookup`: the call that has asked may go on to rename it.
+    pub fn alias(&self, attributes: &Attributes, place: &Place, valid: Duration, is_lookup: bool) {
+        let may_race = !self.has_volume_lease() && (is_lookup || !valid.is_zero());
+        self.caches.names.told_alias(attributes, place, may_race.then_some(valid));
+    }
+
     /// Records a rename that is about to be answered. The kernel moves a cached name together with its timeout.
     pub fn renamed(&self, from: &Place, to: &Place) {
         if from.parent != to.parent {

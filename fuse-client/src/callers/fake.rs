@@ -18,7 +18,7 @@ impl Fake {
         Self(BTreeMap::new())
             .with("self", &std::process::id().to_string())
             .with("self/status", &format!("PPid:\t{PARENT}\nCapEff:\t000001ffffffffff\n"))
-            .with("kallsyms", "link_path_walk fuse_dentry_revalidate")
+            .with("kallsyms", "link_path_walk")
             .with_thread(PARENT, "syscall", "running\n")
             .with_thread(PARENT, "stack", "")
     }

@@ -204,11 +204,6 @@ impl Callers {
         self.ask(Question::SystemCall, thread, SystemCall::of)
     }
 
-    /// Whether a thread is in a `rename(2)` whose new path ends in `name`.
-    pub fn renames_to(&self, thread: u32, name: &[u8]) -> Result<bool, Unknown> {
-        self.ask(Question::SystemCall, thread, |thread| system_call::renames_to(thread, name))
-    }
-
     /// The call in which a thread writes to `inode`.
     pub fn write_call(&self, thread: u32, inode: InodeId) -> Result<WriteCall<'_>, Unknown> {
         self.ask(Question::Write, thread, |thread| WriteCall::of(thread, inode))
@@ -226,13 +221,6 @@ impl Callers {
     pub fn is_past_path_walk(&self, thread: u32) -> Result<bool, Unknown> {
         self.ask(Question::Stack, thread, |thread| {
             self.shows_stacks().then_some(thread).and_then(stack::is_past_path_walk)
-        })
-    }
-
-    /// Whether a thread that sleeps in a lookup is checking a name that the kernel has.
-    pub fn is_revalidating(&self, thread: u32) -> Result<bool, Unknown> {
-        self.ask(Question::Stack, thread, |thread| {
-            self.shows_stacks().then_some(thread).and_then(stack::is_revalidating)
         })
     }
 
@@ -285,7 +273,7 @@ mod tests {
         let (callers, mut registry) = (Callers::new(in_kernel('S', &[]).under_yama()), Registry::default());
         callers.register(&mut registry);
         assert!(callers.write_call(THREAD, InodeId(5)).is_err() && callers.is_hidden(Question::Write, 0));
-        assert_eq!((callers.is_revalidating(THREAD), callers.sleeps(THREAD)), (Err(Unknown), Ok(true)));
+        assert_eq!((callers.is_past_path_walk(THREAD), callers.sleeps(THREAD)), (Err(Unknown), Ok(true)));
         let text = holdfast_telemetry::metrics::text(&registry);
         for (question, count) in [("write", 2), ("stack", 1), ("state", 0)] {
             assert!(text.contains(&format!("caller_unknown_total{{question=\"{question}\"}} {count}\n")), "{text}");

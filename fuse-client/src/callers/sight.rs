@@ -50,7 +50,7 @@ impl Sight {
             (
                 Self::Stacks,
                 "cannot read its callers' kernel stacks, or does not know this kernel's functions: on a shared volume \
-                 the kernel caches less, and two hosts that make the same rename at once can both succeed",
+                 the kernel caches less",
             ),
         ];
         all.into_iter().filter(move |(needed, _)| self < *needed).map(|(_, weakness)| weakness)

@@ -57,6 +57,15 @@ impl SystemCall {
         }
     }
 
+    /// Whether its number is that of a `rename(2)`, also for a 32-bit program.
+    pub fn may_be_rename(self) -> bool {
+        #[cfg(target_arch = "x86_64")]
+        const NUMBERS: &[libc::c_long] = &[libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2, 38, 302, 353];
+        #[cfg(not(target_arch = "x86_64"))]
+        const NUMBERS: &[libc::c_long] = &[libc::SYS_renameat2, 38, 329, 382];
+        NUMBERS.contains(&self.number)
+    }
+
     /// Parses the number, six arguments, the stack pointer and the program counter.
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split_whitespace();
@@ -143,34 +152,6 @@ impl<'a> WriteCall<'a> {
             }
         }
     }
-}
-
-/// Whether the thread is in a `rename(2)` whose new path ends in `name`.
-pub fn renames_to(thread: Thread<'_>, name: &[u8]) -> Option<bool> {
-    let call = SystemCall::of(thread)?;
-    let address = match call.number {
-        #[cfg(target_arch = "x86_64")]
-        libc::SYS_rename => call.arguments[1],
-        #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-        libc::SYS_renameat => call.arguments[3],
-        libc::SYS_renameat2 => call.arguments[3],
-        _ => return Some(false),
-    };
-    Some(path(thread, address)?.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()) == Some(name))
-}
-
-/// Reads a path from a thread's memory. The page after its end may not be mapped.
-fn path(thread: Thread<'_>, address: u64) -> Option<Vec<u8>> {
-    const PATH_BYTES_MAX: u64 = libc::PATH_MAX as u64;
-    let mut bytes = vec![0; PATH_BYTES_MAX as usize];
-    let first = PATH_BYTES_MAX - address % PATH_BYTES_MAX;
-    let (head, tail) = bytes.split_at_mut(first as usize);
-    thread.memory(address, head)?;
-    if !head.contains(&0) {
-        thread.memory(address.wrapping_add(first), tail)?;
-    }
-    bytes.truncate(bytes.iter().position(|byte| *byte == 0)?);
-    Some(bytes)
 }
 
 /// How many write calls a thread has finished, which tells one call from the next. `None` without I/O accounting.

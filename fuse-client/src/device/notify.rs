@@ -21,7 +21,7 @@ pub trait KernelCache: Send + Sync + 'static {
     fn forget_attributes(&self, inode: InodeId) -> bool;
     /// Raises the kernel's size of a file to at least `size`. May block on its last page.
     fn raise_size(&self, _inode: InodeId, _size: u64) {}
-    /// Waits until the system calls that are writing to a file have returned. May block.
+    /// Waits until the system calls that are writing to a file, or changing a directory, have returned. May block.
     fn await_write_calls(&self, _inode: InodeId) {}
     /// Whether the write-back cache is on. The kernel then owns file sizes and times, and ignores those in replies.
     fn writes_back(&self) -> bool {

@@ -118,7 +118,7 @@ impl Names {
     fn found(&self, reply: Reply, asked: Asked, place: Place, attributes: Attributes) {
         self.remote_renames.note_arrival(&attributes, place.parent, reply.pid());
         let replies = self.replies.clone();
-        self.races.unless_rename_restarts(reply, place, attributes.inode, move |reply, place| {
+        self.races.unless_call_restarts(reply, place, &attributes.clone(), move |reply, place| {
             replies.clone().after_pages(asked, attributes, move |attributes| {
                 replies.answer_entry(reply, Naming::Lookup, &place, attributes);
             });
@@ -201,8 +201,9 @@ impl Names {
 
     fn remove(self: &Arc<Self>, reply: Reply, place: &Place, call: Call) {
         let changing = self.cache.names().changes(place);
-        let this = self.clone();
+        let (this, removed) = (self.clone(), place.clone());
         self.ask_to_remove(reply, place, call, move |reply, answered| {
+            this.cache.aliases().removed(&removed);
             this.removed(answered, reply.pid());
             reply.done();
             drop(changing);

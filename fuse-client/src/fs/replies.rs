@@ -64,8 +64,10 @@ impl Replies {
         let revalidated_by = match naming {
             Naming::Lookup => self.cache.known().is_known(inode).then_some(reply.pid()),
             Naming::UnderLock => {
-                // A lookup has recorded the name already (see `races`).
-                self.cache.aliases().put(inode, place);
+                // No rename to this name is in progress, and the inode has no other.
+                if attributes.links == 1 || attributes.kind == FileKind::Directory {
+                    self.cache.aliases().settle(inode);
+                }
                 None
             }
         };
@@ -80,6 +82,7 @@ impl Replies {
             self.cache.known().set_wal_index(inode);
         }
         let name_valid = pass.name(place, Some(inode), revalidated_by);
+        pass.alias(&attributes, place, name_valid, naming == Naming::Lookup);
         if is_directory && name_valid.is_zero() {
             self.cache.names().doubt_places();
         }
@@ -109,6 +112,7 @@ impl Replies {
     pub fn answer_absent(&self, reply: Reply, place: &Place) {
         let pass = self.pass();
         let valid = pass.name(place, None, None);
+        self.cache.aliases().vacate(place);
         self.note_no_directory(place);
         reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
     }

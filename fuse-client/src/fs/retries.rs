@@ -84,7 +84,7 @@ struct Retry {
 struct Table {
     retries: HashMap<u32, Retry>,
     pins: Vec<Pin>,
-    /// The threads whose `rename(2)` was restarted (see `races`).
+    /// The threads whose call was restarted, because it may be a `rename(2)` (see `races`).
     restarted: HashMap<u32, Lifetime>,
 }
 
@@ -238,8 +238,8 @@ impl Retries {
         self.release(pinned);
     }
 
-    /// Records that a thread's rename is about to get `ESTALE`.
-    pub fn restart_rename(&self, thread: u32) {
+    /// Records that a thread's lookup is about to get `ESTALE`.
+    pub fn restart(&self, thread: u32) {
         self.add(|table| _ = table.restarted.insert(thread, Lifetime::new(thread)));
     }
 
