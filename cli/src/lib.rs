@@ -117,6 +117,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             holdfast_fuse_client::watchdog(detached).context("the mount's watchdog failed")?;
             Ok(ExitCode::SUCCESS)
         }
+        Command::Tripwire => Ok(holdfast_fuse_client::tripwire().map(|()| ExitCode::SUCCESS)?),
         Command::ScheduledBackup => runtime::start(None)?.block_on(holdfast_scheduler::run_backup()),
         Command::Syncfs { directory } => {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;

@@ -143,6 +143,8 @@ pub fn give_up(volume: &str, options: &Options, keeper: &Keeper) -> Result<(), E
     }
     let kept = what_became(where_to, changes);
     let kept = if kept.is_empty() { Ok(()) } else { Err(Error::GivenUp { kept }) };
+    // The unmount would wait for it, and it for a worker.
+    found.mount.tripwire().inspect(|tripwire| tripwire.disarm());
     let unmounted = if found.is_mounted() {
         found.mount.unmount_by_force()
     } else {

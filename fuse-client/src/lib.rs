@@ -10,7 +10,7 @@
 //! * Open files and directories: `handles`, `listings`.
 //! * The snapshots in `.snapshots`: `browse`.
 //! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
-//! * Worker restarts: `supervisor`, `survival`, `journal`.
+//! * Worker restarts: `supervisor`, `survival`, `journal`, `companion`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
 //! * Traces and `holdfast top`: `activity`.
 //! * inotify events for other hosts' changes: `echo`.
@@ -25,6 +25,7 @@ mod blocking;
 mod browse;
 mod cache;
 mod callers;
+mod companion;
 mod config;
 pub mod device;
 mod disk_cache;
@@ -63,7 +64,7 @@ pub use config::Config;
 pub use disk_cache::prepare_disk_cache;
 pub use error::{Error, FLUSH_DEADLINE};
 pub use lost::OnLost;
-pub use mount::{MountError, repair};
+pub use mount::{MountError, TRIPWIRE_SUBCOMMAND, repair, tripwire};
 pub use mounted::Mounted;
 pub use options::{OptionError, Options, Quarantine};
 pub use run::{Ready, Running, run, run_supervised};

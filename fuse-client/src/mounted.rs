@@ -71,10 +71,10 @@ impl Mounted {
         let arena = surviving.map(|surviving| surviving.store.arena().clone()).or_else(|| new_arena(options));
         let stage = new_stage(fs, options, surviving.map(|surviving| &surviving.store));
         let served = Session::negotiate(channel, caching).and_then(|mut session| {
-            let may_lose = !options.read_only && !options.flush_on_close;
-            if let Some(warning) = mount.durability_warning(session.negotiated()).filter(|_| may_lose) {
+            if let Some(warning) = mount.durability_warning(session.negotiated(), options) {
                 tracing::warn!(notice = tracing::field::Empty, "{warning}");
             }
+            connect(fs, &mount, &session, options);
             fs.set_kernel(Notifier::new(&session, root)).map_err(SessionError::Thread)?;
             let service =
                 barriers.guard(Observer { service: gate::guard(fs.server(), mount.point(), options), recorder });
@@ -117,6 +117,7 @@ impl Mounted {
         let signal = ended.clone();
         let barriers = Arc::<Barriers>::default();
         fs.set_kernel(Notifier::new(&session, root))?;
+        connect(fs, &mount, &session, options);
         fs.take_over(&store);
         let service = barriers.guard(Observer { service: gate::guard(fs.server(), mount.point(), options), recorder });
         let stage = new_stage(fs, options, Some(&store));
@@ -151,6 +152,13 @@ impl Mounted {
     /// Waits until it is unmounted. Blocks.
     pub fn join(self) {
         self.session.join();
+    }
+}
+
+/// Makes up for what the kernel does not pass on: `sync`.
+fn connect<V: Volume>(fs: &FileSystem<V>, mount: &Mount, session: &Session, options: &Options) {
+    if mount.defaults_to_flush_on_close(session.negotiated(), options) {
+        fs.volume().flush_on_close();
     }
 }
 

@@ -62,8 +62,8 @@ pub struct Options {
     pub subdir: Vec<FileName>,
     /// SELinux labels, by the name of their option.
     pub labels: BTreeMap<String, String>,
-    /// `close` waits as `fsync` does. Implies `dirsync`.
-    pub flush_on_close: bool,
+    /// `close` waits as `fsync` does. Implies `dirsync`. `None`: only if `sync(2)` cannot wait for the mount.
+    pub flush_on_close: Option<bool>,
     /// After 10 s of silence, any other host's change fences the mount for good.
     pub strict_fence: bool,
     /// Other hosts' changes raise inotify and fanotify events.
@@ -137,7 +137,7 @@ impl Default for Options {
             sync: false,
             subdir: Vec::new(),
             labels: BTreeMap::new(),
-            flush_on_close: false,
+            flush_on_close: None,
             strict_fence: false,
             notify: false,
             fuseblk: true,
@@ -215,6 +215,7 @@ pub const KNOWN: &[&str] = &[
     "async",
     "dirsync",
     "flush_on_close",
+    "noflush_on_close",
     "strict_fence",
     "notify",
     "nofuseblk",
@@ -273,7 +274,7 @@ impl Options {
         for given in holdfast_mounts::split_options(texts) {
             options.apply(given)?;
         }
-        options.dirsync |= options.sync;
+        options.dirsync |= options.sync || options.flush_on_close == Some(true);
         if options.instance.is_none() && options.generation.0 > 0 {
             return Err(OptionError::Value {
                 name: "generation".into(),
@@ -338,10 +339,8 @@ impl Options {
                 self.labels.insert(name.into(), label(name, value.unwrap_or(""))?);
             }
             ("dirsync", None) => self.dirsync = true,
-            ("flush_on_close", None) => {
-                self.flush_on_close = true;
-                self.dirsync = true;
-            }
+            ("flush_on_close", None) => self.flush_on_close = Some(true),
+            ("noflush_on_close", None) => self.flush_on_close = Some(false),
             ("strict_fence", None) => self.strict_fence = true,
             ("notify", None) => self.notify = true,
             ("nofuseblk", None) => self.fuseblk = false,

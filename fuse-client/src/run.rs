@@ -31,6 +31,7 @@ use crate::session_record::SessionRecord;
 use crate::snapshot;
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, decline_io_uring, reporting};
+use crate::syncfs::DeviceSyncs;
 use crate::upkeep::{Reserves, sweep};
 use holdfast_cache::DiskCache;
 use holdfast_client::{
@@ -447,7 +448,7 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<KernelInvalida
         started.inspect_err(|error| tracing::error!(%error, "no disk cache: cannot start a thread")).ok().map(Arc::new)
     });
     options.dirsync = config.options.dirsync;
-    options.flush_on_close = config.options.flush_on_close;
+    options.flush_on_close = config.options.flush_on_close == Some(true);
     options.strict_fence = config.options.strict_fence;
     options.block_when_over = config.options.on_lost == OnLost::Block;
     let invalidator = Arc::new(KernelInvalidator::default());
@@ -485,6 +486,7 @@ async fn serve(
     let client = fs.volume().clone();
     let mount = mounted.mount.clone();
     let watch = tokio::spawn(barriers.clone().watch(move || client.is_over(), move || mount.is_detached()));
+    let _syncs = mounted.mount.tripwire().map(|tripwire| DeviceSyncs::serve(tripwire.clone(), fs.clone()));
     let sweep = tokio::spawn(sweep(fs.clone()));
     let read_cache = config.options.cache_bytes.is_none().then(|| fs.volume().clone());
     let reserves = Reserves { read_cache, write_buffer: mounted.arena.clone(), journal: mounted.store.clone() };

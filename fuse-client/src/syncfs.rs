@@ -7,13 +7,14 @@ use crate::barrier::{Barriers, SYNC_ATTRIBUTE};
 use crate::blocking::apart;
 use crate::device::kernel;
 use crate::fs::{Shared, Volume};
-use crate::mount::Mount;
+use crate::mount::{Mount, Tripwire};
 use rustix::fd::AsFd;
 use rustix::fs::{CWD, FileType, Mode, OFlags, XattrFlags};
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::mpsc;
@@ -54,6 +55,45 @@ pub fn syncfs(point: &Path) -> std::io::Result<()> {
     };
     let _ = rustix::fs::syncfs(root);
     Ok(())
+}
+
+/// Flushes the mount whenever its tripwire asks. Dropping this disarms the tripwire, for the end of the mount.
+pub(crate) struct DeviceSyncs {
+    tripwire: Arc<Tripwire>,
+    is_disarmed: Arc<AtomicBool>,
+}
+
+impl DeviceSyncs {
+    pub fn serve<V: Volume>(tripwire: Arc<Tripwire>, fs: Shared<V>) -> Self {
+        let this = Self { tripwire: tripwire.clone(), is_disarmed: Arc::default() };
+        let is_disarmed = this.is_disarmed.clone();
+        crate::pool::run(move || {
+            for number in tripwire.flushes() {
+                let (tripwire, fs) = (tripwire.clone(), fs.clone());
+                crate::pool::run(move || {
+                    fs.write_back().sync_for_device(move |is_durable| tripwire.flushed(number, is_durable));
+                });
+            }
+            if !is_disarmed.load(Ordering::SeqCst) {
+                tracing::error!(
+                    "the process `holdfast tripwire` of this mount was killed, so sync no longer waits for the mount; \
+                     it uses flush_on_close until you mount it again"
+                );
+                fs.volume().flush_on_close();
+            }
+        });
+        this
+    }
+}
+
+impl Drop for DeviceSyncs {
+    fn drop(&mut self) {
+        // After a panic, the next worker needs it.
+        if !std::thread::panicking() {
+            self.is_disarmed.store(true, Ordering::SeqCst);
+            self.tripwire.disarm();
+        }
+    }
 }
 
 /// Makes the kernel write back its dirty pages once per `period`, and for each of the `snapshots`' events, until the

@@ -81,6 +81,8 @@ pub trait Volume: Send + Sync + 'static {
     fn is_over(&self) -> bool {
         false
     }
+    /// Makes each later `close` and namespace change durable when it returns.
+    fn flush_on_close(&self) {}
     /// Reports that the kernel's cache is empty, as `Notice::VolumeRecalled` with this event requested.
     fn invalidated(&self, event: u64);
     /// Reports that the kernel has written back its dirty pages, as `Notice::WriteBack` with this event requested.
@@ -156,6 +158,10 @@ impl Volume for Client {
 
     fn is_over(&self) -> bool {
         Client::is_over(self)
+    }
+
+    fn flush_on_close(&self) {
+        Client::flush_on_close(self);
     }
 
     fn invalidated(&self, event: u64) {

@@ -102,7 +102,8 @@ fn synced_data_survives_host_loss() {
         ("sole", "", false, "sync -f", false),
         ("kernel-cache", "writeback_cache", false, "sync -f", false),
         ("shared", "", true, "sync -f", false),
-        ("plain", "nofuseblk", false, &ours, true),
+        ("plain", "nofuseblk,noflush_on_close", false, &ours, true),
+        ("default", "nofuseblk", false, "sync -f", false),
         ("on-close", "nofuseblk,flush_on_close", false, "true", false),
     ];
     for (name, options, shared, command, warns) in cases {
@@ -120,6 +121,49 @@ fn synced_data_survives_host_loss() {
     }
     let (number, at) = mount(&mut cluster, "main", "");
     for (name, ..) in cases {
+        check(&at, name);
+        assert_eq!(std::fs::read_to_string(at.join(format!("{name}.log"))).expect("read"), "oldnew", "{name}");
+    }
+    cluster.mounted(number).unmount().expect("unmounts");
+}
+
+/// The mount believes that it runs on an old kernel. An `fsync` of its device stands for that kernel's `syncfs`.
+#[test]
+fn the_write_back_of_the_device_flushes_the_mount_of_an_old_kernel() {
+    if !can_mount("durable_sync::the_write_back_of_the_device_flushes_the_mount_of_an_old_kernel", &["unshare"]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let release = cluster.folder().join("osrelease");
+    std::fs::write(&release, "6.1.0\n").expect("written");
+    let number = cluster.prepare_mount_of(&Wanted { options: LAZY, ..Wanted::default() }).expect("prepared");
+    // Its namespace must not keep the mounts of other tests alive.
+    let leave = "findmnt -rn -t fuse.holdfast,fuseblk.holdfast -o TARGET | tac | xargs -r umount -lc";
+    let script = format!("{leave}; mount --bind {} /proc/sys/kernel/osrelease && exec \"$@\"", quote(&release));
+    cluster.mounted(number).process().run_through(&["unshare", "--mount", "sh", "-c", &script, "sh"]);
+    cluster.mounted(number).restart().expect("mounted");
+    let supervisor = cluster.mounted(number).process().pid().expect("runs");
+    let at = PathBuf::from(format!("/proc/{supervisor}/root{}", cluster.mounted(number).path().display()));
+    let device = rustix::fs::stat(&at).expect("mounted").st_dev;
+    let listed = format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+    let node = Path::new("/dev").join(std::fs::read_link(listed).expect("a block device").file_name().expect("a name"));
+
+    // The block must be dirty again after the first sync, and the next worker must answer the second.
+    for name in ["first", "second"] {
+        append(&at.join(format!("{name}.log")));
+        freeze(&mut cluster, "storage", true);
+        write(&at, name);
+        let sync = start_waiting(&["sync"], &node, "blkdev_fsync");
+        if name == "second" {
+            kill_worker(&mut cluster, number);
+        }
+        freeze(&mut cluster, "storage", false);
+        assert!(succeeds(sync, LIMIT));
+    }
+    cluster.mounted(number).kill().expect("killed");
+    cluster.admin(&["fence", "--volume", "main"]).expect("fenced");
+    let (number, at) = mount(&mut cluster, "main", "");
+    for name in ["first", "second"] {
         check(&at, name);
         assert_eq!(std::fs::read_to_string(at.join(format!("{name}.log"))).expect("read"), "oldnew", "{name}");
     }
@@ -156,7 +200,8 @@ fn sync_collects_the_dirty_pages_of_open_files() {
     }
     let mut cluster = cluster();
     let ours = format!("{} sync", quote(holdfast().expect("built")));
-    let cases = [("block", "write_buffer=2M", "sync -f"), ("plain", "write_buffer=2M,nofuseblk", &ours)];
+    let cases =
+        [("block", "write_buffer=2M", "sync -f"), ("plain", "write_buffer=2M,nofuseblk,noflush_on_close", &ours)];
     for (name, options, command) in cases {
         let (number, at) = mount(&mut cluster, "main", options);
         let mut writer = Command::new("python3");
@@ -378,7 +423,7 @@ fn sync_skips_covered_mounts_and_unmount_does_not_warn() {
         return;
     }
     let mut cluster = cluster();
-    let (number, at) = mount(&mut cluster, "main", "nofuseblk");
+    let (number, at) = mount(&mut cluster, "main", "nofuseblk,noflush_on_close");
     // In a namespace without the mounts of other tests: $1 is the volume, and $2 a directory for a second view of it.
     let script = "set -e
         findmnt -rn -t fuse.holdfast,fuseblk.holdfast -o TARGET | grep -Fxv \"$1\" | tac | xargs -r umount -lc

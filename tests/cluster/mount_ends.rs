@@ -33,7 +33,7 @@ fn a_plain_mount_flushes_after_umount_returns() {
         return;
     }
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
-    let mount = cluster.mount_on("client", "nofuseblk").expect("mounted");
+    let mount = cluster.mount_on("client", "nofuseblk,noflush_on_close").expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     std::fs::write(at.join("f"), vec![5; 3 * MIB]).expect("written");
     holdfast_tests::command::shell(&format!("sync '{}'", at.join("f").display()), LIMIT).expect("synced");

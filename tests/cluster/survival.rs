@@ -307,7 +307,7 @@ fn an_unmount_flushes_despite_repeated_worker_failures() {
     if !can_mount("an_unmount_flushes_despite_repeated_worker_failures", &["umount"]) {
         return;
     }
-    let (mut cluster, mount, bytes) = with_bytes_under_way("quarantine=off,nofuseblk");
+    let (mut cluster, mount, bytes) = with_bytes_under_way("quarantine=off,nofuseblk,noflush_on_close");
     let at = cluster.mounted(mount).path().to_path_buf();
     rustix::mount::unmount(&at, rustix::mount::UnmountFlags::empty()).expect("unmounted, and not flushed");
     make_unrecoverable(&mut cluster, mount);

@@ -102,6 +102,9 @@ pub enum Command {
         #[arg(long)]
         detached: bool,
     },
+    /// Make sync wait for a mount before Linux 6.18. Used internally by the mount.
+    #[command(name = holdfast_fuse_client::TRIPWIRE_SUBCOMMAND, hide = true)]
+    Tripwire,
     /// Make one scheduled backup. Used internally by the metadata server.
     #[command(name = holdfast_scheduler::BACKUP_SUBCOMMAND, hide = true)]
     ScheduledBackup,

@@ -32,7 +32,8 @@ write_buffer=SIZE            Memory for unflushed writes; writers wait when it i
 writeback_delay=DURATION     How long a write may stay in the buffer. Default: 1s.
 sync, async                  Whether each write is durable when its call returns; sync implies dirsync. Default: async.
 dirsync                      Each namespace change is durable when its call returns. Default: off.
-flush_on_close               Closing a file that is open for writing waits as fsync does; implies dirsync. Default: off.
+flush_on_close               Closing a file that is open for writing waits as fsync does; implies dirsync.
+noflush_on_close             It does not. Default: flush_on_close only where sync cannot wait for the mount.
 strict_fence                 After 10 s of silence, any other host's change fences the mount for good. Default: off.
 notify                       Other hosts' changes raise inotify events. Default: off.
 nofuseblk                    Mount as plain fuse.holdfast, which sync and umount may not wait for. Default: off.

@@ -110,6 +110,10 @@ impl ClientCore {
             Input::Raised { event } => mount.growth.on_raised(event),
             Input::AwaitChanges { after } => mount.sharing.feed.subscription.want(after),
             Input::Stopping => mount.throttle.on_stopping(),
+            Input::FlushOnClose => {
+                mount.cx.config.flush_on_close = true;
+                mount.cx.config.async_ops_max = 0;
+            }
             Input::Tick => {}
         }
         Ok(())

@@ -61,6 +61,9 @@ pub enum Input {
     },
     /// The mount is about to be taken down within a deadline. The kernel's dirty pages then pass the rate limits.
     Stopping,
+    /// The kernel has turned out not to pass `sync` on. From now on, [`crate::Config::flush_on_close`] applies and no
+    /// directory operation is asynchronous.
+    FlushOnClose,
     /// Time has passed: at least once when the time of `SetTimer` is reached.
     Tick,
     /// The kernel cache is empty, as `Notice::VolumeRecalled` with this event asked.

@@ -376,6 +376,11 @@ impl Client {
         self.shared.step(self.shared.lock(), Input::Stopping);
     }
 
+    /// Makes each later `close` and namespace change durable when it returns, as [`MountOptions::flush_on_close`] does.
+    pub fn flush_on_close(&self) {
+        self.shared.step(self.shared.lock(), Input::FlushOnClose);
+    }
+
     /// Whether the session is live, as far as this mount knows.
     pub fn is_attached(&self) -> bool {
         self.shared.lock().core.is_attached()

@@ -86,6 +86,14 @@ pub fn without_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Resu
     })
 }
 
+/// Makes this process ignore `SIGHUP`, `SIGINT` and `SIGTERM`.
+pub fn ignore_stop_signals() {
+    for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
+        // SAFETY: `SIG_IGN` installs no handler.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+}
+
 /// The id of the calling thread, as its requests carry it.
 pub fn this_thread() -> u32 {
     // SAFETY: the call takes no argument and cannot fail.

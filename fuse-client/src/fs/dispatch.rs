@@ -96,6 +96,7 @@ impl Server {
             }
             // With the write-back cache, the kernel keeps a file's times and size itself.
             Operation::Write { from_cache: true, .. } if !self.cache.writes_back() => {
+                self.write_back.on_page_write();
                 self.replies.changing(reply, [inode])
             }
             _ => reply,

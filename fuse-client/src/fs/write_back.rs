@@ -18,10 +18,16 @@ use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often a sync that waits for dirty pages looks for a signal.
 const SIGNAL_CHECK: Duration = Duration::from_millis(100);
+/// How long the first pages that the kernel has queued for a sync may take to arrive, and how long before that sync's
+/// write of the device they may have. Both by eye.
+const PAGES_ARRIVE: Duration = Duration::from_millis(20);
+const PAGES_PRECEDE: Duration = Duration::from_secs(1);
+/// With fewer requests waiting, the kernel has room to send the pages that it has queued.
+const BUSY_REQUESTS: usize = 16;
 
 /// Pages that the kernel wrote back after the session ended.
 struct LatePages {
@@ -40,6 +46,8 @@ pub(crate) struct WriteBack {
     late: Mutex<Option<Vec<LatePages>>>,
     /// A forced unmount is imminent.
     cut_off: AtomicBool,
+    /// When the kernel last wrote back a mapped page.
+    page_written: Mutex<Option<Instant>>,
 }
 
 impl WriteBack {
@@ -51,6 +59,7 @@ impl WriteBack {
             calls: common.calls.clone(),
             late: Mutex::new(Some(Vec::new())),
             cut_off: AtomicBool::new(false),
+            page_written: Mutex::new(None),
         })
     }
 
@@ -90,6 +99,29 @@ impl WriteBack {
             }
             drop(wait);
         });
+    }
+
+    pub(super) fn on_page_write(&self) {
+        *self.page_written.lock() = Some(Instant::now());
+    }
+
+    /// Like [`Self::sync_all`], because the kernel writes back the mount's device. `done` learns whether all is durable.
+    /// Blocks.
+    ///
+    /// Such a kernel has queued all dirty pages by then. It also writes the device by itself twice a minute, and
+    /// laundering would then cost a database its cache. So this launders only if pages may still be queued.
+    pub fn sync_for_device(&self, done: impl FnOnce(bool) + Send + 'static) {
+        if self.volume.is_over() {
+            return done(false);
+        }
+        if self.may_have_dirty_pages() {
+            std::thread::sleep(PAGES_ARRIVE);
+            let has_pages = self.page_written.lock().is_some_and(|at| at.elapsed() < PAGES_PRECEDE);
+            if has_pages || self.calls.count() >= BUSY_REQUESTS {
+                self.launder();
+            }
+        }
+        self.volume.call(Call::SyncAll, Box::new(move |result| done(result.is_ok())));
     }
 
     /// Launders on a thread of its own, which a read can block for a whole outage. A signal ends the request's wait.

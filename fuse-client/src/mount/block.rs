@@ -1,7 +1,8 @@
 //! Mounting as `fuseblk`, for which the kernel waits at `umount` (`DESTROY`) and, since Linux 6.18, at `sync`
 //! (`SYNCFS`).
 //!
-//! That type needs a block device, which is never read or written: an empty loop device.
+//! That type needs a block device, on which nothing is stored: a loop device. It is empty unless the kernel needs a
+//! tripwire (see `tripwire`).
 //!
 //! Invariants:
 //! * The loop device has autoclear from the moment it is bound, so it never outlives its mount.
@@ -36,19 +37,34 @@ fn cannot<E: Into<io::Error>>(step: &'static str) -> impl Fn(E) -> Unavailable {
     move |error| Unavailable { step, source: error.into() }
 }
 
-/// Mounts `source` on `point` over a new loop device.
-pub(super) fn mount(source: &str, point: &Path, flags: MountFlags, data: &CStr) -> Result<(), Unavailable> {
+/// A new empty loop device. Its node is called `name`.
+pub(super) fn empty(name: &str) -> Result<Node, Unavailable> {
+    let backing = rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC).map_err(cannot("create a memory file"))?;
+    bind(name, backing.as_fd())
+}
+
+/// A new loop device for a file.
+pub(super) fn bind(name: &str, backing: BorrowedFd<'_>) -> Result<Node, Unavailable> {
     let control = std::fs::File::open(CONTROL).map_err(cannot("open /dev/loop-control"))?;
-    namespace().map_err(cannot("open the mount namespace"))?;
-    let backing = rustix::fs::memfd_create(source, MemfdFlags::CLOEXEC).map_err(cannot("create a memory file"))?;
     let mut races = 0;
-    let node = loop {
-        let node = free_device(control.as_fd(), source).map_err(cannot("open a loop device"))?;
-        match kernel::bind_loop_device(node.device.as_fd(), backing.as_fd()) {
+    loop {
+        let node = free_device(control.as_fd(), name).map_err(cannot("open a loop device"))?;
+        match kernel::bind_loop_device(node.device.as_fd(), backing) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy && races < RACES_MAX => races += 1,
-            bound => break bound.map(|()| node).map_err(cannot("bind a loop device"))?,
+            bound => return bound.map(|()| node).map_err(cannot("bind a loop device")),
         }
-    };
+    }
+}
+
+/// Mounts over a device whose node is called `source`.
+pub(super) fn mount(
+    source: &str,
+    node: &Node,
+    point: &Path,
+    flags: MountFlags,
+    data: &CStr,
+) -> Result<(), Unavailable> {
+    namespace().map_err(cannot("open the mount namespace"))?;
     let mount = || Ok(rustix::mount::mount(source, point, holdfast_mounts::BLOCK_TYPE, flags, data)?);
     kernel::in_directory(node.directory.as_fd(), mount).flatten().map_err(cannot("mount as fuseblk"))
 }
@@ -79,21 +95,23 @@ fn free_device(control: BorrowedFd<'_>, name: &str) -> io::Result<Node> {
 
 /// An open block device, with a node in a tmpfs that is mounted nowhere. A container's `/dev` lacks devices that are
 /// newer than the container.
-struct Node {
+pub(super) struct Node {
     directory: OwnedFd,
-    device: OwnedFd,
+    pub device: OwnedFd,
+    /// `MAJOR:MINOR`.
+    pub number: String,
 }
 
 impl Node {
-    fn new(name: &str, number: &str) -> io::Result<Self> {
-        let number =
+    pub fn new(name: &str, number: &str) -> io::Result<Self> {
+        let numbers =
             device_number(number).ok_or_else(|| io::Error::other(format!("{number:?} is not a device number")))?;
         let tmpfs = rustix::mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
         rustix::mount::fsconfig_create(&tmpfs)?;
         let directory = rustix::mount::fsmount(&tmpfs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-        rustix::fs::mknodat(&directory, name, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, number)?;
+        rustix::fs::mknodat(&directory, name, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, numbers)?;
         let device = rustix::fs::openat(&directory, name, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
-        Ok(Self { directory, device })
+        Ok(Self { directory, device, number: number.trim().to_owned() })
     }
 }
 

@@ -16,9 +16,12 @@ mod error;
 mod helper;
 mod read_only;
 mod selinux;
+mod tripwire;
 
 pub(crate) use block::{device_number, namespace};
 pub use error::MountError;
+pub(crate) use tripwire::Tripwire;
+pub use tripwire::{TRIPWIRE_SUBCOMMAND, tripwire};
 
 use crate::device::abi::{MINOR_BLOCK_SYNCFS, init};
 use crate::device::{Channel, Negotiated, kernel};
@@ -27,8 +30,9 @@ use holdfast_mounts::{TYPE, is_dead};
 use rustix::fd::{AsRawFd, OwnedFd};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The most dead mounts removed from one mount point. Each `kill -9` and restart may have stacked another.
@@ -71,8 +75,21 @@ pub struct Mount {
     by_helper: bool,
     /// The device number, which is unique while the mount exists.
     device: Option<String>,
-    /// Why it is not `fuseblk`, if this process made it.
-    plain_because: Option<String>,
+    kind: Kind,
+}
+
+/// How `sync` and `umount` reach a mount that does not get all their requests.
+#[derive(Clone, Debug, Default)]
+struct Kind {
+    /// Why it is not `fuseblk`, or has no tripwire although the kernel needs one, if this process made it.
+    limited_because: Option<String>,
+    tripwire: Option<Arc<Tripwire>>,
+}
+
+impl Kind {
+    fn limited(reason: impl ToString) -> Self {
+        Self { limited_because: Some(reason.to_string()), tripwire: None }
+    }
 }
 
 impl Mount {
@@ -87,28 +104,38 @@ impl Mount {
             return Err(MountError::Point { point, source });
         }
         match direct(&point, volume, options) {
-            Ok((channel, plain_because)) => {
-                let mount = Self::made(point, false, plain_because);
+            Ok((channel, kind)) => {
+                let mount = Self::made(point, false, kind);
                 mount.raise_read_ahead();
                 Ok((mount, channel))
             }
             // Not root, or root without the privilege.
             Err(MountError::Refused { errno: Errno::PERM, .. } | MountError::Device(Errno::ACCESS | Errno::PERM)) => {
                 let channel = helper::mount(&point, volume, options)?;
-                Ok((Self::made(point, true, Some("fuseblk needs CAP_SYS_ADMIN".into())), channel))
+                Ok((Self::made(point, true, Kind::limited("fuseblk needs CAP_SYS_ADMIN")), channel))
             }
             Err(error) => Err(error),
         }
     }
 
-    fn made(point: PathBuf, by_helper: bool, plain_because: Option<String>) -> Self {
+    fn made(point: PathBuf, by_helper: bool, kind: Kind) -> Self {
         let device = holdfast_mounts::device_of(&point);
-        Self { point, by_helper, device, plain_because }
+        Self { point, by_helper, device, kind }
     }
 
     /// A mount that a previous worker made.
     pub fn again(point: PathBuf, by_helper: bool, device: Option<String>) -> Self {
-        Self { point, by_helper, device, plain_because: None }
+        Self { point, by_helper, device, kind: Kind::default() }
+    }
+
+    /// The same mount, with the tripwire that the previous worker has left.
+    pub(crate) fn with_tripwire(self, tripwire: Option<Tripwire>) -> Self {
+        Self { kind: Kind { tripwire: tripwire.map(Arc::new), ..self.kind }, ..self }
+    }
+
+    /// What makes `sync` wait for it on a kernel that sends no `SYNCFS`.
+    pub(crate) fn tripwire(&self) -> Option<&Arc<Tripwire>> {
+        self.kind.tripwire.as_ref()
     }
 
     /// The device number, `MAJOR:MINOR`.
@@ -136,18 +163,34 @@ impl Mount {
         block::open(self.block_device()?).ok()
     }
 
+    fn sync_waits(&self, kernel: Negotiated) -> bool {
+        let gets_syncfs = self.block_device().is_some() && kernel.minor >= MINOR_BLOCK_SYNCFS;
+        gets_syncfs || kernel.has(init::HAS_SYNCFS) || self.tripwire().is_some()
+    }
+
+    /// Whether it must have `flush_on_close` although the options do not say so: a later `sync` could not wait for it.
+    pub(crate) fn defaults_to_flush_on_close(&self, kernel: Negotiated, options: &Options) -> bool {
+        options.flush_on_close.is_none() && !options.read_only && !self.sync_waits(kernel)
+    }
+
     /// The warning for a new mount on which the kernel lets `sync` or `umount` return before the data is durable.
-    pub(crate) fn durability_warning(&self, kernel: Negotiated) -> Option<String> {
-        let (calls, reason) = match (self.plain_because.as_deref(), kernel.has(init::HAS_SYNCFS)) {
-            (None, has_syncfs) if has_syncfs || kernel.minor >= MINOR_BLOCK_SYNCFS => return None,
-            (None, _) => ("sync does", "that needs Linux 6.18"),
-            (Some(reason), true) => ("umount does", reason),
-            (Some(reason), false) => ("sync and umount do", reason),
+    pub(crate) fn durability_warning(&self, kernel: Negotiated, options: &Options) -> Option<String> {
+        let point = self.point.display();
+        let reason = self.kind.limited_because.as_deref().unwrap_or("that needs Linux 6.18");
+        if self.defaults_to_flush_on_close(kernel, options) {
+            return Some(format!(
+                "sync does not wait for {point} ({reason}), so each close does, as with flush_on_close. Use fsync or \
+                 `holdfast sync` for files that are still open. The option noflush_on_close is faster and less safe"
+            ));
+        }
+        let calls = match (self.sync_waits(kernel), self.block_device().is_some()) {
+            _ if options.read_only || options.flush_on_close == Some(true) => return None,
+            (true, true) => return None,
+            (true, false) => "umount does",
+            (false, true) => "sync does",
+            (false, false) => "sync and umount do",
         };
-        Some(format!(
-            "{calls} not wait until writes to {} are durable ({reason}). {FLUSH_ADVICE}",
-            self.point.display()
-        ))
+        Some(format!("{calls} not wait until writes to {point} are durable ({reason}). {FLUSH_ADVICE}"))
     }
 
     /// Lets the kernel read ahead a whole request. Only speed depends on it.
@@ -211,8 +254,8 @@ impl Mount {
     }
 }
 
-/// Mounts with our own privilege. Also returns why the mount is not `fuseblk`, if it is not.
-fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Option<String>), MountError> {
+/// Mounts with our own privilege.
+fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Kind), MountError> {
     let channel = Channel::open().map_err(MountError::Device)?;
     let user = rustix::process::getuid();
     let mut data = format!(
@@ -233,8 +276,8 @@ fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Opt
     } else if !options.fuseblk {
         "mounted with nofuseblk".to_owned()
     } else {
-        match block::mount(&source, point, flags(options), &text(format!("{data}{labels},blksize=4096"))) {
-            Ok(()) => return Ok((channel, None)),
+        match mount_block(&source, point, options, &text(format!("{data}{labels},blksize=4096"))) {
+            Ok(kind) => return Ok((channel, kind)),
             Err(error) => error.to_string(),
         }
     };
@@ -246,7 +289,28 @@ fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Opt
         rustix::mount::mount(source.as_str(), point, TYPE, flags(options), text(data).as_c_str())
             .map_err(|errno| MountError::Refused { point: point.into(), errno })?;
     }
-    Ok((channel, Some(plain_because)))
+    Ok((channel, Kind::limited(plain_because)))
+}
+
+/// Mounts as `fuseblk`, with a tripwire if the kernel needs one.
+fn mount_block(source: &str, point: &Path, options: &Options, data: &CStr) -> Result<Kind, block::Unavailable> {
+    let mount = |node: &block::Node| block::mount(source, node, point, flags(options), data);
+    let kind = if !Tripwire::is_needed() {
+        Kind::default()
+    } else if options.writeback_cache {
+        // The mount's own periodic `syncfs` would trip it.
+        Kind::limited("with writeback_cache, that needs Linux 6.18")
+    } else {
+        match Tripwire::start().and_then(|(tripwire, number)| Ok((tripwire, block::Node::new(source, &number)?))) {
+            Ok((tripwire, node)) => {
+                mount(&node)?;
+                return Ok(Kind { limited_because: None, tripwire: tripwire.arm().then(|| Arc::new(tripwire)) });
+            }
+            Err(error) => Kind::limited(format_args!("cannot start `holdfast tripwire`: {error}")),
+        }
+    };
+    mount(&block::empty(source)?)?;
+    Ok(kind)
 }
 
 fn flags(options: &Options) -> MountFlags {
@@ -372,16 +436,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_warning_names_the_calls_that_do_not_wait() {
-        let warning = |plain_because: Option<&str>, minor, flags| {
-            let plain_because = plain_because.map(str::to_owned);
-            let mount = Mount { point: "/m".into(), by_helper: false, device: None, plain_because };
-            let text = mount.durability_warning(Negotiated { minor, flags })?;
-            Some(text.split_once(" not wait")?.0.to_owned())
+    fn only_a_mount_that_no_sync_reaches_defaults_to_flush_on_close() {
+        let verdict = |device: &str, minor, flags, option: &str| {
+            let mount = Mount::again("/m".into(), false, Some(device.into()));
+            let (kernel, options) = (Negotiated { minor, flags }, Options::parse(&[option.into()]).expect("valid"));
+            let warning = mount.durability_warning(kernel, &options);
+            let calls = warning.map(|text| text.split_once(" not wait").expect("it says so").0.to_owned());
+            (mount.defaults_to_flush_on_close(kernel, &options), calls.unwrap_or_default())
         };
-        assert_eq!([warning(None, 45, 0), warning(None, 38, init::HAS_SYNCFS)], [None, None]);
-        assert_eq!(warning(None, 44, 0).as_deref(), Some("sync does"));
-        assert_eq!(warning(Some("no loop device"), 47, init::HAS_SYNCFS).as_deref(), Some("umount does"));
-        assert_eq!(warning(Some("no loop device"), 45, 0).as_deref(), Some("sync and umount do"));
+        for (device, minor, flags, option, flushes, calls) in [
+            ("7:1", 45, 0, "rw", false, ""),
+            ("7:1", 38, init::HAS_SYNCFS, "rw", false, ""),
+            ("7:1", 44, 0, "rw", true, "sync does"),
+            ("0:50", 47, init::HAS_SYNCFS, "rw", false, "umount does"),
+            ("0:50", 45, 0, "rw", true, "sync does"),
+            ("0:50", 45, 0, "noflush_on_close", false, "sync and umount do"),
+            ("0:50", 45, 0, "flush_on_close", false, ""),
+            ("0:50", 45, 0, "ro", false, ""),
+        ] {
+            assert_eq!(verdict(device, minor, flags, option), (flushes, calls.into()), "{device} {minor} {option}");
+        }
     }
 }

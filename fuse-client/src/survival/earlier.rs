@@ -4,7 +4,7 @@ use crate::device::{Channel, Negotiated, Operation, Request, Session, SessionErr
 use crate::error::Error;
 use crate::handles::{self, Handles};
 use crate::journal::{LogError, Store};
-use crate::mount::{self, Mount};
+use crate::mount::{self, Mount, TRIPWIRE_SUBCOMMAND, Tripwire};
 use crate::supervisor::{Keeper, NAMESPACE_OF};
 use bytes::Bytes;
 use holdfast_client::Reopened;
@@ -82,7 +82,8 @@ fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session, mount: &Moun
     // The namespace must go in the same message as the devices: see `mount::namespace`.
     let name = mount.block_device().map(|device| format!("{NAMESPACE_OF}{device}"));
     let namespace = name.as_deref().and_then(|name| Some((name, mount::namespace().ok()?)));
-    Ok(keeper.keep(files.chain(devices).chain(namespace))?)
+    let tripwire = mount.tripwire().map(|tripwire| (TRIPWIRE_SUBCOMMAND, tripwire.socket().as_fd()));
+    Ok(keeper.keep(files.chain(devices).chain(namespace).chain(tripwire))?)
 }
 
 /// Declines a mount whose requests arrive in io_uring queues, because this worker would never read them. The supervisor
@@ -133,7 +134,8 @@ impl Found {
         let memory = store.memory();
         let note = memory.get(Key::MOUNT).filter(|_| !channels.is_empty()).ok_or(LogError::Damaged { at: 0 })?;
         let MountNote { point, by_helper, device, minor, flags, telemetry } = note.read()?;
-        let mount = Mount::again(PathBuf::from(OsString::from_vec(point)), by_helper, device);
+        let mount = Mount::again(PathBuf::from(OsString::from_vec(point)), by_helper, device)
+            .with_tripwire(keeper.get(TRIPWIRE_SUBCOMMAND)?.map(Tripwire::inherited));
         Ok(Some(Self { store, mount, channels, negotiated: Negotiated { minor, flags }, telemetry }))
     }
 
