@@ -118,6 +118,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Tripwire => Ok(holdfast_fuse_client::tripwire().map(|()| ExitCode::SUCCESS)?),
+        Command::StandIns => Ok(holdfast_fuse_client::hold_stand_ins().map(|()| ExitCode::SUCCESS)?),
         Command::ScheduledBackup => runtime::start(None)?.block_on(holdfast_scheduler::run_backup()),
         Command::Syncfs { directory } => {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;

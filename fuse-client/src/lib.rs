@@ -11,6 +11,8 @@
 //! * The snapshots in `.snapshots`: `browse`.
 //! * Durability: `memfd` is the write buffer's memory, and `barrier` makes syncs and unmounts wait.
 //! * Worker restarts: `supervisor`, `survival`, `journal`, `companion`.
+//! * The locks that keep programs from locking a directory which another host may have locked: `stand_ins`,
+//!   `stand_in_holder`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
 //! * Traces and `holdfast top`: `activity`.
 //! * inotify events for other hosts' changes: `echo`.
@@ -50,6 +52,8 @@ mod refusals;
 mod run;
 mod session_record;
 mod snapshot;
+mod stand_in_holder;
+mod stand_ins;
 mod subdir;
 mod supervisor;
 mod survival;
@@ -68,6 +72,8 @@ pub use mount::{MountError, TRIPWIRE_SUBCOMMAND, repair, tripwire};
 pub use mounted::Mounted;
 pub use options::{OptionError, Options, Quarantine};
 pub use run::{Ready, Running, run, run_supervised};
+pub use stand_in_holder::hold_stand_ins;
+pub use stand_ins::STAND_INS_SUBCOMMAND;
 pub use supervisor::{Keeper, supervise};
 pub use syncfs::{SYNCFS_SUBCOMMAND, sync_mount, syncfs};
 pub use watchdog::{WATCHDOG_SUBCOMMAND, watchdog};

@@ -11,9 +11,12 @@ use crate::journal::Store;
 use crate::memfd::Arena;
 use crate::mount::Mount;
 use crate::options::Options;
+use crate::stand_ins::Setup;
+use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving};
 use bytes::Bytes;
 use holdfast_types::InodeId;
+use rustix::fd::AsRawFd;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -74,7 +77,7 @@ impl Mounted {
             if let Some(warning) = mount.durability_warning(session.negotiated(), options) {
                 tracing::warn!(notice = tracing::field::Empty, "{warning}");
             }
-            connect(fs, &mount, &session, options);
+            connect(fs, &mount, &session, options, surviving.map(|surviving| surviving.keeper.clone()));
             fs.set_kernel(Notifier::new(&session, root)).map_err(SessionError::Thread)?;
             let service =
                 barriers.guard(Observer { service: gate::guard(fs.server(), mount.point(), options), recorder });
@@ -105,6 +108,7 @@ impl Mounted {
     /// Resumes the previous worker's mount: serves its unanswered requests, runs `called`, then serves new requests.
     pub(crate) fn resume<V: Volume>(
         earlier: Earlier,
+        keeper: Arc<Keeper>,
         options: &Options,
         fs: &FileSystem<V>,
         recorder: Arc<Recorder>,
@@ -117,7 +121,7 @@ impl Mounted {
         let signal = ended.clone();
         let barriers = Arc::<Barriers>::default();
         fs.set_kernel(Notifier::new(&session, root))?;
-        connect(fs, &mount, &session, options);
+        connect(fs, &mount, &session, options, Some(keeper));
         fs.take_over(&store);
         let service = barriers.guard(Observer { service: gate::guard(fs.server(), mount.point(), options), recorder });
         let stage = new_stage(fs, options, Some(&store));
@@ -155,8 +159,15 @@ impl Mounted {
     }
 }
 
-/// Makes up for what the kernel does not pass on: `sync`.
-fn connect<V: Volume>(fs: &FileSystem<V>, mount: &Mount, session: &Session, options: &Options) {
+/// Makes up for what the kernel does not pass on: `flock` on a directory, and perhaps `sync`.
+fn connect<V: Volume>(
+    fs: &FileSystem<V>,
+    mount: &Mount,
+    session: &Session,
+    options: &Options,
+    keeper: Option<Arc<Keeper>>,
+) {
+    fs.set_stand_ins(Setup { mount: mount.clone(), channel: session.channel().descriptor().as_raw_fd(), keeper });
     if mount.defaults_to_flush_on_close(session.negotiated(), options) {
         fs.volume().flush_on_close();
     }

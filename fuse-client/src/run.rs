@@ -343,7 +343,8 @@ async fn go_on(
         let options = config.options.clone();
         let fs = fs.clone();
         let recorder = health.activity.recorder.clone();
-        apart(move || Mounted::resume(earlier, &options, &fs, recorder, || fs.volume().all_called()))
+        let keeper = keeper.clone();
+        apart(move || Mounted::resume(earlier, keeper, &options, &fs, recorder, || fs.volume().all_called()))
     };
     // If this fails, the session stays open and the next worker can try again.
     let mounted = mounted.await??;
@@ -603,6 +604,7 @@ async fn heed(
                 aftermath.health.refusals.record(fs.volume(), inode, error, waited);
             }
             Notice::Grown { event, files } => fs.raise_sizes(event, files),
+            Notice::TokenWanted { directory } => fs.yield_token(directory),
             // The client gives these to `echo` itself.
             Notice::Changes(_) => {}
             Notice::VolumeGranted => {

@@ -19,6 +19,7 @@ mod crash_order;
 mod credentials;
 mod descent;
 mod destinations;
+mod directory_locks;
 mod disk_cache;
 mod disk_space;
 mod durable_sync;

@@ -344,19 +344,3 @@ fn watches_report_only_local_changes() {
     let event = events.next().expect("an event");
     assert_eq!(event.file_name().map(|name| name.to_bytes()), Some(&b"here"[..]));
 }
-
-#[test]
-fn a_directory_flock_is_local_to_its_host() {
-    use rustix::fs::{FlockOperation, flock};
-    if !can_mount("two_mounts::a_directory_flock_is_local_to_its_host", &[]) {
-        return;
-    }
-    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
-    let mounts = mounts(&mut cluster);
-    std::fs::create_dir(mounts[0].join("d")).expect("made");
-    let open = |host: usize| File::open(mounts[host].join("d")).expect("opened");
-    let (holder, here, elsewhere) = (open(0), open(0), open(1));
-    flock(&holder, FlockOperation::LockExclusive).expect("locked");
-    assert_eq!(flock(&here, FlockOperation::NonBlockingLockExclusive), Err(rustix::io::Errno::AGAIN));
-    flock(&elsewhere, FlockOperation::NonBlockingLockExclusive).expect("the other host does not know");
-}

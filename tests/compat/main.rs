@@ -35,6 +35,7 @@ mod snapshots;
 mod standby;
 mod takings;
 mod timeline;
+mod tokens;
 mod variants;
 mod writes;
 

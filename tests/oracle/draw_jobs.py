@@ -1,7 +1,7 @@
 """Draws jobs, and the outage that they run through."""
 
 from draw import SIGNALS
-from jobs import KERNEL_LOCKS, NAME_LOCKS, TOP
+from jobs import DIRECTORY_LOCKS, KERNEL_LOCKS, NAME_LOCKS, TOP
 from program import call, event
 
 # What one job writes at most, so that reading it all again stays cheap.
@@ -105,7 +105,7 @@ class JobDrawer:
         return call(process, "follow", path=written.get("path"), keep=self._flag(0.5), signal=self._signal())
 
     def sections(self):
-        lock = self._pick(*KERNEL_LOCKS, *NAME_LOCKS)
+        lock = self._pick(*KERNEL_LOCKS, *DIRECTORY_LOCKS, *NAME_LOCKS)
         kinds = ["append", "append", "append", "overwrite", "rewrite", "replace", "names"]
         # Only a lock that the mount knows of refreshes a mapping.
         kinds += ["mapped"] if lock in KERNEL_LOCKS else []
@@ -129,6 +129,6 @@ class JobDrawer:
             writes=writes,
             synced=[cell for cell in writes if self._chance(0.2)] or None,
             keep=self._flag(0.3),
-            wait=self._flag(0.5 if lock in KERNEL_LOCKS else 0),
+            wait=self._flag(0 if lock in NAME_LOCKS else 0.5),
             signal=self._signal(),
         )

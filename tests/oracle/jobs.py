@@ -23,6 +23,8 @@ TOP = "/jobs"
 # The file that kernel locks are taken on, and the name that the other kinds of lock create.
 TOKEN, _LOCK = f"{TOP}/locks/token", f"{TOP}/locks/lock"
 KERNEL_LOCKS = ("flock", "fcntl")
+# `flock` on the directory of that file, opened plainly or as `opendir` does.
+DIRECTORY_LOCKS = ("directory", "listing")
 NAME_LOCKS = ("mkdir", "excl", "link", "rename")
 MAPPED_BYTES = 64 << 10
 _OPEN_FLAGS = {
@@ -33,6 +35,8 @@ _OPEN_FLAGS = {
     "unlinked": os.O_RDWR | os.O_CREAT,
     "read": os.O_RDONLY,
     "update": os.O_RDWR,
+    "directory": os.O_RDONLY,
+    "listing": os.O_RDONLY | os.O_NONBLOCK | os.O_DIRECTORY,
 }
 
 
@@ -177,7 +181,7 @@ class JobProcess(Process):
         """Under the lock, reads some cells and adds its label to others. Returns None if the lock is taken."""
         label, entered, seen = self._label(writer), None, {}
         try:
-            with self._kernel_lock(lock, keep, wait) if lock in KERNEL_LOCKS else _name_lock(lock) as is_held:
+            with _name_lock(lock) if lock in NAME_LOCKS else self._kernel_lock(lock, keep, wait) as is_held:
                 if not is_held:
                     return None
                 entered = time.monotonic()
@@ -193,8 +197,9 @@ class JobProcess(Process):
 
     @contextlib.contextmanager
     def _kernel_lock(self, kind, keep, wait):
-        request = fcntl.flock if kind == "flock" else fcntl.lockf
-        with self._opened(TOKEN, "update", keep) as file:
+        request = fcntl.lockf if kind == "fcntl" else fcntl.flock
+        target = (os.path.dirname(TOKEN), kind) if kind in DIRECTORY_LOCKS else (TOKEN, "update")
+        with self._opened(*target, keep) as file:
             try:
                 request(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError:
@@ -204,7 +209,7 @@ class JobProcess(Process):
                 yield True
             finally:
                 # Otherwise the close releases it.
-                if (TOKEN, "update") in self._kept:
+                if target in self._kept:
                     request(file, fcntl.LOCK_UN)
 
     def _mapping(self, path):

@@ -117,7 +117,9 @@ class Lockstep:
             return None
         if step.get("fd") in slots["fds"]:
             file, flags = slots["fds"][step.get("fd")]
-            if rules.directory_locks_are_local(step, file) or rules.old_ext4_ignores_a_punch_beyond_the_end(step, file):
+            if rules.range_locks_on_directories_are_local(step, file):
+                return None
+            if rules.a_removed_directory_has_no_token(step, file) or rules.old_ext4_ignores_a_punch_beyond_the_end(step, file):
                 return None
             if rules.old_kernels_cache_a_write_to_a_set_group_id_file(step, file, self.volume.mounts[step.host].options):
                 return None
@@ -208,6 +210,7 @@ class Lockstep:
         return self._was_shared and (
             rules.mappings_follow_within_a_second(step, self._mappings.has_just_locked(step, slots))
             or rules.getcwd_follows_within_a_second(step)
+            or rules.a_directorys_lock_may_be_refused_for_a_moment(step, found, slots)
             or rules.a_new_owner_may_be_refused_until_a_stat(step, found, history)
         )
 

@@ -23,8 +23,12 @@ _REFUSALS = ("EACCES", "EPERM", "EINVAL", "ENOTDIR", "EISDIR", "ENOTEMPTY", "ENA
 # ---- calls that the tester leaves out ----
 
 
-def directory_locks_are_local(step, file):
-    return step.name in ("flock", "lock", "test_lock") and stat.S_ISDIR(file.mode)
+def range_locks_on_directories_are_local(step, file):
+    return step.name in ("lock", "test_lock") and stat.S_ISDIR(file.mode)
+
+
+def a_removed_directory_has_no_token(step, file):
+    return step.name == "flock" and stat.S_ISDIR(file.mode) and file.links == 0
 
 
 def old_kernels_cannot_map_an_appending_descriptor(step, flags):
@@ -212,6 +216,11 @@ def a_slow_host_may_miss_an_announcement(step, recent_waits):
 def getcwd_follows_within_a_second(step):
     """There is no bound for a caller that the mount cannot see, so the tester leaves its call out."""
     return step.name == "getcwd"
+
+
+def a_directorys_lock_may_be_refused_for_a_moment(step, found, slots):
+    file, _ = slots["fds"].get(step.get("fd"), (None, 0))
+    return step.name == "flock" and found == "EAGAIN" and file is not None and stat.S_ISDIR(file.mode)
 
 
 def the_last_close_is_asynchronous(step, found, earlier_calls):

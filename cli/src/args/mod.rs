@@ -105,6 +105,9 @@ pub enum Command {
     /// Make sync wait for a mount before Linux 6.18. Used internally by the mount.
     #[command(name = holdfast_fuse_client::TRIPWIRE_SUBCOMMAND, hide = true)]
     Tripwire,
+    /// Lock a mount's directories in place of other hosts. Used internally by the mount.
+    #[command(name = holdfast_fuse_client::STAND_INS_SUBCOMMAND, hide = true)]
+    StandIns,
     /// Make one scheduled backup. Used internally by the metadata server.
     #[command(name = holdfast_scheduler::BACKUP_SUBCOMMAND, hide = true)]
     ScheduledBackup,

@@ -46,6 +46,8 @@ pub(crate) enum Directive {
     Grant(Grant),
     Recall(Recall),
     RecordLocks(u64),
+    /// Another host wants the token of this directory.
+    YieldToken(InodeId),
     End(EndReason),
 }
 
@@ -109,6 +111,7 @@ impl Adapter {
                 Event::Pause => pause = pause.max(Some(number)),
                 Event::Limited(shares) => allowance = shares,
                 Event::Watched => is_watched = true,
+                Event::TokenWanted(directory) => directives.push(Directive::YieldToken(directory)),
                 Event::RecordLocks => directives.push(Directive::RecordLocks(number)),
                 _ if !self.see(number) => {}
                 Event::GrantVolume => {

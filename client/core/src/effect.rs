@@ -215,6 +215,11 @@ pub enum Notice {
         /// The files.
         files: Vec<GrownFile>,
     },
+    /// Another host wants the token of a directory ([`crate::directory_locks`]). This repeats while it does.
+    TokenWanted {
+        /// The directory.
+        directory: InodeId,
+    },
     /// The answer to `Input::AwaitChanges`. `None`: the cluster's feature level is too low, and the answer follows once it
     /// has risen.
     Changes(Option<holdfast_wire::changes::Changes>),

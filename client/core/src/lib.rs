@@ -17,6 +17,7 @@
 
 pub mod call;
 pub mod config;
+pub mod directory_locks;
 pub mod disk_cache;
 pub mod echo;
 pub mod effect;

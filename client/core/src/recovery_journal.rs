@@ -87,6 +87,10 @@ impl Key {
     pub const ECHO_CURSOR: Self = Self(Kind::Mount, 41, 0);
     /// With a group of inodes as the second number: those that the kernel has, for the option `notify`.
     pub const ECHO_INODES: Self = Self(Kind::Mount, 42, 0);
+    /// With a handle as the second number: the directory that a program has open. Releases before 0.6 ignore it.
+    pub const DIRECTORY_HANDLES: Self = Self(Kind::Mount, 220, 0);
+    /// The cluster has had the feature level for locks on directories.
+    pub const DIRECTORY_LOCKS: Self = Self(Kind::Mount, 221, 0);
     /// This and all higher keys of its kind: names that the kernel caches. Release 0.1 neither writes nor reads them.
     pub const CACHED_NAMES: Self = Self(Kind::Mount, 1 << 32, 0);
 

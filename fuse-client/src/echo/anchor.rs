@@ -8,11 +8,11 @@ use rustix::fd::{AsRawFd, OwnedFd, RawFd};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::{Errno, Result};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, OpenTreeFlags};
-use rustix::process::{PidfdFlags, PidfdGetfdFlags};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags};
 
 /// A way to the root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(crate) enum Route {
     /// A new mount of the file system. It needs `CAP_SYS_ADMIN`, and Linux 5.15. An older kernel may refuse it even
     /// for `fuseblk`, and the performer then takes the next route.
     Fresh,
@@ -24,7 +24,7 @@ pub(super) enum Route {
 
 /// The mount, and the number of its `/dev/fuse` descriptor in the worker's other threads.
 #[derive(Clone)]
-pub(super) struct Anchor {
+pub(crate) struct Anchor {
     pub mount: Mount,
     pub channel: RawFd,
 }
@@ -32,9 +32,14 @@ pub(super) struct Anchor {
 impl Anchor {
     /// Sends no request to any file system that is mounted on the mount point.
     pub fn open(&self, route: Route) -> Result<OwnedFd> {
+        self.open_for(std::process::id(), route)
+    }
+
+    /// Like [`Self::open`], in another process than the worker.
+    pub fn open_for(&self, worker: u32, route: Route) -> Result<OwnedFd> {
         let point = self.mount.point();
         let root = match route {
-            Route::Fresh => self.mount_again()?,
+            Route::Fresh => self.mount_again(worker)?,
             Route::Clone => {
                 let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
                 rustix::mount::open_tree(CWD, point, flags | OpenTreeFlags::AT_NO_AUTOMOUNT)?
@@ -48,11 +53,12 @@ impl Anchor {
     }
 
     /// The kernel finds the existing file system by its block device, or else by its connection.
-    fn mount_again(&self) -> Result<OwnedFd> {
+    fn mount_again(&self, worker: u32) -> Result<OwnedFd> {
         let (kind, option, source) = if self.mount.block_device().is_some() {
             ("fuseblk", "source", self.mount.open_block_device().ok_or(Errno::NODEV)?)
         } else {
-            let worker = rustix::process::pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
+            let worker = Pid::from_raw(worker.cast_signed()).ok_or(Errno::SRCH)?;
+            let worker = rustix::process::pidfd_open(worker, PidfdFlags::empty())?;
             ("fuse", "fd", rustix::process::pidfd_getfd(worker, self.channel, PidfdGetfdFlags::empty())?)
         };
         let value = if option == "fd" { source.as_raw_fd().to_string() } else { path_of(&source) };
@@ -64,6 +70,6 @@ impl Anchor {
 }
 
 /// A path that leads to what this thread has open, without a lookup in its file system.
-pub(super) fn path_of(descriptor: &OwnedFd) -> String {
+pub(crate) fn path_of(descriptor: &OwnedFd) -> String {
     format!("/proc/thread-self/fd/{}", descriptor.as_raw_fd())
 }

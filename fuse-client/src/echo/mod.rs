@@ -29,5 +29,6 @@ mod stage;
 mod subscriber;
 mod threads;
 
+pub(crate) use anchor::{Anchor, Route, path_of};
 pub(crate) use stage::Stage;
 pub(crate) use subscriber::{EchoMetrics, Parts, Subscription, subscribe};

@@ -105,7 +105,7 @@ impl Calls {
         if !self.view.get().root_squash {
             return self.start(reply, call, patience, then);
         }
-        let is_walker = self.cache.places().is_walker(reply.pid());
+        let is_walker = self.cache.places().is_walker(reply.pid()) || self.view.is_stand_in_holder(reply.pid());
         match Checks::of(&mut call, reply.caller(), is_walker) {
             Ok(checks) => self.check_and_start(reply, checks, call, patience, Box::new(then)),
             Err(errno) => reply.error(errno),

@@ -6,10 +6,11 @@
 
 use super::calls::{Calls, unexpected};
 use super::common::Common;
+use super::directory_locks::DirectoryLocks;
 use super::replies::{Naming, Replies};
 use crate::cache::{Cache, Place};
 use crate::callers::Callers;
-use crate::device::{Answer, DirectoryBuffer, Listed, Reply};
+use crate::device::{Answer, DirectoryBuffer, Listed, OpenHints, Reply};
 use crate::listings::{Listing, Listings};
 use crate::{errno, pool};
 use holdfast_client::{Call, ClientError, Reply as Answered};
@@ -43,48 +44,60 @@ pub(super) struct Directories {
     cache: Arc<Cache>,
     calls: Arc<Calls>,
     replies: Arc<Replies>,
+    locks: Arc<DirectoryLocks>,
     listings: Listings,
 }
 
 impl Directories {
-    pub fn new(common: &Common) -> Arc<Self> {
+    pub fn new(common: &Common, locks: &Arc<DirectoryLocks>) -> Arc<Self> {
         Arc::new(Self {
             cache: common.cache.clone(),
             calls: common.calls.clone(),
             replies: Replies::new(common),
+            locks: locks.clone(),
             listings: Listings::default(),
         })
     }
 
     /// A removed directory can still be opened as `.`, but not by its file handle. The kernel resolves that without a
     /// lookup while it has the inode, and has just refreshed the attributes.
-    pub fn open(self: &Arc<Self>, reply: Reply, inode: InodeId) {
+    pub fn open(self: &Arc<Self>, reply: Reply, inode: InodeId, flags: u32) {
+        if self.locks.is_own(flags, reply.pid()) {
+            let handle = reply.unique();
+            return reply.finish(Ok(Answer::Opened(handle, OpenHints { keep_pages: true, ..OpenHints::default() })));
+        }
         if self.cache.known().last_of(inode).is_none() {
-            return self.answer_opened(reply, inode);
+            let this = self.clone();
+            let is_cached = self.cache.listings().open(inode).keep_pages;
+            let admit = move |reply, is_observed| this.answer_opened(reply, inode, is_observed);
+            return self.locks.open(reply, inode, flags, is_cached, Box::new(admit));
         }
         let this = self.clone();
         pool::run(move || {
             if Callers::host().system_call(reply.pid()).is_ok_and(|call| call.number == libc::SYS_open_by_handle_at) {
                 reply.error(Errno::STALE)
             } else {
-                this.answer_opened(reply, inode)
+                this.answer_opened(reply, inode, false)
             }
         });
     }
 
-    fn answer_opened(&self, reply: Reply, inode: InodeId) {
-        let hints = self.cache.listings().open(inode);
+    fn answer_opened(&self, reply: Reply, inode: InodeId, is_observed: bool) {
+        let mut hints = self.cache.listings().open(inode);
+        hints.cache_listing &= !is_observed;
         // Request ids are never reused, even across a worker restart.
         let handle = if hints.cache_listing { reply.unique() | CACHES } else { reply.unique() };
         reply.finish(Ok(Answer::Opened(handle, hints)));
     }
 
-    pub fn release(&self, reply: Reply, handle: u64) {
+    pub fn release(&self, reply: Reply, inode: InodeId, handle: u64) {
         self.listings.remove(handle);
+        self.locks.release(inode, handle & !CACHES);
         reply.done();
     }
 
-    pub fn fsync(&self, reply: Reply, inode: InodeId, data_only: bool) {
+    pub fn fsync(&self, reply: Reply, inode: InodeId, handle: u64, data_only: bool) {
+        self.locks.used(inode, handle & !CACHES);
         self.calls.ask_done(reply, Call::Fsync { inode, handle: None, data_only });
     }
 
@@ -93,6 +106,7 @@ impl Directories {
         if let Some(listing) = self.listings.get(read.handle).filter(|_| read.offset != 0) {
             return self.list(reply, read, listing);
         }
+        self.locks.used(read.inode, read.handle & !CACHES);
         let this = self.clone();
         self.calls.ask_all(reply, Call::GetAttributes { inode: read.inode }, move |reply, result| match result {
             Ok(Answered::Attributes(directory)) => {

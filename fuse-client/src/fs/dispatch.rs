@@ -6,6 +6,7 @@ use super::calls::Calls;
 use super::common::Common;
 use super::copies::{Copies, CopyRequest};
 use super::directories::{Directories, DirectoryRead};
+use super::directory_locks::DirectoryLocks;
 use super::exports::Exports;
 use super::files::{Files, Read};
 use super::getattr::AttributeReads;
@@ -44,6 +45,7 @@ pub struct Server {
     allocations: Arc<Allocations>,
     copies: Arc<Copies>,
     locks: Arc<Locks>,
+    directory_locks: Arc<DirectoryLocks>,
     write_back: Arc<WriteBack>,
     snapshots: Option<Arc<Snapshots>>,
 }
@@ -52,6 +54,7 @@ impl Server {
     pub(super) fn new(
         common: &Common,
         locks: &Arc<Locks>,
+        directory_locks: &Arc<DirectoryLocks>,
         appends: &Arc<Appends>,
         write_back: &Arc<WriteBack>,
         snapshots: Option<Arc<Snapshots>>,
@@ -63,7 +66,7 @@ impl Server {
             replies: Replies::new(common),
             names: Names::new(common),
             exports: Exports::new(common),
-            directories: Directories::new(common),
+            directories: Directories::new(common, directory_locks),
             getattr: AttributeReads::new(common),
             setattr: AttributeChanges::new(common, appends),
             xattrs: Xattrs::new(common),
@@ -73,6 +76,7 @@ impl Server {
             allocations: Allocations::new(common),
             copies: Copies::new(common),
             locks: locks.clone(),
+            directory_locks: directory_locks.clone(),
             write_back: write_back.clone(),
             snapshots,
         }
@@ -136,6 +140,11 @@ impl Service for Server {
 }
 
 impl Server {
+    fn stat_volume(&self, reply: Reply) {
+        let getattr = self.getattr.clone();
+        self.directory_locks.after_idle_stand_ins(move || getattr.stat_volume(reply));
+    }
+
     fn serve_live(&self, request: Request<'_>, reply: Reply) {
         let inode = self.view.inode_of(request.inode);
         let caller = request.caller;
@@ -179,7 +188,7 @@ impl Server {
             Operation::GetAttributes { handle: Some(_) } if self.write_back.is_cut_off() => reply.error(Errno::NOTCONN),
             Operation::GetAttributes { handle } => self.getattr.get(reply, inode, handle),
             Operation::GetAllAttributes => self.getattr.get_all(reply, inode),
-            Operation::StatFs => self.getattr.stat_volume(reply),
+            Operation::StatFs => self.stat_volume(reply),
             Operation::SetAttributes(new) => self.setattr.set(reply, caller, inode, new),
             Operation::SetXattr { name, value, flags, clear_set_group_id } => {
                 self.xattrs.set(reply, inode, name, value, flags, clear_set_group_id);
@@ -220,12 +229,12 @@ impl Server {
             Operation::TestLock { lock } => self.locks.test(reply, inode, lock),
             Operation::SetLock { handle, lock, wait } => self.locks.set(reply, inode, handle, lock, wait),
 
-            Operation::OpenDirectory { .. } => self.directories.open(reply, inode),
+            Operation::OpenDirectory { flags } => self.directories.open(reply, inode, flags),
             Operation::ReadDirectory { handle, offset, size, plus } => {
                 self.directories.read(reply, DirectoryRead { inode, handle, offset, size, plus });
             }
-            Operation::FsyncDirectory { data_only, .. } => self.directories.fsync(reply, inode, data_only),
-            Operation::ReleaseDirectory { handle } => self.directories.release(reply, handle),
+            Operation::FsyncDirectory { handle, data_only } => self.directories.fsync(reply, inode, handle, data_only),
+            Operation::ReleaseDirectory { handle } => self.directories.release(reply, inode, handle),
 
             Operation::SyncAll => self.write_back.sync_all(reply),
             Operation::Destroy => reply.done(),

@@ -4,6 +4,7 @@
 use super::appends::Appends;
 use super::calls::Calls;
 use super::common::Common;
+use super::directory_locks::DirectoryLocks;
 use super::dispatch::Server;
 use super::kernel_view::KernelView;
 use super::locks::Locks;
@@ -31,6 +32,7 @@ pub struct FileSystem<V> {
     volume: Arc<V>,
     common: Common,
     locks: Arc<Locks>,
+    directory_locks: Arc<DirectoryLocks>,
     appends: Arc<Appends>,
     write_back: Arc<WriteBack>,
     mappings: Arc<Mappings>,
@@ -49,6 +51,7 @@ impl<V: Volume> FileSystem<V> {
         Arc::new(Self {
             volume,
             locks: Locks::new(&common),
+            directory_locks: DirectoryLocks::new(&common),
             appends: Appends::new(&common),
             write_back: WriteBack::new(&common),
             mappings: Mappings::new(&common),
@@ -60,7 +63,8 @@ impl<V: Volume> FileSystem<V> {
 
     /// Builds the service for the kernel's requests. A mount has one.
     pub fn server(&self) -> Server {
-        Server::new(&self.common, &self.locks, &self.appends, &self.write_back, self.snapshots.get().cloned())
+        let Self { common, locks, directory_locks, appends, write_back, .. } = self;
+        Server::new(common, locks, directory_locks, appends, write_back, self.snapshots.get().cloned())
     }
 
     /// The volume.
@@ -87,6 +91,11 @@ impl<V: Volume> FileSystem<V> {
     /// Sets the generations in file handles. Call this once, before serving. Tests may run without it.
     pub(crate) fn set_generations(&self, generations: Generations) {
         self.common.view.set_generations(generations);
+    }
+
+    /// Lets `flock` on a directory exclude other hosts. Call this once, before serving. Tests may run without it.
+    pub(crate) fn set_stand_ins(&self, setup: crate::stand_ins::Setup) {
+        self.directory_locks.connect(setup);
     }
 
     /// Sets what `.snapshots` shows. Call this once, before [`Self::server`]. Tests may run without it.
@@ -159,6 +168,11 @@ impl<V: Volume> FileSystem<V> {
         self.common.cache.files().announce_sizes(files, move || volume.raised(event));
     }
 
+    /// Answers `Notice::TokenWanted`.
+    pub fn yield_token(&self, directory: InodeId) {
+        self.directory_locks.token_wanted(directory);
+    }
+
     /// Forgets which inodes were deleted, after directory operations were dropped with a session.
     pub fn forget_deletions(&self) {
         self.common.cache.known().forget_deletions();
@@ -204,6 +218,7 @@ impl<V: Volume> FileSystem<V> {
     pub fn remember(&self, store: &Arc<Store>) {
         self.common.handles.remember(store.clone());
         self.locks.remember(store.clone());
+        self.directory_locks.remember(store);
         self.appends.remember(store);
         self.common.cache.names().remember(store);
     }
@@ -217,6 +232,7 @@ impl<V: Volume> FileSystem<V> {
         let files = open.iter().filter(|open| self.common.handles.mode(open.handle.0).is_some());
         self.common.cache.take_over(files.map(|open| (open.handle.0, open.inode)));
         self.remember(store);
+        self.directory_locks.take_over(&memory);
         self.locks.unlock_orphans(|handle| open.iter().any(|open| open.handle == HandleId(handle)));
     }
 

@@ -11,7 +11,7 @@
 //! | `exports` | the lookups that resolve file handles |
 //! | `snapshots` | the requests on `.snapshots` and all that is in it |
 //! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
-//! | `locks`, `appends`, `write_back` | lock owners, appends in progress, the kernel's dirty pages |
+//! | `locks`, `directory_locks`, `appends`, `write_back` | lock owners, `flock` on directories, appends in progress, the kernel's dirty pages |
 //! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
 //! | `kernel_view` | what the echoes of the option `notify` may read |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
@@ -30,6 +30,7 @@ mod calls;
 mod common;
 mod copies;
 mod directories;
+mod directory_locks;
 mod dispatch;
 mod exports;
 mod file_system;

@@ -198,7 +198,8 @@ impl RemoteRenames {
         is_followed
     }
 
-    fn is_removed(&self, inode: InodeId) -> bool {
+    /// Blocks.
+    pub fn is_removed(&self, inode: InodeId) -> bool {
         match self.try_blocking(Call::GetAttributes { inode }) {
             Some(Ok(Answered::Attributes(attributes))) => attributes.links == 0,
             Some(Err(error)) => is_gone(&error),
@@ -218,6 +219,11 @@ impl RemoteRenames {
         if let Some(kernel) = self.cache.kernel().filter(|_| self.is_removed(place.parent)) {
             kernel.drop_name(place.parent, place.name.as_bytes());
         }
+    }
+
+    /// The names from the mounted directory down to this one, as the cluster has them. Blocks.
+    pub fn path_of(&self, directory: InodeId) -> Option<Vec<Vec<u8>>> {
+        Some(self.path_to(directory)?.iter().map(|step| step.place.name.as_bytes().to_vec()).collect())
     }
 
     /// The steps from the mounted directory down to this one.

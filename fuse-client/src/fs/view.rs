@@ -4,7 +4,8 @@ use crate::generations::Generations;
 use holdfast_types::InodeId;
 use rustix::fs::Dev;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, OnceLock};
 
 /// How a volume is mounted, as far as the operations depend on it.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +26,8 @@ pub(super) struct MountView {
     view: OnceLock<View>,
     point: OnceLock<PathBuf>,
     generations: OnceLock<Generations>,
+    /// The process that holds the stand-ins, or 0.
+    stand_in_holder: Arc<AtomicU32>,
 }
 
 impl MountView {
@@ -46,6 +49,14 @@ impl MountView {
 
     pub fn point(&self) -> Option<&Path> {
         self.point.get().map(PathBuf::as_path)
+    }
+
+    pub fn stand_in_holder(&self) -> Arc<AtomicU32> {
+        self.stand_in_holder.clone()
+    }
+
+    pub fn is_stand_in_holder(&self, thread: u32) -> bool {
+        crate::stand_ins::is_holder(&self.stand_in_holder, thread)
     }
 
     /// The inode that the kernel means by a node id.

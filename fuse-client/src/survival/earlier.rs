@@ -1,6 +1,6 @@
 //! Hands a mount to the next worker, and takes it over from the previous one.
 
-use crate::device::{Channel, Negotiated, Operation, Request, Session, SessionError, Unanswered, decode, is_cut_off};
+use crate::device::{Channel, Negotiated, Operation, Session, SessionError, Unanswered, decode, is_cut_off};
 use crate::error::Error;
 use crate::handles::{self, Handles};
 use crate::journal::{LogError, Store};
@@ -163,10 +163,13 @@ fn suspects(store: &Store, left: &[Unanswered], failed: bool) -> BTreeSet<u64> {
 /// Fails a request without serving it. A RELEASE still closes its handle, because the kernel never repeats it.
 fn give_up(store: &Store, session: &Session, left: &Unanswered) {
     let mut payload = |data: &[u8]| Bytes::copy_from_slice(data);
-    if let Ok(Request { operation: Operation::Release { handle }, .. }) =
-        decode::request(&left.bytes, false, &mut payload)
-    {
-        store.remove(Key(Kind::Handle, handle, 0));
+    let directory = |handle| Key(Key::DIRECTORY_HANDLES.0, Key::DIRECTORY_HANDLES.1, handle);
+    match decode::request(&left.bytes, false, &mut payload).map(|request| request.operation) {
+        Ok(Operation::Release { handle }) => store.remove(Key(Kind::Handle, handle, 0)),
+        Ok(Operation::OpenDirectory { .. }) => store.remove(directory(left.unique())),
+        // The lowest bit of its handle says how the kernel caches.
+        Ok(Operation::ReleaseDirectory { handle }) => store.remove(directory(handle & !1)),
+        _ => {}
     }
     session.fail(left, Errno::IO);
 }

@@ -38,7 +38,7 @@ use holdfast_types::{GroupId, GroupRange, InodeId, NodeId, SessionId, ShardId, V
 use holdfast_wire::acl::{ACCESS, Acl, DEFAULT};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::level::Feature;
-use holdfast_wire::lock::{HeldLock, LockKind};
+use holdfast_wire::lock::{HeldLock, Lock, LockKind};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -405,7 +405,9 @@ impl Namespace {
             let held = lock::held(&key, &row);
             let count = counted.entry((held.session, (volume, inode))).or_default();
             *count = count.wrapping_sub(1);
-            if self.inodes.get(&(volume, inode)).is_none_or(|row| row.kind != FileKind::File) {
+            let kind = self.inodes.get(&(volume, inode)).map(|row| row.kind);
+            let is_token = kind == Some(FileKind::Directory) && held.owner >= Lock::TOKEN_OWNER;
+            if kind != Some(FileKind::File) && !is_token {
                 self.wrong.push(format!("{volume}/{inode}: is locked, but is not a file"));
             }
             if !self.sessions.contains_key(&held.session) {

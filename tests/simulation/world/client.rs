@@ -548,7 +548,7 @@ impl Sim {
             Notice::Changes(changes) => self.clients[at].changes = changes,
             Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Refused { .. } | Notice::Resumed { .. } => {}
             // Only a core with an injected bug says so, and the checkers must find that bug by its effect.
-            Notice::InvariantBroken { .. } | Notice::Holding { .. } => {}
+            Notice::InvariantBroken { .. } | Notice::Holding { .. } | Notice::TokenWanted { .. } => {}
         }
     }
 

@@ -21,7 +21,7 @@ use crate::lease::{Lease, Leases, State};
 use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Calls, Sink};
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, SessionId, check};
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace, closes_circle};
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 use holdfast_wire::resume::Use;
@@ -142,6 +142,16 @@ impl Locks {
         (leases.may(inode, Rights::LOCK, now) && !self.is_busy(inode)).then_some(Decider::Local)
     }
 
+    /// Like [`Self::decider`], for this request. The leader grants the write lease of a directory whatever tokens other
+    /// hosts have, so only the volume lease lets the mount decide on a token.
+    pub fn decider_of(&self, inode: InodeId, lock: &Lock, leases: &Leases, now: Instant) -> Option<Decider> {
+        if lock.is_token() && !leases.has(Scope::Volume, Rights::LOCK) {
+            let is_changing = self.hand_overs.contains(inode) || self.owes_hand_over(inode, leases);
+            return (!is_changing).then_some(Decider::Service);
+        }
+        self.decider(inode, leases, now)
+    }
+
     /// No lock is granted under a file's write lease until [`Self::on_lease_released`].
     pub fn on_lease_inherited(&mut self, inode: InodeId) {
         self.inherited.insert(inode);
@@ -250,7 +260,11 @@ impl Locks {
         if lock.kind.is_some() && !sink.calls.is_pending(caller) {
             return;
         }
-        self.note_release(inode, &lock);
+        // A sole mount takes a token for each listing. That needs no flush: if the mount is fenced, any change by
+        // another host keeps it out.
+        if !lock.is_token() {
+            self.note_release(inode, &lock);
+        }
         let verdict = self.table.ask(self.session, inode, &lock);
         if self.table.of(call.owner()).is_empty() && !self.recorded.contains(&call.owner()) {
             self.changed.remove(&call.owner());
@@ -261,7 +275,7 @@ impl Locks {
         match verdict {
             Asking::Granted => {
                 self.on_granted(&call, sink.now());
-                if let Some(used) = Use::of_lock(&lock) {
+                if let Some(used) = Use::of_lock(&lock).filter(|_| lock.is_demanded()) {
                     leases.note_use(inode, used);
                 }
                 sink.complete(caller, Ok(Reply::Locked { granted: true }));

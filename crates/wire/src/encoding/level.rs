@@ -270,6 +270,8 @@ pub enum Feature {
     CutMarks,
     /// The holder of a delegation may exceed a limit that it did not know of, as the holder of a write lease may.
     DelegatedOverdrafts,
+    /// The tokens by which `flock` on a directory excludes other hosts.
+    DirectoryLocks,
 }
 
 impl Feature {
@@ -381,6 +383,7 @@ impl Feature {
             Self::Timelines => (Level::V6, "recording the cluster's progress"),
             Self::CutMarks => (Level::V6, "recording where a chunk was cut"),
             Self::DelegatedOverdrafts => (Level::V6, "a reservation beyond a limit under a delegation"),
+            Self::DirectoryLocks => (Level::V6, "a lock on a directory"),
         }
     }
 }

@@ -574,6 +574,10 @@ pub enum Event {
     /// A mount has subscribed to the volume's changes: send [`Query::ReportWrites`] after writes and closes. Every answer
     /// to a renewal repeats it while one has. Its number is 0.
     Watched,
+    // ---- feature level 6 ----
+    /// Another mount has tested for the token of this directory: release it, unless a program has the directory locked.
+    /// It is sent once, because that mount goes on testing. Its number is 0.
+    TokenWanted(InodeId),
 }
 
 /// The result of a successful request.

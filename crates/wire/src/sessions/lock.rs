@@ -3,6 +3,9 @@
 //! As on Linux there are two independent lock spaces: byte ranges (`fcntl` locks, owned by a process or an open file
 //! description) and whole files (`flock`, owned by an open file). An owner is identified by its session and a number
 //! that its kernel chose.
+//!
+//! From feature level 6 a directory has one kind of lock, its *token*: the right of a host to let its programs `flock`
+//! the directory. The kernel does not report those calls, so the owner is the mount (docs/design/mount.md).
 
 use holdfast_types::SessionId;
 use serde::{Deserialize, Serialize};
@@ -44,6 +47,33 @@ pub struct Lock {
 }
 
 impl Lock {
+    /// The owner of a mount's tokens. The kernel's owners are 64-bit hashes. A resuming mount uses the one above this
+    /// for the locks that it has released too early.
+    pub const TOKEN_OWNER: u64 = u64::MAX - 1;
+    /// In place of a process: see [`Self::is_demanded`].
+    const DEMANDED: u32 = u32::MAX;
+
+    /// A request for a directory's token. It is a byte range, because a refused conversion must keep the old lock.
+    pub fn token(kind: Option<LockKind>, is_demanded: bool) -> Self {
+        let pid = if is_demanded { Self::DEMANDED } else { 0 };
+        Self { space: LockSpace::Range, owner: Self::TOKEN_OWNER, pid, start: 0, end: i64::MAX as u64, kind }
+    }
+
+    /// Whether it is for a directory's token.
+    pub fn is_token(&self) -> bool {
+        self.owner == Self::TOKEN_OWNER
+    }
+
+    /// Whether a program seems to want the lock itself. A token that is not demanded takes nothing from a silent host.
+    pub fn is_demanded(&self) -> bool {
+        !self.is_token() || self.pid == Self::DEMANDED
+    }
+
+    /// Whether a directory can have it.
+    pub fn suits_directory(&self) -> bool {
+        self.owner >= Self::TOKEN_OWNER
+    }
+
     /// Whether it is a shared lock on all of a file, however long that grows.
     pub fn shares_whole_file(&self) -> bool {
         self.kind == Some(LockKind::Shared) && self.start == 0 && self.end >= i64::MAX as u64

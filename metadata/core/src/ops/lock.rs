@@ -2,7 +2,7 @@
 //!
 //! Invariants (checked by `invariants`):
 //! * Locks of different owners do not conflict, and one owner's locks do not overlap.
-//! * Only existing sessions hold locks, and only on existing files.
+//! * Only existing sessions hold locks, and only on existing files and directories.
 //! * `SetLock` never waits. A blocking caller asks the leader to answer once the conflict ends, and then retries.
 
 use super::{Op, find_inode};
@@ -13,6 +13,7 @@ use crate::txn::{Txn, decode};
 use holdfast_store::KeyRange;
 use holdfast_types::limits::LOCKS_PER_FILE_MAX;
 use holdfast_types::{InodeId, SessionId, VolumeId};
+use holdfast_wire::level::Feature;
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace, replaced};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 
@@ -28,10 +29,15 @@ pub(crate) struct Owner {
 
 impl Op<'_, '_> {
     pub(super) fn set_lock(&mut self, inode: InodeId, lock: &Lock) -> Applied<Outcome> {
-        if self.inode(inode)?.kind != FileKind::File || lock.start > lock.end || lock.end > i64::MAX as u64 {
+        let kind = self.inode(inode)?.kind;
+        let is_lockable = match kind {
+            FileKind::Directory => lock.suits_directory() && self.txn.level()?.has(Feature::DirectoryLocks),
+            other => other == FileKind::File,
+        };
+        if !is_lockable || lock.start > lock.end || lock.end > i64::MAX as u64 {
             return Err(NamespaceError::Invalid.into());
         }
-        if lock.kind.is_some() {
+        if lock.kind.is_some() && kind == FileKind::File {
             self.may_lock(inode, lock)?;
         }
         let place = LockScope { volume: self.volume, inode, space: lock.space };
@@ -94,7 +100,7 @@ impl Op<'_, '_> {
         Ok(dropped)
     }
 
-    /// Removes the locks of a deleted inode. It has no openers, so any lock was left by a client's mistake.
+    /// Removes the locks of a deleted inode. A file has no openers by then, so only a directory should have any.
     pub(super) fn forget_locks(&mut self, inode: InodeId) -> Applied<()> {
         for (key, _) in self.txn.rows_of_inode(lock::of_inode(self.volume, inode), usize::MAX)? {
             self.txn.remove(lock::by_session(SessionId(number_at(&key, 3)), self.volume, inode));

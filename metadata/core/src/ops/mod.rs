@@ -293,8 +293,10 @@ impl<'t, 'a> Op<'t, 'a> {
         for holder in row.bound_sessions() {
             self.txn.remove(mark::bound(holder, self.volume, inode));
         }
-        if row.kind == FileKind::File {
+        if matches!(row.kind, FileKind::File | FileKind::Directory) {
             self.forget_locks(inode)?;
+        }
+        if row.kind == FileKind::File {
             self.purge(inode, row)?;
         }
         if row.lost_from().is_some() {

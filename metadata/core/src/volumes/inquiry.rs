@@ -26,12 +26,15 @@ pub(super) fn involvements(claim: &Claim, footprint: Option<&Footprint>) -> BTre
         claim.inodes().map(|inode| (inode, Involvement::Owns)).collect();
     let Some(footprint) = footprint else { return involvements };
     // Each of these overrides those before it.
+    // A directory's token holds none of its names. Only another host's token takes it.
+    let (tokens, locks): (Vec<_>, Vec<_>) = claim.locks.iter().copied().partition(|(_, lock)| lock.is_token());
+    involvements.extend(tokens.iter().map(|(inode, _)| (*inode, Involvement::Reads)));
     let read = claim.open.iter().filter(|(_, access)| *access == Access::Read);
     involvements.extend(read.map(|(inode, _)| (*inode, Involvement::Reads)));
     involvements.extend(footprint.programs.iter().map(|inode| (*inode, Involvement::Runs)));
     involvements.extend(claim.buffered.iter().map(|inode| (*inode, Involvement::Owns)));
     involvements.extend(footprint.shared().map(|inode| (inode, Involvement::Shares)));
-    involvements.extend(claim.locks.iter().map(|(inode, _)| (*inode, Involvement::Owns)));
+    involvements.extend(locks.iter().map(|(inode, _)| (*inode, Involvement::Owns)));
     involvements
 }
 

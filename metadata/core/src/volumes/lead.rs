@@ -565,7 +565,10 @@ impl VolumesLead {
             ReadFor::Query(_, _, Query::Paused { number }) => self.snapshotting.hold(cx, waiter, session, number),
             ReadFor::Query(_, _, query) => match self.query(cx, session, &query) {
                 Ok(mut response) => match self.leasing.screen(cx, session, &mut response) {
-                    Visibility::Current => self.answer_query(cx, waiter, session, &query, Ok(response)),
+                    Visibility::Current => {
+                        self.ask_for_token(cx, session, &query, &response);
+                        self.answer_query(cx, waiter, session, &query, Ok(response));
+                    }
                     Visibility::Blocked(file) => self.leasing.await_release(cx, waiter, session, query, file),
                     Visibility::Committed(since) => {
                         let answer = replies::answer(cx.volumes, None, Ok(response));
@@ -597,6 +600,19 @@ impl VolumesLead {
             ReadFor::Inspection(_, request) => {
                 self.leasing.inspect(cx, waiter, request);
                 self.answer_inspections(cx);
+            }
+        }
+    }
+
+    /// A test for a directory's token also asks its holder for it.
+    fn ask_for_token(&mut self, cx: &mut VolumesContext<'_>, session: SessionId, query: &Query, response: &Response) {
+        if let Query::TestLock { inode, lock } = query
+            && let Response::Outcome(namespace::Outcome::Conflict(Some(held))) = response
+            && lock.is_token()
+        {
+            self.leasing.want_token(cx, held.session, *inode);
+            if lock.is_demanded() {
+                self.lock_waits.refused(session, held.session, cx.ticks);
             }
         }
     }

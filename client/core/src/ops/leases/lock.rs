@@ -31,8 +31,8 @@ pub(in crate::ops) fn start(
 ) {
     let (Call::SetLock { inode, lock, .. } | Call::TestLock { inode, lock }) = call else { return };
     let set = if let Call::SetLock { wait, .. } = call { Some(LockCall { caller, inode, lock, wait }) } else { None };
-    let is_known = kind.is_some() || exists(files, inode);
-    match (locks.decider(inode, &cx.leases, cx.now()), set) {
+    let is_known = kind.is_some() || exists(files, inode) || lock.is_token();
+    match (locks.decider_of(inode, &lock, &cx.leases, cx.now()), set) {
         (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => {
             cx.sink.fail(caller, NamespaceError::Invalid)
         }
@@ -43,7 +43,7 @@ pub(in crate::ops) fn start(
         }
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, caller, call),
         (Some(Decider::Service), Some(set)) => {
-            if lock.kind.is_some() {
+            if lock.kind.is_some() && !lock.is_token() {
                 acquire::missed(&mut cx.requester(), inode);
             }
             if let Some(set) = locks.enqueue(set) {

@@ -3,6 +3,7 @@
 use super::pause;
 use crate::call::{Call, CallId};
 use crate::compat::{self, Attached, Directive};
+use crate::effect::Notice;
 use crate::error::{ClientError, End};
 use crate::file::Space;
 use crate::journal::{SESSION, SessionRecord};
@@ -207,6 +208,7 @@ pub(in crate::ops) fn on_renewed(
                 recall::carry_out(cx, data, sharing, &recall, answer.applied);
             }
             Directive::RecordLocks(number) => lock::on_inspection(cx, data, sharing, number),
+            Directive::YieldToken(directory) => cx.sink.notify(Notice::TokenWanted { directory }),
             Directive::End(reason) => return Err(End::Ended(reason)),
         }
     }

@@ -104,7 +104,8 @@ impl<'a> Resumption<'a> {
         let mut has_all_opens = true;
         for (inode, mutation) in opens.chain(locks).filter(|(inode, _)| exists(inode)) {
             // An attach recalls no lease on a file, so the mount opens this one with a request of its own.
-            if matches!(involvements[&inode], Involvement::Reads | Involvement::Shares)
+            if matches!(mutation, Mutation::Open { .. })
+                && matches!(involvements[&inode], Involvement::Reads | Involvement::Shares)
                 && op.leased_elsewhere(inode)?.is_some()
             {
                 has_all_opens = false;
