@@ -1104,7 +1104,9 @@ impl Names {
                 let is_reader = may_be_reader && file.openers.get(&session) != Some(&Access::Write);
                 match file.holder(session, Intent::Lock) {
                     Some(_) if lock.kind.is_some() && !is_reader => Err(NamespaceError::Busy),
-                    _ if file.kind == FileKind::File => Ok(file.set_lock((session, lock.owner), lock)),
+                    _ if file.kind == FileKind::File || lock.suits_directory() => {
+                        Ok(file.set_lock((session, lock.owner), lock))
+                    }
                     _ => Err(NamespaceError::Invalid),
                 }
             }

@@ -29,12 +29,15 @@ enum Kind {
     Downgrade,
     Directory,
     Rename,
+    /// The token of a directory, for `flock` on it.
+    Token,
 }
 
 const KINDS: [Kind; 4] = [Kind::Flock, Kind::Downgrade, Kind::Directory, Kind::Rename];
 
-/// The number of seeds that cover every combination.
-pub const HANDOVERS: u64 = 16;
+/// The number of seeds that cover every combination. Four for tokens follow those of [`KINDS`], and then two in which the
+/// first host keeps its token.
+pub const HANDOVERS: u64 = 22;
 
 /// A lock: the file `token` in a directory of its own, or a name beside it.
 #[derive(Clone, Copy)]
@@ -48,6 +51,10 @@ impl Mutex {
     fn set(self, space: LockSpace, kind: Option<LockKind>) -> Call {
         let lock = Lock { space, owner: 1, pid: 1, start: 0, end: u64::MAX >> 1, kind };
         Call::SetLock { inode: self.token, lock, wait: false }
+    }
+
+    fn set_token(self, kind: Option<LockKind>) -> Call {
+        Call::SetLock { inode: self.directory, lock: Lock::token(kind, true), wait: false }
     }
 
     fn rename(self, from: &str, to: &str) -> Call {
@@ -66,6 +73,7 @@ impl Mutex {
             Kind::Downgrade => self.set(LockSpace::Range, Some(kind)),
             Kind::Directory => make(self.directory, name("lock"), NewNode::Directory),
             Kind::Rename => self.rename("token", "lock"),
+            Kind::Token => self.set_token(Some(kind)),
         }
     }
 
@@ -75,6 +83,7 @@ impl Mutex {
             Kind::Downgrade => self.set(LockSpace::Range, Some(LockKind::Shared)),
             Kind::Directory => Call::RemoveDirectory { parent: self.directory, name: name("lock"), found: None },
             Kind::Rename => self.rename("lock", "token"),
+            Kind::Token => self.set_token(None),
         }
     }
 }
@@ -106,6 +115,40 @@ fn sees_all(sim: &mut Sim, store: InodeId, list: InodeId, content: &[u8]) -> Res
     Ok(has_blob && data.into_bytes() == content)
 }
 
+fn cut_off_first(sim: &mut Sim) {
+    let first = sim.clients[FIRST].actor;
+    let others: Vec<Actor> = (0..sim.director.0).map(Actor).filter(|actor| *actor != first).collect();
+    sim.world.network().part(&[first], &others);
+}
+
+/// The first host is cut off with a directory's token, and fenced when the next one demands it. It stays out exactly if
+/// that one takes the token, whatever names it adds.
+fn outlast_token(sim: &mut Sim, is_taken: bool) -> Result<(), String> {
+    sim.setup.kills_workers = false;
+    sim.come_to_stay(FIRST)?;
+    let directory = create(sim, InodeId::ROOT, "locks", NewNode::Directory)?;
+    let mutex = Mutex { kind: Kind::Token, directory, token: directory };
+    sim.must(FIRST, mutex.lock(LockKind::Exclusive))?;
+    sim.come_to_stay(NEXT)?;
+    sim.advance(MOMENT)?;
+    cut_off_first(sim);
+    for is_demanded in [false, true] {
+        let test = Call::TestLock { inode: directory, lock: Lock::token(Some(LockKind::Exclusive), is_demanded) };
+        sim.must(NEXT, test.clone())?;
+        sim.advance(Duration::from_secs(if is_demanded { 3 } else { 13 }))?;
+        expect("the token is free", sim.must(NEXT, test)? == Reply::Conflict(None), is_demanded)?;
+    }
+    sim.must(NEXT, make(directory, name("added"), NewNode::Directory))?;
+    if is_taken {
+        sim.must(NEXT, mutex.lock(LockKind::Exclusive))?;
+        sim.must(NEXT, mutex.unlock())?;
+    }
+    sim.world.network().unblock_all();
+    let late = make(InodeId::ROOT, name("late"), NewNode::Directory);
+    sim.advance(Duration::from_secs(8))?;
+    expect("the first host goes on", sim.attempt(FIRST, late)?.is_ok(), !is_taken)
+}
+
 fn hand_over(sim: &mut Sim, kind: Kind, is_leased: bool, is_sudden: bool) -> Result<(), String> {
     sim.setup.kills_workers = false;
     sim.come_to_stay(FIRST)?;
@@ -131,9 +174,7 @@ fn hand_over(sim: &mut Sim, kind: Kind, is_leased: bool, is_sudden: bool) -> Res
     if !is_sudden {
         sim.advance(MOMENT)?;
     }
-    let first = sim.clients[FIRST].actor;
-    let others: Vec<Actor> = (0..sim.director.0).map(Actor).filter(|actor| *actor != first).collect();
-    sim.world.network().part(&[first], &others);
+    cut_off_first(sim);
 
     let is_granted =
         sim.attempt(NEXT, mutex.lock(LockKind::Shared))?.is_ok_and(|reply| reply != Reply::Locked { granted: false });
@@ -156,5 +197,9 @@ fn hand_over(sim: &mut Sim, kind: Kind, is_leased: bool, is_sudden: bool) -> Res
 /// # Errors
 /// [`Failure`]: the lock's next holder has missed a change, or a check has failed.
 pub fn run_handover(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
-    run_told_with(seed, bug, OVER_BY, |sim| hand_over(sim, KINDS[(seed % 4) as usize], seed & 4 != 0, seed & 8 != 0))
+    run_told_with(seed, bug, OVER_BY, |sim| match seed {
+        ..16 => hand_over(sim, KINDS[(seed % 4) as usize], seed & 4 != 0, seed & 8 != 0),
+        16..20 => hand_over(sim, Kind::Token, seed & 1 != 0, seed & 2 != 0),
+        _ => outlast_token(sim, seed & 1 != 0),
+    })
 }
