@@ -1,6 +1,6 @@
 //! Tests of advisory locks: conflicts, waiting and release.
 
-use super::sessions::two_sessions;
+use super::sessions::{renew, two_sessions};
 use super::{World, envelope};
 use crate::api::Caller;
 use crate::report::Cause;
@@ -8,7 +8,7 @@ use holdfast_types::limits::LOCKS_PER_FILE_MAX;
 use holdfast_types::{InodeId, SessionId, ShardId};
 use holdfast_wire::lock::LockKind::{Exclusive, Shared};
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace};
-use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
+use holdfast_wire::metadata::{Answer, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query};
 use std::time::Duration;
 
@@ -168,6 +168,28 @@ fn silent_holder_is_fenced_when_its_lock_is_wanted() {
         assert!(granted, "waits: {waits}");
         world.check();
     }
+}
+
+#[test]
+fn a_test_for_a_token_asks_its_holder_and_fences_it_only_on_demand() {
+    let (mut world, a, b, _) = two();
+    let d = world.create(a, ROOT, "d", NewNode::Directory).inode;
+    let token = |is_demanded| Lock::token(Some(Exclusive), is_demanded);
+    assert!(set(&mut world, a, d, token(true)));
+    assert_eq!(in_the_way(&mut world, b, d, token(false)).map(|held| held.session), Some(a));
+    assert!(renew(&mut world, a, 9).unwrap().0.contains(&(0, Event::TokenWanted(d))));
+    assert!(!renew(&mut world, a, 9).unwrap().0.contains(&(0, Event::TokenWanted(d))));
+    for is_demanded in [false, true] {
+        for _ in 0..15 {
+            world.run(crate::api::ticks(Duration::from_secs(1)));
+            renew(&mut world, b, 9).unwrap();
+            in_the_way(&mut world, b, d, token(is_demanded));
+        }
+        assert_eq!(in_the_way(&mut world, b, d, token(false)).is_none(), is_demanded);
+    }
+    assert!(set(&mut world, b, d, token(true)));
+    world.mutate(b, Mutation::RemoveDirectory { parent: ROOT, name: super::name("d") }).unwrap();
+    world.check();
 }
 
 /// Lock contention between processes of one host must not end that host's session during a partition.
