@@ -10,6 +10,7 @@ mod changes;
 mod disk_cache;
 mod encryption;
 mod footprints;
+mod held_names;
 mod leased_queries;
 mod level_2;
 mod level_3;

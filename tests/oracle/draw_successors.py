@@ -16,7 +16,10 @@ _USES = {"overwrites": "RDWR", "never writes": "RDWR", "appends": "WRONLY|APPEND
 # What the successor has done with the target before the outage.
 _PASTS = ("nothing", "nothing", "opened", "preceded", "moved", "alternated")
 _TAKINGS = ("overwrite", "append", "store", "truncate", "rewrite", "punch", "extend", "rename", "replace", "unlink")
-_HARMLESS = ("read", "open", "create")
+_LOCK = f"{_TOP}/lock"
+# What the successor does to a lock name of the owner's. A removal alone takes nothing.
+_BREAKS = ("remake lock", "replace lock", "remove lock")
+_HARMLESS = ("read", "open", "create", "rename elsewhere")
 # In seconds. The leader fences after 10.
 _OUTAGES = (2, 8, 10, 12, 12, 13, 13, 15)
 
@@ -34,6 +37,9 @@ class SuccessorDrawer:
             self._act, self._past = "append", random.choice([self._past, "alternated"])
         if self._use == "locks" and self._chance(0.5):
             self._act = "lock"
+        if self._chance(0.3):
+            self._act = random.choice([*_BREAKS, "rename parent", "rename parent"])
+        self._is_lock_a_directory = self._chance(0.5)
 
     def _chance(self, probability):
         return self._random.random() < probability
@@ -64,6 +70,11 @@ class SuccessorDrawer:
 
     def _put(self, process, path, size=100):
         return call(process, "put", path=path, size=size, tag=next(self._tags), sync=True)
+
+    def _make_lock(self, process, path):
+        if self._is_lock_a_directory:
+            return call(process, "mkdir", path=path)
+        return call(process, "symlink", path=path, target=process)
 
     def _open(self, process):
         appends = self._use == "appends" if process == self._owner else self._act == "append"
@@ -98,6 +109,9 @@ class SuccessorDrawer:
             call(self._owner, "open", fd=_TARGET, path=_PATHS[_TARGET], flags=_USES[self._use]),
             call(self._owner, "open", fd=_OTHER, path=_PATHS[_OTHER], flags="RDWR"),
         ]
+        if self._act in _BREAKS:
+            # Only a committed name is held. The open file's sync commits it.
+            steps += [self._make_lock(self._owner, _LOCK), call(self._owner, "sync", fd=_OTHER)]
         if self._use == "locks":
             steps.append(call(self._owner, "flock", fd=_TARGET, kind="EX"))
         elif self._use != "never writes":
@@ -117,6 +131,7 @@ class SuccessorDrawer:
         process, path, new = self._successor, _PATHS[_TARGET], f"{_TOP}/new"
         opens = [self._open(process)] if self._past in ("nothing", "moved") else []
         sync = call(process, "sync", fd=_TARGET)
+        remove_lock = call(process, "rmdir" if self._is_lock_a_directory else "unlink", path=_LOCK)
         match self._act:
             case "overwrite" | "append":
                 return [*opens, self._write(process, _TARGET), sync]
@@ -141,6 +156,16 @@ class SuccessorDrawer:
                 return [call(process, "unlink", path=path)]
             case "lock":
                 return [*opens, call(process, "flock", fd=_TARGET, kind="EX", wait=True)]
+            case "rename parent":
+                return [call(process, "rename", path=_TOP, new=f"{_TOP}.old"), call(process, "mkdir", path=_TOP)]
+            case "rename elsewhere":
+                return [call(process, "mkdir", path=new), call(process, "rename", path=new, new=f"{new}er")]
+            case "remake lock":
+                return [remove_lock, self._make_lock(process, _LOCK), self._put(process, new)]
+            case "replace lock":
+                return [self._make_lock(process, new), call(process, "rename", path=new, new=_LOCK), self._put(process, new)]
+            case "remove lock":
+                return [remove_lock]
             case "read":
                 return [call(process, "get", path=path)]
             case "open":

@@ -9,12 +9,16 @@ from collections import defaultdict
 
 # The calls that change a file's bytes, its size or its name.
 _CHANGES = ("write", "store", "put", "truncate", "fallocate", "rename", "unlink")
+# The calls that fail if their name exists.
+_EXCLUSIVE = ("mkdir", "symlink")
 
 
 class Effect(enum.Enum):
     NOTHING = enum.auto()
     # The promise leaves it open, for example because an earlier taking may still last.
     DOUBT = enum.auto()
+    # It replaces a name that the owner holds. It does not wait, but the owner stays out if its silence lasts 10 s.
+    BREAKS = enum.auto()
     TAKES = enum.auto()
 
 
@@ -24,6 +28,8 @@ class Holds:
         # The path and the flags of each descriptor and mapping.
         self._slots = {}
         self._locked = set()
+        # The names that the owner has made exclusively.
+        self._names = set()
         # For each path, the host of each change since the owner opened it, and whether the change was an append.
         self._changes = defaultdict(list)
 
@@ -56,6 +62,8 @@ class Holds:
             self._locked -= {path} if is_owner else set()
         elif step.name == "flock" and is_owner:
             self._locked.add(path)
+        elif step.name in _EXCLUSIVE and is_owner:
+            self._names.add(path)
         elif step.name in _CHANGES:
             self._changes[path].append((step.host, self._is_append(step)))
 
@@ -64,9 +72,13 @@ class Holds:
         path, _ = self._file(step)
         if step.name == "flock":
             return Effect.TAKES if path in self._locked else Effect.NOTHING
-        if step.name not in _CHANGES:
-            return Effect.NOTHING
-        effects = [self._effect_on(changed, step) for changed in (path, step.get("new")) if changed]
+        given = path if step.name in _EXCLUSIVE else step.get("new")
+        effects = [Effect.BREAKS if given in self._names else Effect.NOTHING]
+        if step.name in _CHANGES:
+            effects += [self._effect_on(changed, step) for changed in (path, step.get("new")) if changed]
+        if step.name == "rename":
+            below = [known for known in self._changes if known.startswith(f"{path}/")]
+            effects += [self._effect_on(known, step) for known in below]
         return max(effects, key=lambda effect: effect.value)
 
     def _effect_on(self, path, step):

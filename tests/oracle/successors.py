@@ -2,6 +2,7 @@
 
 * If a call that takes something returns during the silence, the owner was replaced. None of its calls changes anything
   afterwards, whichever file they aim at.
+* So it was if a lock name of its own was replaced during a silence of over 10 s.
 * If nothing was taken, or the silence was short, both hosts go on, and everything equals ext4.
 """
 
@@ -18,6 +19,8 @@ from results import Errno, Finding, findings_of
 
 # The last messages of a silent host arrive within this time. The leader rightly takes them as a sign of life.
 _IN_FLIGHT_SECONDS = 0.2
+# The promised 10 s, and a margin for the leader's clock.
+_FENCED_SECONDS = 11
 
 
 def run(lockstep, lanes, host, seconds, how="freeze", delay=0.0):
@@ -42,9 +45,10 @@ def run(lockstep, lanes, host, seconds, how="freeze", delay=0.0):
             with silence(lockstep, [host], how), _repeated(lockstep, looks, 0.3, wait=False):
                 time.sleep(max(delay, _IN_FLIGHT_SECONDS))
                 successor.go_on(until=began + seconds)
-                tree = _tree(lockstep, takeover[0].host) if successor.has_replaced else None
-                if tree is None:
+                if not successor.has_replaced:
                     time.sleep(max(0, began + seconds - time.monotonic()))
+                is_replaced = successor.has_replaced or (successor.has_broken_lock and seconds >= _FENCED_SECONDS)
+                tree = _tree(lockstep, takeover[0].host) if is_replaced else None
             silent_seconds = time.monotonic() - began
             successor.go_on()
         _expect_no_errors(lockstep, looks)
@@ -76,6 +80,9 @@ class _Successor:
         self.rivals = set()
         # Whether a call that takes something has returned during the silence.
         self.has_replaced = False
+        # Whether all its calls have returned during the silence, and one has replaced a lock name.
+        self.has_broken_lock = False
+        self._is_breaking = False
 
     def go_on(self, until=None):
         """`until` is when the owner is to wake, or None if it has. Returns early if a call still waits then."""
@@ -97,7 +104,9 @@ class _Successor:
                 raise wrong.as_finding(f"the successor's {step.name}")
             if not isinstance(result, Errno):
                 self.has_replaced |= until is not None and effect == Effect.TAKES
+                self._is_breaking |= effect == Effect.BREAKS
                 self._holds.note(step)
+        self.has_broken_lock |= until is not None and self._is_breaking
 
     def _start_next(self):
         while self._left and not self._running:

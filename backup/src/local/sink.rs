@@ -158,7 +158,7 @@ fn create(path: PathBuf, entry: &Entry) -> io::Result<Made> {
         NewNode::Socket => special(FileType::Socket, 0)?,
         NewNode::CharDevice(device) => special(FileType::CharacterDevice, *device)?,
         NewNode::BlockDevice(device) => special(FileType::BlockDevice, *device)?,
-        NewNode::Written(_) => return Err(io::Error::other("no backup holds such an entry")),
+        NewNode::Written(_) | NewNode::PlainFile => return Err(io::Error::other("no backup holds such an entry")),
     }
     // Now, because it would clear a capability later.
     let has_owner = is_set(std::os::unix::fs::lchown(&path, Some(entry.uid), Some(entry.gid)))?;

@@ -430,6 +430,20 @@ pub enum Call {
 }
 
 impl Call {
+    /// The directory in which it makes a name that the mount then holds. See [`Mutation::held_entry`].
+    ///
+    /// [`Mutation::held_entry`]: holdfast_wire::namespace::Mutation::held_entry
+    pub(crate) fn holds_name_in(&self) -> Option<InodeId> {
+        match *self {
+            Self::Create { parent, exclusive: true, open, .. } if !open.is_some_and(|mode| mode.may_exist) => {
+                Some(parent)
+            }
+            Self::Link { parent, .. } => Some(parent),
+            Self::Rename { to_parent, mode, .. } if mode.refuses_target() => Some(to_parent),
+            _ => None,
+        }
+    }
+
     /// Whether it changes data, names or attributes, so that it waits while a snapshot is taken.
     pub fn is_change(&self) -> bool {
         match self {

@@ -8,5 +8,6 @@ mod replay;
 
 pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile, Regrant};
 pub(crate) use footprint::{Notes, STATEMENT, Statement, Tail};
+pub(crate) use lock_names::LockNames;
 pub(crate) use previous::{ChunkChange, Recovery, Stage, Unanswered};
 pub(crate) use replay::{PlacedAppend, REPLAY, Replay, SentBatch};

@@ -15,6 +15,7 @@ mod files;
 mod footprints;
 mod full_pool;
 mod guards;
+mod held_names;
 mod herd;
 mod holes;
 mod kept;

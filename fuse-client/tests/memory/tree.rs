@@ -253,7 +253,7 @@ impl Tree {
         }
         let (kind, rdev) = match new {
             NewNode::File => (FileKind::File, 0),
-            NewNode::Written(_) => return refuse(E::Invalid),
+            NewNode::Written(_) | NewNode::PlainFile => return refuse(E::Invalid),
             NewNode::Directory => (FileKind::Directory, 0),
             NewNode::Symlink(_) => (FileKind::Symlink, 0),
             NewNode::Fifo => (FileKind::Fifo, 0),

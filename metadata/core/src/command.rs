@@ -119,12 +119,26 @@ pub(crate) enum VolumesCommand {
 
     // ---- feature level 5 ----
     /// Ends sessions as `End` does, and then records takings. So a mount that is fenced for a taking cannot resume ahead
-    /// of it. `last_heard` has the index at which the leader last heard those of them that have `strict_fence`.
+    /// of it. `last_heard` has the index at which the leader last heard them; below feature level 6, only those with
+    /// `strict_fence`.
     Take { ended: Vec<(SessionId, EndReason)>, takings: Vec<Taking>, last_heard: Vec<(SessionId, LogIndex)> },
     /// Records completed time recoveries. Then applies `rest`.
     Timed { files: Vec<Timed>, rest: Box<VolumesCommand> },
     /// Raises the sizes of files that had grown before the metadata was `restored`.
     Adopt { files: Vec<Grown>, restored: holdfast_types::Timestamp },
+
+    // ---- feature level 6 ----
+    /// Records that the leader has heard makers, and forgets up to `rows` of the removals that no longer count.
+    ForgetRemovals { makers: Vec<HeardMaker>, rows: u32 },
+}
+
+/// What the leader knows of a mount that holds names. Feature level 6.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HeardMaker {
+    pub(crate) volume: VolumeId,
+    pub(crate) maker: SessionId,
+    /// The index at which the leader last heard it. `None` if the mount can never return.
+    pub(crate) at: Option<LogIndex>,
 }
 
 /// A file of which a late comparison has found bytes above the size.
@@ -163,12 +177,15 @@ pub(crate) enum Act {
     Append,
     /// Any other change.
     Change,
+    // ---- feature level 6 ----
+    /// It renames a directory above the inode. That takes nothing from a mount that only reads or runs the file.
+    Move,
 }
 
 impl VolumesCommand {
-    /// Records one taking.
-    pub(crate) fn of_taking(taking: Taking) -> Self {
-        Self::Take { ended: Vec::new(), takings: vec![taking], last_heard: Vec::new() }
+    /// Records takings.
+    pub(crate) fn of_takings(takings: Vec<Taking>) -> Self {
+        Self::Take { ended: Vec::new(), takings, last_heard: Vec::new() }
     }
 
     /// The request in a `Resume` of either version.

@@ -18,6 +18,7 @@ type Variants = [u8; 5];
 const VOLUMES_COMMANDS: Variants = [16, 23, 23, 28, 31];
 const FAMILY_COMMANDS: Variants = [0, 4, 5, 5, 6];
 const MUTATIONS: Variants = [19, 24, 30, 32, 35];
+const ACTS: Variants = [0, 0, 0, 0, 3];
 const NEW_NODES: Variants = [7, 7, 8, 8, 8];
 const RENAME_MODES: Variants = [3, 4, 5, 5, 5];
 const CLUSTER_COMMANDS: Variants = [18, 30, 33, 35, 35];
@@ -50,6 +51,7 @@ fn reads_volumes_command(release: Level, command: &VolumesCommand) -> bool {
     let reads_fields = match command {
         VolumesCommand::Mutate { mutation, .. } => reads_mutation(release, mutation),
         VolumesCommand::RaiseLevel { to } => *to <= release,
+        VolumesCommand::Take { takings, .. } => takings.iter().all(|taking| knows(release, ACTS, &taking.by)),
         VolumesCommand::Squashed { attach: inner, .. } | VolumesCommand::Timed { rest: inner, .. } => {
             reads_volumes_command(release, inner)
         }
@@ -113,7 +115,7 @@ pub fn release_reads_row(release: Level, key: &[u8]) -> bool {
         Some(0x2f | 0x43 | 0x4d..=0x51 | 0x5a | 0x5b) => Level::V3,
         Some(0x5d..=0x5f | 0x68 | 0x70 | 0x71) => Level::V4,
         Some(0x5c | 0x78..=0x7b) => Level::V5,
-        Some(0x84 | 0x85 | 0x88..=0x8a | 0x90 | 0x91 | 0x98) => Level::V6,
+        Some(0x84 | 0x85 | 0x88..=0x8a | 0x90 | 0x91 | 0x98 | 0xa0..=0xa3) => Level::V6,
         _ => return false,
     };
     needed <= release

@@ -274,6 +274,7 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         | VolumesCommand::Recounted { .. }
         | VolumesCommand::WatchTails { .. }
         | VolumesCommand::Adopt { .. }
+        | VolumesCommand::ForgetRemovals { .. }
         | VolumesCommand::DropVolume { .. }
         | VolumesCommand::DropStep { .. }
         | VolumesCommand::Dropped { .. } => VolumesEntry::Other,

@@ -9,6 +9,7 @@
 //! * An ended session holds nothing.
 //! * Locks do not conflict, and their counts are correct.
 //! * ACLs agree with modes.
+//! * Each directory counts the names that an attached mount holds below it.
 //!
 //! Shard 0:
 //! * Views are valid, and there is one per group.
@@ -24,6 +25,7 @@ use crate::tables::blocks::{self, PageRow, PageSum};
 use crate::tables::cluster as cluster_rows;
 use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::entry::{self, CookieRow, EntryRow};
+use crate::tables::held::{self, BelowRow, MakerRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::level::{self, LevelRow};
@@ -187,6 +189,7 @@ fn check_volumes(view: &dyn View) -> Applied<Vec<String>> {
     all_of_it.check_locks(view, &kept)?;
     all_of_it.check_xattrs(view, &kept)?;
     all_of_it.check_blocks(view, &kept)?;
+    all_of_it.check_held_names(view)?;
     Ok(all_of_it.wrong)
 }
 
@@ -214,6 +217,46 @@ impl Namespace {
         }
         for (volume, parent, cookie) in by_cookie.keys() {
             self.wrong.push(format!("{volume}/{parent}: position {cookie} has no name"));
+        }
+        Ok(())
+    }
+
+    /// The counts of each attached maker match its entries, its removals and the counts of the subdirectories.
+    fn check_held_names(&mut self, view: &dyn View) -> Applied<()> {
+        let mut volumes = BTreeMap::new();
+        for pair in view.range(KeyRange::prefix(held::makers())) {
+            let (key, value) = pair?;
+            let (volume, maker) = held::maker_in(&key);
+            let session = decode::<MakerRow>(&key, &value)?.session.and_then(|session| self.sessions.get(&session));
+            volumes.extend(session.filter(|row| row.phase == Phase::Attached).map(|_| (maker, volume)));
+        }
+        let is_checked = |volume, maker: &SessionId| volumes.get(maker) == Some(&volume);
+        let mut stored = BTreeMap::new();
+        for (key, BelowRow(counts)) in all(view, held::BELOW)? {
+            let (volume, directory) = (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1)));
+            let counts = counts.into_iter().filter(|(maker, _)| is_checked(volume, maker));
+            stored.extend(counts.map(|(maker, count)| ((volume, directory, maker), count)));
+        }
+        let mut units = Vec::new();
+        for (volume, parent, _, row) in &self.entries {
+            units.extend(row.maker.filter(|maker| is_checked(*volume, maker)).map(|maker| (*volume, *parent, maker)));
+        }
+        for key in keys(view, held::REMOVAL)? {
+            let maker = SessionId(number_at(&key, 0));
+            units.extend(volumes.get(&maker).map(|volume| (*volume, held::removal_in(&key).1, maker)));
+        }
+        for &(volume, directory, maker) in stored.keys() {
+            units.extend(self.inodes.get(&(volume, directory)).map(|row| (volume, row.parent, maker)));
+        }
+        let mut counted = BTreeMap::new();
+        for unit @ (volume, directory, _) in units {
+            if directory != InodeId::ROOT && self.inodes.get(&(volume, directory)).is_some_and(|row| row.links > 0) {
+                *counted.entry(unit).or_insert(0) += 1;
+            }
+        }
+        let differs = |unit: &&(VolumeId, InodeId, SessionId)| stored.get(*unit) != counted.get(*unit);
+        for (volume, directory, maker) in stored.keys().chain(counted.keys()).filter(differs).collect::<BTreeSet<_>>() {
+            self.wrong.push(format!("{volume}/{directory}: the count of the names that {maker} holds is wrong"));
         }
         Ok(())
     }

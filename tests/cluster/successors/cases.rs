@@ -94,6 +94,25 @@ pub(super) const DATABASES: &[Case] = &[
     database("renamed", IDLE, "os.rename('table', 'moved')", "[('index', '---'), ('moved', 'old')]"),
     database("replaced", IDLE, "put('next', b'new'), os.rename('next', 'table')", OVERWRITTEN),
     database("removed", IDLE, "os.unlink('table')", "[('index', '---')]"),
+    Case {
+        volume: "parent-renamed",
+        before: &[&[
+            (OTHER, "os.makedirs('data/base'), put('data/base/table', b'old'), sync('data/base/table')"),
+            (PAUSED, "(table := os.open('data/base/table', os.O_RDWR))"),
+        ]],
+        cue: Cue::AtOnce,
+        meanwhile: "os.rename('data', 'data.old'), os.mkdir('data'), put('data/state', b'new')",
+        fate: Fate::Out { tries: "put('data/state', b'bad'), sync('data/state')", finds: ("cat('data/state')", "new") },
+        ..PLAIN
+    },
+    // The other host is the only one left. Under the volume lease, its rename would count for all held files.
+    Case {
+        volume: "renamed-elsewhere",
+        before: IDLE,
+        meanwhile: "os.mkdir('sessions'), os.rename('sessions', 'renamed')",
+        fate: Fate::Back("os.pwrite(table, b'!', 3) and cat('table')", "old!"),
+        ..PLAIN
+    },
     // The holder is live when the other host writes, so both go on.
     Case {
         volume: "second-writer",
@@ -227,42 +246,39 @@ const PUBLISH_LATE: Fate = Fate::Out {
     finds: ("cat('report')", "newer"),
 };
 /// A cron job whose lock another host finds stale.
+const JOB: Case =
+    Case { before: &[TAKE_LOCK, BEGIN_REPORT], cue: Cue::Late, meanwhile: OVERTAKE, fate: PUBLISH_LATE, ..PLAIN };
+/// Its lock is a file that the other host rewrites in place, which only `strict_fence` notices.
 const STRICT_JOB: Case = Case {
     is_strict: true,
-    before: &[TAKE_LOCK, BEGIN_REPORT],
-    cue: Cue::Late,
-    meanwhile: OVERTAKE,
-    fate: PUBLISH_LATE,
-    ..PLAIN
+    before: &[&[(OTHER, "put('report', b'yesterday'), put('lock', b'a'), sync('report'), sync('lock')")], BEGIN_REPORT],
+    meanwhile: "put('lock', b'b'), put('report.b', b'newer'), os.rename('report.b', 'report'), sync('report')",
+    ..JOB
 };
 /// As git replaces its index.
 const GIT_COMMIT: &str = "os.close(os.open('index.lock', os.O_CREAT | os.O_EXCL)), os.rename('index.lock', 'index')";
 
 pub(super) const LOCK_NAMES: &[Case] = &[
-    Case { volume: "strict-held", ..STRICT_JOB },
+    Case { volume: "held", ..JOB },
     Case {
-        volume: "strict-finished",
+        volume: "finished",
         meanwhile: "os.rmdir('lock'), os.mkdir('lock'), put('report.b', b'newer'), os.rename('report.b', 'report'), \
             os.rmdir('lock')",
-        ..STRICT_JOB
+        ..JOB
     },
+    Case { volume: "nothing-open", before: &[TAKE_LOCK, &[(OTHER, "os.listdir('lock')")]], ..JOB },
+    Case { volume: "strict", ..STRICT_JOB },
     Case { volume: "strict-upgraded", is_upgraded: true, ..STRICT_JOB },
-    Case { volume: "strict-nothing-open", before: &[TAKE_LOCK, &[(OTHER, "os.listdir('lock')")]], ..STRICT_JOB },
-    Case {
-        volume: "strict-early",
-        before: &[TAKE_LOCK, &[(OTHER, "os.listdir('lock')")]],
-        cue: Cue::AtOnce,
-        ..STRICT_JOB
-    },
     Case {
         volume: "strict-read",
         cue: Cue::AfterFence,
-        meanwhile: "os.listdir('lock'), cat('report'), cat('report.a')",
+        meanwhile: "cat('lock'), cat('report'), cat('report.a')",
         fate: Fate::Back("os.rename('report.a', 'report') or cat('report')", "older"),
         ..STRICT_JOB
     },
-    // Without the option, only a mount that is fenced anyway has its lock names checked.
-    Case { volume: "broken-lock", is_strict: false, cue: Cue::AfterFence, ..STRICT_JOB },
+    Case { volume: "broken-lock", cue: Cue::AfterFence, ..JOB },
+    Case { volume: "upgraded", is_upgraded: true, ..JOB },
+    Case { volume: "early", before: &[TAKE_LOCK, &[(OTHER, "os.listdir('lock')")]], cue: Cue::AtOnce, ..JOB },
     Case {
         volume: "stale-lock",
         before: &[&[(PAUSED, "os.close(os.open('lock', os.O_CREAT | os.O_EXCL)), sync('.')")]],
@@ -283,12 +299,19 @@ pub(super) const LOCK_NAMES: &[Case] = &[
         meanwhile: GIT_COMMIT,
         ..PLAIN
     },
-    // `cp` makes a file with `O_EXCL`, and `sed -i` replaces it.
+    // A shell's `>` holds no name. The first file is committed at once, and the last one later, under a lease.
     Case {
         volume: "settings-author",
-        before: &[&[(PAUSED, "os.close(os.open('settings', os.O_WRONLY | os.O_CREAT | os.O_EXCL)), sync('.')")]],
-        meanwhile: "put('next', b'edited'), os.rename('next', 'settings')",
-        fate: Fate::Back("cat('settings')", "edited"),
+        before: &[&[(PAUSED, "[put(name, b'') for name in 'abcdef'], sync('.')")]],
+        meanwhile: "[(put('next', b'edited'), os.rename('next', name)) for name in 'abcdef']",
+        fate: Fate::Back("cat('a')", "edited"),
+        ..PLAIN
+    },
+    Case {
+        volume: "lease-file",
+        before: &[&[(PAUSED, "os.close(os.open('lease', os.O_WRONLY | os.O_CREAT | os.O_EXCL)), sync('.')")]],
+        meanwhile: "put('next', b'mine'), os.rename('next', 'lease')",
+        fate: Fate::Out { tries: "put('lease', b'late'), sync('lease')", finds: ("cat('lease')", "mine") },
         ..PLAIN
     },
 ];

@@ -1248,7 +1248,7 @@ impl Names {
 
     fn made(node: &NewNode, mode: u16, uid: u32, gid: u32) -> Inode {
         match node {
-            NewNode::File => Inode::new(FileKind::File, mode, uid, gid),
+            NewNode::File | NewNode::PlainFile => Inode::new(FileKind::File, mode, uid, gid),
             NewNode::Written(content) => Inode {
                 size: content.size,
                 generation: content.generation.0,

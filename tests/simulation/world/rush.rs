@@ -66,7 +66,8 @@ impl Sim {
             umask: 0,
             uid: number as u32,
             gid: 0,
-            exclusive: true,
+            // No turn serves an exclusive create.
+            exclusive: number.is_multiple_of(64),
             open: None,
         };
         Some(match prng.below(100) {

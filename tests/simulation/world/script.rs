@@ -289,8 +289,8 @@ impl Script {
             7 | 8 => NewNode::Directory,
             _ => NewNode::Symlink(Bytes::from(format!("target-{number}"))),
         };
-        let open =
-            (node == NewNode::File && self.prng.chance(1, 2)).then(|| OpenMode { write: true, ..OpenMode::default() });
+        let mode = OpenMode { write: true, may_exist: number.is_multiple_of(2), ..OpenMode::default() };
+        let open = (node == NewNode::File && self.prng.chance(1, 2)).then_some(mode);
         Call::Create {
             parent,
             name,

@@ -68,6 +68,8 @@ pub(crate) struct Lease {
     pub rights: Rights,
     /// The number that its release names.
     pub seq: u64,
+    /// The mount has created the inode, and has held this lease ever since.
+    pub is_inherited: bool,
     pub state: State,
     /// When the mount last used a right that a read lease lacks.
     pub(super) used: Instant,
@@ -79,7 +81,16 @@ pub(crate) struct Lease {
 
 impl Lease {
     pub(super) fn new(scope: Scope, rights: Rights, seq: u64, state: State) -> Self {
-        Self { scope, rights, seq, state, used: Instant(0), invalidating: None, is_regranted: false }
+        Self {
+            scope,
+            rights,
+            seq,
+            is_inherited: false,
+            state,
+            used: Instant(0),
+            invalidating: None,
+            is_regranted: false,
+        }
     }
 
     /// The rights that the mount may use now. While an inode's lease drains, its file finishes what it has begun.

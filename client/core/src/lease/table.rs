@@ -514,6 +514,13 @@ impl Leases {
     /// Gives a new inode the write lease of its directory.
     pub fn inherit(&mut self, inode: InodeId, now: Instant) {
         self.grant(Grant { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: 0 }, now);
+        self.inodes.entry(inode).and_modify(|lease| lease.is_inherited = true);
+    }
+
+    /// Whether no other host can have reached an inode: the mount has the volume to itself, or has had the inode's write
+    /// lease since it created the inode.
+    pub fn is_unseen(&self, inode: InodeId) -> bool {
+        self.covers(inode, Rights::EXCLUDE_SESSIONS) || self.get(inode).is_some_and(|lease| lease.is_inherited)
     }
 
     /// Whether an inode's write lease would add rights, and the table has space for it.

@@ -42,6 +42,8 @@ struct Node {
     uncommitted: LogIndex,
     /// The directory in which a lookup or a listing last found it. Only a hint.
     found_in: Option<InodeId>,
+    /// This mount has made the directory. Another host's change would have recalled the lease on it.
+    is_own: bool,
     version: u64,
     used: u64,
 }
@@ -203,6 +205,11 @@ impl NameCache {
         self.nodes.get(&inode).map(|node| &node.directory).is_some_and(|directory| {
             after <= directory.listed_to().unwrap_or(0) && directory.list(after, limit).is_none()
         })
+    }
+
+    /// Whether this mount is known to have made a directory, which no other host has changed since.
+    pub fn is_own_directory(&self, inode: InodeId) -> bool {
+        self.nodes.get(&inode).is_some_and(|node| node.is_own)
     }
 
     pub fn is_empty_directory(&self, inode: InodeId) -> bool {
@@ -427,6 +434,7 @@ impl NameCache {
             node.target = target.cloned();
             if attributes.kind == FileKind::Directory {
                 node.directory.set_complete();
+                node.is_own = true;
             }
         });
     }
@@ -533,6 +541,7 @@ impl NameCache {
             node.floor = node.floor.max(at);
             node.attributes.clear(at);
             node.directory.forget(name);
+            node.is_own = false;
         });
     }
 

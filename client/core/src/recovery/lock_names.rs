@@ -1,5 +1,5 @@
-//! The names that this mount may hold as locks: those that it has made with `mkdir`, `O_EXCL`, `symlink` or `link`, and
-//! has not removed.
+//! The names that this mount may hold as locks, for a cluster below feature level 6. From that level on, the service records
+//! each name's maker itself.
 //!
 //! The list is bounded and ends with the worker, so the check that uses it is a help and no promise.
 

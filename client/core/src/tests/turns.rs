@@ -242,9 +242,11 @@ fn a_closed_file_is_not_cached_after_its_turn() {
     assert!(matches!(opened, Ok(Reply::Opened { keep_cache: false, .. })), "{opened:?}");
 }
 
+/// A create without `O_EXCL`. No turn serves one with that flag.
 fn create(text: &str) -> Call {
-    let (parent, name, node) = (InodeId::ROOT, name(text), NewNode::Fifo);
-    Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open: None }
+    let (parent, name, node) = (InodeId::ROOT, name(text), NewNode::File);
+    let open = Some(OpenMode { may_exist: true, ..OpenMode::default() });
+    Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open }
 }
 
 #[test]

@@ -272,6 +272,12 @@ pub enum Feature {
     DelegatedOverdrafts,
     /// The tokens by which `flock` on a directory excludes other hosts.
     DirectoryLocks,
+    /// An entry records the mount that has made it exclusively, and another host that replaces it fences that mount.
+    HeldNames,
+    /// The rename of a directory takes the held files below it.
+    DirectoryTakings,
+    /// The leader withholds the volume lease for an absent mount, and records a rollback that keeps one out.
+    SparedVolumes,
 }
 
 impl Feature {
@@ -384,6 +390,9 @@ impl Feature {
             Self::CutMarks => (Level::V6, "recording where a chunk was cut"),
             Self::DelegatedOverdrafts => (Level::V6, "a reservation beyond a limit under a delegation"),
             Self::DirectoryLocks => (Level::V6, "a lock on a directory"),
+            Self::HeldNames => (Level::V6, "holding a name"),
+            Self::DirectoryTakings => (Level::V6, "taking the files below a directory"),
+            Self::SparedVolumes => (Level::V6, "withholding the volume lease"),
         }
     }
 }

@@ -35,13 +35,18 @@ pub enum NewNode {
     // ---- feature level 3 ----
     /// A file with this content. Only in an asynchronous create.
     Written(Staged),
+    // ---- feature level 6 ----
+    /// An empty file whose name the mount does not hold, although the create is exclusive: the program has not asked for
+    /// `O_EXCL`, but the kernel must check its permissions before it opens a file that exists. An asynchronous create
+    /// knows that the name is free, and clears `exclusive` instead.
+    PlainFile,
 }
 
 impl NewNode {
     /// The new inode's type.
     pub fn kind(&self) -> FileKind {
         match self {
-            Self::File | Self::Written(_) => FileKind::File,
+            Self::File | Self::Written(_) | Self::PlainFile => FileKind::File,
             Self::Directory => FileKind::Directory,
             Self::Symlink(_) => FileKind::Symlink,
             Self::Fifo => FileKind::Fifo,
@@ -748,9 +753,15 @@ impl Mutation {
 
     /// The features that the cluster must have for this mutation, the oldest first.
     pub fn features(&self) -> impl Iterator<Item = Feature> {
-        [self.level_2_feature(), self.level_3_feature(), self.level_4_feature(), self.level_5_feature()]
-            .into_iter()
-            .flatten()
+        [
+            self.level_2_feature(),
+            self.level_3_feature(),
+            self.level_4_feature(),
+            self.level_5_feature(),
+            self.level_6_feature(),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     fn level_2_feature(&self) -> Option<Feature> {
@@ -803,6 +814,14 @@ impl Mutation {
             Self::RegainShared(_, footprint) if footprint.rule().is_some() => Some(Feature::Takings),
             Self::FenceStrictly => Some(Feature::StrictFences),
             Self::Declare(_) => Some(Feature::TrackedOverwrites),
+            _ => None,
+        }
+    }
+
+    fn level_6_feature(&self) -> Option<Feature> {
+        match self {
+            Self::Create { node: NewNode::PlainFile, .. } => Some(Feature::HeldNames),
+            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_6_feature()),
             _ => None,
         }
     }
@@ -877,6 +896,17 @@ impl Mutation {
             | Self::Rename { to_parent: parent, to_name: name, .. } => Some((*parent, name)),
             _ => None,
         }
+    }
+
+    /// The entry that it adds, if its program's call fails where the name exists. Such a call can take a lock, so the
+    /// mount then holds the name.
+    pub fn held_entry(&self) -> Option<(InodeId, &FileName)> {
+        let is_exclusive = match self {
+            Self::Create { node, exclusive, .. } => *exclusive && *node != NewNode::PlainFile,
+            Self::Rename { mode, .. } => mode.refuses_target(),
+            _ => true,
+        };
+        self.added_entry().filter(|_| is_exclusive)
     }
 
     /// The removed and the added entry.

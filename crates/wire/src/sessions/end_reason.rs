@@ -61,6 +61,8 @@ pub enum Wanted {
     AnyChange,
     /// To take its place, as the next mount on its host. Feature level 5.
     Place,
+    /// A name that it had made exclusively. Feature level 6.
+    Name,
 }
 
 impl EndReason {
@@ -97,6 +99,7 @@ impl fmt::Display for EndReason {
                 Wanted::Change => "silent while another session wanted to change a file that it holds",
                 Wanted::AnyChange => "silent under strict_fence while another session changed the volume",
                 Wanted::Place => "silent while its host, or a clone of that, mounted the volume again",
+                Wanted::Name => "silent while another session replaced a name that it holds",
             },
             Self::Denied(text) | Self::Other(text) => text,
         })

@@ -26,7 +26,7 @@ pub struct Footprint {
     pub logs: Vec<SharedLog>,
     /// The directories in which it has only added or removed names without a commit.
     pub directories: Vec<SharedDirectory>,
-    /// The names that it may hold as locks.
+    /// The names that it may hold as locks. Empty from feature level 6, at which the service records them itself.
     pub lock_names: Vec<LockName>,
     /// Whether it has made no others. Unused with a [`ResumeRule`].
     pub has_all_lock_names: bool,

@@ -10,6 +10,7 @@ use holdfast_types::limits::PATH_BYTES_MAX;
 use holdfast_types::{FileName, Generation, InodeId};
 use holdfast_wire::async_ops::{BOUND_FIRST, ModeAndGroup};
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
@@ -21,6 +22,8 @@ pub(super) struct New<'m> {
     pub(super) uid: u32,
     pub(super) gid: u32,
     pub(super) open: Option<Access>,
+    /// The mount holds its name.
+    pub(super) is_held: bool,
 }
 
 impl Op<'_, '_> {
@@ -34,7 +37,8 @@ impl Op<'_, '_> {
     ) -> Applied<Outcome> {
         let mut directory = self.directory(parent)?;
         if let Some(entry) = self.entry(parent, name)? {
-            if exclusive {
+            // The mount has answered an asynchronous create with a new file already.
+            if exclusive || (self.given.is_some() && self.txn.level()?.has(Feature::HeldNames)) {
                 return Err(NamespaceError::Exists.into());
             }
             let row = self.inode_of(parent, &entry)?;
@@ -72,7 +76,7 @@ impl Op<'_, '_> {
         if row.kind == FileKind::Directory {
             directory.links += 1;
         }
-        self.add_entry(parent, &mut directory, name, inode, row.kind)?;
+        self.add_entry(parent, &mut directory, name, inode, row.kind, new.is_held)?;
         self.put_inode(parent, &directory);
         self.put_inode(inode, &row);
         Ok(Outcome::Created { attributes: self.attributes(inode, &row), new: true, inherited })

@@ -28,7 +28,7 @@ impl Op<'_, '_> {
         }
         row.links += 1;
         row.ctime = self.ctime_after(row.ctime, self.stamp)?;
-        self.add_entry(parent, &mut directory, name, inode, row.kind)?;
+        self.add_entry(parent, &mut directory, name, inode, row.kind, true)?;
         self.put_inode(parent, &directory);
         self.put_inode(inode, &row);
         Ok(Outcome::Attributes { attributes: self.attributes(inode, &row) })

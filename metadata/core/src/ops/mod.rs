@@ -14,6 +14,7 @@ mod async_ops;
 pub(crate) mod block_map;
 mod create;
 mod guard;
+pub(crate) mod held_names;
 mod keeping;
 mod lease;
 pub(crate) mod lease_rows;
@@ -46,7 +47,7 @@ use crate::machine::Context;
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, Charges, InodeRow, blocks};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{mark, purge};
+use crate::tables::{absence, mark, purge};
 use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
 use holdfast_types::{FileName, InjectedBugs, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
@@ -135,7 +136,13 @@ impl<'t, 'a> Op<'t, 'a> {
         row.attributes(inode, self.session)
     }
 
-    /// Adds an entry at a new position. The caller writes the directory's row.
+    /// Whether another mount is attached to the volume, or may return to it.
+    fn has_company(&self) -> Applied<bool> {
+        Ok(!self.is_alone || self.txn.get_raw(&absence::watch(self.volume))?.is_some())
+    }
+
+    /// Adds an entry at a new position. `is_held`: the call fails where the name exists. The caller writes the directory's
+    /// row.
     fn add_entry(
         &mut self,
         parent: InodeId,
@@ -143,13 +150,24 @@ impl<'t, 'a> Op<'t, 'a> {
         name: &FileName,
         inode: InodeId,
         kind: FileKind,
+        is_held: bool,
     ) -> Applied<()> {
         let cookie = directory.cookie_next;
         directory.cookie_next += 1;
         directory.size += 1;
-        self.put_entry(parent, name, EntryRow { inode, kind, cookie });
+        let entry = self.note_given_name(parent, name, EntryRow { inode, kind, cookie, maker: None }, is_held)?;
+        self.put_entry(parent, name, entry);
         self.note_made_name(parent, name)?;
         self.touch_directory(directory)
+    }
+
+    /// Gives the name of the entry `old` to the inode of `new`. The name keeps its position.
+    fn replace_entry(&mut self, parent: InodeId, name: &FileName, old: &EntryRow, new: &EntryRow) -> Applied<()> {
+        self.note_lost_name(parent, name, old)?;
+        let entry = EntryRow { inode: new.inode, kind: new.kind, cookie: old.cookie, maker: None };
+        let entry = self.note_given_name(parent, name, entry, self.holds_name(old)?)?;
+        self.put_entry(parent, name, entry);
+        Ok(())
     }
 
     /// Writes an entry under its name and its position.
@@ -171,6 +189,7 @@ impl<'t, 'a> Op<'t, 'a> {
         directory.size -= 1;
         self.txn.remove(entry::key(self.volume, parent, name));
         self.txn.remove(entry::cookie_key(self.volume, parent, row.cookie));
+        self.note_lost_name(parent, name, row)?;
         self.note_removed_name(parent, name, row.inode)?;
         self.touch_directory(directory)?;
         Ok(())
@@ -257,6 +276,9 @@ impl<'t, 'a> Op<'t, 'a> {
     /// is open.
     fn unname(&mut self, inode: InodeId, row: &mut InodeRow, open_here: bool) -> Applied<bool> {
         row.links = 0;
+        if row.kind == FileKind::Directory {
+            self.forget_names_below(inode)?;
+        }
         if open_here {
             self.add_opener(inode, Access::Read)?;
         }

@@ -23,13 +23,14 @@ impl Op<'_, '_> {
         squash::check(self, mutation)?;
         match mutation {
             Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } => {
-                let new = create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: *open };
+                let is_held = mutation.held_entry().is_some();
+                let new = create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: *open, is_held };
                 self.create(*parent, name, &new, *exclusive)
             }
             Mutation::CreateUnnamed { parent, mode, umask, uid, gid } => {
                 let node = &NewNode::File;
-                let new =
-                    create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open: Some(Access::Write) };
+                let open = Some(Access::Write);
+                let new = create::New { node, mode: *mode, umask: *umask, uid: *uid, gid: *gid, open, is_held: false };
                 self.create_unnamed(*parent, &new)
             }
             Mutation::Link { inode, parent, name } => self.link(*inode, *parent, name),

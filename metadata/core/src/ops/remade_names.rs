@@ -1,15 +1,10 @@
-//! Records which names were removed and then made again, as a program does that breaks a stale lock file. Feature
-//! level 5.
+//! Feature level 5's record of the names that were removed and then made again. It remains for the logs of that level,
+//! and for a cluster whose upgrade is not finalized. From level 6, `held_names.rs` takes its place.
 //!
-//! That needs no lease of the lock's holder, so it can happen before any fence. The record is therefore kept on every
-//! shared volume, and a resuming mount's lock names are compared with it.
-//!
-//! * A rename over a name removes nothing: editors and `git` replace files in that way.
-//! * Each slot has one removal, and a later one displaces it. The check is a help, and promises nothing.
+//! A resuming mount's lock names are compared with it. Each slot has one removal, and a later one displaces it.
 
 use super::Op;
 use crate::error::Applied;
-use crate::tables::absence;
 use crate::tables::taking::{self, RemovalRow};
 use crate::txn::Txn;
 use holdfast_types::prng::mix;
@@ -50,9 +45,8 @@ impl Op<'_, '_> {
         Ok(())
     }
 
-    /// Whether another mount is attached to the volume, or may return to it.
     fn may_break_locks(&self) -> Applied<bool> {
-        let has_company = !self.is_alone || self.txn.get_raw(&absence::watch(self.volume))?.is_some();
-        Ok(has_company && self.txn.level()?.has(Feature::Takings))
+        let level = self.txn.level()?;
+        Ok(level.has(Feature::Takings) && !level.has(Feature::HeldNames) && self.has_company()?)
     }
 }

@@ -66,17 +66,18 @@ impl Op<'_, '_> {
             }
             (RenameMode::Exchange, Some(target)) => self.exchange(ends, moving, moved, target),
             (_, Some(target)) => self.replace(ends, moving, moved, target, open),
-            (_, None) => self.shift(ends, moving, moved),
+            (_, None) => self.shift(ends, moving, moved, mode.refuses_target()),
         }?;
         if let RenameMode::Whiteout { uid, gid, .. } = mode {
-            let whiteout = New { node: &NewNode::CharDevice(0), mode: 0, umask: 0, uid, gid, open: None };
+            let whiteout =
+                New { node: &NewNode::CharDevice(0), mode: 0, umask: 0, uid, gid, open: None, is_held: false };
             self.create(from.parent, from.name, &whiteout, true)?;
         }
         Ok(outcome)
     }
 
-    /// Renames to an unused name.
-    fn shift(&mut self, mut ends: Ends<'_>, moving: EntryRow, mut moved: InodeRow) -> Applied<Outcome> {
+    /// Renames to an unused name. `is_held`: the call would not have replaced one.
+    fn shift(&mut self, mut ends: Ends<'_>, moving: EntryRow, mut moved: InodeRow, is_held: bool) -> Applied<Outcome> {
         let across = ends.to_directory.is_some();
         if moving.kind == FileKind::Directory && across {
             link_possible(ends.target())?;
@@ -91,6 +92,7 @@ impl Op<'_, '_> {
             ends.to.name,
             moving.inode,
             moving.kind,
+            is_held,
         )?;
         moved.ctime = self.ctime_after(moved.ctime, self.stamp)?;
         self.put_inode(moving.inode, &moved);
@@ -126,11 +128,7 @@ impl Op<'_, '_> {
             moved.parent = ends.to.parent;
         }
         self.drop_entry(ends.from.parent, &mut ends.from_directory, ends.from.name, &moving)?;
-        self.put_entry(
-            ends.to.parent,
-            ends.to.name,
-            EntryRow { inode: moving.inode, kind: moving.kind, cookie: target.cookie },
-        );
+        self.replace_entry(ends.to.parent, ends.to.name, &target, &moving)?;
         let stamp = self.stamp;
         let directory = ends.target();
         directory.mtime = stamp;
@@ -180,16 +178,8 @@ impl Op<'_, '_> {
         if out_directory {
             other.parent = ends.from.parent;
         }
-        self.put_entry(
-            ends.to.parent,
-            ends.to.name,
-            EntryRow { inode: moving.inode, kind: moving.kind, cookie: target.cookie },
-        );
-        self.put_entry(
-            ends.from.parent,
-            ends.from.name,
-            EntryRow { inode: target.inode, kind: target.kind, cookie: moving.cookie },
-        );
+        self.replace_entry(ends.to.parent, ends.to.name, &target, &moving)?;
+        self.replace_entry(ends.from.parent, ends.from.name, &moving, &target)?;
         self.touch_directory(&mut ends.from_directory)?;
         if let Some(to_directory) = &mut ends.to_directory {
             self.touch_directory(to_directory)?;

@@ -54,7 +54,7 @@ use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
 use crate::tables::timeline::{self, TimelineRow};
 use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Row, number_at, overwrites, snapshot, taking};
+use crate::tables::{Row, held, number_at, overwrites, snapshot, taking};
 use bytes::Bytes;
 use groups::Known;
 use history::History;
@@ -359,6 +359,7 @@ impl Restoration {
             Some(&(applied::APPLIED | members::MEMBERS | session::ENDED_FLOOR)) => {}
             // The uses since the backup are unknown, so no mount may resume.
             Some(&(absence::ABSENCE | absence::USES | taking::SLOT | taking::CONDUCT)) => {}
+            Some(&(held::MOUNT | held::REMOVED | held::REMOVAL)) => {}
             Some(&(overwrites::DECLARED | overwrites::UNTIMED)) => {}
             Some(&session::SESSION) => {
                 let mut row: SessionRow = decode(key, value)?;

@@ -1,7 +1,8 @@
 //! Directory entries, indexed by name and by position so that a listing can resume.
 
-use super::{Key, Row};
-use holdfast_types::{FileName, InodeId, VolumeId};
+use super::{Key, Row, RowError};
+use bytes::Bytes;
+use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
 use holdfast_wire::namespace::FileKind;
 use serde::{Deserialize, Serialize};
 
@@ -18,9 +19,30 @@ pub(crate) struct EntryRow {
     pub(crate) inode: InodeId,
     pub(crate) kind: FileKind,
     pub(crate) cookie: u64,
+    /// The mount that has made the name exclusively. See [`super::held`]. Always `None` below feature level 6.
+    #[serde(skip)]
+    pub(crate) maker: Option<SessionId>,
 }
 
-impl Row for EntryRow {}
+/// The version of a row that is followed by its maker. A row without one keeps version 1.
+const WITH_MAKER: u8 = 2;
+
+impl Row for EntryRow {
+    fn encode(&self) -> Bytes {
+        match self.maker {
+            None => super::encode(Self::VERSION, self),
+            Some(maker) => super::encode(WITH_MAKER, &(self, maker)),
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, RowError> {
+        if bytes.first() != Some(&WITH_MAKER) {
+            return super::decode(Self::VERSION, bytes);
+        }
+        let (row, maker): (Self, SessionId) = super::decode(WITH_MAKER, bytes)?;
+        Ok(Self { maker: Some(maker), ..row })
+    }
+}
 
 /// An entry, keyed by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +81,9 @@ mod tests {
     #[test]
     fn round_trip() {
         let name = FileName::new(b"a name").unwrap();
-        super::super::assert_round_trip(EntryRow { inode: InodeId(7), kind: FileKind::Fifo, cookie: 3 });
+        for maker in [None, Some(SessionId(5))] {
+            super::super::assert_round_trip(EntryRow { inode: InodeId(7), kind: FileKind::Fifo, cookie: 3, maker });
+        }
         super::super::assert_round_trip(CookieRow { name: name.clone(), inode: InodeId(7), kind: FileKind::Fifo });
         assert_eq!(name_in_key(&key(VolumeId(1), InodeId(2), &name)), b"a name");
         assert!(cookie_key(VolumeId(1), InodeId(2), 255) < cookie_key(VolumeId(1), InodeId(2), 256));

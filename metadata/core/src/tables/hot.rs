@@ -1,6 +1,6 @@
 //! The tables whose rows are all held in memory.
 
-use super::{absence, answer, kept, level, mark, overwrites, session, taking, versions, volume};
+use super::{absence, answer, held, kept, level, mark, overwrites, session, taking, versions, volume};
 
 /// Tables whose rows are held in memory.
 pub(crate) const HOT: &[u8] = &[
@@ -16,6 +16,7 @@ pub(crate) const HOT: &[u8] = &[
     absence::ABSENCE,
     kept::KEPT,
     taking::CONDUCT,
+    held::MOUNT,
     overwrites::DECLARED,
     versions::MEMBER,
 ];

@@ -84,6 +84,10 @@
 //! | 0x89 | 0 | term | [`timeline::TermRow`] |
 //! | 0x8a | 0 | node, disk | [`timeline::JournalRow`] |
 //! | 0x98 | 0 | – | [`sealing::SealingRow`] |
+//! | 0xa0 | 1 | 0 or 2, volume and session; or 1 or 3 and session | the rows of [`held`] about mounts (hot) |
+//! | 0xa1 | 1 | volume, directory, layer | [`held::BelowRow`] |
+//! | 0xa2 | 1 | volume, parent, name | [`held::RemovedRow`] |
+//! | 0xa3 | 1 | maker, index, parent, name | removal of a held name: empty |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -95,6 +99,7 @@ pub(crate) mod credential;
 pub(crate) mod deleted;
 pub(crate) mod entry;
 pub(crate) mod event;
+pub(crate) mod held;
 pub(crate) mod hosts;
 pub(crate) mod hot;
 pub(crate) mod inode;

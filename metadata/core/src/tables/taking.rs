@@ -31,7 +31,7 @@ pub(crate) struct Appender {
     pub(crate) partners: Vec<SessionId>,
 }
 
-/// The removal of a name.
+/// The removal of a name. Written only at feature level 5.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RemovalRow {
     /// The hash of the directory and the name.

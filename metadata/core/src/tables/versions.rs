@@ -4,7 +4,7 @@
 //! has the family's id in place of the volume, and a layer in place of the 0. Above layer 0, a stored value begins with
 //! one byte, which is 0 for a tombstone.
 
-use super::{Key, Row, blocks, entry, inode, loss, mark, number_at};
+use super::{Key, Row, blocks, entry, held, inode, loss, mark, number_at};
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair, StoreError};
 use holdfast_types::{InodeId, SnapshotNumber as Layer, VolumeId};
@@ -18,7 +18,7 @@ pub(crate) const MEMBER: u8 = 0x1e;
 pub(crate) const FAMILY: u8 = 0x1f;
 /// The tables that snapshots and clones share. Each key begins with volume and inode, and ends with eight zeros.
 pub(crate) const VERSIONED: &[u8] =
-    &[inode::INODE, entry::ENTRY, entry::COOKIE, mark::XATTR, mark::SYMLINK, blocks::BLOCKS, loss::LOST];
+    &[inode::INODE, entry::ENTRY, entry::COOKIE, mark::XATTR, mark::SYMLINK, blocks::BLOCKS, loss::LOST, held::BELOW];
 /// The stored value of a tombstone.
 pub(crate) const TOMBSTONE: Bytes = Bytes::from_static(&[0]);
 /// The bytes of a key's table and volume.

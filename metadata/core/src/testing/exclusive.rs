@@ -73,7 +73,9 @@ fn silent_sessions_are_fenced_in_exclusive_conflicts() {
     let take_over = |world: &mut World, exclusive| {
         let (session, volume) = world.open(client(exclusive));
         let attached = world.call(ShardId::VOLUMES, session, attach_request(&volume, client(exclusive)));
-        assert!(matches!(attached, Ok(Response::Attached { holds_volume: true, .. })), "{attached:?}");
+        // The fenced mount had the volume, and may yet resume. So only an exclusive one gets the volume lease.
+        let is_attached = matches!(attached, Ok(Response::Attached { holds_volume, .. }) if holds_volume == exclusive);
+        assert!(is_attached, "{attached:?}");
         session
     };
     let third = take_over(&mut world, true);

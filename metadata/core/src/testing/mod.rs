@@ -21,6 +21,7 @@ mod grace;
 mod growth;
 mod guards;
 mod health;
+mod held;
 mod holes;
 mod hostile;
 mod hosts;

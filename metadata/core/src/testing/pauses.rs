@@ -214,7 +214,9 @@ fn the_removal_of_a_kept_file_leaves_its_write_lease() {
     hosts.other_does([Mutation::SetAttributes { inode: file, set }]);
     let granted = hosts.world.mutate(hosts.other, Mutation::Acquire { inodes: vec![file] });
     assert_eq!(granted, Ok(Outcome::Leases(vec![file])));
-    hosts.other_does([unlink("file")]);
+    let mut removal = hosts.world.mutation(hosts.other, unlink("file"));
+    removal.bypassed.push(file);
+    hosts.world.call_as(Caller::Client, removal).result.unwrap();
     let volume = hosts.world.core(1).volumes.machine.sessions()[&hosts.other].volume;
     assert!(hosts.world.table(1, ShardId::VOLUMES).get(&lease::key(volume, file)).unwrap().is_some());
     hosts.world.check();

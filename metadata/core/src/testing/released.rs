@@ -221,7 +221,7 @@ fn inode_row() -> inode::InodeRow {
 fn namespace_rows(lines: &mut Lines) {
     lines.row("inode", inode::key(VOLUME, INODE), inode_row());
     let (name, parent, inode, kind) = (FileName::new(&b"name"[..]).unwrap(), InodeId(7), INODE, FileKind::Directory);
-    lines.row("entry", entry::key(VOLUME, parent, &name), entry::EntryRow { inode, kind, cookie: 11 });
+    lines.row("entry", entry::key(VOLUME, parent, &name), entry::EntryRow { inode, kind, cookie: 11, maker: None });
     lines.row("cookie", entry::cookie_key(VOLUME, parent, 11), entry::CookieRow { name, inode, kind });
     lines.raw("xattr", &[&mark::xattr(VOLUME, INODE, b"user.a")]);
     lines.raw("symlink", &[&mark::symlink(VOLUME, INODE)]);
@@ -511,6 +511,44 @@ fn the_command_and_rows_of_takings_keep_their_bytes() {
     let recovered = taking::RecoveredRow { lengths: vec![(INODE, 11)], is_incomplete: true };
     lines.row("recovered", taking::recovered(SESSION), recovered);
     lines.assert_are(include_str!("fixtures/0.5.0-takings.txt"));
+}
+
+#[test]
+fn the_commands_and_rows_of_held_names_keep_their_bytes() {
+    use crate::command::{Act, HeardMaker, Taking};
+    use crate::tables::held;
+    let mut lines = Lines::default();
+    let (maker, name) = (SessionId(3), super::name("lock"));
+    let commands = [
+        VolumesCommand::Take {
+            ended: vec![(SessionId(4), EndReason::Displaced(Wanted::Name))],
+            takings: vec![Taking { session: SESSION, inode: INODE, by: Act::Move }],
+            last_heard: Vec::new(),
+        },
+        VolumesCommand::ForgetRemovals {
+            makers: vec![HeardMaker { volume: VOLUME, maker, at: Some(LogIndex(5)) }],
+            rows: 6,
+        },
+    ];
+    for command in commands.map(Command::Volumes) {
+        assert!(!release_reads_entry(
+            Level::V5,
+            &codec::encode(&Proposal { stamp: time(1), command: command.clone() })
+        ));
+        lines.command(command);
+    }
+    let row = entry::EntryRow { inode: InodeId(7), kind: FileKind::File, cookie: 11, maker: Some(maker) };
+    lines.row("held-entry", entry::key(VOLUME, INODE, &name), row);
+    let replaced = Some(held::Replacement { removed_at: LogIndex(14), parent: INODE, by: SessionId(15) });
+    let row =
+        held::MakerRow { session: Some(SESSION), heard: LogIndex(12), oldest_removal: Some(LogIndex(13)), replaced };
+    lines.row("maker", held::maker(VOLUME, maker), row);
+    lines.row("resumed-as", held::resumed_as(SESSION), absence::NumberRow(maker.0));
+    lines.row("below", held::below(VOLUME, INODE), held::BelowRow(vec![(maker, 16)]));
+    lines.row("removed", held::removed(VOLUME, INODE, name.as_bytes()), held::RemovedRow(vec![(maker, LogIndex(17))]));
+    lines.raw("removal", &[&held::removal(maker, LogIndex(17), INODE, &name)]);
+    lines.raw("absent", &[&held::spared_for(VOLUME, SESSION), &held::rolled_back(SESSION)]);
+    lines.assert_are(include_str!("fixtures/0.6.0-held-names.txt"));
 }
 
 #[test]

@@ -493,7 +493,8 @@ fn silence_alone_does_not_end_a_session() {
     world.run(ticks(Duration::from_secs(60)));
     let begin = world.now;
     let (_, holds_volume) = world.attach();
-    assert!(holds_volume && world.now.since(begin) < Duration::from_secs(2));
+    assert!(world.now.since(begin) < Duration::from_secs(2));
+    assert!(!holds_volume, "the silent mount may resume until the new one changes something");
     world.check();
 }
 

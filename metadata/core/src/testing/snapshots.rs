@@ -376,6 +376,24 @@ fn a_snapshot_is_read_only_and_what_is_mounted_is_not_deleted_or_rolled_back() {
 }
 
 #[test]
+fn a_mount_that_was_absent_during_a_rollback_learns_why_it_stays_out() {
+    use crate::command::VolumesCommand;
+    use holdfast_wire::end_reason::{EndReason, Wanted};
+    use holdfast_wire::resume::{Claim, Resume};
+    let mut world = World::formed(1, 3);
+    let (previous, volume) = mount(&mut world, "main");
+    let snapshot = take(&mut world, volume.id, "s", Some(previous));
+    world.command(1, VolumesCommand::End { sessions: vec![(previous, EndReason::Displaced(Wanted::Snapshot))] });
+    world.until("it is released", |world| world.core(1).volumes.machine.sessions().get(&previous).is_none());
+    roll_back(&mut world, &snapshot).unwrap();
+    let client = ClientRecord::default();
+    let (session, volume) = world.open(client.clone());
+    let resume = Resume { volume, client, read_only: false, claim: Claim { previous, ..Claim::default() } };
+    let refusal = world.call(VOLUMES, session, Request::Resume(Box::new(resume))).unwrap_err().to_string();
+    assert!(refusal.contains("the volume was rolled back to a snapshot"), "{refusal}");
+}
+
+#[test]
 fn a_snapshot_leaves_out_an_open_file_without_a_name() {
     let mut world = World::formed(1, 3);
     let (session, _) = super::sessions::two_sessions(&mut world);

@@ -2,10 +2,11 @@
 
 use super::sessions::{renew, two_sessions};
 use super::{World, create, envelope, name, outcome};
-use crate::api::{Caller, ticks};
+use crate::api::{Caller, Input, ticks};
 use crate::command::VolumesCommand;
 use crate::tables::taking;
-use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId, Timestamp};
+use holdfast_types::{Generation, InodeId, LogIndex, NodeId, SessionId, ShardId, Timestamp};
+use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::footprint::{Contact, Footprint, LockName, ResumeRule, SharedLog};
@@ -23,20 +24,32 @@ const ROOT: InodeId = InodeId::ROOT;
 const SECOND: u64 = ticks(Duration::from_secs(1));
 
 /// Three mounts and a file. `old` has it open for writing without a lease, and is heard only when a test says so.
-struct Hosts {
-    world: World,
-    old: SessionId,
-    new: SessionId,
-    third: SessionId,
+pub(super) struct Hosts {
+    pub(super) world: World,
+    pub(super) old: SessionId,
+    pub(super) new: SessionId,
+    pub(super) third: SessionId,
     file: InodeId,
     size: u64,
-    claim: Claim,
-    footprint: Footprint,
+    pub(super) claim: Claim,
+    pub(super) footprint: Footprint,
 }
 
 impl Hosts {
-    fn new() -> Self {
-        let mut world = World::formed(1, 3);
+    pub(super) fn new() -> Self {
+        Self::of(World::formed(1, 3))
+    }
+
+    /// In a cluster that a storage node of release 0.5.0 keeps at its level.
+    fn at_level_5() -> Self {
+        let mut world = World::new(1, 3, |_| {});
+        for node in 1..=3 {
+            world.step(1, Input::Connected { from: Caller::Storage(NodeId(node)), build: Build::RELEASE_0_5 });
+        }
+        Self::of(world.when_formed())
+    }
+
+    fn of(mut world: World) -> Self {
         let (old, new) = two_sessions(&mut world);
         let (third, _) = world.attach();
         let file = world.create(old, ROOT, "file", NewNode::File).inode;
@@ -57,12 +70,12 @@ impl Hosts {
         self.footprint.extensions = Extensions::default().with(&ResumeRule { is_strict, mutated_at: LogIndex(0) });
     }
 
-    fn is_attached(&self, session: SessionId) -> bool {
+    pub(super) fn is_attached(&self, session: SessionId) -> bool {
         self.world.core(1).volumes.machine.sessions().contains_key(&session)
     }
 
     /// Lets time pass in which only the new and the third host renew.
-    fn wait(&mut self, seconds: u64) {
+    pub(super) fn wait(&mut self, seconds: u64) {
         for _ in 0..seconds {
             for session in [self.new, self.third] {
                 renew(&mut self.world, session, 0).unwrap();
@@ -79,7 +92,7 @@ impl Hosts {
     }
 
     /// Repeats a request as a mount does, while the `live` sessions renew. Returns the whole seconds that it has waited.
-    fn send(&mut self, session: SessionId, request: impl Into<Asked>, live: &[SessionId]) -> u64 {
+    pub(super) fn send(&mut self, session: SessionId, request: impl Into<Asked>, live: &[SessionId]) -> u64 {
         let Asked(request) = request.into();
         for second in 0..30 {
             let envelope = self.envelope(session, request.clone());
@@ -119,13 +132,13 @@ impl Hosts {
     }
 
     /// Fences the old host as a reader of another file would.
-    fn fence(&mut self) {
+    pub(super) fn fence(&mut self) {
         let old = self.old;
         self.world.command(1, VolumesCommand::End { sessions: vec![(old, EndReason::Displaced(Wanted::WriteLease))] });
         self.world.until("it is released", |world| !world.core(1).volumes.machine.sessions().contains_key(&old));
     }
 
-    fn resume(&mut self) -> Result<SessionId, String> {
+    pub(super) fn resume(&mut self) -> Result<SessionId, String> {
         let client = ClientRecord::default();
         let (session, volume) = self.world.open(client.clone());
         let resume = Resume { volume, client, read_only: false, claim: self.claim.clone() };
@@ -143,13 +156,13 @@ impl Hosts {
         Mutation::RegainShared(Box::new(regain), Box::new(self.footprint.clone()))
     }
 
-    fn assert_stays_out(&mut self, why: &str) {
+    pub(super) fn assert_stays_out(&mut self, why: &str) {
         let refusal = self.resume().unwrap_err();
         assert!(refusal.contains(why), "{refusal}");
     }
 }
 
-struct Asked(Request);
+pub(super) struct Asked(Request);
 
 impl From<Mutation> for Asked {
     fn from(mutation: Mutation) -> Self {
@@ -163,23 +176,23 @@ impl From<Query> for Asked {
     }
 }
 
-fn open(inode: InodeId) -> Mutation {
+pub(super) fn open(inode: InodeId) -> Mutation {
     Mutation::Open { inode, access: Access::Write }
 }
 
-fn close(inode: InodeId) -> Mutation {
+pub(super) fn close(inode: InodeId) -> Mutation {
     Mutation::Close { inode, keep_reading: false }
 }
 
-fn make(text: &str) -> Mutation {
+pub(super) fn make(text: &str) -> Mutation {
     create(ROOT, text, NewNode::File, false)
 }
 
-fn unlink(text: &str) -> Mutation {
+pub(super) fn unlink(text: &str) -> Mutation {
     Mutation::Unlink { parent: ROOT, name: name(text), open: None }
 }
 
-fn rename(from: &str, to: &str) -> Mutation {
+pub(super) fn rename(from: &str, to: &str) -> Mutation {
     let (from_name, to_name) = (name(from), name(to));
     Mutation::Rename { from_parent: ROOT, from_name, to_parent: ROOT, to_name, mode: RenameMode::Replace, open: None }
 }
@@ -209,7 +222,8 @@ fn each_change_of_a_held_file_waits_for_the_holders_answer_or_its_fence() {
         let waited = hosts.send(new, change, if is_live { std::slice::from_ref(&old) } else { &[] });
         assert_eq!((waited >= 10, hosts.is_attached(old)), (!is_live, is_live), "change {number} after {waited} s");
         if !is_live {
-            hosts.assert_stays_out("which this mount held");
+            // The last change also replaces a name that the old host has made.
+            hosts.assert_stays_out(if number == 6 { "as a lock" } else { "which this mount held" });
         }
     }
 }
@@ -423,7 +437,7 @@ fn neither_a_standby_nor_a_service_that_has_moved_back_shares_its_log() {
 }
 
 #[test]
-fn a_lock_name_counts_only_if_it_was_removed_and_made_again_during_the_silence() {
+fn at_level_5_a_lock_name_counts_only_if_it_was_removed_and_made_again_during_the_silence() {
     let cases = [
         (vec![], vec![unlink("lock"), make("lock")], false),
         (vec![], vec![rename("lock", "stale"), make("lock"), unlink("lock"), make("lock"), unlink("lock")], false),
@@ -432,7 +446,7 @@ fn a_lock_name_counts_only_if_it_was_removed_and_made_again_during_the_silence()
         (vec![unlink("lock"), make("lock")], vec![unlink("lock"), make("lock")], true),
     ];
     for (number, (earlier, during, resumes)) in cases.into_iter().enumerate() {
-        let mut hosts = Hosts::new();
+        let mut hosts = Hosts::at_level_5();
         let inode = hosts.world.create(hosts.old, ROOT, "lock", NewNode::File).inode;
         hosts.footprint.lock_names.push(LockName {
             parent: ROOT,

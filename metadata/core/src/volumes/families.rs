@@ -14,7 +14,7 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow, VERSIONED};
 use crate::tables::volume::{self, VolumeRow};
-use crate::tables::{Key, absence, blocks, loss, mark, number_at, overwrites, purge, taking};
+use crate::tables::{Key, absence, blocks, held, loss, mark, number_at, overwrites, purge, taking};
 use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair};
@@ -75,6 +75,7 @@ pub(super) fn follow(txn: &mut Txn<'_>, change: &FamilyChange) -> Applied<Respon
 
 /// Gives a clone, or a volume that is rolled back, the totals of its snapshot.
 fn start(txn: &mut Txn<'_>, volume: VolumeId, origin: Option<VolumeId>, records: &[VolumeRecord]) -> Applied<()> {
+    super::absences::note_rollback(txn, volume)?;
     stop(txn, volume)?;
     let from: Option<VolumeRow> = origin.map(|origin| txn.get(&volume::key(origin))).transpose()?.flatten();
     let own: Option<VolumeRow> = txn.get(&volume::key(volume))?;
@@ -223,9 +224,13 @@ fn leave_out(
 /// Removes the garbage among about `rows` stored rows of a family.
 pub(super) fn sweep(txn: &mut Txn<'_>, id: VolumeId, rows: usize) -> Applied<Response> {
     let Some(mut row) = txn.get::<FamilyRow>(&versions::family(id))? else { return Ok(Response::Done) };
-    // A server of release 0.4.0 takes no step for that table.
-    let has_index = txn.level()?.has(Feature::LostFileIndex);
-    let tables = VERSIONED.iter().filter(|table| **table != loss::LOST || has_index);
+    // A server takes no step for a table that is newer than its release.
+    let level = txn.level()?;
+    let tables = VERSIONED.iter().filter(|table| match **table {
+        loss::LOST => level.has(Feature::LostFileIndex),
+        held::BELOW => level.has(Feature::HeldNames),
+        _ => true,
+    });
     let mut tables = tables.map(|table| Bytes::from(Key::of(*table).number(id.0).done()));
     let (releases, from) =
         row.sweep.take().or_else(|| Some((row.family.releases(), tables.clone().next()?))).unwrap_or_default();

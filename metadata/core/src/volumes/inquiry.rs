@@ -3,9 +3,10 @@
 mod compat;
 
 use super::sharers::Sharers;
-use super::strict;
+use super::sparing::WHOLE_VOLUME;
 use super::succession::{Change, ClaimedInode, Involvement, LockNames};
 use super::traces::Trace;
+use super::{makers, strict};
 use crate::error::Applied;
 use crate::ops::remade_names::is_remade;
 use crate::ops::{policy, writers};
@@ -75,7 +76,9 @@ impl Inquiry<'_> {
             Some(row) => policy(self.txn, self.volume, &row)?.rule,
             None => OpenRule::Shared,
         };
-        Ok(ClaimedInode { inode, involvement, policy, change })
+        let is_moved =
+            self.has(Trace::Moved(inode))? != Some(false) || self.has(Trace::Moved(WHOLE_VOLUME))? == Some(true);
+        Ok(ClaimedInode { inode, involvement, policy, change, is_moved })
     }
 
     /// Whether the mount has a log open that it does not share with those who append to it. A mount without a rule lists
@@ -107,6 +110,10 @@ impl Inquiry<'_> {
 
     /// What has become of the lock names of a session, which has applied no mutation from `unapplied_from` on.
     pub(super) fn lock_names(&self, session: SessionId, unapplied_from: Sequence) -> Applied<LockNames> {
+        if let Some(replaced) = makers::replaced(self.txn, self.volume, self.session, None)? {
+            return Ok(LockNames::Broken(replaced.parent));
+        }
+        // Below feature level 6, only the mount knows its lock names.
         let Footprint { contact, lock_names, .. } = self.footprint;
         let Some(rule) = self.footprint.rule() else {
             return compat::lock_names(self.txn, self.volume, self.since, self.footprint, session, unapplied_from);

@@ -421,7 +421,7 @@ impl VolumesLead {
                 Some(row) => self.quiet.on_mutation(row.volume, *session, at),
                 None => self.quiet.disturb_all(at),
             },
-            Purpose::Take(_) => {}
+            Purpose::Take(_) | Purpose::Own(Work::Removals) => {}
             Purpose::Own(Work::Cleaned) if self.cleaner.reports_only_purges() => {}
             _ => self.quiet.disturb_all(at),
         }

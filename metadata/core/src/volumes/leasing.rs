@@ -165,8 +165,10 @@ impl Leasing {
             Decision::BeginGrace(volume, sessions) => {
                 cx.propose_own(Work::Grace(volume), VolumesCommand::BeginGrace { volume, sessions });
             }
-            Decision::LogTaking(taking) => {
-                cx.propose(Purpose::Take(None), VolumesCommand::of_taking(taking));
+            Decision::LogTakings(takings) => {
+                for part in takings.chunks(cx.config.limits.rows_per_command) {
+                    cx.propose(Purpose::Take(None), VolumesCommand::of_takings(part.to_vec()));
+                }
             }
             Decision::Answer(waiter, session, query) => {
                 cx.replies.end_hold(waiter.asker, cx.now);

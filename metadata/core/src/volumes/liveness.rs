@@ -97,10 +97,19 @@ impl Liveness {
     /// Whether a session was silent for so long that its lease has run out by any clock. `hasty` ticks are taken off
     /// the drift margin.
     pub(super) fn is_silent(&self, session: SessionId, row: &SessionRow, now: u64, hasty: u64) -> bool {
+        let is_awaited = self.awaited.get(&session).is_some_and(|until| now <= *until);
+        !is_awaited && self.has_run_out(session, row, now, hasty)
+    }
+
+    fn has_run_out(&self, session: SessionId, row: &SessionRow, now: u64, hasty: u64) -> bool {
         // A parked session that has sent a request since is being unparked.
         let parked = row.parked.is_some() && !self.is_heard_lately(session, now);
-        let is_awaited = self.awaited.get(&session).is_some_and(|until| now <= *until);
-        !is_awaited && (parked || self.unheard_for(session, now) + hasty > SILENT_TICKS)
+        parked || self.unheard_for(session, now) + hasty > SILENT_TICKS
+    }
+
+    /// As [`Self::is_overdue`], even if the session still has time to return from a shared outage.
+    pub(super) fn has_missed_ttl(&self, session: SessionId, row: &SessionRow, now: u64) -> bool {
+        self.has_run_out(session, row, now, ticks(DRIFT_MARGIN))
     }
 
     /// Whether a session was silent for its time to live, by this server's clock.

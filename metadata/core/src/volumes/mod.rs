@@ -29,6 +29,7 @@ mod limits;
 pub(crate) mod liveness;
 mod locks;
 mod logged_leases;
+mod makers;
 mod measuring;
 mod meters;
 mod numbers;
@@ -70,6 +71,7 @@ use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
 use crate::ops::Op;
 use crate::session_table::{InVolume, SessionTable};
+use crate::tables::held::{self, MakerRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::kept::{self, GraceRow, KeptRow};
 use crate::tables::lease::{self, LeaseRow};
@@ -117,6 +119,8 @@ pub(crate) struct Volumes {
     lockers: BTreeSet<(VolumeId, InodeId, SessionId)>,
     /// The sessions with `strict_fence`.
     strict: BTreeSet<SessionId>,
+    /// The makers that have removals on record.
+    removed_from: BTreeMap<(VolumeId, SessionId), MakerRow>,
     /// The ended sessions whose files are kept, and until when.
     kept: BTreeMap<SessionId, Timestamp>,
     graces: BTreeMap<VolumeId, GraceRow>,
@@ -267,6 +271,11 @@ impl Volumes {
         &self.strict
     }
 
+    /// The makers that have removals on record.
+    pub(crate) fn removed_from(&self) -> &BTreeMap<(VolumeId, SessionId), MakerRow> {
+        &self.removed_from
+    }
+
     /// The files that a session has open for writing without a write lease or a delegation.
     pub(crate) fn contended_files(&self, session: SessionId, volume: VolumeId) -> impl Iterator<Item = InodeId> + '_ {
         let all = (volume, InodeId(0), SessionId(0))..=(volume, InodeId(u64::MAX), SessionId(u64::MAX));
@@ -343,6 +352,13 @@ impl Volumes {
         }
     }
 
+    fn follow_maker(&mut self, key: &[u8], row: Option<MakerRow>) {
+        match row.filter(|row| row.oldest_removal.is_some()) {
+            Some(row) => self.removed_from.insert(held::maker_in(key), row),
+            None => self.removed_from.remove(&held::maker_in(key)),
+        };
+    }
+
     fn follow_row(&mut self, key: &[u8], value: Option<&bytes::Bytes>) -> Applied<()> {
         if key[0] == lock::LOCK {
             self.changed.locks.insert(lock::place(key));
@@ -397,6 +413,9 @@ impl Volumes {
             (taking::CONDUCT, value) if key.starts_with(&taking::all_strict()) => {
                 set_member(&mut self.strict, SessionId(number_at(key, 1)), value.is_some());
             }
+            (held::MOUNT, value) if key.starts_with(&held::makers()) => {
+                self.follow_maker(key, value.map(|value| decode(key, value)).transpose()?);
+            }
             (overwrites::UNTIMED, value) => {
                 self.changed.queues = true;
                 match value {
@@ -436,7 +455,13 @@ impl Machine for Volumes {
             overwrites::UNTIMED,
         ]
         .map(|table| vec![table]);
-        let parts = [mark::bounds_of(SessionId::SERVICE), kept::sessions(), kept::graces(), taking::all_strict()];
+        let parts = [
+            mark::bounds_of(SessionId::SERVICE),
+            kept::sessions(),
+            kept::graces(),
+            taking::all_strict(),
+            held::makers(),
+        ];
         for prefix in tables.into_iter().chain(parts) {
             for pair in view.range(KeyRange::prefix(prefix)) {
                 let (key, value) = pair?;
@@ -464,7 +489,7 @@ impl Machine for Volumes {
                 return reply_cache::mutate(txn, context, *session, *sequence, *answered_below, None);
             }
             VolumesCommand::Attach { session, volume, client, read_only } => {
-                sessions::attach(txn, context, *session, volume, client, *read_only)?
+                sessions::attach(txn, context, *session, volume, client, *read_only, None)?
             }
             VolumesCommand::ReleaseKept { session } => absences::release_kept(txn, context, *session)?,
             VolumesCommand::BeginGrace { volume, sessions } => {
@@ -514,6 +539,7 @@ impl Machine for Volumes {
             VolumesCommand::Take { ended, takings, last_heard } => {
                 let done = sessions::end(txn, context, ended)?;
                 strict::note_last_heard(txn, last_heard)?;
+                makers::note_last_heard(txn, last_heard)?;
                 takings::record_all(txn, context, takings)?;
                 done
             }
@@ -550,6 +576,9 @@ impl Machine for Volumes {
                 return self.apply(txn, context, &Command::Volumes((**rest).clone()));
             }
             VolumesCommand::Adopt { files, restored } => adoption::adopt(txn, files, *restored)?,
+            VolumesCommand::ForgetRemovals { makers, rows } => {
+                makers::forget_removals(txn, context, makers, *rows as usize)?
+            }
             VolumesCommand::DropVolume { volume } => deletion::drop_volume(txn, *volume)?,
             VolumesCommand::DropStep { volume, rows } => deletion::drop_step(txn, *volume, *rows as usize)?,
             VolumesCommand::Dropped { volume } => deletion::dropped(txn, *volume)?,

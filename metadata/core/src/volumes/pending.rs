@@ -75,6 +75,7 @@ pub(crate) enum Work {
     Sweep,
     Tails,
     Compared,
+    Removals,
 }
 
 /// What a read is for.

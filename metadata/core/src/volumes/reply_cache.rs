@@ -148,6 +148,9 @@ fn apply(
                 possible_writes::mutated(txn, context.index, volume, mutation, &outcome)?;
             }
             absences::mutated(txn, context, session, volume, mutation, &outcome)?;
+            if row.lease.is_held() {
+                takings::moved_alone(txn, context.index, volume, mutation)?;
+            }
             times::cover(txn, session, sequence, mutation)?;
             strict::mutated(txn, context.index, session, volume, mutation)?;
             Ok(Ok(outcome))

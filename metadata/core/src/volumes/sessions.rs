@@ -33,6 +33,7 @@ use holdfast_wire::volume::VolumeRecord;
 /// The number of ended sessions recorded individually. The floor covers older ones.
 const ENDED_KEPT: usize = 1024;
 
+/// Attaches a session. `previous` is the one from which its mount resumes.
 pub(super) fn attach(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
@@ -40,6 +41,7 @@ pub(super) fn attach(
     record: &VolumeRecord,
     client: &ClientRecord,
     read_only: bool,
+    previous: Option<SessionId>,
 ) -> Applied<Response> {
     if let Some(row) = txn.get::<SessionRow>(&session::key(session))? {
         live(txn, session)?;
@@ -72,12 +74,16 @@ pub(super) fn attach(
     if txn.get_raw(&volume::key(record.id))?.is_none() {
         make_root(txn, record, context.stamp);
     }
+    // A higher generation ends the absences of the lower ones.
+    let is_awaited = |absent, of: &ClientRecord| Some(absent) != previous && superseding(client, of).is_none();
+    let gets_lease = others.is_empty()
+        && (client.exclusive || !sparing::is_volume_spared(txn, record.id, context.stamp, is_awaited)?);
     let row = SessionRow {
         volume: record.id,
         client: client.clone(),
         read_only,
         phase: Phase::Attached,
-        lease: VolumeLease::new(others.is_empty()),
+        lease: VolumeLease::new(gets_lease),
         parked: None,
     };
     txn.put(session::key(session), &row);
@@ -102,7 +108,7 @@ pub(super) fn resume(
     if !is_retry && txn.get_raw(&session::ended(session))?.is_none() {
         resumption.check(txn, client)?;
     }
-    let attached = attach(txn, context, session, record, client, *read_only)?;
+    let attached = attach(txn, context, session, record, client, *read_only, Some(claim.previous))?;
     if !is_retry {
         let mut op = Op::new(txn, volume, session, context);
         resumption.restore(&mut op, context.index)?;

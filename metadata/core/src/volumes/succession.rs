@@ -40,6 +40,8 @@ pub(super) struct ClaimedInode {
     pub(super) involvement: Involvement,
     pub(super) policy: OpenRule,
     pub(super) change: Change,
+    /// Another host has renamed a directory above it.
+    pub(super) is_moved: bool,
 }
 
 /// What has become of the mount's lock names, from the best to the worst.
@@ -49,7 +51,7 @@ pub(super) enum LockNames {
     Intact,
     /// One may have been removed. Only `inquiry/compat.rs` finds this.
     InDoubt,
-    /// Another host has removed one of them and made it again, in this directory.
+    /// Another host has replaced one of them, in this directory.
     Broken(InodeId),
 }
 
@@ -79,11 +81,13 @@ pub(super) enum Replaced {
     Unreported,
     #[error("another host has changed inode {}, which this mount held", .0.get())]
     Inode(InodeId),
+    #[error("another host has renamed a directory above inode {}, which this mount held", .0.get())]
+    Moved(InodeId),
     #[error("other hosts have changed too many files to rule out inode {}", .0.get())]
     Overflow(InodeId),
     #[error("another host has locked inode {}", .0.get())]
     Lock(InodeId),
-    #[error("another host has removed and made again a name in inode {} that this mount may have made as a lock", .0.get())]
+    #[error("another host has replaced a name in inode {} that this mount may have made as a lock", .0.get())]
     LockName(InodeId),
 }
 
@@ -104,7 +108,12 @@ pub(super) fn decide(facts: &Facts) -> Result<(), Replaced> {
         return Err(Replaced::LockName(directory));
     }
     for claimed in &facts.inodes {
-        match (effective_involvement(claimed, facts.lock_names), claimed.change) {
+        let involvement = effective_involvement(claimed, facts.lock_names);
+        let is_held = matches!(involvement, Involvement::Shares | Involvement::Owns);
+        if check!("no resume below a renamed directory", is_held && claimed.is_moved) {
+            return Err(Replaced::Moved(claimed.inode));
+        }
+        match (involvement, claimed.change) {
             (Involvement::Runs | Involvement::Owns, _)
                 if check!("no resume after unreported uses", facts.has_unreported_uses) =>
             {
@@ -145,7 +154,10 @@ mod tests {
     const FILE: InodeId = InodeId(2);
 
     fn facts(involvement: Involvement, policy: OpenRule, change: Change) -> Facts {
-        Facts { inodes: vec![ClaimedInode { inode: FILE, involvement, policy, change }], ..Facts::default() }
+        Facts {
+            inodes: vec![ClaimedInode { inode: FILE, involvement, policy, change, is_moved: false }],
+            ..Facts::default()
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl TakeQueries {
         match leasing.with_leases(cx, |leases, view, out| leases.taking_arbiter(view).permit(session, inode, out)) {
             Permit::After(taking) if !is_logged => {
                 // It is asked again afterwards, because a holder may resume ahead of this command.
-                let command = VolumesCommand::of_taking(taking);
+                let command = VolumesCommand::of_takings(vec![taking]);
                 cx.propose(Purpose::Take(Some(TakeQuery { is_logged: true, ..query })), command);
             }
             Permit::Now | Permit::After(_) => return Some(query),

@@ -6,17 +6,19 @@
 
 use super::absences;
 use super::sharers::{self, Sharers};
-use super::traces::Trace;
+use super::sparing::WHOLE_VOLUME;
+use super::traces::{self, Trace};
 use crate::command::{Act, Taking};
 use crate::error::Applied;
 use crate::machine::Context;
 use crate::tables::absence::{self, UsesRow, WatchRow};
+use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::session::{self, SessionRow};
 use crate::txn::Txn;
 use holdfast_types::{LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, SizeCommit};
+use holdfast_wire::namespace::{FileKind, MTIME_UNCHANGED, Mutation, SizeCommit};
 use holdfast_wire::resume::Use;
 
 /// Applies the takings of a `Take`.
@@ -32,6 +34,10 @@ pub(super) fn record_all(txn: &mut Txn<'_>, context: &Context<'_>, takings: &[Ta
 
 fn record(txn: &mut Txn<'_>, at: LogIndex, stamp: Timestamp, volume: VolumeId, taking: Taking) -> Applied<()> {
     let Taking { session, inode, by } = taking;
+    if by == Act::Move {
+        let watch: Option<WatchRow> = txn.get(&absence::watch(volume))?;
+        return watch.map_or(Ok(()), |watch| Trace::Moved(inode).record(txn, volume, at, watch.newest));
+    }
     let sharers = Sharers::load(txn, volume, inode)?;
     let next = sharers.after(txn, volume, inode, session, by)?;
     if next != sharers {
@@ -46,8 +52,28 @@ fn record(txn: &mut Txn<'_>, at: LogIndex, stamp: Timestamp, volume: VolumeId, t
     }
 }
 
+/// Records the renames of directories in a mutation that the holder of the volume lease has just applied. It has answered
+/// them without the leader's search for held files, so they count for all files.
+pub(super) fn moved_alone(txn: &mut Txn<'_>, at: LogIndex, volume: VolumeId, mutation: &Mutation) -> Applied<()> {
+    let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(()) };
+    if !txn.level()?.has(Feature::DirectoryTakings) {
+        return Ok(());
+    }
+    let renames = traces::parts(mutation).filter(|part| matches!(part, Mutation::Rename { .. }));
+    for (parent, name) in renames.flat_map(Mutation::changed_entries) {
+        if txn.get::<EntryRow>(&entry::key(volume, parent, name))?.is_some_and(|row| row.kind == FileKind::Directory) {
+            return Trace::Moved(WHOLE_VOLUME).record(txn, volume, at, watch.newest);
+        }
+    }
+    Ok(())
+}
+
 /// Whether logging a taking would change any row.
 pub(super) fn is_news(txn: &Txn<'_>, volume: VolumeId, Taking { session, inode, by }: Taking) -> Applied<bool> {
+    if by == Act::Move {
+        let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(false) };
+        return Ok(Trace::Moved(inode).is_after(txn, volume, watch.newest)? != Some(true));
+    }
     let sharers = Sharers::load(txn, volume, inode)?;
     if sharers.after(txn, volume, inode, session, by)? != sharers {
         return Ok(true);

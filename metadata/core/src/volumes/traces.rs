@@ -29,6 +29,8 @@ pub(super) enum Trace<'a> {
     Writable(InodeId),
     /// It held an inode when it was fenced for silence. Feature level 5.
     Held(InodeId),
+    /// It has renamed a directory above an inode that was held. Feature level 6.
+    Moved(InodeId),
 }
 
 impl Trace<'_> {
@@ -41,6 +43,7 @@ impl Trace<'_> {
             Self::Remade(parent, name) => (3, hash(parent, name)),
             Self::Writable(inode) => (4, inode),
             Self::Held(inode) => (5, inode),
+            Self::Moved(inode) => (6, inode),
         };
         (absence::traces(volume, kind, subject), subject)
     }
@@ -112,7 +115,7 @@ pub(super) fn mutated(
 }
 
 /// A mutation, and the asynchronous operations in it.
-fn parts(mutation: &Mutation) -> impl Iterator<Item = &Mutation> {
+pub(super) fn parts(mutation: &Mutation) -> impl Iterator<Item = &Mutation> {
     let changes = if let Mutation::AsyncOps { changes, .. } = mutation { changes.as_slice() } else { &[] };
     std::iter::once(mutation).chain(changes.iter().map(|change| &change.mutation))
 }

@@ -4,7 +4,7 @@
 //! ```text
 //! second session attaches: lease recalled ──holder releases──▶ attached, no volume lease
 //!                              └──silent for TTL and margin──▶ ending ──fenced──▶ attached
-//! one session is left:     lease granted (committed before the session is told)
+//! one session is left:     lease granted (committed before the session is told), unless an absent mount has holds
 //! the others are parked:   they end after five minutes, so that the remaining session gets the lease
 //! ```
 //! * A holder that renews is never fenced, however long it takes to release the lease.
@@ -12,7 +12,7 @@
 //! * A new leader restarts every timer. Only a [predecessor](predecessors) ends before its timer has run out.
 //! * An event drives only its own volume, and a tick only the volumes that wait for something.
 //! * A silent session is parked. It loses nothing until another session needs what it holds, or a day has passed.
-//!   With `strict_fence`, any change of another session ends it.
+//!   It also ends if another session replaces a name that it holds, and with `strict_fence` after any change.
 
 mod attaching;
 mod endings;
@@ -24,6 +24,7 @@ use super::context::VolumesContext;
 use super::generations::Superseded;
 use super::leasing::Leasing;
 use super::pending::{Leaving, Work};
+use super::sparing;
 use super::takeovers::{Claim, Takeovers};
 use crate::api::{TICK, ticks};
 use crate::command::{Taking, VolumesCommand};
@@ -136,18 +137,27 @@ impl Waiting {
         session: SessionId,
         holds_wanted: impl FnOnce() -> Vec<Claims>,
     ) -> bool {
-        let is_overdue = |row: &&SessionRow| {
-            row.phase == Phase::Attached && cx.liveness.is_leading() && cx.liveness.is_overdue(session, row, cx.ticks)
+        let is_late = |row: &&SessionRow| {
+            row.phase == Phase::Attached
+                && cx.liveness.is_leading()
+                && cx.liveness.has_missed_ttl(session, row, cx.ticks)
         };
-        let Some(row) = cx.volumes.machine.sessions().get(&session).filter(is_overdue) else { return false };
-        let taker = holds_wanted()
-            .into_iter()
-            .flat_map(|(claims, wanted)| claims.into_iter().map(move |(holder, (by, _))| (holder, by, wanted)))
-            .find(|(holder, by, _)| *holder == session && cx.liveness.is_present(*by, cx.ticks));
-        let (by, wanted) = match (taker, self.overtaken.by(cx, session, row.volume)) {
-            (Some((_, by, wanted)), _) => (by, wanted),
-            (None, Some(by)) => (by, Wanted::AnyChange),
-            (None, None) => return false,
+        let Some(row) = cx.volumes.machine.sessions().get(&session).filter(is_late) else { return false };
+        let (by, wanted) = if let Some(by) = self.overtaken.name_replaced_by(cx, session, row.volume) {
+            // A shared outage gives it no more time: the other host has not waited, and already works under that lock.
+            (by, Wanted::Name)
+        } else if cx.liveness.is_overdue(session, row, cx.ticks) {
+            let taker = holds_wanted()
+                .into_iter()
+                .flat_map(|(claims, wanted)| claims.into_iter().map(move |(holder, (by, _))| (holder, by, wanted)))
+                .find(|(holder, by, _)| *holder == session && cx.liveness.is_present(*by, cx.ticks));
+            match (taker, self.overtaken.by(cx, session, row.volume)) {
+                (Some((_, by, wanted)), _) => (by, wanted),
+                (None, Some(by)) => (by, Wanted::AnyChange),
+                (None, None) => return false,
+            }
+        } else {
+            return false;
         };
         if !check!("a replaced session is no longer heard") {
             return false;
@@ -293,13 +303,18 @@ impl Waiting {
             cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         self.newcomers.tick_attaching(cx);
-        if cx.ticks.is_multiple_of(LOOK_TICKS) && cx.volumes.is_ready_to_lead() {
+        if !cx.volumes.is_ready_to_lead() {
+            return;
+        }
+        let is_time_to_look = cx.ticks.is_multiple_of(LOOK_TICKS);
+        self.overtaken.forget_removals(cx, is_time_to_look);
+        if is_time_to_look {
             if cx.ticks >= self.heard_until {
                 self.look_at_silence(cx);
             }
             self.look_who_is_wanted(cx, wanted(cx));
-            for session in cx.volumes.machine.strict() {
-                self.end_if_replaced(cx, *session, Vec::new);
+            for session in Overtaken::candidates(cx) {
+                self.end_if_replaced(cx, session, Vec::new);
             }
             let mut sessions = self.unmatched.changed_in_shard_0(cx);
             sessions.extend(self.unmatched.all());
@@ -394,7 +409,9 @@ impl Waiting {
         {
             waits |= !row.lease.is_held() && row.parked.is_none();
             // With the lease, a dead host's session would hold up snapshots and mounts.
-            if !cx.is_session_silent(*session, row) {
+            let is_spared =
+                || cx.look(|txn| sparing::is_volume_spared(txn, volume, cx.stamp(), |_, _| true)) == Ok(true);
+            if !row.lease.is_held() && !cx.is_session_silent(*session, row) && !is_spared() {
                 leasing.with_leases(cx, |leases, view, out| leases.grant_volume(view, *session, out));
             }
         }
@@ -457,9 +474,8 @@ impl Waiting {
     ) -> VolumesCommand {
         let silent = || ended.iter().filter(|(_, reason)| reason.is_silence()).map(|(session, _)| *session);
         let takings: Vec<Taking> = silent()
-            .flat_map(|holder| leasing.manager().takings().wanted_from(holder))
-            .filter(|(taker, ..)| cx.liveness.is_present(*taker, cx.ticks))
-            .map(|(session, place, by)| Taking { session, inode: place.inode, by })
+            .flat_map(|holder| leasing.manager().wanted_from(holder))
+            .filter(|taking| cx.liveness.is_present(taking.session, cx.ticks))
             .collect();
         let last_heard: Vec<_> =
             silent().filter_map(|session| Some((session, self.overtaken.last_heard(session)?))).collect();

@@ -331,8 +331,9 @@ impl Process {
         file
     }
 
+    /// Creates a file without `O_EXCL`, so its name is no lock.
     pub(super) async fn create(&mut self, parent: InodeId, text: &str) -> Exit<File> {
-        let reply = self.make(parent, text, NewNode::File, Some(WRITE)).await?;
+        let reply = self.make(parent, text, NewNode::File, Some(OpenMode { may_exist: true, ..WRITE })).await?;
         Ok(self.opened(reply))
     }
 

@@ -3,6 +3,7 @@
 //!
 //! * No change of a held file returns or reaches storage while the holder is silent and not fenced.
 //! * If the holder stays silent for 10 s while its successor waits, it stays out, and changes no file afterwards.
+//! * So it does if it stays silent for 10 s in all, and the successor has broken its lock name meanwhile.
 //! * If nothing was taken from it, it comes back with all its data.
 
 mod cast;
@@ -21,6 +22,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+/// The service's directory, within that of the job.
+const HOME: &str = "home";
 /// The file that the successor aims at, and one that only the owner uses.
 const TARGET: &str = "target";
 const OTHER: &str = "other";
@@ -37,6 +40,8 @@ type Tree = BTreeMap<String, Vec<u8>>;
 /// What the programs of one job know of each other.
 struct Service {
     cast: Cast,
+    /// The job's directory.
+    parent: InodeId,
     directory: InodeId,
     owner: usize,
     /// The moves of the cast's history that are done.
@@ -50,7 +55,8 @@ struct Service {
     inherited: RefCell<Option<Tree>>,
 }
 
-pub(super) async fn run(process: &mut Process, directory: InodeId) -> Exit<()> {
+pub(super) async fn run(process: &mut Process, parent: InodeId) -> Exit<()> {
+    let directory = process.mkdir(parent, HOME).await?;
     let hosts = process.round.cast.clone();
     let cast = Cast::draw(&mut process.prng, &process.round);
     let content = record(process.round.next_number(), WORDS);
@@ -58,6 +64,7 @@ pub(super) async fn run(process: &mut Process, directory: InodeId) -> Exit<()> {
     process.save(directory, TARGET, if cast.is_log() { Bytes::new() } else { content.clone() }).await?;
     let service = Rc::new(Service {
         cast,
+        parent,
         directory,
         owner: hosts[0],
         cue: Cell::new(0),

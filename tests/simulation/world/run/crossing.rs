@@ -24,8 +24,10 @@ fn name(letter: char, round: u32) -> FileName {
     FileName::new(format!("{letter}{round}").as_bytes()).expect("a valid name")
 }
 
+/// Only a directory is made exclusively. Any other create can be answered under a lease, in any directory.
 pub(super) fn make(parent: InodeId, name: FileName, node: NewNode) -> Call {
-    Call::Create { parent, name, node, mode: 0o755, umask: 0, uid: 0, gid: 0, exclusive: true, open: None }
+    let exclusive = node == NewNode::Directory;
+    Call::Create { parent, name, node, mode: 0o755, umask: 0, uid: 0, gid: 0, exclusive, open: None }
 }
 
 /// Runs a fault-free scenario in which `act` directs the hosts, followed by the audit and all checks.

@@ -70,7 +70,7 @@ impl Sim {
             self.come_to_stay(OTHER)?;
         }
         let (parent, name, node) = (InodeId::ROOT, name("log"), NewNode::File);
-        let open = Some(OpenMode { write: true, ..OpenMode::default() });
+        let open = Some(OpenMode { write: true, may_exist: true, ..OpenMode::default() });
         let create = Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open };
         let (inode, mut handle) = self.opening(ABSENT, create)?;
         let mut content = Vec::new();

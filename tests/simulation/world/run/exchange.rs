@@ -23,7 +23,7 @@ pub(super) const WRITES: OpenMode = OpenMode {
     append: false,
     durable: holdfast_client_core::Durability::Buffered,
     keep_atime: false,
-    may_exist: false,
+    may_exist: true,
 };
 
 impl Sim {

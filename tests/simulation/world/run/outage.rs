@@ -46,7 +46,7 @@ pub(super) fn set_lock(inode: InodeId, byte: u64, kind: Option<LockKind>) -> Cal
 }
 
 pub(super) fn create(text: &str, node: NewNode) -> Call {
-    let open = (node == NewNode::File).then(|| OpenMode { write: true, ..OpenMode::default() });
+    let open = (node == NewNode::File).then(|| OpenMode { write: true, may_exist: true, ..OpenMode::default() });
     let (parent, name) = (InodeId::ROOT, name(text));
     Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open }
 }

@@ -48,7 +48,7 @@ struct Tree {
 struct Waiting(usize);
 
 fn create(parent: InodeId, text: &str, node: NewNode) -> Call {
-    let open = (node == NewNode::File).then(|| OpenMode { write: true, ..OpenMode::default() });
+    let open = (node == NewNode::File).then(|| OpenMode { write: true, may_exist: true, ..OpenMode::default() });
     Call::Create { parent, name: name(text), node, mode: 0o755, umask: 0, uid: 0, gid: 0, exclusive: true, open }
 }
 

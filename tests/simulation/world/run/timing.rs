@@ -28,7 +28,7 @@ pub(super) fn call(sim: &mut Sim, host: usize, call: Call) -> Result<Vec<Reply>,
 /// Creates a file in the root on host 0, and opens it for writing.
 pub(super) fn create_open(sim: &mut Sim, name: &str) -> Result<(HandleId, InodeId), String> {
     let (parent, name, node) = (InodeId::ROOT, FileName::new(name.as_bytes()).expect("a valid name"), NewNode::File);
-    let open = Some(OpenMode { write: true, ..OpenMode::default() });
+    let open = Some(OpenMode { write: true, may_exist: true, ..OpenMode::default() });
     let create = Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open };
     match call(sim, 0, create)?.as_slice() {
         [Reply::Created { attributes, handle: Some(handle), .. }] => Ok((*handle, attributes.inode)),

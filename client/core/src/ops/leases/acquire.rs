@@ -7,6 +7,7 @@ use crate::file::Files;
 use crate::lease::Wait;
 use crate::namespace::{Found, Neighbours, Origin, Walk, is_ordinary_xattr};
 use crate::ops::caching::prefetch;
+use crate::ops::names::async_ops;
 use crate::ops::state::requester::Requester;
 use crate::sink::WaitFor;
 use holdfast_types::{FileName, InodeId};
@@ -42,8 +43,13 @@ pub(in crate::ops) fn follow_demand(cx: &mut Requester<'_>, request: &Request, o
         _ if !is_possible(cx) => {}
         (Request::Mutate(Mutation::Open { inode, access: Access::Write }), Some(_)) => missed(cx, *inode),
         _ if cx.config.async_ops_max == 0 => {}
-        (Request::Mutate(Mutation::Create { parent, .. }), Some(Outcome::Created { attributes, new: true, .. })) => {
-            missed(cx, *parent);
+        (
+            Request::Mutate(create @ Mutation::Create { parent, .. }),
+            Some(Outcome::Created { attributes, new: true, .. }),
+        ) => {
+            if !is_committed_anyway(cx, create) {
+                missed(cx, *parent);
+            }
             cx.demand.want((attributes.kind == FileKind::Directory).then_some(attributes.inode));
         }
         (
@@ -54,7 +60,9 @@ pub(in crate::ops) fn follow_demand(cx: &mut Requester<'_>, request: &Request, o
             ),
             Some(_),
         ) => missed(cx, *parent),
-        (Request::Mutate(Mutation::Rename { from_parent, to_parent, .. }), Some(_)) => {
+        (Request::Mutate(rename @ Mutation::Rename { from_parent, to_parent, .. }), Some(_))
+            if !is_committed_anyway(cx, rename) =>
+        {
             missed(cx, *from_parent);
             if to_parent != from_parent {
                 missed(cx, *to_parent);
@@ -62,6 +70,12 @@ pub(in crate::ops) fn follow_demand(cx: &mut Requester<'_>, request: &Request, o
         }
         _ => {}
     }
+}
+
+/// Whether no lease would have spared a mutation its commit. Below feature level 6, a mutation does not say whether the
+/// program has asked for `O_EXCL`.
+pub(super) fn is_committed_anyway(cx: &Requester<'_>, mutation: &Mutation) -> bool {
+    cx.metadata.cluster.has(Feature::HeldNames) && async_ops::may_take_contested_lock(cx, mutation)
 }
 
 // ---- batches ----
@@ -78,6 +92,9 @@ struct Need<'a> {
 
 /// The leases that a call needs, with those of directories last. `None` if leases would not spare it the wait.
 fn needs_of<'a>(cx: &mut Requester<'_>, files: &Files, call: &'a Call) -> Option<Vec<Need<'a>>> {
+    if call.holds_name_in().is_some_and(|parent| async_ops::is_contested(cx, parent)) {
+        return None;
+    }
     let has_links_and_xattrs = cx.metadata.cluster.has(Feature::AsyncLinksAndXattrs);
     let directory = |inode: &InodeId| Need { inode: *inode, entry: None, only: Some(FileKind::Directory) };
     // For a file that is being written, the open has decided.

@@ -166,6 +166,7 @@ pub(in crate::ops) fn follow_demand(cx: &mut Requester<'_>, request: &Request, o
             if let Mutation::Create { parent, .. } = mutation
                 && matches!(outcome, Some(Outcome::Created { new: true, .. }))
                 && acquire::is_possible(cx)
+                && !acquire::is_committed_anyway(cx, mutation)
             {
                 cx.turns.on_waited(*parent, true, now);
             }

@@ -31,6 +31,11 @@ pub(in crate::ops) fn try_answer(
     if cx.config.read_only || cx.log.len() >= cx.config.async_ops_max || cx.is_recovering() {
         return None;
     }
+    if check!("a name that may be a lock waits for its commit", may_take_contested_lock(cx, mutation))
+        || check!("the leader decides the rename of a directory", moves_seen_directory(cx, mutation))
+    {
+        return None;
+    }
     let now = cx.now();
     let changed = Changed::by(mutation, cx.names);
     let is_leased = cx.leases.can_inherit() && changed.all().all(|inode| cx.leases.may(inode, Rights::CHANGE, now));
@@ -55,6 +60,26 @@ pub(in crate::ops) fn try_answer(
     }
     enter(cx, data, staging, id, change, inodes, &outcome);
     Some(outcome)
+}
+
+/// Whether other hosts may take locks in a directory: one of them may have made or changed it.
+pub(in crate::ops) fn is_contested(cx: &Requester<'_>, directory: InodeId) -> bool {
+    !cx.leases.is_unseen(directory) && !cx.names.is_own_directory(directory)
+}
+
+/// Whether a mutation may take a lock that other hosts take too. No lease spares it the commit: a mount that is cut off would
+/// take the lock in its own memory, and another host would take it again after the fence.
+pub(in crate::ops) fn may_take_contested_lock(cx: &Requester<'_>, mutation: &Mutation) -> bool {
+    mutation.held_entry().is_some_and(|(parent, _)| is_contested(cx, parent))
+}
+
+/// Whether a mutation renames a directory below which other hosts may hold files. Its lease does not cover those.
+fn moves_seen_directory(cx: &mut Requester<'_>, mutation: &Mutation) -> bool {
+    matches!(mutation, Mutation::Rename { .. })
+        && mutation.changed_entries().any(|(parent, name)| {
+            cx.names.is_subdirectory(parent, name)
+                && cx.names.entry(parent, name).inode().is_some_and(|inode| !cx.leases.is_unseen(inode))
+        })
 }
 
 fn predict(cx: &mut Requester<'_>, files: &Files, change: &mut AsyncOp) -> Option<Outcome> {

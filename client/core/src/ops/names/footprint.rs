@@ -8,7 +8,7 @@ use crate::file::{File, Files, Guards, Then, retained};
 use crate::journal::LostFile;
 use crate::ops::state::context::Context;
 use crate::ops::state::requester::Requester;
-use crate::recovery::{PlacedAppend, Statement, Tail};
+use crate::recovery::{LockNames, PlacedAppend, Statement, Tail};
 use crate::sink::Doubt;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, check};
 use holdfast_wire::footprint::{Footprint, LockName, ResumeRule, SharedDirectory, SharedLog};
@@ -22,6 +22,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A mutation has succeeded, here or at the leader.
 pub(super) fn on_mutation(cx: &mut Requester<'_>, caller: Option<CallId>, mutation: &Mutation, outcome: &Outcome) {
+    if cx.metadata.cluster.has(Feature::HeldNames) {
+        // The service records them. The list would only go stale.
+        cx.notes.lock_names = LockNames::default();
+        return;
+    }
     let may_exist = match caller.and_then(|id| cx.sink.calls.get(id)) {
         Some(Call::Create { exclusive, open: Some(mode), .. }) => mode.may_exist || !exclusive,
         _ => false,

@@ -15,7 +15,8 @@ use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
 /// When a create was answered.
@@ -48,9 +49,14 @@ pub(in crate::ops) fn create(
     }
     let Some(call) = cx.lock_names(id, call) else { return };
     let Call::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } = call.clone() else { return };
+    // Without `O_EXCL` the name is no lock, even if the call is exclusive.
+    let is_plain = exclusive && open.is_some_and(|mode| mode.may_exist);
     let open = open.map(|mode| mode.access());
-    let mutation = Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open };
-    match (async_ops::try_answer(cx, data, staging, id, &mutation), open) {
+    let create =
+        |node, exclusive| Mutation::Create { parent, name: name.clone(), node, mode, umask, uid, gid, exclusive, open };
+    let answer = async_ops::try_answer(cx, data, staging, id, &create(node.clone(), exclusive && !is_plain));
+    let node = if is_plain && cx.metadata.cluster.has(Feature::HeldNames) { NewNode::PlainFile } else { node };
+    match (answer, open) {
         (Some(outcome), Some(_)) => {
             let answered = Answered { at: LogIndex(0), cache_epoch: cx.leases.cache_epoch() };
             on_created(cx, &mut data.files, id, call, answered, Ok(outcome));
@@ -61,8 +67,8 @@ pub(in crate::ops) fn create(
             cx.unlock_names(id);
             cx.sink.fail(id, ClientError::NoSpace);
         }
-        (None, Some(_)) => cx.mutate(mutation, Purpose::Create(id, Box::new(call))),
-        (None, None) => cx.mutate(mutation, Purpose::Reply(id)),
+        (None, Some(_)) => cx.mutate(create(node, exclusive), Purpose::Create(id, Box::new(call))),
+        (None, None) => cx.mutate(create(node, exclusive), Purpose::Reply(id)),
     }
 }
 

@@ -9,7 +9,8 @@
 //! * While a volume has an absence, every change of an inode that the absent mount can know, every lease that allows one
 //!   and every granted lock is recorded in the command that applies it. `takings.rs` adds the changes of bytes.
 //! * The holder of the volume lease opens and locks locally, and reports that before it gives up the lease. A lease
-//!   that ends without a report counts as a use of everything.
+//!   that ends without a report counts as a use of everything. So from feature level 6, a volume's only mount does not
+//!   get that lease while an absent one has holds.
 //! * Whatever no longer fits in the bounded tables counts as a conflict.
 //! * An absence resumes at most once.
 //! * From feature level 3, a mount that resumes with buffered changes stays watched until it has its write leases back
@@ -34,7 +35,7 @@ mod watch;
 
 pub(super) use awaited_replay::{may_replay, replay_granted};
 pub(super) use kept::{forget_volume, release_kept};
-pub(super) use register::{ended, forget, may_resume, resumable, with_unflushed};
+pub(super) use register::{ended, forget, has_holder, may_resume, note_rollback, resumable, with_unflushed};
 pub(super) use resumption::Resumption;
 pub(super) use uses::{mutated, reported};
 pub(super) use watch::{is_watched, record, volume_lease_ended};

@@ -11,14 +11,16 @@ use crate::machine::Context;
 use crate::tables::absence::{self, AbsenceRow, NumberRow, UncommittedRow};
 use crate::tables::answer::{self, AnswerRow, AnswersRow};
 use crate::tables::session::SessionRow;
-use crate::tables::{number_at, taking};
+use crate::tables::{held, lease, lock, mark, number_at, taking};
 use crate::txn::{Txn, decode};
-use crate::volumes::succession;
 use crate::volumes::unflushed::holds_writable;
+use crate::volumes::{makers, succession};
+use bytes::Bytes;
 use holdfast_store::KeyRange;
-use holdfast_types::{LogIndex, Sequence, SessionId, VolumeId};
-use holdfast_wire::end_reason::EndReason;
+use holdfast_types::{LogIndex, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::Feature;
+use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::Outcome;
 use holdfast_wire::outside_writer::OutsideWriter;
 use holdfast_wire::resume::{Claim, Resumable};
@@ -47,8 +49,61 @@ pub(crate) fn ended(
         if *reason != EndReason::Expired && level.has(Feature::Footprints) {
             kept::keep(txn, context, row.volume, session)?;
         }
+        // The mount that a host has replaced returns only if that host was a clone.
+        let is_expected = !matches!(reason, EndReason::Expired | EndReason::Displaced(Wanted::Place));
+        if is_expected && level.has(Feature::SparedVolumes) && has_holds(txn, session, row)? {
+            txn.put_raw(held::spared_for(row.volume, session), Bytes::new());
+        }
+    } else {
+        makers::retire(txn, row.volume, session)?;
     }
     AwaitedReplay::end(txn, session)
+}
+
+/// Whether opens and locks that no record has could keep the mount of an ending session out.
+fn has_holds(txn: &Txn<'_>, session: SessionId, row: &SessionRow) -> Applied<bool> {
+    let is_strict = txn.get_raw(&taking::strict(session))?.is_some();
+    if row.lease.is_held() || is_strict || AwaitedReplay::of(txn, session)?.is_some() {
+        return Ok(true);
+    }
+    for prefix in [mark::opened_by(session), lock::all_by_session(session), lease::all_of(session)] {
+        if !txn.prefix(prefix, 1)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether an absent mount of a volume has holds, and may resume. `counts` selects the absent sessions.
+pub(crate) fn has_holder(
+    txn: &Txn<'_>,
+    volume: VolumeId,
+    now: Timestamp,
+    counts: impl Fn(SessionId, &ClientRecord) -> bool,
+) -> Applied<bool> {
+    if Watch::of(txn, volume)?.is_none_or(|watch| watch.has_expired(now)) {
+        return Ok(false);
+    }
+    for (key, _) in txn.prefix(held::spared_for_any(volume), usize::MAX)? {
+        let session = SessionId(number_at(&key, 2));
+        if let Some(absent) = txn.get::<AbsenceRow>(&absence::key(session))?
+            && counts(session, &absent.client)
+            && may_resume(txn, &absent)?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Records why the absent mounts of a volume that is about to be rolled back cannot resume.
+pub(crate) fn note_rollback(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<()> {
+    if txn.level()?.has(Feature::SparedVolumes) && is_watched(txn, volume)? {
+        for absent in resumable(txn)?.into_iter().filter(|absent| absent.volume == volume) {
+            txn.put_raw(held::rolled_back(absent.session), Bytes::new());
+        }
+    }
+    Ok(())
 }
 
 fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<()> {
@@ -117,6 +172,7 @@ pub(super) fn resumed(txn: &mut Txn<'_>, claim: &Claim, session: SessionId, at: 
     } else {
         Watch::remove_absence(txn, &absent)?;
     }
+    remove_if_present(txn, held::spared_for(absent.volume, claim.previous))?;
     txn.put(key, &AbsenceRow { resumed: Some((session, at)), ..absent });
     Ok(())
 }
@@ -132,6 +188,9 @@ pub(crate) fn forget(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
         remove_if_present(txn, absence::uncommitted(session))?;
         remove_if_present(txn, taking::recovered(session))?;
         remove_if_present(txn, taking::last_heard(session))?;
+        remove_if_present(txn, held::spared_for(absent.volume, session))?;
+        remove_if_present(txn, held::rolled_back(session))?;
+        makers::retire(txn, absent.volume, session)?;
     }
     Ok(())
 }

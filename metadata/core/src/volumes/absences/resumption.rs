@@ -6,15 +6,16 @@ use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::ops::Op;
 use crate::tables::absence::{self, AbsenceRow, UsesRow};
-use crate::tables::inode;
 use crate::tables::session::{self, EndedRow, Phase, SessionRow};
+use crate::tables::{held, inode};
 use crate::txn::Txn;
 use crate::volumes::inquiry::{self, Inquiry};
 use crate::volumes::succession::{self, Involvement};
-use crate::volumes::{sharers, strict};
+use crate::volumes::{makers, sharers, strict};
 use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, VolumeId, check};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::footprint::Footprint;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome};
 use holdfast_wire::resume::Claim;
@@ -54,7 +55,7 @@ impl<'a> Resumption<'a> {
             if !check!("no resume from an expired or used absence") {
                 return Ok(());
             }
-            return Err(refusal(format_args!("session {} ended over a day ago, or has already resumed", previous.0)));
+            return Err(refusal(why_unwatched(txn, previous, &absent)?));
         };
         let mut attached = txn.sessions_of(volume)?.into_iter().map(|(_, row)| row);
         if let Some(row) =
@@ -137,6 +138,7 @@ impl<'a> Resumption<'a> {
                 strict::begin(op.txn, op.volume, session)?;
             }
         }
+        makers::resumed(op, claim.previous)?;
         register::resumed(op.txn, claim, op.session, at)
     }
 
@@ -161,6 +163,20 @@ impl<'a> Resumption<'a> {
 
 fn refusal(why: impl std::fmt::Display) -> Fail {
     Fail::Unkept(MetadataError::SessionEnded { reason: EndReason::Other(format!("cannot resume: {why}")) })
+}
+
+/// Why no watch covers the absence of a session.
+fn why_unwatched(txn: &Txn<'_>, session: SessionId, absent: &AbsenceRow) -> Applied<String> {
+    let id = session.0;
+    Ok(if absent.resumed.is_some() {
+        format!("session {id} has already resumed")
+    } else if txn.get_raw(&held::rolled_back(session))?.is_some() {
+        format!("the volume was rolled back to a snapshot after session {id} had ended")
+    } else if txn.level()?.has(Feature::SparedVolumes) {
+        format!("session {id} ended over a day ago")
+    } else {
+        format!("session {id} ended over a day ago, or the volume was rolled back since")
+    })
 }
 
 fn end_reason(txn: &Txn<'_>, session: SessionId) -> Applied<Option<EndReason>> {

@@ -76,6 +76,10 @@ impl Watch {
         self.row.from <= since
     }
 
+    pub(super) fn has_expired(&self, now: Timestamp) -> bool {
+        now > self.row.until
+    }
+
     pub(super) fn has_one_absence(&self) -> bool {
         self.row.absent == 1
     }

@@ -29,8 +29,8 @@ pub(crate) enum Decision {
     LogRelease(Waiter, SessionId, Release),
     /// Log the beginning of a volume's grace period for these sessions.
     BeginGrace(VolumeId, Vec<SessionId>),
-    /// Log a taking, ahead of the mutation that makes it.
-    LogTaking(Taking),
+    /// Log takings, ahead of the mutation that makes them.
+    LogTakings(Vec<Taking>),
     /// Run a query again, and answer it.
     Answer(Waiter, SessionId, Query),
     /// Refuse a query.

@@ -9,12 +9,14 @@ use super::table::LeaseTable;
 use super::takings::{Effect, Take};
 use super::view::{Place, View};
 use crate::command::Act;
+use crate::error::Applied;
 use crate::ops::{find_inode, policy};
+use crate::tables::entry::{self, EntryRow};
 use crate::tables::mark;
 use crate::volumes::takings::act_of_commit;
 use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
 use holdfast_wire::level::Feature;
-use holdfast_wire::namespace::{FileKind, Mutation};
+use holdfast_wire::namespace::{FileKind, Mutation, RenameMode};
 use holdfast_wire::open::OpenRule;
 
 /// The session's volume, if its changes may have to be taken from others.
@@ -63,6 +65,27 @@ pub(super) fn taken_by(view: &View<'_>, request: &MutationRequest) -> Vec<Take> 
     }
 }
 
+/// The directories that a mutation gives another path.
+pub(super) fn moved_directories(view: &View<'_>, request: &MutationRequest) -> Vec<Place> {
+    let Some(Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, .. }) = request.mutation() else {
+        return Vec::new();
+    };
+    let volume = view.shared_volume_of(request.session);
+    let Some(volume) = volume.filter(|_| view.machine().level().has(Feature::DirectoryTakings)) else {
+        return Vec::new();
+    };
+    // Applying the mutation reports an unreadable table.
+    let find =
+        |parent, name| view.read(|txn| txn.get::<EntryRow>(&entry::key(volume, parent, name))).unwrap_or_default();
+    let moved = match (find(*from_parent, from_name), find(*to_parent, to_name)) {
+        (Some(source), Some(target)) if source.inode == target.inode || mode.refuses_target() => Vec::new(),
+        (Some(source), Some(target)) if *mode == RenameMode::Exchange => vec![source, target],
+        (source, _) => Vec::from_iter(source),
+    };
+    let directories = moved.into_iter().filter(|entry| entry.kind == FileKind::Directory);
+    directories.map(|entry| Place { volume, inode: entry.inode }).collect()
+}
+
 /// Whether a rename fails if this target exists.
 fn is_refused_target(mutation: &Mutation, target: Target<'_>) -> bool {
     matches!(mutation, Mutation::Rename { to_parent, to_name, mode, .. }
@@ -94,12 +117,13 @@ pub(super) fn holders(view: &View<'_>, table: &LeaseTable, take: Take) -> Vec<Se
 }
 
 fn exclusive_openers(view: &View<'_>, Place { volume, inode }: Place) -> Vec<SessionId> {
-    let openers = view.read(|txn| {
-        let row = find_inode(txn, volume, inode)?;
-        if row.kind != FileKind::File || policy(txn, volume, &row)?.rule != OpenRule::Exclusive {
-            return Ok(Vec::new());
-        }
-        txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)
+    let openers: Applied<_> = view.read(|txn| {
+        let openers = txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)?;
+        let is_exclusive = || -> Applied<bool> {
+            let row = find_inode(txn, volume, inode)?;
+            Ok(row.kind == FileKind::File && policy(txn, volume, &row)?.rule == OpenRule::Exclusive)
+        };
+        Ok(if !openers.is_empty() && is_exclusive()? { openers } else { Vec::new() })
     });
     // Applying the mutation reports a missing inode or an unreadable table.
     openers.unwrap_or_default().iter().map(|(key, _)| mark::opener_in(key)).collect()

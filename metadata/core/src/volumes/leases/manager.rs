@@ -19,13 +19,14 @@ use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
 use super::lapses::Lapses;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
+use super::searches::Searches;
 use super::table::{Lease, LeaseTable, RecallRequest};
 use super::taking_arbiter::TakingArbiter;
 use super::takings::Takings;
 use super::turns::{self, Turns};
 use super::view::{Place, View};
 use crate::api::ticks;
-use crate::command::VolumesCommand;
+use crate::command::{Act, Taking, VolumesCommand};
 use crate::ops::{find_inode, obstacles};
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
@@ -41,6 +42,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Ticks between searches for the takings of sessions that have ended, or have closed their files under a lease.
 const SWEEP_TICKS: u64 = 20;
+/// The most inodes below one directory whose taking the command of a fence records. The rename itself records the rest.
+const MOVES_WITH_FENCE_MAX: usize = 4096;
 
 /// Whether something other than a lease forbids giving a session the write lease of an inode.
 type Withheld<'a> = &'a dyn Fn(SessionId, Place) -> bool;
@@ -72,6 +75,7 @@ pub(crate) struct LeaseManager {
     lapses: Lapses,
     queue: WaitQueue,
     takings: Takings,
+    searches: Searches,
     turns: Turns,
 }
 
@@ -86,15 +90,27 @@ impl LeaseManager {
         &self.takings
     }
 
+    /// What takers are waiting to take from a holder, with what is held below the directories among that.
+    pub(crate) fn wanted_from(&self, holder: SessionId) -> impl Iterator<Item = Taking> + '_ {
+        self.takings.wanted_from(holder).flat_map(|(session, place, by)| {
+            let below = self.searches.held(session, place).map(move |inode| Taking { session, inode, by: Act::Move });
+            std::iter::once(Taking { session, inode: place.inode, by }).chain(below.take(MOVES_WITH_FENCE_MAX))
+        })
+    }
+
     /// Decides which requests may take their files.
     pub(crate) fn taking_arbiter<'a>(&'a mut self, view: &'a View<'a>) -> TakingArbiter<'a> {
-        TakingArbiter { takings: &mut self.takings, table: &self.table, view }
+        TakingArbiter { takings: &mut self.takings, searches: &mut self.searches, table: &self.table, view }
     }
 
     /// A session has sent a request. Returns whether a taker was waiting for that.
     pub(crate) fn hear(&mut self, view: &View<'_>, session: SessionId) -> bool {
         let is_live = view.machine().sessions().get(&session).is_some_and(|row| row.phase == Phase::Attached);
-        is_live && self.takings.hear(session)
+        if !is_live {
+            return false;
+        }
+        let has_ended_search = self.searches.hear(session);
+        self.takings.hear(session) || has_ended_search
     }
 
     // ---- mutations ----
@@ -757,6 +773,7 @@ impl LeaseManager {
         self.table.expire_recalls(view.ticks);
         self.turns.expire(view.now);
         self.takings.expire(view.ticks);
+        self.searches.expire(view.ticks);
         if view.ticks.is_multiple_of(SWEEP_TICKS) {
             let holds = |session, Place { volume, inode }| {
                 view.machine().writers_and_lockers(volume, inode).any(|of| of == session)
@@ -775,6 +792,7 @@ impl LeaseManager {
             + self.cooldowns.records()
             + self.turns.records()
             + self.takings.records()
+            + self.searches.records()
             + self.lapses.records()
     }
 

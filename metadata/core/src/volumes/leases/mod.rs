@@ -25,6 +25,7 @@ mod holds;
 mod lapses;
 mod manager;
 mod queue;
+mod searches;
 mod table;
 mod taking_arbiter;
 pub(super) mod takings;

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a wish is remembered. A waiting mount repeats its request within 3 s.
-const WISH_TICKS: u64 = ticks(Duration::from_secs(5));
+pub(super) const WISH_TICKS: u64 = ticks(Duration::from_secs(5));
 
 /// What a request does to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -152,7 +152,8 @@ impl State {
             Some(Act::Append | Act::Extend) if involvement == Involvement::Shares => Change::Added,
             Some(_) => Change::Other,
         };
-        let claimed = ClaimedInode { inode: FILE.inode, involvement, policy: OpenRule::Shared, change };
+        let claimed =
+            ClaimedInode { inode: FILE.inode, involvement, policy: OpenRule::Shared, change, is_moved: false };
         Facts { inodes: vec![claimed], ..Facts::default() }
     }
 }

@@ -44,8 +44,10 @@ pub(super) enum Act {
     Renames,
     RenamesOver,
     Unlinks,
+    /// It renames the service's directory.
+    RenamesParent,
     Locks,
-    /// It removes the owner's lock name, makes it again, and saves a file.
+    /// It makes the owner's lock name again or renames another directory over it, and saves a file.
     BreaksLock,
     /// It saves a file under a name of its own.
     Creates,
@@ -54,7 +56,7 @@ pub(super) enum Act {
     Reads,
 }
 
-const TAKINGS: [Act; 9] = [
+const TAKINGS: [Act; 10] = [
     Act::Overwrites,
     Act::Appends,
     Act::Truncates,
@@ -64,6 +66,7 @@ const TAKINGS: [Act; 9] = [
     Act::Renames,
     Act::RenamesOver,
     Act::Unlinks,
+    Act::RenamesParent,
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +98,7 @@ impl Cast {
     pub(super) fn draw(prng: &mut Prng, round: &Round) -> Self {
         let mut uses =
             *prng.pick(&[Use::Overwrites, Use::Overwrites, Use::NeverWrites, Use::Appends, Use::Appends, Use::Locks]);
-        let act = if prng.chance(1, if round.is_strict { 2 } else { 20 }) {
+        let act = if prng.chance(1, if round.is_strict { 2 } else { 5 }) {
             uses = *prng.pick(&[uses, Use::Nothing]);
             Act::BreaksLock
         } else if prng.chance(2, 5) {
@@ -104,6 +107,7 @@ impl Cast {
             match uses {
                 Use::Appends if prng.chance(2, 3) => Act::Appends,
                 Use::Locks if prng.chance(1, 2) => Act::Locks,
+                _ if prng.chance(1, 5) => Act::RenamesParent,
                 _ => *prng.pick(&TAKINGS),
             }
         };

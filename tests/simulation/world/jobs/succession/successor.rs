@@ -1,7 +1,7 @@
 //! The program that takes over, and decides by the owner's silence whether it has replaced the owner.
 
 use super::cast::{Act, Role};
-use super::{LOCK, Service, TARGET};
+use super::{HOME, LOCK, Service, TARGET};
 use crate::appends::record;
 use crate::jobs::process::{Exit, File, Process, name};
 use crate::jobs::round::{Stage, Taking};
@@ -54,7 +54,7 @@ async fn take(process: &mut Process, service: &Service, kept: Option<File>) -> E
     let (act, directory, round) = (service.cast.act, service.directory, process.round.clone());
     // These steps may wait for the owner too, but take nothing.
     let inode = process.lookup(directory, TARGET).await?;
-    let is_by_name = matches!(act, Act::Renames | Act::RenamesOver | Act::Unlinks);
+    let is_by_name = matches!(act, Act::Renames | Act::RenamesOver | Act::Unlinks | Act::RenamesParent);
     let is_by_name = is_by_name || (act == Act::Truncates && process.prng.chance(1, 2));
     let file = if is_by_name { None } else { Some(open(process, service, kept).await?) };
     round.is_contested.set(true);
@@ -95,7 +95,7 @@ async fn change_open_file(process: &mut Process, service: &Service, file: File) 
 }
 
 async fn change_by_name(process: &mut Process, service: &Service, inode: InodeId) -> Exit<()> {
-    let parent = service.directory;
+    let parent = if service.cast.act == Act::RenamesParent { service.parent } else { service.directory };
     let rename = |from, to| Call::Rename {
         from_parent: parent,
         from_name: name(from),
@@ -107,18 +107,24 @@ async fn change_by_name(process: &mut Process, service: &Service, inode: InodeId
         Act::Truncates => process.resize(inode, 4).await,
         Act::Renames => process.call(rename(TARGET, NEW)).await.map(drop),
         Act::RenamesOver => process.call(rename(NEW, TARGET)).await.map(drop),
+        Act::RenamesParent => process.call(rename(HOME, NEW)).await.map(drop),
         Act::Unlinks => process.call(Call::Unlink { parent, name: name(TARGET) }).await.map(drop),
         other => unreachable!("{other:?} needs a descriptor"),
     }
 }
 
-/// Makes a change that takes no file. Returns whether it has replaced the owner, as it does under `strict_fence`.
+/// Makes a change that takes no file. Returns whether it has replaced the owner, as a broken lock name does, and any change
+/// under `strict_fence`.
 async fn change_beside(process: &mut Process, service: &Service, kept: Option<File>) -> Exit<bool> {
     let (act, directory, round) = (service.cast.act, service.directory, process.round.clone());
-    // An owner that has the volume to itself holds all of it, and a broken lock name may keep any mount out.
-    round.is_contested.set(round.is_strict || round.starts_alone || act == Act::BreaksLock);
+    let overtakes = round.is_strict || act == Act::BreaksLock;
+    // An owner that has the volume to itself holds all of it.
+    round.is_contested.set(overtakes || round.starts_alone);
     let began = round.now.get();
-    if act == Act::BreaksLock {
+    if act == Act::BreaksLock && process.prng.chance(1, 3) {
+        process.mkdir(directory, NEW).await?;
+        process.rename(directory, NEW, LOCK).await?;
+    } else if act == Act::BreaksLock {
         process.call(Call::RemoveDirectory { parent: directory, name: name(LOCK), found: None }).await?;
         process.mkdir(directory, LOCK).await?;
     }
@@ -137,7 +143,7 @@ async fn change_beside(process: &mut Process, service: &Service, kept: Option<Fi
 
     let (host, ended) = (service.owner, round.now.get());
     let covers_change = |silence: &std::ops::Range<Duration>| silence.start + IN_FLIGHT <= began && ended < silence.end;
-    let Some(silence) = round.hosts[host].silence_at(began).filter(|silence| round.is_strict && covers_change(silence))
+    let Some(silence) = round.hosts[host].silence_at(began).filter(|silence| overtakes && covers_change(silence))
     else {
         return Ok(false);
     };
