@@ -103,7 +103,7 @@ impl<C: Cluster> ClusterVolumes<C> {
             former: FormerPlaces::of(&facts.labels),
             access,
             read_only,
-            notify: kept(NOTIFY) == Some("true"),
+            notify: kept(NOTIFY).map(|flag| flag == "true"),
             open,
             from,
             schedule,
@@ -228,7 +228,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
             parameters: parameters
                 .into_iter()
                 // A volume without it keeps the parameters that earlier releases gave it.
-                .chain((wanted.notify == Some(true)).then(|| (NOTIFY, true.to_string())))
+                .chain(wanted.notify.map(|flag| (NOTIFY, flag.to_string())))
                 .map(|(name, value)| (name.to_owned(), value))
                 .collect::<BTreeMap<_, _>>(),
             ..VolumeSpec::default()
@@ -286,7 +286,8 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let gated = is_guest_of(volume, &attachment);
         if gated { self.gates.close(&known) } else { self.gates.open(&known, attachment.generation) }?;
         // Disabling a plugin hides its mounts, so later containers of this host need a second mount.
-        let options = ["noexclusive"].into_iter().chain(volume.notify.then_some(NOTIFY)).map(str::to_owned).collect();
+        let notify = volume.notify.map(|flag| if flag { NOTIFY } else { "nonotify" });
+        let options = ["noexclusive"].into_iter().chain(notify).map(str::to_owned).collect();
         let how = MountHow { read_only: volume.read_only, options, gated, ..MountHow::default() };
         let mut mounting = Box::pin(self.mounts.mount(&facts, &attachment, &point, &how));
         tokio::select! {

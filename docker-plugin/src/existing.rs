@@ -38,8 +38,9 @@ pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted, pools: &Pools) -> Res
     if let Some(flag) = wanted.browse_snapshots.filter(|flag| present.browse_snapshots != *flag) {
         return differs("browse-snapshots", present.browse_snapshots.to_string(), flag.to_string());
     }
-    if let Some(flag) = wanted.notify.filter(|flag| present.notify != *flag) {
-        return differs("notify", present.notify.to_string(), flag.to_string());
+    // Release 0.5.0 has not recorded `notify=false`, so a volume without the option matches both values.
+    if let Some((has, flag)) = present.notify.zip(wanted.notify).filter(|(has, flag)| has != flag) {
+        return differs("notify", has.to_string(), flag.to_string());
     }
     if let Some(rule) = wanted.open.filter(|rule| present.open != *rule) {
         return differs("open", present.open.to_string(), rule.to_string());

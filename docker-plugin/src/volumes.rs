@@ -30,8 +30,8 @@ pub struct Volume {
     pub access: Access,
     /// Containers cannot write.
     pub read_only: bool,
-    /// Other hosts' changes raise inotify events.
-    pub notify: bool,
+    /// Whether other hosts' changes raise inotify events. `None`: the mount's default.
+    pub notify: Option<bool>,
     /// The default open policy of its files.
     pub open: OpenRule,
     /// The option `from` that it was created with.

@@ -173,9 +173,8 @@ fn connect<V: Volume>(
     }
 }
 
-/// No other host changes the volume of an exclusive mount.
 fn new_stage<V: Volume>(fs: &FileSystem<V>, options: &Options, store: Option<&Arc<Store>>) -> Option<Arc<Stage>> {
-    (options.notify && !options.exclusive).then(|| Stage::new(fs.kernel_view(), store.cloned()))
+    options.echoes().then(|| Stage::new(fs.kernel_view(), store.cloned()))
 }
 
 fn staged(stage: Option<&Arc<Stage>>, service: Arc<dyn Service>) -> Arc<dyn Service> {

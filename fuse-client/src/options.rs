@@ -66,8 +66,9 @@ pub struct Options {
     pub flush_on_close: Option<bool>,
     /// After 10 s of silence, any other host's change fences the mount for good.
     pub strict_fence: bool,
-    /// Other hosts' changes raise inotify and fanotify events.
-    pub notify: bool,
+    /// Whether other hosts' changes raise inotify and fanotify events. `None`: wherever that works, unless the mount is
+    /// read-only.
+    pub notify: Option<bool>,
     /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
     pub fuseblk: bool,
     /// The option `io_uring` of release 0.2.0 was given. It has no effect.
@@ -139,7 +140,7 @@ impl Default for Options {
             labels: BTreeMap::new(),
             flush_on_close: None,
             strict_fence: false,
-            notify: false,
+            notify: None,
             fuseblk: true,
             io_uring: false,
             exclusive: false,
@@ -218,6 +219,7 @@ pub const KNOWN: &[&str] = &[
     "noflush_on_close",
     "strict_fence",
     "notify",
+    "nonotify",
     "nofuseblk",
     "io_uring",
     "exclusive",
@@ -302,6 +304,11 @@ impl Options {
         }
     }
 
+    /// Whether the mount repeats other hosts' changes. No other host changes the volume of an exclusive mount.
+    pub(crate) fn echoes(&self) -> bool {
+        self.notify.unwrap_or(!self.read_only) && !self.exclusive
+    }
+
     /// The disk cache, if the mount has one.
     pub fn disk_cache_settings(&self) -> Option<DiskCacheSettings> {
         let size_bytes = self.disk_cache_bytes.unwrap_or(SIZE_BYTES_DEFAULT);
@@ -342,7 +349,7 @@ impl Options {
             ("flush_on_close", None) => self.flush_on_close = Some(true),
             ("noflush_on_close", None) => self.flush_on_close = Some(false),
             ("strict_fence", None) => self.strict_fence = true,
-            ("notify", None) => self.notify = true,
+            ("notify" | "nonotify", None) => self.notify = Some(name == "notify"),
             ("nofuseblk", None) => self.fuseblk = false,
             ("io_uring", None) => self.io_uring = true,
             ("exclusive", None) => self.exclusive = true,

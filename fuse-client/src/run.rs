@@ -168,7 +168,7 @@ async fn mount_or_go_on(
             // The kernel takes tens of milliseconds to list its functions, and the first lookups would wait for that.
             drop(probe.await);
             begin_record(record.clone(), &client, keeper.clone()).await;
-            let _echoes = begin_echoes(&mounted, &client, &health, false).await;
+            let _echoes = begin_echoes(&config, &mounted, &client, &health, false).await;
             ready(mounted.mount.point(), telemetry);
             let serving = serve(&config, fs, notices, &health, stopped, mounted, record.clone());
             reporting(&client, keeper.as_deref(), serving).await
@@ -233,8 +233,9 @@ async fn adopt(client: &Client, directory: InodeId) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Subscribes to other hosts' changes, if the mount has the option `notify`.
+/// Subscribes to other hosts' changes, if the mount repeats them.
 async fn begin_echoes(
+    config: &Config,
     mounted: &Mounted,
     client: &Client,
     health: &MountHealth,
@@ -248,6 +249,7 @@ async fn begin_echoes(
         client: client.clone(),
         metrics: health.echoes.clone(),
         is_inherited,
+        is_requested: config.options.notify == Some(true),
     };
     let subscribed = tokio::select! {
         subscribed = apart(move || echo::subscribe(parts)) => subscribed.ok()?,
@@ -357,7 +359,7 @@ async fn go_on(
     if let Err(error) = &endpoint {
         tracing::warn!(%error, "cannot reopen the telemetry endpoint; the mount continues without it");
     }
-    let _echoes = begin_echoes(&mounted, &client, &health, true).await;
+    let _echoes = begin_echoes(&config, &mounted, &client, &health, true).await;
     // The previous worker may have exited before it reported readiness.
     let telemetry = endpoint.as_ref().ok().and_then(Option::as_ref).map(http::Endpoint::address);
     ready(mounted.mount.point(), telemetry);

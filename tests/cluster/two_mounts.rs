@@ -324,23 +324,3 @@ fn sendfile_sees_remote_writes_after_fstat_or_open() {
         assert_eq!(sent(&held), second);
     }
 }
-
-#[test]
-fn watches_report_only_local_changes() {
-    use rustix::fs::inotify;
-    if !can_mount("two_mounts::watches_report_only_local_changes", &[]) {
-        return;
-    }
-    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
-    let mounts = mounts(&mut cluster);
-    let watch = inotify::init(inotify::CreateFlags::CLOEXEC).expect("a watch");
-    inotify::add_watch(&watch, &mounts[1], inotify::WatchFlags::CREATE).expect("watches");
-    File::create(mounts[0].join("elsewhere")).expect("made");
-    assert!(mounts[1].join("elsewhere").exists(), "it is there at once");
-    File::create(mounts[1].join("here")).expect("made");
-    // Events arrive in order, so no event preceded this one.
-    let mut buffer = [std::mem::MaybeUninit::uninit(); 512];
-    let mut events = inotify::Reader::new(&watch, &mut buffer);
-    let event = events.next().expect("an event");
-    assert_eq!(event.file_name().map(|name| name.to_bytes()), Some(&b"here"[..]));
-}

@@ -1,9 +1,9 @@
-//! The messages of the mount option `notify`. Feature level 5.
+//! The messages of the mount option `notify`. Feature levels 5 and 6.
 
 use crate::Fixtures;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Term, VolumeId};
 use holdfast_wire::changes::{
-    Action, Change, Changes, Cursor, FeedId, Name, Node, Peek, ReportedWrite, Target, WriteReport,
+    Action, Change, Changes, Cursor, FeedId, Interest, Name, Node, Peek, ReportedWrite, Target, WriteReport,
 };
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::{FileKind, Outcome, Query};
@@ -41,5 +41,16 @@ fn changes_keep_their_encoding() {
     fixtures.check("query.peek-settled", &Query::Peek(Peek::Settled(inode)));
     let entries = Peek::Entries { directory: inode, after: 13, limit: 14, as_of: Some(next) };
     fixtures.check("query.peek-entries", &Query::Peek(entries));
+    fixtures.finish();
+}
+
+#[test]
+fn filters_and_comparisons_keep_their_encoding() {
+    let mut fixtures = Fixtures::load("0.6.0-changes");
+    let after = Cursor { feed: FeedId { volume: VolumeId(2), term: Term(3), began: LogIndex(4) }, position: 5 };
+    let interest = Interest { ranges: vec![(InodeId(6), InodeId(7))] };
+    fixtures.check("query.await-changes-of", &Query::AwaitChangesOf { after, interest });
+    fixtures.check("query.peek-listing", &Query::Peek(Peek::Listing { directory: InodeId(8), after: 9, limit: 10 }));
+    fixtures.check("query.peek-closed", &Query::Peek(Peek::Closed(InodeId(11))));
     fixtures.finish();
 }

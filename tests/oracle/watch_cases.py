@@ -462,7 +462,88 @@ def a_resumed_mount_hears_again(cluster):
         watcher.until(".", "CLOSE_WRITE", "later")
 
 
+def a_mount_below_a_directory_survives_its_quick_renames(cluster):
+    """The watcher looks at each name that it hears of."""
+    with two_hosts(cluster, prepare=lambda root: (root / "app/local").mkdir(parents=True)) as (volume, writer, watcher):
+        subprocess.run(["mount", "-t", "tmpfs", "below", watcher.root / "app/local"], check=True)
+        volume.mounts["b"].freeze()
+        (writer / "app").chmod(0o750)
+        (writer / "app").rename(writer / "app.1")
+        (writer / "flood").mkdir()
+        for number in range(1100):
+            (writer / f"flood/{number}").mkdir()
+        (writer / "app.1").rename(writer / "app.2")
+        volume.mounts["b"].thaw()
+        for kind, name in (("MOVED_FROM", "app"), ("MOVED_TO", "app.1"), ("MOVED_FROM", "app.1")):
+            watcher.until(".", kind, f"{name}/")
+            _expect(name, (watcher.root / name).exists(), False)
+        _expect("the mount below", os.path.ismount(watcher.root / "app.2/local"), True)
+
+
+def a_gap_raises_the_missed_events(cluster):
+    with two_hosts(cluster) as (volume, writer, watcher):
+        for name in ("removed", "edited"):
+            (writer / name).write_text("old")
+        watcher.hear(writer)
+        volume.mounts["b"].freeze()
+        cluster.restart("metadata")
+        (writer / "removed").unlink()
+        for name in ("edited", "new", "unfinished"):
+            (writer / name).write_text("new")
+        (writer / "unfinished").rename(writer / "saved")
+        with open(writer / "open", "wb", buffering=0) as file:
+            file.write(b"half")
+            os.fsync(file.fileno())
+            volume.mounts["b"].thaw()
+            heard = set(_kinds(watcher.until(".", "MODIFY", "open") + watcher.hear(writer)))
+            right = {("DELETE", "removed"), ("CREATE", "new"), ("MOVED_TO", "saved"), ("CREATE", "open")}
+            right |= {("CLOSE_WRITE", name) for name in ("edited", "new", "saved")}
+            _expect("missed events", (right - heard, ("CLOSE_WRITE", "open") in heard), (set(), False))
+        watcher.until(".", "CLOSE_WRITE", "open")
+
+
+def a_watch_that_comes_late_misses_nothing(cluster):
+    """The leader leaves out all changes while the host has no watch, and then those of a directory without one."""
+    with two_hosts(cluster, prepare=lambda root: (root / "d").mkdir()) as (_, writer, watcher):
+        watcher.unwatch_all()
+        os.listdir(watcher.root / "d")
+        for label in (".", "d"):
+            for number in range(300):
+                (writer / f"d/{label}{number}").write_text("x")
+            watcher.watch(label)
+            (writer / label / "first").write_text("x")
+            watcher.until(label, "CLOSE_WRITE", "first")
+
+
+def a_mount_that_was_alone_hears_the_first_change_of_another(cluster):
+    with two_hosts(cluster) as (volume, writer, watcher):
+        volume.unmount("a")
+        # Each round takes the leader's time for an idle answer, and the mount stops asking after three.
+        for _ in range(4):
+            watcher.read(1.4)
+        volume.mount("a", "")
+        (writer / "f").write_text("x")
+        _expect("events", _kinds(watcher.hear(writer)), [(kind, "f") for kind in ("CREATE", "MODIFY", "CLOSE_WRITE")])
+
+
+def some_mounts_raise_no_events(cluster):
+    for options in ("nonotify", "ro"):
+        with two_hosts(cluster, options) as (volume, writer, watcher):
+            volume.mount("c", "")
+            with contextlib.closing(Watcher(volume.root_of("c"))) as other:
+                (writer / "f").write_text("x")
+                other.watch(".")
+                other.hear(writer)
+            watcher.read(0.5)
+            _expect(options, (watcher.take(), (watcher.root / "f").read_text()), ([], "x"))
+
+
 CASES = (
+    a_mount_below_a_directory_survives_its_quick_renames,
+    a_gap_raises_the_missed_events,
+    a_watch_that_comes_late_misses_nothing,
+    a_mount_that_was_alone_hears_the_first_change_of_another,
+    some_mounts_raise_no_events,
     own_changes_raise_one_event,
     an_open_file_is_not_reported_closed,
     names_in_use_stay,

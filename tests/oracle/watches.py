@@ -1,4 +1,4 @@
-"""Compares the inotify events of a mount with the option `notify` with ext4's, while another host makes the changes.
+"""Compares the inotify events of a mount with ext4's, while another host makes the changes.
 
 The rule: after each burst of changes, the watcher has heard the same events in the same order as one on ext4. Repeated
 MODIFYs count as one. A watch on a file may hear further ATTRIBs, and its events have no order among other watches'.
@@ -47,6 +47,15 @@ class Watcher:
 
     def watch(self, path):
         self._labels.setdefault(linux.add_watch(self._fd, self.root / path, sum(KINDS)), str(path))
+
+    def unwatch_all(self):
+        os.close(self._fd)
+        self._fd, self._labels = linux.inotify(), {}
+
+    def take(self):
+        """Returns the events that were read."""
+        heard, self._pending = self._pending, []
+        return heard
 
     def close(self):
         os.close(self._fd)
@@ -139,7 +148,7 @@ def _compare(rng, reference, writer, watchers):
 
 
 @contextlib.contextmanager
-def two_hosts(cluster, options="notify", prepare=lambda _: None):
+def two_hosts(cluster, options="", prepare=lambda _: None):
     """Yields a new volume with the hosts `a` and `b`, the root of `a`, and a watcher of the root of `b`."""
     volume = cluster.new_volume(has_links=False)
     try:
@@ -166,7 +175,7 @@ def compare(seed, cluster, ext4):
     rng = random.Random(seed)
     reference = Path(tempfile.mkdtemp(dir=ext4.root))
     _prepare(reference)
-    options = ("notify", "notify,ro", "notify,nofuseblk")[seed % 3]
+    options = ("", "notify,ro", "nofuseblk")[seed % 3]
     with two_hosts(cluster, options, _prepare) as (_, writer, watcher), contextlib.closing(Watcher(reference)) as local:
         for directory in _DIRECTORIES[:-1]:
             local.watch(directory)

@@ -35,7 +35,7 @@ dirsync                      Each namespace change is durable when its call retu
 flush_on_close               Closing a file that is open for writing waits as fsync does; implies dirsync.
 noflush_on_close             It does not. Default: flush_on_close only where sync cannot wait for the mount.
 strict_fence                 After 10 s of silence, any other host's change fences the mount for good. Default: off.
-notify                       Other hosts' changes raise inotify events. Default: off.
+notify, nonotify             Whether other hosts' changes raise inotify events. Default: notify, unless read-only.
 nofuseblk                    Mount as plain fuse.holdfast, which sync and umount may not wait for. Default: off.
 io_uring                     Accepted, and has no effect.
 exclusive, noexclusive       Whether to refuse other mounts of the volume. Default: noexclusive.

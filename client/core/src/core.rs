@@ -108,7 +108,9 @@ impl ClientCore {
                 pause::flush(&mut mount.data.files, &mut mount.data.buffer.snapshot_flush, event)
             }
             Input::Raised { event } => mount.growth.on_raised(event),
-            Input::AwaitChanges { after } => mount.sharing.feed.subscription.want(after),
+            Input::AwaitChanges { after, interest, needs } => {
+                mount.sharing.feed.subscription.want(crate::feed::Wish { after, interest, needs });
+            }
             Input::Stopping => mount.throttle.on_stopping(),
             Input::FlushOnClose => {
                 mount.cx.config.flush_on_close = true;

@@ -80,6 +80,10 @@ pub enum Input {
     AwaitChanges {
         /// The position that the last notice has named.
         after: Option<holdfast_wire::changes::Cursor>,
+        /// The leader may leave out the changes that concern none of these inodes.
+        interest: Option<holdfast_wire::changes::Interest>,
+        /// The mount subscribes only once the cluster has this.
+        needs: holdfast_wire::level::Feature,
     },
     /// The kernel has the sizes that `Notice::Grown` with this event named.
     Raised {
@@ -178,6 +182,22 @@ pub enum Reason {
     Namespace,
 }
 
+/// What a subscriber hears. Times are by the leader's clock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Heard {
+    /// The answer.
+    Changes {
+        /// The next changes.
+        batch: holdfast_wire::changes::Changes,
+        /// No change from before this time is still to come, except for those of the last moment.
+        complete_to: Option<holdfast_types::Timestamp>,
+    },
+    /// No other host can have changed anything up to this time. The answer follows when one can, at a new position.
+    Alone(Option<holdfast_types::Timestamp>),
+    /// The cluster's feature level is too low. The answer follows once it has risen.
+    Unsupported,
+}
+
 /// Something that concerns the mount as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
@@ -220,9 +240,8 @@ pub enum Notice {
         /// The directory.
         directory: InodeId,
     },
-    /// The answer to `Input::AwaitChanges`. `None`: the cluster's feature level is too low, and the answer follows once it
-    /// has risen.
-    Changes(Option<holdfast_wire::changes::Changes>),
+    /// The answer to `Input::AwaitChanges`, or why it has to wait.
+    Changes(Heard),
     /// The session is over, for ever. All calls fail from now on.
     SessionOver {
         /// Why, for the log.

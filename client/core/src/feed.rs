@@ -5,47 +5,137 @@
 //! * A write is reported only after it has returned, and after the asynchronous operations before it are committed.
 //! * One report is in flight at a time, so the leader gets them in order.
 //! * If writes are dropped, the next report skips a number.
+//! * A subscriber has a position in the feed before it releases the volume lease, or else hears of a gap.
 
 use crate::call::CallId;
-use holdfast_types::InodeId;
-use holdfast_wire::changes::{CHANGES_MAX, Cursor, ReportedWrite, WriteReport};
+use crate::effect::Heard;
+use holdfast_types::{InodeId, Instant, Timestamp};
+use holdfast_wire::changes::{CHANGES_MAX, Changes, Cursor, Interest, ReportedWrite, WriteReport};
+use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 /// The most unreported writes and closes: four for each asynchronous operation that they can wait for.
 const QUEUE_MAX: usize = 4 * holdfast_wire::async_ops::ASYNC_OPS_MAX;
+/// A change reaches the subscribers well within this time of its commit.
+const PUBLISHED_WITHIN: Duration = Duration::from_secs(1);
 
-/// The shell's wish for the next changes.
+/// The shell's wish for the next changes. See `Input::AwaitChanges`.
+pub(crate) struct Wish {
+    pub after: Option<Cursor>,
+    pub interest: Option<Interest>,
+    pub needs: Feature,
+}
+
+/// What the volume lease says of other hosts' changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Company {
+    /// There are none.
+    Alone,
+    /// There are none yet, but the lease is recalled.
+    Expected,
+    Shared,
+}
+
+/// A mount that is alone does not subscribe, so that its writes need no reports.
+/// ```text
+/// Following ──alone──▶ Finishing ──has all earlier changes──▶ Finished ──the next wish──▶ Resting
+///     ▲                                                                                     │
+///     └───────────── the lease is recalled, and the leader gives a new position ────────────┘
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Following,
+    /// The mount has been alone since then.
+    Finishing(Instant),
+    Finished,
+    Resting,
+    /// The lease has ended during a rest, so changes were missed.
+    Overtaken,
+}
+
+/// The mount's subscription.
 #[derive(Default)]
 pub(crate) struct Subscription {
-    /// The position that the shell has asked for, until it has an answer.
-    wanted: Option<Option<Cursor>>,
-    /// A request is in flight, or waits to be repeated.
-    is_asking: bool,
+    /// It stays until it has an answer.
+    wish: Option<Wish>,
+    state: State,
+    /// When the request began that is in flight or waits to be repeated, by both clocks.
+    asked: Option<(Instant, Option<Timestamp>)>,
+    /// The leader's time at the last renewal.
+    renewed: Option<Timestamp>,
+    /// The shell has not heard of that renewal or of the rest.
+    has_news: bool,
     has_refused: bool,
 }
 
 impl Subscription {
-    pub fn want(&mut self, after: Option<Cursor>) {
-        self.wanted = Some(after);
+    pub fn want(&mut self, wish: Wish) {
+        self.wish = Some(wish);
     }
 
-    pub fn is_wanted(&self) -> bool {
-        self.wanted.is_some()
+    /// What the cluster must have for the present wish.
+    pub fn needs(&self) -> Option<Feature> {
+        self.wish.as_ref().map(|wish| wish.needs)
     }
 
-    /// Returns the position to ask for, if a request is due.
-    pub fn begin_request(&mut self) -> Option<Option<Cursor>> {
-        self.wanted.filter(|_| !std::mem::replace(&mut self.is_asking, true))
+    pub fn on_renewal(&mut self, time: Timestamp) {
+        self.renewed = Some(time);
+        self.has_news = true;
     }
 
-    pub fn on_answered(&mut self) {
-        self.wanted = None;
-        self.is_asking = false;
+    /// Follows the volume lease. Call this at the end of each step.
+    pub fn follow(&mut self, company: Company, now: Instant) {
+        self.state = match (self.state, company) {
+            (State::Following, Company::Alone) => State::Finishing(now),
+            (State::Finishing(_) | State::Finished, Company::Expected | Company::Shared) => State::Following,
+            (State::Resting, Company::Shared) => State::Overtaken,
+            (state, _) => state,
+        };
+    }
+
+    /// Begins a rest if the shell lacks no change. Returns the notice that is due during one.
+    pub fn rest(&mut self, company: Company) -> Option<Heard> {
+        let wish = self.wish.as_mut().filter(|_| self.asked.is_none() && company == Company::Alone)?;
+        if self.state == State::Finished || (matches!(self.state, State::Finishing(_)) && wish.after.is_none()) {
+            wish.after = None;
+            self.state = State::Resting;
+            self.has_news = true;
+        }
+        (self.state == State::Resting && std::mem::take(&mut self.has_news)).then_some(Heard::Alone(self.renewed))
+    }
+
+    /// Whether the release of the volume lease has to wait for a position in the feed.
+    pub fn is_resting(&self) -> bool {
+        self.state == State::Resting
+    }
+
+    /// Returns what to ask for, if a request is due.
+    pub fn begin_request(&mut self, company: Company, now: Instant) -> Option<&Wish> {
+        if self.asked.is_some() || (self.is_resting() && company == Company::Alone) {
+            return None;
+        }
+        self.wish.as_ref().inspect(|_| self.asked = Some((now, self.renewed)))
+    }
+
+    pub fn on_answered(&mut self, mut batch: Changes) -> Heard {
+        self.wish = None;
+        let complete_to = self.asked.take().filter(|_| batch.changes.len() < CHANGES_MAX);
+        batch.has_gap |= self.state == State::Overtaken;
+        self.state = match self.state {
+            State::Finishing(since) if complete_to.is_some_and(|(at, _)| at >= since + PUBLISHED_WITHIN) => {
+                State::Finished
+            }
+            State::Resting | State::Overtaken => State::Following,
+            state => state,
+        };
+        Heard::Changes { batch, complete_to: complete_to.and_then(|(_, time)| time) }
     }
 
     /// The request has failed, or has ended with its session.
     pub fn ask_again(&mut self) {
-        self.is_asking = false;
+        self.asked = None;
     }
 
     /// Returns true the first time.
@@ -67,7 +157,7 @@ pub(crate) struct WriteReports {
     /// The number of the next report. The first is empty, and tells the leader that this mount reports.
     number: u64,
     has_dropped: bool,
-    /// The queue holds a close, or a write that has waited long enough.
+    /// The queue's oldest entry has waited long enough.
     is_due: bool,
 }
 
@@ -99,7 +189,6 @@ impl WriteReports {
         }
         if write.is_close {
             self.written.remove(&write.inode);
-            self.is_due = true;
         } else if !self.written.insert(write.inode) {
             return false;
         }
@@ -149,6 +238,7 @@ impl Feed {
     /// What a new session keeps: the shell still waits for its answer.
     pub fn after_session(&mut self) -> Self {
         self.subscription.ask_again();
+        self.subscription.follow(Company::Shared, Instant(0));
         Self { subscription: std::mem::take(&mut self.subscription), ..Self::default() }
     }
 }
@@ -156,7 +246,43 @@ impl Feed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_types::Sequence;
+    use holdfast_types::{LogIndex, Sequence, Term, VolumeId};
+    use holdfast_wire::changes::FeedId;
+
+    const CURSOR: Cursor =
+        Cursor { feed: FeedId { volume: VolumeId(1), term: Term(1), began: LogIndex(1) }, position: 3 };
+
+    /// Ends a step. Returns the position that it asks for.
+    fn step(subscription: &mut Subscription, company: Company, seconds: u64) -> Option<Option<Cursor>> {
+        let now = Instant(0) + Duration::from_secs(seconds);
+        subscription.follow(company, now);
+        subscription.rest(company);
+        subscription.begin_request(company, now).map(|wish| wish.after)
+    }
+
+    /// Answers the request, and has the shell ask again. Returns whether it has heard of a gap.
+    fn answer(subscription: &mut Subscription) -> bool {
+        let batch = Changes { next: CURSOR, has_gap: false, changes: Vec::new(), closed: Vec::new() };
+        let heard = subscription.on_answered(batch);
+        subscription.want(Wish { after: Some(CURSOR), interest: None, needs: Feature::ChangeFeeds });
+        matches!(heard, Heard::Changes { batch, .. } if batch.has_gap)
+    }
+
+    #[test]
+    fn a_mount_that_is_alone_hears_the_last_changes_and_rests_until_its_lease_ends() {
+        for (end, has_gap) in [(Company::Expected, false), (Company::Shared, true)] {
+            let mut subscription = Subscription::default();
+            answer(&mut subscription);
+            for seconds in [5, 6] {
+                assert_eq!(step(&mut subscription, Company::Alone, seconds), Some(Some(CURSOR)));
+                answer(&mut subscription);
+            }
+            assert_eq!(step(&mut subscription, Company::Alone, 7), None);
+            assert_eq!(step(&mut subscription, end, 8), Some(None));
+            assert_eq!(subscription.is_resting(), !has_gap, "the release waits for the answer");
+            assert_eq!((answer(&mut subscription), subscription.is_resting()), (has_gap, false));
+        }
+    }
 
     fn write(inode: u64, is_close: bool, after_operation: u64) -> ReportedWrite {
         ReportedWrite { inode: InodeId(inode), is_close, after_operation, before_mutation: Sequence(1) }
@@ -175,6 +301,7 @@ mod tests {
         assert_eq!(reports.next_report(u64::MAX), None, "a write waits for its timer");
         reports.push(write(7, true, 3));
         reports.push(write(7, false, 4));
+        reports.on_timer();
         assert_eq!(reports.next_report(3), None);
         assert_eq!(reports.next_report(4).unwrap().writes, [write(7, false, 3), write(7, true, 3)]);
         assert_eq!(reports.next_report(5), Some(WriteReport { number: 2, writes: vec![write(7, false, 4)] }));
@@ -186,6 +313,7 @@ mod tests {
         for inode in 0..=QUEUE_MAX as u64 {
             reports.push(write(inode, true, 0));
         }
+        reports.on_timer();
         assert_eq!(reports.next_report(1).unwrap().number, 2);
     }
 }

@@ -49,7 +49,7 @@ mod tests;
 pub use crate::core::ClientCore;
 pub use call::{Call, CallId, Data, Durability, HandleId, OpenMode, Reopened, Reply, Seek, ZeroMode};
 pub use config::Config;
-pub use effect::{Effect, Expired, Failure, GrownFile, Input, Notice, PageState, Reason, Ticket};
+pub use effect::{Effect, Expired, Failure, GrownFile, Heard, Input, Notice, PageState, Reason, Ticket};
 pub use error::ClientError;
 pub use journal::LostFile;
 pub use ops::caching::kernel::{CAPABILITY_XATTR, PageLease, Privileges};

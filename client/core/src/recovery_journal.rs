@@ -87,6 +87,8 @@ impl Key {
     pub const ECHO_CURSOR: Self = Self(Kind::Mount, 41, 0);
     /// With a group of inodes as the second number: those that the kernel has, for the option `notify`.
     pub const ECHO_INODES: Self = Self(Kind::Mount, 42, 0);
+    /// The time up to which watchers have had all events, and whether the mount was alone then. From release 0.6.
+    pub const ECHO_TIME: Self = Self(Kind::Mount, 43, 0);
     /// With a handle as the second number: the directory that a program has open. Releases before 0.6 ignore it.
     pub const DIRECTORY_HANDLES: Self = Self(Kind::Mount, 220, 0);
     /// The cluster has had the feature level for locks on directories.

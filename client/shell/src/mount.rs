@@ -31,7 +31,7 @@ use holdfast_rpc::{Cork, Role};
 use holdfast_types::{FileName, InodeId, SessionId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::browsing::Browse;
-use holdfast_wire::changes::{Changes, Cursor};
+use holdfast_wire::changes::{Cursor, Interest};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::MapUpdate;
@@ -51,7 +51,7 @@ use tokio::task::AbortHandle;
 pub type Notices = mpsc::UnboundedReceiver<Notice>;
 
 /// Receives the content of each `Notice::Changes`.
-pub type Subscriber = std::sync::mpsc::Sender<Option<Changes>>;
+pub type Subscriber = std::sync::mpsc::Sender<holdfast_client_core::Heard>;
 
 type Done = Box<dyn FnOnce(Result<Reply, ClientError>) + Send>;
 
@@ -360,10 +360,16 @@ impl Client {
     }
 
     /// Asks for the volume's changes after a position. `subscriber` gets them once there are any, or after a while.
-    pub fn await_changes(&self, after: Option<Cursor>, subscriber: Subscriber) {
+    pub fn await_changes(
+        &self,
+        after: Option<Cursor>,
+        interest: Option<Interest>,
+        needs: Feature,
+        subscriber: Subscriber,
+    ) {
         let mut state = self.shared.lock();
         state.subscriber = Some(subscriber);
-        self.shared.step(state, Input::AwaitChanges { after });
+        self.shared.step(state, Input::AwaitChanges { after, interest, needs });
     }
 
     /// Whether the cluster has everything that the mount has acknowledged.

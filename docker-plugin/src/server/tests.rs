@@ -175,7 +175,7 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
         former: Default::default(),
         access: Access::Shared,
         read_only: false,
-        notify: false,
+        notify: None,
         open: OpenRule::Shared,
         from: None,
         schedule: Default::default(),

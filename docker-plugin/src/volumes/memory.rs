@@ -95,7 +95,7 @@ impl Volumes for Memory {
             former: Default::default(),
             access: wanted.access.unwrap_or(Access::Shared),
             read_only: wanted.read_only.unwrap_or(false),
-            notify: wanted.notify.unwrap_or(false),
+            notify: wanted.notify,
             open: wanted.open.unwrap_or_default(),
             from: wanted.from.clone(),
             schedule: wanted.schedule.clone().unwrap_or_default(),

@@ -15,6 +15,7 @@ use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The kernel's copy of an inode's ACLs. It has no timeout: the kernel drops it before it asks for the attributes, but not
@@ -88,6 +89,8 @@ pub struct Known {
     gone: Mutex<HashMap<InodeId, Box<Attributes>>>,
     /// It changes only under the lock of `inodes`.
     log: OnceLock<Mutex<InodeLog>>,
+    /// How often the kernel has got an inode that it may have lacked.
+    gains: AtomicU64,
 }
 
 impl Default for Known {
@@ -98,6 +101,7 @@ impl Default for Known {
             inodes: Mutex::new(HashMap::from_iter([(InodeId::ROOT, root)])),
             gone: Mutex::default(),
             log: OnceLock::new(),
+            gains: AtomicU64::new(0),
         }
     }
 }
@@ -119,9 +123,7 @@ impl Known {
         if known.has_outdated_acls(attributes) {
             known.acls = Acls::MaybeOutdated;
         }
-        known.lookups += 1;
-        known.kind = kind;
-        self.log_lookup(attributes.inode, kind);
+        self.add_lookup(known, attributes.inode, kind);
         if !valid.is_zero() {
             known.last_lookup = Some(reply);
         }
@@ -157,10 +159,27 @@ impl Known {
         let _ = self.log.set(Mutex::new(log));
     }
 
-    fn log_lookup(&self, inode: InodeId, kind: FileKind) {
-        if let Some(log) = self.log.get() {
+    fn add_lookup(&self, known: &mut Inode, inode: InodeId, kind: FileKind) {
+        known.lookups += 1;
+        known.kind = kind;
+        if let Some(log) = self.log.get().filter(|_| known.lookups == 1) {
             log.lock().add(inode, kind);
+            self.gains.fetch_add(1, Ordering::SeqCst);
         }
+    }
+
+    /// A number that rises before the kernel gets an inode which [`Self::all`] has lacked.
+    pub fn gains(&self) -> u64 {
+        self.gains.load(Ordering::SeqCst)
+    }
+
+    /// All inodes, with those that the previous worker has recorded. Some may appear twice.
+    pub fn all(&self) -> Vec<InodeId> {
+        let inodes = self.inodes.lock();
+        let log = self.log.get().map(Mutex::lock);
+        let inherited =
+            log.iter().flat_map(|log| log.inherited(FileKind::Directory).chain(log.inherited(FileKind::File)));
+        inodes.keys().copied().chain(inherited).collect()
     }
 
     /// The directories or the regular files, with those that the previous worker has recorded. Some may appear twice.
@@ -186,9 +205,7 @@ impl Known {
     /// Counts a lookup for a reply whose attributes are made up. The kernel takes them only for an inode that it lacks.
     pub fn count_lookup(&self, inode: InodeId, kind: FileKind) {
         self.change(inode, |known| {
-            known.lookups += 1;
-            known.kind = kind;
-            self.log_lookup(inode, kind);
+            self.add_lookup(known, inode, kind);
             known.size.told(0);
             known.owner = None;
         });

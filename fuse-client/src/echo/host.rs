@@ -6,15 +6,15 @@ use super::stage::{OFFSTAGE, Script, Stage, double_of};
 use crate::browse::nodes::is_browsed;
 use crate::cache::Place;
 use crate::fs::is_gone;
-use holdfast_client::echo::{Actor, Cached, Echo, Failed, Host, Spot, Touch};
+use holdfast_client::echo::{Actor, Cached, Echo, Failed, Host, Listed, Spot, Touch};
 use holdfast_client::{ClientError, Reply as Answered};
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::browsing;
 use holdfast_wire::changes::{Changes, Cursor, Name, Node, Peek};
-use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError};
+use holdfast_wire::namespace::{Attributes, DirectoryEntry, FileKind, NamespaceError};
 use rustix::fs::{AtFlags, FileType, Mode, RenameFlags};
 use rustix::io::Errno;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
@@ -34,6 +34,10 @@ const RELEASE_DELAY: Duration = Duration::from_millis(10);
 const RELEASE_DELAYS_MAX: Duration = Duration::from_millis(100);
 /// The most directories that are evicted for one echo.
 const EVICTED_DIRECTORIES_MAX: usize = 256;
+/// A directory with so many changes in a batch loses its unused entries too, if they alone keep it in the kernel. That
+/// costs a listing and their pages, so it happens at most once in [`FLOOD_PAUSE`].
+const FLOOD_CHANGES: usize = 64;
+const FLOOD_PAUSE: Duration = Duration::from_secs(60);
 
 /// How a directory without a recorded place was found.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,13 +62,15 @@ pub(super) struct MountHost {
     failure: Option<Errno>,
     /// A question has got no answer, so an echo may have been left out.
     has_timed_out: bool,
-    /// Files with a later change time may have changed during the last gap.
-    gap_began: Timestamp,
+    /// The directories that the kernel has just dropped. Its word of that is still on its way.
+    unwatched: HashSet<InodeId>,
+    /// When the entries of each flooded directory were evicted.
+    flooded: HashMap<InodeId, Instant>,
+    started: Instant,
 }
 
 impl MountHost {
     pub fn new(stage: Arc<Stage>, hold: Hold, is_inherited: bool) -> Self {
-        let gap_began = Timestamp::default();
         Self {
             stage,
             hold,
@@ -75,7 +81,9 @@ impl MountHost {
             release_delays: Duration::ZERO,
             failure: None,
             has_timed_out: false,
-            gap_began,
+            unwatched: HashSet::new(),
+            flooded: HashMap::new(),
+            started: Instant::now(),
         }
     }
 
@@ -84,18 +92,40 @@ impl MountHost {
         self.stage.view().cache().known().sift_inherited(|inode| self.is_in_kernel(inode));
     }
 
-    pub fn set_gap_began(&mut self, time: Timestamp) {
-        self.gap_began = time;
-    }
-
     pub fn begin_batch(&mut self, batch: &Changes) {
         self.closed.extend(batch.closed.iter().cloned());
+        let mut counts: HashMap<InodeId, usize> = HashMap::new();
+        for change in batch.changes.iter().filter(|change| !change.is_own) {
+            change.action.entries(change.node).for_each(|entry| *counts.entry(entry.name.parent).or_default() += 1);
+        }
+        self.flooded.retain(|_, evicted| evicted.elapsed() < FLOOD_PAUSE);
+        for (directory, count) in counts {
+            self.forget_if_unused(directory, count);
+        }
+    }
+
+    /// Has the kernel drop a directory that has changes, unless a program watches or uses it.
+    fn forget_if_unused(&mut self, inode: InodeId, changes: usize) {
+        if inode == self.stage.view().root() || !self.has(Node { inode, kind: FileKind::Directory }) {
+            return;
+        }
+        let stage = self.stage.clone();
+        let Some(kernel) = stage.view().cache().kernel().filter(|kernel| kernel.prune(&[inode])) else { return };
+        if changes >= FLOOD_CHANGES && !self.flooded.contains_key(&inode) && self.is_in_kernel(inode) {
+            self.flooded.insert(inode, Instant::now());
+            self.evict_below(inode);
+            kernel.prune(&[inode]);
+        }
+        if !self.is_in_kernel(inode) {
+            self.unwatched.insert(inode);
+        }
     }
 
     /// Ends a batch. Fails if echoes were dropped because the performer could not enter the file system.
     pub fn rest(&mut self) -> Result<(), Errno> {
         self.hold.leave();
         self.lost.clear();
+        self.unwatched.clear();
         self.stage.local().expire();
         self.stage.forget_ancestors();
         self.closed.clear();
@@ -177,6 +207,14 @@ impl MountHost {
             .find(|inode| self.stage.lacks_ancestor(*inode))
     }
 
+    fn committed_at(&mut self, name: &Name) -> Result<Option<Node>, Failed> {
+        match self.read(Peek::Lookup(name.clone())) {
+            Ok(Answered::Attributes(found)) => Ok(Some(Node { inode: found.inode, kind: found.kind })),
+            Err(error) if is_absent(&error) => Ok(None),
+            _ => Err(Failed::Refused),
+        }
+    }
+
     fn attributes_of(&mut self, inode: InodeId) -> Option<Attributes> {
         match self.read(Peek::Attributes(inode)) {
             Ok(Answered::Attributes(found)) => Some(found),
@@ -186,10 +224,20 @@ impl MountHost {
 
     /// The entries of directories at a position of the feed, or else now.
     fn entries_of(&mut self, directories: &[InodeId], as_of: Option<Cursor>) -> Option<Vec<(Name, Node)>> {
+        let page = |directory, after| Peek::Entries { directory, after, limit: ENTRIES_AT_ONCE, as_of };
+        self.listings(directories, page, |parent, entry| {
+            Some((Name { parent, name: entry.name }, Node { inode: entry.inode, kind: entry.kind }))
+        })
+    }
+
+    fn listings<T>(
+        &mut self,
+        directories: &[InodeId],
+        page: impl Fn(InodeId, u64) -> Peek,
+        convert: impl Fn(InodeId, DirectoryEntry) -> Option<T>,
+    ) -> Option<Vec<T>> {
         let stage = self.stage.clone();
-        let ask = |directory, after| {
-            (directory, stage.view().read(Peek::Entries { directory, after, limit: ENTRIES_AT_ONCE, as_of }))
-        };
+        let ask = |directory, after| (directory, stage.view().read(page(directory, after)));
         let mut asked: Vec<_> = directories.iter().map(|directory| ask(*directory, 0)).collect();
         let mut all = Vec::new();
         while let Some((directory, answer)) = asked.pop() {
@@ -199,9 +247,7 @@ impl MountHost {
                 _ => return None,
             };
             asked.extend(entries.last().filter(|_| !end).map(|last| ask(directory, last.cookie)));
-            all.extend(entries.into_iter().map(|entry| {
-                (Name { parent: directory, name: entry.name }, Node { inode: entry.inode, kind: entry.kind })
-            }));
+            all.extend(entries.into_iter().filter_map(|entry| convert(directory, entry)));
         }
         Some(all)
     }
@@ -271,16 +317,6 @@ impl MountHost {
             self.stage.view().cache().places().put(*directory, place);
         }
         true
-    }
-
-    fn true_name_of(&mut self, directory: InodeId) -> Option<Name> {
-        if let Some(name) = self.name_of(directory)
-            && self.look_up(&name).ok()?.is_some_and(|node| node.inode == directory)
-        {
-            return Some(name);
-        }
-        let parent = self.attributes_of(directory)?.parent;
-        self.entries_of(&[parent], None)?.into_iter().find(|(_, node)| node.inode == directory).map(|(name, _)| name)
     }
 
     fn touch(&mut self, place: Place, actor: Actor, touch: Touch) -> Result<(), Failed> {
@@ -428,6 +464,9 @@ impl MountHost {
 
 impl Host for MountHost {
     fn has(&mut self, node: Node) -> bool {
+        if self.unwatched.contains(&node.inode) && !self.is_in_kernel(node.inode) {
+            return false;
+        }
         if node.kind == FileKind::Directory {
             self.await_watchers(node.inode);
         }
@@ -546,11 +585,14 @@ impl Host for MountHost {
     }
 
     fn look_up(&mut self, name: &Name) -> Result<Option<Node>, Failed> {
-        match self.read(Peek::Lookup(name.clone())) {
-            Ok(Answered::Attributes(found)) => Ok(Some(Node { inode: found.inode, kind: found.kind })),
-            Err(error) if is_absent(&error) => Ok(None),
-            _ => Err(Failed::Refused),
+        let found = self.committed_at(name)?;
+        if found.and_then(|node| self.name_of(node.inode)).is_none_or(|place| place == *name) {
+            return Ok(found);
         }
+        // A directory is about to move here. The writer may have buffered its next rename, which a watcher would meet.
+        let recalled = self.stage.view().recall(name.parent);
+        drop(self.wait(&recalled));
+        self.committed_at(name)
     }
 
     fn list(&mut self, directories: &[InodeId], at: Cursor) -> Option<Vec<(Name, Node)>> {
@@ -565,13 +607,46 @@ impl Host for MountHost {
         self.stage.local().remove_one(name);
     }
 
-    fn may_have_changed(&mut self, file: InodeId) -> bool {
+    fn true_name_of(&mut self, directory: InodeId) -> Option<Name> {
+        if let Some(name) = self.name_of(directory)
+            && self.look_up(&name).ok()?.is_some_and(|node| node.inode == directory)
+        {
+            return Some(name);
+        }
+        let parent = self.attributes_of(directory)?.parent;
+        self.entries_of(&[parent], None)?.into_iter().find(|(_, node)| node.inode == directory).map(|(name, _)| name)
+    }
+
+    fn list_now(&mut self, directory: InodeId) -> Option<Vec<Listed>> {
+        let page = |directory, after| Peek::Listing { directory, after, limit: ENTRIES_AT_ONCE };
+        self.listings(&[directory], page, |parent, entry| {
+            let Attributes { inode, kind, btime, mtime, ctime, .. } = *entry.attributes?;
+            Some(Listed { name: Name { parent, name: entry.name }, node: Node { inode, kind }, btime, mtime, ctime })
+        })
+    }
+
+    fn is_closed(&mut self, file: InodeId) -> bool {
+        let mut answer = self.read(Peek::Closed(file));
+        if answer.is_err() {
+            let recalled = self.stage.view().recall(file);
+            answer = self.wait(&recalled).and_then(|_| self.read(Peek::Closed(file)));
+        }
+        let Ok(Answered::Attributes(found)) = answer else { return false };
+        self.closed.insert(file, Some(found));
+        true
+    }
+
+    fn uptime(&mut self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn may_have_changed(&mut self, file: InodeId, since: Timestamp) -> bool {
         let is_file = |answer| matches!(answer, Answered::Attributes(found) if found.kind == FileKind::File);
         let told = self.stage.view().cache().known().told_ctime(file);
         match self.read(Peek::Settled(file)) {
             // A program here may have seen the change already, without an event.
             Ok(Answered::Attributes(found)) => {
-                found.kind == FileKind::File && (told != Some(found.ctime) || found.ctime >= self.gap_began)
+                found.kind == FileKind::File && (told != Some(found.ctime) || found.ctime >= since)
             }
             Err(ClientError::Namespace(NamespaceError::Busy)) => self.read(Peek::Attributes(file)).is_ok_and(is_file),
             _ => self.stage.view().cache().known().told_kind(file) == Some(FileKind::File),

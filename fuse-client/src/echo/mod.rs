@@ -14,6 +14,7 @@
 //! | `delays` | holds back the replies to programs that an echo would disturb |
 //! | `local` | the names that programs here have just changed |
 //! | `newcomers` | the new directories that a program may be about to watch |
+//! | `watches` | finds out whether this host has any watch on the file system |
 //! | `threads` | recognizes that thread, and those of earlier workers |
 //!
 //! Invariant: no request of the performer gets past the stage, which cannot change the volume.
@@ -28,6 +29,7 @@ mod performer;
 mod stage;
 mod subscriber;
 mod threads;
+mod watches;
 
 pub(crate) use anchor::{Anchor, Route, path_of};
 pub(crate) use stage::Stage;

@@ -3,33 +3,40 @@
 //! Invariants:
 //! * It asks for the next changes only after it has repeated the last, so the backlog is the leader's.
 //! * A new worker goes on behind the last batch that was repeated in full. If events were still owed, it begins with a gap.
+//! * An answer from which the leader has left changes out counts only if no watch can have needed them when it arrives.
 
 use super::anchor::Anchor;
 use super::hold::Hold;
 use super::host::MountHost;
 use super::stage::Stage;
+use super::watches::Watches;
 use crate::journal::Store;
-use crate::mount::Mount;
+use crate::mount::{Mount, device_number};
 use holdfast_client::echo::Echoes;
 use holdfast_client::recovery_journal::Key;
-use holdfast_client::{Client, Subscriber};
+use holdfast_client::{Client, Heard, Subscriber};
 use holdfast_telemetry::metrics::{Counter, Registry};
 use holdfast_types::Timestamp;
-use holdfast_wire::changes::{Changes, Cursor};
+use holdfast_wire::changes::{CHANGES_MAX, Changes, Cursor, Interest};
+use holdfast_wire::level::Feature;
 use rustix::fd::RawFd;
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a new mount waits for its subscription. A later one begins with a gap.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often the thread checks whether the mount has ended.
-const STOP_POLL: Duration = Duration::from_secs(1);
-/// How much older than its commit the time of a change is taken to be, with the difference between the hosts' clocks.
-const STAMP_AGE_SECONDS: i64 = 30;
+/// How often the thread checks whether the mount has ended, if it hears nothing.
+const STOP_POLL: Duration = Duration::from_secs(10);
+/// A smaller batch costs less than a filter does.
+const FILTERED_CHANGES_MIN: usize = 16;
+/// The least time between two filters, because building one sorts all the kernel's inodes.
+const FILTER_AGE_MIN: Duration = Duration::from_secs(1);
+/// The pause after an answer from which the leader has left everything out.
+const FILTERED_PAUSE: Duration = Duration::from_millis(200);
 
 /// The counters of the option `notify`.
 #[derive(Clone, Default)]
@@ -46,7 +53,7 @@ impl EchoMetrics {
         registry.register("holdfast_client_notify_changes", help, metrics.changes.clone());
         let help = "Events of other hosts' changes that were replaced by weaker ones, because a name was in use";
         registry.register("holdfast_client_notify_weakened", help, metrics.weakened.clone());
-        let help = "Times that a mount has missed changes, and has raised an event on every directory instead";
+        let help = "Times that a mount has missed changes, and has compared its directories instead";
         registry.register("holdfast_client_notify_gaps", help, metrics.gaps.clone());
         metrics
     }
@@ -72,50 +79,53 @@ pub(crate) struct Parts {
     pub metrics: EchoMetrics,
     /// A previous worker has served the mount.
     pub is_inherited: bool,
+    /// The option `notify` was given. The mount then echoes whether or not it finds a watch, and warns if it cannot.
+    pub is_requested: bool,
 }
 
 /// Starts the echoes of a mount that is being served, or says why it cannot have any. For a new mount, blocks until no
 /// later change can be missed.
 pub(crate) fn subscribe(parts: Parts) -> std::io::Result<Subscription> {
-    let Parts { stage, mount, channel, store, client, metrics, is_inherited } = parts;
-    if mount.is_by_helper() && !is_inherited {
+    let Parts { stage, mount, channel, store, client, metrics, is_inherited, is_requested } = parts;
+    if is_requested && mount.is_by_helper() && !is_inherited {
         tracing::warn!(
             notice = tracing::field::Empty,
             "the option notify raises only ATTRIB in directories that this user does not own. Mount as root to get \
              exact events everywhere"
         );
     }
+    let watches = Watches::on(mount.device().and_then(device_number).filter(|_| !is_requested));
     let flushing = client.clone();
     let is_flushed = Arc::new(move || flushing.is_flushed() || flushing.is_over());
     let hold = Hold::new(stage.clone(), Anchor { mount, channel }, is_flushed)?;
     let (sender, batches) = mpsc::channel();
-    let recorded = store.as_ref().and_then(|store| store.memory().get(Key::ECHO_CURSOR)?.read().ok());
+    let memory = store.as_ref().map(|store| store.memory()).unwrap_or_default();
+    let cursor = memory.get(Key::ECHO_CURSOR).and_then(|value| value.read().ok());
+    let time = memory.get(Key::ECHO_TIME).and_then(|value| value.read().ok());
+    let (complete_to, is_alone) = time.unwrap_or((now(), false));
+    let progress = Progress { cursor, complete_to, is_alone };
     let mut follower = Follower {
-        host: MountHost::new(stage, hold, is_inherited),
+        has_missed: stage.threads().has_predecessor() && cursor.is_none() && !is_alone,
+        host: MountHost::new(stage.clone(), hold, is_inherited),
+        stage,
         echoes: Echoes::default(),
+        watches,
         client,
         sender,
         batches,
         store,
         metrics,
-        cursor: recorded,
-        recorded,
-        heard: now(),
-        has_missed: is_inherited && recorded.is_none(),
+        is_requested,
+        progress,
+        recorded: progress,
+        filter: Filter::None,
+        filtered: (Instant::now(), 0),
+        may_have_had_company: is_alone,
         is_failing: false,
     };
     follower.ask();
     if !is_inherited {
-        if !follower.host.can_evict() {
-            tracing::warn!(
-                notice = tracing::field::Empty,
-                "on this kernel, the option notify raises only ATTRIB and MODIFY for a name that a program here has looked \
-                 up. Exact events need Linux 6.18"
-            );
-        }
-        let probed = follower.host.probe();
-        follower.note(probed);
-        follower.has_missed |= !follower.receive(START_TIMEOUT);
+        follower.begin();
     }
     let is_stopped = Arc::<AtomicBool>::default();
     let subscription = Subscription(is_stopped.clone());
@@ -123,25 +133,65 @@ pub(crate) fn subscribe(parts: Parts) -> std::io::Result<Subscription> {
     Ok(subscription)
 }
 
+/// How far the watchers have come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Progress {
+    cursor: Option<Cursor>,
+    /// They have had all events before this time.
+    complete_to: Timestamp,
+    /// The mount has no cursor because it is the only one.
+    is_alone: bool,
+}
+
+/// The changes that the leader was asked to leave out.
+enum Filter {
+    None,
+    /// Those outside the inodes that the kernel had at this count of its gains.
+    Outside(Interest, u64),
+    /// All, because this host had no watch.
+    All,
+}
+
 struct Follower {
+    stage: Arc<Stage>,
     host: MountHost,
     echoes: Echoes,
+    watches: Watches,
     client: Client,
     sender: Subscriber,
-    batches: Receiver<Option<Changes>>,
+    batches: Receiver<Heard>,
     store: Option<Arc<Store>>,
     metrics: EchoMetrics,
-    cursor: Option<Cursor>,
-    /// The cursor in the recovery journal.
-    recorded: Option<Cursor>,
-    /// When the last batch without a gap has arrived.
-    heard: Timestamp,
+    is_requested: bool,
+    progress: Progress,
+    /// What the recovery journal has.
+    recorded: Progress,
+    filter: Filter,
+    /// When a filter was built last, and the kernel's gains at the last batch.
+    filtered: (Instant, u64),
     /// Changes were missed that the leader does not know of.
     has_missed: bool,
+    /// The previous worker was alone, and this one may have released the volume lease before it has subscribed.
+    may_have_had_company: bool,
     is_failing: bool,
 }
 
 impl Follower {
+    fn begin(&mut self) {
+        if self.is_requested {
+            if !self.host.can_evict() {
+                tracing::warn!(
+                    notice = tracing::field::Empty,
+                    "on this kernel, the option notify raises only ATTRIB and MODIFY for a name that a program here has \
+                     looked up. Exact events need Linux 6.18"
+                );
+            }
+            let probed = self.host.probe();
+            self.note(probed);
+        }
+        self.has_missed |= !self.receive(START_TIMEOUT);
+    }
+
     fn run(mut self, is_stopped: &AtomicBool) {
         self.host.sift_inherited();
         let mut is_behind = false;
@@ -155,53 +205,135 @@ impl Follower {
     }
 
     fn ask(&self) {
-        self.client.await_changes(self.cursor, self.sender.clone());
+        let interest = match &self.filter {
+            Filter::None => None,
+            Filter::Outside(interest, _) => Some(interest.clone()),
+            Filter::All => Some(Interest::default()),
+        };
+        // Below level 6 the worker may be rolled back to one that has no stage, and would take an echo for a change.
+        let needs = if self.is_requested { Feature::ChangeFeeds } else { Feature::DefaultNotify };
+        self.client.await_changes(self.progress.cursor, interest, needs, self.sender.clone());
     }
 
-    /// Repeats the next batch. Returns false if none has come in time.
+    /// Deals with the next answer. Returns false if none has come in time.
     fn receive(&mut self, timeout: Duration) -> bool {
-        let Ok(batch) = self.batches.recv_timeout(timeout) else { return false };
-        let Some(mut batch) = batch else {
-            tracing::warn!(
-                notice = tracing::field::Empty,
-                "the option notify has no effect until the cluster has feature level 5. Upgrade every server, then \
-                 run: holdfast admin upgrade finalize"
-            );
+        match self.batches.recv_timeout(timeout) {
+            Ok(Heard::Changes { batch, complete_to }) => {
+                let pause = self.on_batch(batch, complete_to);
+                self.record();
+                std::thread::sleep(pause);
+                self.ask();
+            }
+            Ok(Heard::Alone(time)) => self.on_alone(time),
+            Ok(Heard::Unsupported) if self.is_requested => {
+                tracing::warn!(
+                    notice = tracing::field::Empty,
+                    "the option notify has no effect until the cluster has feature level 5. Upgrade every server, then \
+                     run: holdfast admin upgrade finalize"
+                );
+                return false;
+            }
+            Ok(Heard::Unsupported) => {}
+            Err(_) => return false,
+        }
+        true
+    }
+
+    fn on_alone(&mut self, time: Option<Timestamp>) {
+        self.may_have_had_company = false;
+        self.stage.local().stop();
+        if self.has_missed && self.may_echo() {
+            self.has_missed = false;
+            self.echoes.on_missed(&mut self.host, self.progress.complete_to);
+        }
+        self.echoes.on_alone(&mut self.host);
+        self.filter = Filter::None;
+        self.progress =
+            Progress { cursor: None, complete_to: time.unwrap_or(self.progress.complete_to), is_alone: true };
+    }
+
+    /// Whether an echo is possible, and a watch may exist to hear it.
+    fn may_echo(&mut self) -> bool {
+        if !self.watches.may_exist() {
+            self.has_missed = false;
             return false;
-        };
+        }
         if self.is_failing {
             let probed = self.host.probe();
             self.note(probed);
         }
-        if !self.is_failing {
+        !self.is_failing
+    }
+
+    /// Returns how long to wait before the next request.
+    fn on_batch(&mut self, mut batch: Changes, complete_to: Option<Timestamp>) -> Duration {
+        self.stage.local().start();
+        self.has_missed |= std::mem::take(&mut self.may_have_had_company);
+        let has_news = batch.has_gap || self.has_missed || self.progress.cursor.is_some_and(|at| at != batch.next);
+        let mut pause = Duration::ZERO;
+        if has_news && !self.may_echo() {
+            self.echoes.skip();
+            self.stage.local().skip();
+            self.filter = Filter::All;
+            // A leader below level 6 leaves nothing out, and may have more.
+            pause = if batch.changes.len() < CHANGES_MAX { self.watches.pause() } else { pause };
+        } else if has_news && !self.is_filter_valid() {
+            // The leader still has these changes, because only the next request confirms them.
+            self.filter = Filter::None;
+            return pause;
+        } else {
             batch.has_gap |= std::mem::take(&mut self.has_missed);
             self.repeat(&batch);
+            self.choose_filter(has_news, batch.changes.len());
+            if matches!(self.filter, Filter::Outside(..)) && batch.changes.is_empty() {
+                pause = FILTERED_PAUSE;
+            }
         }
-        self.cursor = Some(batch.next);
-        self.record();
-        self.ask();
-        true
+        let complete_to = complete_to.filter(|_| !self.has_missed).unwrap_or(self.progress.complete_to);
+        self.progress = Progress { cursor: Some(batch.next), complete_to, is_alone: false };
+        pause
+    }
+
+    /// Whether no watch can have needed what the leader has left out.
+    fn is_filter_valid(&self) -> bool {
+        match self.filter {
+            Filter::None => true,
+            Filter::Outside(_, gains) => gains == self.stage.view().cache().known().gains(),
+            Filter::All => false,
+        }
+    }
+
+    /// A filter pays while many changes come, and the kernel gets no new inodes.
+    fn choose_filter(&mut self, has_news: bool, changes: usize) {
+        let known = self.stage.view().cache().known();
+        let gains = known.gains();
+        let is_steady = std::mem::replace(&mut self.filtered.1, gains) == gains;
+        if !has_news && matches!(self.filter, Filter::Outside(..)) {
+            self.filter = Filter::None;
+        } else if is_steady && changes >= FILTERED_CHANGES_MIN && self.filtered.0.elapsed() >= FILTER_AGE_MIN {
+            let interest = Interest::of(known.all());
+            self.echoes.narrow(&interest);
+            self.filter = Filter::Outside(interest, gains);
+            self.filtered.0 = Instant::now();
+        }
     }
 
     /// Records where the next worker can go on. It gets no cursor while only this one knows of events that are owed.
     fn record(&mut self) {
-        let settled = self.cursor.filter(|_| !self.has_missed && !self.echoes.is_behind());
+        let is_owed = self.has_missed || self.echoes.owes_events();
+        let settled = if is_owed { Progress { cursor: None, is_alone: false, ..self.recorded } } else { self.progress };
         let is_changed = std::mem::replace(&mut self.recorded, settled) != settled;
-        match (self.store.as_ref().filter(|_| is_changed), settled) {
-            (Some(store), Some(cursor)) => store.put(Key::ECHO_CURSOR, &cursor),
-            (Some(store), None) => store.remove(Key::ECHO_CURSOR),
-            (None, _) => {}
+        let Some(store) = self.store.as_ref().filter(|_| is_changed) else { return };
+        match settled.cursor {
+            Some(cursor) => store.put(Key::ECHO_CURSOR, &cursor),
+            None => store.remove(Key::ECHO_CURSOR),
         }
+        store.put(Key::ECHO_TIME, &(settled.complete_to, settled.is_alone));
     }
 
     fn repeat(&mut self, batch: &Changes) {
-        if batch.has_gap {
-            self.host.set_gap_began(Timestamp { seconds: self.heard.seconds - STAMP_AGE_SECONDS, ..self.heard });
-        } else {
-            self.heard = now();
-        }
         self.host.begin_batch(batch);
-        self.echoes.repeat(&mut self.host, batch);
+        self.echoes.repeat(&mut self.host, batch, self.progress.complete_to);
         let rested = self.host.rest();
         self.note(rested);
         self.has_missed |= self.host.take_timeout();
@@ -212,6 +344,12 @@ impl Follower {
         self.metrics.changes.inc_by(counts.changes);
         self.metrics.weakened.inc_by(counts.weakened);
         self.metrics.gaps.inc_by(counts.gaps);
+        if counts.gaps > 0 {
+            tracing::info!(
+                "a gap in the events of other hosts: the mount has missed changes, and compares its directories to raise \
+                 their events. The usual cause is a new metadata leader, a pause, or a host that has crashed"
+            );
+        }
     }
 
     /// Notes whether the performer could enter the file system.
@@ -225,8 +363,12 @@ impl Follower {
             Errno::NOSYS => "that needs Linux 5.6",
             _ => "the mount cannot open itself. Leave its mount point in place, or mount as root",
         };
-        if !was_failing {
-            tracing::warn!(notice = tracing::field::Empty, %errno, "the option notify raises no events: {reason}");
+        match (was_failing, self.is_requested) {
+            (true, _) => {}
+            (false, true) => {
+                tracing::warn!(notice = tracing::field::Empty, %errno, "the option notify raises no events: {reason}");
+            }
+            (false, false) => tracing::info!(%errno, "other hosts' changes raise no events: {reason}"),
         }
     }
 }

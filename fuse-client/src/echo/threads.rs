@@ -24,6 +24,8 @@ pub(super) struct Threads {
     current: AtomicU32,
     /// Each as its process and thread id.
     former: Vec<(u32, u32)>,
+    /// An earlier worker has had a performer.
+    has_predecessor: bool,
     store: Option<Arc<Store>>,
 }
 
@@ -31,8 +33,14 @@ impl Threads {
     pub fn new(store: Option<Arc<Store>>) -> Self {
         let recorded = store.as_ref().and_then(|store| store.memory().get(Key::ECHO_THREADS)?.read().ok());
         let mut former: Vec<(u32, u32)> = recorded.unwrap_or_default();
+        let has_predecessor = !former.is_empty();
         former.retain(|(process, thread)| kernel::has_thread(*process, *thread));
-        Self { current: AtomicU32::new(0), former, store }
+        Self { current: AtomicU32::new(0), former, has_predecessor, store }
+    }
+
+    /// Whether an earlier worker has served the mount with echoes.
+    pub fn has_predecessor(&self) -> bool {
+        self.has_predecessor
     }
 
     /// Records this worker's performer.

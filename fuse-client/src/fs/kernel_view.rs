@@ -1,6 +1,7 @@
 //! What `crate::echo` may know and do: it sees the kernel's caches, and reads from the volume.
 //!
-//! Invariant: no method makes a call that changes the volume, or that takes a lease which no program here needs.
+//! Invariant: no method makes a call that changes the volume. Only [`KernelView::recall`] takes a lease which no program
+//! here needs.
 
 use super::common::Common;
 use super::replies::Replies;
@@ -60,8 +61,18 @@ impl KernelView {
 
     /// Starts a read.
     pub fn read(&self, peek: Peek) -> mpsc::Receiver<Result<Answered, ClientError>> {
+        self.start(Call::Peek(peek))
+    }
+
+    /// Starts a read that ends another host's write lease on an inode. That host then commits its changes, and tells the
+    /// leader whether the file is open.
+    pub fn recall(&self, inode: InodeId) -> mpsc::Receiver<Result<Answered, ClientError>> {
+        self.start(Call::GetAttributes { inode })
+    }
+
+    fn start(&self, call: Call) -> mpsc::Receiver<Result<Answered, ClientError>> {
         let (sender, answer) = mpsc::channel();
-        self.volume.call(Call::Peek(peek), Box::new(move |result| drop(sender.send(result))));
+        self.volume.call(call, Box::new(move |result| drop(sender.send(result))));
         answer
     }
 

@@ -281,7 +281,7 @@ fn direct(point: &Path, volume: &str, options: &Options) -> Result<(Channel, Kin
             Err(error) => error.to_string(),
         }
     };
-    let is_mounted = options.notify
+    let is_mounted = options.notify == Some(true)
         && options.read_only
         && read_only::mount(&source, point, options, &data, !labels.is_empty()).is_ok();
     if !is_mounted {

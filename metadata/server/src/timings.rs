@@ -79,6 +79,7 @@ fn waits_by_design(request: &Request) -> bool {
                     | Query::AwaitAccess { .. }
                     | Query::AwaitGrowth { .. }
                     | Query::AwaitChanges { .. }
+                    | Query::AwaitChangesOf { .. }
             )
     )
 }

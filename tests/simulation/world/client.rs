@@ -11,7 +11,7 @@ use holdfast_client_core::disk_cache::CachedRead;
 use holdfast_client_core::recovery_journal::{Change, JournalRecords, Key, Kind};
 use holdfast_client_core::{
     Call, CallId, ChunkCall, ChunkReply, ClientCore, ClientError, Config, Effect, Expired, Failure, GrownFile,
-    HandleId, Input, LostFile, Notice, OpenMode, Reopened, Reply, Ticket,
+    HandleId, Heard, Input, LostFile, Notice, OpenMode, Reopened, Reply, Ticket,
 };
 use holdfast_sim::{Actor, Latency, WorldTime};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -453,7 +453,9 @@ impl Sim {
             }
             // Their answers are advisory, and not linearizable reads.
             Request::Query(Query::AwaitGrowth { .. } | Query::Spent(_)) => What::Other,
-            Request::Query(Query::AwaitChanges { .. } | Query::ReportWrites(_) | Query::Peek(_)) => What::Other,
+            Request::Query(
+                Query::AwaitChanges { .. } | Query::AwaitChangesOf { .. } | Query::ReportWrites(_) | Query::Peek(_),
+            ) => What::Other,
             // The model of the page cache checks its answer.
             Request::Query(Query::Revalidate { .. }) => What::Other,
             Request::Query(query) => {
@@ -545,7 +547,8 @@ impl Sim {
                 self.stats.lost_bytes += lost.iter().map(LostFile::bytes).sum::<u64>();
                 self.stats.early_lost += changes as u64;
             }
-            Notice::Changes(changes) => self.clients[at].changes = changes,
+            Notice::Changes(Heard::Changes { batch, .. }) => self.clients[at].changes = Some(batch),
+            Notice::Changes(Heard::Alone(_) | Heard::Unsupported) => {}
             Notice::WriteBack { .. } | Notice::Reachable { .. } | Notice::Refused { .. } | Notice::Resumed { .. } => {}
             // Only a core with an injected bug says so, and the checkers must find that bug by its effect.
             Notice::InvariantBroken { .. } | Notice::Holding { .. } | Notice::TokenWanted { .. } => {}

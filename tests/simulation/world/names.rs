@@ -1625,6 +1625,7 @@ impl Names {
             Query::StatVolume
             | Query::AwaitGrowth { .. }
             | Query::AwaitChanges { .. }
+            | Query::AwaitChangesOf { .. }
             | Query::ReportWrites(_)
             | Query::Peek(_)
             | Query::Spent(_)

@@ -1,7 +1,8 @@
 //! What the choice of echoes needs from the shell: facts about the kernel and the volume, and the echoes themselves.
 
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::changes::{Cursor, Name, Node};
+use std::time::Duration;
 
 /// Where an echo finds an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +89,21 @@ pub enum Failed {
     Refused,
 }
 
+/// A name that the volume has now, with its inode's times.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// The name.
+    pub name: Name,
+    /// The inode.
+    pub node: Node,
+    /// When it was created.
+    pub btime: Timestamp,
+    /// When it was written.
+    pub mtime: Timestamp,
+    /// When it was written, renamed or otherwise changed.
+    pub ctime: Timestamp,
+}
+
 /// The mount's kernel and its volume. Every method may block.
 pub trait Host {
     /// Whether the kernel has an inode. A watch keeps it there.
@@ -122,6 +138,14 @@ pub trait Host {
     fn is_changed_here(&mut self, name: &Name) -> bool;
     /// The feed has shown one such change.
     fn on_own_change(&mut self, name: &Name);
-    /// Whether a file may have changed during the last gap.
-    fn may_have_changed(&mut self, file: InodeId) -> bool;
+    /// The name that a directory has in the volume now.
+    fn true_name_of(&mut self, directory: InodeId) -> Option<Name>;
+    /// The entries that a directory has now, or `None` if the cluster cannot tell.
+    fn list_now(&mut self, directory: InodeId) -> Option<Vec<Listed>>;
+    /// Whether a file is known to be open for writing on no host.
+    fn is_closed(&mut self, file: InodeId) -> bool;
+    /// Whether a file may have changed since a time, or since the kernel has got its attributes.
+    fn may_have_changed(&mut self, file: InodeId, since: Timestamp) -> bool;
+    /// The time since some fixed moment.
+    fn uptime(&mut self) -> Duration;
 }

@@ -5,11 +5,13 @@
 //! The kernel still updates its names. So [`Echoes`] chooses for each change the most exact echo that leaves alone what
 //! programs use, and the shell carries it out as the [`Host`].
 
+mod gap;
 mod host;
 mod names;
+mod places;
 mod plan;
 #[cfg(test)]
 mod tests;
 
-pub use host::{Actor, Cached, Echo, Failed, Host, Spot, Touch};
+pub use host::{Actor, Cached, Echo, Failed, Host, Listed, Spot, Touch};
 pub use plan::{Counts, Echoes};

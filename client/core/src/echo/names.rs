@@ -7,7 +7,7 @@
 //! Invariant: the names are those of one position of the feed. The leader lists a directory as it was there.
 
 use super::host::Host;
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::changes::{Action, Change, Cursor, EntryChange, Name, Node};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,27 @@ pub(super) enum Coverage {
     Lacking,
 }
 
+/// The last event of a file's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    Unheard,
+    /// A `CLOSE_WRITE` is still to come.
+    Open,
+    /// With the file's change time, as it was just before the event.
+    Closed(Timestamp),
+}
+
+/// What watchers have heard of an inode.
+#[derive(Debug)]
+pub(super) struct Record {
+    pub kind: FileKind,
+    pub names: Vec<Name>,
+    pub content: Content,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Names {
-    by_inode: BTreeMap<InodeId, Vec<Name>>,
+    by_inode: BTreeMap<InodeId, Record>,
     count: usize,
     /// The inodes that were created in the feed and never linked, so that they have no other name.
     single: BTreeSet<InodeId>,
@@ -53,12 +71,15 @@ impl Names {
     }
 
     pub fn follow(&mut self, host: &mut impl Host, change: &Change) {
-        for EntryChange { name, before, after } in change.action.entries(change.node) {
-            if let Some(before) = before {
-                self.remove(before.inode, name);
-            }
+        // In this order, a renamed inode keeps its record.
+        for EntryChange { name, after, .. } in change.action.entries(change.node) {
             if let Some(after) = after {
-                self.learn(host, after.inode, name);
+                self.learn(host, after, name);
+            }
+        }
+        for EntryChange { name, before, after } in change.action.entries(change.node) {
+            if let Some(before) = before.filter(|before| Some(*before) != after) {
+                self.remove(before.inode, name);
             }
         }
         let inode = change.node.inode;
@@ -80,7 +101,31 @@ impl Names {
     }
 
     pub fn known(&self, inode: InodeId) -> Vec<Name> {
-        self.by_inode.get(&inode).cloned().unwrap_or_default()
+        self.by_inode.get(&inode).map(|record| record.names.clone()).unwrap_or_default()
+    }
+
+    pub fn get(&self, inode: InodeId) -> Option<&Record> {
+        self.by_inode.get(&inode)
+    }
+
+    pub fn set_content(&mut self, file: InodeId, content: Content) {
+        self.by_inode.entry(file).and_modify(|record| record.content = content);
+    }
+
+    /// The records, and the directories of which they have all names.
+    pub fn into_parts(self) -> (BTreeMap<InodeId, Record>, BTreeSet<InodeId>) {
+        (self.by_inode, self.listed)
+    }
+
+    /// Forgets the names in all other directories.
+    pub fn retain(&mut self, is_kept: impl Fn(InodeId) -> bool) {
+        self.listed.retain(|directory| is_kept(*directory));
+        self.by_inode.retain(|_, record| {
+            record.names.retain(|name| is_kept(name.parent));
+            !record.names.is_empty()
+        });
+        self.single.retain(|inode| self.by_inode.contains_key(inode));
+        self.count = self.by_inode.values().map(|record| record.names.len()).sum();
     }
 
     fn coverage(&self) -> Coverage {
@@ -95,13 +140,7 @@ impl Names {
     pub fn list(&mut self, host: &mut impl Host, at: Cursor) -> Coverage {
         let directories = BTreeSet::from_iter(host.directories());
         if self.is_lacking || !self.listed.is_subset(&directories) {
-            self.listed.retain(|directory| directories.contains(directory));
-            self.by_inode.retain(|_, names| {
-                names.retain(|name| directories.contains(&name.parent));
-                !names.is_empty()
-            });
-            self.single.retain(|inode| self.by_inode.contains_key(inode));
-            self.count = self.by_inode.values().map(Vec::len).sum();
+            self.retain(|directory| directories.contains(&directory));
         }
         self.is_lacking = false;
         let unlisted: Vec<InodeId> = directories.difference(&self.listed).copied().collect();
@@ -117,26 +156,27 @@ impl Names {
             done += group.len();
             self.listed.extend(group);
             for (name, node) in entries {
-                self.insert(node.inode, name);
+                self.insert(node, name);
             }
         }
         self.is_unfinished = done < unlisted.len();
         self.coverage()
     }
 
-    fn learn(&mut self, host: &mut impl Host, inode: InodeId, name: &Name) {
+    fn learn(&mut self, host: &mut impl Host, node: Node, name: &Name) {
         if self.listed.contains(&name.parent) || host.has(directory(name.parent)) {
-            self.insert(inode, name.clone());
+            self.insert(node, name.clone());
         }
     }
 
-    fn insert(&mut self, inode: InodeId, name: Name) {
+    pub fn insert(&mut self, node: Node, name: Name) {
         if self.count >= NAMES_MAX {
             self.listed.remove(&name.parent);
             self.is_lacking = true;
             return;
         }
-        let names = self.by_inode.entry(inode).or_insert_with(|| Vec::with_capacity(1));
+        let new = || Record { kind: node.kind, names: Vec::with_capacity(1), content: Content::Unheard };
+        let Record { names, .. } = self.by_inode.entry(node.inode).or_insert_with(new);
         if !names.contains(&name) {
             names.push(name);
             self.count += 1;
@@ -144,7 +184,7 @@ impl Names {
     }
 
     fn remove(&mut self, inode: InodeId, name: &Name) {
-        let Some(names) = self.by_inode.get_mut(&inode) else { return };
+        let Some(Record { names, .. }) = self.by_inode.get_mut(&inode) else { return };
         self.count -= names.extract_if(.., |known| known == name).count();
         if names.is_empty() {
             self.by_inode.remove(&inode);

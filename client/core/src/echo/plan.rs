@@ -3,21 +3,26 @@
 //! When an echo shows the kernel another inode under a name than it has there, the kernel drops the name: it detaches
 //! the mounts below, and `getcwd` fails there. Hence the invariants:
 //! * No echo adds, removes or replaces a name that a program uses and that is still true. It touches the inode instead.
-//! * A directory that is in use loses its name only by the echo of its own removal or rename.
+//! * A directory that is in use loses its name only by the echo of its own removal or rename (see [`super::places`]).
 //! * An inode loses a link in the kernel only if it has none left in the volume.
 //! * Each directory that the kernel has gets an event for each change in it. The weakest is `ATTRIB` on itself.
 
-use super::host::{Actor, Cached, Echo, Failed, Host, Spot, Touch};
-use super::names::{Coverage, Names, directory};
-use holdfast_types::InodeId;
-use holdfast_wire::changes::{Action, Change, Changes, Cursor, EntryChange, Name, Node, Target};
+use super::gap::{Difference, Gap, Missed};
+use super::host::{Actor, Cached, Echo, Host, Listed, Spot, Touch};
+use super::names::{Content, Coverage, Names, directory};
+use super::places::{attempt, bring_home, cast, has_moved_on, inspect, may_show, reached, require_free, spot_of};
+use holdfast_types::{InodeId, Timestamp};
+use holdfast_wire::changes::{Action, Change, Changes, Cursor, EntryChange, Interest, Name, Node, Target};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-/// How often an echo is tried while programs look its names up or use them. One that polls a name would win every time.
-const ATTEMPTS: usize = 4;
 /// The files that are checked between two batches after a gap. Each takes a round trip.
 const FILES_AT_ONCE: usize = 256;
+/// A file that is open when a gap is compared is checked again after this long. From then on its writer reports the close.
+const REPORTS_RESUME: Duration = Duration::from_secs(3);
+/// A longer path has no room in `PATH_MAX`.
+const DEPTH_MAX: usize = 2048;
 
 /// The most events that wait for listings.
 const LATE_MAX: usize = 1 << 16;
@@ -31,7 +36,7 @@ pub struct Counts {
     pub changes: u64,
     /// Events that were replaced by weaker ones.
     pub weakened: u64,
-    /// Times that changes were missed, and all directories got an event.
+    /// Times that changes were missed, so that all directories had to be compared.
     pub gaps: u64,
 }
 
@@ -39,10 +44,15 @@ pub struct Counts {
 #[derive(Debug, Default)]
 pub struct Echoes {
     names: Names,
-    /// The position behind the last batch.
+    /// The position behind the last batch, unless the next one does not continue there.
     position: Option<Cursor>,
-    /// The files that may have changed during a gap.
+    /// Before that batch, watchers had had all events up to this time.
+    complete_to: Timestamp,
+    gap: Option<Gap>,
+    /// The files that may have changed during the gap.
     unchecked: Vec<InodeId>,
+    /// The files that were written during a gap and still open after it, with the time of their second check.
+    unclosed: BTreeMap<InodeId, Duration>,
     /// The events of inodes whose names are still being searched for, with the names that have had them or
     /// that the inode has got since.
     late: BTreeMap<(InodeId, Touch), (FileKind, Vec<Name>)>,
@@ -52,42 +62,112 @@ pub struct Echoes {
 }
 
 impl Echoes {
-    /// Raises the events of a batch of changes.
-    pub fn repeat(&mut self, host: &mut impl Host, batch: &Changes) {
+    /// Raises the events of a batch of changes. The earlier batches had all changes before `complete_to`.
+    pub fn repeat(&mut self, host: &mut impl Host, batch: &Changes, complete_to: Timestamp) {
         let mut has_gap = batch.has_gap;
+        self.complete_to = complete_to;
         self.overtaken.retain(|name| host.is_changed_here(name));
-        if batch.has_gap {
+        if self.position.is_none() {
             self.names = Names::default();
+        }
+        if batch.has_gap {
+            self.gap.get_or_insert(Gap::new(complete_to)).remember(std::mem::take(&mut self.names));
             self.late.clear();
         }
         self.names.begin_batch();
+        let is_directory_move =
+            |change: &&Change| change.node.kind == FileKind::Directory && matches!(change.action, Action::Moved { .. });
+        let mut moving = batch.changes.iter().filter(is_directory_move).map(|change| change.node.inode).collect();
+        let closed: BTreeMap<InodeId, Timestamp> =
+            batch.closed.iter().filter_map(|(inode, found)| Some((*inode, found.as_ref()?.ctime))).collect();
         for change in &batch.changes {
             self.counts.changes += u64::from(!change.is_own);
             self.follow_late(host, change);
             let needs_echo = self.needs_echo(change);
             if needs_echo {
+                self.move_first(host, change, &mut moving);
                 has_gap |= !self.repeat_one(host, change, Cursor { position: change.position, ..batch.next });
             }
             self.note_overtaken(host, change, needs_echo);
             self.names.follow(host, change);
+            self.follow_content(change, &closed);
+            if let Some(gap) = &mut self.gap {
+                gap.follow(change);
+            }
         }
         self.position = Some(batch.next);
         if has_gap {
             self.on_gap(host);
+        }
+        self.check_unclosed(host);
+    }
+
+    /// Forgets all that follows from earlier batches. No watcher has needed the changes since, or there were none.
+    pub fn skip(&mut self) {
+        *self = Self { counts: self.counts, ..Self::default() };
+    }
+
+    /// Changes after a time were missed, and no batch follows for now.
+    pub fn on_missed(&mut self, host: &mut impl Host, complete_to: Timestamp) {
+        self.complete_to = complete_to;
+        self.on_gap(host);
+    }
+
+    /// The mount is alone, so the feed no longer shows its own changes of names.
+    pub fn on_alone(&mut self, host: &mut impl Host) {
+        self.check_unclosed(host);
+        if self.late.is_empty() {
+            self.position = None;
+        }
+    }
+
+    /// The next batches may lack the changes in all other directories.
+    pub fn narrow(&mut self, interest: &Interest) {
+        self.names.retain(|directory| interest.has(directory));
+    }
+
+    /// A watcher would look this change up by the old path of a directory that moves later in the batch. So that
+    /// directory moves first, if it is in use.
+    fn move_first(&self, host: &mut impl Host, change: &Change, moving: &mut BTreeSet<InodeId>) {
+        if matches!(change.action, Action::Moved { .. }) {
+            moving.remove(&change.node.inode);
+        }
+        if moving.is_empty() {
+            return;
+        }
+        let known = self.names.known(change.node.inode);
+        let lowest = names_of(change).chain(&known).map(|name| name.parent).chain([change.node.inode]);
+        for lowest in lowest {
+            let upwards = std::iter::successors(Some(lowest), |inode| Some(host.name_of(*inode)?.parent));
+            let above: Vec<InodeId> = upwards.take(DEPTH_MAX).filter(|inode| moving.remove(inode)).collect();
+            above.into_iter().rev().for_each(|inode| bring_home(host, inode));
+        }
+    }
+
+    fn follow_content(&mut self, change: &Change, closed: &BTreeMap<InodeId, Timestamp>) {
+        let inode = change.node.inode;
+        match change.action {
+            Action::Created(_) | Action::Written if !change.is_own => self.names.set_content(inode, Content::Open),
+            Action::Closed => {
+                self.unclosed.remove(&inode);
+                self.names.set_content(inode, closed.get(&inode).copied().map_or(Content::Unheard, Content::Closed));
+            }
+            _ => {}
         }
     }
 
     fn on_gap(&mut self, host: &mut impl Host) {
         self.counts.gaps += 1;
         self.late.clear();
-        for inode in host.directories() {
-            touch_directory(host, inode);
-        }
+        let directories = host.directories();
+        directories.iter().for_each(|inode| bring_home(host, *inode));
+        directories.iter().for_each(|inode| touch_directory(host, *inode));
+        self.gap.get_or_insert(Gap::new(self.complete_to)).widen(directories);
         self.unchecked = host.files();
     }
 
-    /// Does a part of the work that would hold up later events: the search for the names of older files, and the check
-    /// of the files after a gap. Returns whether more is left.
+    /// Does a part of the work that would hold up later events: the search for the names of older files, and the
+    /// comparison of the directories and files after a gap. Returns whether more is left.
     pub fn catch_up(&mut self, host: &mut impl Host) -> bool {
         if let Some(at) = self.position.filter(|_| !self.late.is_empty()) {
             match self.names.list(host, at) {
@@ -96,19 +176,82 @@ impl Echoes {
                 Coverage::Lacking => self.on_gap(host),
             }
         }
-        for inode in self.unchecked.split_off(self.unchecked.len().saturating_sub(FILES_AT_ONCE)) {
-            if host.may_have_changed(inode) {
-                let file = Node { inode, kind: FileKind::File };
-                touch_inode(host, file, Touch::Modify);
-                touch_inode(host, file, Touch::Attrib);
+        if let Some(mut gap) = self.gap.take() {
+            for inode in self.unchecked.split_off(self.unchecked.len().saturating_sub(FILES_AT_ONCE)) {
+                if host.may_have_changed(inode, gap.earliest()) {
+                    let file = Node { inode, kind: FileKind::File };
+                    touch_inode(host, file, Touch::Modify);
+                    touch_inode(host, file, Touch::Attrib);
+                }
             }
+            let next = gap.next_directory();
+            if let Some(inode) = next.filter(|inode| host.has(directory(*inode))) {
+                self.compare(host, &mut gap, inode);
+            }
+            self.gap = (next.is_some() || !self.unchecked.is_empty()).then_some(gap);
         }
         self.is_behind()
     }
 
     /// Whether [`Self::catch_up`] has events left to raise.
-    pub fn is_behind(&self) -> bool {
-        !self.unchecked.is_empty() || !self.late.is_empty()
+    fn is_behind(&self) -> bool {
+        self.gap.is_some() || !self.late.is_empty()
+    }
+
+    /// Whether events of the batches so far are still to be raised.
+    pub fn owes_events(&self) -> bool {
+        self.is_behind() || !self.unclosed.is_empty()
+    }
+
+    /// Raises the events that a directory has missed.
+    fn compare(&mut self, host: &mut impl Host, gap: &mut Gap, parent: InodeId) {
+        let Some(entries) = host.list_now(parent) else { return };
+        let Difference { removed, changed } = gap.compare(parent, entries, &self.names);
+        for (name, node) in removed {
+            self.remove(host, &name, node, false);
+            self.overtaken.extend(host.is_changed_here(&name).then_some(name));
+        }
+        for (entry, missed) in changed {
+            self.raise_missed(host, &entry, missed);
+            // A recursive watcher goes on there.
+            gap.add((entry.node.kind == FileKind::Directory && missed.is_created).then_some(entry.node.inode));
+            self.overtaken.extend(host.is_changed_here(&entry.name).then_some(entry.name));
+        }
+    }
+
+    fn raise_missed(&mut self, host: &mut impl Host, entry: &Listed, missed: Missed) {
+        let (node, names) = (entry.node, std::slice::from_ref(&entry.name));
+        self.names.insert(node, entry.name.clone());
+        if missed.is_created {
+            self.create(host, &entry.name, node);
+        }
+        if missed.is_written {
+            self.touch_names(host, names, node, Touch::Modify);
+            // A consumer would take a part of the file for the whole.
+            if host.is_closed(node.inode) {
+                self.touch_names(host, names, node, Touch::Close);
+                self.names.set_content(node.inode, Content::Closed(entry.ctime));
+            } else {
+                self.names.set_content(node.inode, Content::Open);
+                self.unclosed.insert(node.inode, host.uptime() + REPORTS_RESUME);
+            }
+        }
+        if missed.is_altered {
+            self.touch_names(host, names, node, Touch::Attrib);
+        }
+        if missed.is_moved {
+            self.rename_halves(host, [Spot::Offstage, Spot::At(entry.name.clone())], node, None);
+        }
+    }
+
+    fn check_unclosed(&mut self, host: &mut impl Host) {
+        let now = host.uptime();
+        for (inode, _) in self.unclosed.extract_if(.., |_, due| *due <= now).collect::<Vec<_>>() {
+            if host.is_closed(inode) {
+                self.touch_names(host, &self.names.known(inode), Node { inode, kind: FileKind::File }, Touch::Close);
+                self.names.set_content(inode, Content::Unheard);
+            }
+        }
     }
 
     fn raise_late(&mut self, host: &mut impl Host) {
@@ -232,25 +375,31 @@ impl Echoes {
         if !is_held && source == Spot::Offstage && destination == Spot::Offstage {
             return;
         }
+        let movers = || [(node, to)].into_iter().chain(other.filter(|_| is_exchange).map(|other| (other, from)));
+        let is_outdated = movers().any(|(mover, name)| has_moved_on(host, mover, name));
+        if is_outdated {
+            movers().for_each(|(mover, _)| bring_home(host, mover.inode));
+        }
         let mut is_real = false;
-        let is_raised = attempt(host, |host| {
-            let at_source = inspect(host, &source, node);
-            let at_destination = inspect(host, &destination, other.unwrap_or(node));
-            let may_move = may_show(host, node, from, (to, at_destination));
-            let actor = cast(host, node, may_move);
-            let target = match target {
-                Target::Absent | Target::Replaced { is_last: false, .. } => None,
-                Target::Replaced { node, is_last: true } => Some(cast(host, node, true)),
-                Target::Exchanged(other) => {
-                    let may_move = may_show(host, other, to, (from, at_source));
-                    Some(cast(host, other, may_move))
-                }
-            };
-            require_free(host, from, at_source, Some(actor))?;
-            require_free(host, to, at_destination, target)?;
-            is_real = actor == Actor::Real(node);
-            Ok(Echo::Rename { from: source.clone(), to: destination.clone(), actor, target, is_exchange })
-        });
+        let is_raised = !is_outdated
+            && attempt(host, |host| {
+                let at_source = inspect(host, &source, node);
+                let at_destination = inspect(host, &destination, other.unwrap_or(node));
+                let may_move = may_show(host, node, from, (to, at_destination));
+                let actor = cast(host, node, may_move);
+                let target = match target {
+                    Target::Absent | Target::Replaced { is_last: false, .. } => None,
+                    Target::Replaced { node, is_last: true } => Some(cast(host, node, true)),
+                    Target::Exchanged(other) => {
+                        let may_move = may_show(host, other, to, (from, at_source));
+                        Some(cast(host, other, may_move))
+                    }
+                };
+                require_free(host, from, at_source, Some(actor))?;
+                require_free(host, to, at_destination, target)?;
+                is_real = actor == Actor::Real(node);
+                Ok(Echo::Rename { from: source.clone(), to: destination.clone(), actor, target, is_exchange })
+            });
         if !is_raised {
             self.rename_halves(host, [source, destination], node, other.filter(|_| is_exchange));
         }
@@ -338,56 +487,6 @@ impl Echoes {
 
 fn names_of(change: &Change) -> impl Iterator<Item = &Name> {
     change.action.entries(change.node).map(|entry| entry.name)
-}
-
-/// Tries an echo until no program uses its names or looks them up in between. Returns whether it has raised its events.
-fn attempt<H: Host>(host: &mut H, mut choose: impl FnMut(&mut H) -> Result<Echo, Failed>) -> bool {
-    for left in (0..ATTEMPTS).rev() {
-        match choose(host).and_then(|echo| host.perform(&echo)) {
-            Err(Failed::Raced) => {}
-            Err(Failed::InUse(node)) if left > 0 && host.release(node) => {}
-            result => return result.is_ok(),
-        }
-    }
-    false
-}
-
-/// Where an echo has to show a name: offstage, if nothing can watch its directory.
-fn spot_of(host: &mut impl Host, name: &Name) -> Spot {
-    if host.has(directory(name.parent)) { reached(host, name) } else { Spot::Offstage }
-}
-
-fn reached(host: &mut impl Host, name: &Name) -> Spot {
-    if host.reach(name.parent) { Spot::At(name.clone()) } else { Spot::Offstage }
-}
-
-fn inspect(host: &mut impl Host, spot: &Spot, subject: Node) -> Cached {
-    match spot {
-        Spot::At(name) => host.inspect(name, subject.inode, true),
-        Spot::Offstage => Cached::Nothing,
-    }
-}
-
-/// The inode itself if that is allowed and may be watched, and otherwise its double.
-fn cast(host: &mut impl Host, node: Node, may_be_real: bool) -> Actor {
-    if may_be_real && host.has(node) { Actor::Real(node) } else { Actor::Double(node) }
-}
-
-/// Whether an inode may be shown under its old name. A directory has one name, so the kernel would move it back there.
-fn may_show(host: &mut impl Host, node: Node, old: &Name, new: (&Name, Cached)) -> bool {
-    node.kind != FileKind::Directory
-        || host.name_of(node.inode).is_none_or(|name| name == *old || (&name, Cached::Nothing) == new)
-}
-
-/// Fails unless an echo may show `shown` under a name, and then change the name.
-fn require_free(host: &mut impl Host, name: &Name, cached: Cached, shown: Option<Actor>) -> Result<(), Failed> {
-    let used = match cached {
-        Cached::Nothing => None,
-        Cached::Inode(held) if held.kind == FileKind::Directory && shown != Some(Actor::Real(held)) => Some(held),
-        Cached::Inode(held) => host.look_up(name)?.filter(|current| *current == held),
-        Cached::Unknown => host.look_up(name)?.filter(|current| host.has(*current)),
-    };
-    used.map_or(Ok(()), |used| Err(Failed::InUse(used)))
 }
 
 /// Touches what the kernel has under a name, or else the inode. Returns which, unless no event was raised.

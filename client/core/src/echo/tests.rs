@@ -1,15 +1,18 @@
 //! The echoes that are chosen for a change, by what the kernel has and uses.
 
 use super::names::ROUND_DIRECTORIES_MAX;
-use super::{Actor, Cached, Echo, Echoes, Failed, Host, Spot, Touch};
-use holdfast_types::{FileName, InodeId, LogIndex, Term, VolumeId};
+use super::{Actor, Cached, Echo, Echoes, Failed, Host, Listed, Spot, Touch};
+use holdfast_types::{FileName, InodeId, LogIndex, Term, Timestamp, VolumeId};
 use holdfast_wire::changes::{Action, Change, Changes, Cursor, FeedId, Name, Node, Target};
 use holdfast_wire::namespace::FileKind;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
 const FILE: Node = Node { inode: InodeId(7), kind: FileKind::File };
 const FOLDER: Node = Node { inode: InodeId(8), kind: FileKind::Directory };
+/// The time up to which watchers have had all events.
+const HEARD: Timestamp = Timestamp { seconds: 1000, nanos: 0 };
 
 fn name(text: &str) -> Name {
     Name { parent: ROOT, name: FileName::new(text.as_bytes()).unwrap() }
@@ -33,6 +36,11 @@ struct Fake {
     others: Vec<InodeId>,
     /// The position of each listing.
     listings: Vec<u64>,
+    /// The seconds of the birth, modification and change times. They are 0 by default.
+    times: BTreeMap<InodeId, [i64; 3]>,
+    /// The files that are open for writing.
+    open: Vec<InodeId>,
+    uptime: Duration,
     echoes: Vec<Echo>,
 }
 
@@ -44,7 +52,8 @@ impl Host for Fake {
             || self.used.values().any(|used| *used == node)
     }
     fn directories(&mut self) -> Vec<InodeId> {
-        [&[ROOT], &self.others[..]].concat()
+        let used = self.used.values().filter(|node| node.kind == FileKind::Directory).map(|node| node.inode);
+        [ROOT].into_iter().chain(used).chain(self.others.iter().copied()).collect()
     }
     fn files(&mut self) -> Vec<InodeId> {
         self.used.values().map(|node| node.inode).collect()
@@ -63,6 +72,11 @@ impl Host for Fake {
         true
     }
     fn perform(&mut self, echo: &Echo) -> Result<(), Failed> {
+        if let Echo::Rename { from: Spot::At(from), to: Spot::At(to), actor: Actor::Real(_), is_exchange, .. } = echo {
+            let [source, target] = [from, to].map(|name| self.used.remove(name));
+            self.used.extend(source.map(|node| (to.clone(), node)));
+            self.used.extend(target.filter(|_| *is_exchange).map(|node| (from.clone(), node)));
+        }
         self.echoes.push(echo.clone());
         Ok(())
     }
@@ -77,8 +91,25 @@ impl Host for Fake {
         false
     }
     fn on_own_change(&mut self, _: &Name) {}
-    fn may_have_changed(&mut self, _: InodeId) -> bool {
+    fn true_name_of(&mut self, directory: InodeId) -> Option<Name> {
+        self.volume.iter().find(|(_, node)| node.inode == directory).map(|(name, _)| name.clone())
+    }
+    fn list_now(&mut self, directory: InodeId) -> Option<Vec<Listed>> {
+        let listed = |(name, node): (Name, Node)| {
+            let seconds = self.times.get(&node.inode).copied().unwrap_or_default();
+            let [btime, mtime, ctime] = seconds.map(|seconds| Timestamp { seconds, nanos: 0 });
+            Listed { name, node, btime, mtime, ctime }
+        };
+        Some(self.volume.clone().into_iter().filter(|(name, _)| name.parent == directory).map(listed).collect())
+    }
+    fn is_closed(&mut self, file: InodeId) -> bool {
+        !self.open.contains(&file)
+    }
+    fn may_have_changed(&mut self, _: InodeId, _: Timestamp) -> bool {
         true
+    }
+    fn uptime(&mut self) -> Duration {
+        self.uptime
     }
 }
 
@@ -94,8 +125,8 @@ fn repeat(used: &[(&str, Node)], volume: &[(&str, Node)], has_gap: bool, changes
     let names = |pairs: &[(&str, Node)]| pairs.iter().map(|(text, node)| (name(text), *node)).collect();
     let mut host = Fake { used: names(used), volume: names(volume), ..Fake::default() };
     let mut echoes = Echoes::default();
-    echoes.repeat(&mut host, &batch(has_gap, changes));
-    assert!(!echoes.catch_up(&mut host));
+    echoes.repeat(&mut host, &batch(has_gap, changes), HEARD);
+    while echoes.catch_up(&mut host) {}
     host
 }
 
@@ -114,7 +145,7 @@ fn a_true_name_that_is_in_use_is_only_touched() {
 fn a_name_that_is_used_for_a_moment_gets_its_exact_event() {
     let there = BTreeMap::from([(name("f"), FILE)]);
     let mut host = Fake { used: there.clone(), volume: there, brief: Some(FILE), ..Fake::default() };
-    Echoes::default().repeat(&mut host, &batch(false, &[(FILE, Action::Created(name("f")))]));
+    Echoes::default().repeat(&mut host, &batch(false, &[(FILE, Action::Created(name("f")))]), HEARD);
     assert_eq!(host.echoes, [Echo::Create(name("f"), FILE)]);
 }
 
@@ -123,7 +154,7 @@ fn the_watches_of_an_inode_hear_of_it_although_its_name_is_in_use_again() {
     let last = |old: Node, node, action| {
         let there = BTreeMap::from([(name("a"), Node { inode: InodeId(9), ..old })]);
         let mut host = Fake { used: there.clone(), volume: there, watched: vec![old], ..Fake::default() };
-        Echoes::default().repeat(&mut host, &batch(false, &[(node, action)]));
+        Echoes::default().repeat(&mut host, &batch(false, &[(node, action)]), HEARD);
         host.echoes.pop().unwrap()
     };
     let removed = |node| Echo::Remove(Spot::Offstage, Actor::Real(node));
@@ -169,7 +200,7 @@ fn a_write_that_waits_for_listings_keeps_the_name_of_its_time() {
     let mut host = Fake { volume: [(to.clone(), FILE)].into(), others, ..Fake::default() };
     let moved = Action::Moved { from: from.clone(), to, target: Target::Absent };
     let mut echoes = Echoes::default();
-    echoes.repeat(&mut host, &batch(false, &[(FILE, Action::Written), (FILE, moved)]));
+    echoes.repeat(&mut host, &batch(false, &[(FILE, Action::Written), (FILE, moved)]), HEARD);
     while echoes.catch_up(&mut host) {}
     assert_eq!(host.echoes[0], Echo::Touch(Spot::At(from), Actor::Double(FILE), Touch::Modify));
     assert!(matches!(host.echoes[1..], [Echo::Rename { .. }]), "{:?}", host.echoes);
@@ -189,9 +220,99 @@ fn later_events_do_not_wait_for_the_search_for_a_name() {
     let far = Name { parent: others[others.len() - 1], ..name("far") };
     let mut host = Fake { volume: [(name("near"), FILE), (far.clone(), FILE)].into(), others, ..Fake::default() };
     let mut echoes = Echoes::default();
-    echoes.repeat(&mut host, &batch(false, &[(FILE, Action::Written), (FOLDER, Action::Created(name("d")))]));
+    echoes.repeat(&mut host, &batch(false, &[(FILE, Action::Written), (FOLDER, Action::Created(name("d")))]), HEARD);
     assert_eq!(host.listings.len(), ROUND_DIRECTORIES_MAX);
     assert_eq!([echoes.catch_up(&mut host), echoes.catch_up(&mut host)], [true, false]);
     let modify = |spot| Echo::Touch(spot, Actor::Double(FILE), Touch::Modify);
     assert_eq!(host.echoes, [modify(at("near")), Echo::Create(name("d"), FOLDER), modify(Spot::At(far))]);
+}
+
+fn moved(from: &str, to: &str) -> Action {
+    Action::Moved { from: name(from), to: name(to), target: Target::Absent }
+}
+
+/// The names to which echoes have moved an inode itself.
+fn moves_of(host: &Fake, node: Node) -> Vec<Spot> {
+    let destination = |echo: &Echo| match echo {
+        Echo::Rename { to, actor, .. } if *actor == Actor::Real(node) => Some(to.clone()),
+        Echo::Rename { from, target, is_exchange: true, .. } if *target == Some(Actor::Real(node)) => {
+            Some(from.clone())
+        }
+        _ => None,
+    };
+    host.echoes.iter().filter_map(destination).collect()
+}
+
+#[test]
+fn a_directory_in_use_gets_only_the_name_that_it_has_now() {
+    let twice = [(FOLDER, moved("a", "b")), (FOLDER, moved("b", "c"))];
+    assert_eq!(moves_of(&repeat(&[("a", FOLDER)], &[("c", FOLDER)], false, &twice), FOLDER), [at("c")]);
+    assert_eq!(moves_of(&repeat(&[("a", FOLDER)], &[("a", FOLDER)], false, &twice[..1]), FOLDER), []);
+    assert_eq!(moves_of(&repeat(&[("a", FOLDER)], &[("c", FOLDER)], true, &[]), FOLDER), [at("c")]);
+
+    let other = Node { inode: InodeId(9), ..FOLDER };
+    let swap = [(FOLDER, moved("a", "t")), (other, moved("b", "a")), (FOLDER, moved("t", "b"))];
+    let host = repeat(&[("a", FOLDER), ("b", other)], &[("b", FOLDER), ("a", other)], false, &swap);
+    assert_eq!([moves_of(&host, FOLDER), moves_of(&host, other)], [[at("b")], [at("a")]]);
+}
+
+#[test]
+fn a_directory_in_use_moves_before_an_event_invites_a_lookup_of_its_old_name() {
+    let inside = Action::Created(Name { parent: FOLDER.inode, ..name("f") });
+    for earlier in [(FOLDER, Action::Altered), (FILE, inside)] {
+        let host = repeat(&[("a", FOLDER)], &[("b", FOLDER)], false, &[earlier, (FOLDER, moved("a", "b"))]);
+        assert!(matches!(host.echoes[0], Echo::Rename { actor: Actor::Real(FOLDER), .. }), "{:?}", host.echoes);
+    }
+}
+
+/// The events under each name.
+fn events(host: &mut Fake) -> Vec<String> {
+    let describe = |echo| match echo {
+        Echo::Create(name, _) => Some((name, "Create".to_owned())),
+        Echo::Remove(Spot::At(name), _) => Some((name, "Delete".to_owned())),
+        Echo::Rename { to: Spot::At(name), .. } => Some((name, "MovedTo".to_owned())),
+        Echo::Touch(Spot::At(name), _, touch) => Some((name, format!("{touch:?}"))),
+        _ => None,
+    };
+    let text = |(name, event): (Name, String)| format!("{event} {}", String::from_utf8_lossy(name.name.as_bytes()));
+    std::mem::take(&mut host.echoes).into_iter().filter_map(describe).map(text).collect()
+}
+
+#[test]
+fn a_gap_raises_the_events_of_what_is_new_changed_or_gone() {
+    let file = |number| Node { inode: InodeId(number), ..FILE };
+    let (mut host, mut echoes) = (Fake::default(), Echoes::default());
+    let before = [(file(10), Action::Created(name("gone"))), (file(11), Action::Created(name("slow")))];
+    echoes.repeat(&mut host, &batch(false, &before), HEARD);
+    events(&mut host);
+    let now = [
+        ("slow", [5, 5, 5]),
+        ("old", [5, 5, 5]),
+        ("new", [1001, 1001, 1001]),
+        ("edited", [5, 1002, 1002]),
+        ("saved", [1003, 1003, 1004]),
+        ("open", [1005, 1005, 1005]),
+    ];
+    for (number, (text, times)) in (11..).zip(now) {
+        host.volume.insert(name(text), file(number));
+        host.times.insert(InodeId(number), times);
+    }
+    host.open.push(InodeId(16));
+    echoes.repeat(&mut host, &batch(true, &[]), HEARD);
+    while echoes.catch_up(&mut host) {}
+    assert_eq!(
+        events(&mut host).join(", "),
+        "Delete gone, Modify slow, Close slow, Create new, Modify new, Close new, Modify edited, Close edited, \
+         Create saved, Modify saved, Close saved, MovedTo saved, Create open, Modify open"
+    );
+
+    host.open.clear();
+    host.uptime += Duration::from_secs(3);
+    assert!(echoes.owes_events());
+    echoes.repeat(&mut host, &batch(false, &[]), HEARD);
+    assert_eq!((events(&mut host), echoes.owes_events()), (vec!["Close open".to_owned()], false));
+
+    echoes.repeat(&mut host, &batch(true, &[]), Timestamp { seconds: 1010, nanos: 0 });
+    while echoes.catch_up(&mut host) {}
+    assert_eq!(events(&mut host), [""; 0], "a second gap repeats nothing");
 }

@@ -174,7 +174,7 @@ impl AsyncLog {
                 | any_release!(),
             ) => false,
             Request::Query(Query::Spent(_) | Query::Revalidate { .. }) => false,
-            Request::Query(Query::AwaitChanges { .. } | Query::ReportWrites(_)) => false,
+            Request::Query(Query::AwaitChanges { .. } | Query::AwaitChangesOf { .. } | Query::ReportWrites(_)) => false,
             Request::Mutate(_) | Request::Query(_) if is_draining => true,
             Request::Query(Query::Lookup { parent, name }) if names.is_committed_name(*parent, name) => false,
             Request::Query(query) => query.inode().is_none_or(|inode| self.changes(inode)),

@@ -741,7 +741,9 @@ impl Service {
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
             Query::AwaitGrowth { .. } | Query::Spent(_) => unreachable!("answered above"),
-            Query::AwaitChanges { .. } | Query::ReportWrites(_) | Query::Peek(_) => unreachable!("no mount subscribes"),
+            Query::AwaitChanges { .. } | Query::AwaitChangesOf { .. } | Query::ReportWrites(_) | Query::Peek(_) => {
+                unreachable!("no mount subscribes")
+            }
             Query::Revalidate { files } => Ok(Outcome::Leases(files.iter().map(|(inode, _)| *inode).collect())),
             Query::ListLeases => Ok(Outcome::Leases(self.regained_leases.clone())),
             Query::StatVolume => {

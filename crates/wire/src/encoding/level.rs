@@ -278,6 +278,8 @@ pub enum Feature {
     DirectoryTakings,
     /// The leader withholds the volume lease for an absent mount, and records a rollback that keeps one out.
     SparedVolumes,
+    /// A subscriber names the inodes that concern it, and compares its directories after a gap.
+    DefaultNotify,
 }
 
 impl Feature {
@@ -393,6 +395,7 @@ impl Feature {
             Self::HeldNames => (Level::V6, "holding a name"),
             Self::DirectoryTakings => (Level::V6, "taking the files below a directory"),
             Self::SparedVolumes => (Level::V6, "withholding the volume lease"),
+            Self::DefaultNotify => (Level::V6, "events of other hosts by default"),
         }
     }
 }

@@ -8,11 +8,15 @@
 
 use crate::files::attributes::Attributes;
 use crate::files::file_kind::FileKind;
+use crate::level::Feature;
 use holdfast_types::{FileName, InodeId, LogIndex, Sequence, Term, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The most changes in one answer, and writes in one report. With the longest names, that is about half a MiB.
 pub const CHANGES_MAX: usize = 1024;
+
+/// The most ranges of an [`Interest`]. They take about 4 KiB.
+pub const RANGES_MAX: usize = 1024;
 
 /// Tells a feed from all others. A feed is in one leader's memory, so no other leader can continue it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +49,31 @@ pub struct Changes {
     pub changes: Vec<Change>,
     /// What [`Peek::Attributes`] would say now of the files that the changes close, or `None` for one that is gone.
     pub closed: Vec<(InodeId, Option<Attributes>)>,
+}
+
+/// The inodes whose changes a subscriber needs, and perhaps others. Needs feature level 6.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Interest {
+    /// The first and the last number of each range, in order. At most [`RANGES_MAX`].
+    pub ranges: Vec<(InodeId, InodeId)>,
+}
+
+impl Interest {
+    /// Covers these inodes. If they need too many ranges, it also covers the smallest gaps between them.
+    pub fn of(mut inodes: Vec<InodeId>) -> Self {
+        inodes.sort_unstable();
+        let mut steps: Vec<u64> = inodes.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
+        steps.sort_unstable_by(|a, b| b.cmp(a));
+        let bridged = steps.get(RANGES_MAX - 1).map_or(1, |step| (*step).max(1));
+        let runs = inodes.chunk_by(|a, b| b.0 - a.0 <= bridged);
+        Self { ranges: runs.map(|run| (run[0], run[run.len() - 1])).collect() }
+    }
+
+    /// Whether it covers an inode.
+    pub fn has(&self, inode: InodeId) -> bool {
+        let at = self.ranges.partition_point(|(_, last)| *last < inode);
+        self.ranges.get(at).is_some_and(|(first, _)| *first <= inode)
+    }
 }
 
 /// An inode with its type.
@@ -206,4 +235,42 @@ pub enum Peek {
         /// have changed since, without cookies, and may repeat some. Refused with `Busy` if the feed cannot tell.
         as_of: Option<Cursor>,
     },
+    // ---- feature level 6 ----
+    /// Like `Query::ReadDirectory`, with attributes.
+    Listing {
+        /// The directory.
+        directory: InodeId,
+        /// 0 to start, or the `cookie` of the entry to continue after.
+        after: u64,
+        /// The most entries.
+        limit: u32,
+    },
+    /// Like [`Self::Settled`], and also refused with `Busy` if another session has the file open for writing.
+    Closed(InodeId),
+}
+
+impl Peek {
+    /// What the cluster must have to answer it.
+    pub fn feature(&self) -> Feature {
+        match self {
+            Self::Lookup(_) | Self::Attributes(_) | Self::Settled(_) | Self::Entries { .. } => Feature::ChangeFeeds,
+            Self::Listing { .. } | Self::Closed(_) => Feature::DefaultNotify,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interest_covers_its_inodes_and_only_the_smallest_gaps() {
+        let few = Interest::of([9, 1, 3, 4, 4].map(InodeId).into());
+        assert_eq!((0..12).filter(|number| few.has(InodeId(*number))).collect::<Vec<_>>(), [1, 3, 4, 9]);
+        let inodes: Vec<InodeId> = (0..3 * RANGES_MAX as u64).map(|number| InodeId(number * number)).collect();
+        let many = Interest::of(inodes.clone());
+        assert_eq!(many.ranges.len(), RANGES_MAX);
+        assert!(inodes.iter().all(|inode| many.has(*inode)) && !many.has(InodeId(inodes[inodes.len() - 1].0 - 1)));
+        assert!(!Interest::of(Vec::new()).has(InodeId::ROOT));
+    }
 }

@@ -330,6 +330,14 @@ pub enum Query {
     ReportWrites(crate::changes::WriteReport),
     /// Reads without a lease. Answer: that of the ordinary query.
     Peek(crate::changes::Peek),
+    // ---- feature level 6 ----
+    /// `AwaitChanges`, without the changes that are known to concern none of some inodes, nor a name in them.
+    AwaitChangesOf {
+        /// The session has dealt with the changes up to here.
+        after: crate::changes::Cursor,
+        /// The inodes. Without any, the answer has only the position and whether there is a gap.
+        interest: crate::changes::Interest,
+    },
 }
 
 impl crate::changes::Peek {
@@ -337,7 +345,10 @@ impl crate::changes::Peek {
     pub fn query(&self) -> Query {
         match self.clone() {
             Self::Lookup(crate::changes::Name { parent, name }) => Query::Lookup { parent, name },
-            Self::Attributes(inode) | Self::Settled(inode) => Query::GetAttributes { inode },
+            Self::Attributes(inode) | Self::Settled(inode) | Self::Closed(inode) => Query::GetAttributes { inode },
+            Self::Listing { directory, after, limit } => {
+                Query::ReadDirectory { inode: directory, after, limit, plus: true }
+            }
             Self::Entries { directory, after, limit, .. } => {
                 Query::ReadDirectory { inode: directory, after, limit, plus: false }
             }
@@ -366,6 +377,7 @@ impl Query {
             Self::StatVolume
             | Self::AwaitGrowth { .. }
             | Self::AwaitChanges { .. }
+            | Self::AwaitChangesOf { .. }
             | Self::ReportWrites(_)
             | Self::Spent(_)
             | Self::Revalidate { .. }

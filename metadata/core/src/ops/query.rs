@@ -95,7 +95,7 @@ pub(crate) fn answer(
         Query::LocksRecorded { .. } | Query::Flushed { .. } | Query::Paused { .. } => Ok(Outcome::Done),
         // The leader answers these from its memory.
         Query::AwaitGrowth { .. } => Ok(Outcome::Grown(Growth::default())),
-        Query::AwaitChanges { .. } | Query::ReportWrites(_) => Ok(Outcome::Done),
+        Query::AwaitChanges { .. } | Query::AwaitChangesOf { .. } | Query::ReportWrites(_) => Ok(Outcome::Done),
         Query::Spent(_) => Ok(Outcome::Allowed(holdfast_wire::rates::Allowance::new())),
         // It concerns sessions, so `volumes` answers it.
         Query::Revalidate { .. } => Err(NamespaceError::Invalid.into()),

@@ -5,10 +5,12 @@ use super::{World, name};
 use crate::api::ticks;
 use crate::volumes::feeds::feed::{BACKLOG_MAX, LINGER};
 use holdfast_types::{FileName, InodeId, Sequence, SessionId, ShardId};
-use holdfast_wire::changes::{Action, Changes, Cursor, Name, Peek, ReportedWrite, WriteReport};
+use holdfast_wire::changes::{Action, Changes, Cursor, Interest, Name, Peek, ReportedWrite, WriteReport};
 use holdfast_wire::metadata::{Event, MetadataError};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode};
+use holdfast_wire::open::Access;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -164,4 +166,50 @@ fn a_removed_directory_is_listed_as_it_was_while_the_feed_can_tell() {
     watched.read();
     watched.world.run(1);
     assert_eq!(watched.list(directory, at, |_| ()), Err(NamespaceError::Busy.into()));
+}
+
+#[test]
+fn a_subscriber_hears_only_of_its_inodes_and_can_ask_again_for_all() {
+    let mut watched = Watched::new();
+    let old = watched.create("old");
+    let directories = ["d", "e"].map(|text| watched.world.create(watched.writer, ROOT, text, NewNode::Directory).inode);
+    let after = watched.read().next;
+    let [near, far] = directories.map(|parent| watched.world.create(watched.writer, parent, "f", NewNode::File).inode);
+    let before_mutation = watched.world.sequence(watched.writer);
+    let close = |inode| ReportedWrite { inode, is_close: true, after_operation: 0, before_mutation };
+    watched.report(1, [near, far, old, InodeId(999)].map(close).into());
+    watched.world.run(ticks(LINGER));
+    let mut heard = |inodes: &[InodeId]| {
+        let query = Query::AwaitChangesOf { after, interest: Interest::of(inodes.into()) };
+        let Ok(Outcome::Changes(read)) = watched.world.query(watched.subscriber, query) else { panic!("refused") };
+        assert_eq!((read.next.position, read.has_gap), (after.position + 6, false));
+        read.changes.iter().map(|change| change.node.inode).collect::<Vec<_>>()
+    };
+    // The feed does not know the directory of a file that is older than it.
+    assert_eq!(heard(&directories[..1]), [near, near, InodeId(999)]);
+    assert_eq!(heard(&[far]), [far, far, InodeId(999)]);
+    assert_eq!(heard(&[]), []);
+    assert_eq!(watched.read().changes.len(), 6);
+}
+
+#[test]
+fn a_paused_subscriber_keeps_its_position() {
+    let mut watched = Watched::new();
+    watched.create("a");
+    watched.world.run(ticks(Duration::from_secs(35)));
+    let read = watched.read();
+    assert!(!read.has_gap && read.changes[0].action == created("a"));
+}
+
+#[test]
+fn a_file_counts_as_closed_only_without_a_writer() {
+    let mut watched = Watched::new();
+    let inode = watched.create("a");
+    let Watched { world, writer, subscriber, .. } = &mut watched;
+    world.mutate(*writer, Mutation::Open { inode, access: Access::Write }).unwrap();
+    world.return_all();
+    assert_eq!(world.query(*subscriber, Query::Peek(Peek::Closed(inode))), Err(NamespaceError::Busy.into()));
+    world.mutate(*writer, Mutation::Close { inode, keep_reading: false }).unwrap();
+    world.return_all();
+    assert!(world.query(*subscriber, Query::Peek(Peek::Closed(inode))).is_ok());
 }

@@ -158,12 +158,16 @@ impl VolumesLead {
             },
             SessionRequest::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
             SessionRequest::Query(Query::AwaitChanges { after }) => {
-                let writers = self.feeds.subscribe(cx, waiter, session, after);
+                let writers = self.feeds.subscribe(cx, waiter, session, after, None);
+                self.leasing.wake_renewals(cx, &writers);
+            }
+            SessionRequest::Query(Query::AwaitChangesOf { after, interest }) => {
+                let writers = self.feeds.subscribe(cx, waiter, session, Some(after), Some(interest));
                 self.leasing.wake_renewals(cx, &writers);
             }
             SessionRequest::Query(Query::ReportWrites(report)) => self.feeds.report(cx, waiter, session, report),
-            SessionRequest::Query(query @ Query::Peek(_)) => match cx.require_for_mount(Feature::ChangeFeeds) {
-                Ok(()) => cx.read(ReadFor::Query(waiter, session, query)),
+            SessionRequest::Query(Query::Peek(peek)) => match cx.require_for_mount(peek.feature()) {
+                Ok(()) => cx.read(ReadFor::Query(waiter, session, Query::Peek(peek))),
                 Err(error) => cx.refuse(waiter.asker, error),
             },
             SessionRequest::Query(Query::Spent(spent)) => {
@@ -625,11 +629,14 @@ impl VolumesLead {
         peek: &Peek,
     ) -> Result<namespace::Outcome, MetadataError> {
         let query = peek.query();
-        if matches!(peek, Peek::Settled(_)) && self.query_blocker(cx, session, &query).is_some() {
+        if matches!(peek, Peek::Settled(_) | Peek::Closed(_)) && self.query_blocker(cx, session, &query).is_some() {
             return Err(MetadataError::Namespace(namespace::NamespaceError::Busy));
         }
         let volume = cx.look(|txn| Ok(live(txn, session)?.volume))?;
-        if let Peek::Attributes(inode) | Peek::Settled(inode) = peek {
+        if matches!(peek, Peek::Closed(inode) if cx.volumes.machine.has_other_writer(session, volume, *inode)) {
+            return Err(MetadataError::Namespace(namespace::NamespaceError::Busy));
+        }
+        if let Peek::Attributes(inode) | Peek::Settled(inode) | Peek::Closed(inode) = peek {
             // A dead writer's file would otherwise look unchanged, or reach the subscriber's kernel too short.
             cx.volumes.machine.require_length(volume, *inode)?;
         }

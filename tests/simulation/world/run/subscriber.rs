@@ -11,7 +11,8 @@ use holdfast_client_core::{Call, Input};
 use holdfast_journal::memory::Loss;
 use holdfast_sim::Actor;
 use holdfast_types::InodeId;
-use holdfast_wire::changes::{Action, Cursor, Name, Target};
+use holdfast_wire::changes::{Action, Cursor, Interest, Name, Target};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NewNode, RenameMode};
 use std::time::Duration;
 
@@ -70,7 +71,8 @@ impl History {
     }
 
     fn ask(&self, sim: &mut Sim) {
-        sim.client_input(SUBSCRIBER, Input::AwaitChanges { after: self.cursor });
+        let interest = Some(Interest::of(vec![InodeId::ROOT]));
+        sim.client_input(SUBSCRIBER, Input::AwaitChanges { after: self.cursor, interest, needs: Feature::ChangeFeeds });
     }
 
     fn save(&mut self, sim: &mut Sim, number: u64) -> Result<(), String> {

@@ -254,7 +254,8 @@ pub(in crate::ops) fn settle(cx: &mut Context, files: &mut Files, sharing: &Shar
 
 /// Releases the volume lease once it is drained. A mount that is leaving detaches instead.
 pub(in crate::ops) fn settle_volume(cx: &mut Context, data: &mut FileData, sharing: &Sharing) {
-    if cx.leases.is_releasable(Scope::Volume) && *cx.session.phase() != Phase::Leaving && drain_all(cx, data, sharing) {
+    let is_due = cx.leases.is_releasable(Scope::Volume) && *cx.session.phase() != Phase::Leaving;
+    if is_due && !sharing.feed.subscription.is_resting() && drain_all(cx, data, sharing) {
         release(cx, &mut data.files, &[Scope::Volume]);
     }
 }

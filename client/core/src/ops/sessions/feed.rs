@@ -5,8 +5,9 @@
 //! ```
 
 use crate::call::{Call, CallId};
-use crate::effect::Notice;
-use crate::feed::{Feed, WriteReports};
+use crate::compat::Renewal;
+use crate::effect::{Heard, Notice};
+use crate::feed::{Company, Feed, Subscription, WriteReports};
 use crate::file::{Backlog, File, Files};
 use crate::journal::Counter;
 use crate::ops::state::purpose::SessionPurpose;
@@ -15,17 +16,20 @@ use crate::sink::{Sink, Timer};
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_types::{InodeId, Sequence};
 use holdfast_wire::changes::{Peek, ReportedWrite};
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::{Outcome, Query};
+use holdfast_wire::namespace::{NamespaceError, Outcome, Query};
 use std::time::Duration;
 
-/// How long a write waits for its close, or for further writes. It bounds the reports of a stream to 50 a second.
-const REPORT_DELAY: Duration = Duration::from_millis(20);
+/// How long a write or a close waits for further ones. It bounds the reports to 100 a second, and is well below the time
+/// for which the leader holds later changes back.
+const REPORT_DELAY: Duration = Duration::from_millis(10);
 
 /// Starts or stops reporting, as the answer to a renewal says.
-pub(in crate::ops) fn on_renewal(cx: &mut Requester<'_>, files: &Files, feed: &mut Feed, is_watched: bool) {
-    if !is_watched {
+pub(in crate::ops) fn on_renewal(cx: &mut Requester<'_>, files: &Files, feed: &mut Feed, renewal: &Renewal) {
+    feed.subscription.on_renewal(renewal.time);
+    if !renewal.is_watched {
         feed.reports = None;
     } else if feed.reports.is_none() {
         let reports = feed.reports.insert(WriteReports::default());
@@ -51,7 +55,13 @@ pub(in crate::ops) fn peek(cx: &mut Requester<'_>, files: &Files, id: CallId, pe
     {
         return Some(Call::GetAttributes { inode });
     }
-    cx.session_request(Request::Query(Query::Peek(peek)), SessionPurpose::Peek(id));
+    if peek.feature() != Feature::ChangeFeeds && !cx.metadata.cluster.has(peek.feature()) {
+        cx.sink.fail(id, NamespaceError::Invalid);
+    } else if matches!(peek, Peek::Closed(inode) if files.get(inode).is_some_and(|file| file.open.has_writers())) {
+        cx.sink.fail(id, NamespaceError::Busy);
+    } else {
+        cx.session_request(Request::Query(Query::Peek(peek)), SessionPurpose::Peek(id));
+    }
     None
 }
 
@@ -80,7 +90,7 @@ pub(in crate::ops) fn on_call(
         Call::Release { handle } => {
             if let Some((inode, _)) = files.handle(handle).filter(|(_, mode)| mode.write) {
                 let close = reports.take_close(inode).unwrap_or_else(|| placed(cx, inode, true));
-                reports.push(close);
+                push(cx.sink, reports, close);
             }
         }
         _ => {}
@@ -94,16 +104,18 @@ fn placed(cx: &Requester<'_>, inode: InodeId, is_close: bool) -> ReportedWrite {
 }
 
 fn queue(cx: &mut Requester<'_>, reports: &mut WriteReports, inode: InodeId, is_close: bool) {
-    if reports.push(placed(cx, inode, is_close)) {
-        cx.sink.timer_in(REPORT_DELAY, Timer::ReportWrites);
+    let write = placed(cx, inode, is_close);
+    push(cx.sink, reports, write);
+}
+
+fn push(sink: &mut Sink, reports: &mut WriteReports, write: ReportedWrite) {
+    if reports.push(write) {
+        sink.timer_in(REPORT_DELAY, Timer::ReportWrites);
     }
 }
 
 /// Sends the report and the request that are due.
 pub(in crate::ops) fn send(cx: &mut Requester<'_>, feed: &mut Feed) {
-    if feed.reports.is_none() && !feed.subscription.is_wanted() {
-        return;
-    }
     let may_send = cx.session.is_attached() && !cx.is_recovering();
     if let Some(reports) = &mut feed.reports {
         for inode in reports.take_returned(|id| cx.sink.calls.is_pending(id)) {
@@ -117,21 +129,46 @@ pub(in crate::ops) fn send(cx: &mut Requester<'_>, feed: &mut Feed) {
             cx.session_request(Request::Query(Query::ReportWrites(report)), SessionPurpose::ReportWrites);
         }
     }
-    if cx.metadata.cluster.lacks(Feature::ChangeFeeds) && feed.subscription.refuse() {
-        cx.sink.notify(Notice::Changes(None));
+    let company = company(cx);
+    feed.subscription.follow(company, cx.now());
+    let Some(needs) = feed.subscription.needs() else { return };
+    if cx.metadata.cluster.lacks(needs) && feed.subscription.refuse() {
+        cx.sink.notify(Notice::Changes(Heard::Unsupported));
     }
-    if may_send
-        && cx.metadata.cluster.has(Feature::ChangeFeeds)
-        && let Some(after) = feed.subscription.begin_request()
+    if may_send && cx.metadata.cluster.has(needs) {
+        subscribe(cx, &mut feed.subscription, company);
+    }
+}
+
+fn company(cx: &Requester<'_>) -> Company {
+    if cx.leases.has(Scope::Volume, Rights::EXCLUDE_SESSIONS) && !cx.leases.is_ending(Scope::Volume) {
+        Company::Alone
+    } else if cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)
+        && !cx.leases.is_returning(Rights::EXCLUDE_SESSIONS)
     {
-        cx.session_request(Request::Query(Query::AwaitChanges { after }), SessionPurpose::AwaitChanges);
+        Company::Expected
+    } else {
+        Company::Shared
     }
+}
+
+fn subscribe(cx: &mut Requester<'_>, subscription: &mut Subscription, company: Company) {
+    if let Some(heard) = subscription.rest(company) {
+        cx.sink.notify(Notice::Changes(heard));
+    }
+    let Some(wish) = subscription.begin_request(company, cx.now()) else { return };
+    let query = match wish.after.zip(wish.interest.clone()) {
+        Some((after, interest)) if cx.metadata.cluster.has(Feature::DefaultNotify) => {
+            Query::AwaitChangesOf { after, interest }
+        }
+        Some(_) | None => Query::AwaitChanges { after: wish.after },
+    };
+    cx.session_request(Request::Query(query), SessionPurpose::AwaitChanges);
 }
 
 pub(in crate::ops) fn on_changes(sink: &mut Sink, feed: &mut Feed, result: Result<Response, MetadataError>) {
     let Ok(Response::Outcome(Outcome::Changes(changes))) = result else {
         return sink.timer_in(LEASE_RENEWAL, Timer::AwaitChanges);
     };
-    feed.subscription.on_answered();
-    sink.notify(Notice::Changes(Some(changes)));
+    sink.notify(Notice::Changes(feed.subscription.on_answered(changes)));
 }

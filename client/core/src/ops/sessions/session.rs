@@ -195,7 +195,7 @@ pub(in crate::ops) fn on_renewed(
         &renewal,
     );
     super::throttle::on_renewal(&mut cx.sink, throttle, &renewal.allowance);
-    super::feed::on_renewal(&mut cx.requester(), &data.files, &mut sharing.feed, renewal.is_watched);
+    super::feed::on_renewal(&mut cx.requester(), &data.files, &mut sharing.feed, &renewal);
     for directive in renewal.directives {
         match directive {
             Directive::Grant(grant) => {

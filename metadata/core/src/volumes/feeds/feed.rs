@@ -8,12 +8,14 @@
 //!
 //! Invariants:
 //! * Published changes keep their positions.
-//! * A reader gets every change after its position, or is told of a gap.
+//! * A reader gets every change after its position that may concern it, or is told of a gap.
 
 use crate::api::ticks;
 use crate::txn::{Observed, Source};
 use holdfast_types::{FileName, InodeId, Sequence, SessionId};
-use holdfast_wire::changes::{Action, CHANGES_MAX, Change, Changes, Cursor, FeedId, Node, ReportedWrite, WriteReport};
+use holdfast_wire::changes::{
+    Action, CHANGES_MAX, Change, Changes, Cursor, FeedId, Interest, Node, ReportedWrite, Target, WriteReport,
+};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -61,6 +63,13 @@ struct Lingering {
     due: u64,
 }
 
+#[derive(Debug)]
+struct Published {
+    entry: Entry,
+    /// The directory of the changed inode's only name, if that is known.
+    home: Option<InodeId>,
+}
+
 /// A session that uses the volume.
 #[derive(Debug, Default)]
 struct Writer {
@@ -76,14 +85,23 @@ pub(super) struct Feed {
     id: FeedId,
     /// The position of the first published change.
     first: u64,
-    published: VecDeque<Entry>,
+    published: VecDeque<Published>,
+    /// The directory of each recent inode that was never linked. A write does not name its file's directory.
+    homes: BTreeMap<InodeId, InodeId>,
     lingering: VecDeque<Lingering>,
     writers: BTreeMap<SessionId, Writer>,
 }
 
 impl Feed {
     pub(super) fn new(id: FeedId) -> Self {
-        Self { id, first: 0, published: VecDeque::new(), lingering: VecDeque::new(), writers: BTreeMap::new() }
+        Self {
+            id,
+            first: 0,
+            published: VecDeque::new(),
+            homes: BTreeMap::new(),
+            lingering: VecDeque::new(),
+            writers: BTreeMap::new(),
+        }
     }
 
     /// The position behind the published changes.
@@ -167,7 +185,10 @@ impl Feed {
     /// Publishes the changes that are due, and drops those before `confirmed` or beyond the limit.
     pub(super) fn publish(&mut self, tick: u64, confirmed: u64) {
         let due = self.lingering.iter().take_while(|change| change.due <= tick).count();
-        self.published.extend(self.lingering.drain(..due).map(|change| change.entry));
+        for Lingering { entry, .. } in self.lingering.drain(..due) {
+            let home = follow_home(&mut self.homes, &entry);
+            self.published.push_back(Published { entry, home });
+        }
         let confirmed = (confirmed.saturating_sub(self.first) as usize).min(self.published.len());
         let dropped = confirmed.max(self.published.len().saturating_sub(BACKLOG_MAX));
         self.published.drain(..dropped);
@@ -180,17 +201,22 @@ impl Feed {
     }
 
     /// The next changes for a subscriber.
-    pub(super) fn read(&self, reader: SessionId, after: Option<Cursor>) -> Changes {
+    pub(super) fn read(&self, reader: SessionId, after: Option<Cursor>, interest: Option<&Interest>) -> Changes {
         let Some(after) = after.filter(|after| self.continues(*after)) else {
             return Changes { next: self.end(), has_gap: after.is_some(), changes: Vec::new(), closed: Vec::new() };
         };
         let mut read = Changes { next: after, has_gap: false, changes: Vec::new(), closed: Vec::new() };
-        for entry in self.published.range((after.position - self.first) as usize..).take(CHANGES_MAX) {
+        for Published { entry, home } in self.published.range((after.position - self.first) as usize..) {
+            if read.changes.len() == CHANGES_MAX {
+                break;
+            }
             let position = read.next.position;
             read.next.position += 1;
             match entry {
                 Entry::Gap => read.has_gap = true,
                 Entry::Change { by, action, .. } if *by == reader && !action.changes_names() => {}
+                Entry::Change { node, action, .. }
+                    if interest.is_some_and(|interest| !concerns(interest, *node, action, *home)) => {}
                 Entry::Change { by, node, action } => {
                     read.changes.push(Change { position, node: *node, action: action.clone(), is_own: *by == reader });
                 }
@@ -204,7 +230,7 @@ impl Feed {
         if !self.continues(at) {
             return None;
         }
-        let published = self.published.range((at.position - self.first) as usize..);
+        let published = self.published.range((at.position - self.first) as usize..).map(|change| &change.entry);
         let mut former = BTreeMap::new();
         for entry in published.chain(self.lingering.iter().map(|change| &change.entry)) {
             let Entry::Change { node, action, .. } = entry else { continue };
@@ -214,6 +240,46 @@ impl Feed {
         }
         Some(former)
     }
+}
+
+/// Follows a change in `homes`, and returns the home of its inode.
+fn follow_home(homes: &mut BTreeMap<InodeId, InodeId>, entry: &Entry) -> Option<InodeId> {
+    let Entry::Change { node, action, .. } = entry else { return None };
+    match action {
+        Action::Created(name) => {
+            if homes.len() == BACKLOG_MAX {
+                homes.pop_first();
+            }
+            homes.insert(node.inode, name.parent);
+        }
+        Action::Linked(_) | Action::Removed { .. } => _ = homes.remove(&node.inode),
+        Action::Moved { from, to, target } => {
+            homes.entry(node.inode).and_modify(|home| *home = to.parent);
+            match target {
+                Target::Absent => {}
+                Target::Replaced { node, .. } => _ = homes.remove(&node.inode),
+                Target::Exchanged(other) => _ = homes.entry(other.inode).and_modify(|home| *home = from.parent),
+            }
+        }
+        Action::Written | Action::Closed | Action::Altered => {}
+    }
+    homes.get(&node.inode).copied()
+}
+
+/// Whether a watch on one of these inodes may hear of a change.
+fn concerns(interest: &Interest, node: Node, action: &Action, home: Option<InodeId>) -> bool {
+    if interest.ranges.is_empty() {
+        return false;
+    }
+    interest.has(node.inode)
+        || match action {
+            // The subscriber must learn that the inode has names which it does not know.
+            Action::Linked(_) => true,
+            Action::Written | Action::Closed | Action::Altered => home.is_none_or(|home| interest.has(home)),
+            Action::Created(_) | Action::Removed { .. } | Action::Moved { .. } => action.entries(node).any(|entry| {
+                interest.has(entry.name.parent) || entry.before.is_some_and(|before| interest.has(before.inode))
+            }),
+        }
 }
 
 fn due(tick: u64) -> u64 {
@@ -235,7 +301,7 @@ mod tests {
         feed.add(writer, Sequence(1), Observed { node, action: Action::Written, source: Source::Inference }, 0);
         feed.remove_writer(writer, false, 0);
         feed.publish(due(0), 0);
-        assert!(feed.read(reader, Some(start)).has_gap);
+        assert!(feed.read(reader, Some(start), None).has_gap);
     }
 
     #[test]
@@ -250,7 +316,8 @@ mod tests {
         let later = ReportedWrite { inode: InodeId(8), is_close: false, after_operation: 5, ..close };
         feed.report(writer, &WriteReport { number: 1, writes: vec![later, close] }, 0);
         feed.publish(due(0), 0);
-        let actions: Vec<Action> = feed.read(reader, Some(start)).changes.into_iter().map(|it| it.action).collect();
+        let actions: Vec<Action> =
+            feed.read(reader, Some(start), None).changes.into_iter().map(|it| it.action).collect();
         assert_eq!(actions, [Action::Closed, Action::Altered, Action::Written]);
     }
 }

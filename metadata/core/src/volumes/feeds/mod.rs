@@ -17,14 +17,15 @@ use crate::replies::Waiter;
 use crate::txn::Observation;
 use feed::Feed;
 use holdfast_types::{InodeId, SessionId, VolumeId};
-use holdfast_wire::changes::{Action, CHANGES_MAX, Cursor, FeedId, WriteReport};
+use holdfast_wire::changes::{Action, CHANGES_MAX, Cursor, FeedId, Interest, RANGES_MAX, WriteReport};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{NamespaceError, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A subscriber that asks for nothing for this long is dropped, so that a dead one costs nothing.
+/// A subscriber that asks for nothing for this long is dropped, once it is alone on its volume or its position has left the
+/// backlog. Until then it may only be paused, and needs each change.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -47,7 +48,7 @@ struct Watched {
 #[derive(Debug, Default)]
 pub(super) struct Feeds {
     volumes: BTreeMap<VolumeId, Watched>,
-    requests: LongPolls<(VolumeId, SessionId), Cursor>,
+    requests: LongPolls<(VolumeId, SessionId), (Cursor, Option<Interest>)>,
 }
 
 impl Feeds {
@@ -58,7 +59,12 @@ impl Feeds {
         waiter: Waiter,
         session: SessionId,
         after: Option<Cursor>,
+        interest: Option<Interest>,
     ) -> Vec<SessionId> {
+        if let Some(Err(error)) = interest.as_ref().map(|interest| check_interest(cx, interest)) {
+            cx.refuse(waiter.asker, error);
+            return Vec::new();
+        }
         let Some(volume) = admit(cx, waiter, session, || Query::AwaitChanges { after }) else { return Vec::new() };
         let mut told = Vec::new();
         let watched = self.volumes.entry(volume).or_insert_with(|| {
@@ -71,12 +77,12 @@ impl Feeds {
         let confirmed = after.filter(|after| feed.continues(*after)).unwrap_or(feed.end()).position;
         subscribers.insert(session, Subscriber { confirmed, asked: cx.ticks });
         // A request that a retry has replaced.
-        for (replaced, after) in self.requests.take((volume, session)) {
-            answer(cx, feed, replaced, session, Some(after));
+        for (replaced, (after, interest)) in self.requests.take((volume, session)) {
+            answer(cx, feed, replaced, session, Some(after), interest);
         }
         match after {
-            Some(after) if after == feed.end() => self.requests.push((volume, session), waiter, after),
-            _ => answer(cx, feed, waiter, session, after),
+            Some(after) if after == feed.end() => self.requests.push((volume, session), waiter, (after, interest)),
+            _ => answer(cx, feed, waiter, session, after, interest),
         }
         told
     }
@@ -136,22 +142,27 @@ impl Feeds {
 
     /// Publishes the changes that are due, answers the requests, and ends the feeds that have no subscriber.
     pub(super) fn tick(&mut self, cx: &mut VolumesContext<'_>) {
-        while let Some(((volume, session), waiter, after)) = self.requests.pop_due(cx.now) {
+        while let Some(((volume, session), waiter, (after, interest))) = self.requests.pop_due(cx.now) {
             match self.volumes.get(&volume) {
-                Some(watched) => answer(cx, &watched.feed, waiter, session, Some(after)),
+                Some(watched) => answer(cx, &watched.feed, waiter, session, Some(after), interest),
                 None => cx.answer_done(waiter),
             }
         }
         self.volumes.retain(|volume, Watched { feed, subscribers, .. }| {
-            subscribers.retain(|_, subscriber| cx.ticks < subscriber.asked + ticks(SILENCE_MAX));
+            subscribers.retain(|_, subscriber| {
+                let is_shared = || cx.volumes.machine.sessions().of(*volume).nth(1).is_some();
+                cx.ticks < subscriber.asked + ticks(SILENCE_MAX)
+                    || (feed.continues(Cursor { position: subscriber.confirmed, ..feed.end() }) && is_shared())
+            });
             let Some(confirmed) = subscribers.values().map(|subscriber| subscriber.confirmed).min() else {
                 cx.volumes.machine.set_watched(*volume, false);
                 return false;
             };
             feed.publish(cx.ticks, confirmed);
             for session in subscribers.keys() {
-                for (waiter, after) in self.requests.take_if((*volume, *session), |after| *after != feed.end()) {
-                    answer(cx, feed, waiter, *session, Some(after));
+                let ready = self.requests.take_if((*volume, *session), |(after, _)| *after != feed.end());
+                for (waiter, (after, interest)) in ready {
+                    answer(cx, feed, waiter, *session, Some(after), interest);
                 }
             }
             true
@@ -186,8 +197,22 @@ fn admit(
     Some(cx.volumes.machine.sessions()[&session].volume)
 }
 
-fn answer(cx: &mut VolumesContext<'_>, feed: &Feed, waiter: Waiter, session: SessionId, after: Option<Cursor>) {
-    let mut read = feed.read(session, after);
+fn check_interest(cx: &VolumesContext<'_>, interest: &Interest) -> Result<(), MetadataError> {
+    if interest.ranges.len() > RANGES_MAX {
+        return Err(MetadataError::Invalid { reason: format!("an interest has at most {RANGES_MAX} ranges") });
+    }
+    cx.require_for_mount(Feature::DefaultNotify)
+}
+
+fn answer(
+    cx: &mut VolumesContext<'_>,
+    feed: &Feed,
+    waiter: Waiter,
+    session: SessionId,
+    after: Option<Cursor>,
+    interest: Option<Interest>,
+) {
+    let mut read = feed.read(session, after, interest.as_ref());
     let closed = read.changes.iter().filter(|change| change.action == Action::Closed).map(|change| change.node.inode);
     let volume = read.next.feed.volume;
     // The echo of a close needs them, and a request for each would cost more than the change did.
