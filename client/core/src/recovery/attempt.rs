@@ -14,7 +14,7 @@ use holdfast_wire::open::Access;
 use holdfast_wire::replay::Regained;
 use holdfast_wire::resume::Claim;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The record of [`Held`]. The previous release does not read it, and sees a session that is over.
 pub(crate) const HELD: Key = Key(Kind::Session, 4, 0);
@@ -279,16 +279,18 @@ impl Attempt {
         let tails = self.statement.map(|statement| statement.tails).unwrap_or_default();
         let (to_logs, appends): (Vec<_>, Vec<_>) =
             self.appends.iter().copied().partition(|append| tails.contains_key(&append.inode));
-        let mut committed = Vec::new();
-        for log in &self.logs {
-            let inode = log.attributes.inode;
-            let is_committed =
-                |append: &PlacedAppend| append.inode == inode && tails[&inode].has_committed(*append, log);
-            committed.extend(to_logs.iter().copied().filter(is_committed));
-            if let Some((tail, lost)) = tails.get(&inode).zip(self.lost.iter_mut().find(|lost| lost.inode == inode)) {
+        let logs: BTreeMap<InodeId, &LogEnd> = self.logs.iter().map(|log| (log.attributes.inode, log)).collect();
+        let is_committed = |append: &PlacedAppend| {
+            logs.get(&append.inode).is_some_and(|log| tails[&append.inode].has_committed(*append, log))
+        };
+        let committed = to_logs.into_iter().filter(is_committed).collect();
+        for lost in &mut self.lost {
+            if let Some((tail, log)) = tails.get(&lost.inode).zip(logs.get(&lost.inode)) {
                 tail.relocate(lost, log);
             }
-            if let Some(kept) = self.held.files.iter_mut().find(|kept| kept.base.inode == inode) {
+        }
+        for kept in &mut self.held.files {
+            if let Some(log) = logs.get(&kept.base.inode) {
                 kept.base = log.attributes.clone();
                 // A time that a program has set into the future is replaced, as by any write.
                 let last = Some(log.attributes.mtime).filter(|mtime| !mtime.is_far_ahead_of(stamp));

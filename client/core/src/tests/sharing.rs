@@ -66,6 +66,24 @@ fn reported_uses(world: &mut World) -> Option<Vec<(InodeId, Use)>> {
 }
 
 #[test]
+fn the_release_of_the_volume_commits_the_sizes_of_open_files_in_batches() {
+    let mut world = World::new(1);
+    world.mount();
+    let files: Vec<_> = (0..300).map(|number| world.create(&number.to_string())).collect();
+    for (_, handle) in &files {
+        world.write(*handle, 0, vec![1; 10]).expect("write");
+    }
+    let before = world.service.mutations;
+    reported_uses(&mut world);
+    for (inode, _) in &files {
+        assert_eq!(world.service.content(*inode), [1; 10]);
+    }
+    assert!(world.service.inodes.values().all(|row| row.bound == 0), "no session holds a reservation");
+    let mutations = world.service.mutations - before;
+    assert!(mutations < 100, "{mutations} mutations");
+}
+
+#[test]
 fn an_open_for_writing_is_reported_only_to_a_service_that_counts_it() {
     for (level, is_reported) in [(4, true), (5, false)] {
         let mut world = World::new(1);

@@ -21,7 +21,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence, check};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, Query, SizeCommit};
 use std::collections::BTreeMap;
@@ -121,7 +121,11 @@ fn is_batched(
     space: &Space,
     inode: InodeId,
 ) -> bool {
-    let is_finished = |file: &File| !file.open.has_writers() && file.data.is_clean() && file.queue.is_idle();
+    // The release of the volume lease waits for every open file.
+    let is_handed_over = |file: &File| leases.is_ending(Scope::Volume) && file.syncs().is_empty();
+    let is_finished = |file: &File| {
+        (!file.open.has_writers() || is_handed_over(file)) && file.data.is_clean() && file.queue.is_idle()
+    };
     files.get(inode).is_some_and(is_finished)
         && !log.changes(inode)
         && !space.reclaim.is_active()
