@@ -1,6 +1,7 @@
 //! One merged pass over the tables that are sorted by volume and inode, checking each inode with all its rows.
 
 use super::check::{At, Check, Cursor, get};
+use super::held::HeldNames;
 use super::lost::Lost;
 use super::names::Names;
 use crate::error::Applied;
@@ -66,12 +67,15 @@ struct Pass {
     /// Directories known to be reachable from the root.
     known: BTreeSet<At>,
     lost: Lost,
+    held: HeldNames,
 }
 
 /// Checks every inode with all its rows. Returns `None` if the check was cancelled.
 pub(super) fn run(check: &mut Check<'_>) -> Applied<Option<Names>> {
     let mut cursors = Cursors::new(check)?;
-    let mut pass = Pass { names: Names::new(), totals: BTreeMap::new(), known: BTreeSet::new(), lost: Lost::default() };
+    let held = HeldNames::new(check)?;
+    let mut pass =
+        Pass { names: Names::new(), totals: BTreeMap::new(), known: BTreeSet::new(), lost: Lost::default(), held };
     while let Some(at) = cursors.all().into_iter().filter_map(|cursor| cursor.at()).min() {
         if check.dropped.contains(&at.0) {
             for cursor in cursors.all() {
@@ -131,6 +135,7 @@ fn look_at(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At
             ));
         }
         hangs_on_root(check, pass, at, &row)?;
+        pass.held.look_at(check, at, &row)?;
     } else if listing != (0, 0) {
         check.found(format!("{volume}/{number}: has {} entries, but is not a directory", listing.0));
     }
@@ -149,6 +154,7 @@ fn listing(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At
             directories += u64::from(row.kind == FileKind::Directory);
             by_name = by_name.wrapping_add(place(entry::name_in_key(&key), row.inode, row.kind, row.cookie));
             pass.names.named(at.0, at.1, &row);
+            pass.held.named(check, at, &row)?;
         }
         if !check.goes_on(0, 1) {
             break;

@@ -16,6 +16,7 @@
 
 mod check;
 mod files;
+mod held;
 mod lost;
 mod merge;
 mod names;
