@@ -3,9 +3,8 @@
 mod compat;
 
 use super::sharers::Sharers;
-use super::sparing::WHOLE_VOLUME;
 use super::succession::{Change, ClaimedInode, Involvement, LockNames};
-use super::traces::Trace;
+use super::traces::{Trace, WHOLE_VOLUME};
 use super::{makers, strict};
 use crate::error::Applied;
 use crate::ops::remade_names::is_remade;

@@ -4,6 +4,7 @@ use super::absences::{self, Resumption};
 use super::reply_cache::live;
 use super::resumed::latest;
 use super::rows::others;
+use super::traces::WHOLE_VOLUME;
 use super::{generations, lengths, possible_writes, sparing, times};
 use crate::command::LeaseStep;
 use crate::compat;
@@ -302,7 +303,7 @@ pub(super) fn end_step(
             }
         }
         if row.lease.is_held() {
-            keep_hold(txn, sparing::WHOLE_VOLUME)?;
+            keep_hold(txn, WHOLE_VOLUME)?;
         }
         txn.put(session::ended(session), &EndedRow { reason });
         forget_oldest(txn)?;

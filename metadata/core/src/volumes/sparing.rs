@@ -6,7 +6,7 @@
 //! volume gets none either while the mount may resume.
 
 use super::sharers::Sharers;
-use super::traces::Trace;
+use super::traces::{Trace, WHOLE_VOLUME};
 use super::{absences, generations};
 use crate::error::Applied;
 use crate::ops::find_inode;
@@ -19,8 +19,6 @@ use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::resume::Use;
 
-/// Stands for all inodes, which a session holds with the volume lease.
-pub(super) const WHOLE_VOLUME: InodeId = InodeId(0);
 /// Below feature level 5 no holds are recorded, and all files are spared for this long after an absence. It is as long as
 /// a volume's last mount waits for parked ones.
 const SPARE_SECONDS: i64 = 5 * 60;

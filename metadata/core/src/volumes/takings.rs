@@ -6,8 +6,7 @@
 
 use super::absences;
 use super::sharers::{self, Sharers};
-use super::sparing::WHOLE_VOLUME;
-use super::traces::{self, Trace};
+use super::traces::{self, Trace, WHOLE_VOLUME};
 use crate::command::{Act, Taking};
 use crate::error::Applied;
 use crate::machine::Context;

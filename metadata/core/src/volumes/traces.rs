@@ -16,6 +16,9 @@ use holdfast_wire::namespace::Mutation;
 use holdfast_wire::resume::Use;
 use std::collections::BTreeSet;
 
+/// Stands for all inodes, which a session holds with the volume lease.
+pub(super) const WHOLE_VOLUME: InodeId = InodeId(0);
+
 /// Something that a session has done.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Trace<'a> {
