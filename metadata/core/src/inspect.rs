@@ -8,7 +8,8 @@ use crate::command::{ClusterCommand, Command, FamilyCommand, NodeChange, Proposa
 use crate::tables::Row;
 use crate::tables::absence::{self, AbsenceRow, ReplayRow};
 use crate::tables::applied::{self, AppliedRow};
-use crate::tables::mark;
+use crate::tables::session::{self, SessionRow};
+use crate::tables::{mark, number_at};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId, VolumeId};
 use holdfast_wire::end_reason::EndReason;
@@ -49,6 +50,15 @@ pub fn regains(view: &dyn View) -> Vec<LogIndex> {
 pub fn delegations(view: &dyn View) -> Vec<LogIndex> {
     let rows = view.range(KeyRange::prefix(vec![mark::OPENER])).filter_map(Result::ok);
     rows.filter_map(|(_, value)| mark::delegated_since(&value)).collect()
+}
+
+/// The sessions of a shard, each with whether it has its volume's lease.
+pub fn volume_leases(view: &dyn View) -> Vec<(SessionId, bool)> {
+    let rows = view.range(KeyRange::prefix(vec![session::SESSION])).filter_map(Result::ok);
+    rows.filter_map(|(key, value)| {
+        Some((SessionId(number_at(&key, 0)), SessionRow::decode(&value).ok()?.lease.is_held()))
+    })
+    .collect()
 }
 
 /// A command of shard 1, reduced to the parts that affect what clients see.

@@ -191,6 +191,7 @@ impl Sim {
         let mut timeline = Timeline::default();
         timeline.names.admitted = self.admitted();
         timeline.names.delegations = self.truth[1].delegations.clone();
+        timeline.names.attached_with_lease = self.truth[1].attached_with_lease.clone();
         timeline.names.released_unseen = self.truth[1].released_unseen.clone();
         let mut last = 0;
         for (index, committed) in &self.truth[1].entries {

@@ -13,7 +13,7 @@ use holdfast_journal::JournalConfig;
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_metadata_core::api::{TICK, ticks};
-use holdfast_metadata_core::inspect::{declared_silent, delegations};
+use holdfast_metadata_core::inspect::{declared_silent, delegations, volume_leases};
 use holdfast_metadata_core::{
     Caller, ChunkFailure, Config, Counters, Effect, History, Input, LogEntry, LogPosition, LogRecord, MetadataCore,
     Recovered, RecoveredShard,
@@ -556,6 +556,7 @@ impl Sim {
             }
             if truth.newest() > newest && shard == self.setup.main_shard {
                 truth.observe_delegations(newest + 1, delegations(&tables[slot]));
+                truth.observe_sessions(volume_leases(&tables[slot]));
             }
             // The other servers repeat these steps, and the final check compares their tables.
             if truth.newest() / CHECKED_EVERY > newest / CHECKED_EVERY

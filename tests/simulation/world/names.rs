@@ -326,6 +326,9 @@ pub(super) struct Names {
     /// The indexes and files whose delegations ended too soon to be listed there. The model assumes that only a lock
     /// withheld those.
     pub(super) released_unseen: BTreeSet<(u64, InodeId)>,
+    /// Whether each session got the volume lease as it attached. From level 6 the service withholds that for an absent
+    /// mount, which the jobs judge by who comes back.
+    pub(super) attached_with_lease: BTreeMap<SessionId, bool>,
     /// The sessions that held the volume lease at their end.
     ended_alone: BTreeSet<SessionId>,
     /// The inodes that each session's replay touches.
@@ -482,7 +485,9 @@ impl Names {
             self.next = InodeId::ROOT.0 + 1;
             self.touched.insert(InodeId::ROOT);
         }
-        let holds_volume = self.sessions.is_empty();
+        let is_withheld =
+            self.level_6 && !self.ended.is_empty() && self.attached_with_lease.get(&session) == Some(&false);
+        let holds_volume = self.sessions.is_empty() && !is_withheld;
         self.sessions
             .insert(session, Session { holds_volume, read_only, instance: instance.clone(), ..Session::default() });
     }

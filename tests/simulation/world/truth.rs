@@ -39,6 +39,8 @@ pub(super) struct Truth {
     /// Files that were released in the step of a server that applied an earlier index. A delegation from that index
     /// was in no table that the simulator saw.
     pub(super) released_unseen: BTreeSet<(u64, InodeId)>,
+    /// Whether each session had the volume lease when it first appeared in a table.
+    pub(super) attached_with_lease: BTreeMap<SessionId, bool>,
     /// File lengths measured by storage since this list was last drained.
     pub(super) measured: Vec<(InodeId, u64)>,
     /// Snapshots committed since this list was last drained.
@@ -59,6 +61,7 @@ impl Truth {
             released: Vec::new(),
             delegations: BTreeSet::new(),
             released_unseen: BTreeSet::new(),
+            attached_with_lease: BTreeMap::new(),
             measured: Vec::new(),
             snapshots: Vec::new(),
             instances: BTreeMap::new(),
@@ -77,6 +80,13 @@ impl Truth {
                     self.released_unseen.extend((first..*index).map(|earlier| (earlier, inode)));
                 }
             }
+        }
+    }
+
+    /// Records the sessions that are new in the table.
+    pub(super) fn observe_sessions(&mut self, sessions: Vec<(SessionId, bool)>) {
+        for (session, has_lease) in sessions {
+            self.attached_with_lease.entry(session).or_insert(has_lease);
         }
     }
 

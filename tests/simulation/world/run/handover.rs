@@ -145,7 +145,7 @@ fn outlast_token(sim: &mut Sim, is_taken: bool) -> Result<(), String> {
     }
     sim.world.network().unblock_all();
     let late = make(InodeId::ROOT, name("late"), NewNode::Directory);
-    sim.advance(Duration::from_secs(8))?;
+    // At once, because a simulated host mounts again when its session is over.
     expect("the first host goes on", sim.attempt(FIRST, late)?.is_ok(), !is_taken)
 }
 
