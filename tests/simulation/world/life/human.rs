@@ -104,13 +104,16 @@ async fn run(hands: &mut Hands, request: Request) -> bool {
 /// been given another pool while it was empty.
 pub(super) async fn undo_stuck_drains(hands: &mut Hands) -> Result<(), String> {
     let findings = status(hands, &mut founders()).await;
-    for finding in findings.iter().filter(|finding| finding.summary.contains("wait for another node")) {
-        let is_named = |node: &u64| finding.action.ends_with(&format!("holdfast admin storage drain {node} --undo"));
-        if let Some(node) = (1..=pools::HDD.end as u64).find(is_named).map(NodeId) {
-            hands.command(Request::PlaceStorage { node, place: StoragePlace::In }).await?;
-        }
+    for node in findings.iter().filter_map(stuck_drain) {
+        hands.command(Request::PlaceStorage { node, place: StoragePlace::In }).await?;
     }
     Ok(())
+}
+
+/// The node whose drain a finding reports as waiting.
+fn stuck_drain(finding: &Finding) -> Option<NodeId> {
+    let is_named = |node: &u64| finding.action.ends_with(&format!("holdfast admin storage drain {node} --undo"));
+    (1..=pools::HDD.end as u64).find(is_named).filter(|_| finding.summary.contains("wait for another node")).map(NodeId)
 }
 
 /// What the person reads.
@@ -160,6 +163,11 @@ async fn mend_storage(hands: &mut Hands, finding: &Finding) {
         {
             // Replicas are missing, and there is no other host that could replace the lost one.
             run(hands, Request::PlaceStorage { node: NodeId(SPARE as u64 + 1), place: StoragePlace::In }).await;
+        } else if let Some(node) = stuck_drain(finding).filter(|draining| *draining != node)
+            && hands.with(|sim| sim.phase != Phase::Hostile && sim.away_from_home().is_some()).await
+        {
+            // The lost host was to take its groups.
+            run(hands, Request::PlaceStorage { node, place: StoragePlace::In }).await;
         }
     }
     if text.contains("create the file `new-disk`") {
