@@ -1,4 +1,5 @@
-//! Common tools do not wait for the metadata service once for each file, alone or beside an idle mount.
+//! Common tools do not wait for the metadata service once for each file, alone or beside an idle mount, except
+//! for names that may be locks.
 //!
 //! The number of batches depends on the machine's speed, so the test bounds the other requests.
 
@@ -36,6 +37,11 @@ const TOOLS: [&str; 20] = [
     "setfattr -n user.a -v b tree/*/* && setfattr -x user.a tree/*/*",
     "rm -r tree",
 ];
+
+/// These make each file with `O_EXCL` in a directory that an earlier mount has made. On a shared volume such a name may be
+/// a lock, so they wait for its commit, and then for the file's write lease.
+const EXCLUSIVE: [&str; 4] =
+    ["tar -xf $SOURCE/tree.tar", "rsync -aI $SOURCE/tree .", "sed -i s/a/b/ tree/*/*", "gzip -r tree"];
 
 /// These take seconds to start, so they run only under `--long`.
 const INSTALLERS: [&str; 2] = [
@@ -133,7 +139,8 @@ fn check_tools(has_idle_mount: bool) -> Result<()> {
         let made: BTreeMap<_, _> = made.filter(|(_, count)| *count > 0).collect();
         let total: usize = made.values().sum();
         note(&format!("{tool}: {total} awaited requests for {files} files: {made:?}"));
-        too_many.extend((total >= 40 + files / 10).then_some((tool, made)));
+        let owed = if has_idle_mount && EXCLUSIVE.contains(&tool) { 2 * files } else { 0 };
+        too_many.extend((total >= owed + 40 + files / 10).then_some((tool, made)));
     }
     assert!(too_many.is_empty(), "{too_many:#?}");
 

@@ -140,7 +140,7 @@ impl OpenState {
     }
 
     /// Whether the lease that the mount holds, if any, is as old as the file. No other host has then ever opened it.
-    pub(super) fn is_unshared(&self) -> bool {
+    pub fn is_unshared(&self) -> bool {
         self.created_at.is_some()
     }
 

@@ -3,7 +3,7 @@
 //! Two waits on one inode bring its lease. A program that changes many inodes once each gets them in batches instead.
 
 use crate::call::{Call, CallId};
-use crate::file::Files;
+use crate::file::{File, Files};
 use crate::lease::Wait;
 use crate::namespace::{Found, Neighbours, Origin, Walk, is_ordinary_xattr};
 use crate::ops::caching::prefetch;
@@ -97,9 +97,11 @@ fn needs_of<'a>(cx: &mut Requester<'_>, files: &Files, call: &'a Call) -> Option
     }
     let has_links_and_xattrs = cx.metadata.cluster.has(Feature::AsyncLinksAndXattrs);
     let directory = |inode: &InodeId| Need { inode: *inode, entry: None, only: Some(FileKind::Directory) };
-    // For a file that is being written, the open has decided.
+    // For a file that is being written, the open has decided. But an exclusive create asks for no lease, and programs go on
+    // to set the new file's mode, owner and times.
+    let is_new = |file: &File| !matches!(call, Call::Open { .. }) && file.open.is_unshared();
     let by_number = |inode: &InodeId, only| {
-        let is_written = files.get(*inode).is_some_and(|file| file.open.has_writers());
+        let is_written = files.get(*inode).is_some_and(|file| file.open.has_writers() && !is_new(file));
         (!is_written).then_some(Need { inode: *inode, entry: None, only })
     };
     let mut by_name = |parent: &InodeId, name: &'a FileName| {
