@@ -16,12 +16,16 @@ use foldhash::HashSet;
 use holdfast_client::{Expired, GrownFile, PageLease, PageState};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Attributes, FileKind};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// How much longer pages without a lease stay while the kernel has yet to find a file's end. By eye: the time of a copy.
 const CUT_GRACE: Duration = Duration::from_secs(60);
+
+/// How long an announcement waits for an echo. The leader holds the writer's reply for 500 ms.
+const ECHO_WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// The pages and sizes of files that the kernel caches.
 pub struct FileCache {
@@ -32,6 +36,8 @@ pub struct FileCache {
     readers: Readers,
     growth: Growth,
     ends: Ends,
+    /// The file of the running echo, with a number for that echo.
+    echoed: Mutex<(u64, Option<InodeId>)>,
 }
 
 /// Guard for an in-flight request, which defers background drops of the file's pages.
@@ -96,6 +102,7 @@ impl FileCache {
             readers: Readers::default(),
             growth: Growth::default(),
             ends: Ends::default(),
+            echoed: Mutex::default(),
         }
     }
 
@@ -126,6 +133,11 @@ impl FileCache {
             self.readers.opened(handle, file.inode, Some(file));
         }
         self.growth.opened(handle, file.inode, Some(file));
+    }
+
+    /// Whether a file has a descriptor.
+    pub fn is_open(&self, inode: InodeId) -> bool {
+        self.growth.has(inode)
     }
 
     /// Records that a descriptor was closed.
@@ -238,14 +250,21 @@ impl FileCache {
         !self.readers.grows(attributes)
     }
 
+    /// Whether the kernel may have yet to learn that another host has shortened a file.
+    pub fn is_cut(&self, inode: InodeId) -> bool {
+        self.ends.is_cut(inode)
+    }
+
     /// Records attributes that are about to be sent. Returns whether the file may have stale pages.
     pub(super) fn told(&self, attributes: &Attributes) -> bool {
         self.pages.told(attributes, Instant::now())
     }
 
-    /// Records the size in attributes that are about to be sent.
-    pub(super) fn told_size(&self, attributes: &Attributes) {
-        self.ends.settle(attributes.inode);
+    /// Records the size in attributes that are about to be sent. `settles_cut`: no short read has to lower it any more.
+    pub(super) fn told_size(&self, attributes: &Attributes, settles_cut: bool) {
+        if settles_cut {
+            self.ends.settle(attributes.inode);
+        }
         self.readers.extends(attributes.inode, attributes.size);
     }
 
@@ -262,6 +281,7 @@ impl FileCache {
             self.attributes.known().set_size(attributes.inode, attributes.size);
         }
         self.growth.resized(attributes.inode);
+        self.ends.settle(attributes.inode);
     }
 
     /// Like [`Self::after_direct_write`], for an append that landed above the offset that the kernel assumed. Also
@@ -295,7 +315,31 @@ impl FileCache {
     // ---- sizes that other hosts have changed ----
 
     /// Tells the kernel of the changes that other hosts have committed, and then calls `then`.
-    pub fn announce_sizes(self: &Arc<Self>, mut files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
+    pub fn announce_sizes(self: &Arc<Self>, files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
+        let echo = *self.echoed.lock();
+        if !files.iter().any(|file| echo.1 == Some(file.inode)) {
+            return self.announce_now(files, then);
+        }
+        let (cache, begun) = (self.clone(), Instant::now());
+        crate::pool::run(move || {
+            while *cache.echoed.lock() == echo && begun.elapsed() < ECHO_WAIT_MAX {
+                std::thread::sleep(POLL);
+            }
+            cache.announce_now(files, then);
+        });
+    }
+
+    /// Runs an echo on a file. Its replies may have an earlier size, so announcements wait for it.
+    pub fn echo<T>(&self, inode: InodeId, echo: impl FnOnce() -> T) -> T {
+        let mut echoed = self.echoed.lock();
+        *echoed = (echoed.0 + 1, Some(inode));
+        drop(echoed);
+        let result = echo();
+        self.echoed.lock().1 = None;
+        result
+    }
+
+    fn announce_now(self: &Arc<Self>, mut files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
         files.retain(|file| self.note_change(*file));
         if files.is_empty() { then() } else { self.with_raiser(move |raiser| raiser.announce(&files), then) }
     }

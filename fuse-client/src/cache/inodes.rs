@@ -40,6 +40,8 @@ enum OpenEnd {
 struct Inode {
     lookups: u64,
     kind: FileKind,
+    /// When the kernel got it, unless that was from a previous worker.
+    gained_at: Option<Instant>,
     /// The kernel may cache the attributes until then.
     attributes_until: Option<Instant>,
     /// The last reply that counted as a lookup and had a timeout.
@@ -67,6 +69,7 @@ struct Inode {
 const UNKNOWN: Inode = Inode {
     lookups: 0,
     kind: FileKind::File,
+    gained_at: None,
     attributes_until: None,
     last_lookup: None,
     last_change: LastChange::NONE,
@@ -119,7 +122,7 @@ impl Known {
         let size = KernelSize::exactly(attributes.size);
         let owner = Some(attributes.uid);
         let new = Inode { owner, acls: Acls::NotCached, size, open_end: OpenEnd::None, ..UNKNOWN };
-        let known = inodes.entry(attributes.inode).or_insert(new);
+        let known = inodes.entry(attributes.inode).or_insert_with(|| Inode { gained_at: Some(Instant::now()), ..new });
         if known.has_outdated_acls(attributes) {
             known.acls = Acls::MaybeOutdated;
         }
@@ -166,6 +169,23 @@ impl Known {
             log.lock().add(inode, kind);
             self.gains.fetch_add(1, Ordering::SeqCst);
         }
+    }
+
+    /// Records attributes that are about to be sent to an echo. The kernel may have kept the ACLs.
+    pub(super) fn told_echo(&self, attributes: &Attributes) {
+        let unknown = Inode { kind: attributes.kind, ..UNKNOWN };
+        let mut inodes = self.inodes.lock();
+        let known = inodes.entry(attributes.inode).or_insert(unknown);
+        if known.has_outdated_acls(attributes) {
+            known.acls = Acls::MaybeOutdated;
+        }
+        known.told(attributes, Duration::ZERO);
+    }
+
+    /// The attributes that were sent last for a directory.
+    pub fn told_directory(&self, inode: InodeId) -> Option<Attributes> {
+        let inodes = self.inodes.lock();
+        inodes.get(&inode)?.last.as_deref().filter(|last| last.kind == FileKind::Directory).cloned()
     }
 
     /// A number that rises before the kernel gets an inode which [`Self::all`] has lacked.
@@ -219,6 +239,11 @@ impl Known {
             let log = self.log.get()?.lock();
             [FileKind::Directory, FileKind::File].into_iter().find(|kind| log.is_inherited(inode, *kind))
         })
+    }
+
+    /// Whether the kernel has had an inode ever since before a time.
+    pub fn has_since(&self, inode: InodeId, time: Instant) -> bool {
+        self.inodes.lock().get(&inode).and_then(|known| known.gained_at).is_some_and(|gained| gained < time)
     }
 
     /// The change time that was sent last.

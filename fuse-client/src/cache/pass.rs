@@ -73,6 +73,8 @@ pub enum Carrier {
     Entry,
     /// It has only the attributes.
     Attributes,
+    /// It answers an echo, which counts its own lookups.
+    Echo,
 }
 
 impl<'a> Pass<'a> {
@@ -115,10 +117,12 @@ impl<'a> Pass<'a> {
         let guards_acls = carrier == Carrier::Entry && known.has_outdated_acls(attributes);
         let valid =
             if may_cache && !guards_stale && !guards_acls { self.leased_for(attributes) } else { Duration::ZERO };
-        files.told_size(attributes);
+        // The kernel may ignore this reply, and no program asks again then.
+        files.told_size(attributes, carrier != Carrier::Echo);
         match carrier {
             Carrier::Entry => known.looked_up(attributes, valid, Delivery::to(to.thread)),
             Carrier::Attributes => known.told_attributes(attributes, valid),
+            Carrier::Echo => known.told_echo(attributes),
         }
         if !valid.is_zero() && known.admit_reply(inode, to) { valid } else { Duration::ZERO }
     }

@@ -67,6 +67,8 @@ pub(super) struct MountHost {
     /// When the entries of each flooded directory were evicted.
     flooded: HashMap<InodeId, Instant>,
     started: Instant,
+    /// Watchers have heard of the creation of every inode that the kernel had by then.
+    complete_at: Instant,
 }
 
 impl MountHost {
@@ -84,12 +86,18 @@ impl MountHost {
             unwatched: HashSet::new(),
             flooded: HashMap::new(),
             started: Instant::now(),
+            complete_at: Instant::now(),
         }
     }
 
     /// Forgets the inodes that the previous worker has recorded, and that the kernel no longer has.
     pub fn sift_inherited(&self) {
         self.stage.view().cache().known().sift_inherited(|inode| self.is_in_kernel(inode));
+    }
+
+    /// Watchers have had the events of all changes that were committed before a time.
+    pub fn set_complete_at(&mut self, time: Instant) {
+        self.complete_at = time;
     }
 
     pub fn begin_batch(&mut self, batch: &Changes) {
@@ -187,6 +195,11 @@ impl MountHost {
         if let Some(errno) = self.failure {
             return Err(errno);
         }
+        let root = self.stage.view().root();
+        if self.stage.lacks_root() {
+            let attributes = self.attributes_of(root);
+            self.stage.add_ancestor(root, attributes);
+        }
         // Waiting for attributes closes the open directories, which makes the way longer.
         while let Some(evicted) = directories.iter().find_map(|directory| self.evicted_on_the_way_to(*directory)) {
             let attributes = self.attributes_of(evicted);
@@ -252,8 +265,11 @@ impl MountHost {
         Some(all)
     }
 
+    /// Asking the kernel invalidates the inode, so that it ignores the replies to programs that are in flight.
     fn is_in_kernel(&self, inode: InodeId) -> bool {
-        self.stage.view().cache().kernel().is_some_and(|kernel| kernel.forget_attributes(inode))
+        let (view, cache) = (self.stage.view(), self.stage.view().cache());
+        let is_pinned = inode == view.root() || cache.files().is_open(inode);
+        is_pinned || cache.kernel().is_some_and(|kernel| kernel.forget_attributes(inode))
     }
 
     fn await_watchers(&mut self, directory: InodeId) {
@@ -565,14 +581,20 @@ impl Host for MountHost {
             Spot::At(name) => place_of(name),
             Spot::Offstage => offstage(shown(actor).inode, is_second),
         };
+        let files = self.stage.view().cache().files().clone();
         match *echo {
             Echo::Create(ref name, node) => self.create(place_of(name), node),
-            Echo::Remove(ref spot, actor) => self.remove(at(spot, actor, false), actor),
+            Echo::Remove(ref spot, actor) => {
+                files.echo(shown(actor).inode, || self.remove(at(spot, actor, false), actor))
+            }
             Echo::Rename { ref from, ref to, actor, target, is_exchange } => {
                 let to = at(to, actor, *from == Spot::Offstage);
-                self.rename([(at(from, actor, false), Some(actor)), (to, target)], is_exchange)
+                let places = [(at(from, actor, false), Some(actor)), (to, target)];
+                files.echo(shown(actor).inode, || self.rename(places, is_exchange))
             }
-            Echo::Touch(ref spot, actor, touch) => self.touch(at(spot, actor, false), actor, touch),
+            Echo::Touch(ref spot, actor, touch) => {
+                files.echo(shown(actor).inode, || self.touch(at(spot, actor, false), actor, touch))
+            }
             Echo::TouchDirectory(directory) => {
                 self.open(&[directory]).map_err(|_| Failed::Raced)?;
                 let script = Script { is_touch: true, ..Script::default() };
@@ -619,9 +641,12 @@ impl Host for MountHost {
 
     fn list_now(&mut self, directory: InodeId) -> Option<Vec<Listed>> {
         let page = |directory, after| Peek::Listing { directory, after, limit: ENTRIES_AT_ONCE };
+        let (stage, complete_at) = (self.stage.clone(), self.complete_at);
         self.listings(&[directory], page, |parent, entry| {
             let Attributes { inode, kind, btime, mtime, ctime, .. } = *entry.attributes?;
-            Some(Listed { name: Name { parent, name: entry.name }, node: Node { inode, kind }, btime, mtime, ctime })
+            let is_familiar = stage.view().cache().known().has_since(inode, complete_at);
+            let name = Name { parent, name: entry.name };
+            Some(Listed { name, node: Node { inode, kind }, btime, mtime, ctime, is_familiar })
         })
     }
 

@@ -6,6 +6,8 @@
 //! * Every reply has a timeout of 0, so a program that meets a name of an echo looks it up again.
 //! * The kernel takes no made-up attributes for an inode that it has: it ignores a reply that an invalidation has
 //!   overtaken.
+//! * That invalidation also overtakes the replies to programs, so the kernel would keep an old mode or size. Directories
+//!   and open files therefore get true attributes instead.
 //! * The kernel keeps its names after a refusal (see [`refusal`]).
 
 use super::delays::Delays;
@@ -50,6 +52,10 @@ fn is_double(inode: InodeId) -> bool {
 /// program has just cached the name.
 fn refusal(operation: &Operation<'_>) -> Errno {
     if matches!(operation, Operation::Lookup { .. }) { Errno::INTR } else { Errno::AGAIN }
+}
+
+fn uncached(attributes: Attributes) -> Answer {
+    Answer::Attributes(attributes, Duration::ZERO)
 }
 
 /// What the kernel is shown during one system call.
@@ -142,6 +148,12 @@ impl Stage {
         self.view.cache().known().kind(directory).is_none() && !self.ancestors.lock().contains_key(&directory)
     }
 
+    /// Whether the kernel has only its initial attributes of the mounted directory, which permit nothing.
+    pub(super) fn lacks_root(&self) -> bool {
+        let root = self.view.root();
+        self.view.cache().known().told_directory(root).is_none() && !self.ancestors.lock().contains_key(&root)
+    }
+
     pub(super) fn add_ancestor(&self, directory: InodeId, attributes: Option<Attributes>) {
         self.ancestors.lock().insert(directory, attributes);
     }
@@ -215,7 +227,7 @@ impl Stage {
         state.is_raced |= state.guarded.iter().any(is_named);
     }
 
-    fn answer(&self, request: &Request<'_>, reply: Reply) {
+    fn answer(self: &Arc<Self>, request: &Request<'_>, reply: Reply) {
         let inode = self.view.inode_of(request.inode);
         let mut state = self.state.lock();
         let is_playing = state.script.is_some();
@@ -224,8 +236,22 @@ impl Stage {
             .as_ref()
             .is_some_and(|script| script.is_touch || script.names.iter().all(|(place, _)| state.shown.contains(place)));
         let result = match request.operation {
-            Operation::Lookup { name } => self.look_up(&mut state, inode, name),
-            Operation::GetAttributes { .. } => self.attributes(&state, inode),
+            Operation::Lookup { name } => match self.look_up(&mut state, inode, name) {
+                Ok(node) if self.view.cache().files().is_open(node.inode) => {
+                    drop(state);
+                    let this = self.clone();
+                    let entry = move |found: Option<_>| this.entry(node, found.unwrap_or_else(|| this.ignored(node)));
+                    return self.view.answer_as_committed(reply.to(request.caller), node.inode, false, entry);
+                }
+                found => found.map(|node| self.entry(node, self.attributes(&state, node))),
+            },
+            Operation::GetAttributes { .. } if self.view.cache().files().is_open(inode) => {
+                drop(state);
+                let (this, file) = (self.clone(), Node { inode, kind: FileKind::File });
+                let answer = move |found: Option<_>| uncached(found.unwrap_or_else(|| this.ignored(file)));
+                return self.view.answer_as_committed(reply.to(request.caller), inode, false, answer);
+            }
+            Operation::GetAttributes { .. } => self.answer_attributes(&state, inode),
             // Unlike "no ACL", the kernel does not cache this answer. It then checks the caller's capabilities.
             Operation::GetXattr { name, .. } if name.starts_with(b"system.") => Err(Errno::ACCESS),
             Operation::GetXattr { .. } => Err(Errno::NODATA),
@@ -234,7 +260,7 @@ impl Stage {
             _ if !is_shown => Err(refusal(&request.operation)),
             Operation::MakeNode { .. } | Operation::MakeDirectory { .. } => {
                 let created = state.script.as_ref().and_then(|script| script.created);
-                created.map(|node| self.entry(node)).ok_or(Errno::INTR)
+                created.map(|node| self.entry(node, self.made_up(node))).ok_or(Errno::INTR)
             }
             Operation::Unlink { .. }
             | Operation::RemoveDirectory { .. }
@@ -244,11 +270,12 @@ impl Stage {
                 HANDLE,
                 OpenHints { direct: true, keep_pages: true, skips_flush: true, ..OpenHints::default() },
             )),
-            Operation::SetAttributes(_) if is_double(inode) => self.attributes(&state, inode),
+            Operation::SetAttributes(_) if is_double(inode) => self.answer_attributes(&state, inode),
             Operation::SetAttributes(_) => {
                 drop(state);
                 let if_gone = self.made_up(Node { inode, kind: FileKind::File });
-                return self.view.answer_unchanged(reply.to(request.caller), if_gone);
+                let answer = move |found: Option<_>| uncached(found.unwrap_or(if_gone));
+                return self.view.answer_as_committed(reply.to(request.caller), inode, true, answer);
             }
             _ => Err(refusal(&request.operation)),
         };
@@ -256,9 +283,9 @@ impl Stage {
         reply.finish(result);
     }
 
-    fn look_up(&self, state: &mut State, parent: InodeId, name: &[u8]) -> Result<Answer, Errno> {
+    fn look_up(&self, state: &mut State, parent: InodeId, name: &[u8]) -> Result<Node, Errno> {
         if name == OFFSTAGE_NAME {
-            return Ok(self.entry(OFFSTAGE));
+            return Ok(OFFSTAGE);
         }
         let place = Place { parent, name: FileName::new(name).map_err(|_| Errno::INTR)? };
         let scripted = state.script.as_ref().and_then(|script| {
@@ -276,31 +303,24 @@ impl Stage {
         if scripted.is_some() {
             state.shown.push(place);
         }
-        let mut answer = self.entry(node.ok_or(Errno::NOENT)?);
-        if let Answer::Entry(entry) = &mut answer
-            && let Some(first) = self.first_attributes(state, entry.node)
-        {
-            self.view.cache().known().told_size(first.inode, first.size);
-            entry.attributes = first;
-        }
-        Ok(answer)
+        node.ok_or(Errno::NOENT)
     }
 
-    fn entry(&self, node: Node) -> Answer {
+    fn entry(&self, node: Node, attributes: Attributes) -> Answer {
         if !is_double(node.inode) {
             self.view.cache().known().count_lookup(node.inode, node.kind);
         }
         Answer::Entry(Entry {
             node: node.inode,
             generation: self.view.generation_of(node.inode),
-            attributes: self.made_up(node),
+            attributes,
             name_valid: Duration::ZERO,
             attributes_valid: Duration::ZERO,
         })
     }
 
     /// A wrong type would make the kernel fail all further calls on the inode.
-    fn attributes(&self, state: &State, inode: InodeId) -> Result<Answer, Errno> {
+    fn answer_attributes(&self, state: &State, inode: InodeId) -> Result<Answer, Errno> {
         let cache = self.view.cache();
         let mut scripted = state.script.iter().flat_map(|script| &script.names).filter_map(|(_, node)| *node);
         let kind = match scripted.find(|node| node.inode == inode) {
@@ -310,20 +330,31 @@ impl Stage {
             }
             None => cache.known().told_kind(inode).ok_or(Errno::INTR)?,
         };
-        let made_up = self.made_up(Node { inode, kind });
-        Ok(Answer::Attributes(self.first_attributes(state, inode).unwrap_or(made_up), Duration::ZERO))
+        Ok(uncached(self.attributes(state, Node { inode, kind })))
     }
 
-    fn first_attributes(&self, state: &State, inode: InodeId) -> Option<Attributes> {
-        let scripted = state.script.as_ref().and_then(|script| script.first_attributes.clone());
-        scripted.filter(|first| first.inode == inode).or_else(|| self.ancestors.lock().get(&inode).cloned().flatten())
+    /// Attributes for a reply that follows at once.
+    fn attributes(&self, state: &State, node: Node) -> Attributes {
+        let ancestor = || self.ancestors.lock().get(&node.inode).cloned().flatten();
+        if let Some(directory) = self.view.cache().known().told_directory(node.inode).or_else(ancestor) {
+            return directory;
+        }
+        let ignored = self.ignored(node);
+        let first = state.script.as_ref().and_then(|script| script.first_attributes.clone());
+        let Some(first) = first.filter(|first| first.inode == node.inode) else { return ignored };
+        self.view.cache().known().told_size(first.inode, first.size);
+        first
     }
 
-    /// Attributes for a reply that follows at once. The kernel ignores them if it has the inode.
-    fn made_up(&self, node: Node) -> Attributes {
+    /// Made-up attributes. The kernel ignores the reply that follows at once, if it has the inode.
+    fn ignored(&self, node: Node) -> Attributes {
         if let Some(kernel) = self.view.cache().kernel().filter(|_| !is_double(node.inode)) {
             kernel.forget_attributes(node.inode);
         }
+        self.made_up(node)
+    }
+
+    fn made_up(&self, node: Node) -> Attributes {
         let is_directory = node.kind == FileKind::Directory;
         let time = Timestamp::default();
         Attributes {

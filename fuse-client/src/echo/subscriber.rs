@@ -117,6 +117,7 @@ pub(crate) fn subscribe(parts: Parts) -> std::io::Result<Subscription> {
         metrics,
         is_requested,
         progress,
+        asked_at: Instant::now(),
         recorded: progress,
         filter: Filter::None,
         filtered: (Instant::now(), 0),
@@ -164,6 +165,8 @@ struct Follower {
     metrics: EchoMetrics,
     is_requested: bool,
     progress: Progress,
+    /// When it last asked for changes.
+    asked_at: Instant,
     /// What the recovery journal has.
     recorded: Progress,
     filter: Filter,
@@ -204,7 +207,8 @@ impl Follower {
         }
     }
 
-    fn ask(&self) {
+    fn ask(&mut self) {
+        self.asked_at = Instant::now();
         let interest = match &self.filter {
             Filter::None => None,
             Filter::Outside(interest, _) => Some(interest.clone()),
@@ -288,6 +292,9 @@ impl Follower {
             if matches!(self.filter, Filter::Outside(..)) && batch.changes.is_empty() {
                 pause = FILTERED_PAUSE;
             }
+        }
+        if complete_to.is_some() && !self.has_missed && !self.echoes.owes_events() {
+            self.host.set_complete_at(self.asked_at);
         }
         let complete_to = complete_to.filter(|_| !self.has_missed).unwrap_or(self.progress.complete_to);
         self.progress = Progress { cursor: Some(batch.next), complete_to, is_alone: false };

@@ -76,18 +76,34 @@ impl KernelView {
         answer
     }
 
-    /// Answers a `SETATTR` with the inode's committed attributes, because the kernel never ignores that reply. A deleted
-    /// inode gets `if_gone`.
-    pub fn answer_unchanged(&self, reply: Reply, if_gone: Attributes) {
+    /// Answers with an inode's committed attributes. `answer` gets `None` if the inode is deleted. `is_set`: the request is
+    /// a `SETATTR`, whose reply the kernel never ignores.
+    pub fn answer_as_committed(
+        &self,
+        reply: Reply,
+        inode: InodeId,
+        is_set: bool,
+        answer: impl FnOnce(Option<Attributes>) -> Answer + Send + 'static,
+    ) {
         let asked = Asked::by(reply.pid(), None);
         let replies = self.replies.clone();
-        let answer = self.read(Peek::Attributes(if_gone.inode));
-        pool::run(move || match answer.recv_timeout(ATTRIBUTES_TIMEOUT) {
+        let files = self.cache.files().clone();
+        let peeked = self.read(Peek::Attributes(inode));
+        pool::run(move || match peeked.recv_timeout(ATTRIBUTES_TIMEOUT) {
             Ok(Ok(Answered::Attributes(attributes))) => {
-                let answer = replies.clone();
-                replies.after_pages(asked, attributes, move |current| answer.answer_unchanged(reply, asked, current));
+                let recorder = replies.clone();
+                let tell = move |current| {
+                    let current = recorder.for_echo(&reply, asked, current, is_set);
+                    reply.finish(Ok(answer(Some(current))));
+                };
+                // A drop of the pages would make the kernel ignore a short read, and a copy would go on with zeros.
+                if files.is_cut(inode) || files.may_skip_pages(&attributes) {
+                    tell(attributes);
+                } else {
+                    replies.after_pages(asked, attributes, tell);
+                }
             }
-            Ok(Err(error)) if is_gone(&error) => reply.finish(Ok(Answer::Attributes(if_gone, Duration::ZERO))),
+            Ok(Err(error)) if is_gone(&error) => reply.finish(Ok(answer(None))),
             _ => reply.error(Errno::INTR),
         });
     }

@@ -154,16 +154,17 @@ impl Replies {
         self.answer_attributes(reply, attributes);
     }
 
-    /// Answers a `SETATTR` that has changed nothing. An outdated size would cut off what a reader has seen meanwhile.
-    /// The kernel must not cache the attributes, because they lack this mount's uncommitted changes.
-    pub fn answer_unchanged(&self, reply: Reply, asked: Asked, attributes: Attributes) {
+    /// Records the attributes for a reply to an echo, and returns them. An outdated size would cut off what a reader has
+    /// seen meanwhile. The kernel must not cache the attributes, because they lack this mount's uncommitted changes.
+    pub fn for_echo(&self, reply: &Reply, asked: Asked, attributes: Attributes, is_set: bool) -> Attributes {
         let attributes = Attributes { size: self.cache.files().latest_size(asked, &attributes), ..attributes };
-        self.cache.files().resized(&attributes);
-        self.cache.known().set_owner(&attributes);
-        let pass = self.pass();
+        if is_set {
+            self.cache.files().resized(&attributes);
+            self.cache.known().set_owner(&attributes);
+        }
         let recipient = Recipient { thread: reply.pid(), asked: reply.asked() };
-        let valid = pass.attributes(&attributes, false, recipient, Carrier::Attributes);
-        reply.finish(Ok(Answer::Attributes(attributes, valid)));
+        self.pass().attributes(&attributes, false, recipient, Carrier::Echo);
+        attributes
     }
 
     /// Records attributes that are about to be sent. Returns their cache timeout.

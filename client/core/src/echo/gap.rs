@@ -147,7 +147,7 @@ impl Gap {
 
     fn of_unknown(&self, entry: &Listed, is_listed: bool) -> Missed {
         let has_changed = is_listed || entry.ctime >= self.earliest();
-        let is_created = is_listed || entry.btime >= self.earliest();
+        let is_created = is_listed || (entry.btime >= self.earliest() && !entry.is_familiar);
         let is_moved = has_changed && entry.ctime != entry.mtime;
         Missed { is_created, is_written: has_changed, is_moved, is_altered: is_moved && !is_created }
     }

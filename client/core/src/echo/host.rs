@@ -102,6 +102,8 @@ pub struct Listed {
     pub mtime: Timestamp,
     /// When it was written, renamed or otherwise changed.
     pub ctime: Timestamp,
+    /// The kernel has had the inode since before the gap, so it was not created during the gap.
+    pub is_familiar: bool,
 }
 
 /// The mount's kernel and its volume. Every method may block.

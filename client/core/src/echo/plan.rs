@@ -226,7 +226,8 @@ impl Echoes {
             self.create(host, &entry.name, node);
         }
         if missed.is_written {
-            self.touch_names(host, names, node, Touch::Modify);
+            // The file may be unchanged, so the kernel keeps its pages.
+            self.touch_named(host, &entry.name, node, Touch::Modify, false);
             // A consumer would take a part of the file for the whole.
             if host.is_closed(node.inode) {
                 self.touch_names(host, names, node, Touch::Close);
@@ -461,14 +462,22 @@ impl Echoes {
     fn touch_names(&mut self, host: &mut impl Host, names: &[Name], node: Node, touch: Touch) -> bool {
         let mut has_heard = false;
         for name in names {
-            if spot_of(host, name) != Spot::Offstage {
-                match touch_name(host, name, node, touch) {
-                    Some(actor) => has_heard |= actor == Actor::Real(node),
-                    None => self.weaken(host, name, node),
-                }
-            }
+            // `MODIFY` on an inode that the kernel has costs a request, and the pages of a written file are stale anyway.
+            has_heard |= self.touch_named(host, name, node, touch, touch == Touch::Modify);
         }
         has_heard
+    }
+
+    /// The same for one name. `evict`: the kernel first drops the inode, unless it is in use.
+    fn touch_named(&mut self, host: &mut impl Host, name: &Name, node: Node, touch: Touch, evict: bool) -> bool {
+        if spot_of(host, name) == Spot::Offstage {
+            return false;
+        }
+        let touched = touch_name(host, name, node, touch, evict);
+        if touched.is_none() {
+            self.weaken(host, name, node);
+        }
+        touched == Some(Actor::Real(node))
     }
 
     /// Raises `ATTRIB` under a name, and `MODIFY` for a file. If even that fails, the directory gets `ATTRIB`.
@@ -477,8 +486,8 @@ impl Echoes {
             return;
         }
         self.counts.weakened += 1;
-        match touch_name(host, name, node, Touch::Attrib) {
-            Some(actor) if actor.node().kind == FileKind::File => _ = touch_name(host, name, node, Touch::Modify),
+        match touch_name(host, name, node, Touch::Attrib, false) {
+            Some(actor) if actor.node().kind == FileKind::File => _ = touch_name(host, name, node, Touch::Modify, true),
             Some(_) => {}
             None => touch_directory(host, name.parent),
         }
@@ -490,11 +499,10 @@ fn names_of(change: &Change) -> impl Iterator<Item = &Name> {
 }
 
 /// Touches what the kernel has under a name, or else the inode. Returns which, unless no event was raised.
-fn touch_name(host: &mut impl Host, name: &Name, node: Node, touch: Touch) -> Option<Actor> {
+fn touch_name(host: &mut impl Host, name: &Name, node: Node, touch: Touch, evict: bool) -> Option<Actor> {
     let mut touched = None;
     let is_raised = attempt(host, |host| {
-        // `MODIFY` on an inode that the kernel has costs a request, and the pages of a written file are stale anyway.
-        let held = match host.inspect(name, node.inode, touch == Touch::Modify) {
+        let held = match host.inspect(name, node.inode, evict) {
             Cached::Nothing => None,
             Cached::Inode(held) => Some(held),
             Cached::Unknown => host.look_up(name)?.filter(|current| host.has(*current)),

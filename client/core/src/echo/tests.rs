@@ -98,7 +98,7 @@ impl Host for Fake {
         let listed = |(name, node): (Name, Node)| {
             let seconds = self.times.get(&node.inode).copied().unwrap_or_default();
             let [btime, mtime, ctime] = seconds.map(|seconds| Timestamp { seconds, nanos: 0 });
-            Listed { name, node, btime, mtime, ctime }
+            Listed { name, node, btime, mtime, ctime, is_familiar: false }
         };
         Some(self.volume.clone().into_iter().filter(|(name, _)| name.parent == directory).map(listed).collect())
     }

@@ -128,9 +128,13 @@ fn of_session(
         SessionPurpose::AwaitChanges => feed::on_changes(&mut cx.sink, &mut sharing.feed, answer.result),
         // After a refusal, the leader finds a number missing.
         SessionPurpose::ReportWrites => sharing.feed.is_reporting = false,
-        SessionPurpose::Peek(id) => {
-            lookup::reply(&mut cx.requester(), data, &mut writes.space, id, outcome_of(answer.result));
-        }
+        SessionPurpose::Peek(id) => match outcome_of(answer.result) {
+            // A peek updates no file, so the length that a reader has seen last would hide another host's truncation.
+            Ok(Outcome::Attributes { attributes }) if !feed::is_written_here(&data.files, attributes.inode) => {
+                cx.sink.complete(id, Ok(Reply::Attributes(attributes)));
+            }
+            result => lookup::reply(&mut cx.requester(), data, &mut writes.space, id, result),
+        },
         SessionPurpose::Spent => super::sessions::throttle::on_answer(&mut cx.sink, throttle, &answer.result),
         SessionPurpose::Paused => pause::on_answer(
             &cx.config,

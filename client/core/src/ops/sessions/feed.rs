@@ -47,11 +47,16 @@ fn has_changes(file: &File) -> bool {
     matches!(file.backlog(), Backlog::Contended | Backlog::Changes | Backlog::Appends)
 }
 
+/// Whether this mount may know more of a file's size than the leader does.
+pub(in crate::ops) fn is_written_here(files: &Files, inode: InodeId) -> bool {
+    files.get(inode).is_some_and(|file| file.open.has_writers() || has_changes(file))
+}
+
 /// Starts a read without a lease. For a file that this mount writes, returns the ordinary call instead: an answer that
 /// one of its own commits has overtaken would make the kernel cut the file's pages.
 pub(in crate::ops) fn peek(cx: &mut Requester<'_>, files: &Files, id: CallId, peek: Peek) -> Option<Call> {
     if let Peek::Attributes(inode) = peek
-        && files.get(inode).is_some_and(|file| file.open.has_writers() || has_changes(file))
+        && is_written_here(files, inode)
     {
         return Some(Call::GetAttributes { inode });
     }
