@@ -97,7 +97,8 @@ async fn keep(client: &Client) {
 /// which the session keeps because the file stays open for writing.
 async fn write(client: &Client, host: usize) -> InodeId {
     let parent = client.lookup(InodeId::ROOT, name(&format!("d{host}"))).await.expect("found").inode;
-    let open = Some(OpenMode { write: true, ..OpenMode::default() });
+    // Without `O_EXCL`, which always waits for the leader in a directory that another host has made.
+    let open = Some(OpenMode { write: true, may_exist: true, ..OpenMode::default() });
     let begun = Instant::now();
     for number in (0..).take_while(|_| begun.elapsed() < LIMIT) {
         let (name, node) = (name(&format!("log{number}")), NewNode::File);

@@ -16,7 +16,7 @@ const FILES: &str = r#"mkdir -p in/deep; cd in/deep
 for name in removed replaced cut shrunk grown; do head -c 20000 /dev/urandom > $name; done
 head -c 4300000 /dev/urandom > halved; for name in holey holey-cut; do echo a > $name; echo b | dd of=$name bs=1M seek=9 status=none; done
 cd ..; echo a > padded; truncate -s 100 padded; echo a > hole; truncate -s 9M hole; fallocate -l 5M set-aside
-head -c 8192 /dev/urandom > regrown; truncate -s 5000 regrown; md5sum regrown; truncate -s 9M regrown"#;
+head -c 8192 /dev/urandom > regrown; truncate -s 5000 regrown; md5sum regrown >/dev/null; truncate -s 9M regrown"#;
 const CHANGES: &str = r#"cd in/deep; rm removed holey; echo other > replaced; truncate -s 5000 cut; truncate -s 19999 shrunk
 truncate -s 4M halved; truncate -s 1M holey-cut; head -c 30000 /dev/urandom | dd of=grown conv=notrunc status=none; echo new > new"#;
 const SUMS: &str = "md5sum day in/padded in/hole in/set-aside in/regrown in/deep/grown";

@@ -636,10 +636,10 @@ fn one_command_and_a_join_on_each_other_host_restore_the_metadata() -> Result<()
     }
     let [mut first, mut second, mut third, mut moved, stranger, ..] = hosts::<11>()?;
     three([&mut first, &mut second, &mut third])?;
-    first.in_volume("main", "echo kept > kept; echo removed > removed; sync")?;
+    first.in_volume("main", "echo kept > kept; echo removed > removed; sync -f .")?;
     let backup = first.disk("backup");
     ensure!(first.admin(&["metadata", "backup", &backup])?.success);
-    first.in_volume("main", "echo more >> kept; : > removed; sync")?;
+    first.in_volume("main", "echo more >> kept; : > removed; sync -f .")?;
     let restore =
         |host: &Host, disk: &str| host.host(&["restore", &backup, "--disk", disk, "--address", &host.address]);
     for host in [&second, &stranger] {

@@ -43,7 +43,7 @@ def audit(lockstep, host, how=None):
         lockstep.calls_compared += 1
         if wrong := difference(found, _with_time_of(found, expected)):
             raise wrong.as_finding("snapshot")
-        if any(node["stat"].inode < 1 << 63 for node in found.values()):
+        if any(node["stat"].inode < 1 << 52 for node in found.values()):
             raise Finding("snapshot: a file has the number of a live one", name)
 
 

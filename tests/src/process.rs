@@ -253,8 +253,12 @@ pub fn suspend_group(group: Pid) -> Result<()> {
     crate::until("all threads to stop", LIMIT, || {
         for (member, _) in members(group.as_raw_nonzero().get()) {
             for task in std::fs::read_dir(format!("/proc/{member}/task"))? {
-                let state = stat(&task?.path()).context("it has ended")?.0;
-                ensure!(state == 'T', "a thread is in state {state:?}");
+                let task = task?.path();
+                let state = stat(&task).context("it has ended")?.0;
+                // A mount's thread that raises an event waits for that same mount, and stops once it has its answer.
+                let awaits_fuse =
+                    || std::fs::read(task.join("wchan")).is_ok_and(|wchan| wchan == b"request_wait_answer");
+                ensure!(state == 'T' || (state == 'D' && awaits_fuse()), "a thread is in state {state:?}");
             }
         }
         Ok(())

@@ -139,7 +139,7 @@ fn a_dead_target_gets_no_switch_and_keeps_no_volume_closed_and_its_loss_cancels_
     assert_eq!(listed(&mut world)[0].activity, Activity::Copying);
     assert!(holds(&mut world, "main", "old"));
     let finding = world.finding("volume_moving").unwrap();
-    assert!(finding.summary.contains("take no writes") && finding.action.ends_with("main --cancel"), "{finding:?}");
+    assert!(finding.summary.contains("take no writes") && finding.action.ends_with("--cancel main"), "{finding:?}");
 
     // It returns with a disk that has no history.
     let node = world.storage.get_mut(&2).unwrap();
