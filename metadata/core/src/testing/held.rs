@@ -9,6 +9,7 @@ use crate::tables::held;
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{InodeId, SessionId, ShardId};
 use holdfast_wire::end_reason::{EndReason, Wanted};
+use holdfast_wire::lock::{Lock, LockKind};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, RenameMode};
 use holdfast_wire::open::Access;
@@ -331,6 +332,37 @@ fn the_volume_lease_is_not_withheld_for_a_mount_that_holds_nothing_or_cannot_ret
         if let Some(ending) = ending {
             ending(&mut hosts);
             assert!(hosts.has_volume_lease(hosts.new));
+        }
+    }
+}
+
+#[test]
+fn the_volume_lease_is_no_longer_withheld_once_the_absent_mount_has_been_refused() {
+    let mut hosts = Hosts::idle();
+    let sub = hosts.make_tree("data");
+    hosts.opens_in(sub, Access::Write);
+    hosts.fence();
+    hosts.unmount(hosts.third);
+    hosts.send(hosts.new, rename("data", "data.old"), &[]);
+    assert!(!hosts.has_volume_lease(hosts.new));
+    hosts.assert_stays_out("renamed a directory above");
+    assert!(hosts.has_volume_lease(hosts.new));
+}
+
+#[test]
+fn the_rename_of_a_directory_takes_the_token_of_one_below_it() {
+    for is_renamed in [false, true] {
+        let mut hosts = Hosts::idle();
+        let (inode, lock) = (hosts.make_tree("data"), Lock::token(Some(LockKind::Exclusive), true));
+        hosts.does(hosts.old, [Mutation::SetLock { inode, lock }]);
+        hosts.claim.locks.push((inode, lock));
+        hosts.fence();
+        hosts.world.create(hosts.new, inode, "added", NewNode::PlainFile);
+        if is_renamed {
+            hosts.send(hosts.new, rename("data", "data.old"), &[]);
+            hosts.assert_stays_out("renamed a directory above");
+        } else {
+            hosts.resume().unwrap();
         }
     }
 }

@@ -51,7 +51,7 @@ pub(super) struct Inquiry<'a> {
 }
 
 impl Inquiry<'_> {
-    pub(super) fn examine(&self, inode: InodeId, involvement: Involvement) -> Applied<ClaimedInode> {
+    pub(super) fn examine(&self, inode: InodeId, involvement: Involvement, has_token: bool) -> Applied<ClaimedInode> {
         let involvement =
             if check!("a sole appender owns its log", involvement == Involvement::Shares && self.appends_alone(inode)?)
             {
@@ -77,7 +77,7 @@ impl Inquiry<'_> {
         };
         let is_moved =
             self.has(Trace::Moved(inode))? != Some(false) || self.has(Trace::Moved(WHOLE_VOLUME))? == Some(true);
-        Ok(ClaimedInode { inode, involvement, policy, change, is_moved })
+        Ok(ClaimedInode { inode, involvement, policy, change, is_moved, has_token })
     }
 
     /// Whether the mount has a log open that it does not share with those who append to it. A mount without a rule lists

@@ -503,8 +503,8 @@ impl Machine for Volumes {
             VolumesCommand::Resume { session, resume } | VolumesCommand::ResumeV2 { session, resume, .. } => {
                 let footprint = command.resume().and_then(|(_, footprint)| footprint);
                 let repeated = txn.get_raw(&session::key(*session))?.is_some();
-                let resumed = sessions::resume(txn, context, *session, resume, footprint)?;
-                return Ok(Output { repeated, ..Output::done(at, resumed) });
+                let result = sessions::resume(txn, context, *session, resume, footprint)?;
+                return Ok(Output { at, result, repeated });
             }
             VolumesCommand::Squashed { session, attach } => {
                 txn.put_raw(session::squashed(*session), bytes::Bytes::new());

@@ -94,20 +94,26 @@ pub(super) fn attach(
     attached(txn, context, session, &row)
 }
 
-/// Attaches a session in place of one that was ended for silence, with the open files and locks of its claim.
+/// Attaches a session in place of one that was ended for silence, with the open files and locks of its claim. The inner
+/// error is a refusal that has changed rows.
 pub(super) fn resume(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
     session: SessionId,
     resume: &Resume,
     footprint: Option<&Footprint>,
-) -> Applied<Response> {
+) -> Applied<Result<Response, MetadataError>> {
     let Resume { volume: record, client, read_only, claim } = resume;
     let volume = record.id;
     let resumption = Resumption::new(volume, claim, footprint);
     let is_retry = txn.get_raw(&session::key(session))?.is_some();
     if !is_retry && txn.get_raw(&session::ended(session))?.is_none() {
-        resumption.check(txn, client)?;
+        match resumption.check(txn, client) {
+            Err(Fail::Unkept(refusal)) if absences::stop_sparing(txn, volume, claim.previous)? => {
+                return Ok(Err(refusal));
+            }
+            checked => checked?,
+        }
     }
     let attached = attach(txn, context, session, record, client, *read_only, Some(claim.previous))?;
     if !is_retry {
@@ -115,7 +121,7 @@ pub(super) fn resume(
         resumption.restore(&mut op, context.index)?;
         possible_writes::granted(txn, context.index, volume)?;
     }
-    resumption.answer(txn, attached)
+    resumption.answer(txn, attached).map(Ok)
 }
 
 fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<Response> {

@@ -42,6 +42,8 @@ pub(super) struct ClaimedInode {
     pub(super) change: Change,
     /// Another host has renamed a directory above it.
     pub(super) is_moved: bool,
+    /// It is a directory on which a program may have `flock`.
+    pub(super) has_token: bool,
 }
 
 /// What has become of the mount's lock names, from the best to the worst.
@@ -109,7 +111,7 @@ pub(super) fn decide(facts: &Facts) -> Result<(), Replaced> {
     }
     for claimed in &facts.inodes {
         let involvement = effective_involvement(claimed, facts.lock_names);
-        let is_held = matches!(involvement, Involvement::Shares | Involvement::Owns);
+        let is_held = matches!(involvement, Involvement::Shares | Involvement::Owns) || claimed.has_token;
         if check!("no resume below a renamed directory", is_held && claimed.is_moved) {
             return Err(Replaced::Moved(claimed.inode));
         }
@@ -155,7 +157,7 @@ mod tests {
 
     fn facts(involvement: Involvement, policy: OpenRule, change: Change) -> Facts {
         Facts {
-            inodes: vec![ClaimedInode { inode: FILE, involvement, policy, change, is_moved: false }],
+            inodes: vec![ClaimedInode { inode: FILE, involvement, policy, change, is_moved: false, has_token: false }],
             ..Facts::default()
         }
     }

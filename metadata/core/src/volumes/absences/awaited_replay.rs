@@ -97,9 +97,11 @@ pub(crate) fn may_replay(
     let lock_names = inquiry.lock_names(regain.origin, absent.unapplied_from)?;
     let mut facts = Facts { has_unreported_uses, lock_names, ..Facts::default() };
     for inode in inodes {
-        facts.inodes.push(
-            inquiry.examine(*inode, if shared.contains(inode) { Involvement::Shares } else { Involvement::Owns })?,
-        );
+        facts.inodes.push(inquiry.examine(
+            *inode,
+            if shared.contains(inode) { Involvement::Shares } else { Involvement::Owns },
+            false,
+        )?);
     }
     let is_superseded = check!("no replay over another host's write", succession::decide(&facts).is_err());
     Ok(!is_superseded)

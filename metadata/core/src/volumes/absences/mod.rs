@@ -35,7 +35,9 @@ mod watch;
 
 pub(super) use awaited_replay::{may_replay, replay_granted};
 pub(super) use kept::{forget_volume, release_kept};
-pub(super) use register::{ended, forget, has_holder, may_resume, note_rollback, resumable, with_unflushed};
+pub(super) use register::{
+    ended, forget, has_holder, may_resume, note_rollback, resumable, stop_sparing, with_unflushed,
+};
 pub(super) use resumption::Resumption;
 pub(super) use uses::{mutated, reported};
 pub(super) use watch::{is_watched, record, volume_lease_ended};

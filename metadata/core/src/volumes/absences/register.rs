@@ -96,6 +96,16 @@ pub(crate) fn has_holder(
     Ok(false)
 }
 
+/// Ends the withholding of the volume lease for a mount that stays out. Returns whether there was any.
+pub(crate) fn stop_sparing(txn: &mut Txn<'_>, volume: VolumeId, session: SessionId) -> Applied<bool> {
+    let key = held::spared_for(volume, session);
+    let was_spared = txn.get_raw(&key)?.is_some();
+    if was_spared {
+        txn.remove(key);
+    }
+    Ok(was_spared)
+}
+
 /// Records why the absent mounts of a volume that is about to be rolled back cannot resume.
 pub(crate) fn note_rollback(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<()> {
     if txn.level()?.has(Feature::SparedVolumes) && is_watched(txn, volume)? {

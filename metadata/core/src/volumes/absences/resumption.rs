@@ -76,8 +76,10 @@ impl<'a> Resumption<'a> {
         let buffered = claim.buffered.iter().copied().collect();
         let inquiry =
             Inquiry { txn, volume, session: previous, since, footprint: footprint.unwrap_or(&none), buffered };
+        let tokens: BTreeSet<InodeId> =
+            claim.locks.iter().filter(|(_, lock)| lock.is_token()).map(|(inode, _)| *inode).collect();
         for (inode, involvement) in inquiry::involvements(claim, footprint) {
-            facts.inodes.push(inquiry.examine(inode, involvement)?);
+            facts.inodes.push(inquiry.examine(inode, involvement, tokens.contains(&inode))?);
         }
         for (inode, lock) in &claim.locks {
             let row: UsesRow = txn.get(&absence::uses(volume, *inode))?.unwrap_or_default();

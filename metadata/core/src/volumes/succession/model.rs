@@ -152,8 +152,14 @@ impl State {
             Some(Act::Append | Act::Extend) if involvement == Involvement::Shares => Change::Added,
             Some(_) => Change::Other,
         };
-        let claimed =
-            ClaimedInode { inode: FILE.inode, involvement, policy: OpenRule::Shared, change, is_moved: false };
+        let claimed = ClaimedInode {
+            inode: FILE.inode,
+            involvement,
+            policy: OpenRule::Shared,
+            change,
+            is_moved: false,
+            has_token: false,
+        };
         Facts { inodes: vec![claimed], ..Facts::default() }
     }
 }
