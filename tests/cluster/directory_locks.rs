@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use holdfast_tests::command::{quote, shell};
+use holdfast_tests::mount::Wanted;
 use holdfast_tests::{Cluster, Options, Told, can_mount, until};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
@@ -122,6 +123,28 @@ fn a_waiter_in_a_bind_mount_outlasts_both_workers_and_a_rename() {
     until("the lock on the old descriptor", LIMIT, || Ok(flock(&held, EXCLUSIVE)?)).expect("granted");
     shell(&format!("umount {}", quote(&bound)), LIMIT).expect("unmounted");
     assert!(cluster.mounted(second).process().wait_ended(LIMIT).expect("exits").success());
+}
+
+#[test]
+fn a_listing_of_a_directory_that_another_host_has_renamed_keeps_the_mounts_below_it() {
+    let name = "directory_locks::a_listing_of_a_directory_that_another_host_has_renamed_keeps_the_mounts_below_it";
+    if !can_mount(name, &[]) {
+        return;
+    }
+    let mut cluster = cluster();
+    let (_, a) = mount(&mut cluster);
+    // An event would bring the new name first.
+    let second = cluster.prepare_mount_of(&Wanted { options: "nonotify", ..Wanted::default() }).expect("prepared");
+    cluster.mounted(second).restart().expect("mounted");
+    let b = cluster.mounted(second).path().join("d");
+    let bound = quote(&cluster.folder().join("bound"));
+    cluster.janitor().promise(&format!("umount -l {bound}")).expect("promised");
+    let binds =
+        format!("mkdir {bound} {0}/cache && mount --bind {0} {bound} && mount -t tmpfs none {bound}/cache", quote(&b));
+    shell(&format!("{binds} && touch {bound}/cache/kept"), LIMIT).expect("mounted");
+    std::fs::rename(&a, a.with_file_name("moved")).expect("renamed");
+    let listed = shell(&format!("ls {bound} && ls {bound}/cache && umount -l {bound}"), LIMIT).expect("listed");
+    assert_eq!(listed.lines().collect::<Vec<_>>(), ["cache", "kept"]);
 }
 
 #[test]

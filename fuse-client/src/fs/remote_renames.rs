@@ -144,7 +144,7 @@ impl RemoteRenames {
     }
 
     /// Whether leases show that a directory and all above it are where the kernel has them.
-    fn is_pinned_by_leases(&self, mut directory: InodeId) -> bool {
+    pub fn is_pinned_by_leases(&self, mut directory: InodeId) -> bool {
         for _ in 0..DEPTH_MAX {
             if directory == self.view.get().root {
                 return true;

@@ -184,10 +184,12 @@ impl Directory {
 
     // ---- events ----
 
-    pub fn on_opening(&mut self, now: Instant, open: Open, intent: Intent) {
+    pub fn on_opening(&mut self, now: Instant, open: Open, intent: Intent, is_drawn: bool) {
         self.is_sole = open.is_sole;
         self.is_busy = now < self.deadlines.forget;
-        if self.is_idle() && !self.is_busy {
+        if is_drawn {
+            self.deadlines.observe = now;
+        } else if self.is_idle() && !self.is_busy {
             self.deadlines.observe = now + RETRY;
         }
         if intent != Intent::List {

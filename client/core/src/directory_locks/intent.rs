@@ -5,6 +5,7 @@
 
 use super::events::Open;
 use holdfast_types::InodeId;
+use holdfast_types::prng::mix;
 use std::collections::BTreeMap;
 
 /// A thread that has listed or synced through this many handles in a row will do so again. More than a program opens
@@ -12,6 +13,9 @@ use std::collections::BTreeMap;
 const RUN: u8 = 8;
 /// So many opens ask after one that may have been refused. A few listings in between then do not use them all up.
 const SECOND_CHANCES: u8 = 4;
+/// A directory is opened this often with a cached listing before the mount observes one such open in [`DRAWN_ONE_IN`].
+const UNDRAWN_OPENS: u8 = 4;
+const DRAWN_ONE_IN: u64 = 16;
 /// The most entries in each table. Forgetting one costs a few commits, or one more refusal.
 const ENTRIES_MAX: usize = 4096;
 
@@ -40,6 +44,7 @@ pub(super) struct Intents {
     /// By thread and flags.
     runs: BTreeMap<(u32, u32), u8>,
     second_chances: BTreeMap<InodeId, u8>,
+    cached_opens: BTreeMap<InodeId, u8>,
 }
 
 impl Intents {
@@ -51,6 +56,17 @@ impl Intents {
         } else {
             Intent::List
         }
+    }
+
+    /// Whether to observe an open that the kernel could serve a cached listing. It may be for a lock instead, and no fixed
+    /// rhythm would find that in every job.
+    pub fn draws(&mut self, directory: InodeId, open: &Open) -> bool {
+        if !open.is_cached {
+            return false;
+        }
+        let count = entry(&mut self.cached_opens, directory);
+        *count = count.saturating_add(1);
+        *count > UNDRAWN_OPENS && mix(open.handle).is_multiple_of(DRAWN_ONE_IN)
     }
 
     pub fn learn(&mut self, directory: InodeId, open: &Open, intent: Intent, outcome: Outcome, is_contended: bool) {

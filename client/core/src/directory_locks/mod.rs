@@ -56,7 +56,10 @@ impl DirectoryLocks {
             },
         };
         match event {
-            Event::Opening(open) => directory.on_opening(now, open, self.intents.of(inode, &open)),
+            Event::Opening(open) => {
+                let is_drawn = self.intents.draws(inode, &open);
+                directory.on_opening(now, open, self.intents.of(inode, &open), is_drawn);
+            }
             Event::Used(handle) => return directory.on_used(handle),
             Event::Closed(handle) => {
                 if let Some((Handle { open: Some(open), intent, .. }, outcome)) = directory.on_closed(now, handle) {

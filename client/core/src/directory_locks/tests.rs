@@ -47,6 +47,8 @@ struct World {
     granted: u64,
     refused: u64,
     failed_opens: u64,
+    /// The kernels have the listing.
+    is_cached: bool,
 }
 
 /// What is left for others beside a lock or a token.
@@ -75,14 +77,32 @@ impl World {
             is_reachable: true,
         };
         let (now, random, hosts) = (Instant(1), Prng::new(seed), (0..hosts).map(host).collect());
-        Self { now, random, hosts, handles: 0, commits: 0, demands: 0, granted: 0, refused: 0, failed_opens: 0 }
+        Self {
+            now,
+            random,
+            hosts,
+            handles: 0,
+            commits: 0,
+            demands: 0,
+            granted: 0,
+            refused: 0,
+            failed_opens: 0,
+            is_cached: false,
+        }
     }
 
     fn open(&mut self, host: usize, plan: Plan, lasts: u64, is_nonblocking: bool) {
         self.handles += 1;
         let program = Program { plan, lasts, is_admitted: false, lock: None, closes: None };
         self.hosts[host].programs.insert(self.handles, program);
-        let open = Open { handle: self.handles, thread: 1, flags: 0, is_nonblocking, is_cached: false, is_sole: false };
+        let open = Open {
+            handle: self.handles,
+            thread: 1,
+            flags: 0,
+            is_nonblocking,
+            is_cached: self.is_cached,
+            is_sole: false,
+        };
         self.step(host, Event::Opening(open));
     }
 
@@ -283,6 +303,19 @@ fn a_lock_through_what_looks_like_a_listing_is_refused_only_once() {
         world.run(5000);
     }
     assert_eq!((world.granted, world.refused), (9, 1));
+}
+
+#[test]
+fn a_cached_listing_does_not_hide_a_refused_lock_for_good() {
+    let mut world = World::new(1, 2);
+    world.is_cached = true;
+    for _ in 0..100 {
+        for plan in [Plan::List, Plan::Try(LockKind::Exclusive)] {
+            world.open(0, plan, 1, true);
+            world.run(300);
+        }
+    }
+    assert!(world.granted > 50, "{} of 100 locks were granted", world.granted);
 }
 
 #[test]
