@@ -8,17 +8,15 @@
 //! * A subscriber has a position in the feed before it releases the volume lease, or else hears of a gap.
 
 use crate::call::CallId;
+use crate::echo::PUBLISHED_WITHIN;
 use crate::effect::Heard;
 use holdfast_types::{InodeId, Instant, Timestamp};
 use holdfast_wire::changes::{CHANGES_MAX, Changes, Cursor, Interest, ReportedWrite, WriteReport};
 use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
 
 /// The most unreported writes and closes: four for each asynchronous operation that they can wait for.
 const QUEUE_MAX: usize = 4 * holdfast_wire::async_ops::ASYNC_OPS_MAX;
-/// A change reaches the subscribers well within this time of its commit.
-const PUBLISHED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The shell's wish for the next changes. See `Input::AwaitChanges`.
 pub(crate) struct Wish {
@@ -248,6 +246,7 @@ mod tests {
     use super::*;
     use holdfast_types::{LogIndex, Sequence, Term, VolumeId};
     use holdfast_wire::changes::FeedId;
+    use std::time::Duration;
 
     const CURSOR: Cursor =
         Cursor { feed: FeedId { volume: VolumeId(1), term: Term(1), began: LogIndex(1) }, position: 3 };

@@ -200,7 +200,11 @@ impl FileCache {
         // `readers` raises the size for the files that it has.
         if self.growth.replies(&attributes, asked.thread()) && !self.readers.has(inode) {
             let size = attributes.size;
-            return self.with_raiser(move |raiser| raiser.raise(inode, size, Cause::Reply), move || tell(attributes));
+            return self.with_raiser(
+                Instant::now(),
+                move |raiser| raiser.raise(inode, size, Cause::Reply),
+                move || tell(attributes),
+            );
         }
         if !asked.has_handle() && self.pages.hides_change(&attributes) {
             // `sendfile` sends current data after `fstat`.
@@ -287,7 +291,7 @@ impl FileCache {
     /// Like [`Self::after_direct_write`], for an append that landed above the offset that the kernel assumed. Also
     /// raises the kernel's size to `end`, so that the next append starts there.
     pub fn after_misplaced_append(self: &Arc<Self>, inode: InodeId, end: u64, answer: impl FnOnce() + Send + 'static) {
-        self.with_raiser(move |raiser| raiser.raise(inode, end, Cause::Growth), answer);
+        self.with_raiser(Instant::now(), move |raiser| raiser.raise(inode, end, Cause::Growth), answer);
     }
 
     /// Calls `answer` once no cached page holds data that a direct write replaced: `length` bytes at `offset`, or
@@ -316,16 +320,16 @@ impl FileCache {
 
     /// Tells the kernel of the changes that other hosts have committed, and then calls `then`.
     pub fn announce_sizes(self: &Arc<Self>, files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
-        let echo = *self.echoed.lock();
+        let (echo, learned) = (*self.echoed.lock(), Instant::now());
         if !files.iter().any(|file| echo.1 == Some(file.inode)) {
-            return self.announce_now(files, then);
+            return self.announce_now(files, learned, then);
         }
-        let (cache, begun) = (self.clone(), Instant::now());
+        let cache = self.clone();
         crate::pool::run(move || {
-            while *cache.echoed.lock() == echo && begun.elapsed() < ECHO_WAIT_MAX {
+            while *cache.echoed.lock() == echo && learned.elapsed() < ECHO_WAIT_MAX {
                 std::thread::sleep(POLL);
             }
-            cache.announce_now(files, then);
+            cache.announce_now(files, learned, then);
         });
     }
 
@@ -339,9 +343,14 @@ impl FileCache {
         result
     }
 
-    fn announce_now(self: &Arc<Self>, mut files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
+    fn announce_now(
+        self: &Arc<Self>,
+        mut files: Vec<GrownFile>,
+        learned: Instant,
+        then: impl FnOnce() + Send + 'static,
+    ) {
         files.retain(|file| self.note_change(*file));
-        if files.is_empty() { then() } else { self.with_raiser(move |raiser| raiser.announce(&files), then) }
+        if files.is_empty() { then() } else { self.with_raiser(learned, move |raiser| raiser.announce(&files), then) }
     }
 
     /// Calls `then` once the kernel has the size that an open has found. No announcement covers an append between the
@@ -383,13 +392,13 @@ impl FileCache {
     /// the job does not queue behind the drops of other files.
     fn with_raiser(
         self: &Arc<Self>,
+        learned: Instant,
         raise: impl FnOnce(&Raiser<'_>) + Send + 'static,
         then: impl FnOnce() + Send + 'static,
     ) {
         if self.link.kernel().is_none() {
             return then();
         }
-        let learned = Instant::now();
         let cache = self.clone();
         crate::pool::run(move || {
             if let Some(raiser) = cache.raiser(learned) {

@@ -42,6 +42,7 @@ struct Inode {
     kind: FileKind,
     /// When the kernel got it, unless that was from a previous worker.
     gained_at: Option<Instant>,
+    is_created_here: bool,
     /// The kernel may cache the attributes until then.
     attributes_until: Option<Instant>,
     /// The last reply that counted as a lookup and had a timeout.
@@ -70,6 +71,7 @@ const UNKNOWN: Inode = Inode {
     lookups: 0,
     kind: FileKind::File,
     gained_at: None,
+    is_created_here: false,
     attributes_until: None,
     last_lookup: None,
     last_change: LastChange::NONE,
@@ -241,9 +243,15 @@ impl Known {
         })
     }
 
-    /// Whether the kernel has had an inode ever since before a time.
+    /// Records that a program on this host has created a file.
+    pub fn created_here(&self, inode: InodeId) {
+        self.inodes.lock().entry(inode).and_modify(|known| known.is_created_here = true);
+    }
+
+    /// Whether the kernel has had an inode ever since it created it, or since before a time.
     pub fn has_since(&self, inode: InodeId, time: Instant) -> bool {
-        self.inodes.lock().get(&inode).and_then(|known| known.gained_at).is_some_and(|gained| gained < time)
+        let is_old = |known: &Inode| known.is_created_here || known.gained_at.is_some_and(|gained| gained < time);
+        self.inodes.lock().get(&inode).is_some_and(is_old)
     }
 
     /// The change time that was sent last.

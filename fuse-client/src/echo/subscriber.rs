@@ -12,7 +12,7 @@ use super::stage::Stage;
 use super::watches::Watches;
 use crate::journal::Store;
 use crate::mount::{Mount, device_number};
-use holdfast_client::echo::Echoes;
+use holdfast_client::echo::{Echoes, PUBLISHED_WITHIN};
 use holdfast_client::recovery_journal::Key;
 use holdfast_client::{Client, Heard, Subscriber};
 use holdfast_telemetry::metrics::{Counter, Registry};
@@ -294,7 +294,7 @@ impl Follower {
             }
         }
         if complete_to.is_some() && !self.has_missed && !self.echoes.owes_events() {
-            self.host.set_complete_at(self.asked_at);
+            self.host.set_complete_at(self.asked_at - PUBLISHED_WITHIN);
         }
         let complete_to = complete_to.filter(|_| !self.has_missed).unwrap_or(self.progress.complete_to);
         self.progress = Progress { cursor: Some(batch.next), complete_to, is_alone: false };

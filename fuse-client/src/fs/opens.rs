@@ -121,6 +121,7 @@ impl Opens {
             Some(place) => self.replies.entry(&pass, &reply, Naming::UnderLock, place, file),
             None => self.replies.unnamed_entry(&pass, &reply, file),
         };
+        self.cache.known().created_here(entry.attributes.inode);
         let (number, hints) = self.record(&pass, &reply, &entry.attributes, opened);
         reply.finish(Ok(Answer::Created(entry, number, hints)));
     }

@@ -102,7 +102,7 @@ pub struct Listed {
     pub mtime: Timestamp,
     /// When it was written, renamed or otherwise changed.
     pub ctime: Timestamp,
-    /// The kernel has had the inode since before the gap, so it was not created during the gap.
+    /// The kernel has created the inode, or has had it since before the gap. So its `CREATE` was not missed.
     pub is_familiar: bool,
 }
 

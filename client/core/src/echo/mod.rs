@@ -15,3 +15,6 @@ mod tests;
 
 pub use host::{Actor, Cached, Echo, Failed, Host, Listed, Spot, Touch};
 pub use plan::{Counts, Echoes};
+
+/// A change reaches the subscribers well within this time of its commit.
+pub const PUBLISHED_WITHIN: std::time::Duration = std::time::Duration::from_secs(1);
