@@ -38,10 +38,14 @@ const TOOLS: [&str; 20] = [
     "rm -r tree",
 ];
 
-/// These make each file with `O_EXCL` in a directory that an earlier mount has made. On a shared volume such a name may be
-/// a lock, so they wait for its commit, and then for the file's write lease.
-const EXCLUSIVE: [&str; 4] =
-    ["tar -xf $SOURCE/tree.tar", "rsync -aI $SOURCE/tree .", "sed -i s/a/b/ tree/*/*", "gzip -r tree"];
+/// These make each file with `O_EXCL` in a directory that an earlier mount has made, and on a shared volume such a name may
+/// be a lock. So each file costs this many commits: its create, its write lease, and any rename over the old file.
+const EXCLUSIVE: [(&str, usize); 4] = [
+    ("tar -xf $SOURCE/tree.tar", 2),
+    ("gzip -r tree", 2),
+    ("rsync -aI $SOURCE/tree .", 3),
+    ("sed -i s/a/b/ tree/*/*", 3),
+];
 
 /// These take seconds to start, so they run only under `--long`.
 const INSTALLERS: [&str; 2] = [
@@ -139,7 +143,8 @@ fn check_tools(has_idle_mount: bool) -> Result<()> {
         let made: BTreeMap<_, _> = made.filter(|(_, count)| *count > 0).collect();
         let total: usize = made.values().sum();
         note(&format!("{tool}: {total} awaited requests for {files} files: {made:?}"));
-        let owed = if has_idle_mount && EXCLUSIVE.contains(&tool) { 2 * files } else { 0 };
+        let exclusive = EXCLUSIVE.iter().find(|(line, _)| has_idle_mount && *line == tool);
+        let owed = exclusive.map_or(0, |(_, commits)| commits * files);
         too_many.extend((total >= owed + 40 + files / 10).then_some((tool, made)));
     }
     assert!(too_many.is_empty(), "{too_many:#?}");
