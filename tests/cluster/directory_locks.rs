@@ -137,7 +137,7 @@ fn a_listing_of_a_directory_that_another_host_has_renamed_keeps_the_mounts_below
     let second = cluster.prepare_mount_of(&Wanted { options: "nonotify", ..Wanted::default() }).expect("prepared");
     cluster.mounted(second).restart().expect("mounted");
     let b = cluster.mounted(second).path().join("d");
-    let bound = quote(&cluster.folder().join("bound"));
+    let bound = quote(cluster.folder().join("bound"));
     cluster.janitor().promise(&format!("umount -l {bound}")).expect("promised");
     let binds =
         format!("mkdir {bound} {0}/cache && mount --bind {0} {bound} && mount -t tmpfs none {bound}/cache", quote(&b));
