@@ -44,6 +44,8 @@ pub(super) struct MountWitness {
     unlocks: BTreeMap<InodeId, usize>,
     /// The recall that its last release of the volume has answered.
     released: Option<u64>,
+    /// It has got the volume lease since, which covers what it has buffered under the leases of files.
+    pub(super) has_volume: bool,
 }
 
 /// What the checks need to know of a request when its answer arrives.
@@ -184,7 +186,7 @@ impl Sim {
         let Some(Mount { witness, .. }) = &mut self.clients[at].mount else { return Ok(()) };
         match &envelope.request {
             Request::Mutate(mutation) if is_first => _ = witness.unanswered.insert(envelope.sequence, mutation.clone()),
-            Request::ReleaseVolume { event, .. } => witness.released = Some(*event),
+            Request::ReleaseVolume { event, .. } => (witness.released, witness.has_volume) = (Some(*event), false),
             _ => {}
         }
         Ok(())
@@ -193,7 +195,7 @@ impl Sim {
     fn check_mutation(&self, mount: &Mount, mutation: &Mutation) -> Result<(), String> {
         mount.witness.check_overtaking(mutation)?;
         match mutation {
-            Mutation::Release { inodes } => {
+            Mutation::Release { inodes } if !mount.witness.has_volume => {
                 inodes.iter().try_for_each(|(inode, _)| self.check_unlock(mount, *inode, None))
             }
             Mutation::SetLock { inode, lock } if lock.kind.is_none() => self.check_unlock(mount, *inode, Some(lock)),

@@ -541,6 +541,7 @@ impl Sim {
                 // Later changes pass through the kernel, which keeps its own cache current.
                 if let Some(mount) = &mut self.clients[at].mount {
                     mount.kernel = Kernel::default();
+                    mount.witness.has_volume = true;
                 }
             }
             Notice::Dropped { lost, changes, .. } => {
