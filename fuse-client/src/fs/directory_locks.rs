@@ -250,14 +250,11 @@ impl DirectoryLocks {
             Action::Test { is_demanded } => self.test(directory, is_demanded),
             Action::SetToken { to, is_demanded } => self.set_token(directory, to, is_demanded),
             Action::SetStandIn { to, is_patient } => {
-                let order = Order { directory, path: None, to, is_patient };
-                if to == Allowed::Exclusive {
-                    return self.order(order, false);
-                }
                 // A lookup of a name that another host has renamed would detach the mounts below it. Without a path, the
                 // holder changes a stand-in that it has, or else has the mount search for the true one.
-                let is_current = self.remote_renames.is_pinned_by_leases(directory);
-                self.order(Order { path: self.recorded_path(directory).filter(|_| is_current), ..order }, false);
+                let has_path = to < Allowed::Exclusive && self.remote_renames.is_pinned_by_leases(directory);
+                let path = has_path.then(|| self.recorded_path(directory)).flatten();
+                self.order(Order { directory, path, to, is_patient }, false);
             }
         }
     }
