@@ -32,6 +32,7 @@ mod config;
 pub mod device;
 mod disk_cache;
 mod echo;
+mod errand;
 pub mod errno;
 mod error;
 pub mod fs;

@@ -602,6 +602,7 @@ async fn heed(
                 let fs = fs.clone();
                 crate::pool::run(move || fs.write_back_mappings(inode));
             }
+            Notice::HandOver { inode, number } => fs.hand_over(inode, number),
             Notice::Refused { inode, error, waited } => {
                 aftermath.health.refusals.record(fs.volume(), inode, error, waited);
             }

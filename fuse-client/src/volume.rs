@@ -69,6 +69,10 @@ pub trait Volume: Send + Sync + 'static {
     fn has_feature(&self, _feature: Feature) -> bool {
         false
     }
+    /// Whether other hosts may mount the volume, and files that are open for writing are used only under a lease.
+    fn takes_turns(&self) -> bool {
+        self.has_feature(Feature::FileTurns) && !self.is_exclusive()
+    }
     /// Whether no other host can mount the volume.
     fn is_exclusive(&self) -> bool {
         false

@@ -248,6 +248,21 @@ pub enum Call {
         /// The file.
         inode: InodeId,
     },
+    /// The kernel has done what [`crate::Notice::HandOver`] asked for. Reply: `Done`, at once.
+    HandedOver {
+        /// The file.
+        inode: InodeId,
+        /// As in the notice.
+        number: u64,
+        /// Requests wait for the file's next lease.
+        has_waiters: bool,
+    },
+    /// Waits for a lease under which the handle's file can be changed. Reply: `Position`, with the file's length if
+    /// another host may have extended it while it was in use here.
+    ForeignEnd {
+        /// A handle that may write.
+        handle: HandleId,
+    },
     /// The last descriptor of a handle is closed. Buffered bytes are not flushed by it. Reply: `Done`, on the spot.
     Release {
         /// The handle; not usable afterwards.
@@ -470,6 +485,8 @@ impl Call {
             | Self::Execute { .. }
             | Self::MappedStore { .. }
             | Self::MappingsWrittenBack { .. }
+            | Self::HandedOver { .. }
+            | Self::ForeignEnd { .. }
             | Self::Release { .. }
             | Self::Flush { .. }
             | Self::Read { .. }

@@ -71,6 +71,8 @@ pub struct Config {
     pub lists_adaptively: bool,
     /// Programs may map files, and the shell carries out [`crate::Notice::WriteBackMappings`].
     pub writes_back_mappings: bool,
+    /// The shell also carries out [`crate::Notice::HandOver`], so files that are open for writing are used in turns.
+    pub hands_over_files: bool,
     /// Writes come late from the kernel's write-back cache, so only [`crate::Call::SetWriteTime`] sets the mtime.
     pub kernel_write_back: bool,
     /// Reading a file sets its `atime` as mount(8) says for `relatime`. Else it never does (`noatime`).
@@ -118,6 +120,7 @@ impl Config {
             expires_kernel_cache: false,
             lists_adaptively: false,
             writes_back_mappings: false,
+            hands_over_files: false,
             kernel_write_back: false,
             relatime: true,
             kernel: None,

@@ -227,6 +227,15 @@ pub enum Notice {
         /// The file.
         inode: InodeId,
     },
+    /// Takes the place of `WriteBackMappings` from feature level 6. Hold the file's new calls back, wait for those in
+    /// progress, have the kernel write back and drop its pages, and then call `HandedOver`. Only with
+    /// [`crate::Config::hands_over_files`].
+    HandOver {
+        /// The file.
+        inode: InodeId,
+        /// To be repeated in `HandedOver`.
+        number: u64,
+    },
     /// Other hosts have extended files that are open here. Raise the kernel's sizes, and then pass `Raised`: their
     /// calls wait for that. Only with [`crate::Config::expires_kernel_cache`].
     Grown {

@@ -42,6 +42,7 @@ mod streak;
 mod stream;
 mod survey;
 mod table;
+mod turn;
 mod watch;
 mod writeback;
 
@@ -53,7 +54,7 @@ pub(crate) use copying::{Copying, SentCopy, Truncations};
 pub(crate) use growth::grow;
 pub(crate) use guards::Guards;
 pub(crate) use losses::MountLosses;
-pub(crate) use mappings::{DelayedRecall, Mappings};
+pub(crate) use mappings::{Delay, DelayedRecall, Mappings};
 pub(crate) use mode::{Backlog, Mode};
 pub(crate) use open::{RECORD_AFTER, Record};
 pub(crate) use policy::{Policy, Step};

@@ -152,6 +152,7 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::Reserve { inode, .. }
         | Mutation::ReserveAppend { inode, .. }
         | Mutation::TakeTurn { inode, .. }
+        | Mutation::TakeFile { inode, .. }
         | Mutation::CommitSize { inode, .. }
         | Mutation::CommitAndClose(SizeCommit { inode, .. })
         | Mutation::Open { inode, .. }

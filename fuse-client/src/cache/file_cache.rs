@@ -11,12 +11,15 @@ use super::growth::{Cause, Growth, Raiser};
 use super::link::KernelLink;
 use super::pages::Pages;
 use super::readers::{Asked, Readers};
+use super::size::KernelSize;
+use crate::errand::Errand;
 use crate::volume::Volume;
 use foldhash::HashSet;
 use holdfast_client::{Expired, GrownFile, PageLease, PageState};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -114,6 +117,7 @@ impl FileCache {
             self.pages.inherited(inode);
             self.readers.opened(handle, inode, None);
             self.growth.opened(handle, inode, None);
+            self.growth.set_written(inode);
         }
     }
 
@@ -128,11 +132,14 @@ impl FileCache {
     }
 
     /// Records a new descriptor. `reads_pages`: its reads use the page cache.
-    pub(super) fn opened(&self, handle: u64, file: &Attributes, reads_pages: bool) {
+    pub(super) fn opened(&self, handle: u64, file: &Attributes, reads_pages: bool, writes: bool) {
         if reads_pages {
             self.readers.opened(handle, file.inode, Some(file));
         }
         self.growth.opened(handle, file.inode, Some(file));
+        if writes {
+            self.growth.set_written(file.inode);
+        }
     }
 
     /// Whether a file has a descriptor.
@@ -294,6 +301,40 @@ impl FileCache {
         self.with_raiser(Instant::now(), move |raiser| raiser.raise(inode, end, Cause::Growth), answer);
     }
 
+    /// Calls `answer` once the pages are gone that a cached append has `filled` at the offset that the kernel assumed. A
+    /// page that it has only begun is locked until then. Afterwards, raises the kernel's size to `end`.
+    pub fn after_misplaced_fill(
+        self: &Arc<Self>,
+        inode: InodeId,
+        filled: Range<u64>,
+        end: Option<u64>,
+        answer: impl FnOnce() + Send + 'static,
+    ) {
+        let (cache, learned) = (self.clone(), Instant::now());
+        crate::pool::run(move || {
+            cache.drop_ranges(inode, Some(filled).filter(|pages| !pages.is_empty()).as_slice());
+            cache.readers.doubt(inode);
+            answer();
+            if let Some((raiser, end)) = cache.raiser(learned).zip(end) {
+                raiser.raise(inode, end, Cause::Growth);
+            }
+        });
+    }
+
+    /// Raises the kernel's size while a write holds the inode's lock, so that every later call starts from it. Then calls
+    /// `answer`. The kernel sets the size before it waits for the last page, which that write may have locked.
+    pub fn raise_during_write(self: &Arc<Self>, inode: InodeId, size: u64, answer: impl FnOnce() + Send + 'static) {
+        let cache = self.clone();
+        crate::pool::run(move || {
+            cache.writes(inode, size);
+            let link = cache.link.clone();
+            let raise = move || link.kernel().into_iter().for_each(|kernel| kernel.raise_size(inode, size));
+            Errand::start(raise, || ()).await_rest();
+            cache.attributes.known().written_to(inode, size);
+            answer();
+        });
+    }
+
     /// Calls `answer` once no cached page holds data that a direct write replaced: `length` bytes at `offset`, or
     /// everything from `offset` on.
     ///
@@ -350,7 +391,32 @@ impl FileCache {
         then: impl FnOnce() + Send + 'static,
     ) {
         files.retain(|file| self.note_change(*file));
-        if files.is_empty() { then() } else { self.with_raiser(learned, move |raiser| raiser.announce(&files), then) }
+        if files.is_empty() {
+            return then();
+        }
+        let cache = self.clone();
+        let announce = move |raiser: &Raiser<'_>| {
+            let before: Vec<KernelSize> = files.iter().map(|file| raiser.known.kernel_size(file.inode)).collect();
+            raiser.announce(&files);
+            for (file, before) in files.into_iter().zip(before) {
+                cache.confirm_size(file, before);
+            }
+        };
+        self.with_raiser(learned, announce, then);
+    }
+
+    /// Records that no write starts from a lower size any more, once the calls are over that may have read one. Blocks until
+    /// then, unless such a call is in progress.
+    fn confirm_size(self: &Arc<Self>, file: GrownFile, before: KernelSize) {
+        if !before.may_be_below(file.size) || !self.growth.is_written(file.inode) {
+            return;
+        }
+        let cache = self.clone();
+        let confirm = move || {
+            cache.link.kernel().into_iter().for_each(|kernel| kernel.await_write_calls(file.inode));
+            cache.attributes.known().confirm_size(file.inode, file.size, before);
+        };
+        Errand::start(confirm, || ()).await_rest();
     }
 
     /// Calls `then` once the kernel has the size that an open has found. No announcement covers an append between the
@@ -429,6 +495,15 @@ impl FileCache {
     pub fn drop_now(&self, files: &[InodeId]) {
         if let Some(raiser) = self.raiser(Instant::now()) {
             raiser.drop_pages(files);
+        }
+    }
+
+    /// Makes the kernel write back and drop some pages of a file. A range may end at `u64::MAX`. Blocks.
+    pub fn drop_ranges(&self, inode: InodeId, ranges: &[Range<u64>]) {
+        let Some(kernel) = self.link.kernel() else { return };
+        self.readers.writes(inode);
+        for range in ranges {
+            kernel.forget_pages(inode, range.start, (range.end < u64::MAX).then(|| range.end - range.start));
         }
     }
 

@@ -26,6 +26,8 @@ const REQUESTS_WAIT_MAX: Duration = Duration::from_millis(20);
 
 struct File {
     descriptors: u32,
+    /// One of its descriptors may have been opened for writing.
+    is_written: bool,
     /// The mode and owner in the last attribute reply.
     permissions: Option<Permissions>,
     /// The last reply that changed those, until it is known to be applied.
@@ -79,6 +81,7 @@ impl Growth {
         let permissions = file.map(permissions);
         let new = File {
             descriptors: 0,
+            is_written: false,
             permissions,
             new_permissions: None,
             replied: None,
@@ -98,6 +101,16 @@ impl Growth {
         if file.descriptors == 0 {
             table.files.remove(&inode);
         }
+    }
+
+    /// Records that an open file has a descriptor that may write.
+    pub fn set_written(&self, inode: InodeId) {
+        self.0.lock().files.entry(inode).and_modify(|file| file.is_written = true);
+    }
+
+    /// Whether it has had one since it was last closed.
+    pub fn is_written(&self, inode: InodeId) -> bool {
+        self.0.lock().files.get(&inode).is_some_and(|file| file.is_written)
     }
 
     /// Whether a file has a descriptor.

@@ -336,6 +336,11 @@ impl Known {
         self.change(inode, |known| known.size.raised(end));
     }
 
+    /// Records that the kernel has had at least this size since its bounds were as `before`.
+    pub fn confirm_size(&self, inode: InodeId, size: u64, before: KernelSize) {
+        self.inodes.lock().entry(inode).and_modify(|known| known.size.confirm(size, before));
+    }
+
     /// Records the end of a write whose system call may go on, or that no call does.
     pub fn set_open_end(&self, inode: InodeId, end: Option<u64>) {
         self.change(inode, |known| known.open_end = end.map_or(OpenEnd::None, OpenEnd::At));

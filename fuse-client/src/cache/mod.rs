@@ -43,7 +43,7 @@ mod size;
 
 pub use aliases::{Aliases, Source};
 pub use ends::PageRead;
-pub use file_cache::Busy;
+pub use file_cache::{Busy, Reading};
 pub use inodes::Known;
 pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
 pub use name_cache::{Changing, block_inherited_names};

@@ -173,14 +173,17 @@ impl<'a> Pass<'a> {
 
     /// Decides how the kernel caches a file being opened. `keep` comes from [`holdfast_client::Reply::Opened`].
     ///
-    /// The kernel splits a cached write at a page boundary, another host's write or read could land between the parts,
-    /// and an open file cannot switch to direct I/O later. So appends bypass the cache on every mount that another host
-    /// can join, and on a shared volume all descriptors that can write do: `fcntl` can make any of them append.
+    /// The kernel splits a cached write at a page boundary, and an open file cannot switch to direct I/O later. A turn
+    /// keeps other hosts from writing between the parts, so only descriptors that can do nothing but append bypass the
+    /// cache: they would never use its pages. Without turns, appends bypass it on every mount that another host can join,
+    /// and on a shared volume all descriptors that can write do, because `fcntl` can make any of them append.
     pub fn open(&self, handle: u64, file: &Attributes, flags: u32, keep: bool, thread: u32) -> OpenHints {
         let Caches { link, names, files, .. } = self.caches;
         let access = flags.cast_signed() & libc::O_ACCMODE;
         let writes_back = link.writes_back();
-        let appends = access != libc::O_RDONLY && flags.cast_signed() & libc::O_APPEND != 0;
+        let takes_turns = access != libc::O_RDONLY && self.volume.takes_turns();
+        let has_append_flag = access != libc::O_RDONLY && flags.cast_signed() & libc::O_APPEND != 0;
+        let appends = has_append_flag && (access == libc::O_WRONLY || !takes_turns);
         // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in any
         // case.
         let may_bypass = access == libc::O_WRONLY || link.kernel().is_none_or(|kernel| kernel.maps_direct_files());
@@ -198,7 +201,8 @@ impl<'a> Pass<'a> {
                 PageLease::None | PageLease::Suspended => false,
             };
             // After a remote truncation, `readers` must tell `lseek` from `read`.
-            let may_cache = is_unshared && access == libc::O_RDONLY && (names.sees_callers() || file.mode & 0o222 == 0);
+            let may_cache = takes_turns
+                || (is_unshared && access == libc::O_RDONLY && (names.sees_callers() || file.mode & 0o222 == 0));
             // On newer kernels, io_uring does not advance the position of a direct descriptor (`fuse_direct_IO`), so a
             // program's writes would overwrite each other.
             let uses_ring = || Callers::host().is_ring_worker(thread) == Ok(true);
@@ -207,7 +211,7 @@ impl<'a> Pass<'a> {
             OpenHints { direct, keep_pages, ..OpenHints::default() }
         };
         let reads_pages = !hints.direct && access != libc::O_WRONLY;
-        files.opened(handle, file, reads_pages);
+        files.opened(handle, file, reads_pages, access != libc::O_RDONLY);
         hints
     }
 }

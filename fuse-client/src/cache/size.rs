@@ -9,34 +9,52 @@ pub struct KernelSize {
     least: u64,
     /// It never falls, so that a notification in flight cannot exceed it.
     most: u64,
+    /// The size in the last reply, or a larger one that it has been raised to since.
+    latest: u64,
+    /// Counts the times that the size may have fallen.
+    falls: u32,
 }
 
 impl KernelSize {
     /// The bounds for an inode that the kernel has from a previous worker.
-    pub(super) const UNKNOWN: Self = Self { least: 0, most: u64::MAX };
+    pub(super) const UNKNOWN: Self = Self { least: 0, most: u64::MAX, latest: 0, falls: 0 };
 
     pub(super) fn exactly(size: u64) -> Self {
-        Self { least: size, most: size }
+        Self { least: size, most: size, latest: size, falls: 0 }
     }
 
     /// The kernel may or may not take this size.
     pub(super) fn told(&mut self, size: u64) {
-        *self = Self { least: self.least.min(size), most: self.most.max(size) };
+        self.set_bounds(self.least.min(size), size);
     }
 
     /// The kernel may or may not raise its size to `end`.
     pub(super) fn may_rise(&mut self, end: u64) {
         self.most = self.most.max(end);
+        self.latest = self.latest.max(end);
     }
 
     /// The kernel takes this size.
     pub(super) fn set(&mut self, size: u64) {
-        *self = Self { least: size, most: self.most.max(size) };
+        self.set_bounds(size, size);
+    }
+
+    fn set_bounds(&mut self, least: u64, size: u64) {
+        let falls = self.falls.wrapping_add((size < self.latest).into());
+        *self = Self { least, most: self.most.max(size), latest: size, falls };
+    }
+
+    /// The kernel has had at least this size since the bounds were as `before`, unless it may have fallen meanwhile.
+    pub(super) fn confirm(&mut self, size: u64, before: Self) {
+        if self.falls == before.falls {
+            self.raised(size);
+        }
     }
 
     /// The kernel raises its size to at least `end`.
     pub(super) fn raised(&mut self, end: u64) {
-        *self = Self { least: self.least.max(end), most: self.most.max(end) };
+        self.may_rise(end);
+        self.least = self.least.max(end);
     }
 
     /// Whether the kernel may have chosen this offset for an append.
@@ -94,6 +112,18 @@ mod tests {
                 };
                 assert!(bounds.may_be(kernel), "{bounds:?} excludes {kernel} after {event:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_truncation_outdates_a_size_that_is_being_confirmed() {
+        for (told, is_confirmed) in [(200, true), (150, false)] {
+            let before = KernelSize::exactly(100);
+            let mut bounds = before;
+            bounds.may_rise(200);
+            bounds.told(told);
+            bounds.confirm(200, before);
+            assert_eq!(bounds.may_be(150), !is_confirmed);
         }
     }
 

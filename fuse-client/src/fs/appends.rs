@@ -45,6 +45,8 @@ pub(super) enum Placement {
     AtEnd,
     /// Nowhere: an earlier piece has taken it along.
     AlreadyWritten,
+    /// It has no `O_APPEND` and may start at the kernel's size, and the mount cannot read its call.
+    Unknown,
 }
 
 impl Placement {
@@ -116,7 +118,17 @@ impl Appends {
                 return Some(self.place_unseen(write));
             }
         }
-        Callers::host().is_hidden(Question::Write, write.caller.pid).then(|| Placement::by_flag(write))
+        Callers::host()
+            .is_hidden(Question::Write, write.caller.pid)
+            .then(|| self.unless_ambiguous(write, Placement::by_flag(write)))
+    }
+
+    /// Keeps a place that rests on the flags of a request alone, unless `RWF_APPEND` could change it. Without turns, the mount
+    /// cannot learn a length that lasts.
+    fn unless_ambiguous(&self, write: &Write, placement: Placement) -> Placement {
+        let may_append =
+            placement == Placement::AtOffset && self.cache.known().kernel_size(write.inode).may_be(write.offset);
+        if may_append && self.volume.takes_turns() { Placement::Unknown } else { placement }
     }
 
     /// Places a request by its own flags, without knowing whether its call goes on.
@@ -146,7 +158,7 @@ impl Appends {
                 // An asynchronous overwrite holds no lock, so it can arrive between the pieces of another call.
                 return Placement::AtOffset;
             }
-            return self.place_unseen(write);
+            return self.unless_ambiguous(write, self.place_unseen(write));
         };
         if !call.appends(has_append_flag) {
             if self.volume.buffered_length(inode) == Some(call.kernel_size) {

@@ -10,6 +10,7 @@ use super::directory_locks::DirectoryLocks;
 use super::exports::Exports;
 use super::files::{Files, Read};
 use super::getattr::AttributeReads;
+use super::hand_overs::HandOvers;
 use super::locks::Locks;
 use super::names::{Creation, Names, Rename};
 use super::opens::Opens;
@@ -56,6 +57,7 @@ impl Server {
         locks: &Arc<Locks>,
         directory_locks: &Arc<DirectoryLocks>,
         appends: &Arc<Appends>,
+        hand_overs: &Arc<HandOvers>,
         write_back: &Arc<WriteBack>,
         snapshots: Option<Arc<Snapshots>>,
     ) -> Self {
@@ -71,8 +73,8 @@ impl Server {
             setattr: AttributeChanges::new(common, appends),
             xattrs: Xattrs::new(common),
             opens: Opens::new(common),
-            files: Files::new(common, locks, appends),
-            writes: Writes::new(common, appends, write_back),
+            files: Files::new(common, locks, appends, hand_overs),
+            writes: Writes::new(common, appends, hand_overs, write_back),
             allocations: Allocations::new(common),
             copies: Copies::new(common),
             locks: locks.clone(),

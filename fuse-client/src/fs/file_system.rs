@@ -6,6 +6,7 @@ use super::calls::Calls;
 use super::common::Common;
 use super::directory_locks::DirectoryLocks;
 use super::dispatch::Server;
+use super::hand_overs::HandOvers;
 use super::kernel_view::KernelView;
 use super::locks::Locks;
 use super::mappings::Mappings;
@@ -34,6 +35,7 @@ pub struct FileSystem<V> {
     locks: Arc<Locks>,
     directory_locks: Arc<DirectoryLocks>,
     appends: Arc<Appends>,
+    hand_overs: Arc<HandOvers>,
     write_back: Arc<WriteBack>,
     mappings: Arc<Mappings>,
     remote_renames: Arc<RemoteRenames>,
@@ -53,6 +55,7 @@ impl<V: Volume> FileSystem<V> {
             locks: Locks::new(&common),
             directory_locks: DirectoryLocks::new(&common),
             appends: Appends::new(&common),
+            hand_overs: HandOvers::new(&common),
             write_back: WriteBack::new(&common),
             mappings: Mappings::new(&common),
             remote_renames: RemoteRenames::new(&common),
@@ -63,8 +66,8 @@ impl<V: Volume> FileSystem<V> {
 
     /// Builds the service for the kernel's requests. A mount has one.
     pub fn server(&self) -> Server {
-        let Self { common, locks, directory_locks, appends, write_back, .. } = self;
-        Server::new(common, locks, directory_locks, appends, write_back, self.snapshots.get().cloned())
+        let Self { common, locks, directory_locks, appends, hand_overs, write_back, .. } = self;
+        Server::new(common, locks, directory_locks, appends, hand_overs, write_back, self.snapshots.get().cloned())
     }
 
     /// The volume.
@@ -160,6 +163,11 @@ impl<V: Volume> FileSystem<V> {
     pub fn write_back_mappings(&self, inode: InodeId) {
         self.appends.await_write_calls(inode);
         self.mappings.write_back(inode);
+    }
+
+    /// Answers `Notice::HandOver`.
+    pub fn hand_over(&self, inode: InodeId, number: u64) {
+        self.hand_overs.begin(inode, number);
     }
 
     /// Gives the kernel the sizes that other hosts have committed, and then answers the notice with this event.

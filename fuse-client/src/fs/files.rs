@@ -3,10 +3,11 @@
 use super::appends::Appends;
 use super::calls::{Calls, Outcome, unexpected};
 use super::common::Common;
+use super::hand_overs::HandOvers;
 use super::locks::Locks;
 use super::mappings::Mappings;
 use super::waiting::Patience;
-use crate::cache::{Cache, PageRead};
+use crate::cache::{Cache, PageRead, Reading};
 use crate::callers::Callers;
 use crate::device::{Answer, Reply};
 use crate::errno;
@@ -36,10 +37,11 @@ pub(super) struct Files {
     mappings: Arc<Mappings>,
     locks: Arc<Locks>,
     appends: Arc<Appends>,
+    hand_overs: Arc<HandOvers>,
 }
 
 impl Files {
-    pub fn new(common: &Common, locks: &Arc<Locks>, appends: &Arc<Appends>) -> Arc<Self> {
+    pub fn new(common: &Common, locks: &Arc<Locks>, appends: &Arc<Appends>, hand_overs: &Arc<HandOvers>) -> Arc<Self> {
         Arc::new(Self {
             volume: common.volume.clone(),
             cache: common.cache.clone(),
@@ -48,13 +50,24 @@ impl Files {
             mappings: Mappings::new(common),
             locks: locks.clone(),
             appends: appends.clone(),
+            hand_overs: hand_overs.clone(),
         })
     }
 
-    pub fn read(&self, reply: Reply, read: Read) {
-        let Read { inode, handle, offset, size, fills } = read;
+    pub fn read(self: &Arc<Self>, reply: Reply, read: Read) {
+        let Read { inode, offset, size, fills, .. } = read;
+        if !fills {
+            return self.fetch(reply, &read, None);
+        }
         let pages = PageRead { inode, offset, request: reply.unique() };
-        let reading = fills.then(|| self.cache.files().read_pages(&*self.volume, pages, size.into()));
+        let reading = self.cache.files().read_pages(&*self.volume, pages, size.into());
+        let this = self.clone();
+        self.hand_overs
+            .admit_read(inode, offset..offset + u64::from(size), move || this.fetch(reply, &read, Some(reading)));
+    }
+
+    fn fetch(&self, reply: Reply, read: &Read, reading: Option<Reading>) {
+        let Read { inode, handle, offset, size, .. } = *read;
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
         let volume = self.volume.clone();
         self.calls.ask(reply, call, move |reply, answered| {

@@ -13,6 +13,7 @@
 //! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
 //! | `locks`, `directory_locks`, `appends`, `write_back` | lock owners, `flock` on directories, appends in progress, the kernel's dirty pages |
 //! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
+//! | `hand_overs` | taking a file from the kernel before its lease ends |
 //! | `kernel_view` | what the echoes of the option `notify` may read |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
 //! | `calls`, `waiting`, `squash`, `retries` | calls to the volume, their cancellation, and `ESTALE` |
@@ -36,6 +37,7 @@ mod exports;
 mod file_system;
 mod files;
 mod getattr;
+mod hand_overs;
 mod invalidator;
 mod kernel_view;
 mod lockers;

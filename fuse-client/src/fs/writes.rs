@@ -1,17 +1,19 @@
 //! Write requests. A write takes these steps, each of which may wait, in the order of this file:
 //!
-//! 1. `appends` decides whether the data goes to the request's offset or to the end of the file.
+//! 1. A hand-over of the file lets it pass, and `appends` decides whether the data goes to the request's offset or to the
+//!    end of the file.
 //! 2. The write gets a client handle that writes there.
 //! 3. The file loses the privileges that the write itself does not clear.
 //! 4. The client takes the data. It decides whether to buffer it.
 //! 5. The file loses the privileges that another host has added meanwhile.
 //! 6. The data is synced, if the call asks for more than its handle gives.
-//! 7. The kernel drops the cached pages that a direct write has replaced.
+//! 7. The kernel drops the cached pages that a direct write has replaced, or that an append has filled at the wrong offset.
 //! 8. The mount replies.
 
 use super::appends::{Appends, Placement};
 use super::calls::{Calls, unexpected};
 use super::common::Common;
+use super::hand_overs::{HandOvers, pages_within};
 use super::mappings::Mappings;
 use super::open_flags::{open_mode, open_mode_on};
 use super::privileges::{DataChange, PrivilegeRemover};
@@ -70,11 +72,17 @@ pub(super) struct Writes {
     privileges: Arc<PrivilegeRemover>,
     mappings: Arc<Mappings>,
     appends: Arc<Appends>,
+    hand_overs: Arc<HandOvers>,
     write_back: Arc<WriteBack>,
 }
 
 impl Writes {
-    pub fn new(common: &Common, appends: &Arc<Appends>, write_back: &Arc<WriteBack>) -> Arc<Self> {
+    pub fn new(
+        common: &Common,
+        appends: &Arc<Appends>,
+        hand_overs: &Arc<HandOvers>,
+        write_back: &Arc<WriteBack>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             volume: common.volume.clone(),
             view: common.view.clone(),
@@ -84,17 +92,47 @@ impl Writes {
             privileges: PrivilegeRemover::new(common),
             mappings: Mappings::new(common),
             appends: appends.clone(),
+            hand_overs: hand_overs.clone(),
             write_back: write_back.clone(),
         })
     }
 
     pub fn write(self: &Arc<Self>, reply: Reply, request: WriteRequest) {
         let write = self.accept(reply.unique(), request);
+        if write.from_cache {
+            return self.place(reply, write);
+        }
+        if self.hand_overs.is_of_abandoned_call(write.inode) {
+            return self.fail(reply, write, Errno::IO);
+        }
+        let cached = if write.is_direct() { 0..0 } else { write.offset..write.end() };
+        let this = self.clone();
+        self.hand_overs.admit_write(write.inode, cached, move || this.place(reply, write));
+    }
+
+    fn place(self: &Arc<Self>, reply: Reply, write: Write) {
         let this = self.clone();
         self.appends.place(write, move |write, placement| match placement {
             Placement::AtOffset => this.choose_handle(reply, write, false),
             Placement::AtEnd => this.choose_handle(reply, write, true),
-            Placement::AlreadyWritten => this.acknowledge(reply, write),
+            Placement::AlreadyWritten => this.drop_misplaced(reply, write, None),
+            Placement::Unknown => this.refuse_if_ambiguous(reply, write),
+        });
+    }
+
+    /// Fails a write that is an append or an overwrite, depending on a flag that the mount cannot see. The kernel first gets
+    /// the true size, so the repeated call is unambiguous.
+    fn refuse_if_ambiguous(self: &Arc<Self>, reply: Reply, write: Write) {
+        let this = self.clone();
+        self.calls.ask_all(reply, Call::ForeignEnd { handle: HandleId(write.handle) }, move |reply, result| match result {
+            Ok(Answered::Position(Some(end))) if write.offset < end => {
+                tracing::debug!(inode = %write.inode, write.offset, end, "a write at a former end of its file gets EINTR");
+                let cache = this.cache.clone();
+                cache.files().raise_during_write(write.inode, end, move || this.fail(reply, write, Errno::INTR));
+            }
+            Ok(Answered::Position(_)) => this.choose_handle(reply, write, false),
+            Ok(_) => unexpected(reply),
+            Err(error) => this.refused(reply, write, &error),
         });
     }
 
@@ -220,6 +258,9 @@ impl Writes {
         let Stored { write, target, at, length } = stored;
         let Write { inode, offset, .. } = write;
         let is_direct = write.is_direct();
+        if !is_direct && !write.from_cache && at != offset && synced.is_ok() {
+            return self.drop_misplaced(reply, write, Some(at + length));
+        }
         let this = self.clone();
         let answer = move || match synced {
             Ok(()) => this.acknowledge(reply, write),
@@ -235,6 +276,15 @@ impl Writes {
             // The append has landed above the offset that the kernel assumed.
             self.cache.files().after_misplaced_append(inode, at + length, answer);
         }
+    }
+
+    /// Acknowledges a piece of an append that may have landed elsewhere than the kernel has cached it. `end` is the file's.
+    fn drop_misplaced(self: &Arc<Self>, reply: Reply, write: Write, end: Option<u64>) {
+        if write.is_direct() {
+            return self.acknowledge(reply, write);
+        }
+        let (this, inode, filled) = (self.clone(), write.inode, pages_within(&(write.offset..write.end())));
+        self.cache.files().after_misplaced_fill(inode, filled, end, move || this.acknowledge(reply, write));
     }
 
     /// Replies that all bytes of the request are written.

@@ -224,6 +224,8 @@ fn name(call: &Call) -> &'static str {
         Call::Execute { .. } => "execute",
         Call::MappedStore { .. } => "mapped-store",
         Call::MappingsWrittenBack { .. } => "mappings-written-back",
+        Call::HandedOver { .. } => "handed-over",
+        Call::ForeignEnd { .. } => "foreign-end",
         Call::Write { .. } => "write",
         Call::Fsync { .. } => "fsync",
         Call::SyncAll => "sync-all",

@@ -151,7 +151,9 @@ impl Tree {
             | Call::Execute { .. }
             | Call::MappedStore { .. }
             | Call::MappingsWrittenBack { .. }
+            | Call::HandedOver { .. }
             | Call::Flush { .. } => Ok(Reply::Done),
+            Call::ForeignEnd { .. } => Ok(Reply::Position(None)),
             Call::Peek(_) => unreachable!("no mount subscribes"),
             Call::Lookup { parent, name } => self.entry(parent, &name).and_then(|inode| self.attributes(inode)),
             Call::GetAttributes { inode } => self.attributes(inode),

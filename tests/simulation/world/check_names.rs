@@ -120,6 +120,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
             Outcome::Attributes { attributes: timeless(attributes) }
         }
         Outcome::Turn { attributes } => Outcome::Turn { attributes: timeless(attributes) },
+        Outcome::FileTaken { attributes, lease } => Outcome::FileTaken { attributes: timeless(attributes), lease },
         Outcome::Created { attributes, new, inherited } => {
             Outcome::Created { attributes: timeless(attributes), new, inherited }
         }

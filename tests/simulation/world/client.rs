@@ -165,6 +165,8 @@ impl Sim {
         let host = format!("host-{at}");
         let exclusive = self.draw_exclusive(at);
         let record = ClientRecord { host, instance, instance_generation, exclusive, ..ClientRecord::default() };
+        // Some runs mix in mounts that write without turns, as those of release 0.5.0 do.
+        let hands_over_files = self.setup.hands_over_files && !(self.setup.runs_programs && at == 1);
         let config = Config {
             write_buffer_bytes: 256 * KIB,
             read_cache_bytes: 256 * KIB,
@@ -180,7 +182,8 @@ impl Sim {
             keeps_journal: self.prng.chance(3, 4),
             expires_kernel_cache: true,
             read_only: self.clients[at].script.is_read_only(),
-            writes_back_mappings: self.setup.runs_programs,
+            writes_back_mappings: self.setup.runs_programs || hands_over_files,
+            hands_over_files,
             kernel: Some(format!("{}/1", self.clients[at].host)),
             has_disk_cache: self.setup.has_caches && !self.setup.directed,
             bugs: InjectedBugs::of(self.setup.bug),
@@ -524,6 +527,12 @@ impl Sim {
                     self.world.after(actor, delay.sample(&mut self.prng), Local::MappingsWrittenBack { number, inode });
                 }
             }
+            Notice::HandOver { inode, number } => {
+                let Some(mount) = &self.clients[at].mount else { return };
+                let worker = (mount.number, mount.restarts);
+                let delay = Latency::between(Duration::from_micros(50), Duration::from_millis(5));
+                self.world.after(actor, delay.sample(&mut self.prng), Local::HandedOver { worker, inode, number });
+            }
             Notice::WriteLost { inode, error: ClientError::Damaged, .. } if self.losses.has_hit(inode) => {}
             // This also reports a write whose own call fails. The jobs check the accepted ones.
             Notice::WriteLost { error: ClientError::Namespace(NamespaceError::Quota), .. }
@@ -635,10 +644,12 @@ impl Sim {
                 return self.fail(format!("client {at} is exclusive, but was admitted beside other mounts"));
             }
             Err(MetadataError::MountedElsewhere { .. }) => self.stats.mounts_refused += 1,
-            Ok(Response::Outcome(Outcome::Turn { ref attributes })) => match attributes.kind {
-                FileKind::Directory => self.stats.directory_turns += 1,
-                _ => self.stats.append_turns += 1,
-            },
+            Ok(Response::Outcome(Outcome::Turn { ref attributes } | Outcome::FileTaken { ref attributes, .. })) => {
+                match attributes.kind {
+                    FileKind::Directory => self.stats.directory_turns += 1,
+                    _ => self.stats.append_turns += 1,
+                }
+            }
             _ => {}
         }
         let renewed = answer.result.is_ok();

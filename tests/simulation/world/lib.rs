@@ -188,6 +188,12 @@ enum Local {
         number: usize,
         inode: holdfast_types::InodeId,
     },
+    /// The kernel has given a file up, as this worker of this mount has asked.
+    HandedOver {
+        worker: (usize, u64),
+        inode: holdfast_types::InodeId,
+        number: u64,
+    },
     MountOver {
         number: usize,
     },
@@ -592,6 +598,7 @@ impl Sim {
             Local::Invalidated { event } => self.client_input(at, ClientInput::Invalidated { event }),
             Local::Raise { worker, event, files } => self.raise_sizes(at, worker, event, &files),
             Local::MountNow => self.mount_now(at),
+            Local::HandedOver { worker, inode, number } => self.handed_over(at, worker, inode, number),
             Local::MappingsWrittenBack { number, inode } => self.mappings_written_back(at, number, inode),
             Local::MountOver { number } => self.mount_over(at, number),
             Local::Begin { slot, number } => self.begin(at, slot, number),

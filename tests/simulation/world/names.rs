@@ -5,12 +5,12 @@
 use bytes::Bytes;
 use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
+use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, LogIndex, Sequence, SessionId, Timestamp};
 use holdfast_wire::acl::{ACCESS, Acl};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::guard::{Guard, Intent};
-use holdfast_wire::lease::Reservation;
+use holdfast_wire::lease::{FileLease, FileUse, Reservation, TurnTerms};
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::{
@@ -683,6 +683,7 @@ impl Names {
             Mutation::Declare(declaration) => Ok(self.declare(session, sequence, declaration)),
             Mutation::Regain(regain) => self.regain(index, session, regain, &[]).map(Outcome::Regained),
             Mutation::RegainShared(regain, footprint) => self.regain_shared(index, session, regain, footprint),
+            Mutation::TakeFile { inode, terms } => self.take_file((session, index), holds_volume, *inode, *terms),
             _ => self.change(session, holds_volume, mutation),
         };
         if !holds_volume {
@@ -703,6 +704,9 @@ impl Names {
                     file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size)
                 })
             }),
+            Mutation::TakeFile { inode, .. } => {
+                self.inodes.get(inode).is_some_and(|file| file.leased.is_none() && is_reserved_elsewhere(file))
+            }
             Mutation::Reserve { inode, generation, .. }
             | Mutation::TakeTurn { inode, end: Some(Reservation { generation, .. }) } => {
                 self.inodes.get(inode).is_some_and(|file| {
@@ -802,6 +806,7 @@ impl Names {
             | Mutation::SetAcl { inode, .. }
             | Mutation::Reserve { inode, .. }
             | Mutation::TakeTurn { inode, .. }
+            | Mutation::TakeFile { inode, .. }
             | Mutation::SetLock { inode, .. } => vec![Some(*inode)],
             Mutation::CommitAndClose(size) => vec![Some(size.inode)],
             Mutation::CommitSizes { sizes } => sizes.iter().map(|size| Some(size.inode)).collect(),
@@ -877,6 +882,42 @@ impl Names {
         }
         (inode.leased, inode.is_turn) = (Some(session), end.is_some() || is_whole_file);
         Ok(Outcome::Turn { attributes: self.attributes(session, id).expect("just found") })
+    }
+
+    /// Gives a session a lease on a file, whoever has it open. `by`: the session and the index of the entry.
+    fn take_file(
+        &mut self,
+        by: (SessionId, u64),
+        holds_volume: bool,
+        id: InodeId,
+        terms: TurnTerms,
+    ) -> Result<Outcome> {
+        let session = by.0;
+        self.file(id)?;
+        if holds_volume || self.is_elsewhere(session, id) {
+            return Ok(Outcome::Done);
+        }
+        let file = self.inodes.get_mut(&id).expect("just found");
+        let writers = || file.openers.iter().filter(|(_, access)| **access == Access::Write).map(|(writer, _)| *writer);
+        let has_other_writers = writers().any(|writer| writer != session);
+        let is_alone = file.openers.len() == 1 && writers().eq([session]);
+        let is_locked_elsewhere = file.locks.iter().any(|(_, (holder, _), ..)| *holder != session);
+        if file.leased.is_none() && is_alone && (self.delegations.contains(&by.1) || !is_locked_elsewhere) {
+            file.delegated.get_or_insert(by);
+        }
+        let lease = match (file.leased, file.delegated) {
+            (Some(_), _) if !file.is_turn => FileLease::Write,
+            (None, Some((_, since))) => FileLease::Delegation(LogIndex(since)),
+            (Some(_), _) | (None, None) => {
+                (file.leased, file.is_turn) = (Some(session), true);
+                if terms.usage == FileUse::Buffer && file.openers.keys().any(|opener| *opener != session) {
+                    file.cuts += 1;
+                    self.touched.insert(id);
+                }
+                FileLease::Turn { terms, has_other_writers }
+            }
+        };
+        Ok(Outcome::FileTaken { attributes: self.attributes(session, id).expect("just found"), lease })
     }
 
     /// The session's floor, if this sequence has no reply yet.
@@ -1050,6 +1091,7 @@ impl Names {
             Mutation::TakeTurn { inode, end } => self.take_turn(session, holds_volume, *inode, *end),
             // Times are not compared.
             Mutation::SetAccessTimes { .. } | Mutation::FenceStrictly | Mutation::Declare(_) => Ok(Outcome::Done),
+            Mutation::TakeFile { .. } => unreachable!("it needs the index of its entry"),
             Mutation::ReserveAppend { .. } => unreachable!("the leader logs it as a plain reservation"),
             Mutation::ReturnDelegation { inode, since } => {
                 if let Some(file) = self.inodes.get_mut(inode) {

@@ -38,6 +38,13 @@ impl Sim {
         }
     }
 
+    /// Nor has it a call to wait for, because each of the workload's writes is one request.
+    pub(super) fn handed_over(&mut self, at: usize, worker: (usize, u64), inode: InodeId, number: u64) {
+        if self.clients[at].mount.as_ref().is_some_and(|mount| (mount.number, mount.restarts) == worker) {
+            self.call(at, APART, Call::HandedOver { inode, number, has_waiters: false });
+        }
+    }
+
     fn check_program(&mut self, at: usize, inode: InodeId) {
         self.stats.programs += 1;
         // A client whose session has ended may not know that yet. Below feature level 3, nothing guards a program.

@@ -84,6 +84,8 @@ pub(super) struct Setup {
     pub(super) extends: bool,
     /// Clients also run files as programs, and use them as shared memory.
     pub(super) runs_programs: bool,
+    /// Mounts use the files that they have open for writing only under a lease, as FUSE mounts do.
+    pub(super) hands_over_files: bool,
     /// Hosts have disk caches, unless the run is directed.
     pub(super) has_caches: bool,
     /// Clients write until the volume's size limit refuses them.
@@ -117,8 +119,8 @@ pub(super) struct Setup {
 }
 
 impl Setup {
-    /// The setup of a random run. Three seeds in eleven divide their storage nodes, three extend files, and three run
-    /// programs. That period shares no factor with the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs
+    /// The setup of a random run. Three seeds in eleven divide their storage nodes, three extend files, three run
+    /// programs, and six take turns at files. That period shares no factor with the others. The regression seeds in `main.rs` and the recorded seeds of injected bugs
     /// depend on this choice.
     pub(super) fn random(seed: u64, bug: Option<InjectedBug>) -> Self {
         let is_among = |residues: [u64; 3]| bug.is_none() && residues.contains(&(seed % 11));
@@ -126,6 +128,7 @@ impl Setup {
             sliced: is_among([2, 7, 9]),
             extends: is_among([1, 4, 7]),
             runs_programs: is_among([3, 6, 10]),
+            hands_over_files: is_among([0, 4, 5]) || is_among([6, 8, 9]),
             ..Self::of(seed, bug)
         }
     }
@@ -186,6 +189,7 @@ impl Setup {
             records_servers: false,
             extends: false,
             runs_programs: false,
+            hands_over_files: false,
             // The period shares no factor with the others, and the regression seeds in `main.rs` have other residues.
             has_caches: bug.is_none() && [12, 15, 16, 18, 19, 22].contains(&(seed % 23)),
             fills_volume: false,

@@ -117,6 +117,7 @@ fn concerns(mutation: &Mutation, inode: InodeId) -> bool {
         | Mutation::Count { inode: of, .. }
         | Mutation::Reserve { inode: of, .. }
         | Mutation::TakeTurn { inode: of, .. }
+        | Mutation::TakeFile { inode: of, .. }
         | Mutation::CommitSize { inode: of, .. }
         | Mutation::Open { inode: of, .. }
         | Mutation::Close { inode: of, .. } => *of == inode,

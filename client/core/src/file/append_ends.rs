@@ -21,6 +21,11 @@ impl AppendEnds {
         self.0.push_back(end);
     }
 
+    /// Forgets the boundaries, because other changes than appends follow.
+    pub fn clear(&mut self) {
+        self.0.clear();
+    }
+
     /// The largest size up to this one that cuts no append.
     pub(super) fn whole_within(&self, size: u64) -> u64 {
         match self.0.partition_point(|boundary| *boundary <= size) {

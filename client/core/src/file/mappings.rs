@@ -23,11 +23,19 @@ struct Stores {
     since: Instant,
 }
 
-/// A recall of the file's write lease or delegation that has not begun to drain it.
+/// The end of a lease on a file, while it waits for the kernel.
 #[derive(Clone, Copy)]
 pub(crate) struct DelayedRecall {
-    pub deadline: Instant,
+    pub kind: Delay,
     pub is_written_back: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delay {
+    /// Below feature level 6: it waits for a write-back until then, and calls go on meanwhile.
+    Until(Instant),
+    /// It waits for the hand-over with this number, and no call uses the lease afterwards.
+    HandOver(u64),
 }
 
 #[derive(Default)]
@@ -44,9 +52,26 @@ struct Mapped {
 #[derive(Default)]
 pub(crate) struct Mappings {
     files: BTreeMap<InodeId, Mapped>,
+    hand_overs: u64,
+    /// The hand-overs for the release of the volume lease have begun.
+    pub is_handing_over_volume: bool,
 }
 
 impl Mappings {
+    /// Returns the number of a new hand-over of a file.
+    pub fn begin_hand_over(&mut self, inode: InodeId) -> u64 {
+        self.hand_overs += 1;
+        let recall = DelayedRecall { kind: Delay::HandOver(self.hand_overs), is_written_back: false };
+        self.set_delayed_recall(inode, Some(recall));
+        self.hand_overs
+    }
+
+    /// Whether the kernel has given a file up, for a lease that has not ended yet.
+    pub fn is_handed_over(&self, inode: InodeId) -> bool {
+        self.delayed_recall(inode)
+            .is_some_and(|recall| recall.is_written_back && matches!(recall.kind, Delay::HandOver(_)))
+    }
+
     pub fn has(&self, inode: InodeId) -> bool {
         self.files.contains_key(&inode)
     }

@@ -13,6 +13,7 @@ use super::queue::{Change, Op, OpQueue, Sync, Then};
 use super::retained::Retained;
 use super::size::{Commit, SizeState, WriteAttributes};
 use super::streak::WriteStreak;
+use super::turn::FileTurn;
 use super::writeback::{Flush, WriteBack};
 use crate::call::{CallId, Caller, HandleId, Reply};
 use crate::error::ClientError;
@@ -43,6 +44,7 @@ pub(crate) struct File {
     pub settled_at: SettledAt,
     pub poll: Poll,
     pub streak: WriteStreak,
+    pub turn: FileTurn,
     /// The service's last word, and the index at which it held.
     base: Attributes,
     base_at: LogIndex,
@@ -80,6 +82,7 @@ impl File {
             settled_at: SettledAt::default(),
             poll: Poll::new(now),
             streak: WriteStreak::default(),
+            turn: FileTurn::default(),
             base,
             base_at,
             version,
@@ -303,6 +306,9 @@ impl File {
             *versions += 1;
             self.version = *versions;
         }
+        if self.mode.is_through() && attributes.size > self.length() {
+            self.turn.on_grown_elsewhere();
+        }
         let generation = self.base.generation;
         self.blocks.on_update(&self.base, attributes, self.data.dirty());
         self.base = attributes.clone();
@@ -397,6 +403,7 @@ impl File {
 
     pub fn on_volume_granted(&mut self, cover: Cover) {
         self.open.stop_relying_on_record();
+        self.turn.on_ended();
         self.on_granted(cover, true, None);
     }
 
@@ -405,6 +412,7 @@ impl File {
         self.follow(Cover::Releasing);
         self.poll.restart(now);
         self.append_ends = AppendEnds::default();
+        self.turn.on_ended();
         self.size.forget_mark();
         self.open.report()
     }

@@ -186,6 +186,7 @@ impl AsyncLog {
                 | Mutation::TakeTurn { inode, .. }
                 | Mutation::Count { inode, .. },
             ) => self.changes(*inode) || is_limited,
+            Request::Mutate(Mutation::TakeFile { inode, .. }) => self.changes(*inode),
             Request::Mutate(Mutation::CommitAndClose(size)) => self.changes(size.inode),
             Request::Mutate(Mutation::CommitSizes { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),
             Request::Mutate(

@@ -68,6 +68,7 @@ impl Changed {
             | Mutation::Stage { .. }
             | Mutation::Acquire { .. }
             | Mutation::TakeTurn { .. }
+            | Mutation::TakeFile { .. }
             | Mutation::Regain(_)
             | Mutation::RegainShared(..)
             | any_release!()

@@ -130,7 +130,11 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
         }
         (
             _,
-            Outcome::Attributes { .. } | Outcome::Counted { .. } | Outcome::Turn { .. } | Outcome::SizesCommitted(_),
+            Outcome::Attributes { .. }
+            | Outcome::Counted { .. }
+            | Outcome::Turn { .. }
+            | Outcome::FileTaken { .. }
+            | Outcome::SizesCommitted(_),
         ) => {
             for attributes in outcome.attributes() {
                 names.put_attributes(attributes, at);

@@ -1,7 +1,7 @@
 //! Passes each final answer to the caches, and then to the step that its purpose names.
 
 use super::caching::{cache, confirm, growth, leased_outcome, prefetch, revalidate};
-use super::leases::{acquire, beside_readers, guards, lease, lock, turns};
+use super::leases::{acquire, beside_readers, file_turns, guards, lease, lock, turns};
 use super::names::{async_ops, lookup, open, open_wait, remove};
 use super::ordering::stage;
 use super::reading::{atime, read, seek};
@@ -238,6 +238,7 @@ fn continue_with(
         (Purpose::TurnBesideReaders(inode), result) => {
             beside_readers::on_answer(cx, data, &mut writes.space, inode, at, &result)
         }
+        (Purpose::TakeFile(inode), result) => file_turns::on_answer(cx, data, &mut writes.space, inode, at, result),
         (Purpose::TurnPolicy(inode), result) => beside_readers::on_policy(&mut data.files, inode, at, &result),
         (Purpose::TurnListing(page), result) => turns::on_listed(&mut cx.requester(), page, at, result),
         (Purpose::File(inode, purpose), result) => {

@@ -1,7 +1,7 @@
 //! Starts each call in the module for its kind, and drains the ready queue.
 
 use super::caching::revalidate;
-use super::leases::{acquire, guards, lock, mappings, turns};
+use super::leases::{acquire, file_turns, guards, lock, mappings, turns};
 use super::names::{async_ops, lookup, open, remove};
 use super::ordering::{barriers, order, stage, sync};
 use super::reading::{atime, read, small_files};
@@ -133,6 +133,8 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         && let Some(call) = barriers::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
         && let Some(call) = stage::admit(&mut mount.cx, &mount.data.files, &mount.writes.staging, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
+        && let Some(call) =
+            file_turns::admit(&mut mount.cx.requester(), &mut mount.data.files, &mount.sharing.mappings, id, call)
         && let Some(call) = acquire::admit(&mut mount.cx.requester(), &mount.data.files, &mut mount.walk, id, call)
         && let Some(call) = order::admit(&mut mount.cx.requester(), &mut mount.data.files, id, call)
     {
@@ -209,6 +211,11 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             mappings::on_written_back(&mut data.files, &mut sharing.mappings, inode);
             cx.sink.complete(id, Ok(Reply::Done));
         }
+        Call::HandedOver { inode, number, has_waiters } => {
+            file_turns::on_handed_over(&mut data.files, &mut sharing.mappings, inode, number, has_waiters);
+            cx.sink.complete(id, Ok(Reply::Done));
+        }
+        Call::ForeignEnd { handle } => file_turns::tell_foreign_end(&mut cx.sink, &mut data.files, id, handle),
         Call::Flush { handle } => close::flush(&mut cx.requester(), &mut data.files, writes, id, handle),
         Call::Release { handle } => {
             cx.sink.complete(id, data.files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done))

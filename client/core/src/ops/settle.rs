@@ -2,7 +2,7 @@
 
 use super::caching::{growth, prefetch, revalidate};
 use super::dispatch::{self, drain};
-use super::leases::{beside_readers, guards, lease, lock, mappings};
+use super::leases::{beside_readers, file_turns, guards, lease, lock, mappings};
 use super::names::{async_ops, open, remove};
 use super::ordering::{barriers, order, stage};
 use super::recovery::{recover, resume};
@@ -126,6 +126,7 @@ fn follow_file(mount: &mut Mount, inode: InodeId) {
     if mappings::advance(&cx.requester(), &data.files, sharing, inode) {
         lease::give_up(cx, data, inode);
     }
+    file_turns::follow(cx, data, &mut sharing.mappings, inode);
     beside_readers::end_if_over(cx, data, &mut sharing.mappings, inode);
     beside_readers::ask_policy(&mut cx.requester(), &mut data.files, inode);
     advance_file(mount, inode);

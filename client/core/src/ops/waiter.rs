@@ -47,6 +47,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         Purpose::Turn(directory) | Purpose::TurnListing(ListedPage { directory, .. }) => {
             parked(mount, &WaitFor::Turn(directory))
         }
+        Purpose::TakeFile(inode) => parked(mount, &WaitFor::Turn(inode)),
         Purpose::Guard { inode, caller: None, .. } => parked(mount, &WaitFor::Guard(inode)),
         Purpose::HandOver(..) => parked(mount, &WaitFor::LockDecider),
         Purpose::Session(SessionPurpose::Acquire) => parked(mount, &WaitFor::Leases),

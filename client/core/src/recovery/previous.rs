@@ -12,6 +12,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, InodeId, LogIndex, Sequence, Timestamp};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::codec::CodecError;
+use holdfast_wire::lease::FileLease;
 use holdfast_wire::lock::{HeldLock, Lock};
 use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
@@ -227,6 +228,7 @@ impl Recovery {
             Outcome::Created { attributes, .. }
             | Outcome::Attributes { attributes }
             | Outcome::Turn { attributes }
+            | Outcome::FileTaken { attributes, .. }
             | Outcome::Removed { attributes, orphan: true },
         ) = &result
             && attributes.kind == FileKind::File
@@ -236,7 +238,9 @@ impl Recovery {
         if let (Request::Mutate(Mutation::CommitAndClose(size)), Ok(_)) = (request, &result) {
             self.inheritance.closed.insert(size.inode, size.mtime);
         }
-        if let Ok(Outcome::Turn { attributes }) = &result {
+        if let Ok(Outcome::Turn { attributes } | Outcome::FileTaken { attributes, lease: FileLease::Turn { .. } }) =
+            &result
+        {
             self.inheritance.turns.push(attributes.inode);
         }
         if let Request::Mutate(Mutation::SetLock { inode, lock: lock @ Lock { kind: Some(_), .. } }) = request {

@@ -1019,6 +1019,10 @@ impl Service {
                 turns.push(*inode);
                 Ok(Outcome::Turn { attributes: self.attributes(*inode)? })
             }
+            Mutation::TakeFile { inode, terms } => {
+                let lease = holdfast_wire::lease::FileLease::Turn { terms: *terms, has_other_writers: true };
+                Ok(Outcome::FileTaken { attributes: self.attributes(*inode)?, lease })
+            }
             Mutation::Release { inodes } => {
                 let released = inodes.iter().map(|(inode, _)| *inode);
                 if let Some(turns) = &mut self.turns {

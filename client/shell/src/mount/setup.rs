@@ -44,6 +44,7 @@ pub(super) fn configure(servers: Vec<ServerId>, options: &MountOptions) -> Confi
     config.expires_kernel_cache = options.invalidator.is_some();
     config.lists_adaptively = options.invalidator.is_some();
     config.writes_back_mappings = options.invalidator.is_some();
+    config.hands_over_files = options.invalidator.is_some();
     config
 }
 

@@ -280,6 +280,8 @@ pub enum Feature {
     SparedVolumes,
     /// A subscriber names the inodes that concern it, and compares its directories after a gap.
     DefaultNotify,
+    /// A mount that has a shared file open for writing changes it, and has pages of it, only during its turn.
+    FileTurns,
 }
 
 impl Feature {
@@ -396,6 +398,7 @@ impl Feature {
             Self::DirectoryTakings => (Level::V6, "taking the files below a directory"),
             Self::SparedVolumes => (Level::V6, "withholding the volume lease"),
             Self::DefaultNotify => (Level::V6, "events of other hosts by default"),
+            Self::FileTurns => (Level::V6, "a turn at a file that several hosts write"),
         }
     }
 }

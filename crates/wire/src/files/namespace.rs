@@ -703,6 +703,15 @@ pub enum Mutation {
     FenceStrictly,
     /// Says which files the session may overwrite. It waits for no lease. Answer: `Done`.
     Declare(crate::overwrites::Declaration),
+    // ---- feature level 6 ----
+    /// Requests a lease on a file, whoever else has it open, or a further use of the session's turn. It waits for the
+    /// sessions that asked earlier. Answer: `FileTaken`, or anything else if the session has the volume lease.
+    TakeFile {
+        /// Which file.
+        inode: InodeId,
+        /// What the session needs.
+        terms: crate::lease::TurnTerms,
+    },
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -833,6 +842,7 @@ impl Mutation {
     fn level_6_feature(&self) -> Option<Feature> {
         match self {
             Self::Create { node: NewNode::PlainFile, .. } => Some(Feature::HeldNames),
+            Self::TakeFile { .. } => Some(Feature::FileTurns),
             Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_6_feature()),
             _ => None,
         }
@@ -1127,6 +1137,14 @@ pub enum Outcome {
     RegainedRecovered(crate::replay::Regained, Vec<LogEnd>, Vec<(InodeId, u64)>),
     /// Of `AwaitChanges`.
     Changes(crate::changes::Changes),
+    // ---- feature level 6 ----
+    /// Of `TakeFile`.
+    FileTaken {
+        /// The file's attributes.
+        attributes: Attributes,
+        /// What the session has now.
+        lease: crate::lease::FileLease,
+    },
 }
 
 impl Outcome {
@@ -1138,6 +1156,7 @@ impl Outcome {
             | Self::Created { attributes, .. }
             | Self::Counted { attributes, .. }
             | Self::Turn { attributes }
+            | Self::FileTaken { attributes, .. }
             | Self::Removed { attributes, .. } => (Some(attributes), None, &[]),
             Self::Renamed { moved, replaced, .. } => (Some(moved), replaced.as_ref(), &[]),
             Self::Directory { entries, .. } => (None, None, entries),

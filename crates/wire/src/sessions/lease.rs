@@ -8,7 +8,7 @@
 //! | read | `Answer::leased` | `Renewed::recalls` | `Renew::recalled` |
 //! | delegation | `Answer::delegated` | `Renewed::wanted` | `Release`; at level 1 `ReturnDelegation` |
 //! | write | the answer to `Acquire` | `Renewed::wanted` | `Release` |
-//! | turn | the answer to `TakeTurn` | `Renewed::wanted` | `Release` |
+//! | turn | the answer to `TakeTurn` or `TakeFile` | `Renewed::wanted` | `Release` |
 //! | volume | `holds_volume`, `Event::GrantVolume` | `Event::RecallVolume` | `ReleaseVolume` |
 //!
 //! One form is not translated. An answer may grant a read lease on every inode that it shows, so both cores describe
@@ -22,7 +22,7 @@
 //!   cross the release in flight, and the leader would forget a lease that the client still relies on.
 
 use crate::open::Access;
-use holdfast_types::{FileName, Generation, InodeId};
+use holdfast_types::{FileName, Generation, InodeId, LogIndex};
 use serde::{Deserialize, Serialize};
 
 /// Maximum leases released in one renewal: a quarter of a session's limit on unacknowledged recalls.
@@ -67,7 +67,7 @@ impl Rights {
     pub const DELEGATION: Self = Self(Self::READ.0 | Self::BUFFER_DATA.0);
     /// A turn at the end of a file that other sessions may have open. The holder buffers appends, and nothing else.
     pub const APPEND: Self = Self(Self::CACHE_NAMES.0 | Self::BUFFER_DATA.0);
-    /// A turn at a whole file that other sessions have open for reading. The last bit tells it from a delegation.
+    /// A turn at a whole file that other sessions have open. The last bit tells it from a delegation.
     pub const BESIDE_READERS: Self = Self(Self::DELEGATION.0 | 1 << 11);
     /// A write lease.
     pub const WRITE: Self = Self((1 << 7) - 1);
@@ -161,6 +161,44 @@ pub struct Reservation {
     pub bound: u64,
     /// The required end.
     pub least: u64,
+}
+
+/// What a session does in its turn at a file. Each use includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum FileUse {
+    /// It reads, and its kernel keeps the pages. That takes nothing from the file's other holders.
+    Read,
+    /// It appends.
+    Append,
+    /// It changes any bytes. Such a call returns once it is committed.
+    Change,
+    /// It may also answer those calls from its buffer. The grant makes other sessions' reads start again.
+    Buffer,
+}
+
+/// What a session asks of a turn at a file, or has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TurnTerms {
+    /// What it may do.
+    pub usage: FileUse,
+    /// Its last turn has ended while a call waited. This one is then safe from the next for a minimum time.
+    pub is_contested: bool,
+}
+
+/// The lease that answers a `TakeFile`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileLease {
+    /// The session had the write lease already.
+    Write,
+    /// No other session has the file open. The index is that of the delegation's grant.
+    Delegation(LogIndex),
+    /// Other sessions may have it open.
+    Turn {
+        /// What is granted.
+        terms: TurnTerms,
+        /// One of them has it open for writing.
+        has_other_writers: bool,
+    },
 }
 
 /// The read leases that come with an answer: which parts of it may be cached.

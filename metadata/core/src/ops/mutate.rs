@@ -75,6 +75,7 @@ impl Op<'_, '_> {
             Mutation::AsyncOps { first, changes } => self.apply_async_ops(*first, changes, at),
             Mutation::Acquire { inodes } => self.acquire(inodes, at),
             Mutation::TakeTurn { inode, end } => self.take_turn(*inode, *end, at),
+            Mutation::TakeFile { inode, terms } => self.take_file(*inode, *terms, at),
             any_release!() => {
                 let readable = self.release_leases(&releases_in(mutation))?;
                 Ok(released(mutation, readable))

@@ -86,14 +86,20 @@ impl Op<'_, '_> {
         );
         let (Outcome::Attributes { attributes } | Outcome::Created { attributes, .. }) = outcome else { return Ok(()) };
         if opens && attributes.kind == FileKind::File {
-            let openers = self.txn.rows_of_inode(mark::openers(self.volume, attributes.inode), 2)?;
-            if let [(_, value)] = &openers[..]
-                && value == mark::WRITES
-                // A session that has opened the file under a read lease may lock it before it reports the open.
-                && !(self.txn.level()?.has(Feature::Takings) && self.is_locked_elsewhere(attributes.inode)?)
-            {
-                self.grant_lease(attributes.inode.into(), Rights::DELEGATION, at)?;
-            }
+            self.delegate_if_alone(attributes.inode, at)?;
+        }
+        Ok(())
+    }
+
+    /// Delegates a file that the session has open for writing, unless another session uses it.
+    pub(super) fn delegate_if_alone(&mut self, inode: InodeId, at: LogIndex) -> Applied<()> {
+        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 2)?;
+        if let [(_, value)] = &openers[..]
+            && value == mark::WRITES
+            // A session that has opened the file under a read lease may lock it before it reports the open.
+            && !(self.txn.level()?.has(Feature::Takings) && self.is_locked_elsewhere(inode)?)
+        {
+            self.grant_lease(inode.into(), Rights::DELEGATION, at)?;
         }
         Ok(())
     }

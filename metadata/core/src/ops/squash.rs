@@ -69,6 +69,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::Stage { .. }
         | Mutation::Acquire { .. }
         | Mutation::TakeTurn { .. }
+        | Mutation::TakeFile { .. }
         | Mutation::Regain(_)
         | Mutation::RegainShared(..)
         | any_release!() => true,

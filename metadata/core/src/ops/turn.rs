@@ -1,16 +1,17 @@
-//! Grants a turn: the write lease of a directory, or of the end of a file, that several hosts change at once.
+//! Grants a turn: the lease of a directory or a file that several hosts use at once.
 //!
 //! Invariants:
 //! * The leader has waited for the release of any other session's lease, and has recalled the read leases.
 //! * Other sessions may keep a file open, also for writing. The holder therefore gets only [`Rights::APPEND`], and its
 //!   size reservation is the only one.
-//! * A turn at a whole file has the same rows. Other sessions have that file open only for reading.
+//! * A turn at a whole file has the same rows. After a `TakeTurn`, other sessions have that file open only for reading.
+//!   After a `TakeFile`, they may have it open for writing, and their changes recall the turn first.
 
-use super::{InodeRow, Op, lease_rows, writers};
-use crate::error::Applied;
+use super::{InodeRow, Op, in_the_way, lease_rows, writers};
+use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::{InodeId, LogIndex};
-use holdfast_wire::lease::{Reservation, Rights};
+use holdfast_wire::lease::{FileLease, FileUse, Reservation, Rights, TurnTerms};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Outcome};
 
@@ -49,6 +50,47 @@ impl Op<'_, '_> {
         let row = self.inode(inode)?;
         self.grant_lease(inode.into(), Rights::APPEND, at)?;
         Ok(Outcome::Turn { attributes: self.attributes(inode, &row) })
+    }
+
+    /// Applies a `TakeFile` of the log entry `at`.
+    pub(super) fn take_file(&mut self, inode: InodeId, terms: TurnTerms, at: LogIndex) -> Applied<Outcome> {
+        let row = self.file(inode)?;
+        if self.rights.has(Rights::BUFFER_DATA) || self.leased_elsewhere(inode)?.is_some() {
+            return Ok(Outcome::Done);
+        }
+        let has_lease = self.holds_lease(inode)?;
+        let lease = if has_lease && !lease_rows::is_turn(self.txn, self.session, self.volume, inode)? {
+            FileLease::Write
+        } else if has_lease {
+            self.begin_use(inode, terms)?
+        } else if in_the_way(&row, self.session).next().is_some() {
+            // A mount of release 0.5.0 is appending without a turn.
+            return Err(Fail::Wait);
+        } else {
+            self.grant_file(inode, terms, at)?
+        };
+        let row = self.inode(inode)?;
+        Ok(Outcome::FileTaken { attributes: self.attributes(inode, &row), lease })
+    }
+
+    /// Grants a delegation to a file's only user, and else a turn.
+    fn grant_file(&mut self, inode: InodeId, terms: TurnTerms, at: LogIndex) -> Applied<FileLease> {
+        if writers(self.txn, self.volume, inode)? == [self.session] {
+            self.delegate_if_alone(inode, at)?;
+        }
+        if let Some(since) = self.delegation(inode)? {
+            return Ok(FileLease::Delegation(since));
+        }
+        self.grant_lease(inode.into(), Rights::APPEND, at)?;
+        self.begin_use(inode, terms)
+    }
+
+    fn begin_use(&mut self, inode: InodeId, terms: TurnTerms) -> Applied<FileLease> {
+        if terms.usage == FileUse::Buffer {
+            self.restart_others_reads(inode)?;
+        }
+        let has_other_writers = writers(self.txn, self.volume, inode)?.iter().any(|writer| *writer != self.session);
+        Ok(FileLease::Turn { terms, has_other_writers })
     }
 
     /// Prepares the grant of a lease on a file that other sessions may have open. A read without a lease fetches its bytes

@@ -19,17 +19,19 @@ use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::DRIFT_MARGIN;
 use holdfast_types::{InjectedBug, Instant, LogIndex, SessionId, Term, Timestamp};
+use holdfast_wire::lease::{FileUse, TurnTerms};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, SetAttributes};
 
 /// Whether a mutation can change the size of a file that other sessions have open. A batch of size commits cannot,
-/// because it needs write leases. A turn at a whole file counts, because its readers must drop their pages too.
+/// because it needs write leases. A turn that buffers overwrites counts, because its readers must drop their pages too.
 fn may_resize(mutation: &Mutation) -> bool {
     matches!(
         mutation,
         Mutation::CommitSize { .. }
             | Mutation::TakeTurn { end: None, .. }
+            | Mutation::TakeFile { terms: TurnTerms { usage: FileUse::Buffer, .. }, .. }
             | Mutation::Resize { .. }
             | Mutation::SetAttributes { set: SetAttributes { size: Some(_), .. }, .. }
     )

@@ -209,12 +209,12 @@ impl Announcements {
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
     }
 
-    /// Stops awaiting the readers that wait for the end of the writer's turn. Such a read may have locked a page, so its
+    /// Stops awaiting the sessions that wait for the end of the writer's turn. Such a call may have locked a page, so its
     /// mount cannot confirm first.
     pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager) {
         for held in &mut self.held {
             let (writer, inode) = held.change;
-            held.awaited.retain(|reader, _| !leases.awaits_only_writer(&view(cx), *reader, writer, inode));
+            held.awaited.retain(|reader, _| !leases.awaits_writer(&view(cx), *reader, writer, inode));
         }
         for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
             held.send(cx);

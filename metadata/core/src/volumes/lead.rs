@@ -319,7 +319,11 @@ impl VolumesLead {
             return;
         }
         request.has_rival = request.turn_at().is_some_and(|inode| self.is_end_awaited(cx, request.session, inode));
+        let takes_file = request.takes_file().is_some();
         self.leasing.submit(cx, &self.lock_waits, request);
+        if takes_file {
+            self.announcements.yield_to_readers(cx, self.leasing.manager());
+        }
     }
 
     /// Whether a reservation of this file of a session's volume waits, or is in flight.
@@ -485,10 +489,11 @@ impl VolumesLead {
         output: &Output,
     ) {
         let session = id.session;
-        if let Ok(Response::Outcome(namespace::Outcome::Turn { attributes })) = &output.result
+        if let Ok(Response::Outcome(outcome @ (namespace::Outcome::Turn { .. } | namespace::Outcome::FileTaken { .. }))) =
+            &output.result
             && !output.repeated
         {
-            self.leasing.with_leases(cx, |leases, view, _| leases.begin_turn(view, session, attributes.inode));
+            self.leasing.with_leases(cx, |leases, view, _| leases.begin_turn(view, session, outcome));
         }
         self.numbers.follow(cx, session, change, output);
         if let Ok(Response::Outcome(
@@ -523,7 +528,9 @@ impl VolumesLead {
         match &output.result {
             // A repeated one too: the leader that applied it may have announced nothing.
             Ok(Response::Outcome(
-                namespace::Outcome::Attributes { attributes: file } | namespace::Outcome::Turn { attributes: file },
+                namespace::Outcome::Attributes { attributes: file }
+                | namespace::Outcome::Turn { attributes: file }
+                | namespace::Outcome::FileTaken { attributes: file, .. },
             )) if may_resize && file.kind == namespace::FileKind::File => {
                 let is_end_awaited = self.is_end_awaited(cx, session, file.inode);
                 let resized = Resized { by: session, at: output.at, file, is_end_awaited };

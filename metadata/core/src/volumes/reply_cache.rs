@@ -102,6 +102,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::CommitAndClose(_)
             | Mutation::Reserve { .. }
             | Mutation::TakeTurn { .. }
+            | Mutation::TakeFile { .. }
             | Mutation::Count { .. }
             | Mutation::Close { .. }
             | Mutation::Guard { .. }

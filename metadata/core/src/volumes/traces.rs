@@ -131,7 +131,10 @@ fn altered(txn: &Txn<'_>, volume: VolumeId, mutation: &Mutation) -> Applied<BTre
         match part {
             // Readers send these too.
             Mutation::SetAccessTimes { .. } | Mutation::Close { .. } => return Ok(altered),
-            Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, .. } | Mutation::CommitSize { inode, .. } => {
+            Mutation::Reserve { inode, .. }
+            | Mutation::TakeTurn { inode, .. }
+            | Mutation::TakeFile { inode, .. }
+            | Mutation::CommitSize { inode, .. } => {
                 added_to.insert(*inode);
             }
             Mutation::Count { inode, count } if count.freed.is_empty() => _ = added_to.insert(*inode),

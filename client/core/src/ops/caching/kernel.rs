@@ -90,7 +90,10 @@ pub(crate) fn page_lease(
         // Pages that a mapping fills now must be written back when a lock is released.
         return PageLease::None;
     }
-    if leases.unrecalled_rights(inode).has(Rights::DELEGATION) || is_pending {
+    if files.get(inode).is_some_and(|file| file.turn.usage().is_some()) {
+        // Other hosts use the file, so its mapped pages must be written back when a lock is released.
+        PageLease::Shared
+    } else if leases.unrecalled_rights(inode).has(Rights::DELEGATION) || is_pending {
         PageLease::Exclusive
     } else if serves(leases, names, changes, now, inode) {
         PageLease::Shared

@@ -9,7 +9,7 @@
 //! A writer that keeps reopening the file keeps the turn, its open record and its reservation across a close. Each close
 //! still commits the writes, so the turn spares it the open, the reservation and the close at the service.
 
-use super::{acquire, lease, mappings};
+use super::{acquire, file_turns, lease, mappings};
 use crate::error::ClientError;
 use crate::file::{File, Files, Mappings, Space};
 use crate::ops::state::context::{Context, FileData};
@@ -39,8 +39,10 @@ pub(in crate::ops) fn writeback_delay(cx: &Requester<'_>, inode: InodeId) -> Dur
 /// A write waits for the cluster only because the file has no lease. No write waits for the request that may follow.
 pub(in crate::ops) fn on_write_through(cx: &mut Requester<'_>, file: &mut File) {
     let inode = file.inode();
-    let is_possible =
-        acquire::is_possible(cx) && cx.metadata.cluster.has(Feature::TurnsBesideReaders) && cx.leases.would_gain(inode);
+    let is_possible = acquire::is_possible(cx)
+        && cx.metadata.cluster.has(Feature::TurnsBesideReaders)
+        && !file_turns::are_required(cx.config, &cx.metadata.cluster)
+        && cx.leases.would_gain(inode);
     if is_possible && file.streak.on_write(cx.config.writes_before_turn) {
         cx.mutate(Mutation::TakeTurn { inode, end: None }, Purpose::TurnBesideReaders(inode));
     }

@@ -8,7 +8,7 @@
 //!   lease.
 //! * An idle lease is released, so that other hosts neither wait for a recall nor depend on this host's liveness.
 
-use super::{acquire, mappings};
+use super::{acquire, file_turns, mappings};
 use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
@@ -253,9 +253,14 @@ pub(in crate::ops) fn settle(cx: &mut Context, files: &mut Files, sharing: &Shar
 }
 
 /// Releases the volume lease once it is drained. A mount that is leaving detaches instead.
-pub(in crate::ops) fn settle_volume(cx: &mut Context, data: &mut FileData, sharing: &Sharing) {
+pub(in crate::ops) fn settle_volume(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
+    sharing.mappings.is_handing_over_volume &= cx.leases.is_ending(Scope::Volume);
     let is_due = cx.leases.is_releasable(Scope::Volume) && *cx.session.phase() != Phase::Leaving;
-    if is_due && !sharing.feed.subscription.is_resting() && drain_all(cx, data, sharing) {
+    if is_due
+        && !sharing.feed.subscription.is_resting()
+        && drain_all(cx, data, sharing)
+        && file_turns::hand_over_volume(cx, &data.files, &mut sharing.mappings)
+    {
         release(cx, &mut data.files, &[Scope::Volume]);
     }
 }

@@ -6,18 +6,20 @@
 //! ```text
 //! recalled ──Notice::WriteBackMappings──▶ written back ──synced, or judged──▶ draining ──guard recorded──▶ released
 //! ```
-//! The lease stays in use until then, because the writes of a draining lease wait for its release.
+//! The lease stays in use until then, because the writes of a draining lease wait for its release. From feature level 6, a
+//! hand-over ([`super::file_turns`]) takes the place of that notice.
 
-use super::guards;
+use super::{file_turns, guards};
 use crate::config::Config;
 use crate::effect::Notice;
-use crate::file::{DelayedRecall, Files, Guards, Mappings};
+use crate::file::{Delay, DelayedRecall, Files, Guards, Mappings};
 use crate::ops::state::context::Sharing;
 use crate::ops::state::requester::Requester;
 use crate::rpc::Cluster;
 use crate::sink::Timer;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::guard::Guard;
+use holdfast_wire::lease::Scope;
 use holdfast_wire::lock::{Lock, LockKind};
 use std::time::Duration;
 
@@ -162,9 +164,15 @@ pub(in crate::ops) fn delay_recall(
     if !cx.config.writes_back_mappings || !is_private || !has_writers(files, inode) {
         return false;
     }
-    if mappings.delayed_recall(inode).is_none() {
+    if mappings.delayed_recall(inode).is_some() {
+        return true;
+    }
+    if file_turns::are_required(cx.config, &cx.metadata.cluster) {
+        file_turns::begin_hand_over(cx.sink, mappings, inode);
+    } else {
         let deadline = cx.sink.now() + RECALL_DELAY_MAX;
-        mappings.set_delayed_recall(inode, Some(DelayedRecall { deadline, is_written_back: false }));
+        mappings
+            .set_delayed_recall(inode, Some(DelayedRecall { kind: Delay::Until(deadline), is_written_back: false }));
         cx.sink.timer_at(deadline, Timer::File(inode));
         cx.sink.notify(Notice::WriteBackMappings { inode });
     }
@@ -172,7 +180,7 @@ pub(in crate::ops) fn delay_recall(
 }
 
 pub(in crate::ops) fn on_written_back(files: &mut Files, mappings: &mut Mappings, inode: InodeId) {
-    if let Some(recall) = mappings.delayed_recall(inode) {
+    if let Some(recall @ DelayedRecall { kind: Delay::Until(_), .. }) = mappings.delayed_recall(inode) {
         mappings.set_delayed_recall(inode, Some(DelayedRecall { is_written_back: true, ..recall }));
         files.touch(inode);
     }
@@ -194,9 +202,12 @@ pub(in crate::ops) fn advance(cx: &Requester<'_>, files: &Files, sharing: &mut S
     {
         sharing.guards.set_shared_memory(inode, true);
     }
-    let is_due = recall.is_some_and(|recall| {
-        let is_judged = recall.is_written_back && !awaits_sync(cx.config, &cx.metadata.cluster, files, sharing, inode);
-        is_judged || cx.now() >= recall.deadline
+    // Other hosts already have the file of a turn open, so no guard would keep them out.
+    let is_judged = || cx.leases.is_turn(inode) || !awaits_sync(cx.config, &cx.metadata.cluster, files, sharing, inode);
+    let is_due = recall.is_some_and(|recall| match recall.kind {
+        Delay::Until(deadline) => (recall.is_written_back && is_judged()) || cx.now() >= deadline,
+        Delay::HandOver(_) if is_held => recall.is_written_back && is_judged(),
+        Delay::HandOver(_) => !(sharing.mappings.is_handing_over_volume && cx.leases.is_ending(Scope::Volume)),
     });
     if is_due {
         sharing.mappings.set_delayed_recall(inode, None);

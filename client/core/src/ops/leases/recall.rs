@@ -1,6 +1,6 @@
 //! Carries out the leader's recalls. A read lease ends at once, and any other lease begins to drain.
 
-use super::{acquire, guards, lease, mappings};
+use super::{acquire, file_turns, guards, lease, mappings};
 use crate::effect::Expired;
 use crate::file::{File, Files, Guards};
 use crate::lease::WhenRecalled;
@@ -28,6 +28,7 @@ pub(in crate::ops) fn carry_out(
         // Each renewal repeats the recall of an inode's lease, so it can wait.
         Scope::Inode(inode)
             if cx.is_recovering()
+                || file_turns::defer_recall(cx, &mut data.files, inode)
                 || mappings::delay_recall(&mut cx.requester(), &data.files, &mut sharing.mappings, inode) => {}
         Scope::Inode(inode) => {
             if lease::drain(cx, data, recall.scope, recall.seq) == WhenRecalled::InUse {

@@ -181,6 +181,7 @@ pub(in crate::ops) fn reply(
             | Outcome::RegainedRecovered(..)
             | Outcome::Staged { .. }
             | Outcome::Turn { .. }
+            | Outcome::FileTaken { .. }
             | Outcome::Aborted
             | Outcome::Leases(_)
             | Outcome::Grown(_)

@@ -11,13 +11,13 @@
 use crate::call::{Call, Caller, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
-use crate::file::{Guards, MountLosses, Record, snapshot};
+use crate::file::{Guards, Mappings, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
 use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
 use crate::ops::caching::cache;
 use crate::ops::chunks;
-use crate::ops::leases::{lease, lock, mappings};
+use crate::ops::leases::{file_turns, lease, lock, mappings};
 use crate::ops::names::open;
 use crate::ops::ordering::{barriers, order};
 use crate::ops::sessions::session;
@@ -211,12 +211,15 @@ pub(in crate::ops) fn on_renewed(cx: &mut Context, staging: &Staging, answer: An
 }
 
 /// Releases a turn of the previous worker's. Its appends are committed together, as their boundaries are unknown.
-fn end_turn(cx: &mut Context, data: &mut FileData, inode: InodeId) {
+fn end_turn(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings, inode: InodeId) {
     if let Some(file) = data.files.get_mut(inode).filter(|_| cx.leases.only_appends(inode)) {
         let committed = file.base().size;
         file.append_ends.add(committed, file.length(), committed);
     }
-    lease::give_up(cx, data, inode);
+    let hands_over = file_turns::are_required(&cx.config, &cx.metadata.cluster);
+    if !(hands_over && mappings::delay_recall(&mut cx.requester(), &data.files, mappings, inode)) {
+        lease::give_up(cx, data, inode);
+    }
 }
 
 /// Restores files, handles, leases, bytes and locks. Returns the locks that the service may have and no caller holds.
@@ -299,7 +302,7 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
         left.turns.push(InodeId(key.1));
     }
     for inode in left.turns {
-        end_turn(cx, data, inode);
+        end_turn(cx, data, &mut sharing.mappings, inode);
     }
     for (Key(kind, inode, number), value) in
         left.journaled.of(Kind::RangeLocks).chain(left.journaled.of(Kind::WholeLocks))

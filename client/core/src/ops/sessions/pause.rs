@@ -106,6 +106,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         | Purpose::Listing(..)
         | Purpose::Turn(_)
         | Purpose::TurnBesideReaders(_)
+        | Purpose::TakeFile(_)
         | Purpose::TurnPolicy(_)
         | Purpose::TurnListing(_)
         | Purpose::OpenCreated(..)

@@ -65,7 +65,9 @@ pub(crate) enum Purpose {
     TurnListing(ListedPage),
     /// A request for a turn at all of this file.
     TurnBesideReaders(InodeId),
-    /// Asks whether the open policy lets that turn outlast a close.
+    /// A request for a lease on this file, without which its calls wait.
+    TakeFile(InodeId),
+    /// Asks whether the open policy lets a turn outlast a close.
     TurnPolicy(InodeId),
     /// A create that also opens the file.
     Create(CallId, Box<Call>),

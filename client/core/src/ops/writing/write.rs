@@ -11,7 +11,7 @@ use crate::file::{File, Files, MountLosses, Need, Policy, Space, Then, WriteAttr
 use crate::journal::CachedReply;
 use crate::lease::Leases;
 use crate::ops::chunks;
-use crate::ops::leases::beside_readers;
+use crate::ops::leases::{beside_readers, file_turns};
 use crate::ops::names::open;
 use crate::ops::ordering::{order, sync};
 use crate::ops::state::context::FileData;
@@ -23,7 +23,7 @@ use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, check};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::group::CopyRun;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{FileUse, Rights};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
@@ -110,9 +110,9 @@ enum Acknowledge {
 }
 
 impl Acknowledge {
-    fn of(durable: Durability, is_through: bool, has_space: bool, needs_grant: bool) -> Self {
+    fn of(durable: Durability, must_commit: bool, has_space: bool, needs_grant: bool) -> Self {
         match durable {
-            _ if is_through => Self::Committed,
+            _ if must_commit => Self::Committed,
             Durability::Full => Self::Committed,
             Durability::Data => Self::Stored,
             // The cluster may refuse the bytes, and this call must then fail.
@@ -177,14 +177,16 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     if !is_through {
         order::on_write(cx, inode);
     }
-    if cx.leases.only_appends(inode) {
+    if cx.leases.only_appends(inode) || file.turn.usage() == Some(FileUse::Append) {
         file.append_ends.add(offset, end, file.base().size);
     }
     if is_through && !mode.append && !cx.config.bugs.has(InjectedBug::WriteWithoutRefresh) {
         // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);
     }
-    let acknowledge = Acknowledge::of(mode.durable, is_through, has_space, needs_grant);
+    // No program waits for a write-back, so no other host can depend on its reply.
+    let commits_in_turn = !from_cache && file.turn.commits(mode.append, cx.config.writes_before_turn);
+    let acknowledge = Acknowledge::of(mode.durable, is_through || commits_in_turn, has_space, needs_grant);
     if !matches!(acknowledge, Acknowledge::Buffered) || may_be_append {
         // A repetition would go elsewhere, or undo a change that was made while this call waited.
         cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Wrote { offset, length });
@@ -209,6 +211,9 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         beside_readers::on_write_through(cx, file);
     }
     let asks_for_lease = is_through && file.open.is_recorded_writer() && file.poll.take_due(now);
+    if commits_in_turn && matches!(mode.durable, Durability::Buffered) {
+        file_turns::on_write_waits(cx, &mut data.files, inode, mode.append);
+    }
     declare::on_write(cx, data, inode, offset);
     data.files.on_written(inode, offset, bytes, is_through.then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {

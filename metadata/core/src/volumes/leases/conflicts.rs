@@ -26,8 +26,10 @@ pub(super) enum Use<'a> {
     Inherit,
     /// Adds, replaces or removes an entry of the directory.
     ChangeEntry(&'a FileName),
-    /// Sets a lock, or reserves a size.
+    /// Sets a lock.
     Lock,
+    /// Reserves a size. The holder of a turn counts on the file's end, even before it has a reservation of its own.
+    Reserve,
     /// Opens it for reading, or finds it in the way of a create.
     Open,
     /// Opens it for writing, which may delegate it.
@@ -98,7 +100,7 @@ pub(super) fn conflict(used: Use<'_>) -> Conflict<'_> {
         Use::Query | Use::Inherit => (FromReaders::Nothing, FromWriter::With(Rights::CHANGE), false),
         Use::ChangeEntry(name) => (FromReaders::Entry(name), FromWriter::With(Rights::CHANGE), false),
         Use::Lock => (FromReaders::Nothing, FromWriter::With(Rights::LOCK), true),
-        Use::Open => (FromReaders::Nothing, FromWriter::Any, true),
+        Use::Open | Use::Reserve => (FromReaders::Nothing, FromWriter::Any, true),
         Use::OpenForWriting | Use::Regain | Use::TakeTurn => (FromReaders::AllOfOthers, FromWriter::Any, true),
         Use::Change => (FromReaders::All, FromWriter::Any, true),
         Use::Unlink => (FromReaders::All, FromWriter::AnyAndOwn, true),
@@ -145,11 +147,14 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         Mutation::Open { inode, .. } | Mutation::Guard { inode, guard: Some(_), .. } => {
             vec![(Target::Inode(*inode), Use::Open)]
         }
-        Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } | Mutation::ReserveAppend { inode, .. } => {
-            vec![(Target::Inode(*inode), Use::Lock)]
+        Mutation::SetLock { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
+        Mutation::Reserve { inode, .. } | Mutation::ReserveAppend { inode, .. } => {
+            vec![(Target::Inode(*inode), Use::Reserve)]
         }
         Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
-        Mutation::TakeTurn { inode, .. } => vec![(Target::Inode(*inode), Use::TakeTurn)],
+        Mutation::TakeTurn { inode, .. } | Mutation::TakeFile { inode, .. } => {
+            vec![(Target::Inode(*inode), Use::TakeTurn)]
+        }
         Mutation::Regain(regain) | Mutation::RegainShared(regain, _) => {
             let inodes = regain.inodes.iter().chain(&regain.if_volume_held).map(|inode| Target::Inode(*inode));
             let entries = regain.entries.iter().map(|(parent, name)| Target::Entry(*parent, name));
@@ -186,6 +191,7 @@ mod tests {
             (Use::Inherit, FromReaders::Nothing, false, true),
             (Use::ChangeEntry(&name), FromReaders::Entry(&name), false, true),
             (Use::Lock, FromReaders::Nothing, false, true),
+            (Use::Reserve, FromReaders::Nothing, true, true),
             (Use::Open, FromReaders::Nothing, true, true),
             (Use::OpenForWriting, FromReaders::AllOfOthers, true, true),
             (Use::Change, FromReaders::All, true, true),

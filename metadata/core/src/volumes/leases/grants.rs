@@ -115,7 +115,8 @@ impl Grants<'_, '_> {
         Some(leased)
     }
 
-    /// The read leases that replace released write leases, except on the inodes that a mutation has `awaited`.
+    /// The read leases that replace released write leases, except on the inodes that a mutation has `awaited`. A file
+    /// that another session writes gets none, because the mount would take it for a lease on the data.
     pub(super) fn for_release(
         &mut self,
         session: SessionId,
@@ -123,8 +124,10 @@ impl Grants<'_, '_> {
         awaited: &BTreeSet<Place>,
     ) -> Option<Leased> {
         let volume = self.view.volume_of(session)?;
-        let (changing, free): (Vec<_>, Vec<_>) =
-            inodes.iter().partition(|inode| awaited.contains(&Place { volume, inode: **inode }));
+        let (changing, free): (Vec<InodeId>, Vec<InodeId>) = inodes.iter().partition(|inode| {
+            awaited.contains(&Place { volume, inode: **inode })
+                || self.view.machine().has_other_writer(session, volume, **inode)
+        });
         let mut leased = self.for_inodes(session, free, None)?;
         leased.but.extend(changing);
         Some(leased)

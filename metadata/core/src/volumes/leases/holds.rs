@@ -15,6 +15,7 @@ use crate::tables::entry::{self, EntryRow};
 use crate::tables::mark;
 use crate::volumes::takings::act_of_commit;
 use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
+use holdfast_wire::lease::FileUse;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Mutation, RenameMode};
 use holdfast_wire::open::OpenRule;
@@ -36,6 +37,11 @@ pub(super) fn taken_by(view: &View<'_>, request: &MutationRequest) -> Vec<Take> 
             bytes(inode, Act::Change)
         }
         Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, end: Some(_) } => bytes(inode, Act::Append),
+        Mutation::TakeFile { inode, terms } => match terms.usage {
+            FileUse::Read => Vec::new(),
+            FileUse::Append => bytes(inode, Act::Append),
+            FileUse::Change | FileUse::Buffer => bytes(inode, Act::Change),
+        },
         Mutation::Count { inode, count } => {
             bytes(inode, if count.freed.is_empty() { Act::Extend } else { Act::Change })
         }

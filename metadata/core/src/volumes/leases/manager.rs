@@ -249,6 +249,12 @@ impl LeaseManager {
         let session = request.session;
         let Some(volume) = view.shared_volume_of(session) else { return turns::decline(request) };
         let place = Place { volume, inode };
+        if request.takes_file().is_some() {
+            if self.turns.is_reread(place) {
+                turns::spare_readers(request);
+            }
+            return;
+        }
         if view.refuses_at_random(place) {
             return turns::decline(request);
         }
@@ -293,18 +299,19 @@ impl LeaseManager {
         }
     }
 
-    /// Whether a query of `reader` waits for the lease of a file that only `writer` writes.
-    pub(crate) fn awaits_only_writer(
-        &self,
-        view: &View<'_>,
-        reader: SessionId,
-        writer: SessionId,
-        inode: InodeId,
-    ) -> bool {
-        view.volume_of(writer).is_some_and(|volume| {
-            self.queue.queries().any(|waiting| waiting.session == reader && waiting.place == Place { volume, inode })
-                && !view.machine().has_other_writer(writer, volume, inode)
-        })
+    /// Whether a session waits for `writer`'s lease of a file in a call that may have locked a page: it asks for a turn,
+    /// or reads. A query counts as a read only if its session cannot be appending without a turn.
+    pub(crate) fn awaits_writer(&self, view: &View<'_>, session: SessionId, writer: SessionId, inode: InodeId) -> bool {
+        let Some(volume) = view.volume_of(writer) else { return false };
+        let mut requests = self.queue.mutations().map(|waiting| &waiting.request);
+        let mut queries = self.queue.queries();
+        let may_read = || {
+            !view.machine().has_other_writer(writer, volume, inode)
+                || !view.machine().writers_and_lockers(volume, inode).any(|holder| holder == session)
+        };
+        requests.any(|request| request.session == session && request.takes_file() == Some(inode))
+            || (queries.any(|waiting| waiting.session == session && waiting.place == Place { volume, inode })
+                && may_read())
     }
 
     /// Whether a request for a turn would pass a mutation that only waits for the recall of read leases on the same
@@ -315,9 +322,11 @@ impl LeaseManager {
         self.queue.mutations().any(|waiting| waiting.change.as_ref().is_some_and(|other| other.touches(place)))
     }
 
-    /// A session's turn was granted just now.
-    pub(crate) fn begin_turn(&mut self, view: &View<'_>, session: SessionId, inode: InodeId) {
-        if let Some(volume) = view.volume_of(session) {
+    /// A session's mutation has just had this outcome, which may be a turn.
+    pub(crate) fn begin_turn(&mut self, view: &View<'_>, session: SessionId, outcome: &Outcome) {
+        if let Some(inode) = turns::held_for_a_while(outcome)
+            && let Some(volume) = view.volume_of(session)
+        {
             self.turns.begin(Place { volume, inode }, view.now);
         }
     }

@@ -73,7 +73,12 @@ impl MutationRequest {
 
     /// The inode at which it asks for a turn.
     pub(crate) fn turn_at(&self) -> Option<InodeId> {
-        if let Mutation::TakeTurn { inode, .. } = self.mutation()? { Some(*inode) } else { None }
+        if let Mutation::TakeTurn { inode, .. } = self.mutation()? { Some(*inode) } else { self.takes_file() }
+    }
+
+    /// The file of a `TakeFile`. Its sender cannot go on without the lease.
+    pub(crate) fn takes_file(&self) -> Option<InodeId> {
+        if let Mutation::TakeFile { inode, .. } = self.mutation()? { Some(*inode) } else { None }
     }
 
     /// The files whose ends it reserves or sets. It waits while another session may be writing there.
@@ -85,7 +90,7 @@ impl MutationRequest {
                 vec![*inode]
             }
             Some(Mutation::RegainShared(_, footprint)) => footprint.logs.iter().map(|log| log.inode).collect(),
-            _ => Vec::from_iter(self.reserves()),
+            _ => Vec::from_iter(self.reserves().or(self.takes_file())),
         }
     }
 }

@@ -39,7 +39,11 @@ impl TakingArbiter<'_> {
         let directories = holds::moved_directories(self.view, request);
         let mut is_free = true;
         for take in takes.iter().copied() {
-            let mut holders = self.holders(take);
+            // A turn for reading has taken nothing, so its holder asks like any other for a further use.
+            let mut holders = match request.takes_file() {
+                Some(_) => holds::holders(self.view, self.table, take),
+                None => self.holders(take),
+            };
             let is_moved = directories.contains(&take.place);
             if (is_moved || !holders.is_empty()) && self.is_applied(request) {
                 return Some(Vec::new());
@@ -81,7 +85,7 @@ impl TakingArbiter<'_> {
         let is_commit = request.mutation().is_some_and(|mutation| mutation.size_commits().next().is_some());
         let mut news = Vec::new();
         for take in takes {
-            if holds::is_leased(self.view, self.table, take) {
+            if request.takes_file().is_none() && holds::is_leased(self.view, self.table, take) {
                 // A mount does not mark the reservations of the appends that it buffers.
                 self.takings.take(Take { effect: Effect::Bytes(Act::Extend), ..take });
                 continue;

@@ -10,8 +10,9 @@ use super::queue::{MutationRequest, Sender};
 use super::view::{Place, View};
 use crate::command::VolumesCommand;
 use crate::ops::{find_inode, in_the_way};
-use holdfast_types::{Instant, SessionId};
-use holdfast_wire::namespace::{FileKind, Mutation};
+use holdfast_types::{InodeId, Instant, SessionId};
+use holdfast_wire::lease::{FileLease, FileUse, TurnTerms};
+use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -73,15 +74,32 @@ pub(super) fn is_file(view: &View<'_>, place: Place) -> bool {
 
 /// Replaces a request for a turn by what the session gets without one.
 pub(super) fn decline(request: &mut MutationRequest) {
-    if let VolumesCommand::Mutate { mutation, .. } = &mut request.command
-        && let Mutation::TakeTurn { inode, end } = *mutation
-    {
-        *mutation = match end {
-            Some(end) => Mutation::reserve(inode, end),
-            None => Mutation::Acquire { inodes: Vec::new() },
-        };
-        if request.sender == Sender::Asks {
-            request.sender = Sender::Appends;
-        }
+    let VolumesCommand::Mutate { mutation, .. } = &mut request.command else { return };
+    *mutation = match *mutation {
+        Mutation::TakeTurn { inode, end: Some(end) } => Mutation::reserve(inode, end),
+        Mutation::TakeTurn { end: None, .. } | Mutation::TakeFile { .. } => Mutation::Acquire { inodes: Vec::new() },
+        _ => return,
+    };
+    if request.sender == Sender::Asks {
+        request.sender = Sender::Appends;
+    }
+}
+
+/// Takes the right to buffer overwrites out of a `TakeFile`, so that its grant restarts no read.
+pub(super) fn spare_readers(request: &mut MutationRequest) {
+    if let VolumesCommand::Mutate { mutation: Mutation::TakeFile { terms, .. }, .. } = &mut request.command {
+        terms.usage = terms.usage.min(FileUse::Change);
+    }
+}
+
+/// The inode of a turn that is safe from the next one for [`HOLD`].
+pub(super) fn held_for_a_while(outcome: &Outcome) -> Option<InodeId> {
+    match outcome {
+        Outcome::Turn { attributes }
+        | Outcome::FileTaken {
+            attributes,
+            lease: FileLease::Turn { terms: TurnTerms { is_contested: true, .. }, .. },
+        } => Some(attributes.inode),
+        _ => None,
     }
 }

@@ -1,0 +1,347 @@
+//! Takes a file from the kernel before its lease passes to another host: no system call is then between two of its
+//! requests, and no page of it is cached.
+//!
+//! | step | reads that fill pages | programs' writes |
+//! | --- | --- | --- |
+//! | 1. the kernel writes back and drops all pages | wait | go on |
+//! | 2. a *barrier* waits for the inode's lock | wait | go on while the barrier is blocked, because their call has that lock |
+//! | 3. the kernel drops the pages that those writes have filled | wait | wait |
+//!
+//! Write-backs and all other requests always go on. The kernel's locks decide the order:
+//! * A waiting read has locked its pages, so a drop would block there. It also proves them absent, so the drop leaves them
+//!   out. If the read arrives later, a new drop takes the place of the blocked one.
+//! * A waiting write has locked its last page if that was absent, and the request does not say so. After step 1, only a
+//!   write of a whole page can have made it present.
+//!
+//! Invariant: a hand-over that is stuck while it holds requests back serves them, and starts again. That breaks any cycle,
+//! such as a write whose buffer is a mapping of the same file.
+
+use super::common::Common;
+use crate::cache::Cache;
+use crate::errand::{Errand, POLL, Progress};
+use crate::pool;
+use crate::volume::Volume;
+use foldhash::HashMap;
+use holdfast_client::Call;
+use holdfast_types::InodeId;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The most files that are handed over at once. The release of the volume lease may ask for thousands.
+const THREADS_MAX: usize = 32;
+/// A step that makes no progress for this long, and holds requests back, starts again. The time doubles with each attempt.
+const PATIENCE_MIN: Duration = Duration::from_millis(100);
+/// The time that the served requests get before the next attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// A call that sends no request for this long loses the file, and its next request fails. It may be waiting for a file of
+/// the very host that waits for this one.
+const CALL_SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// The rest of a request.
+type Resume = Box<dyn FnOnce() + Send>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// The hand-over waits for a thread, or for its next attempt.
+    Open,
+    /// Step 1.
+    HoldsReads,
+    /// Steps 2 and 3, and while held requests are passed on in their order.
+    HoldsAll,
+}
+
+/// A file that is being handed over. All ranges are of whole pages.
+struct Gate {
+    /// The number of the client's newest notice.
+    number: u64,
+    stage: Stage,
+    /// The held reads, with the pages that they have locked.
+    reads: Vec<(Range<u64>, Resume)>,
+    /// The held writes, with the pages that they fill.
+    writes: Vec<(Range<u64>, Resume)>,
+    /// What the writes have filled that were served in this attempt.
+    filled: Vec<Range<u64>>,
+}
+
+impl Gate {
+    fn has_waiters(&self) -> bool {
+        !self.reads.is_empty() || !self.writes.is_empty()
+    }
+
+    fn note_filled(&mut self, pages: Range<u64>) {
+        match self.filled.last_mut() {
+            _ if pages.is_empty() => {}
+            Some(last) if last.end == pages.start => last.end = pages.end,
+            Some(_) | None => self.filled.push(pages),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Table {
+    gates: HashMap<InodeId, Gate>,
+    queue: VecDeque<InodeId>,
+    threads: usize,
+    /// The barriers of the calls that have lost their files.
+    abandoned: HashMap<InodeId, Errand>,
+}
+
+type Locked<'a> = MutexGuard<'a, Table>;
+
+/// The step has made no progress.
+struct Stuck;
+
+/// Carries out `Notice::HandOver`, and holds requests back meanwhile.
+pub(super) struct HandOvers {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
+    table: Mutex<Table>,
+    /// A request is held, or an errand is done.
+    changed: Condvar,
+}
+
+impl HandOvers {
+    pub fn new(common: &Common) -> Arc<Self> {
+        let (volume, cache) = (common.volume.clone(), common.cache.clone());
+        Arc::new(Self { volume, cache, table: Mutex::default(), changed: Condvar::new() })
+    }
+
+    // ---- requests ----
+
+    /// Calls `read` once a request may fill these bytes of the page cache. The cache must already know of the request.
+    pub fn admit_read(&self, inode: InodeId, bytes: Range<u64>, read: impl FnOnce() + Send + 'static) {
+        if let Some(gate) = self.table.lock().gates.get_mut(&inode).filter(|gate| gate.stage != Stage::Open) {
+            gate.reads.push((pages_around(&bytes), Box::new(read)));
+            self.changed.notify_all();
+            return;
+        }
+        read();
+    }
+
+    /// Calls `write` once a program's write may go on. `cached`: the bytes that it has put into the page cache.
+    pub fn admit_write(&self, inode: InodeId, cached: Range<u64>, write: impl FnOnce() + Send + 'static) {
+        if let Some(gate) = self.table.lock().gates.get_mut(&inode) {
+            let filled = pages_within(&cached);
+            if gate.stage == Stage::HoldsAll {
+                gate.writes.push((filled, Box::new(write)));
+                self.changed.notify_all();
+                return;
+            }
+            gate.note_filled(filled);
+        }
+        write();
+    }
+
+    /// Whether a program's write belongs to a call that has lost its file. Another host may have written in between.
+    pub fn is_of_abandoned_call(&self, inode: InodeId) -> bool {
+        self.table.lock().abandoned.get(&inode).is_some_and(|barrier| barrier.progress() == Progress::Blocked)
+    }
+
+    // ---- hand-overs ----
+
+    /// Starts a hand-over. One that is under way starts again, because it was for an earlier lease.
+    pub fn begin(self: &Arc<Self>, inode: InodeId, number: u64) {
+        let mut table = self.table.lock();
+        if let Some(gate) = table.gates.get_mut(&inode) {
+            gate.number = number;
+            return;
+        }
+        let gate = Gate { number, stage: Stage::Open, reads: Vec::new(), writes: Vec::new(), filled: Vec::new() };
+        table.gates.insert(inode, gate);
+        table.queue.push_back(inode);
+        if table.threads < THREADS_MAX {
+            table.threads += 1;
+            drop(table);
+            let this = self.clone();
+            pool::run(move || this.work());
+        }
+    }
+
+    fn work(self: &Arc<Self>) {
+        let mut table = self.table.lock();
+        while let Some(inode) = table.queue.pop_front() {
+            self.hand_over(&mut table, inode);
+        }
+        table.threads -= 1;
+    }
+
+    fn hand_over(self: &Arc<Self>, table: &mut Locked<'_>, inode: InodeId) {
+        let mut patience = PATIENCE_MIN;
+        loop {
+            let number = gate(table, inode).number;
+            // Once the session is over, pages cannot be filled again, and programs would get SIGBUS.
+            let is_over = MutexGuard::unlocked(table, || self.volume.is_over());
+            let is_done = is_over || self.attempt(table, inode, patience).is_ok();
+            if is_done {
+                let call = Call::HandedOver { inode, number, has_waiters: gate(table, inode).has_waiters() };
+                MutexGuard::unlocked(table, || self.volume.call(call, Box::new(drop)));
+            }
+            reopen(table, inode);
+            if is_done && gate(table, inode).number == number {
+                table.gates.remove(&inode);
+                return;
+            }
+            tracing::debug!(%inode, is_done, "a hand-over starts again");
+            patience = CALL_SILENCE_MAX.min(2 * patience);
+            MutexGuard::unlocked(table, || std::thread::sleep(RETRY_PAUSE));
+        }
+    }
+
+    fn attempt(self: &Arc<Self>, table: &mut Locked<'_>, inode: InodeId, patience: Duration) -> Result<(), Stuck> {
+        gate(table, inode).stage = Stage::HoldsReads;
+        gate(table, inode).filled.clear();
+        if self.cache.files().has_pages(inode) {
+            self.drop_pages(table, inode, std::slice::from_ref(&(0..u64::MAX)), patience)?;
+        }
+        gate(table, inode).stage = Stage::HoldsAll;
+        self.await_calls(table, inode, patience)?;
+        let filled = std::mem::take(&mut gate(table, inode).filled);
+        self.drop_pages(table, inode, &filled, patience)
+    }
+
+    /// Has the kernel write back and drop some pages.
+    fn drop_pages(
+        self: &Arc<Self>,
+        table: &mut Locked<'_>,
+        inode: InodeId,
+        pages: &[Range<u64>],
+        patience: Duration,
+    ) -> Result<(), Stuck> {
+        let deadline = Instant::now() + patience;
+        loop {
+            let locked: Vec<Range<u64>> = gate(table, inode).reads.iter().map(|(pages, _)| pages.clone()).collect();
+            let rest = without(pages, &locked);
+            if rest.is_empty() {
+                return Ok(());
+            }
+            let cache = self.cache.clone();
+            let errand = self.start(table, move || cache.files().drop_ranges(inode, &rest));
+            while !errand.is_done() && gate(table, inode).reads.len() == locked.len() {
+                if Instant::now() >= deadline && gate(table, inode).has_waiters() {
+                    return Err(Stuck);
+                }
+                self.changed.wait_for(table, patience);
+            }
+            if errand.is_done() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits until the writes that arrive belong to a call of which none was served.
+    fn await_calls(self: &Arc<Self>, table: &mut Locked<'_>, inode: InodeId, patience: Duration) -> Result<(), Stuck> {
+        let cache = self.cache.clone();
+        let barrier =
+            self.start(table, move || cache.kernel().into_iter().for_each(|kernel| kernel.await_write_calls(inode)));
+        let mut heard_at = Instant::now();
+        while !barrier.is_done() {
+            let gate = gate(table, inode);
+            let silence = heard_at.elapsed();
+            if !gate.writes.is_empty() {
+                if barrier.progress() == Progress::Blocked {
+                    serve_writes(table, inode);
+                    heard_at = Instant::now();
+                } else {
+                    self.changed.wait_for(table, POLL);
+                }
+            } else if silence >= CALL_SILENCE_MAX {
+                tracing::warn!(%inode, "a write call is stuck while another host waits for its file; the rest of it will fail");
+                table.abandoned.retain(|_, barrier| !barrier.is_done());
+                table.abandoned.insert(inode, barrier);
+                break;
+            } else if silence >= patience && gate.has_waiters() {
+                return Err(Stuck);
+            } else {
+                self.changed.wait_for(table, patience);
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts an errand whose end wakes the waiting threads.
+    fn start(self: &Arc<Self>, table: &mut Locked<'_>, job: impl FnOnce() + Send + 'static) -> Errand {
+        let this = self.clone();
+        let wake = move || {
+            let _table = this.table.lock();
+            this.changed.notify_all();
+        };
+        MutexGuard::unlocked(table, || Errand::start(job, wake))
+    }
+}
+
+fn gate(table: &mut Table, inode: InodeId) -> &mut Gate {
+    table.gates.get_mut(&inode).expect("only its thread removes a gate")
+}
+
+fn serve_writes(table: &mut Locked<'_>, inode: InodeId) {
+    for (filled, write) in std::mem::take(&mut gate(table, inode).writes) {
+        gate(table, inode).note_filled(filled);
+        MutexGuard::unlocked(table, write);
+    }
+}
+
+/// Passes the held requests on. No later write overtakes them.
+fn reopen(table: &mut Locked<'_>, inode: InodeId) {
+    gate(table, inode).stage = Stage::HoldsAll;
+    while gate(table, inode).has_waiters() {
+        serve_writes(table, inode);
+        for (_, read) in std::mem::take(&mut gate(table, inode).reads) {
+            MutexGuard::unlocked(table, read);
+        }
+    }
+    gate(table, inode).stage = Stage::Open;
+}
+
+/// The pages that these bytes touch.
+fn pages_around(bytes: &Range<u64>) -> Range<u64> {
+    let page = rustix::param::page_size() as u64;
+    bytes.start - bytes.start % page..bytes.end.next_multiple_of(page)
+}
+
+/// The pages that these bytes cover.
+pub(super) fn pages_within(bytes: &Range<u64>) -> Range<u64> {
+    let page = rustix::param::page_size() as u64;
+    bytes.start.next_multiple_of(page)..bytes.end - bytes.end % page
+}
+
+/// The parts of `ranges` that are in none of the `holes`.
+fn without(ranges: &[Range<u64>], holes: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut rest = ranges.to_vec();
+    for hole in holes {
+        let sides = |range: Range<u64>| [range.start..range.end.min(hole.start), range.start.max(hole.end)..range.end];
+        rest = rest.into_iter().flat_map(sides).filter(|side| !side.is_empty()).collect();
+    }
+    rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::prng::Prng;
+
+    #[test]
+    fn a_drop_leaves_out_exactly_the_locked_pages() {
+        let mut prng = Prng::new(1);
+        for _ in 0..1000 {
+            let mut draw =
+                || (0..prng.below(4)).map(|_| prng.below(20)).map(|start| start..start + 1 + start % 7).collect();
+            let (ranges, holes): (Vec<_>, Vec<_>) = (draw(), draw());
+            let rest = without(&ranges, &holes);
+            for page in 0..30 {
+                let is_in = |ranges: &[Range<u64>]| ranges.iter().any(|range| range.contains(&page));
+                assert_eq!(is_in(&rest), is_in(&ranges) && !is_in(&holes), "{page} of {ranges:?} without {holes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_write_fills_only_the_pages_that_it_covers() {
+        let page = rustix::param::page_size() as u64;
+        assert_eq!(pages_within(&(1..3 * page - 1)), page..2 * page);
+        assert!(pages_within(&(1..page - 1)).is_empty());
+        assert_eq!(pages_around(&(1..page + 1)), 0..2 * page);
+    }
+}
