@@ -25,6 +25,7 @@ mod disk_space;
 mod durable_sync;
 mod encryption;
 mod exclusive;
+mod file_turns;
 mod fsck;
 mod full_disk;
 mod given_up;

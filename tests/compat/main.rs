@@ -9,6 +9,7 @@ mod browsing;
 mod changes;
 mod disk_cache;
 mod encryption;
+mod file_turns;
 mod footprints;
 mod held_names;
 mod leased_queries;

@@ -11,6 +11,7 @@ mod copies;
 mod delegations;
 mod fake;
 mod fallocate;
+mod file_turns;
 mod files;
 mod footprints;
 mod full_pool;

@@ -59,7 +59,7 @@ pub(super) struct Mount {
     /// Handles that applications hold.
     open: BTreeMap<HandleId, (InodeId, OpenMode)>,
     /// Number of earlier workers, and steps taken by the current one.
-    restarts: u64,
+    pub(super) restarts: u64,
     steps: u64,
     kernel: Kernel,
     pub(super) pages: Pages,

@@ -11,7 +11,7 @@ use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal, Tracking};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::guard::{Guard, Intent};
-use holdfast_wire::lease::{Leased, ReadRecall, Reservation};
+use holdfast_wire::lease::{FileLease, FileUse, Leased, ReadRecall, Reservation};
 use holdfast_wire::lock::Lock;
 use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
@@ -75,6 +75,8 @@ pub struct Service {
     pub write_leases: Option<BTreeSet<InodeId>>,
     /// Turns are granted, and these are held.
     pub turns: Option<Vec<InodeId>>,
+    /// What each `TakeFile` has asked for.
+    pub taken_for: Vec<FileUse>,
     /// The files that a replay has claimed as logs.
     pub regained_logs: Vec<InodeId>,
     /// The newest inspection of locks, and the newest that the session has confirmed.
@@ -217,6 +219,7 @@ impl Service {
             wants_back: false,
             write_leases: None,
             turns: None,
+            taken_for: Vec::new(),
             regained_logs: Vec::new(),
             inspection: (0, 0),
             snapshot: None,
@@ -1020,7 +1023,8 @@ impl Service {
                 Ok(Outcome::Turn { attributes: self.attributes(*inode)? })
             }
             Mutation::TakeFile { inode, terms } => {
-                let lease = holdfast_wire::lease::FileLease::Turn { terms: *terms, has_other_writers: true };
+                self.taken_for.push(terms.usage);
+                let lease = FileLease::Turn { terms: *terms, has_other_writers: true };
                 Ok(Outcome::FileTaken { attributes: self.attributes(*inode)?, lease })
             }
             Mutation::Release { inodes } => {

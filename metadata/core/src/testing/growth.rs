@@ -6,6 +6,7 @@ use crate::api::{Caller, ticks};
 use crate::volumes::growth::{BACKGROUND_DELAY, HOLD_MAX};
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId, Timestamp};
 use holdfast_wire::growth::Growth;
+use holdfast_wire::lease::{FileLease, FileUse, TurnTerms};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, SetAttributes};
@@ -265,5 +266,47 @@ fn no_turn_at_a_whole_file_is_granted_beside_a_writer_or_a_read_that_may_have_st
         shared.world.until("it is answered", |world| world.answer(turn).is_some());
         let answer = shared.world.take(turn).expect("answered").result;
         assert_eq!(matches!(answer, Ok(Response::Outcome(Outcome::Turn { .. }))), is_granted, "{answer:?}");
+    }
+}
+
+fn take(inode: InodeId, usage: FileUse) -> Mutation {
+    Mutation::TakeFile { inode, terms: TurnTerms { usage, is_contested: false } }
+}
+
+#[test]
+fn a_commit_does_not_wait_for_a_host_that_waits_for_the_next_turn() {
+    let mut shared = Shared::new(Access::Write);
+    shared.world.mutate(shared.writer, take(shared.file, FileUse::Read)).unwrap();
+    let commit = shared.append(100);
+    assert!(!shared.is_answered(commit));
+    let next = shared.begin(shared.watcher, take(shared.file, FileUse::Read));
+    assert!(shared.is_answered(commit) && !shared.is_answered(next));
+}
+
+#[test]
+fn a_reservation_without_a_turn_and_a_turn_exclude_each_other() {
+    let mut shared = Shared::new(Access::Write);
+    shared.reserve(shared.writer, 100);
+    let turn = shared.begin(shared.watcher, take(shared.file, FileUse::Read));
+    assert!(!shared.is_answered(turn));
+    shared.commit(100);
+    shared.world.until("the turn is granted", |world| world.answer(turn).is_some());
+    let reserve = shared.reserve(shared.writer, 200);
+    assert!(!shared.is_answered(reserve));
+}
+
+#[test]
+fn a_read_that_has_started_again_keeps_a_turn_from_buffering_overwrites() {
+    for (is_reread, granted, cuts) in [(false, FileUse::Buffer, 1), (true, FileUse::Change, 0)] {
+        let mut shared = Shared::new(Access::Read);
+        let inode = shared.file;
+        if is_reread {
+            shared.world.query(shared.watcher, Query::Reread { inode }).unwrap();
+        }
+        let answer = shared.world.mutate(shared.writer, take(inode, FileUse::Buffer)).unwrap();
+        let Outcome::FileTaken { attributes, lease: FileLease::Turn { terms, has_other_writers } } = answer else {
+            panic!("{answer:?}")
+        };
+        assert_eq!((terms.usage, attributes.cuts, has_other_writers), (granted, cuts, false));
     }
 }

@@ -10,7 +10,7 @@ use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::footprint::{Contact, Footprint, LockName, ResumeRule, SharedLog};
-use holdfast_wire::lease::Reservation;
+use holdfast_wire::lease::{FileUse, Reservation, TurnTerms};
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, Envelope, Request};
@@ -585,4 +585,24 @@ fn a_log_is_not_replayed_if_the_record_of_recovered_lengths_has_overflowed() {
     let session = hosts.resume().unwrap();
     hosts.world.answering.insert(hosts.new);
     assert_eq!(hosts.world.mutate(session, hosts.replay()), Err(NamespaceError::Stale.into()));
+}
+
+#[test]
+fn a_turn_for_reading_takes_nothing_and_its_holder_asks_before_it_writes() {
+    for writes in [false, true] {
+        let mut hosts = Hosts::new();
+        let (new, inode) = (hosts.new, hosts.file);
+        let take = |usage| Mutation::TakeFile { inode, terms: TurnTerms { usage, is_contested: false } };
+        hosts.send(new, open(inode), &[]);
+        assert_eq!(hosts.send(new, take(FileUse::Read), &[]), 0);
+        assert!(hosts.is_attached(hosts.old));
+        if writes {
+            assert!(hosts.send(new, take(FileUse::Change), &[]) > 0, "it waits for the silent holder");
+            assert!(!hosts.is_attached(hosts.old));
+            assert!(hosts.resume().is_err());
+        } else {
+            hosts.fence();
+            hosts.resume().unwrap();
+        }
+    }
 }

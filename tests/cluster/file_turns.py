@@ -1,0 +1,183 @@
+"""Checks of files that programs on two hosts write at once. Needs root.
+
+Usage: file_turns.py FIRST SECOND
+
+Each line of input names a check. The answer is `passed`, or the reason for a failure.
+"""
+
+import contextlib
+import ctypes
+import mmap
+import multiprocessing
+import os
+import random
+import re
+import sys
+import time
+import traceback
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).parents[1] / "oracle"))
+import ring
+
+PAGE = mmap.PAGESIZE
+FORK = multiprocessing.get_context("fork")
+
+
+def side_by_side(*jobs):
+    """Runs each job in a process of its own, once all have started. Returns their results."""
+    start, results = FORK.Barrier(len(jobs)), FORK.SimpleQueue()
+
+    def run(index):
+        start.wait()
+        try:
+            results.put((index, jobs[index]()))
+        except (AssertionError, OSError):
+            results.put((index, AssertionError(traceback.format_exc())))
+
+    processes = [FORK.Process(target=run, args=(index,)) for index in range(len(jobs))]
+    for process in processes:
+        process.start()
+    found = [result for _, result in sorted((results.get() for _ in jobs), key=lambda pair: pair[0])]
+    for process in processes:
+        process.join()
+    for result in found:
+        if isinstance(result, AssertionError):
+            raise result
+    return found
+
+
+@contextlib.contextmanager
+def opened_on_both(hosts, name, content, flags):
+    Path(hosts[0], name).write_bytes(content)
+    files = [os.open(f"{host}/{name}", flags) for host in hosts]
+    try:
+        yield files
+    finally:
+        for file in files:
+            os.close(file)
+
+
+def a_mapped_page_erases_no_other_hosts_write(*hosts):
+    records = [b"%7d\n" % number for number in range(40)]
+    is_done = FORK.Event()
+    with opened_on_both(hosts, "table", bytes(2 * PAGE), os.O_RDWR) as (mapper, writer):
+
+        def count():
+            with mmap.mmap(mapper, 0) as pages:
+                stores = 0
+                while not is_done.wait(0.001):
+                    stores += 1
+                    pages[:8] = stores.to_bytes(8)
+                pages.flush()
+            return stores
+
+        def write():
+            try:
+                for number, record in enumerate(records):
+                    os.pwrite(writer, record, 8 + 8 * number)
+                    os.fsync(writer)
+            finally:
+                is_done.set()
+
+        stores, _ = side_by_side(count, write)
+        for file in mapper, writer:
+            assert os.pread(file, 8 + 8 * len(records), 0) == stores.to_bytes(8) + b"".join(records)
+
+
+def hosts_that_store_into_one_page_lose_nothing(*hosts):
+    with opened_on_both(hosts, "slots", bytes(2 * PAGE), os.O_RDWR) as files:
+
+        def count(host):
+            with mmap.mmap(files[host], 0) as pages:
+                slot, stores, end = ctypes.c_uint64.from_buffer(pages, 8 * host), 0, time.monotonic() + 1
+                while time.monotonic() < end:
+                    slot.value += 1
+                    stores += 1
+                del slot
+            return stores
+
+        counts = side_by_side(lambda: count(0), lambda: count(1))
+        for file in files:
+            assert list(memoryview(os.pread(file, 16, 0)).cast("Q")) == counts
+
+
+def long_appends_stay_whole(*hosts):
+    for flags, call_flags in (os.O_WRONLY | os.O_APPEND, 0), (os.O_RDWR | os.O_APPEND, 0), (os.O_RDWR, os.RWF_APPEND):
+        with opened_on_both(hosts, "log", b"", flags) as files:
+
+            def append(host, files=files, call_flags=call_flags):
+                for _ in range(60):
+                    assert os.pwritev(files[host], [b"pq"[host : host + 1] * 20] * 299 + [b"\n"], -1, call_flags) == 5981
+
+            side_by_side(lambda: append(0), lambda: append(1))
+            for host in hosts:
+                log = Path(host, "log").read_bytes()
+                whole = len(re.findall(rb"(?m)^(?:p{5980}|q{5980})$", log))
+                assert (whole, len(log)) == (120, 120 * 5981), f"{whole} whole records with the flags {flags:o}"
+
+
+def long_overwrites_stay_whole(*hosts):
+    """The calls span two chunks, and begin and end within a page."""
+    start, size = (3 << 20) + 100, 2 << 20
+    with opened_on_both(hosts, "image", bytes(6 << 20), os.O_RDWR) as files:
+        for _ in range(8):
+            side_by_side(*(lambda host=host: os.pwrite(files[host], b"pq"[host : host + 1] * size, start) for host in (0, 1)))
+            assert len({byte for file in files for byte in set(os.pread(file, size, start))}) == 1
+
+
+def a_write_from_a_mapping_of_the_same_file_ends(*hosts):
+    with opened_on_both(hosts, "mirror", b"p" * (8 * PAGE) + bytes(16 * PAGE), os.O_RDWR) as files:
+
+        def copy(host):
+            with mmap.mmap(files[host], 8 * PAGE) as pages:
+                for _ in range(20):
+                    assert os.pwrite(files[host], pages, (8 + 8 * host) * PAGE) == 8 * PAGE
+
+        side_by_side(lambda: copy(0), lambda: copy(1))
+        assert os.pread(files[0], 24 * PAGE, 0) == b"p" * (24 * PAGE)
+
+
+def each_host_reads_what_the_other_wrote_last(*hosts):
+    draw, model = random.Random(1), bytearray(5 * PAGE)
+    with opened_on_both(hosts, "model", model, os.O_RDWR) as files:
+        mappings = [mmap.mmap(file, 0) for file in files]
+        for step in range(300):
+            host, start = draw.randrange(2), draw.randrange(len(model))
+            end = draw.randrange(start, len(model)) + 1
+            data = bytes([step % 255 + 1]) * (end - start)
+            match draw.choice(["write", "store", "read", "load"]):
+                case "write":
+                    os.pwrite(files[host], data, start)
+                    model[start:end] = data
+                case "store":
+                    mappings[host][start:end] = model[start:end] = data
+                case "read":
+                    assert os.pread(files[host], end - start, start) == model[start:end], f"step {step}"
+                case "load":
+                    assert mappings[host][start:end] == model[start:end], f"step {step}"
+        for mapping in mappings:
+            mapping.close()
+
+
+def io_uring_advances_the_position(first, _):
+    if not ring.is_available():
+        return
+    queue, blocks = ring.Ring(), [bytes([letter]) * 1000 for letter in b"abcd"]
+    for flags in os.O_WRONLY, os.O_RDWR:
+        Path(first, "blocks").write_bytes(bytes(4000))
+        file = os.open(f"{first}/blocks", flags)
+        for block in blocks:
+            queue.pwritev(file, [block], -1, 0)
+        os.close(file)
+        assert Path(first, "blocks").read_bytes() == b"".join(blocks)
+
+
+if __name__ == "__main__":
+    for line in sys.stdin:
+        try:
+            globals()[line.strip()](*sys.argv[1:])
+        except (AssertionError, OSError):
+            print(repr(traceback.format_exc()), flush=True)
+        else:
+            print("passed", flush=True)

@@ -1,0 +1,48 @@
+//! Files that programs on two hosts write at once, through calls and mappings. The checks are in `file_turns.py`.
+
+use std::process::Command;
+
+use holdfast_tests::command::repository;
+use holdfast_tests::{Cluster, Options, Told, can_mount};
+
+const CHECKS: [&str; 7] = [
+    "a_mapped_page_erases_no_other_hosts_write",
+    "hosts_that_store_into_one_page_lose_nothing",
+    "long_appends_stay_whole",
+    "long_overwrites_stay_whole",
+    "a_write_from_a_mapping_of_the_same_file_ends",
+    "each_host_reads_what_the_other_wrote_last",
+    "io_uring_advances_the_position",
+];
+
+/// Runs all checks on two mounts that `wrapper` starts.
+fn run_checks(wrapper: &[&str]) {
+    let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("cluster");
+    let paths = [(); 2].map(|()| {
+        let number = cluster.prepare_mount().expect("prepared");
+        let mount = cluster.mounted(number);
+        mount.process().run_through(wrapper);
+        mount.restart().expect("mounted");
+        mount.path().to_path_buf()
+    });
+    let script = repository().join("tests/cluster/file_turns.py");
+    let mut checks = Told::start(Command::new("python3").arg("-IB").arg(script).args(paths));
+    for check in CHECKS {
+        assert_eq!(checks.ask(check), "passed", "{check}");
+    }
+}
+
+#[test]
+fn hosts_take_turns_at_a_file() {
+    if can_mount("file_turns::hosts_take_turns_at_a_file", &["python3"]) {
+        run_checks(&["env"]);
+    }
+}
+
+#[test]
+fn turns_need_no_look_at_the_callers() {
+    if can_mount("file_turns::turns_need_no_look_at_the_callers", &["python3", "setpriv"]) {
+        run_checks(&["setpriv", "--bounding-set", "-sys_ptrace"]);
+    }
+}
