@@ -160,6 +160,28 @@ def each_host_reads_what_the_other_wrote_last(*hosts):
             mapping.close()
 
 
+def a_copy_of_a_file_that_is_being_rewritten_has_no_zeros(first, second):
+    Path(first, "report").touch()
+    end = time.monotonic() + 4
+
+    def rewrite():
+        draw = random.Random(1)
+        while time.monotonic() < end:
+            with open(f"{first}/report", "wb", 0) as report:
+                report.write(b"x" * draw.randrange(1000, 900_000))
+
+    def copy():
+        while time.monotonic() < end:
+            source, target = os.open(f"{second}/report", os.O_RDONLY), os.memfd_create("copy")
+            while os.sendfile(target, source, None, 1 << 30):
+                pass
+            assert 0 not in os.pread(target, 1 << 21, 0)
+            os.close(source)
+            os.close(target)
+
+    side_by_side(rewrite, copy)
+
+
 def io_uring_advances_the_position(first, _):
     if not ring.is_available():
         return

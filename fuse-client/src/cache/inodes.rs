@@ -341,6 +341,11 @@ impl Known {
         self.inodes.lock().entry(inode).and_modify(|known| known.size.confirm(size, before));
     }
 
+    /// Records a size that the kernel has shown since its bounds were as `before`.
+    pub fn found_size(&self, inode: InodeId, size: u64, before: KernelSize) {
+        self.inodes.lock().entry(inode).and_modify(|known| known.size.found(size, before));
+    }
+
     /// Records the end of a write whose system call may go on, or that no call does.
     pub fn set_open_end(&self, inode: InodeId, end: Option<u64>) {
         self.change(inode, |known| known.open_end = end.map_or(OpenEnd::None, OpenEnd::At));

@@ -9,39 +9,46 @@ pub struct KernelSize {
     least: u64,
     /// It never falls, so that a notification in flight cannot exceed it.
     most: u64,
-    /// The size in the last reply, or a larger one that it has been raised to since.
+    /// The size in the last reply, or a larger one that it may have been raised to since.
     latest: u64,
-    /// Counts the times that the size may have fallen.
+    /// It may be another value than `least` and `latest`.
+    is_vague: bool,
+    /// Counts the times that it may have fallen.
     falls: u32,
 }
 
 impl KernelSize {
     /// The bounds for an inode that the kernel has from a previous worker.
-    pub(super) const UNKNOWN: Self = Self { least: 0, most: u64::MAX, latest: 0, falls: 0 };
+    pub(super) const UNKNOWN: Self = Self { least: 0, most: u64::MAX, latest: 0, is_vague: true, falls: 0 };
 
     pub(super) fn exactly(size: u64) -> Self {
-        Self { least: size, most: size, latest: size, falls: 0 }
+        Self { least: size, most: size, latest: size, is_vague: false, falls: 0 }
     }
 
     /// The kernel may or may not take this size.
     pub(super) fn told(&mut self, size: u64) {
-        self.set_bounds(self.least.min(size), size);
+        let least = self.least.min(size);
+        let is_vague = self.is_vague || [self.least, self.latest].iter().any(|old| ![least, size].contains(old));
+        let falls = self.falls.wrapping_add((size < self.latest).into());
+        *self = Self { least, most: self.most.max(size), latest: size, is_vague, falls };
     }
 
     /// The kernel may or may not raise its size to `end`.
     pub(super) fn may_rise(&mut self, end: u64) {
-        self.most = self.most.max(end);
-        self.latest = self.latest.max(end);
+        self.is_vague |= end > self.least && end < self.latest;
+        self.told(self.latest.max(end));
     }
 
     /// The kernel takes this size.
     pub(super) fn set(&mut self, size: u64) {
-        self.set_bounds(size, size);
+        self.told(size);
+        (self.least, self.is_vague) = (size, false);
     }
 
-    fn set_bounds(&mut self, least: u64, size: u64) {
-        let falls = self.falls.wrapping_add((size < self.latest).into());
-        *self = Self { least, most: self.most.max(size), latest: size, falls };
+    /// The kernel raises its size to at least `end`.
+    pub(super) fn raised(&mut self, end: u64) {
+        self.is_vague &= end < self.most;
+        (self.least, self.latest, self.most) = (self.least.max(end), self.latest.max(end), self.most.max(end));
     }
 
     /// The kernel has had at least this size since the bounds were as `before`, unless it may have fallen meanwhile.
@@ -51,10 +58,21 @@ impl KernelSize {
         }
     }
 
-    /// The kernel raises its size to at least `end`.
-    pub(super) fn raised(&mut self, end: u64) {
-        self.may_rise(end);
-        self.least = self.least.max(end);
+    /// The kernel has shown this size. That is still its size unless it has been told another since `before`.
+    pub(super) fn found(&mut self, size: u64, before: Self) {
+        if *self == before || self.latest == size {
+            self.set(size);
+        }
+    }
+
+    /// Whether one of the sizes of [`Self::may_be_exactly`] is above this one.
+    pub fn may_exceed(self, size: u64) -> bool {
+        self.latest > size || (self.is_vague && self.most > size)
+    }
+
+    /// Like [`Self::may_be`], but leaves out the offsets between the bounds if the kernel was given none of them.
+    pub fn may_be_exactly(self, offset: u64) -> bool {
+        [self.least, self.latest].contains(&offset) || (self.is_vague && self.may_be(offset))
     }
 
     /// Whether the kernel may have chosen this offset for an append.
@@ -110,7 +128,10 @@ mod tests {
                     Event::ReplyApplied | Event::Set => size,
                     Event::Raised => kernel.max(size),
                 };
-                assert!(bounds.may_be(kernel), "{bounds:?} excludes {kernel} after {event:?}");
+                assert!(
+                    bounds.may_be(kernel) && bounds.may_be_exactly(kernel),
+                    "{bounds:?} excludes {kernel} after {event:?}"
+                );
             }
         }
     }
@@ -125,6 +146,13 @@ mod tests {
             bounds.confirm(200, before);
             assert_eq!(bounds.may_be(150), !is_confirmed);
         }
+    }
+
+    #[test]
+    fn an_offset_between_two_sizes_is_neither() {
+        let mut bounds = KernelSize::exactly(100);
+        bounds.told(200);
+        assert_eq!([100, 150, 200].map(|offset| bounds.may_be_exactly(offset)), [true, false, true]);
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! System calls that `rustix` has no safe form of: loop devices, threads with private state, and reading a caller's
+//! System calls that `rustix` has no safe form of: loop devices, threads with private state, file handles, and reading a caller's
 //! memory.
 
 #![allow(unsafe_code)]
 
-use rustix::fd::{AsRawFd, BorrowedFd};
+use rustix::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::io;
 
 const LOOP_CTL_GET_FREE: libc::Ioctl = 0x4C82;
@@ -84,6 +84,26 @@ pub fn without_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Resu
         unsafe { libc::syscall(libc::SYS_close_range, 0, libc::c_uint::MAX, libc::CLOSE_RANGE_UNSHARE) };
         work()
     })
+}
+
+/// Opens an inode that the kernel has of the FUSE file system of `root`, with `O_PATH` and without a lookup. Older kernels
+/// take no such descriptor for the mount, so the calling thread gets a working directory of its own there.
+pub fn open_node(root: BorrowedFd<'_>, node: u64, generation: u32) -> rustix::io::Result<OwnedFd> {
+    /// `FILEID_INO64_GEN`, as `fuse_encode_fh` writes it.
+    const HANDLE_TYPE: u32 = 0x81;
+    let failure = || rustix::io::Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(rustix::io::Errno::IO);
+    // SAFETY: `CLONE_FS` gives this thread its own working directory, and touches no memory of ours.
+    if unsafe { libc::unshare(libc::CLONE_FS) } != 0 {
+        return Err(failure());
+    }
+    rustix::process::fchdir(root)?;
+    let handle: [u32; 5] = [12, HANDLE_TYPE, (node >> 32) as u32, node as u32, generation];
+    // SAFETY: `handle` is a `struct file_handle` with the 12 bytes that it declares, and outlives the call.
+    let opened = unsafe {
+        libc::syscall(libc::SYS_open_by_handle_at, libc::AT_FDCWD, handle.as_ptr(), libc::O_PATH | libc::O_CLOEXEC)
+    };
+    // SAFETY: the call has just opened this descriptor, and nothing else owns it.
+    if opened < 0 { Err(failure()) } else { Ok(unsafe { OwnedFd::from_raw_fd(opened as RawFd) }) }
 }
 
 /// Makes this process ignore `SIGHUP`, `SIGINT` and `SIGTERM`.

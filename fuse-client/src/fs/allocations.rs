@@ -160,14 +160,21 @@ impl Allocations {
 
     fn change(&self, reply: Reply, plan: Plan) {
         let Allocate { inode, handle, offset, length, mode, .. } = plan.request;
+        let cache = self.cache.clone();
+        let finish = move |reply: Reply, _| {
+            if mode & KEEP_SIZE == 0 {
+                cache.known().written_to(inode, offset + length);
+            }
+            reply.done();
+        };
         match plan.change {
             // Zeroing gives the range's space back to the pool.
             Some(call) if mode & ZERO_RANGE != 0 => {
                 let calls = self.calls.clone();
-                self.calls
-                    .ask(reply, call, move |reply, _| calls.ask_done(reply, Call::Allocate { handle, offset, length }));
+                let allocate = Call::Allocate { handle, offset, length };
+                self.calls.ask(reply, call, move |reply, _| calls.ask(reply, allocate, finish));
             }
-            Some(call) => self.calls.ask_done(reply, call),
+            Some(call) => self.calls.ask(reply, call, finish),
             // A call that changes no byte still updates the file's times, as on local file systems.
             None => {
                 let set = SetAttributes { mtime: Some(SetTime::Now), ..SetAttributes::default() };

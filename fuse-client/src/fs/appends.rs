@@ -126,8 +126,8 @@ impl Appends {
     /// Keeps a place that rests on the flags of a request alone, unless `RWF_APPEND` could change it. Without turns, the mount
     /// cannot learn a length that lasts.
     fn unless_ambiguous(&self, write: &Write, placement: Placement) -> Placement {
-        let may_append =
-            placement == Placement::AtOffset && self.cache.known().kernel_size(write.inode).may_be(write.offset);
+        let may_append = placement == Placement::AtOffset
+            && self.cache.known().kernel_size(write.inode).may_be_exactly(write.offset);
         if may_append && self.volume.takes_turns() { Placement::Unknown } else { placement }
     }
 
@@ -154,6 +154,9 @@ impl Appends {
             let end = write.offset + write.data.len() as u64;
             let is_appending =
                 self.split_calls.is_unfinished(inode) || self.cache.known().has_open_end_above(inode, end);
+            if !has_append_flag && Callers::host().system_call(thread).is_ok_and(has_no_flags) {
+                return self.place_unseen(write);
+            }
             if !has_append_flag && is_appending {
                 // An asynchronous overwrite holds no lock, so it can arrive between the pieces of another call.
                 return Placement::AtOffset;
@@ -285,6 +288,11 @@ impl Appends {
 /// Whether a request is too short for another to follow it in the same call.
 fn is_last_piece(write: &Write) -> bool {
     write.is_direct() && write.data.len() < PIECE_BYTES_MIN
+}
+
+/// Whether a call writes to a file, and cannot pass `RWF_APPEND`.
+fn has_no_flags(call: SystemCall) -> bool {
+    [libc::SYS_splice, libc::SYS_sendfile, libc::SYS_copy_file_range].contains(&call.number)
 }
 
 fn submits_writes(call: SystemCall) -> bool {

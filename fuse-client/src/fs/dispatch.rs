@@ -16,6 +16,7 @@ use super::names::{Creation, Names, Rename};
 use super::opens::Opens;
 use super::replies::Replies;
 use super::setattr::AttributeChanges;
+use super::short_reads::ShortReads;
 use super::snapshots::Snapshots;
 use super::view::MountView;
 use super::write_back::WriteBack;
@@ -48,6 +49,7 @@ pub struct Server {
     locks: Arc<Locks>,
     directory_locks: Arc<DirectoryLocks>,
     write_back: Arc<WriteBack>,
+    short_reads: Arc<ShortReads>,
     snapshots: Option<Arc<Snapshots>>,
 }
 
@@ -61,6 +63,7 @@ impl Server {
         write_back: &Arc<WriteBack>,
         snapshots: Option<Arc<Snapshots>>,
     ) -> Self {
+        let short_reads = ShortReads::new(common);
         Self {
             view: common.view.clone(),
             cache: common.cache.clone(),
@@ -73,13 +76,14 @@ impl Server {
             setattr: AttributeChanges::new(common, appends),
             xattrs: Xattrs::new(common),
             opens: Opens::new(common),
-            files: Files::new(common, locks, appends, hand_overs),
+            files: Files::new(common, locks, appends, hand_overs, &short_reads),
             writes: Writes::new(common, appends, hand_overs, write_back),
             allocations: Allocations::new(common),
             copies: Copies::new(common),
             locks: locks.clone(),
             directory_locks: directory_locks.clone(),
             write_back: write_back.clone(),
+            short_reads,
             snapshots,
         }
     }
@@ -188,7 +192,11 @@ impl Server {
             Operation::ReadLink => self.names.read_link(reply, inode),
 
             Operation::GetAttributes { handle: Some(_) } if self.write_back.is_cut_off() => reply.error(Errno::NOTCONN),
-            Operation::GetAttributes { handle } => self.getattr.get(reply, inode, handle),
+            Operation::GetAttributes { handle } => {
+                if let Some(reply) = self.short_reads.answer_probe(reply, inode) {
+                    self.getattr.get(reply, inode, handle);
+                }
+            }
             Operation::GetAllAttributes => self.getattr.get_all(reply, inode),
             Operation::StatFs => self.stat_volume(reply),
             Operation::SetAttributes(new) => self.setattr.set(reply, caller, inode, new),

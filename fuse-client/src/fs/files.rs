@@ -6,6 +6,7 @@ use super::common::Common;
 use super::hand_overs::HandOvers;
 use super::locks::Locks;
 use super::mappings::Mappings;
+use super::short_reads::{ShortReads, Verdict};
 use super::waiting::Patience;
 use crate::cache::{Cache, PageRead, Reading};
 use crate::callers::Callers;
@@ -13,12 +14,16 @@ use crate::device::{Answer, Reply};
 use crate::errno;
 use crate::handles::Handles;
 use crate::volume::Volume;
-use holdfast_client::{Call, HandleId, Reply as Answered, Seek};
+use holdfast_client::{Call, Data, HandleId, Reply as Answered, Seek};
 use holdfast_types::InodeId;
 use rustix::io::Errno;
 use std::sync::Arc;
 
+/// A read fails after this many tries if its file keeps growing and shrinking. By eye.
+const READS_MAX: u32 = 16;
+
 /// The arguments of READ.
+#[derive(Clone, Copy)]
 pub(super) struct Read {
     pub inode: InodeId,
     pub handle: u64,
@@ -38,10 +43,17 @@ pub(super) struct Files {
     locks: Arc<Locks>,
     appends: Arc<Appends>,
     hand_overs: Arc<HandOvers>,
+    short_reads: Arc<ShortReads>,
 }
 
 impl Files {
-    pub fn new(common: &Common, locks: &Arc<Locks>, appends: &Arc<Appends>, hand_overs: &Arc<HandOvers>) -> Arc<Self> {
+    pub fn new(
+        common: &Common,
+        locks: &Arc<Locks>,
+        appends: &Arc<Appends>,
+        hand_overs: &Arc<HandOvers>,
+        short_reads: &Arc<ShortReads>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             volume: common.volume.clone(),
             cache: common.cache.clone(),
@@ -51,34 +63,46 @@ impl Files {
             locks: locks.clone(),
             appends: appends.clone(),
             hand_overs: hand_overs.clone(),
+            short_reads: short_reads.clone(),
         })
     }
 
     pub fn read(self: &Arc<Self>, reply: Reply, read: Read) {
         let Read { inode, offset, size, fills, .. } = read;
         if !fills {
-            return self.fetch(reply, &read, None);
+            return self.fetch(reply, read, None, 0);
         }
         let pages = PageRead { inode, offset, request: reply.unique() };
         let reading = self.cache.files().read_pages(&*self.volume, pages, size.into());
         let this = self.clone();
         self.hand_overs
-            .admit_read(inode, offset..offset + u64::from(size), move || this.fetch(reply, &read, Some(reading)));
+            .admit_read(inode, offset..offset + u64::from(size), move || this.fetch(reply, read, Some(reading), 0));
     }
 
-    fn fetch(&self, reply: Reply, read: &Read, reading: Option<Reading>) {
-        let Read { inode, handle, offset, size, .. } = *read;
+    /// `tries`: how often the file has changed under this request.
+    fn fetch(self: &Arc<Self>, reply: Reply, read: Read, reading: Option<Reading>, tries: u32) {
+        let Read { inode, handle, offset, size, .. } = read;
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
-        let volume = self.volume.clone();
+        let this = self.clone();
         self.calls.ask(reply, call, move |reply, answered| {
             let Answered::Data(data) = answered else { return unexpected(reply) };
+            let Some(reading) = reading else { return reply.finish(Ok(Answer::Data(data.pieces))) };
             let length = data.len() as u64;
-            let thread = reply.pid();
-            let answer = move || reply.finish(Ok(Answer::Data(data.pieces)));
-            let Some(reading) = reading else { return answer() };
-            volume.paged(inode, offset, length);
-            reading.finish(length, thread, answer);
+            if length == u64::from(size) {
+                return this.fill(reply, read, reading, data);
+            }
+            this.short_reads.clone().judge(inode, offset + length, move |verdict| match verdict {
+                Verdict::Answer => this.fill(reply, read, reading, data),
+                Verdict::ReadAgain if tries < READS_MAX => this.fetch(reply, read, Some(reading), tries + 1),
+                Verdict::ReadAgain => reply.error(Errno::INTR),
+            });
         });
+    }
+
+    fn fill(&self, reply: Reply, read: Read, reading: Reading, data: Data) {
+        let (length, thread) = (data.len() as u64, reply.pid());
+        self.volume.paged(read.inode, read.offset, length);
+        reading.finish(length, thread, move || reply.finish(Ok(Answer::Data(data.pieces))));
     }
 
     /// `lseek(2)` with `SEEK_DATA` or `SEEK_HOLE`; the kernel handles the other kinds. Dirty mapped pages are not

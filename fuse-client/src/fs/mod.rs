@@ -12,7 +12,7 @@
 //! | `snapshots` | the requests on `.snapshots` and all that is in it |
 //! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
 //! | `locks`, `directory_locks`, `appends`, `write_back` | lock owners, `flock` on directories, appends in progress, the kernel's dirty pages |
-//! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
+//! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index`, `short_reads` | what another host can change during a call |
 //! | `hand_overs` | taking a file from the kernel before its lease ends |
 //! | `kernel_view` | what the echoes of the option `notify` may read |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
@@ -54,6 +54,7 @@ mod replaced;
 mod replies;
 mod retries;
 mod setattr;
+mod short_reads;
 mod snapshots;
 mod split;
 mod squash;

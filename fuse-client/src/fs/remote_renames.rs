@@ -307,7 +307,7 @@ fn open_path(point: &Path, device: Dev, names: &[&FileName]) -> Result<InodeId, 
 }
 
 /// The inode of a directory if it is on this device. Sends no request to any file system.
-fn inode_on(device: Dev, directory: &OwnedFd) -> Option<InodeId> {
+pub(super) fn inode_on(device: Dev, directory: &OwnedFd) -> Option<InodeId> {
     let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH | AtFlags::NO_AUTOMOUNT;
     let found = rustix::fs::statx(directory, "", flags, StatxFlags::INO).ok()?;
     (rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use holdfast_types::size::KIB;
 use holdfast_types::{Generation, InodeId, Instant, LogIndex, check};
 use holdfast_wire::blocks::whole_blocks;
+use holdfast_wire::lease::FileUse;
 use holdfast_wire::namespace::Attributes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -265,9 +266,10 @@ impl Reads {
             parts.put_zeros(stored_end.max(*start), *end);
         }
         missing.retain(|(start, _)| *start < stored_end);
-        let shows_write = !view.is_cached
-            && !view.is_contended
-            && check!("a read that shows a write waits for it", file.data.is_pending(offset, end));
+        // In a turn without the right to buffer, other hosts' reads go to storage and do not start again.
+        let is_read_elsewhere = (!view.is_cached && !view.is_contended) || file.turn.usage() == Some(FileUse::Change);
+        let shows_write =
+            is_read_elsewhere && check!("a read that shows a write waits for it", file.data.is_pending(offset, end));
         let shows_write = shows_write.then_some(file.data.last_number());
         let is_short = view.is_size_old && end - offset < u64::from(length);
         let seen = (!view.is_cached).then(|| Seen::new(file.base(), is_short.then_some(end)));

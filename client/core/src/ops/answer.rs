@@ -130,7 +130,9 @@ fn of_session(
         SessionPurpose::ReportWrites => sharing.feed.is_reporting = false,
         SessionPurpose::Peek(id) => match outcome_of(answer.result) {
             // A peek updates no file, so the length that a reader has seen last would hide another host's truncation.
-            Ok(Outcome::Attributes { attributes }) if !feed::is_written_here(&data.files, attributes.inode) => {
+            Ok(Outcome::Attributes { attributes })
+                if !feed::is_written_here(&cx.requester(), &data.files, attributes.inode) =>
+            {
                 cx.sink.complete(id, Ok(Reply::Attributes(attributes)));
             }
             result => lookup::reply(&mut cx.requester(), data, &mut writes.space, id, result),

@@ -213,8 +213,8 @@ impl Announcements {
     /// mount cannot confirm first.
     pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager) {
         for held in &mut self.held {
-            let (writer, inode) = held.change;
-            held.awaited.retain(|reader, _| !leases.awaits_writer(&view(cx), *reader, writer, inode));
+            let (_, inode) = held.change;
+            held.awaited.retain(|session, _| !leases.awaits_lease(&view(cx), *session, inode));
         }
         for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
             held.send(cx);

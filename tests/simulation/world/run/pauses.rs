@@ -82,6 +82,7 @@ fn setup(seed: u64, bug: Option<InjectedBug>) -> Setup {
         groups: 2,
         directed: true,
         delays_replays: seed.is_multiple_of(2) && bug.is_none(),
+        hands_over_files: seed % 4 >= 2 && bug.is_none(),
         kills_workers: false,
         rots: false,
         restores: false,

@@ -10,6 +10,7 @@ use crate::effect::{Heard, Notice};
 use crate::feed::{Company, Feed, Subscription, WriteReports};
 use crate::file::{Backlog, File, Files};
 use crate::journal::Counter;
+use crate::ops::leases::file_turns;
 use crate::ops::state::purpose::SessionPurpose;
 use crate::ops::state::requester::Requester;
 use crate::sink::{Sink, Timer};
@@ -48,15 +49,17 @@ fn has_changes(file: &File) -> bool {
 }
 
 /// Whether this mount may know more of a file's size than the leader does.
-pub(in crate::ops) fn is_written_here(files: &Files, inode: InodeId) -> bool {
-    files.get(inode).is_some_and(|file| file.open.has_writers() || has_changes(file))
+pub(in crate::ops) fn is_written_here(cx: &Requester<'_>, files: &Files, inode: InodeId) -> bool {
+    let may_write =
+        cx.leases.covers(inode, Rights::BUFFER_DATA) || !file_turns::are_required(cx.config, &cx.metadata.cluster);
+    files.get(inode).is_some_and(|file| (file.open.has_writers() && may_write) || has_changes(file))
 }
 
 /// Starts a read without a lease. For a file that this mount writes, returns the ordinary call instead: an answer that
 /// one of its own commits has overtaken would make the kernel cut the file's pages.
 pub(in crate::ops) fn peek(cx: &mut Requester<'_>, files: &Files, id: CallId, peek: Peek) -> Option<Call> {
     if let Peek::Attributes(inode) = peek
-        && is_written_here(files, inode)
+        && is_written_here(cx, files, inode)
     {
         return Some(Call::GetAttributes { inode });
     }

@@ -215,7 +215,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         file_turns::on_write_waits(cx, &mut data.files, inode, mode.append);
     }
     declare::on_write(cx, data, inode, offset);
-    data.files.on_written(inode, offset, bytes, is_through.then_some(number));
+    data.files.on_written(inode, offset, bytes, (is_through || commits_in_turn).then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.
         cx.sink.expire(Expired::Inodes(vec![inode]));

@@ -299,19 +299,15 @@ impl LeaseManager {
         }
     }
 
-    /// Whether a session waits for `writer`'s lease of a file in a call that may have locked a page: it asks for a turn,
-    /// or reads. A query counts as a read only if its session cannot be appending without a turn.
-    pub(crate) fn awaits_writer(&self, view: &View<'_>, session: SessionId, writer: SessionId, inode: InodeId) -> bool {
-        let Some(volume) = view.volume_of(writer) else { return false };
+    /// Whether a session waits for the lease of a file, with a query or a request for a turn.
+    pub(crate) fn awaits_lease(&self, view: &View<'_>, session: SessionId, inode: InodeId) -> bool {
+        let Some(volume) = view.volume_of(session) else { return false };
         let mut requests = self.queue.mutations().map(|waiting| &waiting.request);
-        let mut queries = self.queue.queries();
-        let may_read = || {
-            !view.machine().has_other_writer(writer, volume, inode)
-                || !view.machine().writers_and_lockers(volume, inode).any(|holder| holder == session)
-        };
         requests.any(|request| request.session == session && request.takes_file() == Some(inode))
-            || (queries.any(|waiting| waiting.session == session && waiting.place == Place { volume, inode })
-                && may_read())
+            || self
+                .queue
+                .queries()
+                .any(|waiting| waiting.session == session && waiting.place == Place { volume, inode })
     }
 
     /// Whether a request for a turn would pass a mutation that only waits for the recall of read leases on the same

@@ -1,0 +1,155 @@
+//! Lowers the kernel's size of a file before the kernel gets a short read, after another host has truncated that file.
+//!
+//! The kernel fills the rest of a short read with zeros. It takes the end for the file's size, unless any invalidation has
+//! overtaken the request (`fuse_read_update_size`), and `splice` then passes the zeros on as data. No notification lowers a
+//! size, but the mount's own `statx` does, and one with `AT_STATX_DONT_SYNC` shows whether that has worked.
+//!
+//! The mount opens the file by its handle, which needs `CAP_DAC_READ_SEARCH` and the mount point. Without them, only the
+//! order of the replies protects a copy (see `cache::ends`).
+//!
+//! Invariant: the reply to such a `statx` waits for no drop of pages, because the held read has locked some.
+
+use super::calls::Calls;
+use super::common::Common;
+use super::remote_renames::inode_on;
+use super::replies::Replies;
+use super::view::MountView;
+use crate::cache::Cache;
+use crate::device::{Reply, kernel};
+use crate::errand::POLL;
+use crate::pool;
+use crate::volume::Volume;
+use foldhash::HashMap;
+use holdfast_types::InodeId;
+use parking_lot::Mutex;
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
+use rustix::io::Errno;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// How long the mount tries to lower a size before it reads again. Its `statx` may wait for the recall of a lease.
+const LOWER_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Whether the zeros of a short read can be taken for data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// The kernel's size does not reach them, or the mount cannot find out.
+    Answer,
+    /// It does, perhaps because the file has grown again.
+    ReadAgain,
+}
+
+/// A `statx` of the mount's own that is to lower a size.
+struct Probe {
+    /// The end of the short read.
+    end: u64,
+    /// The file has turned out to be longer.
+    is_outdated: AtomicBool,
+}
+
+/// Holds short reads back until they are safe.
+pub(super) struct ShortReads {
+    volume: Arc<dyn Volume>,
+    view: Arc<MountView>,
+    cache: Arc<Cache>,
+    calls: Arc<Calls>,
+    replies: Arc<Replies>,
+    /// By the thread that makes the call.
+    probes: Mutex<HashMap<u32, Arc<Probe>>>,
+    lacks_privilege: AtomicBool,
+}
+
+impl ShortReads {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            view: common.view.clone(),
+            cache: common.cache.clone(),
+            calls: common.calls.clone(),
+            replies: Replies::new(common),
+            probes: Mutex::default(),
+            lacks_privilege: AtomicBool::new(false),
+        })
+    }
+
+    /// Calls `then` with the verdict on a read into the page cache that has found the file's end at `end`.
+    pub fn judge(self: &Arc<Self>, inode: InodeId, end: u64, then: impl FnOnce(Verdict) + Send + 'static) {
+        let before = self.cache.known().kernel_size(inode);
+        let is_alone = || self.volume.is_exclusive() || !self.volume.cache_ttl().is_zero();
+        if !before.may_exceed(end) || self.lacks_privilege.load(Ordering::Relaxed) || is_alone() {
+            return then(Verdict::Answer);
+        }
+        let this = self.clone();
+        pool::run(move || {
+            let lowered = kernel::without_descriptors(|| this.lower(inode, end)).unwrap_or(Err(Errno::AGAIN));
+            match lowered {
+                Ok(None) => return then(Verdict::ReadAgain),
+                Ok(Some(size)) => this.cache.known().found_size(inode, size, before),
+                Err(errno) => {
+                    tracing::debug!(%inode, %errno, "cannot check the kernel's size of a file");
+                    this.lacks_privilege.store(errno == Errno::PERM, Ordering::Relaxed);
+                }
+            }
+            then(Verdict::Answer);
+        });
+    }
+
+    /// Returns the kernel's size of a file once that is at most `end`. Blocks.
+    fn lower(self: &Arc<Self>, inode: InodeId, end: u64) -> Result<Option<u64>, Errno> {
+        let file = Arc::new(self.open(inode)?);
+        let probe = Arc::new(Probe { end, is_outdated: AtomicBool::new(false) });
+        let deadline = Instant::now() + LOWER_TIME_MAX;
+        let mut asking: Option<std::thread::JoinHandle<()>> = None;
+        while !probe.is_outdated.load(Ordering::SeqCst) && Instant::now() < deadline {
+            let size = shown_size(&file, AtFlags::STATX_DONT_SYNC)?;
+            if size <= end {
+                return Ok(Some(size));
+            }
+            // A reply that the kernel applies blocks its thread on the locked pages. One that it ignores does not.
+            if asking.as_ref().is_none_or(std::thread::JoinHandle::is_finished) {
+                let (this, file, probe) = (self.clone(), file.clone(), probe.clone());
+                let thread = std::thread::Builder::new().name("statx".into());
+                asking = Some(thread.spawn(move || this.ask(&file, probe)).map_err(|_| Errno::AGAIN)?);
+            }
+            std::thread::sleep(POLL);
+        }
+        Ok(None)
+    }
+
+    fn open(&self, inode: InodeId) -> Result<OwnedFd, Errno> {
+        let (point, device) = self.view.point().zip(self.view.get().device).ok_or(Errno::NODEV)?;
+        let root = rustix::fs::open(point, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        inode_on(device, &root).ok_or(Errno::XDEV)?;
+        kernel::open_node(root.as_fd(), inode.0, self.view.generation_of(inode))
+    }
+
+    fn ask(&self, file: &OwnedFd, probe: Arc<Probe>) {
+        let thread = kernel::this_thread();
+        self.probes.lock().insert(thread, probe.clone());
+        if shown_size(file, AtFlags::STATX_FORCE_SYNC).is_err() {
+            probe.is_outdated.store(true, Ordering::SeqCst);
+        }
+        self.probes.lock().remove(&thread);
+    }
+
+    /// Answers a GETATTR of the mount's own. Returns any other.
+    pub fn answer_probe(&self, reply: Reply, inode: InodeId) -> Option<Reply> {
+        let Some(probe) = self.probes.lock().get(&reply.pid()).cloned() else { return Some(reply) };
+        let replies = self.replies.clone();
+        self.calls.ask_attributes(reply, inode, move |reply, attributes| {
+            // A larger size would expose the zeros of the pages that are cached.
+            if attributes.size > probe.end {
+                reply.error(Errno::AGAIN)
+            } else {
+                replies.answer_attributes(reply, attributes)
+            }
+        });
+        None
+    }
+}
+
+fn shown_size(file: &OwnedFd, how: AtFlags) -> Result<u64, Errno> {
+    Ok(rustix::fs::statx(file, "", AtFlags::EMPTY_PATH | how, StatxFlags::SIZE)?.stx_size)
+}
