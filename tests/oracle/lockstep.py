@@ -105,8 +105,9 @@ class Lockstep:
             step = rules.an_unseen_caller_has_only_its_primary_group(step)
         if self._was_shared and rules.an_unread_call_loses_its_append_flag(step, self.is_unread(step)):
             return None
-        step = rules.io_uring_does_not_move_the_position(step, self.volume.mounts[step.host].options)
         slots = self.reference.slots(step.process)
+        _, flags = slots["fds"].get(step.get("fd"), (None, os.O_RDONLY))
+        step = rules.io_uring_does_not_move_the_position(step, self.volume.mounts[step.host].options, flags)
         step = self.reference.resolve(step, slots)
         if step is None:
             return None

@@ -27,7 +27,8 @@ def resolve_lanes(lockstep, lanes):
 def race(lockstep, lanes, offsets_us=()):
     """Starts the lanes at once, or each after its offset."""
     lockstep.publish_stores()
-    lanes = resolve_lanes(lockstep, [[step for step in lane if _is_atomic(lockstep, step)] for lane in lanes])
+    lanes = [[step for step in lane if not rules.long_allocations_are_not_atomic(step)] for lane in lanes]
+    lanes = resolve_lanes(lockstep, lanes)
     for step, _ in (entry for lane in lanes.values() for entry in lane):
         history = lockstep.reference.history
         takes_lock = step.name == "lock" and step.get("kind") != "UNLCK"
@@ -55,16 +56,6 @@ def race(lockstep, lanes, offsets_us=()):
     lockstep.streams.lose_track()
     for step in appends:
         lockstep.call(call(step.process, "seek", fd=step.get("fd"), offset=0, whence="SET"))
-
-
-def _is_atomic(lockstep, step):
-    fd = step.get("fd")
-    _, flags = lockstep.reference.slots(step.process)["fds"].get(fd, (None, None))
-    is_unread = step.host in lockstep.hosts and lockstep.is_unread(step)
-    if rules.long_unread_appends_are_not_atomic(step, is_unread, flags or 0):
-        return False
-    position = flags is not None and lockstep.reference.query(step.process, "seek", fd=fd, offset=0, whence="CUR")
-    return isinstance(position, Errno) or flags is None or not rules.long_writes_are_not_atomic(step, flags, position)
 
 
 def _find_order(lockstep, lanes, appends):

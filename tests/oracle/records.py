@@ -86,10 +86,7 @@ def _check_path(lockstep, shift, path):
             raise Finding(f"reading them gives {data}", path)
         if data != views[0]:
             raise Finding("the hosts disagree", f"{path} has {len(data)} bytes on one, and {len(views[0])} on another")
-    if not any(rules.long_unread_appends_are_not_atomic(task.step, lockstep.is_unread(task.step)) for task in writes):
-        _check_records(views[0], writes, has_failures)
-    elif not has_failures and len(views[0]) != sum(task.step.get("size") for task in writes):
-        raise Finding("a log has another length than its records", path)
+    _check_records(views[0], writes, has_failures)
     for step, (offset, data) in (task for task in tasks if task.step.name == "follow" and not has_failures):
         if views[0][offset : offset + len(data)] != data:
             raise Finding("a reader saw bytes that did not stay", f"{step}: {len(data)} bytes at {offset}")

@@ -11,7 +11,6 @@ import linux
 from program import Step
 from results import CLOCK_NS_MIN, Attributes
 
-_REQUEST_PAGES = 256
 _CHUNK_BYTES = 4 << 20
 # The leader fences after 10 s of silence. The rest is for a loaded machine, and for finding the leader again.
 _HARMLESS_SILENCE_SECONDS = 3
@@ -74,13 +73,10 @@ def a_cached_inode_keeps_its_handle(step, mode, file):
     return file is None and not asks_mount
 
 
-def long_writes_are_not_atomic(step, flags, position):
-    """Applies in races: to a write of several requests, and to a change of several chunks. Appends are atomic."""
-    if step.name not in ("write", "fallocate") or _appends(step, flags):
-        return False
-    start, size = step.get("offset", position), step.get("size")
-    pages = step.get("pieces", 1) + size // linux.PAGE + 1
-    return (step.name == "write" and pages > _REQUEST_PAGES) or start // _CHUNK_BYTES != (start + size) // _CHUNK_BYTES
+def long_allocations_are_not_atomic(step):
+    """Applies in races, to a change of several chunks."""
+    start, size = step.get("offset"), step.get("size")
+    return step.name == "fallocate" and start // _CHUNK_BYTES != (start + size) // _CHUNK_BYTES
 
 
 def equal_renames_need_an_unused_retry(racing_calls):
@@ -91,13 +87,6 @@ def equal_renames_need_an_unused_retry(racing_calls):
 
 def an_unread_call_loses_its_append_flag(step, is_unread):
     return is_unread and step.name == "write" and "APPEND" in step.get("flags", "")
-
-
-def long_unread_appends_are_not_atomic(step, is_unread, flags=0):
-    """Applies in races and jobs. Of a job's log with such records, the tester checks the length."""
-    if not is_unread or not (_appends(step, flags) or step.get("how") == "append"):
-        return False
-    return min(step.get("pieces", 1), step.get("size")) + step.get("size") // linux.PAGE + 1 > _REQUEST_PAGES
 
 
 def a_killed_pid_namespace_may_leave_calls_hanging(contained):
@@ -113,9 +102,10 @@ def an_unseen_caller_has_only_its_primary_group(step):
     return step.with_arguments(user=1) if step.get("user") else step
 
 
-def io_uring_does_not_move_the_position(step, mount_options):
-    """Applies to each descriptor of a sole mount too, since the tester cannot tell when that has the volume lease."""
-    if "exclusive" in mount_options or "writeback_cache" in mount_options:
+def io_uring_does_not_move_the_position(step, mount_options, flags):
+    """Applies on a sole mount too, since the tester cannot tell when that has the volume lease."""
+    may_be_direct = flags & os.O_ACCMODE != os.O_RDWR
+    if "exclusive" in mount_options or "writeback_cache" in mount_options or not may_be_direct:
         return step
     uses_position = step.name in ("read", "write") and step.get("offset") is None
     return step.with_arguments(offset=0) if step.get("ring") and uses_position else step
