@@ -54,6 +54,8 @@ struct Table {
     /// The names that have timed out before this are settled.
     horizon: Time,
     is_settling: bool,
+    /// The name that the kernel was last made to drop, with its inode.
+    dropped: Option<(u64, InodeId)>,
 }
 
 impl Table {
@@ -171,9 +173,21 @@ impl Aliases {
         self.table.lock().inodes.contains_key(&self.hash(place))
     }
 
-    /// Records that the kernel drops a name. Returns whether it had it.
+    /// Records that a lookup fails, so that the kernel drops the name. Returns whether it had it.
+    ///
+    /// Otherwise that lookup holds the directory's lock, which settles the name of the inode that was there. An exchange
+    /// moves two inodes, and would else cost a call a second retry, which the kernel does not make.
     pub fn vacate(&self, place: &Place) -> bool {
-        self.table.lock().inodes.remove(&self.hash(place)).is_some()
+        let name = self.hash(place);
+        let mut table = self.table.lock();
+        if let Some(inode) = table.inodes.remove(&name) {
+            table.dropped = Some((name, inode));
+            return true;
+        }
+        if let Some((_, inode)) = table.dropped.take_if(|(dropped, _)| *dropped == name) {
+            table.all_mut(inode).filter(|alias| alias.name == name).for_each(|alias| alias.until = SETTLED);
+        }
+        false
     }
 
     /// Records a removal on this host.

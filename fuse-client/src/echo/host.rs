@@ -464,6 +464,10 @@ impl MountHost {
             cache.places().holds_no_directory(place);
         }
         for (actor, place) in [(names[0].1, &to), (target.filter(|_| is_exchange), &from)] {
+            // What comes from offstage has had no alias to move.
+            if let Some(actor) = actor.filter(|_| place.parent != OFFSTAGE.inode) {
+                cache.aliases().put(shown(actor).inode, place);
+            }
             let Some(Actor::Real(Node { inode, kind: FileKind::Directory })) = actor else { continue };
             if place.parent == OFFSTAGE.inode {
                 cache.places().remove(inode);

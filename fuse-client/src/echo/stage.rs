@@ -9,6 +9,8 @@
 //! * That invalidation also overtakes the replies to programs, so the kernel would keep an old mode or size. Directories
 //!   and open files therefore get true attributes instead.
 //! * The kernel keeps its names after a refusal (see [`refusal`]).
+//! * Each name that an echo gives the kernel is among the aliases, also that of a double. Otherwise the mount would take
+//!   its revalidation for a fresh lookup, and two equal renames could both succeed (see `fs::races`).
 
 use super::delays::Delays;
 use super::local::LocalChanges;
@@ -91,6 +93,8 @@ pub(crate) struct Stage {
     /// The attributes of the evicted directories that the echoes of this batch pass, for the same reason as
     /// [`Script::first_attributes`]. `None` if the cluster has not given them.
     ancestors: Mutex<HashMap<InodeId, Option<Attributes>>>,
+    /// The lookup count of each double.
+    doubles: Mutex<HashMap<InodeId, u64>>,
     local: LocalChanges,
     delays: Delays,
     newcomers: Newcomers,
@@ -111,6 +115,7 @@ impl Stage {
             threads: Threads::new(store),
             state,
             ancestors,
+            doubles: Mutex::default(),
             local,
             delays,
             newcomers: Newcomers::default(),
@@ -258,8 +263,11 @@ impl Stage {
             Operation::Flush { .. } | Operation::SetLock { .. } => Ok(Answer::Done),
             _ if !is_playing => Err(IDLE),
             _ if !is_shown => Err(refusal(&request.operation)),
-            Operation::MakeNode { .. } | Operation::MakeDirectory { .. } => {
+            Operation::MakeNode { name, .. } | Operation::MakeDirectory { name, .. } => {
                 let created = state.script.as_ref().and_then(|script| script.created);
+                if let Some((node, name)) = created.zip(FileName::new(name).ok()) {
+                    self.view.cache().aliases().put(node.inode, &Place { parent: inode, name });
+                }
                 created.map(|node| self.entry(node, self.made_up(node))).ok_or(Errno::INTR)
             }
             Operation::Unlink { .. }
@@ -297,7 +305,7 @@ impl Stage {
             // Or a directory on the way to the name, which stays where the kernel has it.
             Some((_, true)) | None => Some(self.occupant(&place).ok_or(Errno::INTR)?),
         };
-        if let Some(node) = node.filter(|node| !is_double(node.inode) && parent != OFFSTAGE.inode) {
+        if let Some(node) = node.filter(|_| parent != OFFSTAGE.inode) {
             self.view.cache().aliases().put(node.inode, &place);
         }
         if scripted.is_some() {
@@ -307,7 +315,9 @@ impl Stage {
     }
 
     fn entry(&self, node: Node, attributes: Attributes) -> Answer {
-        if !is_double(node.inode) {
+        if is_double(node.inode) {
+            *self.doubles.lock().entry(node.inode).or_default() += 1;
+        } else {
             self.view.cache().known().count_lookup(node.inode, node.kind);
         }
         Answer::Entry(Entry {
@@ -317,6 +327,17 @@ impl Stage {
             name_valid: Duration::ZERO,
             attributes_valid: Duration::ZERO,
         })
+    }
+
+    /// Subtracts lookups of an inode that the kernel has forgotten, if that is a double.
+    fn forget_double(&self, inode: InodeId, count: u64) {
+        let mut doubles = self.doubles.lock();
+        let Some(left) = doubles.get_mut(&inode) else { return };
+        *left = left.saturating_sub(count);
+        if *left == 0 {
+            doubles.remove(&inode);
+            self.view.cache().aliases().remove(inode);
+        }
     }
 
     /// A wrong type would make the kernel fail all further calls on the inode.
@@ -395,10 +416,18 @@ impl Service for Staged {
                 let reply = self.stage.delays.apply(&request, reply);
                 self.inner.serve(request, reply)
             }
-            // The performer may be the last to let go of an unmounted file system.
-            (Operation::Destroy | Operation::SyncAll | Operation::Forget { .. } | Operation::BatchForget(_), _) => {
+            (Operation::Forget { count }, _) => {
+                self.stage.forget_double(request.inode, *count);
                 self.inner.serve(request, reply);
             }
+            (Operation::BatchForget(forgotten), _) => {
+                for (inode, count) in forgotten {
+                    self.stage.forget_double(*inode, *count);
+                }
+                self.inner.serve(request, reply);
+            }
+            // The performer may be the last to let go of an unmounted file system.
+            (Operation::Destroy | Operation::SyncAll, _) => self.inner.serve(request, reply),
             (_, Sender::Performer) => self.stage.answer(&request, reply),
             (_, Sender::Former) => reply.error(refusal(&request.operation)),
             (_, Sender::Program) if is_double(request.inode) => reply.error(Errno::STALE),
