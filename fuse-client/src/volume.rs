@@ -35,6 +35,10 @@ pub trait Volume: Send + Sync + 'static {
     fn has_outage(&self) -> bool;
     /// Whether a call waits until another program releases a lock or closes a file.
     fn awaits_program(&self, id: CallId) -> bool;
+    /// Whether a write call to a file may be waiting for another host's turn at a second file.
+    fn may_await_other_turn(&self, _inode: InodeId) -> bool {
+        false
+    }
     /// The mount's session.
     fn session(&self) -> Option<SessionId>;
     /// How long the kernel may cache a reply sent now. Zero forbids caching.
@@ -114,6 +118,10 @@ impl Volume for Client {
 
     fn awaits_program(&self, id: CallId) -> bool {
         Client::awaits_program(self, id)
+    }
+
+    fn may_await_other_turn(&self, inode: InodeId) -> bool {
+        Client::may_await_other_turn(self, inode)
     }
 
     fn session(&self) -> Option<SessionId> {

@@ -259,20 +259,25 @@ fn signals_and_unmounts_work_during_an_outage() {
         "read = os.open('f', os.O_RDONLY); ready(); os.pread(read, 4096, 0)",
         "ready(); os.open('f', os.O_RDONLY)",
         "ready(); os.open('new', os.O_CREAT | os.O_RDWR)",
-        "f = os.open('f', os.O_RDWR); ready(); os.pwrite(f, b'y', 0); os.fsync(f)",
+        "f = os.open('own', os.O_RDWR); ready(); os.pwrite(f, b'y', 0); os.fsync(f)",
         "f = open('f', 'r+'); ready(); fcntl.lockf(f, fcntl.LOCK_EX)",
         "f = open('f', 'r+'); ready(); fcntl.flock(f, fcntl.LOCK_EX)",
     ];
     let variants =
         [("", Signal::INT), ("signal.signal(signal.SIGINT, signal.SIG_DFL)", Signal::INT), ("", Signal::KILL)];
-    // Each process creates its file in its own directory: one that waits for another's directory lock in the kernel
+    // Each process creates or writes its file in its own directory: one that waits for another's inode lock in the kernel
     // cannot be killed first. The other mount makes the directories: a mount holds the write lease on a directory that
-    // it has made, and would create the file without a server.
-    (0..variants.len()).for_each(|n| std::fs::create_dir(paths[0].join(format!("v{n}"))).expect("made"));
+    // it has made, and would create the file without a server. It keeps the files open for the same reason.
+    let make = |n: usize| {
+        std::fs::create_dir(paths[0].join(format!("v{n}"))).expect("made");
+        std::fs::File::create(paths[0].join(format!("v{n}/own"))).expect("made")
+    };
+    let shared: Vec<_> = (0..variants.len()).map(make).collect();
     let mut waiting = Vec::new();
     for call in calls {
         for (n, (before, signal)) in variants.into_iter().enumerate() {
-            let child = caller(&paths[1], before, &call.replace("'new'", &format!("'v{n}/new'")));
+            let own_call = call.replace("'new'", &format!("'v{n}/new'")).replace("'own'", &format!("'v{n}/own'"));
+            let child = caller(&paths[1], before, &own_call);
             waiting.push((child, call, before, signal));
         }
     }
@@ -304,7 +309,7 @@ fn signals_and_unmounts_work_during_an_outage() {
     }
     let (longest, what) = late.into_iter().max().expect("there are calls");
     bound::check(&format!("the slowest exit ({what})"), longest, ENDS_WITHIN);
-    drop(holder);
+    drop((holder, shared));
     // Unmount one mount normally and one by force. Their processes exit or are killed.
     for (path, lazy) in paths.iter().zip([false, true]) {
         let mut umount = Command::new("umount");

@@ -6,8 +6,8 @@ use crate::two_mounts::mounts;
 use holdfast_tests::{Cluster, Options, can_mount, note, until};
 use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -57,6 +57,9 @@ fn two_hosts_together_keep_to_each_limit() {
     let logs = hosts.each_ref().map(|host| open(&host.join("log")));
     // The hosts take the file's lease from each other, which must not let them past the limit.
     let appends = rate(|host, _| (&logs[host]).write_all(&block).expect("appended"));
+    // A read from the page cache costs the cluster nothing, and does not count.
+    let direct = |host: &PathBuf| File::options().read(true).custom_flags(libc::O_DIRECT).open(host.join("log"));
+    let logs = hosts.each_ref().map(|host| direct(host).expect("opened"));
     let reads = rate(|host, _| logs[host].read_exact_at(&mut block.clone(), 0).expect("read"));
     let changes = rate(|host, number| std::fs::create_dir(hosts[host].join(format!("{host}-{number}"))).expect("made"));
     let ratios = [appends / 32.0, reads / 32.0, changes / 25.0];

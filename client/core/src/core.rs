@@ -299,6 +299,11 @@ impl ClientCore {
         self.mount.sharing.locks.is_waiting(id.into()) || self.mount.cx.sink.calls.open_wait(id).is_some()
     }
 
+    /// Whether a write call to a file may be waiting for another host: its buffer may map a file whose read waits for a turn.
+    pub fn may_await_other_turn(&self, inode: InodeId) -> bool {
+        self.mount.cx.sink.calls.has_read_awaiting_turn_beside(inode)
+    }
+
     /// The storage nodes that are down, if a group cannot serve without them.
     pub fn missing_nodes(&self, group: GroupId) -> BTreeSet<NodeId> {
         self.mount.cx.metadata.cluster.missing_nodes(group)

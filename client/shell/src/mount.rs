@@ -408,6 +408,11 @@ impl Client {
         self.shared.lock().core.awaits_program(id)
     }
 
+    /// Whether a write call to a file may be waiting for another host's turn at a second file.
+    pub fn may_await_other_turn(&self, inode: InodeId) -> bool {
+        self.shared.lock().core.may_await_other_turn(inode)
+    }
+
     /// What would be lost if the session ended now.
     pub fn unflushed(&self) -> Vec<LostFile> {
         self.shared.lock().core.unflushed()

@@ -367,11 +367,33 @@ impl FileCache {
         }
         let cache = self.clone();
         crate::pool::run(move || {
-            while *cache.echoed.lock() == echo && learned.elapsed() < ECHO_WAIT_MAX {
-                std::thread::sleep(POLL);
-            }
+            cache.await_echo(echo, learned);
             cache.announce_now(files, learned, then);
         });
+    }
+
+    /// Calls `reply` to answer an echo's `SETATTR`, and holds the file's other replies back until the kernel has applied
+    /// that one. It would otherwise undo a size that a reader has been given meanwhile.
+    pub fn set_for_echo(self: &Arc<Self>, inode: InodeId, reply: impl FnOnce() + Send + 'static) {
+        if !self.readers.has(inode) {
+            return reply();
+        }
+        let (cache, echo) = (self.clone(), *self.echoed.lock());
+        crate::pool::run(move || {
+            cache.readers.without_replies(inode, || {
+                reply();
+                if echo.1 == Some(inode) {
+                    cache.await_echo(echo, Instant::now());
+                }
+            });
+        });
+    }
+
+    /// Blocks until this echo is over, or has had its time.
+    fn await_echo(&self, echo: (u64, Option<InodeId>), since: Instant) {
+        while *self.echoed.lock() == echo && since.elapsed() < ECHO_WAIT_MAX {
+            std::thread::sleep(POLL);
+        }
     }
 
     /// Runs an echo on a file. Its replies may have an earlier size, so announcements wait for it.

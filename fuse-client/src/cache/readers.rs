@@ -339,6 +339,13 @@ impl Readers {
         self.0.lock().files.entry(inode).and_modify(|file| file.dropped = Instant::now());
     }
 
+    /// Runs `work` while no request for the file's attributes is answered. Blocks.
+    pub fn without_replies(&self, inode: InodeId, work: impl FnOnce()) {
+        let working = self.0.lock().files.get(&inode).map(|file| file.working.clone());
+        let _working = working.as_ref().map(|working| working.lock());
+        work();
+    }
+
     fn next(&self, inode: InodeId) -> Option<(Asked, Attributes, Tell)> {
         let mut table = self.0.lock();
         let queue = &mut table.files.get_mut(&inode)?.queue;

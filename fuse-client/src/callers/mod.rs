@@ -102,7 +102,7 @@ impl Callers {
         if !holdfast_mounts::sees_all_processes() {
             tracing::info!(
                 "the mount cannot see callers outside its PID namespace: it does not know their groups and signals, and \
-                 another host's append can land inside one of theirs of over 1 MiB or 256 segments"
+                 their write where a file ended before another host extended it can fail with EINTR"
             );
         }
     }

@@ -159,7 +159,7 @@ impl Appends {
             }
             if !has_append_flag && is_appending {
                 // An asynchronous overwrite holds no lock, so it can arrive between the pieces of another call.
-                return Placement::AtOffset;
+                return self.unless_ambiguous(write, Placement::AtOffset);
             }
             return self.unless_ambiguous(write, self.place_unseen(write));
         };

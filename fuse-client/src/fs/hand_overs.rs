@@ -36,8 +36,8 @@ const THREADS_MAX: usize = 32;
 const PATIENCE_MIN: Duration = Duration::from_millis(100);
 /// The time that the served requests get before the next attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
-/// A call that sends no request for this long loses the file, and its next request fails. It may be waiting for a file of
-/// the very host that waits for this one.
+/// A call that may have waited this long for another file's turn loses its own file, and its next request fails. The host
+/// that has that turn may be waiting for this one.
 const CALL_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// The rest of a request.
@@ -135,9 +135,9 @@ impl HandOvers {
         write();
     }
 
-    /// Whether a program's write belongs to a call that has lost its file. Another host may have written in between.
-    pub fn is_of_abandoned_call(&self, inode: InodeId) -> bool {
-        self.table.lock().abandoned.get(&inode).is_some_and(|barrier| barrier.progress() == Progress::Blocked)
+    /// Returns whether a program's write belongs to a call that has lost its file. Another host may have written in between.
+    pub fn take_abandoned_call(&self, inode: InodeId) -> bool {
+        self.table.lock().abandoned.remove(&inode).is_some_and(|barrier| barrier.progress() == Progress::Blocked)
     }
 
     // ---- hand-overs ----
@@ -185,7 +185,7 @@ impl HandOvers {
                 return;
             }
             tracing::debug!(%inode, is_done, "a hand-over starts again");
-            patience = CALL_SILENCE_MAX.min(2 * patience);
+            patience = (2 * patience).min(2 * CALL_SILENCE_MAX);
             MutexGuard::unlocked(table, || std::thread::sleep(RETRY_PAUSE));
         }
     }
@@ -236,26 +236,27 @@ impl HandOvers {
         let cache = self.cache.clone();
         let barrier =
             self.start(table, move || cache.kernel().into_iter().for_each(|kernel| kernel.await_write_calls(inode)));
-        let mut heard_at = Instant::now();
+        let (mut heard_at, mut unblocked_at) = (Instant::now(), Instant::now());
         while !barrier.is_done() {
-            let gate = gate(table, inode);
-            let silence = heard_at.elapsed();
-            if !gate.writes.is_empty() {
+            if !gate(table, inode).writes.is_empty() {
                 if barrier.progress() == Progress::Blocked {
                     serve_writes(table, inode);
-                    heard_at = Instant::now();
+                    (heard_at, unblocked_at) = (Instant::now(), Instant::now());
                 } else {
                     self.changed.wait_for(table, POLL);
                 }
-            } else if silence >= CALL_SILENCE_MAX {
-                tracing::warn!(%inode, "a write call is stuck while another host waits for its file; the rest of it will fail");
+            } else if unblocked_at.elapsed() >= CALL_SILENCE_MAX {
+                tracing::warn!(%inode, "a write waits for the turn at a second file, and loses its own; the rest of it will fail");
                 table.abandoned.retain(|_, barrier| !barrier.is_done());
                 table.abandoned.insert(inode, barrier);
                 break;
-            } else if silence >= patience && gate.has_waiters() {
+            } else if heard_at.elapsed() >= patience && gate(table, inode).has_waiters() {
                 return Err(Stuck);
-            } else {
-                self.changed.wait_for(table, patience);
+            } else if self.changed.wait_for(table, PATIENCE_MIN).timed_out() || heard_at.elapsed() >= PATIENCE_MIN {
+                let may_be_cycle = || self.volume.may_await_other_turn(inode) && !self.volume.has_outage();
+                if !MutexGuard::unlocked(table, may_be_cycle) {
+                    unblocked_at = Instant::now();
+                }
             }
         }
         Ok(())

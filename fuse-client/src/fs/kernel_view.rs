@@ -91,10 +91,13 @@ impl KernelView {
         let peeked = self.read(Peek::Attributes(inode));
         pool::run(move || match peeked.recv_timeout(ATTRIBUTES_TIMEOUT) {
             Ok(Ok(Answered::Attributes(attributes))) => {
-                let recorder = replies.clone();
+                let (recorder, cache) = (replies.clone(), files.clone());
                 let tell = move |current| {
-                    let current = recorder.for_echo(&reply, asked, current, is_set);
-                    reply.finish(Ok(answer(Some(current))));
+                    let send = move || {
+                        let current = recorder.for_echo(&reply, asked, current, is_set);
+                        reply.finish(Ok(answer(Some(current))));
+                    };
+                    if is_set { cache.set_for_echo(inode, send) } else { send() }
                 };
                 // A drop of the pages would make the kernel ignore a short read, and a copy would go on with zeros.
                 if files.is_cut(inode) || files.may_skip_pages(&attributes) {

@@ -102,7 +102,7 @@ impl Writes {
         if write.from_cache {
             return self.place(reply, write);
         }
-        if self.hand_overs.is_of_abandoned_call(write.inode) {
+        if self.hand_overs.take_abandoned_call(write.inode) {
             return self.fail(reply, write, Errno::IO);
         }
         let cached = if write.is_direct() { 0..0 } else { write.offset..write.end() };

@@ -53,8 +53,8 @@ struct Mapped {
 pub(crate) struct Mappings {
     files: BTreeMap<InodeId, Mapped>,
     hand_overs: u64,
-    /// The hand-overs for the release of the volume lease have begun.
-    pub is_handing_over_volume: bool,
+    /// When the hand-overs for the release of the volume lease have begun, or one of them has ended.
+    pub volume_progress_at: Option<Instant>,
 }
 
 impl Mappings {

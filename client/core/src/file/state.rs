@@ -306,7 +306,7 @@ impl File {
             *versions += 1;
             self.version = *versions;
         }
-        if self.mode.is_through() && attributes.size > self.length() {
+        if self.mode.is_through() && !self.queue.is_changing_data() && attributes.size > self.length() {
             self.turn.on_grown_elsewhere();
         }
         let generation = self.base.generation;

@@ -5,7 +5,7 @@
 //!
 //! | writes are buffered | because |
 //! | --- | --- |
-//! | in a contested turn | the hosts' calls overlap, so none of them depends on the order |
+//! | in a contested turn beside other writers | the hosts' calls overlap, so none of them depends on the order |
 //! | after a few writes in one turn, if no other host has the file open for writing | no reader has looked meanwhile |
 
 use holdfast_types::Instant;
@@ -33,6 +33,8 @@ pub(crate) struct FileTurn {
     is_recalled_early: bool,
     /// A call has had to wait before the last lease was released.
     is_contested: bool,
+    /// Other hosts had the file open for writing in the last turn.
+    had_other_writers: bool,
     used_at: Instant,
     retry_at: Instant,
     /// The file has grown while it was in use here, and this mount had no lease.
@@ -49,7 +51,8 @@ impl FileTurn {
         }
         self.is_asking = true;
         let is_contested = self.is_contested || self.granted.is_some_and(|granted| granted.terms.is_contested);
-        let usage = if usage == FileUse::Change && is_contested { FileUse::Buffer } else { usage };
+        let may_buffer = is_contested && self.had_other_writers;
+        let usage = if usage == FileUse::Change && may_buffer { FileUse::Buffer } else { usage };
         Some(TurnTerms { usage, is_contested })
     }
 
@@ -86,6 +89,7 @@ impl FileTurn {
 
     pub fn on_granted(&mut self, terms: TurnTerms, has_other_writers: bool, now: Instant) {
         self.granted = Some(Granted { terms, has_other_writers, waited: 0 });
+        self.had_other_writers = has_other_writers;
         self.used_at = now;
     }
 
@@ -111,7 +115,8 @@ impl FileTurn {
     /// Whether a write must wait for its commit. `writes_min` writes that have waited earn the right to buffer.
     pub fn commits(&self, is_append: bool, writes_min: u32) -> bool {
         self.granted.is_some_and(|granted| {
-            let may_buffer_append = granted.terms.is_contested || granted.has_earned(writes_min);
+            let may_buffer_append =
+                (granted.terms.is_contested && granted.has_other_writers) || granted.has_earned(writes_min);
             granted.terms.usage != FileUse::Buffer && !(is_append && may_buffer_append)
         })
     }
@@ -165,6 +170,15 @@ mod tests {
             assert_eq!(turn.commits(true, 2), has_other_writers);
             assert!(turn.commits(false, 2), "an overwrite needs the leader's consent");
         }
+    }
+
+    #[test]
+    fn a_contest_with_readers_buffers_nothing() {
+        let mut turn = FileTurn::default();
+        turn.contest();
+        take(&mut turn, FileUse::Read, false);
+        assert_eq!(take(&mut turn, FileUse::Change, false), TurnTerms { usage: FileUse::Change, is_contested: true });
+        assert!(turn.commits(false, 2) && turn.commits(true, 2));
     }
 
     #[test]

@@ -77,6 +77,8 @@ pub(crate) struct Lease {
     pub(super) invalidating: Option<u64>,
     /// The service has granted it again, and the answer to its release is still in flight.
     pub(super) is_regranted: bool,
+    /// It begins to drain once the kernel has given its file up.
+    pub(super) is_handing_over: bool,
 }
 
 impl Lease {
@@ -90,6 +92,7 @@ impl Lease {
             used: Instant(0),
             invalidating: None,
             is_regranted: false,
+            is_handing_over: false,
         }
     }
 

@@ -232,6 +232,11 @@ impl Leases {
         self.is(inode, State::Draining)
     }
 
+    /// Whether other hosts may be waiting for the requests under an inode's own lease.
+    pub fn is_awaited(&self, inode: InodeId) -> bool {
+        self.is_draining(inode) || (self.is_held(inode) && self.get(inode).is_some_and(|lease| lease.is_handing_over))
+    }
+
     /// Whether the release of an inode's own lease is in flight, so that other hosts may already change the inode.
     pub fn is_releasing(&self, inode: InodeId) -> bool {
         self.is(inode, State::Releasing)
@@ -422,6 +427,10 @@ impl Leases {
                 self.draining.insert(*inode);
             }
         }
+    }
+
+    pub fn begin_hand_over(&mut self, inode: InodeId) {
+        self.inodes.entry(inode).and_modify(|lease| lease.is_handing_over = true);
     }
 
     /// The kernel cache is empty, as the recall with this number has demanded.

@@ -94,7 +94,7 @@ pub(super) fn restart(mount: &mut Mount, caller: Caller, call: Call) {
 }
 
 pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
-    let Mount { cx, data, writes, .. } = mount;
+    let Mount { cx, data, writes, sharing, .. } = mount;
     if !cx.sink.calls.is_pending(id) {
         return;
     }
@@ -120,6 +120,8 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         _ if !cx.session.is_attached() || check!("calls wait for a recovery or a replay", cx.is_recovering()) => {
             return cx.sink.calls.park(WaitFor::Session, id, call);
         }
+        // Another host's pause may be waiting for the file.
+        _ if writes.pause.is_draining() && file_turns::holds_up_hand_over(&data.files, &sharing.mappings, &call) => {}
         _ if writes.pause.holds_calls() && call.is_change() => return cx.sink.calls.hold(WaitFor::Unpause, id, call),
         _ if blocks::needs_map(&cx.metadata.cluster, &data.files, &call) => {
             return cx.sink.calls.park(WaitFor::Map, id, call);
@@ -212,7 +214,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::HandedOver { inode, number, has_waiters } => {
-            file_turns::on_handed_over(&mut data.files, &mut sharing.mappings, inode, number, has_waiters);
+            file_turns::on_handed_over(cx.now(), &mut data.files, &mut sharing.mappings, inode, number, has_waiters);
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::ForeignEnd { handle } => file_turns::tell_foreign_end(&mut cx.sink, &mut data.files, id, handle),

@@ -196,6 +196,13 @@ impl Calls {
         self.parked.get(reason).map_or(&[], Vec::as_slice)
     }
 
+    /// Whether a read waits for a turn at another file than this one.
+    pub fn has_read_awaiting_turn_beside(&self, inode: InodeId) -> bool {
+        let is_elsewhere = |reason: &WaitFor| matches!(reason, WaitFor::Turn(other) if *other != inode);
+        let mut calls = self.parked.iter().filter(|(reason, _)| is_elsewhere(reason)).flat_map(|(_, calls)| calls);
+        calls.any(|(caller, call)| matches!(call, Call::Read { .. }) && self.is_pending(*caller))
+    }
+
     pub fn unpark(&mut self, reason: &WaitFor) -> Vec<(Caller, Call)> {
         self.parked.remove(reason).unwrap_or_default()
     }

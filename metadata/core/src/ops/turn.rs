@@ -7,13 +7,15 @@
 //! * A turn at a whole file has the same rows. After a `TakeTurn`, other sessions have that file open only for reading.
 //!   After a `TakeFile`, they may have it open for writing, and their changes recall the turn first.
 
-use super::{InodeRow, Op, in_the_way, lease_rows, writers};
+use super::{InodeRow, Op, in_the_way, lease_rows, obstacles, writers};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{FileLease, FileUse, Reservation, Rights, TurnTerms};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, Outcome};
+use holdfast_wire::open::Access;
 
 impl Op<'_, '_> {
     /// Applies a `TakeTurn` of the log entry `at`.
@@ -91,6 +93,19 @@ impl Op<'_, '_> {
         }
         let has_other_writers = writers(self.txn, self.volume, inode)?.iter().any(|writer| *writer != self.session);
         Ok(FileLease::Turn { terms, has_other_writers })
+    }
+
+    /// Records the open of a resuming mount if another session has a turn at the file. Returns whether it has done so. A
+    /// turn does not show that its holder has replaced that mount, because reading takes one too.
+    pub(crate) fn open_beside_turn(&mut self, inode: InodeId, access: Access) -> Applied<bool> {
+        let Some(holder) = lease_rows::holder(self.txn, self.volume, inode)? else { return Ok(false) };
+        let may_open = self.txn.level()?.has(Feature::FileTurns)
+            && lease_rows::is_turn(self.txn, holder, self.volume, inode)?
+            && obstacles(self.txn, self.volume, inode, self.session, Intent::Open(access))?.is_empty();
+        if may_open {
+            self.add_opener(inode, access)?;
+        }
+        Ok(may_open)
     }
 
     /// Prepares the grant of a lease on a file that other sessions may have open. A read without a lease fetches its bytes

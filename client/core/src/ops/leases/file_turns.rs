@@ -22,10 +22,14 @@ use crate::ops::state::purpose::Purpose;
 use crate::ops::state::requester::Requester;
 use crate::rpc::Cluster;
 use crate::sink::{Sink, Timer, WaitFor};
-use holdfast_types::{InodeId, LogIndex, check};
+use holdfast_types::{InodeId, Instant, LogIndex, check};
 use holdfast_wire::lease::{FileLease, FileUse, Grant, Rights, Scope};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
+use std::time::Duration;
+
+/// The hand-overs for the volume lease start again if calls wait for them, and none has ended for this long.
+const VOLUME_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Whether the rule of this module applies.
 pub(crate) fn are_required(config: &Config, cluster: &Cluster) -> bool {
@@ -72,7 +76,7 @@ pub(in crate::ops) fn admit(
         None
     } else if cx.leases.is_ending(Scope::Volume) {
         let may_use = mappings.delayed_recall(inode).is_some() && !mappings.is_handed_over(inode);
-        (mappings.is_handing_over_volume && !may_use).then_some(WaitFor::VolumeRelease)
+        (mappings.volume_progress_at.is_some() && !may_use).then_some(WaitFor::VolumeRelease)
     } else {
         (!use_lease(cx, files, mappings, inode, usage, &call)).then_some(WaitFor::Turn(inode))
     };
@@ -187,7 +191,7 @@ fn accept(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: Inode
         FileLease::Turn { .. } => Rights::BESIDE_READERS,
     };
     if !lease::accept(cx, &mut data.files, space, Grant { scope, rights, seq: at.0 }, at) {
-        lease::drain(cx, data, scope, at.0);
+        lease::decline(cx, data, inode, at);
     } else if let FileLease::Turn { terms, has_other_writers } = lease
         && let Some(file) = data.files.get_mut(inode)
     {
@@ -236,12 +240,24 @@ fn is_busy(file: &File) -> bool {
     !file.syncs().is_empty() || file.is_blocked() || file.turn.is_asking()
 }
 
-pub(super) fn begin_hand_over(sink: &mut Sink, mappings: &mut Mappings, inode: InodeId) {
+pub(super) fn begin_hand_over(cx: &mut Requester<'_>, mappings: &mut Mappings, inode: InodeId) {
     let number = mappings.begin_hand_over(inode);
-    sink.notify(Notice::HandOver { inode, number });
+    cx.hurry_hand_over(inode);
+    cx.sink.notify(Notice::HandOver { inode, number });
+}
+
+/// Whether a call is a write for which a hand-over may be waiting.
+pub(in crate::ops) fn holds_up_hand_over(files: &Files, mappings: &Mappings, call: &Call) -> bool {
+    let is_awaited = |inode| {
+        mappings
+            .delayed_recall(inode)
+            .is_some_and(|recall| matches!(recall.kind, Delay::HandOver(_)) && !recall.is_written_back)
+    };
+    matches!(call, Call::Write { .. }) && need_of(files, call).is_some_and(|(inode, _)| is_awaited(inode))
 }
 
 pub(in crate::ops) fn on_handed_over(
+    now: Instant,
     files: &mut Files,
     mappings: &mut Mappings,
     inode: InodeId,
@@ -253,6 +269,9 @@ pub(in crate::ops) fn on_handed_over(
         && let Some(file) = files.touch(inode)
     {
         mappings.set_delayed_recall(inode, Some(DelayedRecall { kind, is_written_back: true }));
+        if let Some(progress_at) = &mut mappings.volume_progress_at {
+            *progress_at = now;
+        }
         if has_waiters {
             file.turn.contest();
         }
@@ -265,14 +284,26 @@ pub(super) fn hand_over_volume(cx: &mut Context, files: &Files, mappings: &mut M
     if !are_required(&cx.config, &cx.metadata.cluster) {
         return true;
     }
-    let mut written = files.iter().filter(|file| file.open.has_writers()).map(File::inode);
-    if !std::mem::replace(&mut mappings.is_handing_over_volume, true) {
-        let mut is_done = true;
-        for inode in written {
-            begin_hand_over(&mut cx.sink, mappings, inode);
-            is_done = false;
+    let now = cx.now();
+    let written = || files.iter().filter(|file| file.open.has_writers()).map(File::inode);
+    if mappings.volume_progress_at.is_none() {
+        mappings.volume_progress_at = Some(now);
+        for inode in written() {
+            begin_hand_over(&mut cx.requester(), mappings, inode);
         }
-        return is_done;
     }
-    written.all(|inode| mappings.delayed_recall(inode).is_none_or(|recall| recall.is_written_back))
+    let is_awaited = |inode: &InodeId| mappings.delayed_recall(*inode).is_some_and(|recall| !recall.is_written_back);
+    let Some(awaited) = written().find(is_awaited) else { return true };
+    // A write to one file may wait for a page of another, which is handed over already.
+    if !cx.sink.calls.parked(&WaitFor::VolumeRelease).is_empty()
+        && let Some(due) = mappings.volume_progress_at.map(|at| at + VOLUME_PATIENCE)
+    {
+        if now < due {
+            cx.sink.timer_at(due, Timer::File(awaited));
+        } else {
+            mappings.volume_progress_at = None;
+            cx.sink.calls.wake(&WaitFor::VolumeRelease);
+        }
+    }
+    false
 }

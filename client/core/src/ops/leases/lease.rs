@@ -96,11 +96,20 @@ pub(in crate::ops) fn on_acquired(
     let at = answer.applied;
     cx.sink.calls.wake(&WaitFor::Leases);
     cx.demand.answered(asked.iter().copied().filter(|inode| !granted.contains(inode)), cx.sink.now());
-    for scope in granted.into_iter().map(Scope::Inode) {
-        let grant = Grant { scope, rights: Rights::WRITE, seq: at.0 };
+    for inode in granted {
+        let grant = Grant { scope: inode.into(), rights: Rights::WRITE, seq: at.0 };
         if !accept(cx, &mut data.files, space, grant, at) {
-            drain(cx, data, scope, at.0);
+            decline(cx, data, inode, at);
         }
+    }
+}
+
+/// Releases a lease that [`accept`] has refused. A weaker one that a writer uses stays, because only a hand-over may end
+/// it. Its release then ends both.
+pub(super) fn decline(cx: &mut Context, data: &mut FileData, inode: InodeId, at: LogIndex) {
+    let is_in_use = cx.leases.is_held(inode) && data.files.get(inode).is_some_and(|file| file.open.has_writers());
+    if !(is_in_use && file_turns::are_required(&cx.config, &cx.metadata.cluster)) {
+        drain(cx, data, inode.into(), at.0);
     }
 }
 
@@ -254,7 +263,7 @@ pub(in crate::ops) fn settle(cx: &mut Context, files: &mut Files, sharing: &Shar
 
 /// Releases the volume lease once it is drained. A mount that is leaving detaches instead.
 pub(in crate::ops) fn settle_volume(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
-    sharing.mappings.is_handing_over_volume &= cx.leases.is_ending(Scope::Volume);
+    sharing.mappings.volume_progress_at.take_if(|_| !cx.leases.is_ending(Scope::Volume));
     let is_due = cx.leases.is_releasable(Scope::Volume) && *cx.session.phase() != Phase::Leaving;
     if is_due
         && !sharing.feed.subscription.is_resting()

@@ -168,7 +168,7 @@ pub(in crate::ops) fn delay_recall(
         return true;
     }
     if file_turns::are_required(cx.config, &cx.metadata.cluster) {
-        file_turns::begin_hand_over(cx.sink, mappings, inode);
+        file_turns::begin_hand_over(cx, mappings, inode);
     } else {
         let deadline = cx.sink.now() + RECALL_DELAY_MAX;
         mappings
@@ -207,7 +207,7 @@ pub(in crate::ops) fn advance(cx: &Requester<'_>, files: &Files, sharing: &mut S
     let is_due = recall.is_some_and(|recall| match recall.kind {
         Delay::Until(deadline) => (recall.is_written_back && is_judged()) || cx.now() >= deadline,
         Delay::HandOver(_) if is_held => recall.is_written_back && is_judged(),
-        Delay::HandOver(_) => !(sharing.mappings.is_handing_over_volume && cx.leases.is_ending(Scope::Volume)),
+        Delay::HandOver(_) => !(sharing.mappings.volume_progress_at.is_some() && cx.leases.is_ending(Scope::Volume)),
     });
     if is_due {
         sharing.mappings.set_delayed_recall(inode, None);

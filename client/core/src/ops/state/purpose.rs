@@ -238,7 +238,11 @@ impl Purpose {
     }
 
     pub fn file(&self) -> Option<InodeId> {
-        if let Self::File(inode, _) | Self::HandOver(inode, _) = self { Some(*inode) } else { None }
+        if let Self::File(inode, _) | Self::HandOver(inode, _) | Self::TakeFile(inode) = self {
+            Some(*inode)
+        } else {
+            None
+        }
     }
 
     /// Whether its query only stands in for the cache, and so needs nothing newer than a lease would give.
@@ -276,7 +280,7 @@ impl Purpose {
 
 /// Whether other hosts may be waiting for a file.
 fn is_recalled(leases: &Leases, file: Option<InodeId>) -> bool {
-    file.is_some_and(|inode| leases.is_draining(inode))
+    file.is_some_and(|inode| leases.is_awaited(inode))
 }
 
 /// A purpose, and the circumstances in which its request began.

@@ -284,6 +284,12 @@ impl Requester<'_> {
         self.metadata.0.hurry(self.sink, |tag| tag.purpose.file() == Some(inode));
     }
 
+    /// Makes a file's requests urgent until its lease ends.
+    pub fn hurry_hand_over(&mut self, inode: InodeId) {
+        self.leases.0.begin_hand_over(inode);
+        self.hurry(inode);
+    }
+
     // ---- one change of a name at a time ----
 
     /// Locks the names that a call changes and returns the call, or parks it until they are free.

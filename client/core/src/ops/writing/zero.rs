@@ -41,12 +41,13 @@ pub(in crate::ops) fn start(cx: &mut Context, data: &mut FileData, space: &mut S
     }
     let file = data.files.touch(inode).expect("a handle keeps its file");
     file.run.on_other_change();
+    let commits = is_through || file.turn.commits(false, cx.config.writes_before_turn);
     // If the previous worker has zeroed the range, only the count, the size or the time is left.
     let whole = Zeroing { id, offset, length, mode, needs_end: is_through && length > 0, asked_at: None };
     let zeroing = match repeated {
         Some(None) => {
             free_next(file, whole);
-            return file.await_writes(id, !is_through, Then::Reply(Reply::Done));
+            return file.await_writes(id, !commits, Then::Reply(Reply::Done));
         }
         Some(_) => Zeroing { offset: offset + length, length: 0, needs_end: false, ..whole },
         None => whole,
@@ -134,6 +135,8 @@ fn run(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zer
     let stamp = cx.stamp();
     let is_through = !data.files.buffers(inode);
     let Some(file) = data.files.touch(inode) else { return };
+    // Other hosts drop their pages of the range when they learn of the commit.
+    let commits = is_through || file.turn.commits(false, cx.config.writes_before_turn);
     let end = if mode == ZeroMode::Extend { offset + length } else { (offset + length).min(file.length()) };
     let size = (end > file.length()).then_some(end);
     let is_empty = offset >= end;
@@ -172,11 +175,11 @@ fn run(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zer
     }
     if !sets_attributes {
         free_next(file, zeroing);
-        file.await_writes(id, !is_through, if commits_size { Then::Grown } else { Then::Reply(Reply::Done) });
+        file.await_writes(id, !commits, if commits_size { Then::Grown } else { Then::Reply(Reply::Done) });
     }
     data.buffer.recount(file);
     let base = file.base().clone();
-    data.files.on_zeroed(inode, ByteRange::new(offset, end), is_through.then_some(number));
+    data.files.on_zeroed(inode, ByteRange::new(offset, end), commits.then_some(number));
     // A repetition could erase what other hosts have written since.
     cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size });
     for part in parts {

@@ -114,6 +114,11 @@ impl<'a> Resumption<'a> {
                 has_all_opens = false;
                 continue;
             }
+            if let Mutation::Open { access, .. } = mutation
+                && op.open_beside_turn(inode, access)?
+            {
+                continue;
+            }
             match op.mutate(&mutation, at) {
                 Ok(Outcome::Attributes { .. } | Outcome::Locked { in_the_way: None, .. }) => {}
                 Ok(Outcome::Locked { .. }) if !check!("no resume while another host holds its lock") => {}
