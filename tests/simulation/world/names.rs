@@ -454,7 +454,7 @@ impl Names {
                 self.level_6 |= *to >= Level::V6;
             }
             VolumesEntry::Resume { session, resume, footprint } if self.admitted.contains(&index) => {
-                self.resume(*session, resume, footprint.is_some())
+                self.resume(*session, resume, footprint.as_deref())
             }
             VolumesEntry::Resume { .. } | VolumesEntry::Snapshot { .. } | VolumesEntry::Other => {}
         }
@@ -493,11 +493,17 @@ impl Names {
     }
 
     /// Attaches a session with the open files and locks that its mount held.
-    fn resume(&mut self, session: SessionId, resume: &Resume, has_footprint: bool) {
+    fn resume(&mut self, session: SessionId, resume: &Resume, footprint: Option<&Footprint>) {
         self.attach(session, resume.read_only, &(resume.client.instance.clone(), resume.client.instance_generation));
         let mut has_all_opens = true;
         for (inode, access) in &resume.claim.open {
-            if has_footprint && self.inodes.get(inode).is_some_and(|file| file.exclusive().is_some()) {
+            let claim = &resume.claim;
+            let is_locked = claim.locks.iter().any(|(locked, lock)| locked == inode && !lock.is_token());
+            let is_read = *access == Access::Read && !claim.buffered.contains(inode);
+            let may_open_later = footprint.is_some_and(|footprint| {
+                footprint.shared().any(|shared| shared == *inode) || (is_read && !footprint.programs.contains(inode))
+            });
+            if may_open_later && !is_locked && self.inodes.get(inode).is_some_and(|file| file.exclusive().is_some()) {
                 has_all_opens = false;
                 continue;
             }
@@ -902,7 +908,9 @@ impl Names {
         let has_other_writers = writers().any(|writer| writer != session);
         let is_alone = file.openers.len() == 1 && writers().eq([session]);
         let is_locked_elsewhere = file.locks.iter().any(|(_, (holder, _), ..)| *holder != session);
-        if file.leased.is_none() && is_alone && (self.delegations.contains(&by.1) || !is_locked_elsewhere) {
+        let may_be_spared = !self.ended.is_empty() || self.sessions.values().any(|row| row.ending);
+        let is_assumed = !is_locked_elsewhere && (!may_be_spared || self.released_unseen.contains(&(by.1, id)));
+        if file.leased.is_none() && is_alone && (self.delegations.contains(&by.1) || is_assumed) {
             file.delegated.get_or_insert(by);
         }
         let lease = match (file.leased, file.delegated) {

@@ -42,6 +42,7 @@ impl Op<'_, '_> {
                 session: self.session,
                 rights: Rights::WRITE,
                 is_alone: self.is_alone,
+                is_spared: false,
                 index: self.index,
                 stamp: change.stamp,
                 given: Some(change.inode),

@@ -150,8 +150,8 @@ pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
 
 pub(super) fn charge(op: &mut Op<'_, '_>, before: inode::Charges, row: &InodeRow, overdraws: bool) -> Applied<()> {
     let given = if overdraws { Some(InodeId(0)) } else { op.given };
-    let Op { volume, session, rights, is_alone, index, stamp, bugs, .. } = *op;
-    Op { txn: &mut *op.txn, volume, session, rights, is_alone, index, stamp, given, bugs }.charge(
+    let Op { volume, session, rights, is_alone, is_spared, index, stamp, bugs, .. } = *op;
+    Op { txn: &mut *op.txn, volume, session, rights, is_alone, is_spared, index, stamp, given, bugs }.charge(
         before,
         row.charges(),
         0,

@@ -69,6 +69,8 @@ pub(crate) struct Op<'t, 'a> {
     pub(crate) rights: Rights,
     /// Whether the session has the volume lease.
     pub(crate) is_alone: bool,
+    /// Whether an absent mount holds the file of a `TakeFile`, which a delegation would keep out.
+    pub(crate) is_spared: bool,
     /// The index of the entry that is being applied, or 0 for the service's own work.
     pub(crate) index: LogIndex,
     pub(crate) stamp: Timestamp,
@@ -92,6 +94,7 @@ impl<'t, 'a> Op<'t, 'a> {
             session,
             rights: Rights::NONE,
             is_alone: false,
+            is_spared: false,
             index: LogIndex(0),
             stamp,
             given: None,

@@ -75,9 +75,9 @@ impl Op<'_, '_> {
         Ok(Outcome::FileTaken { attributes: self.attributes(inode, &row), lease })
     }
 
-    /// Grants a delegation to a file's only user, and else a turn.
+    /// Grants a delegation to a file's only user, unless that would keep an absent mount out. Otherwise grants a turn.
     fn grant_file(&mut self, inode: InodeId, terms: TurnTerms, at: LogIndex) -> Applied<FileLease> {
-        if writers(self.txn, self.volume, inode)? == [self.session] {
+        if !self.is_spared && writers(self.txn, self.volume, inode)? == [self.session] {
             self.delegate_if_alone(inode, at)?;
         }
         if let Some(since) = self.delegation(inode)? {

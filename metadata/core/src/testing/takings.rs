@@ -588,6 +588,18 @@ fn a_log_is_not_replayed_if_the_record_of_recovered_lengths_has_overflowed() {
 }
 
 #[test]
+fn only_a_turn_for_changes_keeps_an_absent_holder_out() {
+    for usage in [FileUse::Read, FileUse::Change, FileUse::Buffer] {
+        let mut hosts = Hosts::new();
+        let (new, inode) = (hosts.new, hosts.file);
+        hosts.send(new, open(inode), &[]);
+        hosts.fence();
+        hosts.send(new, Mutation::TakeFile { inode, terms: TurnTerms { usage, is_contested: false } }, &[]);
+        assert_eq!(hosts.resume().is_ok(), usage == FileUse::Read, "{usage:?}");
+    }
+}
+
+#[test]
 fn a_turn_for_reading_takes_nothing_and_its_holder_asks_before_it_writes() {
     for writes in [false, true] {
         let mut hosts = Hosts::new();

@@ -138,6 +138,11 @@ fn apply(
         Mutation::RegainShared(regain, footprint) => replays::regain(&mut op, context.index, regain, Some(footprint)),
         Mutation::FenceStrictly => strict::begin(op.txn, volume, session).map(|()| Outcome::Done),
         Mutation::Declare(declaration) => times::declare(&mut op, sequence, declaration),
+        Mutation::TakeFile { inode, .. } => sparing::is_spared(op.txn, volume, *inode, session, context.stamp)
+            .and_then(|is_spared| {
+                op.is_spared = is_spared;
+                op.mutate(mutation, context.index)
+            }),
         _ => op.mutate(mutation, context.index),
     };
     match result {

@@ -10,6 +10,7 @@ use crate::tables::{inode, mark, number_at};
 use crate::txn::Txn;
 use crate::volumes::traces;
 use holdfast_types::{InodeId, SessionId, VolumeId};
+use holdfast_wire::lease::{FileLease, FileUse};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Response;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
@@ -51,6 +52,12 @@ pub(crate) fn mutated(
                 if is_delegated || !txn.level()?.has(Feature::Takings) {
                     uses.push((*inode, Use::Write));
                 }
+            }
+        }
+        (Mutation::TakeFile { inode, .. }, Outcome::FileTaken { lease, .. }) => {
+            // A turn for reading changes nothing, and an append first needs a reservation, which counts.
+            if !matches!(lease, FileLease::Turn { terms, .. } if terms.usage < FileUse::Change) {
+                uses.push((*inode, Use::Write));
             }
         }
         (Mutation::SetLock { inode, lock }, Outcome::Locked { in_the_way: None, .. }) => {
