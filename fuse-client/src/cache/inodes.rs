@@ -224,11 +224,11 @@ impl Known {
         }
     }
 
-    /// Counts a lookup for a reply whose attributes are made up. The kernel takes them only for an inode that it lacks.
-    pub fn count_lookup(&self, inode: InodeId, kind: FileKind) {
+    /// Counts a lookup for a reply to an echo. The kernel takes made-up attributes only for an inode that it lacks.
+    pub fn count_lookup(&self, inode: InodeId, kind: FileKind, size: u64) {
         self.change(inode, |known| {
             self.add_lookup(known, inode, kind);
-            known.size.told(0);
+            known.size.told(size);
             known.owner = None;
         });
     }

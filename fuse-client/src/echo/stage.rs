@@ -318,7 +318,7 @@ impl Stage {
         if is_double(node.inode) {
             *self.doubles.lock().entry(node.inode).or_default() += 1;
         } else {
-            self.view.cache().known().count_lookup(node.inode, node.kind);
+            self.view.cache().known().count_lookup(node.inode, node.kind, attributes.size);
         }
         Answer::Entry(Entry {
             node: node.inode,
