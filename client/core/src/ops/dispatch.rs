@@ -1,7 +1,7 @@
 //! Starts each call in the module for its kind, and drains the ready queue.
 
 use super::caching::revalidate;
-use super::leases::{acquire, file_turns, guards, lock, mappings, turns};
+use super::leases::{acquire, file_turns, guards, hand_overs, lock, mappings, turns};
 use super::names::{async_ops, lookup, open, remove};
 use super::ordering::{barriers, order, stage, sync};
 use super::reading::{atime, read, small_files};
@@ -214,7 +214,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::HandedOver { inode, number, has_waiters } => {
-            file_turns::on_handed_over(cx.now(), &mut data.files, &mut sharing.mappings, inode, number, has_waiters);
+            hand_overs::on_handed_over(cx.now(), &mut data.files, &mut sharing.mappings, inode, number, has_waiters);
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::ForeignEnd { handle } => file_turns::tell_foreign_end(&mut cx.sink, &mut data.files, id, handle),

@@ -9,7 +9,7 @@
 //! A writer that keeps reopening the file keeps the turn, its open record and its reservation across a close. Each close
 //! still commits the writes, so the turn spares it the open, the reservation and the close at the service.
 
-use super::{acquire, file_turns, lease, mappings};
+use super::{acquire, hand_overs, lease, mappings};
 use crate::error::ClientError;
 use crate::file::{File, Files, Mappings, Space};
 use crate::ops::state::context::{Context, FileData};
@@ -41,7 +41,7 @@ pub(in crate::ops) fn on_write_through(cx: &mut Requester<'_>, file: &mut File) 
     let inode = file.inode();
     let is_possible = acquire::is_possible(cx)
         && cx.metadata.cluster.has(Feature::TurnsBesideReaders)
-        && !file_turns::are_required(cx.config, &cx.metadata.cluster)
+        && !hand_overs::are_required(cx.config, &cx.metadata.cluster)
         && cx.leases.would_gain(inode);
     if is_possible && file.streak.on_write(cx.config.writes_before_turn) {
         cx.mutate(Mutation::TakeTurn { inode, end: None }, Purpose::TurnBesideReaders(inode));

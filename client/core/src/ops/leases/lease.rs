@@ -8,7 +8,7 @@
 //!   lease.
 //! * An idle lease is released, so that other hosts neither wait for a recall nor depend on this host's liveness.
 
-use super::{acquire, file_turns, mappings};
+use super::{acquire, hand_overs, mappings};
 use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
@@ -108,7 +108,7 @@ pub(in crate::ops) fn on_acquired(
 /// it. Its release then ends both.
 pub(super) fn decline(cx: &mut Context, data: &mut FileData, inode: InodeId, at: LogIndex) {
     let is_in_use = cx.leases.is_held(inode) && data.files.get(inode).is_some_and(|file| file.open.has_writers());
-    if !(is_in_use && file_turns::are_required(&cx.config, &cx.metadata.cluster)) {
+    if !(is_in_use && hand_overs::are_required(&cx.config, &cx.metadata.cluster)) {
         drain(cx, data, inode.into(), at.0);
     }
 }
@@ -268,7 +268,7 @@ pub(in crate::ops) fn settle_volume(cx: &mut Context, data: &mut FileData, shari
     if is_due
         && !sharing.feed.subscription.is_resting()
         && drain_all(cx, data, sharing)
-        && file_turns::hand_over_volume(cx, &data.files, &mut sharing.mappings)
+        && hand_overs::hand_over_volume(cx, &data.files, &mut sharing.mappings)
     {
         release(cx, &mut data.files, &[Scope::Volume]);
     }

@@ -7,9 +7,9 @@
 //! recalled ──Notice::WriteBackMappings──▶ written back ──synced, or judged──▶ draining ──guard recorded──▶ released
 //! ```
 //! The lease stays in use until then, because the writes of a draining lease wait for its release. From feature level 6, a
-//! hand-over ([`super::file_turns`]) takes the place of that notice.
+//! hand-over ([`super::hand_overs`]) takes the place of that notice.
 
-use super::{file_turns, guards};
+use super::{guards, hand_overs};
 use crate::config::Config;
 use crate::effect::Notice;
 use crate::file::{Delay, DelayedRecall, Files, Guards, Mappings};
@@ -167,8 +167,8 @@ pub(in crate::ops) fn delay_recall(
     if mappings.delayed_recall(inode).is_some() {
         return true;
     }
-    if file_turns::are_required(cx.config, &cx.metadata.cluster) {
-        file_turns::begin_hand_over(cx, mappings, inode);
+    if hand_overs::are_required(cx.config, &cx.metadata.cluster) {
+        hand_overs::begin_hand_over(cx, mappings, inode);
     } else {
         let deadline = cx.sink.now() + RECALL_DELAY_MAX;
         mappings

@@ -7,15 +7,17 @@
 //! | [`recall`] | carries out the leader's recalls |
 //! | [`turns`] | takes turns on a directory, or on the end of a file |
 //! | [`beside_readers`] | takes a turn at a file that other hosts have open for reading |
-//! | [`file_turns`] | takes a lease for each use of a file that is open for writing, and hands it over |
+//! | [`file_turns`] | takes a lease for each use of a file that is open for writing |
+//! | [`hand_overs`] | has the shell take a file from the kernel before its lease ends |
 //! | [`guards`] | takes guards, and keeps the service's record of them in step |
 //! | [`mappings`] | finds and guards the files that programs use as shared memory |
 //! | [`lock`] | lock calls |
 
 pub(super) mod acquire;
 pub(super) mod beside_readers;
-pub(crate) mod file_turns;
+pub(super) mod file_turns;
 pub(super) mod guards;
+pub(super) mod hand_overs;
 pub(crate) mod lease;
 pub(super) mod lock;
 pub(super) mod mappings;

@@ -17,7 +17,7 @@ use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
 use crate::ops::caching::cache;
 use crate::ops::chunks;
-use crate::ops::leases::{file_turns, lease, lock, mappings};
+use crate::ops::leases::{hand_overs, lease, lock, mappings};
 use crate::ops::names::open;
 use crate::ops::ordering::{barriers, order};
 use crate::ops::sessions::session;
@@ -216,7 +216,7 @@ fn end_turn(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings, inod
         let committed = file.base().size;
         file.append_ends.add(committed, file.length(), committed);
     }
-    let hands_over = file_turns::are_required(&cx.config, &cx.metadata.cluster);
+    let hands_over = hand_overs::are_required(&cx.config, &cx.metadata.cluster);
     if !(hands_over && mappings::delay_recall(&mut cx.requester(), &data.files, mappings, inode)) {
         lease::give_up(cx, data, inode);
     }

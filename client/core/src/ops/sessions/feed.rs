@@ -10,7 +10,7 @@ use crate::effect::{Heard, Notice};
 use crate::feed::{Company, Feed, Subscription, WriteReports};
 use crate::file::{Backlog, File, Files};
 use crate::journal::Counter;
-use crate::ops::leases::file_turns;
+use crate::ops::leases::hand_overs;
 use crate::ops::state::purpose::SessionPurpose;
 use crate::ops::state::requester::Requester;
 use crate::sink::{Sink, Timer};
@@ -51,7 +51,7 @@ fn has_changes(file: &File) -> bool {
 /// Whether this mount may know more of a file's size than the leader does.
 pub(in crate::ops) fn is_written_here(cx: &Requester<'_>, files: &Files, inode: InodeId) -> bool {
     let may_write =
-        cx.leases.covers(inode, Rights::BUFFER_DATA) || !file_turns::are_required(cx.config, &cx.metadata.cluster);
+        cx.leases.covers(inode, Rights::BUFFER_DATA) || !hand_overs::are_required(cx.config, &cx.metadata.cluster);
     files.get(inode).is_some_and(|file| (file.open.has_writers() && may_write) || has_changes(file))
 }
 
