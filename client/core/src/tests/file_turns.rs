@@ -1,7 +1,7 @@
 //! A mount that uses the files which it has open for writing only under a lease. The fake grants each turn beside a writer.
 
 use super::fake::Service;
-use super::world::{World, config, write_at};
+use super::world::{World, config};
 use crate::{Call, Config, HandleId, Notice};
 use holdfast_types::InodeId;
 use holdfast_wire::lease::FileUse;
@@ -53,8 +53,8 @@ fn a_lease_serves_calls_until_the_kernel_has_given_the_file_up_and_none_afterwar
     world.at_once(Call::HandedOver { inode, number, has_waiters: true }).expect("noted");
     world.write(handle, 1, vec![2]).expect("written");
     assert!(!world.service.delegated.contains_key(&inode));
-    assert_eq!(world.service.taken_for, [FileUse::Buffer], "the hosts' calls overlap");
-    world.at_once(write_at(handle, 0, vec![3])).expect("buffered");
+    assert_eq!(world.service.taken_for, [FileUse::Change], "the other host may only be reading");
+    assert_eq!(world.service.content(inode), [1, 2]);
 }
 
 #[test]
