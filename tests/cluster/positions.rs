@@ -43,13 +43,16 @@ fn hosts_that_append_by_turns_get_the_positions_of_their_records() {
     other.set_len(30_000).expect("extended");
     take_turns(&mut 30_000, &[1], "ftruncate");
 
+    let second = OpenOptions::new().write(true).open(&paths[1]).expect("opened");
     std::thread::scope(|scope| {
         for log in &logs {
             scope.spawn(move || (0..20).for_each(|_| _ = append(log)));
         }
     });
-    // The last host has a turn, which an overwrite ends. That asks for no size.
-    other.write_all_at(b"x", 9_999).expect("written");
+    // The last host has a contested turn, which the other host's overwrite ends. That asks for no size.
+    for file in [&second, &other] {
+        file.write_all_at(b"x", 9_999).expect("written");
+    }
     take_turns(&mut (30_000 + 41 * RECORD.len() as u64), &[0, 0, 1, 1], "appends at once");
 
     // No notification lowers a size, but `fstat` does.
@@ -60,7 +63,7 @@ fn hosts_that_append_by_turns_get_the_positions_of_their_records() {
 
     // A host that only reads gets the size in the background. Its asynchronous reads end there.
     let [writer, closed] = logs;
-    drop(closed);
+    drop((closed, second));
     let reader = File::open(&paths[1]).expect("opened");
     let size = append(&writer);
     let has_size = || {
