@@ -77,6 +77,8 @@ pub struct Service {
     pub turns: Option<Vec<InodeId>>,
     /// What each `TakeFile` has asked for.
     pub taken_for: Vec<FileUse>,
+    /// A `TakeFile` brings no lease.
+    pub withholds_turns: bool,
     /// The files that a replay has claimed as logs.
     pub regained_logs: Vec<InodeId>,
     /// The newest inspection of locks, and the newest that the session has confirmed.
@@ -220,6 +222,7 @@ impl Service {
             write_leases: None,
             turns: None,
             taken_for: Vec::new(),
+            withholds_turns: false,
             regained_logs: Vec::new(),
             inspection: (0, 0),
             snapshot: None,
@@ -1022,6 +1025,7 @@ impl Service {
                 turns.push(*inode);
                 Ok(Outcome::Turn { attributes: self.attributes(*inode)? })
             }
+            Mutation::TakeFile { .. } if self.withholds_turns => Ok(Outcome::Done),
             Mutation::TakeFile { inode, terms } => {
                 self.taken_for.push(terms.usage);
                 let lease = FileLease::Turn { terms: *terms, has_other_writers: true };

@@ -1,7 +1,7 @@
 //! A mount that uses the files which it has open for writing only under a lease. The fake grants each turn beside a writer.
 
 use super::fake::Service;
-use super::world::{World, config};
+use super::world::{World, config, write_at};
 use crate::{Call, Config, HandleId, Notice};
 use holdfast_types::InodeId;
 use holdfast_wire::lease::FileUse;
@@ -38,6 +38,18 @@ fn each_use_is_asked_for_once_and_a_write_returns_with_its_commit() {
     }
     assert_eq!(world.read(handle, 0, 10), Ok(vec![1; 10]));
     assert_eq!(world.service.taken_for, [FileUse::Read, FileUse::Change]);
+}
+
+#[test]
+fn a_write_waits_while_the_service_grants_no_turn() {
+    let (mut world, inode, handle) = with_new_file(false);
+    world.service.withholds_turns = true;
+    let write = world.start(write_at(handle, 0, vec![1]));
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.service.content(inode), [0; 0]);
+    world.service.withholds_turns = false;
+    world.wait(write).expect("written");
+    assert_eq!(world.service.content(inode), [1]);
 }
 
 #[test]
