@@ -36,18 +36,29 @@ struct Shared {
     is_done: AtomicBool,
 }
 
-/// A job on a thread of the pool. Dropping this does not end it.
+/// A job on some thread. Dropping this does not end it.
+#[derive(Clone)]
 pub(crate) struct Errand(Arc<Shared>);
 
 impl Errand {
-    /// Starts `job`. Its thread calls `then` once the errand counts as done.
+    /// An errand that counts as running until [`Self::run`] is done.
+    pub fn new() -> Self {
+        Self(Arc::new(Shared { stat: OnceLock::new(), began: Instant::now(), is_done: AtomicBool::new(false) }))
+    }
+
+    /// Does its job on this thread.
+    pub fn run(&self, job: impl FnOnce()) {
+        self.0.stat.get_or_init(|| OWN_STAT.with(Clone::clone));
+        job();
+        self.0.is_done.store(true, Ordering::SeqCst);
+    }
+
+    /// Starts `job` on a thread of the pool, which calls `then` once the errand counts as done.
     pub fn start(job: impl FnOnce() + Send + 'static, then: impl FnOnce() + Send + 'static) -> Self {
-        let shared = Arc::new(Shared { stat: OnceLock::new(), began: Instant::now(), is_done: AtomicBool::new(false) });
-        let errand = Self(shared.clone());
+        let errand = Self::new();
+        let running = errand.clone();
         pool::run(move || {
-            shared.stat.get_or_init(|| OWN_STAT.with(Clone::clone));
-            job();
-            shared.is_done.store(true, Ordering::SeqCst);
+            running.run(job);
             then();
         });
         errand

@@ -4,6 +4,7 @@
 
 use holdfast_client::{Call, CallId, Client, ClientError, HandleId, PageLease, Privileges, Reply};
 use holdfast_types::{FileName, InodeId, SessionId};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
@@ -54,6 +55,10 @@ pub trait Volume: Send + Sync + 'static {
     /// The lease that covers pages of a file that are filled now.
     fn page_lease(&self, _inode: InodeId) -> PageLease {
         if self.cache_ttl().is_zero() { PageLease::None } else { PageLease::Exclusive }
+    }
+    /// Whether another host guards some of these pages, so that the kernel must not get what a read has just returned.
+    fn is_guarded(&self, _inode: InodeId, _pages: ByteRange) -> bool {
+        false
     }
     /// Reports that the kernel has put `length` bytes of a file at `offset` into its page cache.
     fn paged(&self, _inode: InodeId, _offset: u64, _length: u64) {}
@@ -142,6 +147,10 @@ impl Volume for Client {
 
     fn page_lease(&self, inode: InodeId) -> PageLease {
         Client::page_lease(self, inode)
+    }
+
+    fn is_guarded(&self, inode: InodeId, pages: ByteRange) -> bool {
+        Client::is_guarded(self, inode, pages)
     }
 
     fn paged(&self, inode: InodeId, offset: u64, length: u64) {

@@ -12,6 +12,7 @@ import multiprocessing
 import os
 import random
 import re
+import sqlite3
 import sys
 import time
 import traceback
@@ -32,7 +33,7 @@ def side_by_side(*jobs):
         start.wait()
         try:
             results.put((index, jobs[index]()))
-        except (AssertionError, OSError):
+        except (AssertionError, OSError, sqlite3.Error):
             results.put((index, AssertionError(traceback.format_exc())))
 
     processes = [FORK.Process(target=run, args=(index,)) for index in range(len(jobs))]
@@ -141,6 +142,8 @@ def a_write_from_a_mapping_of_the_same_file_ends(*hosts):
 def each_host_reads_what_the_other_wrote_last(*hosts):
     draw, model = random.Random(1), bytearray(5 * PAGE)
     with opened_on_both(hosts, "model", model, os.O_RDWR) as files:
+        # Otherwise a page would stay with the host that has stored into it.
+        os.setxattr(files[0], "holdfast.open", b"shared")
         mappings = [mmap.mmap(file, 0) for file in files]
         for step in range(300):
             host, start = draw.randrange(2), draw.randrange(len(model))
@@ -182,7 +185,24 @@ def a_copy_of_a_file_that_is_being_rewritten_has_no_zeros(first, second):
     side_by_side(rewrite, copy)
 
 
-def io_uring_advances_the_position(first, _):
+def sqlite_in_wal_mode_commits_on_both_hosts_at_once(*hosts):
+    """Each host has two connections, so one can wait for a page while the other unlocks."""
+    with contextlib.closing(sqlite3.connect(f"{hosts[0]}/db")) as db:
+        db.executescript("pragma journal_mode=wal; create table t(k integer primary key, v)")
+
+    def commit(host):
+        with contextlib.closing(sqlite3.connect(f"{host}/db", timeout=120, isolation_level=None)) as db:
+            db.execute("pragma wal_autocheckpoint=20")
+            for _ in range(10):
+                db.execute("insert into t select count(*), randomblob(3000) from t")
+
+    side_by_side(*(lambda host=host: commit(host) for host in 2 * hosts))
+    with contextlib.closing(sqlite3.connect(f"{hosts[1]}/db")) as db:
+        assert db.execute("select count(*), max(k) from t").fetchall() == [(40, 39)]
+        assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
+
+
+def io_uring_advances_the_position(first, second):
     if not ring.is_available():
         return
     queue, blocks = ring.Ring(), [bytes([letter]) * 1000 for letter in b"abcd"]
@@ -193,13 +213,18 @@ def io_uring_advances_the_position(first, _):
             queue.pwritev(file, [block], -1, 0)
         os.close(file)
         assert Path(first, "blocks").read_bytes() == b"".join(blocks)
+    with open(f"{first}/blocks", "r+b"), open(f"{second}/blocks", "rb", 0) as reader:
+        for block in blocks:
+            buffer = bytearray(1000)
+            queue.preadv(reader.fileno(), [buffer], -1)
+            assert buffer == block
 
 
 if __name__ == "__main__":
     for line in sys.stdin:
         try:
             globals()[line.strip()](*sys.argv[1:])
-        except (AssertionError, OSError):
+        except (AssertionError, OSError, sqlite3.Error):
             print(repr(traceback.format_exc()), flush=True)
         else:
             print("passed", flush=True)

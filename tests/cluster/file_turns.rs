@@ -5,7 +5,7 @@ use std::process::Command;
 use holdfast_tests::command::repository;
 use holdfast_tests::{Cluster, Options, Told, can_mount};
 
-const CHECKS: [&str; 8] = [
+const CHECKS: [&str; 9] = [
     "a_mapped_page_erases_no_other_hosts_write",
     "hosts_that_store_into_one_page_lose_nothing",
     "long_appends_stay_whole",
@@ -13,6 +13,7 @@ const CHECKS: [&str; 8] = [
     "a_write_from_a_mapping_of_the_same_file_ends",
     "each_host_reads_what_the_other_wrote_last",
     "a_copy_of_a_file_that_is_being_rewritten_has_no_zeros",
+    "sqlite_in_wal_mode_commits_on_both_hosts_at_once",
     "io_uring_advances_the_position",
 ];
 

@@ -65,33 +65,37 @@ def start_environment(path):
     return table
 
 
-def start_counter(path):
-    counter = Mapped(path, COUNTER.size)
-    counter.increment()
-    return counter
+def read_as_writer(path, offset=0):
+    """Fails where an access through a mapping would get SIGBUS."""
+    fd = os.open(path, os.O_RDWR)
+    try:
+        os.pread(fd, 1, offset)
+    finally:
+        os.close(fd)
 
 
-def shared_memory_stays_on_one_host(start, name, is_early):
+def a_page_with_unfinished_stores_stays_on_its_host(name, is_early):
     def check(a, b):
-        held = start(f"{a}/{name}") if is_early else None
+        held = start_environment(f"{a}/{name}") if is_early else None
         yield
-        held = held or start(f"{a}/{name}")
-        assert error_of(open_for_writing, f"{b}/{name}") == "EBUSY"
+        held = held or start_environment(f"{a}/{name}")
+        assert error_of(read_as_writer, f"{b}/{name}") == "EBUSY"
+        read_as_writer(f"{b}/{name}", PAGE)
         with open(f"{b}/{name}", "rb") as backup:
             assert backup.read(COUNTER.size) == COUNTER.pack(1)
-        open_for_writing(f"{a}/{name}")
         yield
         yield
-        assert error_of(open_for_writing, f"{b}/{name}") == "EBUSY"
+        held.increment()
+        assert error_of(read_as_writer, f"{b}/{name}") == "EBUSY"
         held.close()
-        held = start(f"{b}/{name}")
-        assert held.count() == 2
+        held = start_environment(f"{b}/{name}")
+        assert held.count() == 3
         held.close()
 
     return check
 
 
-def shared_memory_is_recognized_by_a_new_worker(a, b):
+def a_new_worker_guards_the_pages_that_are_still_dirty(a, b):
     yield
     yield
     held = start_environment(f"{a}/leased")
@@ -99,15 +103,18 @@ def shared_memory_is_recognized_by_a_new_worker(a, b):
     for _ in range(10):
         fcntl.lockf(held.fd, fcntl.LOCK_SH, 1)
     yield
-    assert error_of(open_for_writing, f"{b}/leased") == "EBUSY"
+    assert error_of(read_as_writer, f"{b}/leased") == "EBUSY"
     held.close()
 
 
-def a_host_that_had_the_file_open_is_refused_at_the_lock(a, b):
+def a_host_that_had_the_file_open_is_refused_at_the_page(a, b):
     yield
     waiting = os.open(f"{b}/raced", os.O_CREAT | os.O_RDWR)
     held = start_environment(f"{a}/raced")
-    assert error_of(fcntl.lockf, waiting, fcntl.LOCK_SH, 1) == "EBUSY"
+    fcntl.lockf(waiting, fcntl.LOCK_SH, 1)
+    assert error_of(os.pread, waiting, 1, 0) == "EBUSY"
+    os.pwrite(waiting, b"x", 100)
+    assert held.pages[100:101] == b"x"
     held.close()
     fcntl.lockf(waiting, fcntl.LOCK_EX, 1)
     os.close(waiting)
@@ -236,12 +243,10 @@ def a_running_script_can_be_overwritten(a, b):
 
 
 CHECKS = [
-    shared_memory_stays_on_one_host(start_environment, "early table", is_early=True),
-    shared_memory_stays_on_one_host(start_environment, "late table", is_early=False),
-    shared_memory_stays_on_one_host(start_counter, "early counter", is_early=True),
-    shared_memory_stays_on_one_host(start_counter, "late counter", is_early=False),
-    shared_memory_is_recognized_by_a_new_worker,
-    a_host_that_had_the_file_open_is_refused_at_the_lock,
+    a_page_with_unfinished_stores_stays_on_its_host("early table", is_early=True),
+    a_page_with_unfinished_stores_stays_on_its_host("late table", is_early=False),
+    a_new_worker_guards_the_pages_that_are_still_dirty,
+    a_host_that_had_the_file_open_is_refused_at_the_page,
     the_policy_shared_turns_the_guard_off,
     locks_order_mapped_io("synced", syncs=True, lock_name="synced"),
     locks_order_mapped_io("unsynced", syncs=False, lock_name="unsynced"),
@@ -277,6 +282,7 @@ def run_all(a, b):
         print(file=check.stdin, flush=True)
         return check.stdout.readline() != "passed\n"
 
+    os.setxattr(a, "holdfast.open_wait", b"1")
     checks = [start(index) for index in range(len(CHECKS))]
     with ThreadPoolExecutor(len(checks)) as pool:
         for _ in sys.stdin:

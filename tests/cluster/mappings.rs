@@ -7,8 +7,8 @@ use holdfast_tests::{Cluster, Options, Told, can_mount};
 use rustix::process::{Pid, Signal, kill_process};
 
 #[test]
-fn a_second_host_is_refused_only_where_mappings_cannot_be_coherent() {
-    if !can_mount("mappings::a_second_host_is_refused_only_where_mappings_cannot_be_coherent", &["python3"]) {
+fn a_second_host_is_refused_only_running_programs_and_unfinished_stores() {
+    if !can_mount("mappings::a_second_host_is_refused_only_running_programs_and_unfinished_stores", &["python3"]) {
         return;
     }
     let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };

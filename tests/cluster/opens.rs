@@ -204,34 +204,44 @@ fn an_open_waits_until_its_timeout_or_a_fence() {
     cluster.mounted(third).unmount().expect("unmounts");
 }
 
+/// Maps a file, and answers each line with the value of that expression, or with its error.
+const MAPPER: &str = "
+import errno, mmap, os, sys
+fd = os.open(sys.argv[1], os.O_RDWR)
+pages = mmap.mmap(fd, 0)
+for line in sys.stdin:
+    try: print(eval(line), flush=True)
+    except OSError as error: print(errno.errorcode[error.errno], flush=True)
+";
+
 #[test]
-fn a_wal_index_is_waited_for_and_a_refusal_names_the_file_and_its_holder() {
-    if !can_mount("a_wal_index_is_waited_for_and_a_refusal_names_the_file_and_its_holder", &["python3"]) {
+fn a_guarded_page_is_waited_for_and_a_refusal_names_the_file_and_its_holder() {
+    if !can_mount("a_guarded_page_is_waited_for_and_a_refusal_names_the_file_and_its_holder", &["python3"]) {
         return;
     }
     let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
     let mut cluster = Cluster::start(&options).expect("cluster");
     let (first, second) = (cluster.mount().expect("mount"), cluster.mount().expect("mount"));
     let at = [first, second].map(|number| cluster.mounted(number).path().to_path_buf());
-    let holder = std::fs::File::create(at[0].join("a\ndb-shm")).expect("created");
-    let index = at[1].join("a\ndb-shm");
-    assert_eq!([get(&index, "holdfast.open"), get(&index, "holdfast.open_wait")], ["exclusive", "5"]);
-    set(&index, "holdfast.open_wait", "0");
-    let mut other = Told::new(PROGRAM, &index);
-    assert_eq!(other.ask("open w"), "EBUSY");
+    let [table, remote] = at.each_ref().map(|mount| mount.join("a\ntable"));
+    std::fs::write(&table, "0").expect("written");
+    set(&table, "holdfast.open_wait", "0");
+    let [mut holder, mut other] = [&table, &remote].map(|path| Told::new(MAPPER, path));
+    assert_eq!(holder.ask("pages.write(b'1')"), "1");
+    assert_eq!(other.ask("os.pread(fd, 1, 0)"), "EBUSY");
     let line = until("the refusal is logged", LIMIT, || {
         let log = cluster.mounted(second).process().log();
         let line = log.lines().find(|line| line.contains("another host uses the file"));
         line.map(str::to_owned).ok_or_else(|| anyhow::anyhow!("{log}"))
     })
     .expect("logged");
-    assert!(line.contains(r"/a\ndb-shm") && line.contains(&format!("{} (session ", at[0].display())), "{line}");
+    assert!(line.contains(r"/a\ntable") && line.contains(&format!("{} (session ", at[0].display())), "{line}");
     let address = field(cluster.mounted(second).ready_line(), "telemetry").expect("an address");
     let page = metrics::get(address, "/metrics").expect("metrics");
     assert_eq!(metrics::value(&page, "holdfast_client_open_refusals_total").expect("a value"), 1.0);
-    set(&index, "holdfast.open_wait", "50");
-    other.begin("open w");
+    set(&remote, "holdfast.open_wait", "50");
+    other.begin("pages[:]");
     assert!(other.answers.recv_timeout(Duration::from_secs(1)).is_err(), "it waits");
-    drop(holder);
-    assert_eq!(other.answer(), "ok");
+    assert_eq!(holder.ask("pages.flush()"), "None");
+    assert_eq!(other.answer(), "b'1'");
 }

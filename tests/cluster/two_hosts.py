@@ -39,49 +39,24 @@ def connect(path):
     return sqlite3.connect(path, timeout=1, isolation_level=None)
 
 
-def is_refused(path, statement, mode="rw"):
-    db = sqlite3.connect(f"file:{path}?mode={mode}", uri=True, isolation_level=None)
-    try:
-        db.execute(statement)
-    except sqlite3.OperationalError as error:
-        return "unable to open" in str(error)
-    finally:
-        db.close()
-    return False
-
-
-def sqlite_in_wal_mode_runs_on_one_host_at_a_time(a, b):
+def sqlite_in_wal_mode_runs_on_both_hosts(a, b):
     def begin(name):
         db = connect(f"{a}/{name}")
         db.execute("pragma journal_mode=wal")
         db.execute("create table t(k)")
-        db.execute("insert into t values(1)")
+        db.execute("insert into t values(0)")
         return db
 
-    # A wait alone must not lift the guard. This one only saves time.
-    os.setxattr(a, "holdfast.open_wait", b"0")
-    # An index that an older mount has left, or that was copied into place.
-    put(f"{a}/copy")
-    os.rename(f"{a}/copy", f"{a}/copied-shm")
-    os.mkdir(f"{a}/one-writer")
-    os.setxattr(f"{a}/one-writer", "holdfast.open", b"single-writer")
-    held = {name: begin(name) for name in ("early", "copied", "one-writer/db", "unmarked")}
-    # An index that an older mount holds open has no rule.
-    os.setxattr(f"{a}/unmarked-shm", "holdfast.open", b"exclusive")
-    os.removexattr(f"{a}/unmarked-shm", "holdfast.open")
+    held = {"early": begin("early")}
     yield
     held["late"] = begin("late")
-    for name, db in held.items():
-        assert is_refused(f"{b}/{name}", "insert into t values(0)"), name
-        assert is_refused(f"{b}/{name}", "select * from t", "ro"), name
-        beside = connect(f"{a}/{name}")
-        beside.execute("insert into t values(2)")
-        beside.close()
-        db.close()
-        db = connect(f"{b}/{name}")
-        db.execute("insert into t values(3)")
-        assert db.execute("select k from t").fetchall() == [(1,), (2,), (3,)], name
-        db.close()
+    for name, first in held.items():
+        connections = [first, connect(f"{b}/{name}")]
+        for count in range(1, 7):
+            connections[count % 2].execute("insert into t values(?)", (count,))
+            assert connections[1 - count % 2].execute("select count(*) from t").fetchall() == [(count + 1,)], name
+        for db in connections:
+            db.close()
 
 
 def appends_through_a_descriptor_from_before_stay_whole(a, b):
@@ -217,7 +192,7 @@ def mounts_inside_the_volume_stay(a, b):
 
 
 CHECKS = [
-    sqlite_in_wal_mode_runs_on_one_host_at_a_time,
+    sqlite_in_wal_mode_runs_on_both_hosts,
     appends_through_a_descriptor_from_before_stay_whole,
     sendfile_and_splice_send_no_zeros_of_a_growing_file,
     files_can_be_mapped_shared,

@@ -33,11 +33,15 @@ fn a_database_is_taken_over_from_a_dead_host(cluster: &mut Cluster, mounts: [usi
     for statement in ["pragma synchronous=full", "create table t(k)", "insert into t values(1)"] {
         assert_eq!(first.ask(statement), "[]");
     }
-    assert_eq!(second.ask("insert into t values(0)"), "unable to open database file");
-    assert_eq!(first.ask("insert into t values(2)"), "[]");
+    assert_eq!(second.ask("insert into t values(2)"), "[]");
+    // The small cache makes the transaction write frames to the log, and entries to its index.
+    for statement in ["pragma cache_size=2", "begin", "insert into t values(randomblob(200000))"] {
+        assert_eq!(first.ask(statement), "[]");
+    }
     cluster.mounted(mounts[0]).kill().expect("the host dies");
     assert_eq!(second.ask("insert into t values(3)"), "[]");
     assert_eq!(second.ask("select k from t"), "[(1,), (2,), (3,)]");
+    assert_eq!(second.ask("pragma integrity_check"), "[('ok',)]");
 }
 
 #[test]

@@ -1,7 +1,9 @@
-//! The request for a turn at a file, and its answers. Feature level 6.
+//! The request for a turn at a file, its answers, and the guards of pages. Feature level 6.
 
 use crate::Fixtures;
 use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::chunk::ByteRange;
+use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::{FileLease, FileUse, TurnTerms};
 use holdfast_wire::namespace::{Mutation, Outcome};
 
@@ -12,7 +14,12 @@ fn turns_at_files_keep_their_encoding() {
     fixtures.check("mutation.take-file", &Mutation::TakeFile { inode: InodeId(7), terms });
     fixtures.check("file-uses", &vec![FileUse::Read, FileUse::Append, FileUse::Change]);
     let lease = FileLease::Turn { terms, has_other_writers: true };
-    fixtures.check("outcome.file-taken", &Outcome::FileTaken { attributes: crate::samples::attributes(), lease });
+    let pages = ByteRange::new(4096, 8192);
+    let taken = Outcome::FileTaken { attributes: crate::samples::attributes(), lease, guarded: vec![pages] };
+    fixtures.check("outcome.file-taken", &taken);
+    fixtures.check("guard.pages", &Guard::Pages(vec![pages]));
+    fixtures.check("intent.pages", &Intent::Pages(pages));
+    fixtures.check("mutation.honor-page-guards", &Mutation::HonorPageGuards);
     fixtures.check("file-leases", &vec![FileLease::Write, FileLease::Delegation(LogIndex(9))]);
     fixtures.finish();
 }

@@ -12,7 +12,7 @@ from jobs import JobProcess
 from mappings import Mappings
 from program import call
 from reference import Reference, auditor
-from results import Attributes, Errno, Finding
+from results import Errno, Finding
 from streams import Streams
 
 
@@ -166,7 +166,8 @@ class Lockstep:
 
     def _prepare(self, step, slots):
         """Does what a program must do where a rule says that a mount lags."""
-        self.publish_stores(except_host=step.host)
+        is_last_chance = rules.a_page_with_unfinished_stores_stays_on_its_host(step, self.volume.mounts[step.host].options)
+        self.publish_stores(except_host=None if is_last_chance else step.host)
         if not self._was_shared:
             return
         waits = [seconds for host, seconds in self._durations if host != step.host]
@@ -226,20 +227,7 @@ class Lockstep:
             return True
         if rules.a_handle_ends_with_the_last_name(found, _file_of_handle(step, slots)):
             return True
-        if self._was_shared and rules.a_removed_directory_may_give_another_error(step, found, slots):
-            return True
-        return rules.shared_memory_stays_on_one_host(step, found, lambda: self._is_shared_memory_elsewhere(step, slots))
-
-    def _is_shared_memory_elsewhere(self, step, slots):
-        where = {name: step.get(name) for name in (("path", "at") if step.get("path") else ("fd",))}
-        if "handle" in step.arguments:
-            file = _file_of_handle(step, slots)
-        else:
-            file = self.reference.query(step.process, "stat", follow=True, **where)
-        if not isinstance(file, Attributes):
-            return False
-        others = self._mappings.users_of_shared_memory(file.inode) - {step.host}
-        return any(file.inode in self.open_for_writing(host) for host in others)
+        return self._was_shared and rules.a_removed_directory_may_give_another_error(step, found, slots)
 
     def open_files(self, host):
         """The attributes of each file that a host has open or mapped, and whether it may write to it."""

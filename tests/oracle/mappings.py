@@ -1,6 +1,6 @@
 """Tracks which stores through shared mappings the other hosts must see.
 
-A store is published by `msync`, by `munmap`, or by the unlock that ends its critical section. A process that has just
+A store is published by `msync`, or by the unlock that ends its critical section. A process that has just
 taken a lock must see everything that was published. Any other mapping may lag.
 """
 
@@ -14,8 +14,6 @@ class Mappings:
     def __init__(self):
         # The inode of each (process, view) with stores that are not published.
         self._unpublished = {}
-        # Each (host, inode) with a store that no msync followed at once.
-        self._shared_memory = set()
         # The (process, inode) of a whole-file lock, until something else than a plain access happens.
         self._section = None
 
@@ -28,9 +26,6 @@ class Mappings:
         views = [(process, view) for process, view in self._unpublished if process[0] != except_host]
         return [call(process, "msync", view=view) for process, view in views]
 
-    def users_of_shared_memory(self, inode):
-        return {host for host, known in self._shared_memory if known == inode}
-
     def after(self, step, slots, result):
         section, view = self._section, (step.process, step.get("view"))
         if section and (step.process != section[0] or step.name not in _KEEPS_SECTION):
@@ -38,9 +33,7 @@ class Mappings:
         if isinstance(result, Errno):
             return
         if step.name == "store" and not step.get("sync"):
-            inode = slots["views"][step.get("view")][0].inode
-            self._unpublished[view] = inode
-            self._shared_memory.add((step.host, inode))
+            self._unpublished[view] = slots["views"][step.get("view")][0].inode
         elif step.name in ("msync", "munmap"):
             self._unpublished.pop(view, None)
         elif step.name == "exit":
@@ -57,7 +50,6 @@ class Mappings:
     def renumber(self, inodes):
         """Takes the new number of each inode that is open or mapped."""
         self._unpublished = {view: inodes[inode] for view, inode in self._unpublished.items()}
-        self._shared_memory = {(host, inodes[inode]) for host, inode in self._shared_memory if inode in inodes}
         self._section = None
 
     def end_host(self, host):

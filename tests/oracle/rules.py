@@ -104,7 +104,7 @@ def an_unseen_caller_has_only_its_primary_group(step):
 
 def io_uring_does_not_move_the_position(step, mount_options, flags):
     """Applies on a sole mount too, since the tester cannot tell when that has the volume lease."""
-    may_be_direct = flags & os.O_ACCMODE != os.O_RDWR
+    may_be_direct = flags & os.O_ACCMODE == os.O_WRONLY
     if "exclusive" in mount_options or "writeback_cache" in mount_options or not may_be_direct:
         return step
     uses_position = step.name in ("read", "write") and step.get("offset") is None
@@ -172,10 +172,9 @@ def a_removed_directory_may_give_another_error(step, error, slots):
     return error in _REFUSALS and stays_within and stat.S_ISDIR(directory.mode) and directory.links == 0
 
 
-def shared_memory_stays_on_one_host(step, error, is_shared_memory_elsewhere):
-    """Another host has stored through a mapping without `msync`, and still has the file open."""
-    refusable = ("open", "reopen", "probe", "put", "direct", "aio", "submit", "truncate", "lock", "flock")
-    return error == "EBUSY" and step.name in (*refusable, "open_handle", "probe_handle") and is_shared_memory_elsewhere()
+def a_page_with_unfinished_stores_stays_on_its_host(step, mount_options):
+    """The tester calls `msync` before a mapping with such stores ends, since it could not afterwards."""
+    return step.name in ("munmap", "exit") and "exclusive" not in mount_options and "writeback_cache" not in mount_options
 
 
 # ---- results that may be late; the tester repeats the call until it agrees ----

@@ -263,6 +263,14 @@ pub enum Call {
         /// A handle that may write.
         handle: HandleId,
     },
+    /// Waits until no other host guards these pages of the handle's file. Fails with `Busy` after the file's wait. Reply:
+    /// `Done`.
+    AwaitPages {
+        /// Any handle.
+        handle: HandleId,
+        /// The bytes of whole pages.
+        pages: holdfast_wire::chunk::ByteRange,
+    },
     /// The last descriptor of a handle is closed. Buffered bytes are not flushed by it. Reply: `Done`, on the spot.
     Release {
         /// The handle; not usable afterwards.
@@ -487,6 +495,7 @@ impl Call {
             | Self::MappingsWrittenBack { .. }
             | Self::HandedOver { .. }
             | Self::ForeignEnd { .. }
+            | Self::AwaitPages { .. }
             | Self::Release { .. }
             | Self::Flush { .. }
             | Self::Read { .. }
@@ -505,6 +514,9 @@ impl Call {
         }
     }
 }
+
+/// In place of the process in an unlock that a `close` implies.
+pub const CLOSING_PID: u32 = u32::MAX - 1;
 
 /// An answer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -266,6 +266,11 @@ impl ClientCore {
         kernel::page_lease(&cx.leases, &cx.names, &cx.changes, &data.files, &sharing.mappings, now, inode)
     }
 
+    /// Whether another host guards some of these pages, so that the kernel must not get what a read has just returned.
+    pub fn is_guarded(&self, inode: InodeId, pages: holdfast_wire::chunk::ByteRange) -> bool {
+        self.mount.data.files.get(inode).is_some_and(|file| file.turn.is_guarded(pages))
+    }
+
     /// The privileges of a file in use, without a message.
     pub fn privileges(&mut self, inode: InodeId) -> Option<Privileges> {
         let Mount { cx, data, .. } = &mut self.mount;

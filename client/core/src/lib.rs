@@ -47,7 +47,7 @@ mod throttle;
 mod tests;
 
 pub use crate::core::ClientCore;
-pub use call::{Call, CallId, Data, Durability, HandleId, OpenMode, Reopened, Reply, Seek, ZeroMode};
+pub use call::{CLOSING_PID, Call, CallId, Data, Durability, HandleId, OpenMode, Reopened, Reply, Seek, ZeroMode};
 pub use config::Config;
 pub use effect::{Effect, Expired, Failure, GrownFile, Heard, Input, Notice, PageState, Reason, Ticket};
 pub use error::ClientError;

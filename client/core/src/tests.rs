@@ -34,6 +34,7 @@ mod order;
 mod overdue;
 mod overtaking;
 mod overwrites;
+mod page_guards;
 mod pause;
 mod predecessors;
 mod prefetch;

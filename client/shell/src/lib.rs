@@ -35,9 +35,9 @@ pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles}
 pub use credentials::{feature_level, has_credentials, list_credentials};
 pub use holdfast_cache::Settings as DiskCacheSettings;
 pub use holdfast_client_core::{
-    CAPABILITY_XATTR, Call, CallId, ClientError, Config, Data, Durability, Expired, GrownFile, HandleId, Heard,
-    LostFile, Notice, OpenMode, PageLease, PageState, Privileges, Reopened, Reply, Seek, ZeroMode, directory_locks,
-    echo, recovery_journal,
+    CAPABILITY_XATTR, CLOSING_PID, Call, CallId, ClientError, Config, Data, Durability, Expired, GrownFile, HandleId,
+    Heard, LostFile, Notice, OpenMode, PageLease, PageState, Privileges, Reopened, Reply, Seek, ZeroMode,
+    directory_locks, echo, recovery_journal,
 };
 pub use holdfast_config::{Size, Span, nearest, port};
 pub use holdfast_rpc::{Timer, next_beat, shift_beats};

@@ -303,6 +303,11 @@ impl Client {
         self.shared.lock().core.page_lease(now(), inode)
     }
 
+    /// Whether another host guards some of these pages, so that the kernel must not get what a read has just returned.
+    pub fn is_guarded(&self, inode: InodeId, pages: holdfast_wire::chunk::ByteRange) -> bool {
+        self.shared.lock().core.is_guarded(inode, pages)
+    }
+
     /// Reports that the kernel has put `length` bytes of a file at `offset` into its page cache.
     pub fn paged(&self, inode: InodeId, offset: u64, length: u64) {
         self.shared.lock().core.on_paged(inode, offset, length);

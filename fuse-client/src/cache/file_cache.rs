@@ -1,17 +1,21 @@
 //! Orders replies with the drops of a file's pages and the changes of its size in the kernel. `pages`, `readers`,
-//! `growth` and `ends` hold the records.
+//! `growth`, `ends` and `padding` hold the records.
 //!
 //! Pages and sizes have one owner, because each affects the other: a larger size exposes the zeros at the end of a cached
 //! page, and a drop makes the kernel ignore the sizes in flight.
 
 use super::attribute_cache::AttributeCache;
+use super::awaited_pages::AwaitedPages;
 use super::delivery::{Delivery, POLL};
 use super::ends::{Ends, PageRead};
 use super::growth::{Cause, Growth, Raiser};
 use super::link::KernelLink;
+use super::padding::{Padding, Round};
 use super::pages::Pages;
 use super::readers::{Asked, Readers};
 use super::size::KernelSize;
+use crate::callers::{Callers, Capability};
+use crate::device::{Caller, KernelCache};
 use crate::errand::Errand;
 use crate::volume::Volume;
 use foldhash::HashSet;
@@ -21,6 +25,7 @@ use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -39,8 +44,17 @@ pub struct FileCache {
     readers: Readers,
     growth: Growth,
     ends: Ends,
+    padding: Padding,
+    awaited_pages: AwaitedPages,
+    /// The mount can lower the kernel's size of a file, as far as it knows.
+    lowers_sizes: AtomicBool,
     /// The file of the running echo, with a number for that echo.
     echoed: Mutex<(u64, Option<InodeId>)>,
+}
+
+fn may_open_by_handle() -> bool {
+    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    Callers::host().credentials(Caller { uid, gid, pid: std::process::id() }).has(Capability::ReadAnyFile)
 }
 
 /// Guard for an in-flight request, which defers background drops of the file's pages.
@@ -57,9 +71,47 @@ pub struct Reading {
     busy: Busy,
     read: PageRead,
     length: u64,
+    round: Round,
+}
+
+/// A read into the page cache that has found the file's end. No size above that end is sent while this exists.
+pub struct ShortRead {
+    cache: Arc<FileCache>,
+    pub inode: InodeId,
+    pub end: u64,
+    round: Round,
+    /// The changes of the kernel's size that were on their way.
+    pub changes: Vec<Errand>,
+}
+
+impl ShortRead {
+    /// Makes the kernel ignore the replies that are on their way, and sends no larger size in a later one without a drop.
+    pub fn void_replies(&self) {
+        self.cache.readers.limit(self.inode, self.end);
+        self.cache.readers.writes(self.inode);
+        self.cache.attributes.invalidate(self.inode);
+    }
+
+    /// The read is about to be answered.
+    pub fn answer(self) {
+        self.cache.padding.end_short_read(self.inode, self.end, Some(self.round));
+    }
+
+    /// The read starts again. The kernel has shown this size.
+    pub fn give_up(self, kernel_size: u64) {
+        self.cache.padding.end_short_read(self.inode, self.end, None);
+        self.cache.readers.extends(self.inode, kernel_size);
+    }
 }
 
 impl Reading {
+    /// Records that the file ends after `length` bytes of the read.
+    pub fn find_end(&self, length: u64) -> ShortRead {
+        let (cache, inode, end) = (self.busy.0.clone(), self.read.inode, self.read.offset + length);
+        let changes = cache.padding.begin_short_read(inode, end);
+        ShortRead { cache, inode, end, round: self.round, changes }
+    }
+
     /// Calls `answer` to send `length` bytes to a thread. The kernel lowers its size to the end of a short read.
     pub fn finish(self, length: u64, thread: u32, answer: impl FnOnce() + Send + 'static) {
         let cache = &self.busy.0;
@@ -105,6 +157,9 @@ impl FileCache {
             readers: Readers::default(),
             growth: Growth::default(),
             ends: Ends::default(),
+            padding: Padding::default(),
+            awaited_pages: AwaitedPages::default(),
+            lowers_sizes: AtomicBool::new(may_open_by_handle()),
             echoed: Mutex::default(),
         }
     }
@@ -156,6 +211,7 @@ impl FileCache {
     /// Records that the kernel has dropped an inode, and its pages with it.
     pub(super) fn forgotten(&self, inode: InodeId) {
         self.pages.forgotten(inode);
+        self.padding.forgotten(inode);
         self.ends.settle(inode);
     }
 
@@ -171,7 +227,28 @@ impl FileCache {
     /// Like [`Self::fill`], for a read.
     pub fn read_pages(self: &Arc<Self>, volume: &dyn Volume, read: PageRead, length: u64) -> Reading {
         self.ends.begin(read);
-        Reading { busy: self.fill(volume, read.inode, read.offset, length), read, length }
+        let busy = self.fill(volume, read.inode, read.offset, length);
+        Reading { busy, read, length, round: self.padding.round() }
+    }
+
+    /// The reads that wait for other hosts' guards.
+    pub fn awaited_pages(&self) -> &AwaitedPages {
+        &self.awaited_pages
+    }
+
+    /// The largest size that the kernel may get of a file without a drop of its pages.
+    pub fn size_max(&self, inode: InodeId) -> u64 {
+        self.padding.start(inode)
+    }
+
+    /// Whether the mount can lower the kernel's size of a file, as far as it knows.
+    pub fn lowers_sizes(&self) -> bool {
+        self.lowers_sizes.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the last attempt at that was allowed.
+    pub fn set_lowers_sizes(&self, lowers_sizes: bool) {
+        self.lowers_sizes.store(lowers_sizes, Ordering::Relaxed);
     }
 
     /// Registers a request for attributes. Returns `None` if the inode is not open, and has never had cached pages.
@@ -204,8 +281,9 @@ impl FileCache {
     ) {
         let inode = attributes.inode;
         let Some(threads) = self.link.threads().filter(|_| !self.link.writes_back()) else { return tell(attributes) };
+        let size_max = self.padding.start(inode);
         // `readers` raises the size for the files that it has.
-        if self.growth.replies(&attributes, asked.thread()) && !self.readers.has(inode) {
+        if self.growth.replies(&attributes, asked.thread(), size_max) && !self.readers.has(inode) {
             let size = attributes.size;
             return self.with_raiser(
                 Instant::now(),
@@ -226,7 +304,9 @@ impl FileCache {
         if !self.readers.has(inode) {
             return tell(attributes);
         }
-        if !volume.cache_ttl().is_zero() {
+        if volume.cache_ttl().is_zero() {
+            self.readers.limit(inode, size_max);
+        } else {
             // Only this kernel changes the file, and it keeps its own pages right.
             self.readers.extends(inode, attributes.size);
         }
@@ -239,14 +319,7 @@ impl FileCache {
         if self.readers.reply(asked, attributes, current, Box::new(tell)) {
             let cache = self.clone();
             threads.start(move |kernel| {
-                cache.readers.work(inode, |size| {
-                    cache.pages.begin_drop(inode);
-                    kernel.forget_inode(inode);
-                    if let Some(size) = size {
-                        kernel.raise_size(inode, size);
-                    }
-                    cache.pages.dropped(inode);
-                });
+                cache.readers.work(inode, |size| cache.raiser_on(kernel, Instant::now()).refresh(inode, size));
             });
         }
     }
@@ -258,7 +331,7 @@ impl FileCache {
 
     /// Whether attributes may be sent without [`Self::after_pages`].
     pub fn may_skip_pages(&self, attributes: &Attributes) -> bool {
-        !self.readers.grows(attributes)
+        !self.readers.grows(attributes) && attributes.size <= self.padding.start(attributes.inode)
     }
 
     /// Whether the kernel may have yet to learn that another host has shortened a file.
@@ -282,12 +355,16 @@ impl FileCache {
     /// Records a local write. Once it is answered, the kernel may raise the size to `end`; pass 0 until then.
     pub fn writes(&self, inode: InodeId, end: u64) {
         self.readers.writes(inode);
-        self.readers.extends(inode, end);
+        if end > 0 {
+            self.readers.extends(inode, end);
+            self.padding.extend(inode, end);
+        }
     }
 
     /// Records the size in a reply to `SETATTR`.
     pub fn resized(&self, attributes: &Attributes) {
         self.readers.resized(attributes.inode, attributes.size);
+        self.padding.extend(attributes.inode, attributes.size);
         if attributes.kind == FileKind::File {
             self.attributes.known().set_size(attributes.inode, attributes.size);
         }
@@ -373,18 +450,21 @@ impl FileCache {
     }
 
     /// Calls `reply` to answer an echo's `SETATTR`, and holds the file's other replies back until the kernel has applied
-    /// that one. It would otherwise undo a size that a reader has been given meanwhile.
-    pub fn set_for_echo(self: &Arc<Self>, inode: InodeId, reply: impl FnOnce() + Send + 'static) {
-        if !self.readers.has(inode) {
-            return reply();
+    /// that one. It would otherwise undo a size that a reader has been given meanwhile. `reply` gets the largest size that it
+    /// may send.
+    pub fn set_for_echo(self: &Arc<Self>, inode: InodeId, reply: impl FnOnce(u64) + Send + 'static) {
+        if !self.is_open(inode) {
+            return reply(u64::MAX);
         }
         let (cache, echo) = (self.clone(), *self.echoed.lock());
         crate::pool::run(move || {
             cache.readers.without_replies(inode, || {
-                reply();
-                if echo.1 == Some(inode) {
-                    cache.await_echo(echo, Instant::now());
-                }
+                cache.padding.change_size(inode, |size_max| {
+                    reply(size_max);
+                    if echo.1 == Some(inode) {
+                        cache.await_echo(echo, Instant::now());
+                    }
+                });
             });
         });
     }
@@ -471,9 +551,12 @@ impl FileCache {
     }
 
     fn raiser(&self, learned: Instant) -> Option<Raiser<'_>> {
-        let Self { growth, pages, readers, .. } = self;
-        let known = self.attributes.known();
-        Some(Raiser { kernel: self.link.kernel()?, growth, known, pages, readers, learned })
+        Some(self.raiser_on(self.link.kernel()?, learned))
+    }
+
+    fn raiser_on<'a>(&'a self, kernel: &'a dyn KernelCache, learned: Instant) -> Raiser<'a> {
+        let Self { growth, pages, padding, readers, .. } = self;
+        Raiser { kernel, growth, known: self.attributes.known(), pages, padding, readers, learned }
     }
 
     /// Raises sizes on a thread that may block in the kernel, and calls `then` afterwards. A writer waits for that, so

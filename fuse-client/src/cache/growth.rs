@@ -11,6 +11,7 @@
 
 use super::delivery::{APPLY_TIME_MAX, Delivery, POLL};
 use super::inodes::Known;
+use super::padding::Padding;
 use super::pages::{Pages, Permissions, permissions};
 use super::readers::Readers;
 use crate::device::KernelCache;
@@ -119,8 +120,9 @@ impl Growth {
     }
 
     /// Records attributes that are about to be sent to a thread. Returns whether the caller must raise the size first,
-    /// because the notification of a lower size may have overtaken the request. That would hide new permissions.
-    pub fn replies(&self, attributes: &Attributes, thread: u32) -> bool {
+    /// because it exceeds `size_max`, or the notification of a lower size may have overtaken the request. That would hide new
+    /// permissions.
+    pub fn replies(&self, attributes: &Attributes, thread: u32, size_max: u64) -> bool {
         let mut table = self.0.lock();
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
         file.floor = file.floor.min(attributes.size);
@@ -129,7 +131,7 @@ impl Growth {
             file.new_permissions = Some(Delivery::to(thread));
             return false;
         }
-        if_recent(file.raised).is_some_and(|raised| raised < attributes.size)
+        if_recent(file.raised).unwrap_or(u64::MAX).min(size_max) < attributes.size
     }
 
     /// Records the size in a reply to `SETATTR`, which outdates all earlier ones.
@@ -182,6 +184,7 @@ pub struct Raiser<'a> {
     pub growth: &'a Growth,
     pub known: &'a Known,
     pub pages: &'a Pages,
+    pub padding: &'a Padding,
     pub readers: &'a Readers,
     /// When the mount learned the sizes.
     pub learned: Instant,
@@ -226,21 +229,45 @@ impl Raiser<'_> {
         if let Some(reply) = self.growth.take_new_permissions(inode) {
             reply.wait();
         }
-        if self.pages.may_have(inode) {
-            self.pages.begin_drop(inode);
-            self.kernel.forget_inode(inode);
-            self.pages.dropped(inode);
+        self.padding.drop_pages(inode, || {
+            if self.pages.may_have(inode) {
+                self.drop_all(inode);
+            }
+        });
+    }
+
+    fn drop_all(&self, inode: InodeId) {
+        self.pages.begin_drop(inode);
+        self.kernel.forget_inode(inode);
+        self.pages.dropped(inode);
+    }
+
+    /// Drops the pages of a file before a reply with its attributes, and raises the size if there is one.
+    pub fn refresh(&self, inode: InodeId, size: Option<u64>) {
+        self.padding.drop_pages(inode, || self.drop_all(inode));
+        if let Some(size) = size {
+            self.send_size(inode, size);
         }
+    }
+
+    fn send_size(&self, inode: InodeId, size: u64) {
+        self.padding.change_size(inode, |size_max| {
+            if size > size_max {
+                self.growth.may_fall(inode, size_max);
+            }
+            let size = size.min(size_max);
+            self.known.size_may_rise(inode, size);
+            self.readers.extends(inode, size);
+            self.kernel.raise_size(inode, size);
+        });
     }
 
     /// Raises the kernel's size of a file to at least `size`.
     pub fn raise(&self, inode: InodeId, size: u64, cause: Cause) {
         self.drop_cached(inode);
         let Some(size) = self.growth.raises(inode, size, self.learned, cause) else { return };
-        self.known.size_may_rise(inode, size);
         self.readers.writes(inode);
-        self.readers.extends(inode, size);
-        self.kernel.raise_size(inode, size);
+        self.send_size(inode, size);
     }
 }
 
@@ -288,6 +315,7 @@ mod tests {
             growth,
             known: &Known::default(),
             pages,
+            padding: &Padding::default(),
             readers: &readers,
             learned: Instant::now(),
         };
@@ -320,10 +348,10 @@ mod tests {
     fn a_notification_does_not_hide_the_larger_size_in_a_reply() {
         let (growth, pages) = (Growth::default(), Pages::default());
         growth.opened(1, A, Some(&file(0, 0o644)));
-        assert!(!growth.replies(&file(20, 0o644), 0));
+        assert!(!growth.replies(&file(20, 0o644), 0, u64::MAX));
         assert_eq!(announce(&growth, &pages, 10), [Sent::Raise(20)], "the reply may not be applied yet");
-        assert!(growth.replies(&file(30, 0o644), 0), "the request may be older than the notification");
-        assert!(!growth.replies(&file(40, 0o600), 0), "the kernel must apply the new mode");
+        assert!(growth.replies(&file(30, 0o644), 0, u64::MAX), "the request may be older than the notification");
+        assert!(!growth.replies(&file(40, 0o600), 0, u64::MAX), "the kernel must apply the new mode");
         growth.closed(1);
         assert!(!growth.has(A));
     }
@@ -335,7 +363,7 @@ mod tests {
         let long_ago = Instant::now().checked_sub(APPLY_TIME_MAX).expect("the clock has run that long");
         growth.0.lock().files.get_mut(&A).expect("open").raised = Some(SentSize { size: 10, at: long_ago });
         assert_eq!(growth.raises(A, 20, Instant::now(), Cause::Reply), Some(20));
-        assert!(!growth.replies(&file(30, 0o644), 0));
+        assert!(!growth.replies(&file(30, 0o644), 0, u64::MAX));
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //! | [`AttributeCache`] | attributes and ACLs | `inodes`, `overtaken`, `size`, `acls`, `inode_log` |
 //! | [`NameCache`] | names, and where directories are | `names`, `name_log`, `places` |
 //! | [`ListingCache`] | listings | `directories` |
-//! | [`FileCache`] | pages and sizes | `pages`, `readers`, `growth`, `ends` |
+//! | [`FileCache`] | pages and sizes | `pages`, `readers`, `growth`, `ends`, `padding`, `awaited_pages` |
 //!
 //! `pass` chooses the timeouts of a reply, and `aliases` has the name under which the kernel got each inode. `link` leads
 //! to the kernel, `invalidate` has the threads that may block in it, and `delivery` tells how far it is with a request.
@@ -21,6 +21,7 @@
 mod acls;
 mod aliases;
 mod attribute_cache;
+mod awaited_pages;
 mod delivery;
 mod directories;
 mod ends;
@@ -35,6 +36,7 @@ mod name_cache;
 mod name_log;
 mod names;
 mod overtaken;
+mod padding;
 mod pages;
 mod pass;
 mod places;
@@ -43,7 +45,7 @@ mod size;
 
 pub use aliases::{Aliases, Source};
 pub use ends::PageRead;
-pub use file_cache::{Busy, Reading};
+pub use file_cache::{Busy, Reading, ShortRead};
 pub use inodes::Known;
 pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
 pub use name_cache::{Changing, block_inherited_names};

@@ -200,8 +200,9 @@ impl<'a> Pass<'a> {
                 PageLease::Shared => keep,
                 PageLease::None | PageLease::Suspended => false,
             };
-            // After a remote truncation, `readers` must tell `lseek` from `read`.
+            // After a remote truncation, the mount must lower the size, or `readers` must tell `lseek` from `read`.
             let may_cache = takes_turns
+                || (self.volume.takes_turns() && files.lowers_sizes())
                 || (is_unshared && access == libc::O_RDONLY && (names.sees_callers() || file.mode & 0o222 == 0));
             // On newer kernels, io_uring does not advance the position of a direct descriptor (`fuse_direct_IO`), so a
             // program's writes would overwrite each other.

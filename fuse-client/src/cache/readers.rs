@@ -234,6 +234,11 @@ impl Readers {
         self.0.lock().files.entry(inode).and_modify(|file| file.size_max = file.size_max.max(size));
     }
 
+    /// Records that the kernel's size is at most this, so that a larger one is not sent without a drop.
+    pub fn limit(&self, inode: InodeId, size: u64) {
+        self.0.lock().files.entry(inode).and_modify(|file| file.size_max = file.size_max.min(size));
+    }
+
     /// Records the start or the end of a local write, which makes the kernel ignore the replies in flight.
     pub fn writes(&self, inode: InodeId) {
         self.0.lock().files.entry(inode).and_modify(|file| _ = file.callers.insert(WRITER, Instant::now()));

@@ -21,6 +21,8 @@ use rustix::fs::Dev;
 pub enum Capability {
     /// `CAP_CHOWN`: changes any file's owner and group.
     ChangeOwner = 0,
+    /// `CAP_DAC_READ_SEARCH`: also opens a file by its handle.
+    ReadAnyFile = 2,
     /// `CAP_FOWNER`: acts as any file's owner.
     ActAsOwner = 3,
     /// `CAP_FSETID`: keeps set-id bits.

@@ -3,6 +3,7 @@
 use super::appends::Appends;
 use super::calls::{Calls, Outcome, unexpected};
 use super::common::Common;
+use super::guarded_reads::GuardedReads;
 use super::hand_overs::HandOvers;
 use super::locks::Locks;
 use super::mappings::Mappings;
@@ -16,6 +17,7 @@ use crate::handles::Handles;
 use crate::volume::Volume;
 use holdfast_client::{Call, Data, HandleId, Reply as Answered, Seek};
 use holdfast_types::InodeId;
+use holdfast_wire::chunk::ByteRange;
 use rustix::io::Errno;
 use std::sync::Arc;
 
@@ -44,6 +46,7 @@ pub(super) struct Files {
     appends: Arc<Appends>,
     hand_overs: Arc<HandOvers>,
     short_reads: Arc<ShortReads>,
+    guarded_reads: Arc<GuardedReads>,
 }
 
 impl Files {
@@ -64,6 +67,7 @@ impl Files {
             appends: appends.clone(),
             hand_overs: hand_overs.clone(),
             short_reads: short_reads.clone(),
+            guarded_reads: GuardedReads::new(common, hand_overs),
         })
     }
 
@@ -88,10 +92,16 @@ impl Files {
             let Answered::Data(data) = answered else { return unexpected(reply) };
             let Some(reading) = reading else { return reply.finish(Ok(Answer::Data(data.pieces))) };
             let length = data.len() as u64;
+            let pages = offset..offset + u64::from(size);
+            if this.volume.is_guarded(inode, ByteRange::new(pages.start, pages.end)) {
+                let guarded_reads = this.guarded_reads.clone();
+                let again = move |reply| this.fetch(reply, read, Some(reading), tries);
+                return guarded_reads.wait(reply, inode, HandleId(handle), pages, again);
+            }
             if length == u64::from(size) {
                 return this.fill(reply, read, reading, data);
             }
-            this.short_reads.clone().judge(inode, offset + length, move |verdict| match verdict {
+            this.short_reads.clone().judge(reading, length, move |reading, verdict| match verdict {
                 Verdict::Answer => this.fill(reply, read, reading, data),
                 Verdict::ReadAgain if tries < READS_MAX => this.fetch(reply, read, Some(reading), tries + 1),
                 Verdict::ReadAgain => reply.error(Errno::INTR),

@@ -113,11 +113,36 @@ impl HandOvers {
 
     /// Calls `read` once a request may fill these bytes of the page cache. The cache must already know of the request.
     pub fn admit_read(&self, inode: InodeId, bytes: Range<u64>, read: impl FnOnce() + Send + 'static) {
-        if let Some(gate) = self.table.lock().gates.get_mut(&inode).filter(|gate| gate.stage != Stage::Open) {
+        self.admit_read_under(self.table.lock(), inode, bytes, read);
+    }
+
+    /// Records that an admitted read of these pages waits for another host's guard, so that no hand-over waits for it.
+    pub fn set_aside(&self, inode: InodeId, pages: Range<u64>) {
+        let _table = self.table.lock();
+        self.cache.files().awaited_pages().add(inode, pages);
+        self.changed.notify_all();
+    }
+
+    /// Admits such a read again.
+    pub fn take_up(&self, inode: InodeId, pages: Range<u64>, read: impl FnOnce() + Send + 'static) {
+        let table = self.table.lock();
+        self.cache.files().awaited_pages().remove(inode, &pages);
+        self.admit_read_under(table, inode, pages, read);
+    }
+
+    fn admit_read_under(
+        &self,
+        mut table: Locked<'_>,
+        inode: InodeId,
+        bytes: Range<u64>,
+        read: impl FnOnce() + Send + 'static,
+    ) {
+        if let Some(gate) = table.gates.get_mut(&inode).filter(|gate| gate.stage != Stage::Open) {
             gate.reads.push((pages_around(&bytes), Box::new(read)));
             self.changed.notify_all();
             return;
         }
+        drop(table);
         read();
     }
 
@@ -212,14 +237,14 @@ impl HandOvers {
     ) -> Result<(), Stuck> {
         let deadline = Instant::now() + patience;
         loop {
-            let locked: Vec<Range<u64>> = gate(table, inode).reads.iter().map(|(pages, _)| pages.clone()).collect();
+            let locked = self.locked_pages(table, inode);
             let rest = without(pages, &locked);
             if rest.is_empty() {
                 return Ok(());
             }
             let cache = self.cache.clone();
             let errand = self.start(table, move || cache.files().drop_ranges(inode, &rest));
-            while !errand.is_done() && gate(table, inode).reads.len() == locked.len() {
+            while !errand.is_done() && self.locked_pages(table, inode) == locked {
                 if Instant::now() >= deadline && gate(table, inode).has_waiters() {
                     return Err(Stuck);
                 }
@@ -229,6 +254,12 @@ impl HandOvers {
                 return Ok(());
             }
         }
+    }
+
+    /// The pages of the reads that wait for this hand-over, or for another host's guard.
+    fn locked_pages(&self, table: &mut Table, inode: InodeId) -> Vec<Range<u64>> {
+        let held = gate(table, inode).reads.iter().map(|(pages, _)| pages.clone());
+        held.chain(self.cache.files().awaited_pages().of(inode)).collect()
     }
 
     /// Waits until the writes that arrive belong to a call of which none was served.
@@ -309,7 +340,7 @@ pub(super) fn pages_within(bytes: &Range<u64>) -> Range<u64> {
 }
 
 /// The parts of `ranges` that are in none of the `holes`.
-fn without(ranges: &[Range<u64>], holes: &[Range<u64>]) -> Vec<Range<u64>> {
+pub(super) fn without(ranges: &[Range<u64>], holes: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut rest = ranges.to_vec();
     for hole in holes {
         let sides = |range: Range<u64>| [range.start..range.end.min(hole.start), range.start.max(hole.end)..range.end];

@@ -93,14 +93,14 @@ impl KernelView {
             Ok(Ok(Answered::Attributes(attributes))) => {
                 let (recorder, cache) = (replies.clone(), files.clone());
                 let tell = move |current| {
-                    let send = move || {
-                        let current = recorder.for_echo(&reply, asked, current, is_set);
+                    let send = move |size_max| {
+                        let current = recorder.for_echo(&reply, asked, current, is_set, size_max);
                         reply.finish(Ok(answer(Some(current))));
                     };
-                    if is_set { cache.set_for_echo(inode, send) } else { send() }
+                    if is_set { cache.set_for_echo(inode, send) } else { send(cache.size_max(inode)) }
                 };
-                // A drop of the pages would make the kernel ignore a short read, and a copy would go on with zeros.
-                if files.is_cut(inode) || files.may_skip_pages(&attributes) {
+                // A drop would make the kernel ignore a short read, on which a mount depends that cannot lower sizes.
+                if (files.is_cut(inode) && !files.lowers_sizes()) || files.may_skip_pages(&attributes) {
                     tell(attributes);
                 } else {
                     replies.after_pages(asked, attributes, tell);

@@ -143,7 +143,7 @@ fn take(
 }
 
 fn unlock(space: LockSpace, owner: u64) -> Lock {
-    Lock { space, owner, pid: 0, start: 0, end: FILE_END, kind: None }
+    Lock { space, owner, pid: holdfast_client::CLOSING_PID, start: 0, end: FILE_END, kind: None }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! Locks order mapped I/O as they order `read` and `write`: the kernel writes back its mapped pages before a lock is
 //! given up, and drops stale pages after one is granted. A lock may protect another file than its own, so both cover
-//! every file that is open for reading and writing. The client decides which files are shared memory, and guards them.
+//! every file that is open for reading and writing. The client guards the pages whose stores no unlock has followed.
 //!
 //! Invariants:
 //! * A file that no other host uses keeps its pages. They are written back when its lease is recalled.
@@ -10,8 +10,10 @@
 //! * A drop may wait for the cluster, but a caller that is being killed does not wait for the drop.
 
 use super::common::Common;
+use super::hand_overs::without;
 use crate::cache::Cache;
 use crate::callers::{Callers, Pending};
+use crate::errand::{Errand, POLL};
 use crate::handles::Handles;
 use crate::pool;
 use crate::volume::Volume;
@@ -24,6 +26,9 @@ use std::time::Duration;
 
 /// How often a caller that waits for a drop is checked for a fatal signal. By eye.
 const SIGNAL_POLL: Duration = Duration::from_millis(200);
+
+/// How often a drop is checked for a read that waits for a guard. By eye: rare beside the time of most drops.
+const GUARD_POLL: Duration = Duration::from_millis(2);
 
 /// Has the kernel write back and drop mapped pages.
 pub(super) struct Mappings {
@@ -42,8 +47,8 @@ impl Mappings {
         // With the write-back cache every write arrives this way, and the mount is exclusive.
         if !self.cache.writes_back() {
             let length = u32::try_from(length).unwrap_or(u32::MAX);
-            // The processes matter only for a file of one block.
-            let may_be_small = offset == 0 && u64::from(length) <= BLOCK_BYTES;
+            // The processes matter only for a file of one block, below feature level 6.
+            let may_be_small = offset == 0 && u64::from(length) <= BLOCK_BYTES && !self.volume.takes_turns();
             let threads = may_be_small.then(|| self.handles.mappers(inode)).into_iter().flatten();
             let processes = threads.filter_map(|thread| Callers::host().process(thread).ok()).collect();
             self.volume.call(Call::MappedStore { inode, offset, length, processes }, Box::new(drop));
@@ -73,7 +78,7 @@ impl Mappings {
         // A mount that has just become the volume's only one may still have pages that another host has overwritten.
         let may_be_stale = self.cache.files().has_any_stale_pages() || self.is_volume_shared();
         let mut files = if may_be_stale { self.mappable() } else { Vec::new() };
-        if !files.contains(&locked) && !self.cache.known().is_wal_index(locked) {
+        if !files.contains(&locked) && !self.is_private_index(locked) {
             files.push(locked);
         }
         files.retain(|inode| self.cache.files().has_stale_pages(*inode));
@@ -99,7 +104,7 @@ impl Mappings {
             return then();
         }
         let cache = self.cache.clone();
-        self.after(move || cache.files().drop_now(&files), caller, then);
+        self.after(move || drop_around_guards(&cache, files), caller, then);
     }
 
     /// Calls `then` once `drop_pages` has returned on another thread, or the caller is being killed.
@@ -138,8 +143,41 @@ impl Mappings {
             return Vec::new();
         }
         let mut files = self.handles.mappable();
-        // No other host has it open, and SQLite locks it several times in each transaction.
-        files.retain(|inode| !self.cache.known().is_wal_index(*inode));
+        files.retain(|inode| !self.is_private_index(*inode));
         files
+    }
+
+    /// No other host has such a file open, and SQLite locks it several times in each transaction.
+    fn is_private_index(&self, inode: InodeId) -> bool {
+        self.cache.known().is_wal_index(inode) && !self.volume.takes_turns()
+    }
+}
+
+/// Drops the pages of files, and does not wait for the reads that wait for other hosts' guards. Blocks.
+fn drop_around_guards(cache: &Arc<Cache>, files: Vec<InodeId>) {
+    let (done, finished) = mpsc::channel::<()>();
+    let (dropper, all) = (cache.clone(), files.clone());
+    pool::run(move || {
+        dropper.files().drop_now(&all);
+        drop(done);
+    });
+    let awaited = |inode: InodeId| cache.files().awaited_pages().of(inode);
+    while files.iter().all(|inode| awaited(*inode).is_empty()) {
+        if finished.recv_timeout(GUARD_POLL) != Err(RecvTimeoutError::Timeout) {
+            return;
+        }
+    }
+    for inode in files {
+        loop {
+            let locked = awaited(inode);
+            let (dropper, rest) = (cache.clone(), without(std::slice::from_ref(&(0..u64::MAX)), &locked));
+            let errand = Errand::start(move || dropper.files().drop_ranges(inode, &rest), || ());
+            while !errand.is_done() && awaited(inode) == locked {
+                std::thread::sleep(POLL);
+            }
+            if errand.is_done() {
+                break;
+            }
+        }
     }
 }

@@ -37,6 +37,7 @@ mod exports;
 mod file_system;
 mod files;
 mod getattr;
+mod guarded_reads;
 mod hand_overs;
 mod invalidator;
 mod kernel_view;

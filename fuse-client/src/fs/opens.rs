@@ -2,7 +2,7 @@
 //!
 //! 1. The client creates and opens the file. Under a write lease on the directory it answers from memory.
 //! 2. If another host has taken the name meanwhile, `replaced` opens that file, or has the kernel repeat the call.
-//! 3. A WAL index gets its open policy.
+//! 3. Below feature level 6, a WAL index gets its open policy.
 //! 4. The mount records the name, the attributes and the handle, and replies, all under one pass.
 
 use super::access_time::AccessTimes;
@@ -105,7 +105,7 @@ impl Opens {
             Err(error) => return reply.error(errno::of_client(&error)),
         };
         let opened = Opened { handle, flags, keep_cache: false };
-        if !is_wal_index(&place.name) {
+        if !is_wal_index(&place.name) || !self.wal_indexes.are_guarded() {
             return self.answer_created(reply, Some(&place), file, &opened);
         }
         let this = self.clone();
@@ -162,7 +162,11 @@ impl Opens {
 
     /// `open(2)` of a file that the kernel has looked up.
     pub fn open(self: &Arc<Self>, reply: Reply, inode: InodeId, flags: u32) {
-        if self.mode(flags).write && self.cache.known().is_wal_index(inode) && !self.volume.is_exclusive() {
+        if self.mode(flags).write
+            && self.cache.known().is_wal_index(inode)
+            && self.wal_indexes.are_guarded()
+            && !self.volume.is_exclusive()
+        {
             let this = self.clone();
             self.wal_indexes.guard_existing(reply, inode, move |reply| this.open_handle(reply, inode, flags));
         } else {

@@ -140,6 +140,18 @@ impl Replies {
         reply.finish(Ok(Answer::Attributes(attributes, valid)));
     }
 
+    /// Answers with attributes that no program may get from the kernel's cache.
+    pub fn answer_uncached(&self, reply: Reply, attributes: Attributes) {
+        let pass = self.pass();
+        pass.attributes(
+            &attributes,
+            false,
+            Recipient { thread: reply.pid(), asked: reply.asked() },
+            Carrier::Attributes,
+        );
+        reply.finish(Ok(Answer::Attributes(attributes, Duration::ZERO)));
+    }
+
     /// Answers `statx(2)`.
     pub fn answer_all_attributes(&self, reply: Reply, attributes: Attributes) {
         let pass = self.pass();
@@ -156,8 +168,16 @@ impl Replies {
 
     /// Records the attributes for a reply to an echo, and returns them. An outdated size would cut off what a reader has
     /// seen meanwhile. The kernel must not cache the attributes, because they lack this mount's uncommitted changes.
-    pub fn for_echo(&self, reply: &Reply, asked: Asked, attributes: Attributes, is_set: bool) -> Attributes {
-        let attributes = Attributes { size: self.cache.files().latest_size(asked, &attributes), ..attributes };
+    pub fn for_echo(
+        &self,
+        reply: &Reply,
+        asked: Asked,
+        attributes: Attributes,
+        is_set: bool,
+        size_max: u64,
+    ) -> Attributes {
+        let size = self.cache.files().latest_size(asked, &attributes).min(size_max);
+        let attributes = Attributes { size, ..attributes };
         if is_set {
             self.cache.files().resized(&attributes);
             self.cache.known().set_owner(&attributes);

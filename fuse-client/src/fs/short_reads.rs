@@ -2,7 +2,8 @@
 //!
 //! The kernel fills the rest of a short read with zeros. It takes the end for the file's size, unless any invalidation has
 //! overtaken the request (`fuse_read_update_size`), and `splice` then passes the zeros on as data. No notification lowers a
-//! size, but the mount's own `statx` does, and one with `AT_STATX_DONT_SYNC` shows whether that has worked.
+//! size, but the mount's own `statx` does, and one with `AT_STATX_DONT_SYNC` shows whether that has worked. `cache::padding`
+//! keeps the size from rising meanwhile.
 //!
 //! The mount opens the file by its handle, which needs `CAP_DAC_READ_SEARCH` and the mount point. Without them, only the
 //! order of the replies protects a copy (see `cache::ends`).
@@ -14,13 +15,14 @@ use super::common::Common;
 use super::remote_renames::inode_on;
 use super::replies::Replies;
 use super::view::MountView;
-use crate::cache::Cache;
+use crate::cache::{Cache, Reading, ShortRead};
 use crate::device::{Reply, kernel};
 use crate::errand::POLL;
 use crate::pool;
 use crate::volume::Volume;
 use foldhash::HashMap;
 use holdfast_types::InodeId;
+use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
@@ -74,38 +76,65 @@ impl ShortReads {
         })
     }
 
-    /// Calls `then` with the verdict on a read into the page cache that has found the file's end at `end`.
-    pub fn judge(self: &Arc<Self>, inode: InodeId, end: u64, then: impl FnOnce(Verdict) + Send + 'static) {
-        let before = self.cache.known().kernel_size(inode);
-        let is_alone = || self.volume.is_exclusive() || !self.volume.cache_ttl().is_zero();
-        if !before.may_exceed(end) || self.lacks_privilege.load(Ordering::Relaxed) || is_alone() {
-            return then(Verdict::Answer);
+    /// Calls `then` with the verdict on a read into the page cache that has found the file's end after `length` bytes.
+    pub fn judge(
+        self: &Arc<Self>,
+        reading: Reading,
+        length: u64,
+        then: impl FnOnce(Reading, Verdict) + Send + 'static,
+    ) {
+        if self.volume.is_exclusive() || !self.volume.cache_ttl().is_zero() {
+            return then(reading, Verdict::Answer);
+        }
+        let read = reading.find_end(length);
+        let is_safe = read.changes.is_empty() && !self.cache.known().kernel_size(read.inode).may_exceed(read.end);
+        if is_safe || self.lacks_privilege.load(Ordering::Relaxed) {
+            read.answer();
+            return then(reading, Verdict::Answer);
         }
         let this = self.clone();
         pool::run(move || {
-            let lowered = kernel::without_descriptors(|| this.lower(inode, end)).unwrap_or(Err(Errno::AGAIN));
-            match lowered {
-                Ok(None) => return then(Verdict::ReadAgain),
-                Ok(Some(size)) => this.cache.known().found_size(inode, size, before),
-                Err(errno) => {
-                    tracing::debug!(%inode, %errno, "cannot check the kernel's size of a file");
-                    this.lacks_privilege.store(errno == Errno::PERM, Ordering::Relaxed);
-                }
+            for change in &read.changes {
+                change.await_rest();
             }
-            then(Verdict::Answer);
+            then(reading, this.judge_by_size(read));
         });
     }
 
-    /// Returns the kernel's size of a file once that is at most `end`. Blocks.
-    fn lower(self: &Arc<Self>, inode: InodeId, end: u64) -> Result<Option<u64>, Errno> {
-        let file = Arc::new(self.open(inode)?);
-        let probe = Arc::new(Probe { end, is_outdated: AtomicBool::new(false) });
+    /// Blocks.
+    fn judge_by_size(self: &Arc<Self>, read: ShortRead) -> Verdict {
+        let inode = read.inode;
+        let before = self.cache.known().kernel_size(inode);
+        let shown = kernel::without_descriptors(|| self.lower(&read)).unwrap_or(Err(Errno::AGAIN));
+        self.cache
+            .files()
+            .set_lowers_sizes(!matches!(shown, Err(Errno::PERM | Errno::NODEV | Errno::XDEV | Errno::NOENT)));
+        match shown {
+            Ok(size) if size > read.end => {
+                read.give_up(size);
+                return Verdict::ReadAgain;
+            }
+            Ok(size) => self.cache.known().found_size(inode, size, before),
+            Err(errno) => {
+                tracing::debug!(%inode, %errno, "cannot check the kernel's size of a file");
+                self.lacks_privilege.store(errno == Errno::PERM, Ordering::Relaxed);
+            }
+        }
+        read.answer();
+        Verdict::Answer
+    }
+
+    /// Tries to lower the kernel's size of a file to the end of a read, and returns that size. Blocks.
+    fn lower(self: &Arc<Self>, read: &ShortRead) -> Result<u64, Errno> {
+        let file = Arc::new(self.open(read.inode)?);
+        read.void_replies();
+        let probe = Arc::new(Probe { end: read.end, is_outdated: AtomicBool::new(false) });
         let deadline = Instant::now() + LOWER_TIME_MAX;
         let mut asking: Option<std::thread::JoinHandle<()>> = None;
-        while !probe.is_outdated.load(Ordering::SeqCst) && Instant::now() < deadline {
+        loop {
             let size = shown_size(&file, AtFlags::STATX_DONT_SYNC)?;
-            if size <= end {
-                return Ok(Some(size));
+            if size <= read.end || probe.is_outdated.load(Ordering::SeqCst) || Instant::now() >= deadline {
+                return Ok(size);
             }
             // A reply that the kernel applies blocks its thread on the locked pages. One that it ignores does not.
             if asking.as_ref().is_none_or(std::thread::JoinHandle::is_finished) {
@@ -115,7 +144,6 @@ impl ShortReads {
             }
             std::thread::sleep(POLL);
         }
-        Ok(None)
     }
 
     fn open(&self, inode: InodeId) -> Result<OwnedFd, Errno> {
@@ -137,13 +165,15 @@ impl ShortReads {
     /// Answers a GETATTR of the mount's own. Returns any other.
     pub fn answer_probe(&self, reply: Reply, inode: InodeId) -> Option<Reply> {
         let Some(probe) = self.probes.lock().get(&reply.pid()).cloned() else { return Some(reply) };
-        let replies = self.replies.clone();
+        let (replies, files) = (self.replies.clone(), self.cache.files().clone());
         self.calls.ask_attributes(reply, inode, move |reply, attributes| {
-            // A larger size would expose the zeros of the pages that are cached.
-            if attributes.size > probe.end {
+            // The kernel zeroes the rest of the page in which the new size lies, even while that is in a pipe. The end of
+            // a short read lies in a page that no pipe has.
+            let size = probe.end.min(files.size_max(inode));
+            if attributes.size > size {
                 reply.error(Errno::AGAIN)
             } else {
-                replies.answer_attributes(reply, attributes)
+                replies.answer_uncached(reply, Attributes { size, ..attributes })
             }
         });
         None

@@ -1,6 +1,6 @@
-//! Keeps SQLite's WAL index (`*-shm`) open on one host at a time.
+//! Below feature level 6, keeps SQLite's WAL index (`*-shm`) open on one host at a time.
 //!
-//! SQLite's connections coordinate through a shared mapping of that file. Mappings on two hosts are not coherent, so
+//! SQLite's connections coordinate through a shared mapping of that file. Without turns, mappings on two hosts are not coherent, so
 //! each host would commit using a stale index and overwrite the other's transactions. The mount gives such a file
 //! `holdfast.open=exclusive` when it creates the file. It does the same before it opens an existing one for writing,
 //! unless `shared` was set on that file. The metadata service then makes the second host wait, and refuses it with
@@ -39,6 +39,11 @@ pub(super) struct WalIndexes {
 impl WalIndexes {
     pub fn new(common: &Common) -> Arc<Self> {
         Arc::new(Self { volume: common.volume.clone(), calls: common.calls.clone() })
+    }
+
+    /// Whether indexes need the policy.
+    pub fn are_guarded(&self) -> bool {
+        !self.volume.has_feature(Feature::FileTurns)
     }
 
     /// Makes an index that was just created and opened as `handle` exclusive, then calls `then`.

@@ -226,6 +226,7 @@ fn name(call: &Call) -> &'static str {
         Call::MappingsWrittenBack { .. } => "mappings-written-back",
         Call::HandedOver { .. } => "handed-over",
         Call::ForeignEnd { .. } => "foreign-end",
+        Call::AwaitPages { .. } => "await-pages",
         Call::Write { .. } => "write",
         Call::Fsync { .. } => "fsync",
         Call::SyncAll => "sync-all",

@@ -151,6 +151,7 @@ impl Tree {
             | Call::Execute { .. }
             | Call::MappedStore { .. }
             | Call::MappingsWrittenBack { .. }
+            | Call::AwaitPages { .. }
             | Call::HandedOver { .. }
             | Call::Flush { .. } => Ok(Reply::Done),
             Call::ForeignEnd { .. } => Ok(Reply::Position(None)),

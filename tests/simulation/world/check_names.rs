@@ -120,7 +120,9 @@ fn without_times(outcome: &Outcome) -> Outcome {
             Outcome::Attributes { attributes: timeless(attributes) }
         }
         Outcome::Turn { attributes } => Outcome::Turn { attributes: timeless(attributes) },
-        Outcome::FileTaken { attributes, lease } => Outcome::FileTaken { attributes: timeless(attributes), lease },
+        Outcome::FileTaken { attributes, lease, guarded } => {
+            Outcome::FileTaken { attributes: timeless(attributes), lease, guarded }
+        }
         Outcome::Created { attributes, new, inherited } => {
             Outcome::Created { attributes: timeless(attributes), new, inherited }
         }

@@ -8,6 +8,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, LogIndex, Sequence, SessionId, Timestamp};
 use holdfast_wire::acl::{ACCESS, Acl};
 use holdfast_wire::async_ops::AsyncOp;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::{FileLease, FileUse, Reservation, TurnTerms};
@@ -95,6 +96,13 @@ impl Look {
 /// A lock: its space, owner, range and kind.
 type Held = (LockSpace, (SessionId, u64), (u64, u64), LockKind);
 
+/// A session whose request other sessions' opens may block.
+#[derive(Clone, Copy)]
+struct Asker {
+    session: SessionId,
+    honors_pages: bool,
+}
+
 impl Inode {
     fn new(kind: FileKind, mode: u16, uid: u32, gid: u32) -> Self {
         Self {
@@ -143,29 +151,42 @@ impl Inode {
     }
 
     /// The session that blocks an open, an `exec` or a lock.
-    fn holder(&self, session: SessionId, intent: Intent) -> Option<SessionId> {
+    fn holder(&self, Asker { session, honors_pages }: Asker, intent: Intent) -> Option<SessionId> {
         let rule = self.open.unwrap_or_default();
         let is_writer = self.openers.get(&session) == Some(&Access::Write);
         let excludes = |other: &SessionId, held: Access| {
-            let guard = self.guards.get(other).copied();
-            let is_shared_memory = guard == Some(Guard::SharedMemory) && self.open != Some(OpenRule::Shared);
+            let guard = self.guards.get(other);
+            let pages = self.pages_of(*other);
+            let is_shared_memory = (guard == Some(&Guard::SharedMemory) && self.open != Some(OpenRule::Shared))
+                || (!pages.is_empty() && !honors_pages);
             match intent {
                 Intent::Open(access) if rule.excludes(held, access) => true,
                 Intent::Open(Access::Read) => false,
-                Intent::Open(Access::Write) => !is_writer && (guard == Some(Guard::Program) || is_shared_memory),
+                Intent::Open(Access::Write) => !is_writer && (guard == Some(&Guard::Program) || is_shared_memory),
                 Intent::Execute => held == Access::Write,
                 Intent::Lock => is_shared_memory,
+                Intent::Pages(wanted) => pages.iter().any(|guarded| guarded.overlaps(wanted)),
             }
         };
         let mut others = self.openers.iter().filter(|(other, _)| **other != session && self.kind == FileKind::File);
         others.find(|(other, held)| excludes(other, **held)).map(|(other, _)| *other)
     }
 
-    fn set_guard(&mut self, id: InodeId, session: SessionId, guard: Guard, is_running: bool) -> Outcome {
+    /// The pages that a session keeps from the others.
+    fn pages_of(&self, session: SessionId) -> &[ByteRange] {
+        match self.guards.get(&session) {
+            Some(Guard::Pages(pages)) if self.open != Some(OpenRule::Shared) => pages,
+            _ => &[],
+        }
+    }
+
+    fn set_guard(&mut self, id: InodeId, asker: Asker, guard: Guard, is_running: bool) -> Outcome {
+        let session = asker.session;
         let holder = match guard {
             Guard::Program if is_running => None,
-            Guard::Program => self.holder(session, Intent::Execute),
-            Guard::SharedMemory => self.holder(session, Intent::Lock),
+            Guard::Program => self.holder(asker, Intent::Execute),
+            Guard::SharedMemory => self.holder(asker, Intent::Lock),
+            Guard::Pages(_) => None,
         };
         if let Some(holder) = holder.or(self.exclusive().filter(|holder| *holder != session)) {
             return Outcome::OpenElsewhere { inode: id, holder };
@@ -192,9 +213,9 @@ impl Inode {
     }
 
     /// The session that blocks an open or holds the delegation.
-    fn holder_now(&self, session: SessionId, access: Access) -> Option<SessionId> {
-        let alone = self.exclusive().filter(|holder| *holder != session);
-        self.holder(session, Intent::Open(access)).or(alone)
+    fn holder_now(&self, asker: Asker, access: Access) -> Option<SessionId> {
+        let alone = self.exclusive().filter(|holder| *holder != asker.session);
+        self.holder(asker, Intent::Open(access)).or(alone)
     }
 
     fn locked_against(&self, owner: (SessionId, u64), lock: &Lock) -> Option<Held> {
@@ -311,6 +332,8 @@ pub(super) struct Names {
     next: u64,
     sessions: BTreeMap<SessionId, Session>,
     ended: BTreeSet<SessionId>,
+    /// The sessions that have sent `HonorPageGuards`.
+    honoring_pages: BTreeSet<SessionId>,
     /// The lowest admitted generation of each instance.
     generations: BTreeMap<String, InstanceGeneration>,
     floors: BTreeMap<SessionId, Sequence>,
@@ -925,7 +948,9 @@ impl Names {
                 FileLease::Turn { terms, has_other_writers }
             }
         };
-        Ok(Outcome::FileTaken { attributes: self.attributes(session, id).expect("just found"), lease })
+        let writers = file.openers.iter().filter(|(other, access)| **other != session && **access == Access::Write);
+        let guarded = writers.flat_map(|(other, _)| file.pages_of(*other)).copied().collect();
+        Ok(Outcome::FileTaken { attributes: self.attributes(session, id).expect("just found"), lease, guarded })
     }
 
     /// The session's floor, if this sequence has no reply yet.
@@ -1147,7 +1172,12 @@ impl Names {
                 unreachable!("scripts make no unnamed files, and only set extended access lists")
             }
             Mutation::Guard { inode, guard: Some(guard), is_running } => {
-                Ok(self.file(*inode)?.set_guard(*inode, session, *guard, *is_running))
+                let asker = self.asker(session);
+                Ok(self.file(*inode)?.set_guard(*inode, asker, guard.clone(), *is_running))
+            }
+            Mutation::HonorPageGuards => {
+                self.honoring_pages.insert(session);
+                Ok(Outcome::Done)
             }
             Mutation::Guard { inode, guard: None, .. } => {
                 self.inodes.entry(*inode).and_modify(|file| _ = file.guards.remove(&session));
@@ -1155,9 +1185,10 @@ impl Names {
             }
             Mutation::SetLock { inode, lock } => {
                 let may_be_reader = self.level_4 && lock.shares_whole_file();
+                let asker = self.asker(session);
                 let file = self.inode(*inode)?;
                 let is_reader = may_be_reader && file.openers.get(&session) != Some(&Access::Write);
-                match file.holder(session, Intent::Lock) {
+                match file.holder(asker, Intent::Lock) {
                     Some(_) if lock.kind.is_some() && !is_reader => Err(NamespaceError::Busy),
                     _ if file.kind == FileKind::File || lock.suits_directory() => {
                         Ok(file.set_lock((session, lock.owner), lock))
@@ -1265,8 +1296,9 @@ impl Names {
     // ---- open policy ----
 
     fn open(&mut self, session: SessionId, holds_volume: bool, inode: InodeId, access: Access) -> Result<Outcome> {
+        let asker = self.asker(session);
         let found = self.inode(inode)?;
-        if let Some(holder) = found.holder_now(session, access).filter(|_| !holds_volume) {
+        if let Some(holder) = found.holder_now(asker, access).filter(|_| !holds_volume) {
             return Ok(Outcome::OpenElsewhere { inode, holder });
         }
         found.opened(session, access);
@@ -1293,9 +1325,10 @@ impl Names {
         inode: InodeId,
         set: &SetAttributes,
     ) -> Result<()> {
+        let asker = self.asker(session);
         let found = self.inode(inode)?;
         let writes = holds_volume || found.openers.get(&session) == Some(&Access::Write);
-        let busy = set.size.is_some() && !writes && found.holder_now(session, Access::Write).is_some();
+        let busy = set.size.is_some() && !writes && found.holder_now(asker, Access::Write).is_some();
         if busy { Err(NamespaceError::Busy) } else { Ok(()) }
     }
 
@@ -1334,9 +1367,10 @@ impl Names {
             if exclusive {
                 return Err(NamespaceError::Exists);
             }
+            let asker = self.asker(session);
             let found = self.inode(there)?;
             if let Some(access) = open.filter(|_| found.kind == FileKind::File && !holds_volume) {
-                if let Some(holder) = found.holder_now(session, access) {
+                if let Some(holder) = found.holder_now(asker, access) {
                     return Ok(Outcome::OpenElsewhere { inode: there, holder });
                 }
                 found.opened(session, access);
@@ -1605,7 +1639,11 @@ impl Names {
 
     /// Whether no other session blocks an open.
     pub(super) fn may_access(&self, session: SessionId, inode: InodeId, intent: Intent) -> bool {
-        self.inodes.get(&inode).is_none_or(|found| found.holder(session, intent).is_none())
+        self.inodes.get(&inode).is_none_or(|found| found.holder(self.asker(session), intent).is_none())
+    }
+
+    fn asker(&self, session: SessionId) -> Asker {
+        Asker { session, honors_pages: self.honoring_pages.contains(&session) }
     }
 
     /// The result of a query in this state.

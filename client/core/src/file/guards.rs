@@ -8,6 +8,7 @@ use crate::call::HandleId;
 use crate::journal::Journal;
 use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::InodeId;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::guard::Guard;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,9 @@ struct Uses {
     /// The handles through which processes run it.
     programs: BTreeSet<HandleId>,
     is_shared_memory: bool,
+    /// The pages with unfinished stores. The next worker knows of no stores, and clears this guard.
+    #[serde(skip)]
+    pages: Vec<ByteRange>,
 }
 
 impl Uses {
@@ -30,13 +34,13 @@ impl Uses {
             // It excludes all that the other guard does.
             (true, _) => Some(Guard::SharedMemory),
             (false, false) => Some(Guard::Program),
-            (false, true) => None,
+            (false, true) => (!self.pages.is_empty()).then(|| Guard::Pages(self.pages.clone())),
         }
     }
 }
 
 /// What the service has on record.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(PartialEq, Eq)]
 enum Recorded {
     Known(Option<Guard>),
     /// A request is in flight. `had_none`: the service had no guard before it.
@@ -114,6 +118,12 @@ impl Guards {
         self.entry(inode).uses.is_shared_memory = is_shared_memory;
     }
 
+    pub fn set_pages(&mut self, inode: InodeId, pages: &[ByteRange]) {
+        if self.files.get(&inode).map(|entry| entry.uses.pages.as_slice()).unwrap_or_default() != pages {
+            self.entry(inode).uses.pages = pages.to_vec();
+        }
+    }
+
     /// Ends the uses whose handles are closed.
     pub fn drop_closed(&mut self, inode: InodeId, is_open: impl Fn(HandleId) -> bool, has_writers: bool) {
         let Some(Entry { uses, .. }) = self.files.get_mut(&inode) else { return };
@@ -164,6 +174,7 @@ impl Guards {
     pub fn on_session_ended(&mut self) {
         for entry in self.files.values_mut() {
             entry.recorded = Recorded::Known(None);
+            entry.uses.pages.clear();
         }
         self.touched.extend(self.files.keys());
     }

@@ -315,7 +315,14 @@ impl Policy {
     }
 
     /// The next range to flush, and what others wait for. `is_urgent`: the write-back delay does not apply.
-    pub fn next_flush(&self, file: &File, request_bytes: u64, is_urgent: bool) -> (Option<(u64, u64)>, Awaited) {
+    /// It begins at `floor` or above.
+    pub fn next_flush(
+        &self,
+        file: &File,
+        request_bytes: u64,
+        floor: u64,
+        is_urgent: bool,
+    ) -> (Option<(u64, u64)>, Awaited) {
         if file.holds_back_flushes()
             || check!("an overwrite waits until set-id bits are cleared", file.overwrites_privileged())
         {
@@ -346,7 +353,7 @@ impl Policy {
         // Without a lease, another host's write could land between the two parts of a cut range.
         let may_cut = !file.mode().is_through() || self.is_refused;
         let whole = claimed.filter(|(_, end)| *end <= limit || may_cut);
-        let found = whole.map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
+        let found = whole.map(|(start, end)| (start.max(floor), end.min(limit))).find(|(start, end)| {
             awaited.trim |= check!("a write waits for a trim", *end > file.trim_from());
             *end <= file.trim_from() && start < end && !file.data.overlaps_in_flight(*start, *end)
         });

@@ -14,6 +14,7 @@ use super::retained::Retained;
 use super::size::{Commit, SizeState, WriteAttributes};
 use super::streak::WriteStreak;
 use super::turn::FileTurn;
+use super::write_backs::WriteBacks;
 use super::writeback::{Flush, WriteBack};
 use crate::call::{CallId, Caller, HandleId, Reply};
 use crate::error::ClientError;
@@ -45,6 +46,7 @@ pub(crate) struct File {
     pub poll: Poll,
     pub streak: WriteStreak,
     pub turn: FileTurn,
+    pub write_backs: WriteBacks,
     /// The service's last word, and the index at which it held.
     base: Attributes,
     base_at: LogIndex,
@@ -83,6 +85,7 @@ impl File {
             poll: Poll::new(now),
             streak: WriteStreak::default(),
             turn: FileTurn::default(),
+            write_backs: WriteBacks::default(),
             base,
             base_at,
             version,
@@ -866,6 +869,17 @@ impl File {
     pub(super) fn holds_back_flushes(&self) -> bool {
         let is_changing = self.queue.is_changing_data() || self.queue.next_change().is_some_and(Change::touches_data);
         is_changing || self.is_gone || self.mode.is_recovering() || self.fresh.needs_refresh()
+    }
+
+    /// The write with this number has brought mapped pages that other hosts will use.
+    pub fn add_write_back(&mut self, number: u64) {
+        self.write_backs.add(number);
+        self.data.keep_together();
+    }
+
+    /// Whether some of those are dirty.
+    pub fn has_write_backs(&self) -> bool {
+        self.data.dirty().oldest().is_some_and(|(number, ..)| self.write_backs.reach(number))
     }
 
     /// Whether dirty bytes overwrite a file whose set-id bits they clear. A crash must not leave them with those bits,

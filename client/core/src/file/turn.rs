@@ -9,6 +9,7 @@
 //! | after a few writes in one turn, if no other host has the file open for writing | no reader has looked meanwhile |
 
 use holdfast_types::Instant;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::{FileUse, TurnTerms};
 use std::time::Duration;
 
@@ -39,6 +40,10 @@ pub(crate) struct FileTurn {
     retry_at: Instant,
     /// The file has grown while it was in use here, and this mount had no lease.
     has_grown_elsewhere: bool,
+    /// The pages that other hosts guarded at the last grant of the present turn.
+    guarded: Vec<ByteRange>,
+    /// A call has waited for some of them since.
+    are_guards_doubted: bool,
 }
 
 impl FileTurn {
@@ -95,6 +100,7 @@ impl FileTurn {
 
     pub fn on_ended(&mut self) {
         self.granted = None;
+        self.set_guarded(Vec::new());
     }
 
     /// What the present turn allows. `None` also for a turn that a `TakeFile` of this worker has not brought.
@@ -126,6 +132,25 @@ impl FileTurn {
         let Some(granted) = &mut self.granted else { return false };
         granted.waited = granted.waited.saturating_add(1);
         granted.has_earned(writes_min)
+    }
+
+    // ---- other hosts' guards ----
+
+    pub fn set_guarded(&mut self, guarded: Vec<ByteRange>) {
+        self.guarded = guarded;
+        self.are_guards_doubted = false;
+    }
+
+    pub fn is_guarded(&self, pages: ByteRange) -> bool {
+        self.guarded.iter().any(|guarded| guarded.overlaps(pages))
+    }
+
+    pub fn doubt_guards(&mut self) {
+        self.are_guards_doubted = true;
+    }
+
+    pub fn are_guards_doubted(&self) -> bool {
+        self.are_guards_doubted
     }
 
     // ---- other hosts' writes ----

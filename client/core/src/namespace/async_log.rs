@@ -169,6 +169,7 @@ impl AsyncLog {
                 | Mutation::TakeNumbers { .. }
                 | Mutation::Stage { .. }
                 | Mutation::FenceStrictly
+                | Mutation::HonorPageGuards
                 | Mutation::Declare(_)
                 | Mutation::Acquire { .. }
                 | any_release!(),

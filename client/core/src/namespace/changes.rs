@@ -58,6 +58,7 @@ impl Changed {
             | Mutation::Reserve { .. }
             | Mutation::ReserveAppend { .. }
             | Mutation::FenceStrictly
+            | Mutation::HonorPageGuards
             | Mutation::Declare(_)
             | Mutation::Open { .. }
             | Mutation::Guard { .. }

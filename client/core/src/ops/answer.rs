@@ -229,7 +229,7 @@ fn continue_with(
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     let answered = open::Answered { at, cache_epoch: tag.cache_epoch };
     match (tag.purpose, result) {
-        (Purpose::Session(_) | Purpose::Prefetch, _) => {}
+        (Purpose::Session(_) | Purpose::Prefetch | Purpose::HonorPageGuards, _) => {}
         (Purpose::Listing(inode, _), _) if matches!(request, Request::Query(Query::Lookup { .. })) => {
             prefetch::on_looked_up(&mut cx.requester(), walk, inode)
         }

@@ -1,7 +1,7 @@
 //! Starts each call in the module for its kind, and drains the ready queue.
 
 use super::caching::revalidate;
-use super::leases::{acquire, file_turns, guards, hand_overs, lock, mappings, turns};
+use super::leases::{acquire, file_turns, guards, hand_overs, lock, mappings, page_guards, turns};
 use super::names::{async_ops, lookup, open, remove};
 use super::ordering::{barriers, order, stage, sync};
 use super::reading::{atime, read, small_files};
@@ -21,6 +21,7 @@ use crate::namespace::Staging;
 use crate::rpc::MetadataRpc;
 use crate::sink::{Sink, Timer, WaitFor};
 use holdfast_types::check;
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::snapshot::PAUSE_TIMEOUT;
 
@@ -207,6 +208,8 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         }
         Call::MappedStore { inode, offset, length, processes } => {
             mappings::on_stored(&mut cx.requester(), &mut data.files, sharing, inode, offset, length, processes);
+            let pages = ByteRange::new(offset, offset.saturating_add(length.into()));
+            page_guards::on_stored(&mut cx.requester(), &data.files, sharing, inode, pages);
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::MappingsWrittenBack { inode } => {
@@ -214,12 +217,22 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::HandedOver { inode, number, has_waiters } => {
-            hand_overs::on_handed_over(cx.now(), &mut data.files, &mut sharing.mappings, inode, number, has_waiters);
+            if hand_overs::on_handed_over(cx.now(), &mut data.files, &mut sharing.mappings, inode, number, has_waiters)
+            {
+                page_guards::on_handed_over(cx.now(), sharing, inode);
+            }
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::ForeignEnd { handle } => file_turns::tell_foreign_end(&mut cx.sink, &mut data.files, id, handle),
-        Call::Flush { handle } => close::flush(&mut cx.requester(), &mut data.files, writes, id, handle),
+        Call::AwaitPages { handle, pages } => {
+            page_guards::await_pages(&mut cx.requester(), &mut data.files, id, handle, pages)
+        }
+        Call::Flush { handle } => {
+            page_guards::on_close(&mut data.files, sharing, handle);
+            close::flush(&mut cx.requester(), &mut data.files, writes, id, handle);
+        }
         Call::Release { handle } => {
+            page_guards::on_close(&mut data.files, sharing, handle);
             cx.sink.complete(id, data.files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done))
         }
         Call::Read { handle, offset: 0, .. } => {
@@ -246,11 +259,13 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         Call::Copy { .. } => copy::start(&mut cx.requester(), data, &writes.losses, id, call),
         Call::Fsync { inode, .. } => {
             mappings::on_sync(&mut data.files, &mut sharing.mappings, inode);
+            page_guards::on_sync(&mut data.files, sharing, inode);
             sync::start(&mut cx.requester(), data, &mut writes.losses, id, call);
         }
         Call::SyncAll => sync::start(&mut cx.requester(), data, &mut writes.losses, id, call),
         Call::SetLock { inode, lock, .. }
-            if mappings::delay_lock(&mut cx.requester(), &mut data.files, sharing, inode, &lock) =>
+            if mappings::delay_lock(&mut cx.requester(), &mut data.files, sharing, inode, &lock)
+                || page_guards::delay_lock(&mut cx.requester(), &mut data.files, sharing, inode, &lock) =>
         {
             cx.sink.calls.park(WaitFor::Guard(inode), id, call);
         }

@@ -2,7 +2,7 @@
 
 use super::caching::{growth, prefetch, revalidate};
 use super::dispatch::{self, drain};
-use super::leases::{beside_readers, file_turns, guards, lease, lock, mappings};
+use super::leases::{beside_readers, file_turns, guards, lease, lock, mappings, page_guards};
 use super::names::{async_ops, open, remove};
 use super::ordering::{barriers, order, stage};
 use super::recovery::{recover, resume};
@@ -11,7 +11,7 @@ use super::state::context::FileData;
 use super::state::mount::Mount;
 use super::state::purpose::Purpose;
 use super::state::requester::Requester;
-use super::writing::{close, copy, declare, size, write};
+use super::writing::{close, copy, declare, size, write, write_backs};
 use crate::call::Reply;
 use crate::file::{File, RECORD_AFTER, Space, Sync, Then};
 use crate::namespace::Staging;
@@ -126,11 +126,13 @@ fn follow_file(mount: &mut Mount, inode: InodeId) {
     if mappings::advance(&cx.requester(), &data.files, sharing, inode) {
         lease::give_up(cx, data, inode);
     }
+    page_guards::advance(cx.now(), &mut data.files, sharing, inode);
     file_turns::follow(cx, data, &mut sharing.mappings, inode);
     beside_readers::end_if_over(cx, data, &mut sharing.mappings, inode);
     beside_readers::ask_policy(&mut cx.requester(), &mut data.files, inode);
     advance_file(mount, inode);
     let Mount { cx, data, sharing, .. } = mount;
+    write_backs::advance(&mut cx.requester(), &mut data.files, &mut sharing.mappings, inode);
     // A close that was just sent ends the guard, which then needs no request of its own.
     guards::advance(&mut cx.requester(), &mut data.files, &mut sharing.guards, inode);
 }

@@ -60,6 +60,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         Purpose::AccessTimes => unmount(mount),
         Purpose::Session(_)
         | Purpose::Prefetch
+        | Purpose::HonorPageGuards
         | Purpose::RecordOpen(_)
         | Purpose::Reopen(_)
         | Purpose::TurnBesideReaders(_)

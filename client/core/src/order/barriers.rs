@@ -68,6 +68,8 @@ pub(crate) struct Barriers {
     committing: Option<Mark>,
     /// The numbers of the requests that wait for a barrier to pass.
     requests: VecDeque<(Barrier, u64)>,
+    /// The files whose flushes wait for the writes to other files before a barrier. `None`: they are safe now.
+    followers: BTreeMap<InodeId, Option<Barrier>>,
     /// When the oldest barrier that is not due was issued, and the newest.
     lingers_since: Instant,
     issued_at: Instant,
@@ -157,9 +159,43 @@ impl Barriers {
 
     /// No barrier has to wait for a file's writes so far.
     pub fn forget(&mut self, inode: InodeId) {
+        self.followers.remove(&inode);
         if let Some(file) = self.files.remove(&inode) {
             self.by_first.remove(&(file.first, inode));
         }
+    }
+
+    // ---- followers ----
+
+    /// Returns whether a file's flush must wait for the earlier writes to the files that `counts`.
+    pub fn holds_follower(&mut self, inode: InodeId, now: Instant, counts: impl Fn(InodeId) -> bool) -> bool {
+        let awaited = match self.followers.remove(&inode) {
+            Some(awaited) => awaited,
+            None => self.has_leaders(inode, self.issued.next(), &counts).then(|| self.issue(now)),
+        };
+        let Some(barrier) = awaited.filter(|barrier| self.has_leaders(inode, *barrier, &counts)) else { return false };
+        self.hurry(barrier);
+        self.followers.insert(inode, Some(barrier));
+        true
+    }
+
+    /// Whether files have unsafe writes for which a follower waits. Those that may wait for the follower do not count: other
+    /// followers, and the files behind a latch.
+    fn has_leaders(&self, follower: InodeId, barrier: Barrier, counts: impl Fn(InodeId) -> bool) -> bool {
+        let latch = self.files.get(&follower).and_then(|file| self.latch_from(file.first));
+        let last = latch.map_or(barrier, |latch| latch.barrier.min(barrier));
+        let mut earlier = self.by_first.range(..(last.next(), InodeId(0))).map(|(_, inode)| *inode);
+        earlier.any(|inode| inode != follower && !self.followers.contains_key(&inode) && counts(inode))
+    }
+
+    /// Returns the followers that may go on.
+    pub fn release_followers(&mut self, counts: impl Fn(InodeId) -> bool) -> Vec<InodeId> {
+        let is_free = |(inode, awaited): (&InodeId, &Option<Barrier>)| {
+            awaited.is_some_and(|barrier| !self.has_leaders(*inode, barrier, &counts)).then_some(*inode)
+        };
+        let free: Vec<InodeId> = self.followers.iter().filter_map(is_free).collect();
+        self.followers.extend(free.iter().map(|inode| (*inode, None)));
+        free
     }
 
     // ---- latches ----

@@ -238,7 +238,7 @@ impl Recovery {
         if let (Request::Mutate(Mutation::CommitAndClose(size)), Ok(_)) = (request, &result) {
             self.inheritance.closed.insert(size.inode, size.mtime);
         }
-        if let Ok(Outcome::Turn { attributes } | Outcome::FileTaken { attributes, lease: FileLease::Turn { .. } }) =
+        if let Ok(Outcome::Turn { attributes } | Outcome::FileTaken { attributes, lease: FileLease::Turn { .. }, .. }) =
             &result
         {
             self.inheritance.turns.push(attributes.inode);

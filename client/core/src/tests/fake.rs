@@ -79,6 +79,8 @@ pub struct Service {
     pub taken_for: Vec<FileUse>,
     /// A `TakeFile` brings no lease.
     pub withholds_turns: bool,
+    /// The pages that another host guards in every file.
+    pub guarded: Vec<holdfast_wire::chunk::ByteRange>,
     /// The files that a replay has claimed as logs.
     pub regained_logs: Vec<InodeId>,
     /// The newest inspection of locks, and the newest that the session has confirmed.
@@ -223,6 +225,7 @@ impl Service {
             turns: None,
             taken_for: Vec::new(),
             withholds_turns: false,
+            guarded: Vec::new(),
             regained_logs: Vec::new(),
             inspection: (0, 0),
             snapshot: None,
@@ -660,6 +663,9 @@ impl Service {
                 }
                 Response::Outcome(Outcome::Done)
             }
+            Request::Query(Query::AwaitAccess { intent: Intent::Pages(_), .. }) if !self.guarded.is_empty() => {
+                return self.holder_lives.then(|| Err(NamespaceError::Busy.into()));
+            }
             Request::Query(Query::AwaitAccess { inode, intent: Intent::Execute, .. })
                 if self.open_elsewhere == Some(*inode) =>
             {
@@ -977,7 +983,7 @@ impl Service {
             }
             Mutation::Guard { inode, guard: Some(guard), .. } => {
                 self.inodes.get_mut(inode).ok_or(NamespaceError::Stale)?.opener = true;
-                self.guards.insert(*inode, *guard);
+                self.guards.insert(*inode, guard.clone());
                 Ok(Outcome::Done)
             }
             Mutation::Guard { inode, guard: None, .. } => {
@@ -1005,7 +1011,7 @@ impl Service {
                 Ok(Outcome::Leases(granted.unwrap_or_default()))
             }
             Mutation::ReserveAppend { inode, end } => self.mutate(&Mutation::reserve(*inode, *end)),
-            Mutation::FenceStrictly => Ok(Outcome::Done),
+            Mutation::FenceStrictly | Mutation::HonorPageGuards => Ok(Outcome::Done),
             Mutation::Declare(declaration) => {
                 assert!(self.map.feature_level >= 5);
                 self.declared.retain(|inode, by| *by > self.sequence || !declaration.withdrawn.contains(inode));
@@ -1029,7 +1035,7 @@ impl Service {
             Mutation::TakeFile { inode, terms } => {
                 self.taken_for.push(terms.usage);
                 let lease = FileLease::Turn { terms: *terms, has_other_writers: true };
-                Ok(Outcome::FileTaken { attributes: self.attributes(*inode)?, lease })
+                Ok(Outcome::FileTaken { attributes: self.attributes(*inode)?, lease, guarded: self.guarded.clone() })
             }
             Mutation::Release { inodes } => {
                 let released = inodes.iter().map(|(inode, _)| *inode);

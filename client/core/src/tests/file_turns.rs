@@ -8,7 +8,7 @@ use holdfast_wire::lease::FileUse;
 use std::time::Duration;
 
 /// A mount that has a new file open, with a delegation or without a lease.
-fn with_new_file(delegates: bool) -> (World, InodeId, HandleId) {
+pub(super) fn with_new_file(delegates: bool) -> (World, InodeId, HandleId) {
     let mut service = Service::new();
     service.holds_volume = false;
     service.leases = true;
@@ -22,7 +22,7 @@ fn with_new_file(delegates: bool) -> (World, InodeId, HandleId) {
 }
 
 /// Waits for a hand-over, and returns its number.
-fn await_hand_over(world: &mut World) -> u64 {
+pub(super) fn await_hand_over(world: &mut World) -> u64 {
     let number_in = |notice: &Notice| if let Notice::HandOver { number, .. } = notice { Some(*number) } else { None };
     world.run_until("a hand-over", |world| world.notices.iter().any(|notice| number_in(notice).is_some()));
     world.notices.drain(..).find_map(|notice| number_in(&notice)).expect("just seen")

@@ -71,6 +71,11 @@ impl ByteRange {
         self.start >= self.end
     }
 
+    /// Whether the two have a byte in common.
+    pub fn overlaps(self, other: Self) -> bool {
+        !self.within(other).is_empty()
+    }
+
     /// The part that lies within another range.
     #[must_use]
     pub fn within(self, other: Self) -> Self {

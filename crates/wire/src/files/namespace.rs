@@ -712,6 +712,9 @@ pub enum Mutation {
         /// What the session needs.
         terms: crate::lease::TurnTerms,
     },
+    /// Says that the session gives its kernel no page that another one guards. Such guards then no longer refuse its opens
+    /// and locks. Answer: `Done`.
+    HonorPageGuards,
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -768,6 +771,7 @@ impl Mutation {
                 | Self::SetLock { .. }
                 | Self::ReturnDelegation { .. }
                 | Self::FenceStrictly
+                | Self::HonorPageGuards
                 | Self::Guard { guard: None | Some(Guard::Program), .. }
         )
     }
@@ -842,7 +846,9 @@ impl Mutation {
     fn level_6_feature(&self) -> Option<Feature> {
         match self {
             Self::Create { node: NewNode::PlainFile, .. } => Some(Feature::HeldNames),
-            Self::TakeFile { .. } => Some(Feature::FileTurns),
+            Self::TakeFile { .. } | Self::HonorPageGuards | Self::Guard { guard: Some(Guard::Pages(_)), .. } => {
+                Some(Feature::FileTurns)
+            }
             Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_6_feature()),
             _ => None,
         }
@@ -1144,6 +1150,8 @@ pub enum Outcome {
         attributes: Attributes,
         /// What the session has now.
         lease: crate::lease::FileLease,
+        /// The pages that other sessions guard. They cannot add any before this lease ends.
+        guarded: Vec<crate::chunk::ByteRange>,
     },
 }
 

@@ -4,11 +4,16 @@
 //! | --- | --- | --- |
 //! | runs the file as a program | opening it for writing, truncating it | `TextBusy` |
 //! | has it open for writing | running it | `TextBusy` |
-//! | uses it as shared memory | opening it for writing, truncating it, locking it | `Busy` |
+//! | uses it as shared memory, below level 6 | opening it for writing, truncating it, locking it | `Busy` |
+//! | has unfinished stores in some pages, from level 6 | giving those pages to their kernels, if they write the file | `Busy` |
+//!
+//! A mount of release 0.5.0 does not ask which pages are guarded. So the last guard has the effect of the one before it on a
+//! session that has not sent [`HonorPageGuards`](crate::namespace::Mutation::HonorPageGuards).
 //!
 //! A guard is part of the session's open record, and ends with it. Processes of one session never exclude each other:
 //! their kernel does that.
 
+use crate::chunk::ByteRange;
 use crate::open::Access;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -17,13 +22,20 @@ use std::time::Duration;
 /// file and the exit of a program asynchronously, and the mount then needs a commit. Both take milliseconds on an idle host.
 pub const GUARD_WAIT_MIN: Duration = Duration::from_secs(1);
 
+/// The most ranges in [`Guard::Pages`]. They take 4 KiB in the open record.
+pub const GUARDED_RANGES_MAX: usize = 256;
+
 /// What a session does with an open file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Guard {
     /// A process runs it.
     Program,
     /// Processes coordinate through a shared mapping of it. Has no effect on a file whose own open policy is `shared`.
     SharedMemory,
+    // ---- feature level 6 ----
+    /// Processes have stored into these pages, and have not synced, unlocked or closed the file since. At most
+    /// [`GUARDED_RANGES_MAX`]. Has no effect on a file whose own open policy is `shared`.
+    Pages(Vec<ByteRange>),
 }
 
 /// What a session is about to do with a file.
@@ -35,15 +47,19 @@ pub enum Intent {
     Execute,
     /// Lock it.
     Lock,
+    // ---- feature level 6 ----
+    /// Give these pages to its kernel.
+    Pages(ByteRange),
 }
 
 impl Guard {
-    /// Whether this guard of one session blocks another session.
-    pub fn excludes(self, intent: Intent) -> bool {
-        match intent {
-            Intent::Open(Access::Write) => true,
-            Intent::Lock => self == Self::SharedMemory,
-            Intent::Open(Access::Read) | Intent::Execute => false,
+    /// Whether this guard of one session blocks another session. `honors_pages`: that one asks which pages are guarded.
+    pub fn excludes(&self, intent: Intent, honors_pages: bool) -> bool {
+        match (self, intent) {
+            (Self::Pages(guarded), Intent::Pages(wanted)) => guarded.iter().any(|pages| pages.overlaps(wanted)),
+            (Self::Pages(_), Intent::Open(Access::Write) | Intent::Lock) => !honors_pages,
+            (_, Intent::Open(Access::Write)) | (Self::SharedMemory, Intent::Lock) => true,
+            (_, Intent::Open(Access::Read) | Intent::Execute | Intent::Lock | Intent::Pages(_)) => false,
         }
     }
 }

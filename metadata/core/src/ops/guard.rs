@@ -6,9 +6,9 @@
 
 use super::{Op, obstacles};
 use crate::error::Applied;
-use crate::tables::mark;
+use crate::tables::{mark, taking};
 use holdfast_types::{InodeId, SessionId};
-use holdfast_wire::guard::{Guard, Intent};
+use holdfast_wire::guard::{GUARDED_RANGES_MAX, Guard, Intent};
 use holdfast_wire::level::Feature;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
@@ -16,9 +16,10 @@ use holdfast_wire::open::Access;
 
 impl Op<'_, '_> {
     /// Sets or clears the session's guard. See [`holdfast_wire::namespace::Mutation::Guard`].
-    pub(super) fn guard(&mut self, inode: InodeId, guard: Option<Guard>, is_running: bool) -> Applied<Outcome> {
+    pub(super) fn guard(&mut self, inode: InodeId, guard: Option<&Guard>, is_running: bool) -> Applied<Outcome> {
         if let Some(guard) = guard {
-            if self.inode(inode)?.kind != FileKind::File {
+            let is_too_long = matches!(guard, Guard::Pages(ranges) if ranges.len() > GUARDED_RANGES_MAX);
+            if self.inode(inode)?.kind != FileKind::File || is_too_long {
                 return Err(NamespaceError::Invalid.into());
             }
             if let Some(holder) = self.in_the_way_of_guard(inode, guard, is_running)? {
@@ -33,9 +34,16 @@ impl Op<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    fn in_the_way_of_guard(&self, inode: InodeId, guard: Guard, is_running: bool) -> Applied<Option<SessionId>> {
+    /// See [`holdfast_wire::namespace::Mutation::HonorPageGuards`].
+    pub(super) fn honor_page_guards(&mut self) -> Outcome {
+        self.txn.put_raw(taking::honors_page_guards(self.session), bytes::Bytes::new());
+        Outcome::Done
+    }
+
+    fn in_the_way_of_guard(&self, inode: InodeId, guard: &Guard, is_running: bool) -> Applied<Option<SessionId>> {
         let intent = match guard {
             Guard::Program if is_running => None,
+            Guard::Pages(_) => None,
             Guard::Program => Some(Intent::Execute),
             // Exactly the other sessions' shared memory conflicts with both.
             Guard::SharedMemory => Some(Intent::Lock),

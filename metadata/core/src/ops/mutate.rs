@@ -70,7 +70,8 @@ impl Op<'_, '_> {
             Mutation::SetAcl { inode, default, value, clear_set_group_id } => {
                 self.set_acl(*inode, *default, value.as_ref(), *clear_set_group_id)
             }
-            Mutation::Guard { inode, guard, is_running } => self.guard(*inode, *guard, *is_running),
+            Mutation::Guard { inode, guard, is_running } => self.guard(*inode, guard.as_ref(), *is_running),
+            Mutation::HonorPageGuards => Ok(self.honor_page_guards()),
             Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
             Mutation::AsyncOps { first, changes } => self.apply_async_ops(*first, changes, at),
             Mutation::Acquire { inodes } => self.acquire(inodes, at),

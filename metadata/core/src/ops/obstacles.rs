@@ -2,11 +2,12 @@
 
 use super::{InodeRow, find_inode};
 use crate::error::{Applied, Fail};
-use crate::tables::mark;
 use crate::tables::session::{self, SessionRow};
 use crate::tables::volume::{self, VolumeRow};
+use crate::tables::{mark, taking};
 use crate::txn::Txn;
 use holdfast_types::{InodeId, SessionId, VolumeId};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::open::{Access, GUARD_WAIT_DEFAULT, OpenPolicy, OpenRule};
@@ -44,6 +45,8 @@ pub(crate) enum Obstacle {
     Program,
     /// The other session uses the file as shared memory.
     SharedMemory,
+    /// The other session has unfinished stores in the file's pages.
+    Stores,
 }
 
 /// The other sessions whose opens conflict with what a session is about to do.
@@ -66,13 +69,17 @@ pub(crate) fn obstacles(
 
     let mut found = Vec::new();
     for (other, held) in openers.into_iter().filter(|(other, _)| *other != session) {
-        let guard = guard_of(txn, volume, inode, other)?.filter(|guard| guard.excludes(intent) && !is_reopen);
+        let guard = guard_of(txn, volume, inode, other)?;
+        let honors_pages =
+            matches!(guard, Some(Guard::Pages(_))) && txn.get_raw(&taking::honors_page_guards(session))?.is_some();
+        let guard = guard.filter(|guard| guard.excludes(intent, honors_pages) && !is_reopen);
         let obstacle = match (intent, guard) {
             (Intent::Open(access), _) if rule.excludes(held, access) => Obstacle::Policy,
             (Intent::Execute, _) if held == Access::Write => Obstacle::Program,
             (_, Some(Guard::Program)) => Obstacle::Program,
             (_, Some(Guard::SharedMemory)) if !is_opted_out(&row) => Obstacle::SharedMemory,
-            (_, Some(Guard::SharedMemory) | None) => continue,
+            (_, Some(Guard::Pages(_))) if !is_opted_out(&row) => Obstacle::Stores,
+            (_, Some(Guard::SharedMemory | Guard::Pages(_)) | None) => continue,
         };
         found.push((other, obstacle));
     }
@@ -82,7 +89,9 @@ pub(crate) fn obstacles(
 /// Says which other sessions keep a session from a file, and why. Empty if none does.
 pub(super) fn held_by(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, session: SessionId) -> Applied<String> {
     let mut found = Vec::new();
-    for intent in [Intent::Open(Access::Write), Intent::Lock, Intent::Execute] {
+    for intent in
+        [Intent::Open(Access::Write), Intent::Lock, Intent::Pages(ByteRange::new(0, u64::MAX)), Intent::Execute]
+    {
         if found.is_empty() {
             found = obstacles(txn, volume, inode, session, intent)?;
         }
@@ -94,11 +103,29 @@ pub(super) fn held_by(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, session: 
             Obstacle::Program if guard_of(txn, volume, inode, holder)? == Some(Guard::Program) => "runs it",
             Obstacle::Program => "has it open for writing",
             Obstacle::SharedMemory => "uses it as shared memory",
+            Obstacle::Stores => "has stored into a mapping of it, and has not synced, unlocked or closed it since",
         };
         let client = txn.get::<SessionRow>(&session::key(holder))?.map(|row| row.client).unwrap_or_default();
         holders.push(format!("{}:{} (session {}) {usage}", client.host, client.mount_point, holder.0));
     }
     Ok(holders.join("; "))
+}
+
+/// The pages of a file that other sessions guard. `row` is the file's.
+pub(super) fn guarded_pages(
+    txn: &Txn<'_>,
+    volume: VolumeId,
+    inode: InodeId,
+    row: &InodeRow,
+    session: SessionId,
+) -> Applied<Vec<ByteRange>> {
+    let mut guarded = Vec::new();
+    for other in writers(txn, volume, inode)?.into_iter().filter(|other| *other != session && !is_opted_out(row)) {
+        if let Some(Guard::Pages(ranges)) = guard_of(txn, volume, inode, other)? {
+            guarded.extend(ranges);
+        }
+    }
+    Ok(guarded)
 }
 
 /// The sessions that have recorded a file as open for writing.

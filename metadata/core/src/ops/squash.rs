@@ -61,6 +61,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::Count { .. }
         | Mutation::SetAccessTimes { .. }
         | Mutation::FenceStrictly
+        | Mutation::HonorPageGuards
         | Mutation::Declare(_)
         | Mutation::SetLock { .. } => true,
         // A lease grants nothing that is not checked when its changes arrive.

@@ -7,6 +7,7 @@
 //! * A turn at a whole file has the same rows. After a `TakeTurn`, other sessions have that file open only for reading.
 //!   After a `TakeFile`, they may have it open for writing, and their changes recall the turn first.
 
+use super::obstacles::guarded_pages;
 use super::{InodeRow, Op, in_the_way, lease_rows, obstacles, writers};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
@@ -72,7 +73,8 @@ impl Op<'_, '_> {
             self.grant_file(inode, terms, at)?
         };
         let row = self.inode(inode)?;
-        Ok(Outcome::FileTaken { attributes: self.attributes(inode, &row), lease })
+        let guarded = guarded_pages(self.txn, self.volume, inode, &row, self.session)?;
+        Ok(Outcome::FileTaken { attributes: self.attributes(inode, &row), lease, guarded })
     }
 
     /// Grants a delegation to a file's only user, unless that would keep an absent mount out. Otherwise grants a turn.

@@ -4,6 +4,7 @@ use super::purge::Content;
 use super::{Key, number_at};
 use bytes::Bytes;
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::guard::Guard;
 use holdfast_wire::open::Access;
 
@@ -23,6 +24,8 @@ pub(crate) const OPENER_BY_SESSION: u8 = 0x07;
 const PROGRAM: u8 = b'x';
 /// The byte for [`Guard::SharedMemory`].
 const SHARED_MEMORY: u8 = b'm';
+/// The byte for [`Guard::Pages`]. The start and the end of each range follow.
+const PAGES: u8 = b'p';
 /// Inodes without a name that are open.
 pub(crate) const ORPHAN: u8 = 0x08;
 /// The value of an orphan that never had a name and may be linked.
@@ -86,12 +89,17 @@ pub(crate) fn opened_at(stamp: Timestamp) -> Bytes {
 }
 
 /// An `opened_at` value with another guard.
-pub(crate) fn with_guard(value: &[u8], guard: Option<Guard>) -> Bytes {
-    let byte = guard.map(|guard| match guard {
-        Guard::Program => PROGRAM,
-        Guard::SharedMemory => SHARED_MEMORY,
-    });
-    byte.into_iter().chain(value.last_chunk::<8>().copied().unwrap_or_default()).collect()
+pub(crate) fn with_guard(value: &[u8], guard: Option<&Guard>) -> Bytes {
+    let encoded = match guard {
+        None => Vec::new(),
+        Some(Guard::Program) => vec![PROGRAM],
+        Some(Guard::SharedMemory) => vec![SHARED_MEMORY],
+        Some(Guard::Pages(ranges)) => {
+            let offsets = ranges.iter().flat_map(|range| [range.start, range.end]);
+            std::iter::once(PAGES).chain(offsets.flat_map(u64::to_be_bytes)).collect()
+        }
+    };
+    encoded.into_iter().chain(value.last_chunk::<8>().copied().unwrap_or_default()).collect()
 }
 
 /// The guard in an `opened_at` value.
@@ -99,6 +107,11 @@ pub(crate) fn guard_in(value: &[u8]) -> Option<Guard> {
     match value.split_last_chunk::<8>()?.0 {
         [PROGRAM] => Some(Guard::Program),
         [SHARED_MEMORY] => Some(Guard::SharedMemory),
+        [PAGES, offsets @ ..] => {
+            let range =
+                |[start, end]: &[[u8; 8]; 2]| ByteRange::new(u64::from_be_bytes(*start), u64::from_be_bytes(*end));
+            Some(Guard::Pages(offsets.as_chunks().0.as_chunks().0.iter().map(range).collect()))
+        }
         _ => None,
     }
 }

@@ -79,6 +79,11 @@ pub(crate) fn remade(volume: VolumeId, name: u64, inode: InodeId) -> Vec<u8> {
     slot(volume, 2, name.wrapping_add(inode.0))
 }
 
+/// Key of the marker of a session that has sent `HonorPageGuards`. Feature level 6.
+pub(crate) fn honors_page_guards(session: SessionId) -> Vec<u8> {
+    Key::of(CONDUCT).number(4).number(session.0).done()
+}
+
 /// Key prefix of the markers of sessions with `strict_fence`.
 pub(crate) fn all_strict() -> Vec<u8> {
     Key::of(CONDUCT).number(0).done()

@@ -304,7 +304,7 @@ fn a_read_that_has_started_again_keeps_a_turn_from_buffering_overwrites() {
             shared.world.query(shared.watcher, Query::Reread { inode }).unwrap();
         }
         let answer = shared.world.mutate(shared.writer, take(inode, FileUse::Buffer)).unwrap();
-        let Outcome::FileTaken { attributes, lease: FileLease::Turn { terms, has_other_writers } } = answer else {
+        let Outcome::FileTaken { attributes, lease: FileLease::Turn { terms, has_other_writers }, .. } = answer else {
             panic!("{answer:?}")
         };
         assert_eq!((terms.usage, attributes.cuts, has_other_writers), (granted, cuts, false));

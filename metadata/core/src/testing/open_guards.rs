@@ -6,7 +6,9 @@ use crate::api::{Caller, ticks};
 use bytes::Bytes;
 use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{InodeId, SessionId, ShardId};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::guard::{GUARD_WAIT_MIN, Guard, Intent};
+use holdfast_wire::lease::{FileUse, TurnTerms};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, XattrMode};
@@ -14,6 +16,7 @@ use holdfast_wire::open::{Access, HELD_BY_XATTR, OPEN_WAIT_XATTR, OPEN_XATTR, WA
 use std::time::Duration;
 
 const WRITE: Intent = Intent::Open(Access::Write);
+const PAGE: ByteRange = ByteRange { start: 4096, end: 8192 };
 
 fn world() -> (World, SessionId, SessionId, InodeId) {
     let mut world = World::formed(3, 3);
@@ -33,6 +36,7 @@ fn may(world: &mut World, session: SessionId, inode: InodeId, intent: Intent) ->
         Intent::Open(access) => Mutation::Open { inode, access },
         Intent::Execute => guard(inode, Some(Guard::Program)),
         Intent::Lock => Mutation::SetLock { inode, lock: lock(Some(LockKind::Shared)) },
+        Intent::Pages(_) => unreachable!("a mount decides that itself"),
     };
     let is_allowed = match world.mutate(session, mutation) {
         Ok(Outcome::OpenElsewhere { .. }) | Err(MetadataError::Namespace(NamespaceError::Busy)) => false,
@@ -68,12 +72,13 @@ fn a_guard_keeps_out_exactly_what_would_disturb_it() {
         (Access::Read, Some(Guard::Program), [true, false, true, true]),
         (Access::Write, None, [true, true, false, true]),
         (Access::Write, Some(Guard::SharedMemory), [true, false, false, false]),
+        (Access::Write, Some(Guard::Pages(vec![PAGE])), [true, false, false, false]),
     ];
     for (access, held, expected) in cases {
         let (mut world, first, second, inode) = world();
         world.mutate(first, Mutation::Open { inode, access }).unwrap();
         world.return_all();
-        assert_eq!(world.mutate(first, guard(inode, held)), Ok(Outcome::Done));
+        assert_eq!(world.mutate(first, guard(inode, held.clone())), Ok(Outcome::Done));
         assert_eq!(intents.map(|intent| may(&mut world, second, inode, intent)), expected, "{held:?}");
         let cut = Mutation::SetAttributes { inode, set: SetAttributes { size: Some(0), ..Default::default() } };
         world.answering.insert(first);
@@ -83,6 +88,28 @@ fn a_guard_keeps_out_exactly_what_would_disturb_it() {
         world.mutate(first, Mutation::Open { inode, access: Access::Read }).unwrap();
         assert_eq!(intents.map(|intent| may(&mut world, second, inode, intent)), [true; 4], "it ends with the open");
     }
+}
+
+#[test]
+fn a_session_that_honors_page_guards_is_refused_only_those_pages() {
+    let (mut world, first, second, inode) = world();
+    world.mutate(first, Mutation::Open { inode, access: Access::Write }).unwrap();
+    world.return_all();
+    world.mutate(first, guard(inode, Some(Guard::Pages(vec![PAGE])))).unwrap();
+    world.mutate(second, Mutation::HonorPageGuards).unwrap();
+    assert!(may(&mut world, second, inode, WRITE) && may(&mut world, second, inode, Intent::Lock));
+
+    world.mutate(second, Mutation::Open { inode, access: Access::Write }).unwrap();
+    let terms = TurnTerms { usage: FileUse::Read, is_contested: false };
+    let taken = world.mutate(second, Mutation::TakeFile { inode, terms });
+    assert!(matches!(&taken, Ok(Outcome::FileTaken { guarded, .. }) if *guarded == [PAGE]), "{taken:?}");
+    let query = |pages| Query::AwaitAccess { inode, intent: Intent::Pages(pages), waited_ms: 0 };
+    assert_eq!(world.query(second, query(ByteRange::new(0, 4096))), Ok(Outcome::Done));
+    let (answer, waited) = wait(&mut world, second, query(PAGE), &[first, second]);
+    assert_eq!((answer, waited.as_secs()), (Err(NamespaceError::Busy.into()), 5));
+    let (answer, waited) = wait(&mut world, second, query(PAGE), &[second]);
+    assert!(answer.is_ok() && waited >= SESSION_TTL, "a silent holder is fenced: {answer:?}");
+    world.check();
 }
 
 #[test]
@@ -171,7 +198,7 @@ fn a_wait_on_a_directory_keeps_every_guard_and_replaces_the_default() {
                 set(&mut world, first, inode, setting);
             }
             world.mutate(first, Mutation::Open { inode, access: Access::Read }).unwrap();
-            world.mutate(first, guard(inode, held)).unwrap();
+            world.mutate(first, guard(inode, held.clone())).unwrap();
             assert!(!may(&mut world, second, inode, WRITE), "{usage}, {chosen:?}");
             let query = Query::AwaitAccess { inode, intent: WRITE, waited_ms: 0 };
             let (answer, waited) = wait(&mut world, second, query, &[first, second]);

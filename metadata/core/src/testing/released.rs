@@ -876,7 +876,7 @@ fn namespace_rows_of_level_3(lines: &mut Lines) {
     use holdfast_wire::guard::Guard;
     lines.row("inode-2", inode::key(VOLUME, INODE), inode::InodeRow { emptied_end: 17, ..inode_row() });
     for guard in [Guard::Program, Guard::SharedMemory] {
-        lines.raw("guard", &[&mark::with_guard(&mark::opened_at(time(1)), Some(guard))]);
+        lines.raw("guard", &[&mark::with_guard(&mark::opened_at(time(1)), Some(&guard))]);
     }
     lines.raw("staged", &[&mark::staged(SESSION, CONTENT)]);
     lines.row(

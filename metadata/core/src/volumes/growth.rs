@@ -18,6 +18,7 @@
 use super::context::VolumesContext;
 use super::leases::{LeaseManager, LeaseTable, Place};
 use super::leasing::view;
+use super::opens::OpenWaits;
 use super::pending::ReadFor;
 use crate::api::ticks;
 use crate::long_polls::LongPolls;
@@ -209,12 +210,14 @@ impl Announcements {
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
     }
 
-    /// Stops awaiting the sessions that wait for the end of the writer's turn. Such a call may have locked a page, so its
-    /// mount cannot confirm first.
-    pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager) {
+    /// Stops awaiting the sessions that wait for the end of the writer's turn, or for a guarded page. Such a call may
+    /// have locked a page, so its mount cannot confirm first.
+    pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager, waits: &OpenWaits) {
         for held in &mut self.held {
             let (_, inode) = held.change;
-            held.awaited.retain(|session, _| !leases.awaits_lease(&view(cx), *session, inode));
+            held.awaited.retain(|session, _| {
+                !leases.awaits_lease(&view(cx), *session, inode) && !waits.awaits_pages(*session, inode)
+            });
         }
         for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
             held.send(cx);

@@ -322,7 +322,7 @@ impl VolumesLead {
         let takes_file = request.takes_file().is_some();
         self.leasing.submit(cx, &self.lock_waits, request);
         if takes_file {
-            self.announcements.yield_to_readers(cx, self.leasing.manager());
+            self.announcements.yield_to_readers(cx, self.leasing.manager(), &self.open_waits);
         }
     }
 
@@ -535,7 +535,7 @@ impl VolumesLead {
                 let is_end_awaited = self.is_end_awaited(cx, session, file.inode);
                 let resized = Resized { by: session, at: output.at, file, is_end_awaited };
                 self.announcements.answer_resized(cx, self.leasing.table(), &resized, waiters, answer);
-                self.announcements.yield_to_readers(cx, self.leasing.manager());
+                self.announcements.yield_to_readers(cx, self.leasing.manager(), &self.open_waits);
             }
             _ => cx.answer_all(&waiters, &answer),
         }
@@ -595,6 +595,7 @@ impl VolumesLead {
                     Query::AwaitOpen { .. } | Query::AwaitAccess { .. } => {
                         let holders = self.open_waits.await_open(cx, waiter, session, &query);
                         self.leasing.wake_renewals(cx, &holders);
+                        self.announcements.yield_to_readers(cx, self.leasing.manager(), &self.open_waits);
                     }
                     _ => unreachable!("no other query waits"),
                 },
@@ -755,7 +756,7 @@ impl VolumesLead {
         self.lock_waits.tick_lock_waits(cx);
         self.open_waits.tick_open_waits(cx);
         self.advance_takes(cx);
-        self.announcements.yield_to_readers(cx, self.leasing.manager());
+        self.announcements.yield_to_readers(cx, self.leasing.manager(), &self.open_waits);
         self.announcements.tick(cx);
         self.feeds.tick(cx);
         self.leasing.tick_waiting_queries(cx);

@@ -363,7 +363,8 @@ impl Volumes {
         if key[0] == lock::LOCK {
             self.changed.locks.insert(lock::place(key));
         }
-        self.changed.openers |= key[0] == mark::OPENER || (key[0] == lease::LEASE && value.is_none());
+        self.changed.openers |=
+            matches!(key[0], mark::OPENER | mark::OPENER_BY_SESSION) || (key[0] == lease::LEASE && value.is_none());
         self.changed.queues |= matches!(key[0], queue::PURGE | queue::TRIM | volume::DROPPED | versions::FAMILY);
         match (key[0], value) {
             (session::SESSION, value) => {

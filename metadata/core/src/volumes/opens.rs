@@ -7,7 +7,7 @@
 //! * The leader probes each holder by answering its pending renewal at once, so that it renews. A live holder therefore
 //!   costs the opener two round trips. A dead one is fenced when its session times out.
 //! * As with locks, a wait is a read and uses no sequence, however long it takes.
-//! * `AwaitAccess` waits in the same way for a truncation, an `exec` or a lock, and tells `TextBusy` from `Busy`.
+//! * `AwaitAccess` waits in the same way for a truncation, an `exec`, a lock or a page, and tells `TextBusy` from `Busy`.
 
 use super::context::VolumesContext;
 use super::pending::ReadFor;
@@ -51,7 +51,7 @@ impl OpenWait {
         let (until, error) = match obstacle {
             Obstacle::Policy => (self.until, NamespaceError::Busy),
             Obstacle::Program if self.knows_guards => (self.until_guarded, NamespaceError::TextBusy),
-            Obstacle::Program | Obstacle::SharedMemory => (self.until_guarded, NamespaceError::Busy),
+            Obstacle::Program | Obstacle::SharedMemory | Obstacle::Stores => (self.until_guarded, NamespaceError::Busy),
         };
         (now >= until).then_some(error)
     }
@@ -82,8 +82,14 @@ impl OpenWaits {
         let waits = self.waits.iter().filter(move |wait| (wait.volume, wait.inode) == (volume, inode));
         waits.map(|wait| match wait.intent {
             Intent::Open(access) => (wait.session, access),
-            Intent::Execute | Intent::Lock => (wait.session, Access::Read),
+            Intent::Execute | Intent::Lock | Intent::Pages(_) => (wait.session, Access::Read),
         })
+    }
+
+    /// Whether a session waits for guarded pages of a file of its volume.
+    pub(super) fn awaits_pages(&self, session: SessionId, inode: InodeId) -> bool {
+        let is_for_pages = |wait: &&OpenWait| matches!(wait.intent, Intent::Pages(_));
+        self.waits.iter().filter(is_for_pages).any(|wait| (wait.session, wait.inode) == (session, inode))
     }
 
     /// Queues a request whose open conflicts with other sessions. Returns those, which the caller must probe.

@@ -303,7 +303,7 @@ pub(super) fn end_step(
     if left > 0 {
         txn.remove(session::key(session));
         txn.remove(answer::answers(session));
-        for marker in [session::squashed(session), taking::strict(session)] {
+        for marker in [session::squashed(session), taking::strict(session), taking::honors_page_guards(session)] {
             if txn.get_raw(&marker)?.is_some() {
                 txn.remove(marker);
             }

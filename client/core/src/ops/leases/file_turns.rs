@@ -29,7 +29,7 @@ use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 /// The file whose lease a call needs, and what for.
 fn need_of(files: &Files, call: &Call) -> Option<(InodeId, FileUse)> {
     let (handle, usage) = match *call {
-        Call::Read { handle, .. } => (handle, FileUse::Read),
+        Call::Read { handle, .. } | Call::AwaitPages { handle, .. } => (handle, FileUse::Read),
         Call::Write { handle, .. } if files.handle(handle)?.1.append => (handle, FileUse::Append),
         Call::Write { handle, .. }
         | Call::Zero { handle, .. }
@@ -95,8 +95,10 @@ fn use_lease(
     }
     // The right to buffer raises the count of truncations, which would look like one that has overtaken these calls.
     let awaits_answer = file.turn.is_asking() && !matches!(call, Call::Read { .. } | Call::Write { .. });
-    if awaits_answer || file.turn.usage().unwrap_or(FileUse::Read) < usage {
-        ask(cx, files, inode, usage);
+    let needs_guards = matches!(call, Call::AwaitPages { .. }) && file.turn.are_guards_doubted();
+    let granted = file.turn.usage().unwrap_or(FileUse::Read);
+    if awaits_answer || needs_guards || granted < usage {
+        ask(cx, files, inode, usage.max(granted));
         return false;
     }
     file.turn.on_used(cx.now());
@@ -148,7 +150,12 @@ pub(in crate::ops) fn on_answer(
         file.turn.on_answer();
     }
     match result {
-        Ok(Outcome::FileTaken { lease, .. }) => accept(cx, data, space, inode, lease, at),
+        Ok(Outcome::FileTaken { lease, guarded, .. }) => {
+            accept(cx, data, space, inode, lease, at);
+            if let Some(file) = data.files.get_mut(inode).filter(|_| cx.leases.is_held(inode)) {
+                file.turn.set_guarded(guarded);
+            }
+        }
         Ok(_) => {}
         Err(ClientError::Namespace(NamespaceError::NotFound)) => cache::on_gone(&mut cx.names, data, inode),
         Err(error) => {

@@ -90,7 +90,7 @@ fn send(
         file.open.note(Record::Maybe, false);
     }
     let is_running = guard == Some(Guard::Program) && caller.is_none();
-    cx.mutate(Mutation::Guard { inode, guard, is_running }, Purpose::Guard { inode, guard, caller });
+    cx.mutate(Mutation::Guard { inode, guard: guard.clone(), is_running }, Purpose::Guard { inode, guard, caller });
 }
 
 /// Records the guard that a file needs, now. Returns whether a request about its guard is in flight.
@@ -133,6 +133,7 @@ pub(in crate::ops) fn on_answer(
                 sharing.guards.set_shared_memory(inode, false);
                 sharing.mappings.clear_stores(inode);
             }
+            sharing.guards.set_pages(inode, &[]);
             sharing.guards.on_refused(inode);
             if let Some(ExecuteCall { id, handle }) = caller {
                 open_wait::begin(cx, id, Call::Execute { handle }, inode, Intent::Execute);

@@ -32,6 +32,7 @@ pub(super) fn begin_hand_over(cx: &mut Requester<'_>, mappings: &mut Mappings, i
     cx.sink.notify(Notice::HandOver { inode, number });
 }
 
+/// Returns whether it is the hand-over for which the file's lease waits.
 pub(in crate::ops) fn on_handed_over(
     now: Instant,
     files: &mut Files,
@@ -39,7 +40,7 @@ pub(in crate::ops) fn on_handed_over(
     inode: InodeId,
     number: u64,
     has_waiters: bool,
-) {
+) -> bool {
     let kind = Delay::HandOver(number);
     if mappings.delayed_recall(inode).is_some_and(|recall| recall.kind == kind)
         && let Some(file) = files.touch(inode)
@@ -51,7 +52,9 @@ pub(in crate::ops) fn on_handed_over(
         if has_waiters {
             file.turn.contest();
         }
+        return true;
     }
+    false
 }
 
 /// Hands over the files that the drained volume lease covers. Returns whether that is done. It comes last, because a

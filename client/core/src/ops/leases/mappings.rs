@@ -1,13 +1,14 @@
-//! Finds the files that programs use as shared memory, and guards them before another host can open or lock them.
+//! Below feature level 6, finds the files that programs use as shared memory, and guards them before another host can open
+//! or lock them.
 //!
-//! Mappings on two hosts are not coherent, so such programs would lose updates. The mount learns of a store only when
+//! Without turns, mappings on two hosts are not coherent, so such programs would lose updates. The mount learns of a store only when
 //! the kernel writes the page back, so it has the kernel do that before it gives up a write lease or a delegation:
 //!
 //! ```text
 //! recalled ──Notice::WriteBackMappings──▶ written back ──synced, or judged──▶ draining ──guard recorded──▶ released
 //! ```
 //! The lease stays in use until then, because the writes of a draining lease wait for its release. From feature level 6, a
-//! hand-over ([`super::hand_overs`]) takes the place of that notice.
+//! hand-over ([`super::hand_overs`]) takes the place of that notice, and [`super::page_guards`] that of the judgment.
 
 use super::{guards, hand_overs};
 use crate::config::Config;
@@ -33,6 +34,7 @@ fn has_writers(files: &Files, inode: InodeId) -> bool {
 /// Whether a file may yet turn out to be shared memory.
 fn is_watched(config: &Config, cluster: &Cluster, files: &Files, guards: &Guards, inode: InodeId) -> bool {
     guards::are_available(config, cluster)
+        && !hand_overs::are_required(config, cluster)
         && has_writers(files, inode)
         && guards.needed(inode) != Some(Guard::SharedMemory)
 }
@@ -119,6 +121,11 @@ pub(in crate::ops) fn delay_lock(
         if sharing.mappings.sync_deadline(inode).is_some() {
             judge_lock(cx.config, &cx.metadata.cluster, files, sharing, inode, lock);
         }
+    }
+    if hand_overs::are_required(cx.config, &cx.metadata.cluster)
+        && sharing.guards.needed(inode) != Some(Guard::SharedMemory)
+    {
+        return false;
     }
     // Another host may be waiting for a shared lock, which a downgrade would give it.
     guards::advance(cx, files, &mut sharing.guards, inode);

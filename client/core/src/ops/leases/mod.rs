@@ -10,7 +10,8 @@
 //! | [`file_turns`] | takes a lease for each use of a file that is open for writing |
 //! | [`hand_overs`] | has the shell take a file from the kernel before its lease ends |
 //! | [`guards`] | takes guards, and keeps the service's record of them in step |
-//! | [`mappings`] | finds and guards the files that programs use as shared memory |
+//! | [`page_guards`] | keeps pages with unfinished stores from other hosts |
+//! | [`mappings`] | delays a recall for the kernel's pages, and finds shared memory below feature level 6 |
 //! | [`lock`] | lock calls |
 
 pub(super) mod acquire;
@@ -21,5 +22,6 @@ pub(super) mod hand_overs;
 pub(crate) mod lease;
 pub(super) mod lock;
 pub(super) mod mappings;
+pub(super) mod page_guards;
 pub(super) mod recall;
 pub(crate) mod turns;

@@ -9,13 +9,23 @@ use crate::ops::state::requester::Requester;
 use crate::sink::{OpenWait, Sink};
 use holdfast_types::InodeId;
 use holdfast_wire::guard::Intent;
-use holdfast_wire::namespace::NamespaceError;
+use holdfast_wire::level::Feature;
+use holdfast_wire::namespace::{Mutation, NamespaceError};
+use holdfast_wire::open::Access;
 
 /// An open policy or a guard has refused a call. It starts again once the other host has closed the file or is fenced,
 /// and fails if that host keeps the file open.
 pub(in crate::ops) fn begin(cx: &mut Requester<'_>, id: CallId, call: Call, inode: InodeId, intent: Intent) {
     if !cx.sink.calls.is_pending(id) {
         return;
+    }
+    // The obstacle may be a guard of pages. Few sessions ever meet one, so they say only then that they honor it.
+    let honors_pages = cx.config.hands_over_files && cx.metadata.cluster.has(Feature::FileTurns);
+    if honors_pages
+        && matches!(intent, Intent::Open(Access::Write) | Intent::Lock)
+        && cx.sink.calls.open_wait(id).is_none()
+    {
+        cx.mutate(Mutation::HonorPageGuards, Purpose::HonorPageGuards);
     }
     let since = cx.sink.calls.open_wait(id).map_or(cx.now(), |wait| wait.since);
     let waited_ms = u32::try_from(cx.now().since(since).as_millis()).unwrap_or(u32::MAX);

@@ -136,7 +136,8 @@ pub(in crate::ops) fn settle(cx: &mut Context, data: &mut FileData, writes: &Pen
     {
         cx.barriers.hurry_latches();
     }
-    for inode in cx.barriers.take_due(&mut cx.sink) {
+    let followers = cx.barriers.release_followers(|inode| cx.leases.is_turn(inode));
+    for inode in cx.barriers.take_due(&mut cx.sink).into_iter().chain(followers) {
         data.files.touch(inode);
     }
     if (cx.barriers.has_files() || !cx.closes.is_empty()) && cx.leases.draining().next().is_some() {

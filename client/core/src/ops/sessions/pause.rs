@@ -125,6 +125,7 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         | Purpose::HandOver(..)
         | Purpose::AccessTimes
         | Purpose::FenceStrictly(_)
+        | Purpose::HonorPageGuards
         | Purpose::InodeNumbers
         | Purpose::Space => false,
     }

@@ -19,7 +19,7 @@ use super::purpose::{StoragePurpose, Tagged};
 use crate::call::CallId;
 use crate::config::Config;
 use crate::feed::Feed;
-use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
+use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space, Stores};
 use crate::lease::{LeaseDemand, Leases, Session, SuspendedPages, Turns};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
@@ -140,6 +140,7 @@ pub(crate) struct Sharing {
     pub unlocks: EarlyUnlocks,
     pub guards: Guards,
     pub mappings: Mappings,
+    pub stores: Stores,
     pub feed: Feed,
 }
 
@@ -150,6 +151,7 @@ impl Sharing {
             unlocks: EarlyUnlocks::default(),
             guards: Guards::default(),
             mappings: Mappings::default(),
+            stores: Stores::default(),
             feed: Feed::default(),
         }
     }

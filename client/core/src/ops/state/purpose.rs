@@ -56,6 +56,8 @@ pub(crate) enum Purpose {
     Done(CallId),
     /// Records `strict_fence`, and then answers a `Call::Mount`.
     FenceStrictly(CallId),
+    /// No call waits for the answer.
+    HonorPageGuards,
     /// The answer only fills the cache.
     Prefetch,
     /// A listing that fills the cache, from after this position. The calls that miss in the directory wait for it.

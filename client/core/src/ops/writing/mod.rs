@@ -3,6 +3,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | [`write`](mod@write) | writes, and their flushes to storage |
+//! | [`write_backs`] | when the mapped pages of a shared file are flushed |
 //! | [`append`] | appends to a contended file |
 //! | [`copy`] | `copy_file_range(2)` |
 //! | [`zero`] | punches holes and zeroes ranges |
@@ -24,4 +25,5 @@ pub(super) mod given_up;
 pub(super) mod setattr;
 pub(super) mod size;
 pub(super) mod write;
+pub(crate) mod write_backs;
 pub(super) mod zero;

@@ -3,7 +3,7 @@
 //! With the right to buffer, a write is answered from the buffer. Otherwise it is written through: it takes the same
 //! path, and the call waits until its bytes are durable and its size is committed.
 
-use super::{declare, full_pool};
+use super::{declare, full_pool, write_backs};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
@@ -170,6 +170,9 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         file.run.on_other_change();
     }
     let number = file.write(offset, bytes.clone(), by, now);
+    if from_cache && !is_through {
+        write_backs::on_write(cx, file, number);
+    }
     if is_store_after_close {
         file.losses.acknowledge(number);
     }
@@ -255,8 +258,10 @@ pub(in crate::ops) fn flush_due(
         let is_urgent = data.buffer.is_under_pressure() || space.hurries(file);
         // An append must leave before another host's truncate is known, or it would go to its old offset afterwards.
         let may_wait = !file.mode().is_through() || file.data.dirty().end() <= file.base().size;
-        let (range, awaited) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
+        let (range, awaited) =
+            policy.next_flush(file, cx.config.request_bytes, write_backs::flush_floor(file), is_urgent);
         let range = range.filter(|_| !order::holds_flush(cx, file, is_urgent || policy.is_pressing(file)));
+        let range = range.filter(|_| !write_backs::holds_flush(cx, file, is_urgent));
         if awaited.claim || space.has_closers(inode) {
             file.blocks.request_claim();
         }

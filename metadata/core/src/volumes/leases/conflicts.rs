@@ -169,6 +169,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::AsyncOps { .. }
         | Mutation::Stage { .. }
         | Mutation::FenceStrictly
+        | Mutation::HonorPageGuards
         | Mutation::Declare(_)
         | Mutation::TakeNumbers { .. } => Vec::new(),
     }

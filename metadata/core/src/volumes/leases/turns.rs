@@ -99,6 +99,7 @@ pub(super) fn held_for_a_while(outcome: &Outcome) -> Option<InodeId> {
         | Outcome::FileTaken {
             attributes,
             lease: FileLease::Turn { terms: TurnTerms { is_contested: true, .. }, .. },
+            ..
         } => Some(attributes.inode),
         _ => None,
     }
