@@ -36,6 +36,7 @@ pub enum Usable {
 
 struct Alias {
     name: u64,
+    parent: InodeId,
     told: Time,
     /// The kernel may use it without asking until then.
     until: Time,
@@ -53,6 +54,8 @@ struct Table {
     unsettled: HashMap<InodeId, (Time, Time)>,
     /// The names that have timed out before this are settled.
     horizon: Time,
+    /// The later horizons of some directories.
+    horizons: HashMap<InodeId, Time>,
     is_settling: bool,
     /// The name that the kernel was last made to drop, with its inode.
     dropped: Option<(u64, InodeId)>,
@@ -67,12 +70,12 @@ impl Table {
         self.newest.get_mut(&inode).into_iter().chain(self.earlier.get_mut(&inode).into_iter().flatten())
     }
 
-    fn put(&mut self, inode: InodeId, parent: InodeId, mut alias: Alias) {
+    fn put(&mut self, inode: InodeId, mut alias: Alias) {
         if let Some(same) = self.take(inode, alias.name) {
             alias.until = alias.until.max(same.until);
         }
         if !matches!(alias.until, SETTLED | NEVER) {
-            let (first, last) = self.unsettled.entry(parent).or_insert((alias.until, alias.until));
+            let (first, last) = self.unsettled.entry(alias.parent).or_insert((alias.until, alias.until));
             (*first, *last) = (alias.until.min(*first), alias.until.max(*last));
         }
         self.inodes.insert(alias.name, inode);
@@ -131,8 +134,14 @@ impl Aliases {
 
     /// Records that the kernel gets an inode under this name, which it must look up again before any use.
     pub fn put(&self, inode: InodeId, place: &Place) {
-        let alias = Alias { name: self.hash(place), told: self.time(Instant::now()), until: SETTLED, link: None };
-        self.table.lock().put(inode, place.parent, alias);
+        let alias = Alias {
+            name: self.hash(place),
+            parent: place.parent,
+            told: self.time(Instant::now()),
+            until: SETTLED,
+            link: None,
+        };
+        self.table.lock().put(inode, alias);
     }
 
     /// Records a name that is about to be sent.
@@ -144,7 +153,8 @@ impl Aliases {
         let now = Instant::now();
         let until = match usable {
             Usable::Safely => SETTLED,
-            Usable::For(Duration::ZERO) => self.time(now),
+            // A horizon of the same microsecond may be from before this reply.
+            Usable::For(Duration::ZERO) => self.time(now).max(table.horizons.get(&place.parent).map_or(0, |at| at + 1)),
             Usable::For(valid) => self.time(now + valid + TIMEOUT_MARGIN),
             Usable::Indefinitely => NEVER,
         };
@@ -152,20 +162,30 @@ impl Aliases {
         if let Some(old) = table.newest.get(&inode).map(|old| old.name).filter(|_| is_directory) {
             table.vacate(inode, old);
         }
-        table.put(inode, place.parent, Alias { name, told: self.time(now), until, link });
+        table.put(inode, Alias { name, parent: place.parent, told: self.time(now), until, link });
     }
 
     /// The newest other name of an inode that is not settled.
     pub fn other_source(&self, inode: InodeId, place: &Place) -> Option<Source> {
         let name = self.hash(place);
         let table = self.table.lock();
-        let other = table.all(inode).find(|alias| alias.name != name && alias.until > table.horizon)?;
+        let horizon = |alias: &Alias| table.horizons.get(&alias.parent).copied().unwrap_or(table.horizon);
+        let other = table.all(inode).find(|alias| alias.name != name && alias.until > horizon(alias))?;
         Some(other.link.as_ref().map_or(Source::Sole, |link| Source::Link((**link).clone())))
     }
 
     /// Records that no rename in progress can have an inode's present names as its source any more.
     pub fn settle(&self, inode: InodeId) {
         self.table.lock().all_mut(inode).for_each(|alias| alias.until = SETTLED);
+    }
+
+    /// Records that no rename is in progress in a directory. That settles all its names that have timed out.
+    pub fn settle_directory(&self, directory: InodeId) {
+        let mut table = self.table.lock();
+        let now = self.time(Instant::now());
+        if table.unsettled.contains_key(&directory) || table.is_settling {
+            table.horizons.insert(directory, now);
+        }
     }
 
     /// Whether the kernel has a name, so that its next lookup only revalidates it.
@@ -219,7 +239,7 @@ impl Aliases {
         let target = take(to).filter(|_| is_exchange);
         for ((inode, alias), place) in [source.zip(Some(to)), target.zip(Some(from))].into_iter().flatten() {
             let link = alias.link.as_ref().map(|_| Box::new(place.clone()));
-            table.put(inode, place.parent, Alias { name: self.hash(place), link, ..alias });
+            table.put(inode, Alias { name: self.hash(place), parent: place.parent, link, ..alias });
         }
     }
 
@@ -270,6 +290,7 @@ impl Aliases {
     pub(super) fn end_round(&self, began: Instant) {
         let mut table = self.table.lock();
         (table.horizon, table.is_settling) = (self.time(began), false);
+        table.horizons.retain(|_, horizon| *horizon > self.time(began));
     }
 }
 
@@ -303,6 +324,17 @@ mod tests {
         assert!(has_other(A, &x) && has_other(B, &y));
         aliases.remove(A);
         assert!(!has_other(A, &x) && !aliases.has(&y));
+    }
+
+    #[test]
+    fn a_restart_settles_the_names_of_its_directory_that_have_timed_out() {
+        let (aliases, [x, y, z]) = (Aliases::default(), places());
+        aliases.told(&file(A), &x, Usable::For(Duration::ZERO));
+        aliases.told(&file(B), &y, Usable::For(Duration::from_secs(60)));
+        aliases.settle_directory(InodeId::ROOT);
+        assert_eq!([A, B].map(|inode| aliases.other_source(inode, &z).is_some()), [false, true]);
+        aliases.told(&file(A), &x, Usable::For(Duration::ZERO));
+        assert!(aliases.other_source(A, &z).is_some(), "the repeated call has got it");
     }
 
     #[test]

@@ -411,6 +411,10 @@ impl Service for Staged {
     fn serve(&self, request: Request<'_>, reply: Reply) {
         match (&request.operation, self.stage.threads.sender(request.caller.pid)) {
             (Operation::Release { handle: HANDLE }, _) => reply.done(),
+            // Such a page is flushed only once the kernel has written all others back, which it does one at a time.
+            (Operation::Write { from_cache: true, .. }, _) if self.stage.view.is_shared(request.inode) => {
+                self.inner.serve(request, reply)
+            }
             // The kernel writes other programs' mapped pages back, and releases their files, in whichever thread it is in.
             (Operation::Write { from_cache: true, .. } | Operation::Release { .. }, _) => {
                 let reply = self.stage.delays.apply(&request, reply);

@@ -11,7 +11,7 @@ use crate::cache::{Asked, Cache};
 use crate::device::{Answer, Reply};
 use crate::pool;
 use crate::volume::Volume;
-use holdfast_client::{Call, ClientError, Reply as Answered};
+use holdfast_client::{Call, ClientError, PageLease, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::changes::Peek;
 use holdfast_wire::namespace::Attributes;
@@ -39,6 +39,11 @@ impl KernelView {
             cache: common.cache.clone(),
             replies: Replies::new(common),
         }
+    }
+
+    /// Whether other hosts use a file, or one is about to.
+    pub fn is_shared(&self, file: InodeId) -> bool {
+        self.volume.takes_turns() && self.volume.page_lease(file) != PageLease::Exclusive
     }
 
     pub fn cache(&self) -> &Cache {

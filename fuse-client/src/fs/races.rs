@@ -93,7 +93,9 @@ impl RenameRaces {
     fn restart(&self, reply: Reply, place: &Place, inode: InodeId) {
         let is_revalidation = self.cache.aliases().vacate(place);
         if !is_revalidation {
+            // The call holds the directory's lock, and fails. Its other name may have moved too, and must not cost a second retry.
             self.cache.aliases().settle(inode);
+            self.cache.aliases().settle_directory(place.parent);
             self.retries.restart(reply.pid());
         }
         reply.error(Errno::STALE);

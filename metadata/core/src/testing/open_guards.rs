@@ -107,8 +107,18 @@ fn a_session_that_honors_page_guards_is_refused_only_those_pages() {
     assert_eq!(world.query(second, query(ByteRange::new(0, 4096))), Ok(Outcome::Done));
     let (answer, waited) = wait(&mut world, second, query(PAGE), &[first, second]);
     assert_eq!((answer, waited.as_secs()), (Err(NamespaceError::Busy.into()), 5));
-    let (answer, waited) = wait(&mut world, second, query(PAGE), &[second]);
-    assert!(answer.is_ok() && waited >= SESSION_TTL, "a silent holder is fenced: {answer:?}");
+
+    let request = envelope(ShardId::VOLUMES, second, Request::Query(query(PAGE)));
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    let waiting = world.ask_until(leader, Caller::Client, request, Duration::from_secs(60));
+    world.run(2);
+    renew(&mut world, first, 1).unwrap();
+    while world.answer(waiting).is_none() {
+        world.run(ticks(Duration::from_millis(200)));
+        renew(&mut world, second, 1).unwrap();
+    }
+    let answer = world.take(waiting).unwrap().result;
+    assert_eq!(answer, Ok(Response::Outcome(Outcome::Done)), "a holder that dies during the wait is fenced");
     world.check();
 }
 

@@ -210,14 +210,17 @@ impl Announcements {
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
     }
 
-    /// Stops awaiting the sessions that wait for the end of the writer's turn, or for a guarded page. Such a call may
-    /// have locked a page, so its mount cannot confirm first.
+    /// Stops awaiting the sessions that wait for a turn at a file with an unconfirmed change, or for a guarded page of one. Such
+    /// a call may have locked a page, so its mount cannot confirm that change first, nor any later one.
     pub(super) fn yield_to_readers(&mut self, cx: &mut VolumesContext<'_>, leases: &LeaseManager, waits: &OpenWaits) {
+        let view = view(cx);
+        let is_blocked = |session: SessionId| {
+            let mut unconfirmed =
+                self.watchers.get(&session).into_iter().flat_map(|watcher| watcher.unconfirmed.keys());
+            unconfirmed.any(|inode| leases.awaits_lease(&view, session, *inode) || waits.awaits_pages(session, *inode))
+        };
         for held in &mut self.held {
-            let (_, inode) = held.change;
-            held.awaited.retain(|session, _| {
-                !leases.awaits_lease(&view(cx), *session, inode) && !waits.awaits_pages(*session, inode)
-            });
+            held.awaited.retain(|session, _| !is_blocked(*session));
         }
         for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
             held.send(cx);

@@ -754,7 +754,8 @@ impl VolumesLead {
         self.cleaner.tick_held(cx);
         self.leasing.tick_waiting_mutations(cx, &self.lock_waits);
         self.lock_waits.tick_lock_waits(cx);
-        self.open_waits.tick_open_waits(cx);
+        let holders = self.open_waits.tick_open_waits(cx);
+        self.leasing.wake_renewals(cx, &holders);
         self.advance_takes(cx);
         self.announcements.yield_to_readers(cx, self.leasing.manager(), &self.open_waits);
         self.announcements.tick(cx);

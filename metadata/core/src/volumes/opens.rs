@@ -43,6 +43,9 @@ struct OpenWait {
     until_guarded: u64,
     /// The sessions heard from since the wait began.
     heard: BTreeSet<SessionId>,
+    /// Its holders must show once more that they live, when the wait is over. A refused page kills its program, which could
+    /// have gone on after the fence of a holder that has died meanwhile.
+    needs_last_probe: bool,
 }
 
 impl OpenWait {
@@ -53,7 +56,7 @@ impl OpenWait {
             Obstacle::Program if self.knows_guards => (self.until_guarded, NamespaceError::TextBusy),
             Obstacle::Program | Obstacle::SharedMemory | Obstacle::Stores => (self.until_guarded, NamespaceError::Busy),
         };
-        (now >= until).then_some(error)
+        (now >= until && !self.needs_last_probe).then_some(error)
     }
 
     /// The query that reports the current conflict.
@@ -119,8 +122,20 @@ impl OpenWaits {
         let of_guard = if intent == Intent::Lock { GUARD_WAIT_MIN } else { of_guard.max(GUARD_WAIT_MIN) };
         let until_guarded = cx.ticks + ticks(of_guard.saturating_sub(waited));
         let heard = BTreeSet::new();
-        let wait =
-            OpenWait { waiter, session, volume, inode, intent, knows_guards, since, until, until_guarded, heard };
+        let needs_last_probe = matches!(intent, Intent::Pages(_));
+        let wait = OpenWait {
+            waiter,
+            session,
+            volume,
+            inode,
+            intent,
+            knows_guards,
+            since,
+            until,
+            until_guarded,
+            heard,
+            needs_last_probe,
+        };
         let holders = holders_of(cx, &wait).unwrap_or_default();
         self.waits.push(wait);
         holders
@@ -187,12 +202,18 @@ impl OpenWaits {
         }
     }
 
-    /// Tells waiters at their deadline to open again, which reports the current conflict.
-    pub(super) fn tick_open_waits(&mut self, cx: &mut VolumesContext<'_>) {
+    /// Tells waiters at their deadline to open again, which reports the current conflict. Returns the sessions to probe.
+    pub(super) fn tick_open_waits(&mut self, cx: &mut VolumesContext<'_>) -> Vec<SessionId> {
+        let mut probed = Vec::new();
         if self.waits.is_empty() {
-            return;
+            return probed;
         }
-        for wait in std::mem::take(&mut self.waits) {
+        for mut wait in std::mem::take(&mut self.waits) {
+            if wait.needs_last_probe && cx.ticks >= wait.until_guarded {
+                wait.needs_last_probe = false;
+                wait.heard.clear();
+                probed.extend(holders_of(cx, &wait).unwrap_or_default());
+            }
             if let Err(error) = cx.session_state(wait.session)
                 && check!("an open wait ends with its session")
             {
@@ -206,6 +227,7 @@ impl OpenWaits {
             }
         }
         self.decide_open_waits(cx);
+        probed
     }
 }
 
