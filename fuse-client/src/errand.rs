@@ -46,10 +46,21 @@ impl Errand {
         Self(Arc::new(Shared { stat: OnceLock::new(), began: Instant::now(), is_done: AtomicBool::new(false) }))
     }
 
+    /// The system call that a thread of this process is making. It counts as done after [`Self::finish`].
+    pub fn of_thread(thread: u32) -> Self {
+        let errand = Self::new();
+        errand.0.stat.get_or_init(|| File::open(format!("/proc/self/task/{thread}/stat")).ok().map(Arc::new));
+        errand
+    }
+
     /// Does its job on this thread.
     pub fn run(&self, job: impl FnOnce()) {
         self.0.stat.get_or_init(|| OWN_STAT.with(Clone::clone));
         job();
+        self.finish();
+    }
+
+    pub fn finish(&self) {
         self.0.is_done.store(true, Ordering::SeqCst);
     }
 

@@ -202,6 +202,33 @@ def sqlite_in_wal_mode_commits_on_both_hosts_at_once(*hosts):
         assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
 
 
+def a_host_that_waits_for_a_page_still_gives_up_its_turn(*hosts):
+    """The write holds the inode's lock, and waits for the same page as the read."""
+    is_stored, is_reading = FORK.Event(), FORK.Event()
+    with opened_on_both(hosts, "mutex", b"00", os.O_RDWR) as (holder, waiter):
+
+        def hold():
+            with mmap.mmap(holder, 0) as pages:
+                pages[0:1] = b"1"
+                is_stored.set()
+                is_reading.wait()
+                time.sleep(0.5)
+                pages[0:1] = b"2"
+
+        def read():
+            is_stored.wait()
+            is_reading.set()
+            return os.pread(waiter, 1, 0)
+
+        def write():
+            is_reading.wait()
+            time.sleep(0.2)
+            os.pwrite(waiter, b"x", 1)
+
+        assert side_by_side(hold, read, write)[1] == b"2"
+        assert os.pread(holder, 2, 0) == b"2x"
+
+
 def io_uring_advances_the_position(first, second):
     if not ring.is_available():
         return

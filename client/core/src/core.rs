@@ -268,7 +268,7 @@ impl ClientCore {
 
     /// Whether another host guards some of these pages, so that the kernel must not get what a read has just returned.
     pub fn is_guarded(&self, inode: InodeId, pages: holdfast_wire::chunk::ByteRange) -> bool {
-        self.mount.data.files.get(inode).is_some_and(|file| file.turn.is_guarded(pages))
+        self.mount.data.files.get(inode).is_some_and(|file| file.is_guarded(pages))
     }
 
     /// The privileges of a file in use, without a message.

@@ -50,6 +50,8 @@ pub struct FileCache {
     lowers_sizes: AtomicBool,
     /// The file of the running echo, with a number for that echo.
     echoed: Mutex<(u64, Option<InodeId>)>,
+    /// The calls of the running echo that set a size, for which short reads wait. `None` between echoes.
+    echo_calls: Mutex<Option<Vec<(InodeId, Errand)>>>,
 }
 
 fn may_open_by_handle() -> bool {
@@ -161,6 +163,7 @@ impl FileCache {
             awaited_pages: AwaitedPages::default(),
             lowers_sizes: AtomicBool::new(may_open_by_handle()),
             echoed: Mutex::default(),
+            echo_calls: Mutex::default(),
         }
     }
 
@@ -344,6 +347,21 @@ impl FileCache {
         self.pages.told(attributes, Instant::now())
     }
 
+    /// Whether a permission check would tell these attributes from those that were sent last.
+    pub(super) fn has_new_permissions(&self, attributes: &Attributes) -> bool {
+        self.pages.has_new_permissions(attributes)
+    }
+
+    /// Has the kernel ignore a reply that is about to be sent, if its size would expose padding. Call this after that size
+    /// is recorded, so that a short read which comes later finds it.
+    pub(super) fn void_if_exposing(&self, attributes: &Attributes) {
+        if attributes.size > self.padding.start(attributes.inode)
+            && let Some(kernel) = self.link.kernel()
+        {
+            kernel.forget_attributes(attributes.inode);
+        }
+    }
+
     /// Records the size in attributes that are about to be sent. `settles_cut`: no short read has to lower it any more.
     pub(super) fn told_size(&self, attributes: &Attributes, settles_cut: bool) {
         if settles_cut {
@@ -452,19 +470,26 @@ impl FileCache {
     /// Calls `reply` to answer an echo's `SETATTR`, and holds the file's other replies back until the kernel has applied
     /// that one. It would otherwise undo a size that a reader has been given meanwhile. `reply` gets the largest size that it
     /// may send.
-    pub fn set_for_echo(self: &Arc<Self>, inode: InodeId, reply: impl FnOnce(u64) + Send + 'static) {
-        if !self.is_open(inode) {
-            return reply(u64::MAX);
-        }
+    pub fn set_for_echo(self: &Arc<Self>, inode: InodeId, thread: u32, reply: impl FnOnce(u64) + Send + 'static) {
         let (cache, echo) = (self.clone(), *self.echoed.lock());
+        let send = move |cache: &Self| {
+            let call = Errand::of_thread(thread);
+            let begin = |calls: &mut Vec<(InodeId, Errand)>| {
+                calls.push((inode, call.clone()));
+                cache.padding.begin_change(inode, call)
+            };
+            let size_max = cache.echo_calls.lock().as_mut().map(begin);
+            reply(size_max.unwrap_or_else(|| cache.padding.start(inode)));
+        };
+        if !self.readers.has(inode) {
+            return send(self);
+        }
         crate::pool::run(move || {
             cache.readers.without_replies(inode, || {
-                cache.padding.change_size(inode, |size_max| {
-                    reply(size_max);
-                    if echo.1 == Some(inode) {
-                        cache.await_echo(echo, Instant::now());
-                    }
-                });
+                send(&cache);
+                if echo.1 == Some(inode) {
+                    cache.await_echo(echo, Instant::now());
+                }
             });
         });
     }
@@ -481,7 +506,13 @@ impl FileCache {
         let mut echoed = self.echoed.lock();
         *echoed = (echoed.0 + 1, Some(inode));
         drop(echoed);
+        *self.echo_calls.lock() = Some(Vec::new());
         let result = echo();
+        let calls = self.echo_calls.lock().take();
+        for (file, call) in calls.into_iter().flatten() {
+            call.finish();
+            self.padding.end_changes(file);
+        }
         self.echoed.lock().1 = None;
         result
     }

@@ -8,11 +8,13 @@
 //! | --- | --- |
 //! | answers a short read | waits for the changes of the size that are on their way, and lowers the size (`fs::short_reads`) |
 //! | raises the size | drops the pages. A read that has arrived since and is short shows a later truncation, and caps the size |
+//! | sends a larger size all the same | has the kernel ignore that reply |
 
 use crate::errand::Errand;
 use foldhash::HashMap;
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
+use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Orders the arrivals of reads with the drops of pages. A drop removes the pages of all reads of earlier rounds.
@@ -90,13 +92,28 @@ impl Padding {
     /// Runs `change` with the largest size that it may give the kernel. It may block only once the kernel has that size.
     pub fn change_size(&self, inode: InodeId, change: impl FnOnce(u64)) {
         let errand = Errand::new();
+        let size_max = self.begin_change(inode, errand.clone());
+        errand.run(|| change(size_max));
+        self.end_changes(inode);
+    }
+
+    /// Like [`Self::change_size`], for an errand that another thread runs.
+    pub fn begin_change(&self, inode: InodeId, change: Errand) -> u64 {
         let mut files = self.files.lock();
         let file = files.entry(inode).or_default();
-        file.changes.retain(|change| !change.is_done());
-        file.changes.push(errand.clone());
-        let size_max = file.start();
-        drop(files);
-        errand.run(|| change(size_max));
+        file.changes.push(change);
+        file.start()
+    }
+
+    /// Forgets a file's changes that are done.
+    pub fn end_changes(&self, inode: InodeId) {
+        if let Entry::Occupied(mut entry) = self.files.lock().entry(inode) {
+            let file = entry.get_mut();
+            file.changes.retain(|change| !change.is_done());
+            if file.changes.is_empty() && file.start() == u64::MAX {
+                entry.remove();
+            }
+        }
     }
 
     /// Records that this host has extended a file to `end`. The zeros below that are data now.

@@ -199,6 +199,12 @@ impl Pages {
         file.told.is_some_and(hides) && table.in_doubt(attributes.inode)
     }
 
+    /// Whether other permissions were sent last for a file that has had pages.
+    pub fn has_new_permissions(&self, attributes: &Attributes) -> bool {
+        let told = self.0.lock().files.get(&attributes.inode).and_then(|file| file.told);
+        told.is_some_and(|told| told.permissions != permissions(attributes))
+    }
+
     /// Records a drop that cannot wait until the file is idle.
     pub fn begin_drop(&self, inode: InodeId) {
         self.0.lock().begin_drop(inode);

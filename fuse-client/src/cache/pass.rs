@@ -108,6 +108,8 @@ impl<'a> Pass<'a> {
             names.saw_caller(to.thread);
             self.caches.attributes.detect_inherited(inode);
         }
+        let may_void =
+            attributes.kind == FileKind::File && !self.has_volume_lease() && !files.has_new_permissions(attributes);
         // The kernel must ask again before each read of stale pages, before each path walk past stale names or to a
         // former parent, and before it checks an outdated ACL.
         let guards_stale = match attributes.kind {
@@ -123,6 +125,9 @@ impl<'a> Pass<'a> {
             Carrier::Entry => known.looked_up(attributes, valid, Delivery::to(to.thread)),
             Carrier::Attributes => known.told_attributes(attributes, valid),
             Carrier::Echo => known.told_echo(attributes),
+        }
+        if may_void {
+            files.void_if_exposing(attributes);
         }
         if !valid.is_zero() && known.admit_reply(inode, to) { valid } else { Duration::ZERO }
     }

@@ -159,6 +159,7 @@ impl Files {
         self.locks.unlock_released(inode, number);
         self.cache.files().closed(number);
         self.appends.closed(inode, number);
+        self.hand_overs.closed(inode, number);
         for handle in self.handles.closed(number) {
             self.volume.release_handle(handle);
         }

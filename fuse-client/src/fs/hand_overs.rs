@@ -17,6 +17,7 @@
 //! such as a write whose buffer is a mapping of the same file.
 
 use super::common::Common;
+use super::write_request::Write;
 use crate::cache::Cache;
 use crate::errand::{Errand, POLL, Progress};
 use crate::pool;
@@ -40,6 +41,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// that has that turn may be waiting for this one.
 const CALL_SILENCE_MAX: Duration = Duration::from_secs(5);
 
+/// The same while a read of the file waits for a guard. The call may be waiting for that page, and the guard for this turn.
+const GUARDED_SILENCE_MAX: Duration = Duration::from_secs(1);
+
 /// The rest of a request.
 type Resume = Box<dyn FnOnce() + Send>;
 
@@ -53,6 +57,14 @@ enum Stage {
     HoldsAll,
 }
 
+/// One request of a write call.
+struct Piece {
+    /// The pages that it has put into the cache.
+    filled: Range<u64>,
+    handle: u64,
+    end: u64,
+}
+
 /// A file that is being handed over. All ranges are of whole pages.
 struct Gate {
     /// The number of the client's newest notice.
@@ -60,8 +72,8 @@ struct Gate {
     stage: Stage,
     /// The held reads, with the pages that they have locked.
     reads: Vec<(Range<u64>, Resume)>,
-    /// The held writes, with the pages that they fill.
-    writes: Vec<(Range<u64>, Resume)>,
+    /// The held writes.
+    writes: Vec<(Piece, Resume)>,
     /// What the writes have filled that were served in this attempt.
     filled: Vec<Range<u64>>,
 }
@@ -85,8 +97,19 @@ struct Table {
     gates: HashMap<InodeId, Gate>,
     queue: VecDeque<InodeId>,
     threads: usize,
-    /// The barriers of the calls that have lost their files.
-    abandoned: HashMap<InodeId, Errand>,
+    /// The handle and the end of each file's last write, whose call may go on.
+    open_ends: HashMap<InodeId, (u64, u64)>,
+    /// The barriers of the calls that have lost their files, and the offsets at which those would go on.
+    abandoned: HashMap<InodeId, (Errand, u64)>,
+}
+
+impl Table {
+    fn note_served(&mut self, inode: InodeId, piece: Piece) {
+        self.open_ends.insert(inode, (piece.handle, piece.end));
+        if let Some(gate) = self.gates.get_mut(&inode) {
+            gate.note_filled(piece.filled);
+        }
+    }
 }
 
 type Locked<'a> = MutexGuard<'a, Table>;
@@ -146,23 +169,35 @@ impl HandOvers {
         read();
     }
 
-    /// Calls `write` once a program's write may go on. `cached`: the bytes that it has put into the page cache.
-    pub fn admit_write(&self, inode: InodeId, cached: Range<u64>, write: impl FnOnce() + Send + 'static) {
-        if let Some(gate) = self.table.lock().gates.get_mut(&inode) {
-            let filled = pages_within(&cached);
-            if gate.stage == Stage::HoldsAll {
-                gate.writes.push((filled, Box::new(write)));
-                self.changed.notify_all();
-                return;
-            }
-            gate.note_filled(filled);
+    /// Calls `resume` once a program's write may go on.
+    pub fn admit_write(&self, write: Write, resume: impl FnOnce(Write) + Send + 'static) {
+        let inode = write.inode;
+        let mut table = self.table.lock();
+        let filled = if write.is_direct() { 0..0 } else { pages_within(&(write.offset..write.end())) };
+        let is_held = table.gates.get(&inode).is_some_and(|gate| gate.stage == Stage::HoldsAll);
+        let piece = Piece { filled, handle: write.handle, end: write.end() };
+        if is_held {
+            gate(&mut table, inode).writes.push((piece, Box::new(move || resume(write))));
+            self.changed.notify_all();
+            return;
         }
-        write();
+        table.note_served(inode, piece);
+        drop(table);
+        resume(write);
     }
 
     /// Returns whether a program's write belongs to a call that has lost its file. Another host may have written in between.
-    pub fn take_abandoned_call(&self, inode: InodeId) -> bool {
-        self.table.lock().abandoned.remove(&inode).is_some_and(|barrier| barrier.progress() == Progress::Blocked)
+    pub fn take_abandoned_call(&self, write: &Write) -> bool {
+        let abandoned = self.table.lock().abandoned.remove(&write.inode);
+        abandoned.is_some_and(|(barrier, offset)| offset == write.offset && barrier.progress() == Progress::Blocked)
+    }
+
+    /// Records that no call of a handle goes on.
+    pub fn closed(&self, inode: InodeId, handle: u64) {
+        let mut table = self.table.lock();
+        if table.open_ends.get(&inode).is_some_and(|(writer, _)| *writer == handle) {
+            table.open_ends.remove(&inode);
+        }
     }
 
     // ---- hand-overs ----
@@ -276,10 +311,11 @@ impl HandOvers {
                 } else {
                     self.changed.wait_for(table, POLL);
                 }
-            } else if unblocked_at.elapsed() >= CALL_SILENCE_MAX {
-                tracing::warn!(%inode, "a write waits for the turn at a second file, and loses its own; the rest of it will fail");
-                table.abandoned.retain(|_, barrier| !barrier.is_done());
-                table.abandoned.insert(inode, barrier);
+            } else if unblocked_at.elapsed() >= CALL_SILENCE_MAX || self.may_await_guard(table, inode, heard_at) {
+                if let Some(&(_, offset)) = table.open_ends.get(&inode) {
+                    table.abandoned.retain(|_, (barrier, _)| !barrier.is_done());
+                    table.abandoned.insert(inode, (barrier, offset));
+                }
                 break;
             } else if heard_at.elapsed() >= patience && gate(table, inode).has_waiters() {
                 return Err(Stuck);
@@ -291,6 +327,13 @@ impl HandOvers {
             }
         }
         Ok(())
+    }
+
+    /// Whether the holder of the inode's lock seems to wait for a guarded page. Any call that makes the kernel drop the file's
+    /// pages does, such as a `chown` that finds a new size.
+    fn may_await_guard(&self, table: &Table, inode: InodeId, heard_at: Instant) -> bool {
+        let silence_max = if table.open_ends.contains_key(&inode) { GUARDED_SILENCE_MAX } else { PATIENCE_MIN };
+        heard_at.elapsed() >= silence_max && !self.cache.files().awaited_pages().of(inode).is_empty()
     }
 
     /// Starts an errand whose end wakes the waiting threads.
@@ -309,8 +352,8 @@ fn gate(table: &mut Table, inode: InodeId) -> &mut Gate {
 }
 
 fn serve_writes(table: &mut Locked<'_>, inode: InodeId) {
-    for (filled, write) in std::mem::take(&mut gate(table, inode).writes) {
-        gate(table, inode).note_filled(filled);
+    for (piece, write) in std::mem::take(&mut gate(table, inode).writes) {
+        table.note_served(inode, piece);
         MutexGuard::unlocked(table, write);
     }
 }

@@ -90,7 +90,8 @@ impl KernelView {
         is_set: bool,
         answer: impl FnOnce(Option<Attributes>) -> Answer + Send + 'static,
     ) {
-        let asked = Asked::by(reply.pid(), None);
+        let thread = reply.pid();
+        let asked = Asked::by(thread, None);
         let replies = self.replies.clone();
         let files = self.cache.files().clone();
         let peeked = self.read(Peek::Attributes(inode));
@@ -102,7 +103,7 @@ impl KernelView {
                         let current = recorder.for_echo(&reply, asked, current, is_set, size_max);
                         reply.finish(Ok(answer(Some(current))));
                     };
-                    if is_set { cache.set_for_echo(inode, send) } else { send(cache.size_max(inode)) }
+                    if is_set { cache.set_for_echo(inode, thread, send) } else { send(cache.size_max(inode)) }
                 };
                 // A drop would make the kernel ignore a short read, on which a mount depends that cannot lower sizes.
                 if (files.is_cut(inode) && !files.lowers_sizes()) || files.may_skip_pages(&attributes) {

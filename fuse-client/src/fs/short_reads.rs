@@ -17,7 +17,7 @@ use super::replies::Replies;
 use super::view::MountView;
 use crate::cache::{Cache, Reading, ShortRead};
 use crate::device::{Reply, kernel};
-use crate::errand::POLL;
+use crate::errand::{POLL, Progress};
 use crate::pool;
 use crate::volume::Volume;
 use foldhash::HashMap;
@@ -94,8 +94,11 @@ impl ShortReads {
         }
         let this = self.clone();
         pool::run(move || {
-            for change in &read.changes {
-                change.await_rest();
+            // An echo may go on to a request that waits for this read.
+            let deadline = Instant::now() + LOWER_TIME_MAX;
+            while read.changes.iter().any(|change| change.progress() == Progress::Running) && Instant::now() < deadline
+            {
+                std::thread::sleep(POLL);
             }
             then(reading, this.judge_by_size(read));
         });

@@ -102,12 +102,12 @@ impl Writes {
         if write.from_cache {
             return self.place(reply, write);
         }
-        if self.hand_overs.take_abandoned_call(write.inode) {
+        if self.hand_overs.take_abandoned_call(&write) {
+            tracing::warn!(inode = %write.inode, "a write has waited for another host and lost its turn; the rest of it fails");
             return self.fail(reply, write, Errno::IO);
         }
-        let cached = if write.is_direct() { 0..0 } else { write.offset..write.end() };
         let this = self.clone();
-        self.hand_overs.admit_write(write.inode, cached, move || this.place(reply, write));
+        self.hand_overs.admit_write(write, move |write| this.place(reply, write));
     }
 
     fn place(self: &Arc<Self>, reply: Reply, write: Write) {

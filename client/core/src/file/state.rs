@@ -877,7 +877,12 @@ impl File {
         self.data.keep_together();
     }
 
-    /// Whether some of those are dirty.
+    /// Whether the kernel must not get these pages, because another host guards some. That concerns only writers.
+    pub fn is_guarded(&self, pages: ByteRange) -> bool {
+        self.open.has_writers() && self.turn.is_guarded(pages)
+    }
+
+    /// Whether some write-backs are dirty.
     pub fn has_write_backs(&self) -> bool {
         self.data.dirty().oldest().is_some_and(|(number, ..)| self.write_backs.reach(number))
     }

@@ -1,7 +1,7 @@
 //! Passes each final answer to the caches, and then to the step that its purpose names.
 
 use super::caching::{cache, confirm, growth, leased_outcome, prefetch, revalidate};
-use super::leases::{acquire, beside_readers, file_turns, guards, lease, lock, turns};
+use super::leases::{acquire, beside_readers, file_turns, guards, lease, lock, page_guards, turns};
 use super::names::{async_ops, lookup, open, open_wait, remove};
 use super::ordering::stage;
 use super::reading::{atime, read, seek};
@@ -328,8 +328,10 @@ fn continue_with(
         (Purpose::Size(id, _) | Purpose::Truncate(id, _) | Purpose::LockTarget(id, _), Err(error)) => {
             cx.sink.fail(id, error);
         }
-        (Purpose::AwaitOpen(id, _), Err(error)) => open_wait::fail(&mut cx.sink, id, error),
-        (Purpose::AwaitOpen(id, call), Ok(_)) => cx.sink.calls.restart(id, *call),
+        (Purpose::AwaitOpen(id, call), Err(error)) if !page_guards::is_wait_needless(&data.files, &call) => {
+            open_wait::fail(&mut cx.sink, id, error)
+        }
+        (Purpose::AwaitOpen(id, call), _) => cx.sink.calls.restart(id, *call),
         (Purpose::Size(id, call), Ok(_)) => read::on_size(&mut cx.requester(), data, id, *call),
         (Purpose::Truncate(id, set), Ok(Outcome::Attributes { attributes })) if cx.sink.calls.is_pending(id) => {
             setattr::truncate(&mut cx.requester(), data, writes, id, &attributes, at, *set);

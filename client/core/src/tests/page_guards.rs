@@ -2,7 +2,7 @@
 
 use super::file_turns::{await_hand_over, with_new_file};
 use super::world::World;
-use crate::{CLOSING_PID, Call, HandleId, Notice};
+use crate::{CLOSING_PID, Call, HandleId, Notice, OpenMode, Reply};
 use holdfast_types::InodeId;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::guard::Guard;
@@ -109,6 +109,19 @@ fn a_guarded_page_is_waited_for_and_a_live_holder_refuses_it() {
     world.service.guarded.clear();
     world.ask(Call::AwaitPages { handle, pages: page(1) }).expect("free");
     assert!(!world.core.is_guarded(inode, page(1)));
+}
+
+#[test]
+fn a_host_that_only_reads_gets_a_guarded_page() {
+    let (mut world, inode, writer) = with_new_file(false);
+    world.service.guarded = vec![page(0)];
+    world.service.holder_lives = true;
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else { panic!() };
+    world.read(handle, 0, 1).expect("read");
+    let waiting = world.start(Call::AwaitPages { handle, pages: page(0) });
+    world.at_once(Call::Release { handle: writer }).expect("closed");
+    assert_eq!(world.wait(waiting), Ok(Reply::Done));
+    assert!(!world.core.is_guarded(inode, page(0)));
 }
 
 /// The first byte of each of these pages in storage.

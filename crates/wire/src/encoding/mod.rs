@@ -6,3 +6,4 @@ pub mod extensions;
 pub mod frame;
 pub mod kind;
 pub mod level;
+pub(crate) mod range;

@@ -56,32 +56,6 @@ impl Count {
 }
 
 impl ByteRange {
-    /// From `start` to before `end`. Empty unless `end` is greater.
-    pub fn new(start: u64, end: u64) -> Self {
-        Self { start, end: end.max(start) }
-    }
-
-    /// Its length.
-    pub fn bytes(self) -> u64 {
-        self.end.saturating_sub(self.start)
-    }
-
-    /// Whether it has no byte.
-    pub fn is_empty(self) -> bool {
-        self.start >= self.end
-    }
-
-    /// Whether the two have a byte in common.
-    pub fn overlaps(self, other: Self) -> bool {
-        !self.within(other).is_empty()
-    }
-
-    /// The part that lies within another range.
-    #[must_use]
-    pub fn within(self, other: Self) -> Self {
-        Self::new(self.start.max(other.start), self.end.min(other.end))
-    }
-
     /// The blocks that it touches.
     #[must_use]
     pub fn outer(self) -> Self {

@@ -13,7 +13,7 @@
 //! A guard is part of the session's open record, and ends with it. Processes of one session never exclude each other:
 //! their kernel does that.
 
-use crate::chunk::ByteRange;
+use crate::encoding::range::ByteRange;
 use crate::open::Access;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

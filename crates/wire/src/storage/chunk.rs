@@ -12,6 +12,8 @@ use holdfast_types::{
 };
 use serde::{Deserialize, Serialize};
 
+pub use crate::encoding::range::ByteRange;
+
 /// A request to a group's primary. At feature level 2, any in-sync member may serve a `Read`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRequest {
@@ -277,15 +279,6 @@ pub enum ChunkOp {
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
 /// ranges as blocks. Estimated to be a few milliseconds of work for a disk.
 pub const ALLOCATED_RANGES_MAX: usize = 256;
-
-/// A range of bytes of a file. Not empty.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ByteRange {
-    /// The first byte.
-    pub start: u64,
-    /// After the last byte.
-    pub end: u64,
-}
 
 impl ChunkOp {
     /// The chunk, if the operation is on a single one.

@@ -146,10 +146,16 @@ pub(in crate::ops) fn await_pages(
 ) {
     match files.by_handle(handle) {
         None => cx.sink.fail(id, ClientError::BadHandle),
-        Some((file, _)) if file.turn.is_guarded(pages) => {
+        Some((file, _)) if file.is_guarded(pages) => {
             file.turn.doubt_guards();
             open_wait::begin(cx, id, Call::AwaitPages { handle, pages }, file.inode(), Intent::Pages(pages));
         }
         Some(_) => cx.sink.complete(id, Ok(Reply::Done)),
     }
+}
+
+/// Whether a call has waited for pages of a file whose last writer here has closed it since.
+pub(in crate::ops) fn is_wait_needless(files: &Files, call: &Call) -> bool {
+    let Call::AwaitPages { handle, .. } = *call else { return false };
+    files.handle(handle).and_then(|(inode, _)| files.get(inode)).is_some_and(|file| !file.open.has_writers())
 }
