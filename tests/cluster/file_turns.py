@@ -202,6 +202,20 @@ def sqlite_in_wal_mode_commits_on_both_hosts_at_once(*hosts):
         assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
 
 
+def hosts_that_wait_for_each_others_pages_go_on(*hosts):
+    """A writer and a checkpoint of SQLite do that once the index has a second page."""
+    have_stored = FORK.Barrier(2)
+    with opened_on_both(hosts, "index", bytes(2 * PAGE), os.O_RDWR) as files:
+
+        def store_and_read(host):
+            with mmap.mmap(files[host], 0) as pages:
+                pages[host * PAGE] = 1
+                have_stored.wait()
+                return os.pread(files[host], 1, (1 - host) * PAGE)
+
+        assert side_by_side(lambda: store_and_read(0), lambda: store_and_read(1)) == [b"\1", b"\1"]
+
+
 def a_host_that_waits_for_a_page_still_gives_up_its_turn(*hosts):
     """The write holds the inode's lock, and waits for the same page as the read."""
     is_stored, is_reading = FORK.Event(), FORK.Event()

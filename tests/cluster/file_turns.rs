@@ -5,7 +5,7 @@ use std::process::Command;
 use holdfast_tests::command::repository;
 use holdfast_tests::{Cluster, Options, Told, can_mount};
 
-const CHECKS: [&str; 10] = [
+const CHECKS: [&str; 11] = [
     "a_mapped_page_erases_no_other_hosts_write",
     "hosts_that_store_into_one_page_lose_nothing",
     "long_appends_stay_whole",
@@ -15,6 +15,7 @@ const CHECKS: [&str; 10] = [
     "a_copy_of_a_file_that_is_being_rewritten_has_no_zeros",
     "sqlite_in_wal_mode_commits_on_both_hosts_at_once",
     "a_host_that_waits_for_a_page_still_gives_up_its_turn",
+    "hosts_that_wait_for_each_others_pages_go_on",
     "io_uring_advances_the_position",
 ];
 

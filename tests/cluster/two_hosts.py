@@ -118,6 +118,19 @@ def sendfile_and_splice_send_no_zeros_of_a_growing_file(a, b):
     send_while_growing(f"{a}/shared", 0, [f"{a}/shared", f"{b}/shared"])
 
 
+def sendfile_sends_all_of_a_file_that_has_grown_since_it_was_read(a, b):
+    yield
+    put(f"{a}/reread", b"x" * 100)
+    with open(f"{b}/reread", "rb") as file:
+        file.read()
+    with open(f"{a}/reread", "ab") as file:
+        file.write(b"y" * 100)
+    source, target = os.open(f"{b}/reread", os.O_RDONLY), os.memfd_create("copy")
+    assert os.sendfile(target, source, 0, 1000) == 200
+    os.close(source)
+    os.close(target)
+
+
 def files_can_be_mapped_shared(a, b):
     appender = os.open(f"{a}/mapped", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     os.write(appender, b"one")
@@ -195,6 +208,7 @@ CHECKS = [
     sqlite_in_wal_mode_runs_on_both_hosts,
     appends_through_a_descriptor_from_before_stay_whole,
     sendfile_and_splice_send_no_zeros_of_a_growing_file,
+    sendfile_sends_all_of_a_file_that_has_grown_since_it_was_read,
     files_can_be_mapped_shared,
     a_write_takes_privileges_that_another_host_has_given,
     mounts_inside_the_volume_stay,

@@ -2,7 +2,7 @@
 //!
 //! A rename holds its directories' locks from the lookup of its source to its end. So a name is *settled*, and no
 //! rename's source, once the mount has held the directory's lock at a time when the kernel could no longer use the name
-//! without asking. `fs::races` needs to know that.
+//! without asking. `fs::races` needs to know that. A name without a timeout serves only the thread that has looked it up.
 //!
 //! Names are kept as hashes. A collision costs at most one check or one retry.
 
@@ -18,10 +18,12 @@ use std::time::{Duration, Instant};
 /// The most earlier names kept of one inode.
 const EARLIER_MAX: usize = 4;
 
+/// The last lookups of at least so many threads are kept. Far more than run between the two lookups of one rename.
+const THREADS_MIN: usize = 16_384;
+
 /// Microseconds since the table was made. Half the size of an `Instant`, and there are two for each inode.
 type Time = u64;
 const SETTLED: Time = 0;
-const NEVER: Time = Time::MAX;
 
 /// How a reply lets the kernel use a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,8 +32,8 @@ pub enum Usable {
     Safely,
     /// For the call that has asked, and then for this timeout.
     For(Duration),
-    /// The same, on a mount that need not find out when the name is settled.
-    Indefinitely,
+    /// The same, on a mount that need not find out soon when the name is settled.
+    Unswept(Duration),
 }
 
 struct Alias {
@@ -40,6 +42,8 @@ struct Alias {
     told: Time,
     /// The kernel may use it without asking until then.
     until: Time,
+    /// A round passes its directory's lock after that.
+    is_swept: bool,
     /// Set if the file has other names too.
     link: Option<Box<Place>>,
 }
@@ -52,10 +56,13 @@ struct Table {
     inodes: HashMap<u64, InodeId>,
     /// The first and the last time at which an unsettled name of each directory times out.
     unsettled: HashMap<InodeId, (Time, Time)>,
-    /// The names that have timed out before this are settled.
+    /// The swept names that have timed out before this are settled.
     horizon: Time,
-    /// The later horizons of some directories.
+    /// The same for all names of some directories.
     horizons: HashMap<InodeId, Time>,
+    /// The inodes and names of each thread's last two lookups, in a new and an old generation. A rename's source is one of
+    /// them, because the kernel looks its target up at most twice.
+    lookups: [HashMap<u32, [(InodeId, u64); 2]>; 2],
     is_settling: bool,
     /// The name that the kernel was last made to drop, with its inode.
     dropped: Option<(u64, InodeId)>,
@@ -74,7 +81,7 @@ impl Table {
         if let Some(same) = self.take(inode, alias.name) {
             alias.until = alias.until.max(same.until);
         }
-        if !matches!(alias.until, SETTLED | NEVER) {
+        if alias.is_swept && alias.until != SETTLED {
             let (first, last) = self.unsettled.entry(alias.parent).or_insert((alias.until, alias.until));
             (*first, *last) = (alias.until.min(*first), alias.until.max(*last));
         }
@@ -86,6 +93,10 @@ impl Table {
                 self.vacate(inode, oldest.name);
             }
         }
+    }
+
+    fn lookups_of(&self, thread: u32) -> Option<[(InodeId, u64); 2]> {
+        self.lookups.iter().find_map(|generation| generation.get(&thread)).copied()
     }
 
     fn take(&mut self, inode: InodeId, name: u64) -> Option<Alias> {
@@ -139,6 +150,7 @@ impl Aliases {
             parent: place.parent,
             told: self.time(Instant::now()),
             until: SETTLED,
+            is_swept: false,
             link: None,
         };
         self.table.lock().put(inode, alias);
@@ -154,23 +166,38 @@ impl Aliases {
         let until = match usable {
             Usable::Safely => SETTLED,
             // A horizon of the same microsecond may be from before this reply.
-            Usable::For(Duration::ZERO) => self.time(now).max(table.horizons.get(&place.parent).map_or(0, |at| at + 1)),
-            Usable::For(valid) => self.time(now + valid + TIMEOUT_MARGIN),
-            Usable::Indefinitely => NEVER,
+            Usable::For(Duration::ZERO) | Usable::Unswept(Duration::ZERO) => self.time(now) + 1,
+            Usable::For(valid) | Usable::Unswept(valid) => self.time(now + valid + TIMEOUT_MARGIN),
         };
+        let is_swept = matches!(usable, Usable::For(_));
         // The kernel moves the one name that it has for a directory.
         if let Some(old) = table.newest.get(&inode).map(|old| old.name).filter(|_| is_directory) {
             table.vacate(inode, old);
         }
-        table.put(inode, Alias { name, parent: place.parent, told: self.time(now), until, link });
+        table.put(inode, Alias { name, parent: place.parent, told: self.time(now), until, is_swept, link });
     }
 
-    /// The newest other name of an inode that is not settled.
-    pub fn other_source(&self, inode: InodeId, place: &Place) -> Option<Source> {
+    /// Records that a visible thread's lookup is about to get an inode under this name.
+    pub fn looked_up(&self, inode: InodeId, place: &Place, thread: u32) {
+        let found = (inode, self.hash(place));
+        let mut table = self.table.lock();
+        let previous = table.lookups_of(thread).map_or(found, |[last, _]| last);
+        if table.lookups[0].len() >= THREADS_MIN {
+            table.lookups[1] = std::mem::take(&mut table.lookups[0]);
+        }
+        table.lookups[0].insert(thread, [found, previous]);
+    }
+
+    /// The newest other name of an inode that may be the source of a thread's rename.
+    pub fn other_source(&self, inode: InodeId, place: &Place, thread: u32) -> Option<Source> {
         let name = self.hash(place);
         let table = self.table.lock();
-        let horizon = |alias: &Alias| table.horizons.get(&alias.parent).copied().unwrap_or(table.horizon);
-        let other = table.all(inode).find(|alias| alias.name != name && alias.until > horizon(alias))?;
+        let may_be_source = |alias: &Alias| {
+            let swept = if alias.is_swept { table.horizon } else { SETTLED };
+            alias.until > table.horizons.get(&alias.parent).map_or(swept, |horizon| swept.max(*horizon))
+                || table.lookups_of(thread).is_some_and(|last| last.contains(&(inode, alias.name)))
+        };
+        let other = table.all(inode).find(|alias| alias.name != name && may_be_source(alias))?;
         Some(other.link.as_ref().map_or(Source::Sole, |link| Source::Link((**link).clone())))
     }
 
@@ -179,12 +206,12 @@ impl Aliases {
         self.table.lock().all_mut(inode).for_each(|alias| alias.until = SETTLED);
     }
 
-    /// Records that no rename is in progress in a directory. That settles all its names that have timed out.
-    pub fn settle_directory(&self, directory: InodeId) {
+    /// Records that a thread's call fails while it holds a directory's lock. That settles the names there that have timed out.
+    pub fn restarts(&self, directory: InodeId, thread: u32) {
         let mut table = self.table.lock();
-        let now = self.time(Instant::now());
-        if table.unsettled.contains_key(&directory) || table.is_settling {
-            table.horizons.insert(directory, now);
+        table.horizons.insert(directory, self.time(Instant::now()));
+        for generation in &mut table.lookups {
+            generation.remove(&thread);
         }
     }
 
@@ -246,6 +273,7 @@ impl Aliases {
     /// Removes an inode that the kernel has forgotten.
     pub fn remove(&self, inode: InodeId) {
         let mut table = self.table.lock();
+        table.horizons.remove(&inode);
         let earlier = table.earlier.remove(&inode).unwrap_or_default();
         for alias in table.newest.remove(&inode).into_iter().chain(earlier) {
             table.vacate(inode, alias.name);
@@ -290,7 +318,6 @@ impl Aliases {
     pub(super) fn end_round(&self, began: Instant) {
         let mut table = self.table.lock();
         (table.horizon, table.is_settling) = (self.time(began), false);
-        table.horizons.retain(|_, horizon| *horizon > self.time(began));
     }
 }
 
@@ -302,6 +329,7 @@ mod tests {
 
     const A: InodeId = InodeId(7);
     const B: InodeId = InodeId(8);
+    const LEASED: Usable = Usable::Unswept(Duration::from_secs(4));
 
     fn places() -> [Place; 3] {
         ["x", "y", "z"]
@@ -315,9 +343,9 @@ mod tests {
     #[test]
     fn only_a_name_that_no_local_rename_explains_is_another() {
         let (aliases, [x, y, z]) = (Aliases::default(), places());
-        let has_other = |inode, place| aliases.other_source(inode, place).is_some();
-        aliases.told(&file(A), &x, Usable::Indefinitely);
-        aliases.told(&file(B), &y, Usable::Indefinitely);
+        let has_other = |inode, place| aliases.other_source(inode, place, 0).is_some();
+        aliases.told(&file(A), &x, LEASED);
+        aliases.told(&file(B), &y, LEASED);
         aliases.renamed(&x, &y, true);
         aliases.renamed(&x, &z, false);
         assert!(!has_other(A, &y) && !has_other(B, &z) && !aliases.has(&x));
@@ -329,27 +357,40 @@ mod tests {
     #[test]
     fn a_restart_settles_the_names_of_its_directory_that_have_timed_out() {
         let (aliases, [x, y, z]) = (Aliases::default(), places());
+        aliases.told(&file(A), &x, Usable::Unswept(Duration::ZERO));
+        aliases.told(&file(B), &y, LEASED);
+        std::thread::sleep(Duration::from_millis(1));
+        aliases.restarts(InodeId::ROOT, 0);
+        assert_eq!([A, B].map(|inode| aliases.other_source(inode, &z, 0).is_some()), [false, true]);
         aliases.told(&file(A), &x, Usable::For(Duration::ZERO));
-        aliases.told(&file(B), &y, Usable::For(Duration::from_secs(60)));
-        aliases.settle_directory(InodeId::ROOT);
-        assert_eq!([A, B].map(|inode| aliases.other_source(inode, &z).is_some()), [false, true]);
-        aliases.told(&file(A), &x, Usable::For(Duration::ZERO));
-        assert!(aliases.other_source(A, &z).is_some(), "the repeated call has got it");
+        assert!(aliases.other_source(A, &z, 0).is_some(), "the repeated call has got it");
+    }
+
+    #[test]
+    fn a_name_without_a_timeout_is_a_source_only_for_its_threads_next_two_lookups() {
+        let (aliases, [x, y, z]) = (Aliases::default(), places());
+        let is_source = |thread| aliases.other_source(A, &z, thread).is_some();
+        aliases.told(&file(A), &x, Usable::Safely);
+        aliases.looked_up(A, &x, 1);
+        aliases.looked_up(B, &y, 1);
+        assert!(is_source(1) && !is_source(2));
+        aliases.looked_up(B, &y, 1);
+        assert!(!is_source(1));
     }
 
     #[test]
     fn the_kernel_keeps_a_files_earlier_name() {
         let (aliases, [x, y, _]) = (Aliases::default(), places());
-        aliases.told(&file(A), &x, Usable::Indefinitely);
-        aliases.told(&file(A), &y, Usable::Indefinitely);
-        assert!(aliases.has(&x) && aliases.other_source(A, &y).is_some());
+        aliases.told(&file(A), &x, LEASED);
+        aliases.told(&file(A), &y, LEASED);
+        assert!(aliases.has(&x) && aliases.other_source(A, &y, 0).is_some());
         assert_eq!([aliases.inode_at(&x), aliases.inode_at(&y)], [None, Some(A)]);
     }
 
     #[test]
     fn a_name_is_settled_once_the_lock_is_passed_after_its_timeout_or_its_expiry() {
         let (aliases, [x, y, z]) = (Aliases::default(), places());
-        let is_source = |inode| aliases.other_source(inode, &z).is_some();
+        let is_source = |inode| aliases.other_source(inode, &z, 0).is_some();
         let before = Instant::now();
         aliases.told(&file(A), &x, Usable::For(Duration::ZERO));
         aliases.told(&file(B), &y, Usable::For(Duration::from_secs(60)));

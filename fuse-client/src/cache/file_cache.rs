@@ -286,7 +286,8 @@ impl FileCache {
         let Some(threads) = self.link.threads().filter(|_| !self.link.writes_back()) else { return tell(attributes) };
         let size_max = self.padding.start(inode);
         // `readers` raises the size for the files that it has.
-        if self.growth.replies(&attributes, asked.thread(), size_max) && !self.readers.has(inode) {
+        let exposes = attributes.size > size_max && !self.pages.has_new_permissions(&attributes);
+        if (self.growth.replies(&attributes, asked.thread()) || exposes) && !self.readers.has(inode) {
             let size = attributes.size;
             return self.with_raiser(
                 Instant::now(),
@@ -699,7 +700,7 @@ impl FileCache {
         if let Some(threads) = self.link.threads().filter(|_| !volume.is_over()) {
             let cache = self.clone();
             threads.start(move |kernel| {
-                kernel.forget_inode(inode);
+                cache.padding.drop_pages(inode, || kernel.forget_inode(inode));
                 cache.pages.dropped(inode);
             });
         }

@@ -120,9 +120,8 @@ impl Growth {
     }
 
     /// Records attributes that are about to be sent to a thread. Returns whether the caller must raise the size first,
-    /// because it exceeds `size_max`, or the notification of a lower size may have overtaken the request. That would hide new
-    /// permissions.
-    pub fn replies(&self, attributes: &Attributes, thread: u32, size_max: u64) -> bool {
+    /// because the notification of a lower size may have overtaken the request. That would hide new permissions.
+    pub fn replies(&self, attributes: &Attributes, thread: u32) -> bool {
         let mut table = self.0.lock();
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
         file.floor = file.floor.min(attributes.size);
@@ -131,7 +130,7 @@ impl Growth {
             file.new_permissions = Some(Delivery::to(thread));
             return false;
         }
-        if_recent(file.raised).unwrap_or(u64::MAX).min(size_max) < attributes.size
+        if_recent(file.raised).is_some_and(|raised| raised < attributes.size)
     }
 
     /// Records the size in a reply to `SETATTR`, which outdates all earlier ones.
@@ -348,10 +347,10 @@ mod tests {
     fn a_notification_does_not_hide_the_larger_size_in_a_reply() {
         let (growth, pages) = (Growth::default(), Pages::default());
         growth.opened(1, A, Some(&file(0, 0o644)));
-        assert!(!growth.replies(&file(20, 0o644), 0, u64::MAX));
+        assert!(!growth.replies(&file(20, 0o644), 0));
         assert_eq!(announce(&growth, &pages, 10), [Sent::Raise(20)], "the reply may not be applied yet");
-        assert!(growth.replies(&file(30, 0o644), 0, u64::MAX), "the request may be older than the notification");
-        assert!(!growth.replies(&file(40, 0o600), 0, u64::MAX), "the kernel must apply the new mode");
+        assert!(growth.replies(&file(30, 0o644), 0), "the request may be older than the notification");
+        assert!(!growth.replies(&file(40, 0o600), 0), "the kernel must apply the new mode");
         growth.closed(1);
         assert!(!growth.has(A));
     }
@@ -363,7 +362,7 @@ mod tests {
         let long_ago = Instant::now().checked_sub(APPLY_TIME_MAX).expect("the clock has run that long");
         growth.0.lock().files.get_mut(&A).expect("open").raised = Some(SentSize { size: 10, at: long_ago });
         assert_eq!(growth.raises(A, 20, Instant::now(), Cause::Reply), Some(20));
-        assert!(!growth.replies(&file(30, 0o644), 0, u64::MAX));
+        assert!(!growth.replies(&file(30, 0o644), 0));
     }
 
     #[test]

@@ -157,12 +157,16 @@ impl NameCache {
     }
 
     /// Records a name of an inode that is about to be sent. `valid` is `None` if no rename that another host could
-    /// overtake will use it.
-    pub(super) fn told_alias(&self, attributes: &Attributes, place: &Place, valid: Option<Duration>) {
+    /// overtake will use it. `thread` has looked it up, unless it is 0.
+    pub(super) fn told_alias(&self, attributes: &Attributes, place: &Place, valid: Option<Duration>, thread: u32) {
+        if valid.is_some() && thread != 0 {
+            self.aliases.looked_up(attributes.inode, place, thread);
+        }
         let usable = match valid {
             None => Usable::Safely,
-            // Only a caller that the mount cannot read pays for an unsettled name.
-            Some(_) if self.sees_callers() => Usable::Indefinitely,
+            Some(Duration::ZERO) if thread != 0 => Usable::Safely,
+            // Only a rename, or a caller that the mount cannot read, pays for an unsettled name.
+            Some(valid) if self.sees_callers() => Usable::Unswept(valid),
             Some(valid) => Usable::For(valid),
         };
         let wakes_sweep = matches!(usable, Usable::For(_)) && !self.aliases.has_unsettled();

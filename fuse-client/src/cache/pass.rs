@@ -153,10 +153,10 @@ impl<'a> Pass<'a> {
         if may_cache { valid } else { Duration::ZERO }
     }
 
-    /// Records the inode of such a name. `is_lookup`: the call that has asked may go on to rename it.
-    pub fn alias(&self, attributes: &Attributes, place: &Place, valid: Duration, is_lookup: bool) {
-        let may_race = !self.has_volume_lease() && (is_lookup || !valid.is_zero());
-        self.caches.names.told_alias(attributes, place, may_race.then_some(valid));
+    /// Records the inode of such a name. `looked_up_by` is the caller of a lookup, which may go on to rename it.
+    pub fn alias(&self, attributes: &Attributes, place: &Place, valid: Duration, looked_up_by: Option<u32>) {
+        let may_race = !self.has_volume_lease() && (looked_up_by.is_some() || !valid.is_zero());
+        self.caches.names.told_alias(attributes, place, may_race.then_some(valid), looked_up_by.unwrap_or(0));
     }
 
     /// Records a rename that is about to be answered. The kernel moves a cached name together with its timeout.

@@ -50,7 +50,12 @@ impl RenameRaces {
     ) {
         let inode = found.inode;
         let has_links = found.links > 1 && found.kind != FileKind::Directory;
-        match self.cache.aliases().other_source(inode, &place).filter(|_| self.volume.cache_ttl().is_zero()) {
+        match self
+            .cache
+            .aliases()
+            .other_source(inode, &place, reply.pid())
+            .filter(|_| self.volume.cache_ttl().is_zero())
+        {
             None => then(reply, place),
             // Another host has linked it.
             Some(Source::Sole) if has_links => then(reply, place),
@@ -95,7 +100,7 @@ impl RenameRaces {
         if !is_revalidation {
             // The call holds the directory's lock, and fails. Its other name may have moved too, and must not cost a second retry.
             self.cache.aliases().settle(inode);
-            self.cache.aliases().settle_directory(place.parent);
+            self.cache.aliases().restarts(place.parent, reply.pid());
             self.retries.restart(reply.pid());
         }
         reply.error(Errno::STALE);

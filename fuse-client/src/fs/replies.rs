@@ -82,7 +82,7 @@ impl Replies {
             self.cache.known().set_wal_index(inode);
         }
         let name_valid = pass.name(place, Some(inode), revalidated_by);
-        pass.alias(&attributes, place, name_valid, naming == Naming::Lookup);
+        pass.alias(&attributes, place, name_valid, (naming == Naming::Lookup).then(|| reply.pid()));
         if is_directory && name_valid.is_zero() {
             self.cache.names().doubt_places();
         }

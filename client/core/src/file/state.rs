@@ -873,7 +873,7 @@ impl File {
 
     /// The write with this number has brought mapped pages that other hosts will use.
     pub fn add_write_back(&mut self, number: u64) {
-        self.write_backs.add(number);
+        self.write_backs.add(number, self.length());
         self.data.keep_together();
     }
 

@@ -4,7 +4,11 @@
 //! use the file, that happens before each unlock. While none does, it happens much later, and the mount cannot tell whether
 //! the store came before an unlock or after it. Such pages count as unfinished only for a moment. A program that is still at
 //! work stores into them again meanwhile, and that store leaves no doubt.
+//!
+//! A host that waits for another one's page treats its own pages of that file in the same way, or two hosts could wait for each
+//! other. A writer and a checkpoint of SQLite do that.
 
+use crate::call::CallId;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::guard::GUARDED_RANGES_MAX;
@@ -24,6 +28,8 @@ struct Mapped {
     clean_at: Instant,
     /// The file was unlocked since then.
     was_unlocked: bool,
+    /// The calls that may be waiting for another host's pages.
+    waiting: Vec<CallId>,
 }
 
 /// The files that are open for writing bound the number of entries.
@@ -70,6 +76,20 @@ impl Stores {
         let joined = mapped.pages[first..last].iter().fold(pages, join);
         mapped.pages.splice(first..last, [joined]);
         mapped.pages.truncate(GUARDED_RANGES_MAX);
+    }
+
+    /// A call begins to wait for another host's pages.
+    pub fn on_wait(&mut self, inode: InodeId, id: CallId, now: Instant, is_pending: impl Fn(CallId) -> bool) {
+        let mapped = self.files.entry(inode).or_default();
+        mapped.waiting.retain(|other| *other != id && is_pending(*other));
+        mapped.waiting.push(id);
+        if !mapped.pages.is_empty() {
+            mapped.doubted_until.get_or_insert(now + DOUBT);
+        }
+    }
+
+    pub fn is_waiting(&self, inode: InodeId, is_pending: impl Fn(CallId) -> bool) -> bool {
+        self.files.get(&inode).is_some_and(|mapped| mapped.waiting.iter().copied().any(is_pending))
     }
 
     /// Returns whether the file had unfinished pages.

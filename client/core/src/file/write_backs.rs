@@ -7,6 +7,8 @@ use holdfast_types::Instant;
 pub(crate) struct WriteBacks {
     /// The number of the newest such write.
     newest: Option<u64>,
+    /// The file's length at that write.
+    pub length: u64,
     /// The earlier writes to other shared files may not be safe.
     pub awaits_others: bool,
     /// A flush is due, and waits for a hand-over until then.
@@ -14,13 +16,14 @@ pub(crate) struct WriteBacks {
 }
 
 impl WriteBacks {
-    pub fn add(&mut self, number: u64) {
+    pub fn add(&mut self, number: u64, length: u64) {
         self.newest = Some(number);
+        self.length = length;
         self.awaits_others = true;
     }
 
-    /// Whether some of them are among the dirty bytes, of which this write is the oldest.
-    pub fn reach(&self, oldest_dirty: u64) -> bool {
-        self.newest.is_some_and(|newest| oldest_dirty <= newest)
+    /// Whether the write with this number is one of them, or older.
+    pub fn reach(&self, number: u64) -> bool {
+        self.newest.is_some_and(|newest| number <= newest)
     }
 }

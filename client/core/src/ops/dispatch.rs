@@ -225,7 +225,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         }
         Call::ForeignEnd { handle } => file_turns::tell_foreign_end(&mut cx.sink, &mut data.files, id, handle),
         Call::AwaitPages { handle, pages } => {
-            page_guards::await_pages(&mut cx.requester(), &mut data.files, id, handle, pages)
+            page_guards::await_pages(&mut cx.requester(), &mut data.files, &mut sharing.stores, id, handle, pages)
         }
         Call::Flush { handle } => {
             page_guards::on_close(&mut data.files, sharing, handle);

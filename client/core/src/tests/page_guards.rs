@@ -90,6 +90,27 @@ fn other_programs_do_not_end_the_guard_of_a_file_that_stays_locked() {
 }
 
 #[test]
+fn a_process_that_ends_with_an_exclusive_lock_leaves_no_guard() {
+    let (mut world, inode, handle) = mapped(2, true);
+    let in_use = Lock { space: LockSpace::Range, owner: 1, pid: 1, start: 9, end: 9, kind: Some(LockKind::Shared) };
+    world.ask(Call::SetLock { inode, lock: in_use, wait: false }).expect("locked");
+    world.ask(lock(inode, 2, 2, Some(LockKind::Exclusive))).expect("locked");
+    recall_with_a_store(&mut world, inode, handle);
+    world.ask(lock(inode, 2, CLOSING_PID, None)).expect("unlocked");
+    assert!(!stays_guarded(&mut world, inode));
+}
+
+#[test]
+fn a_host_that_waits_for_a_page_soon_gives_up_its_own() {
+    let (mut world, inode, handle) = mapped(2, true);
+    recall_with_a_store(&mut world, inode, handle);
+    world.service.guarded = vec![page(0)];
+    world.service.holder_lives = false;
+    world.start(Call::AwaitPages { handle, pages: page(0) });
+    assert!(!stays_guarded(&mut world, inode));
+}
+
+#[test]
 fn a_store_that_an_unlock_may_have_followed_is_guarded_only_for_a_moment() {
     let (mut world, inode, handle) = mapped(2, true);
     world.ask(lock(inode, 1, 0, None)).expect("unlocked");
@@ -153,6 +174,18 @@ fn the_first_page_is_stored_last_if_no_patch_holds_them_all() {
     hand_over(&mut world, inode, number);
     world.run_until("the first page is stored", |world| stored(world, inode, [0]) == [2]);
     assert!((0..200).step_by(2).all(|index| stored(&world, inode, [index]) == [2]));
+}
+
+#[test]
+fn the_first_page_is_stored_after_the_size_of_a_file_that_has_grown() {
+    let (mut world, inode, handle) = mapped(1, false);
+    for index in [0, 1] {
+        write_back(&mut world, inode, handle, index);
+    }
+    let number = await_hand_over(&mut world);
+    hand_over(&mut world, inode, number);
+    world.run_until("the first page is stored", |world| stored(world, inode, [0]) == [2]);
+    assert_eq!(world.service.content(inode), vec![2; 2 * PAGE as usize]);
 }
 
 #[test]

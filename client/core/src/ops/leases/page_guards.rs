@@ -9,7 +9,7 @@
 use super::{guards, hand_overs};
 use crate::call::{CLOSING_PID, Call, CallId, HandleId, Reply};
 use crate::error::ClientError;
-use crate::file::Files;
+use crate::file::{File, Files, Stores};
 use crate::ops::names::open_wait;
 use crate::ops::state::context::Sharing;
 use crate::ops::state::requester::Requester;
@@ -35,10 +35,14 @@ pub(in crate::ops) fn on_stored(
 ) {
     let Some(file) = files.get(inode).filter(|file| is_in_force(cx) && file.open.has_writers()) else { return };
     let is_locked = !sharing.locks.held_on(inode).is_empty();
-    let is_doubted =
-        !cx.leases.is_turn(inode) && sharing.stores.may_be_finished(inode, file.open.opened_at(), is_locked);
+    let is_doubted = sharing.stores.is_waiting(inode, |id| cx.sink.calls.is_pending(id))
+        || (!cx.leases.is_turn(inode) && sharing.stores.may_be_finished(inode, file.open.opened_at(), is_locked));
     sharing.stores.add(inode, pages.outer(), is_doubted.then(|| cx.now()));
-    if let Some(until) = sharing.stores.doubted_until(inode) {
+    set_timer(cx, &sharing.stores, inode);
+}
+
+fn set_timer(cx: &mut Requester<'_>, stores: &Stores, inode: InodeId) {
+    if let Some(until) = stores.doubted_until(inode) {
         cx.sink.timer_at(until, Timer::File(inode));
     }
 }
@@ -108,13 +112,21 @@ fn on_unlock(cx: &Requester<'_>, files: &mut Files, sharing: &mut Sharing, inode
     for other in unlocked {
         finish(files, sharing, other);
     }
-    // A process that closes the file says nothing about those that remain.
-    if lock.pid != CLOSING_PID || sharing.locks.held_on(inode).iter().all(|held| is_of_same_owner(held, lock)) {
+    if lock.pid != CLOSING_PID
+        || is_last_user(&sharing.locks.held_on(inode), lock, files.get(inode).map_or(0, File::length))
+    {
         finish(files, sharing, inode);
         if !cx.leases.is_turn(inode) && files.get(inode).is_some_and(|file| file.open.has_writers()) {
             sharing.stores.on_unseen_unlock(inode);
         }
     }
+}
+
+/// Whether the stores are those of a process that closes the file. It may have been killed amid them.
+fn is_last_user(held: &[Lock], unlock: &Lock, length: u64) -> bool {
+    let is_own = |lock: &Lock| is_of_same_owner(lock, unlock);
+    let excludes_others = |lock: &Lock| lock.kind == Some(LockKind::Exclusive) && lock.start < length;
+    held.iter().all(is_own) || held.iter().any(|lock| is_own(lock) && excludes_others(lock))
 }
 
 fn finish(files: &mut Files, sharing: &mut Sharing, inode: InodeId) {
@@ -140,6 +152,7 @@ pub(in crate::ops) fn advance(now: Instant, files: &mut Files, sharing: &mut Sha
 pub(in crate::ops) fn await_pages(
     cx: &mut Requester<'_>,
     files: &mut Files,
+    stores: &mut Stores,
     id: CallId,
     handle: HandleId,
     pages: ByteRange,
@@ -148,6 +161,8 @@ pub(in crate::ops) fn await_pages(
         None => cx.sink.fail(id, ClientError::BadHandle),
         Some((file, _)) if file.is_guarded(pages) => {
             file.turn.doubt_guards();
+            stores.on_wait(file.inode(), id, cx.now(), |other| cx.sink.calls.is_pending(other));
+            set_timer(cx, stores, file.inode());
             open_wait::begin(cx, id, Call::AwaitPages { handle, pages }, file.inode(), Intent::Pages(pages));
         }
         Some(_) => cx.sink.complete(id, Ok(Reply::Done)),

@@ -261,7 +261,7 @@ pub(in crate::ops) fn flush_due(
         let (range, awaited) =
             policy.next_flush(file, cx.config.request_bytes, write_backs::flush_floor(file), is_urgent);
         let range = range.filter(|_| !order::holds_flush(cx, file, is_urgent || policy.is_pressing(file)));
-        let range = range.filter(|_| !write_backs::holds_flush(cx, file, is_urgent));
+        let range = range.filter(|_| !write_backs::holds_flush(cx, file));
         if awaited.claim || space.has_closers(inode) {
             file.blocks.request_claim();
         }

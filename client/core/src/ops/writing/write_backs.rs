@@ -5,9 +5,9 @@
 //!
 //! | written-back pages wait for | because |
 //! | --- | --- |
-//! | the turn's hand-over, unless a call waits for them | only then has the kernel written all pages back, while no program could store |
+//! | the turn's hand-over, unless a call waits for them, and for at most [`HOLD_MAX`] | only then has the kernel written all pages back, while no program could store |
 //! | the earlier writes to other shared files | the pages may refer to them |
-//! | each other, in one patch. If none holds them, the file's first block goes last | that is where programs keep a header |
+//! | each other, in one patch. If none holds them, the file's first block follows the others and their size | that is where programs keep a header |
 
 use crate::file::{File, Files, Mappings, Then, patch};
 use crate::ops::leases::{hand_overs, mappings};
@@ -30,17 +30,27 @@ pub(super) fn on_write(cx: &Requester<'_>, file: &mut File, number: u64) {
 
 /// The offset below which nothing may be flushed yet.
 pub(super) fn flush_floor(file: &File) -> u64 {
-    let has_more = || file.data.is_flushing() || file.data.dirty().end() > BLOCK_BYTES;
-    if file.has_write_backs() && has_more() && patch::ranges(file).is_none() { BLOCK_BYTES } else { 0 }
+    if file.has_write_backs() && patch::ranges(file).is_none() && precede_first_block(file) { BLOCK_BYTES } else { 0 }
+}
+
+/// Whether storage or the service lacks something beyond the first block that is as old as the write-backs.
+fn precede_first_block(file: &File) -> bool {
+    let (dirty, write_backs, size) = (file.data.dirty(), &file.write_backs, file.base().size);
+    let mut older = dirty.by_age().take_while(|(number, ..)| write_backs.reach(*number));
+    older.any(|(.., start)| start >= BLOCK_BYTES)
+        || dirty.start_above(BLOCK_BYTES).is_some_and(|start| start < BLOCK_BYTES)
+        || file.data.in_flight().any(|flush| write_backs.reach(flush.number))
+        // A smaller size cannot be committed without that block.
+        || (BLOCK_BYTES..write_backs.length.min(file.length())).contains(&size)
 }
 
 /// Returns whether a flush that is due must wait. If so, the file is touched when it may go on.
-pub(super) fn holds_flush(cx: &mut Requester<'_>, file: &mut File, is_urgent: bool) -> bool {
+pub(super) fn holds_flush(cx: &mut Requester<'_>, file: &mut File) -> bool {
     let (inode, now) = (file.inode(), cx.now());
     if !file.has_write_backs() {
         return false;
     }
-    let is_awaited = is_urgent || file.syncs().iter().any(|sync| !matches!(sync.then, Then::Barrier));
+    let is_awaited = file.syncs().iter().any(|sync| !matches!(sync.then, Then::Barrier));
     if cx.leases.is_held(inode) && file.open.has_writers() && !is_awaited {
         let until = *file.write_backs.held_until.get_or_insert(now + HOLD_MAX);
         if now < until {

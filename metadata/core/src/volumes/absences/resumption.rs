@@ -105,6 +105,11 @@ impl<'a> Resumption<'a> {
         let locks = claim.locks.iter().map(|(inode, lock)| (*inode, Mutation::SetLock { inode: *inode, lock: *lock }));
         let involvements = inquiry::involvements(claim, footprint);
         let mut has_all_opens = true;
+        // A guard of pages takes nothing away that a mount has had beside it, whichever release that mount runs.
+        let may_meet_page_guards = op.txn.level()?.has(Feature::FileTurns);
+        if may_meet_page_guards {
+            op.mutate(&Mutation::HonorPageGuards, at)?;
+        }
         for (inode, mutation) in opens.chain(locks).filter(|(inode, _)| exists(inode)) {
             // An attach recalls no lease on a file, so the mount opens this one with a request of its own.
             if matches!(mutation, Mutation::Open { .. })
@@ -134,6 +139,9 @@ impl<'a> Resumption<'a> {
                 Err(Fail::Refused(error)) => return Err(refusal(format_args!("inode {}: {error}", inode.0))),
                 Err(other) => return Err(other),
             }
+        }
+        if may_meet_page_guards {
+            op.txn.remove(crate::tables::taking::honors_page_guards(op.session));
         }
         kept::resumed(op, claim.previous, has_all_opens)?;
         if let Some((footprint, rule)) = footprint.and_then(|footprint| Some((footprint, footprint.rule()?))) {
