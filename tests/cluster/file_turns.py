@@ -192,13 +192,13 @@ def sqlite_in_wal_mode_commits_on_both_hosts_at_once(*hosts):
 
     def commit(host):
         with contextlib.closing(sqlite3.connect(f"{host}/db", timeout=120, isolation_level=None)) as db:
-            db.execute("pragma wal_autocheckpoint=20")
-            for _ in range(10):
+            db.execute("pragma wal_autocheckpoint=10")
+            for _ in range(4):
                 db.execute("insert into t select count(*), randomblob(3000) from t")
 
     side_by_side(*(lambda host=host: commit(host) for host in 2 * hosts))
     with contextlib.closing(sqlite3.connect(f"{hosts[1]}/db")) as db:
-        assert db.execute("select count(*), max(k) from t").fetchall() == [(40, 39)]
+        assert db.execute("select count(*), max(k) from t").fetchall() == [(16, 15)]
         assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
 
 

@@ -282,7 +282,6 @@ def run_all(a, b):
         print(file=check.stdin, flush=True)
         return check.stdout.readline() != "passed\n"
 
-    os.setxattr(a, "holdfast.open_wait", b"1")
     checks = [start(index) for index in range(len(CHECKS))]
     with ThreadPoolExecutor(len(checks)) as pool:
         for _ in sys.stdin:

@@ -124,8 +124,6 @@ class Lockstep:
                 return None
             if rules.old_kernels_cache_a_write_to_a_set_group_id_file(step, file, self.volume.mounts[step.host].options):
                 return None
-            if rules.old_kernels_cannot_map_an_appending_descriptor(step, flags):
-                return None
         return step, slots
 
     def call(self, step, perform=None):

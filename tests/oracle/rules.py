@@ -30,10 +30,6 @@ def a_removed_directory_has_no_token(step, file):
     return step.name == "flock" and stat.S_ISDIR(file.mode) and file.links == 0
 
 
-def old_kernels_cannot_map_an_appending_descriptor(step, flags):
-    return linux.VERSION < (6, 6) and step.name == "mmap" and bool(flags & os.O_APPEND)
-
-
 def old_kernels_lack_tmpfile(step: Step) -> bool:
     return not linux.HAS_FUSE_TMPFILE and "TMPFILE" in str(step.get("flags"))
 
