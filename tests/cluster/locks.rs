@@ -256,7 +256,7 @@ fn signals_and_unmounts_work_during_an_outage() {
     let mut holder = Told::new(PROGRAM, &paths[0].join("f"));
     assert_eq!(holder.ask("lockf x 0 0"), "ok");
     let calls = [
-        "read = os.open('f', os.O_RDONLY); ready(); os.pread(read, 4096, 0)",
+        "read = os.open('data', os.O_RDONLY); ready(); os.pread(read, 4096, 0)",
         "ready(); os.open('f', os.O_RDONLY)",
         "ready(); os.open('new', os.O_CREAT | os.O_RDWR)",
         "f = os.open('own', os.O_RDWR); ready(); os.pwrite(f, b'y', 0); os.fsync(f)",
@@ -265,18 +265,22 @@ fn signals_and_unmounts_work_during_an_outage() {
     ];
     let variants =
         [("", Signal::INT), ("signal.signal(signal.SIGINT, signal.SIG_DFL)", Signal::INT), ("", Signal::KILL)];
-    // Each process creates or writes its file in its own directory: one that waits for another's inode lock in the kernel
-    // cannot be killed first. The other mount makes the directories: a mount holds the write lease on a directory that
+    // Each process has its files in its own directory: one that waits for another's lock on an inode or a page in the kernel
+    // cannot be ended first. The other mount makes the directories: a mount holds the write lease on a directory that
     // it has made, and would create the file without a server. It keeps the files open for the same reason.
     let make = |n: usize| {
         std::fs::create_dir(paths[0].join(format!("v{n}"))).expect("made");
-        std::fs::File::create(paths[0].join(format!("v{n}/own"))).expect("made")
+        let mut data = std::fs::File::create(paths[0].join(format!("v{n}/data"))).expect("made");
+        data.write_all(&[b'x'; 1 << 20]).expect("writes");
+        (data, std::fs::File::create(paths[0].join(format!("v{n}/own"))).expect("made"))
     };
     let shared: Vec<_> = (0..variants.len()).map(make).collect();
     let mut waiting = Vec::new();
     for call in calls {
         for (n, (before, signal)) in variants.into_iter().enumerate() {
-            let own_call = call.replace("'new'", &format!("'v{n}/new'")).replace("'own'", &format!("'v{n}/own'"));
+            let own_call = ["new", "own", "data"]
+                .iter()
+                .fold(call.to_owned(), |call, name| call.replace(&format!("'{name}'"), &format!("'v{n}/{name}'")));
             let child = caller(&paths[1], before, &own_call);
             waiting.push((child, call, before, signal));
         }

@@ -381,13 +381,13 @@ impl FileCache {
     }
 
     /// Records the size in a reply to `SETATTR`.
-    pub fn resized(&self, attributes: &Attributes) {
+    pub fn resized(&self, attributes: &Attributes, is_echo: bool) {
         self.readers.resized(attributes.inode, attributes.size);
         self.padding.extend(attributes.inode, attributes.size);
         if attributes.kind == FileKind::File {
             self.attributes.known().set_size(attributes.inode, attributes.size);
         }
-        self.growth.resized(attributes.inode);
+        self.growth.resized(attributes.inode, is_echo);
         self.ends.settle(attributes.inode);
     }
 

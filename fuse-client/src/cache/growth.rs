@@ -37,7 +37,7 @@ struct File {
     replied: Option<SentSize>,
     /// The size of the last notification, and when the last one was sent that no reply caused.
     raised: Option<SentSize>,
-    /// When the last reply to `SETATTR` was sent.
+    /// When the last reply to a program's `SETATTR` was sent.
     resized: Option<Instant>,
     /// A size that a notification has given the kernel, or any lower one that a reply has had since.
     floor: u64,
@@ -133,13 +133,16 @@ impl Growth {
         if_recent(file.raised).is_some_and(|raised| raised < attributes.size)
     }
 
-    /// Records the size in a reply to `SETATTR`, which outdates all earlier ones.
-    pub fn resized(&self, inode: InodeId) {
+    /// Records the size in a reply to `SETATTR`, which replaces the kernel's. It also outdates all sizes that the mount has
+    /// learned, unless it `is_echo`: that size may be from before the latest announcement.
+    pub fn resized(&self, inode: InodeId, is_echo: bool) {
         if let Some(file) = self.0.lock().files.get_mut(&inode) {
             file.replied = None;
             file.raised = None;
             file.floor = 0;
-            file.resized = Some(Instant::now());
+            if !is_echo {
+                file.resized = Some(Instant::now());
+            }
         }
     }
 
@@ -370,7 +373,9 @@ mod tests {
         let growth = Growth::default();
         growth.opened(1, A, Some(&file(0, 0o644)));
         let before = Instant::now().checked_sub(POLL).expect("the clock has run that long");
-        growth.resized(A);
+        growth.resized(A, true);
+        assert_eq!(growth.raises(A, 1000, before, Cause::Growth), Some(1000), "an echo truncates nothing");
+        growth.resized(A, false);
         assert_eq!(growth.raises(A, 1000, before, Cause::Growth), None);
         assert_eq!(growth.raises(A, 10, Instant::now(), Cause::Growth), Some(10));
     }

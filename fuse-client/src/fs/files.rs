@@ -88,7 +88,8 @@ impl Files {
         let Read { inode, handle, offset, size, .. } = read;
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
         let this = self.clone();
-        self.calls.ask(reply, call, move |reply, answered| {
+        let patience = if reading.is_some() { Patience::ForPages } else { Patience::Long };
+        self.calls.ask_within(reply, call, patience, move |reply, answered| {
             let Answered::Data(data) = answered else { return unexpected(reply) };
             let Some(reading) = reading else { return reply.finish(Ok(Answer::Data(data.pieces))) };
             let length = data.len() as u64;

@@ -161,7 +161,7 @@ impl Replies {
 
     /// Answers `SETATTR`. The kernel never ignores that reply.
     pub fn answer_set_attributes(&self, reply: Reply, attributes: Attributes) {
-        self.cache.files().resized(&attributes);
+        self.cache.files().resized(&attributes, false);
         self.cache.known().set_owner(&attributes);
         self.answer_attributes(reply, attributes);
     }
@@ -179,7 +179,7 @@ impl Replies {
         let size = self.cache.files().latest_size(asked, &attributes).min(size_max);
         let attributes = Attributes { size, ..attributes };
         if is_set {
-            self.cache.files().resized(&attributes);
+            self.cache.files().resized(&attributes, true);
             self.cache.known().set_owner(&attributes);
         }
         let recipient = Recipient { thread: reply.pid(), asked: reply.asked() };

@@ -37,6 +37,9 @@ pub enum Patience {
     Long,
     /// On any signal, unless the lock is free.
     ForLock,
+    /// Like `Long`, for a read into the page cache. The kernel sends no `INTERRUPT` for a read-ahead, and its caller waits for
+    /// the page until that has failed. The kernel then repeats the read in a request that it does interrupt.
+    ForPages,
     /// Like `LongUnlessKilled`, and also without a signal once it is stuck.
     UnlessStuck,
     /// Like `Long`, but a call by `umount(8)` gets the short deadline. That program queries the mount point, and works
@@ -74,6 +77,7 @@ impl Request {
         let is_late = self.begun.elapsed() >= SHORT;
         let is_given_up = match self.patience {
             Patience::Long | Patience::ForLock => false,
+            Patience::ForPages => self.stays_stuck() && callers.pending_signals(self.pid) == Ok(Pending::End),
             Patience::UnlessStuck => self.stays_stuck() || (is_late && callers.was_killed(self.pid) == Ok(true)),
             Patience::LongUnlessUnmounting => is_late && callers.is_umount(self.pid) == Ok(true),
             Patience::LongUnlessKilled => is_late && callers.was_killed(self.pid) == Ok(true),
