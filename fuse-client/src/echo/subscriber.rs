@@ -289,8 +289,7 @@ impl Follower {
             batch.has_gap |= std::mem::take(&mut self.has_missed);
             self.repeat(&batch);
             self.choose_filter(has_news, batch.changes.len());
-            let is_busy = !self.is_requested && (2..CHANGES_MAX).contains(&batch.changes.len());
-            if is_busy || (matches!(self.filter, Filter::Outside(..)) && batch.changes.is_empty()) {
+            if matches!(self.filter, Filter::Outside(..)) && batch.changes.is_empty() {
                 pause = FILTERED_PAUSE;
             }
         }
