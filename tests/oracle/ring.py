@@ -45,7 +45,12 @@ class Ring:
         return self._transfer(_READV, fd, buffers, offset, 0)
 
     def pwritev(self, fd, buffers, offset, flags=0):
-        return self._transfer(_WRITEV, fd, list(map(bytearray, buffers)), offset, flags)
+        copies = list(map(bytearray, buffers))
+        try:
+            return self._transfer(_WRITEV, fd, copies, offset, flags)
+        except InterruptedError:
+            # The manual allows that once, at an end from which another host has extended the file (H24).
+            return self._transfer(_WRITEV, fd, copies, offset, flags)
 
     def fsync(self, fd):
         self._run(_FSYNC, fd, 0, 0, 0, 0)

@@ -8,7 +8,7 @@
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::lock::{Lock, LockKind};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// `msync` first writes the pages and then syncs the file. Pages that no sync follows within this time count as not
@@ -52,6 +52,8 @@ struct Mapped {
 #[derive(Default)]
 pub(crate) struct Mappings {
     files: BTreeMap<InodeId, Mapped>,
+    /// The files whose recalls wait for the kernel.
+    awaited: BTreeSet<InodeId>,
     hand_overs: u64,
     /// When the hand-overs for the release of the volume lease have begun, or one of them has ended.
     pub volume_progress_at: Option<Instant>,
@@ -82,6 +84,12 @@ impl Mappings {
 
     pub fn forget(&mut self, inode: InodeId) {
         self.files.remove(&inode);
+        self.awaited.remove(&inode);
+    }
+
+    /// The files whose recalls wait for the kernel.
+    pub fn awaited(&self) -> impl Iterator<Item = InodeId> + '_ {
+        self.awaited.iter().copied()
     }
 
     /// The kernel writes back the bytes from `first` to `last`. Returns whether they are the first since a sync.
@@ -143,6 +151,11 @@ impl Mappings {
 
     pub fn set_delayed_recall(&mut self, inode: InodeId, recall: Option<DelayedRecall>) {
         self.files.entry(inode).or_default().recall = recall;
+        if recall.is_some_and(|recall| !recall.is_written_back) {
+            self.awaited.insert(inode);
+        } else {
+            self.awaited.remove(&inode);
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::call::CallId;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::guard::GUARDED_RANGES_MAX;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long pages count as unfinished if an unlock may have followed their stores. By eye: many hand-overs.
@@ -36,6 +36,8 @@ struct Mapped {
 #[derive(Default)]
 pub(crate) struct Stores {
     files: BTreeMap<InodeId, Mapped>,
+    /// Those that have unfinished pages.
+    unfinished: BTreeSet<InodeId>,
     /// When a program last unlocked any file.
     unlocked_at: Option<Instant>,
 }
@@ -48,7 +50,7 @@ impl Stores {
 
     /// The files that have some.
     pub fn inodes(&self) -> impl Iterator<Item = InodeId> + '_ {
-        self.files.iter().filter(|(_, mapped)| !mapped.pages.is_empty()).map(|(inode, _)| *inode)
+        self.unfinished.iter().copied()
     }
 
     pub fn doubted_until(&self, inode: InodeId) -> Option<Instant> {
@@ -76,6 +78,7 @@ impl Stores {
         let joined = mapped.pages[first..last].iter().fold(pages, join);
         mapped.pages.splice(first..last, [joined]);
         mapped.pages.truncate(GUARDED_RANGES_MAX);
+        self.unfinished.insert(inode);
     }
 
     /// A call begins to wait for another host's pages.
@@ -94,10 +97,11 @@ impl Stores {
 
     /// Returns whether the file had unfinished pages.
     pub fn finish(&mut self, inode: InodeId) -> bool {
-        self.files.get_mut(&inode).is_some_and(|mapped| {
+        if let Some(mapped) = self.files.get_mut(&inode) {
             mapped.doubted_until = None;
-            !std::mem::take(&mut mapped.pages).is_empty()
-        })
+            mapped.pages.clear();
+        }
+        self.unfinished.remove(&inode)
     }
 
     /// A program unlocks some file.
@@ -118,6 +122,7 @@ impl Stores {
 
     pub fn forget(&mut self, inode: InodeId) {
         self.files.remove(&inode);
+        self.unfinished.remove(&inode);
     }
 }
 

@@ -64,15 +64,14 @@ pub(super) fn hand_over_volume(cx: &mut Context, files: &Files, mappings: &mut M
         return true;
     }
     let now = cx.now();
-    let written = || files.iter().filter(|file| file.open.has_writers()).map(File::inode);
     if mappings.volume_progress_at.is_none() {
         mappings.volume_progress_at = Some(now);
-        for inode in written() {
+        for inode in files.iter().filter(|file| file.open.has_writers()).map(File::inode) {
             begin_hand_over(&mut cx.requester(), mappings, inode);
         }
     }
-    let is_awaited = |inode: &InodeId| mappings.delayed_recall(*inode).is_some_and(|recall| !recall.is_written_back);
-    let Some(awaited) = written().find(is_awaited) else { return true };
+    let is_written = |inode: &InodeId| files.get(*inode).is_some_and(|file| file.open.has_writers());
+    let Some(awaited) = mappings.awaited().find(is_written) else { return true };
     // A write to one file may wait for a page of another, which is handed over already.
     if !cx.sink.calls.parked(&WaitFor::VolumeRelease).is_empty()
         && let Some(due) = mappings.volume_progress_at.map(|at| at + VOLUME_PATIENCE)

@@ -265,10 +265,13 @@ pub(in crate::ops) fn settle(cx: &mut Context, files: &mut Files, sharing: &Shar
 pub(in crate::ops) fn settle_volume(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
     sharing.mappings.volume_progress_at.take_if(|_| !cx.leases.is_ending(Scope::Volume));
     let is_due = cx.leases.is_releasable(Scope::Volume) && *cx.session.phase() != Phase::Leaving;
+    // `drain_all` looks at every file once all are drained, so it does not run again until the last hand-over has ended.
+    let has_begun = sharing.mappings.volume_progress_at.is_some();
     if is_due
         && !sharing.feed.subscription.is_resting()
-        && drain_all(cx, data, sharing)
+        && (has_begun || drain_all(cx, data, sharing))
         && hand_overs::hand_over_volume(cx, &data.files, &mut sharing.mappings)
+        && (!has_begun || drain_all(cx, data, sharing))
     {
         release(cx, &mut data.files, &[Scope::Volume]);
     }

@@ -72,7 +72,8 @@ pub(super) fn any_awaits_sync(
     sharing: &Sharing,
 ) -> bool {
     let is_early = |inode| sharing.mappings.sync_deadline(inode).is_some_and(|deadline| now < deadline);
-    sharing.mappings.inodes().any(|inode| is_early(inode) && awaits_sync(config, cluster, files, sharing, inode))
+    !hand_overs::are_required(config, cluster)
+        && sharing.mappings.inodes().any(|inode| is_early(inode) && awaits_sync(config, cluster, files, sharing, inode))
 }
 
 pub(in crate::ops) fn on_stored(
