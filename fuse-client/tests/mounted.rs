@@ -406,7 +406,7 @@ fn elsewhere_writes(volume: &Memory, inode: InodeId, bytes: &'static [u8]) {
         panic!("opens")
     };
     let data = bytes::Bytes::from_static(bytes);
-    volume.elsewhere(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false }).expect("writes");
+    volume.elsewhere(Call::write(handle, 0, data)).expect("writes");
     volume.elsewhere(Call::Release { handle }).expect("closes");
 }
 
@@ -436,8 +436,7 @@ fn dirty_mapped_pages_are_written_before_caching_stops() {
         else {
             panic!("opens")
         };
-        let Ok(holdfast_client::Reply::Data(data)) = volume.elsewhere(Call::Read { handle, offset: 0, length: 5 })
-        else {
+        let Ok(holdfast_client::Reply::Data(data)) = volume.elsewhere(Call::read(handle, 0, 5)) else {
             panic!("reads")
         };
         volume.elsewhere(Call::Release { handle }).expect("closes");

@@ -5,6 +5,7 @@ use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::{FileLease, FileUse, TurnTerms};
+use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::{Mutation, Outcome};
 
 #[test]
@@ -18,6 +19,8 @@ fn turns_at_files_keep_their_encoding() {
     let taken = Outcome::FileTaken { attributes: crate::samples::attributes(), lease, guarded: vec![pages] };
     fixtures.check("outcome.file-taken", &taken);
     fixtures.check("guard.pages", &Guard::Pages(vec![pages]));
+    fixtures.check("guard.overwrites", &Guard::Overwrites);
+    fixtures.check("event.turn-wanted", &Event::TurnWanted(InodeId(7)));
     fixtures.check("intent.pages", &Intent::Pages(pages));
     fixtures.check("mutation.honor-page-guards", &Mutation::HonorPageGuards);
     fixtures.check("file-leases", &vec![FileLease::Write, FileLease::Delegation(LogIndex(9))]);

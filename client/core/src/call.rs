@@ -289,6 +289,8 @@ pub enum Call {
         offset: u64,
         /// Bytes wanted.
         length: u32,
+        /// The kernel keeps no page of the answer, so the read needs no turn.
+        is_direct: bool,
     },
     /// Sets the access time for a read that the kernel cache has answered. Reply: `Done`, at once.
     MarkRead {
@@ -309,6 +311,8 @@ pub enum Call {
         clear_set_ids: bool,
         /// The kernel is writing back pages, so the program's call has returned.
         from_cache: bool,
+        /// The program uses `O_DIRECT`, so an overwrite may run beside those of other hosts.
+        is_direct: bool,
     },
     /// Sets the time of an open file's last write ([`crate::Config::kernel_write_back`]), to be committed with its size.
     /// Reply: `Done`, at once.
@@ -453,6 +457,16 @@ pub enum Call {
 }
 
 impl Call {
+    /// A read whose answer the kernel may keep.
+    pub fn read(handle: HandleId, offset: u64, length: u32) -> Self {
+        Self::Read { handle, offset, length, is_direct: false }
+    }
+
+    /// A privileged program's write, without `O_DIRECT`.
+    pub fn write(handle: HandleId, offset: u64, data: Bytes) -> Self {
+        Self::Write { handle, offset, data, clear_set_ids: false, from_cache: false, is_direct: false }
+    }
+
     /// The directory in which it makes a name that the mount then holds. See [`Mutation::held_entry`].
     ///
     /// [`Mutation::held_entry`]: holdfast_wire::namespace::Mutation::held_entry

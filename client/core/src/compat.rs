@@ -48,6 +48,8 @@ pub(crate) enum Directive {
     RecordLocks(u64),
     /// Another host wants the token of this directory.
     YieldToken(InodeId),
+    /// Another host wants a turn at this file.
+    YieldFile(InodeId),
     End(EndReason),
 }
 
@@ -112,6 +114,7 @@ impl Adapter {
                 Event::Limited(shares) => allowance = shares,
                 Event::Watched => is_watched = true,
                 Event::TokenWanted(directory) => directives.push(Directive::YieldToken(directory)),
+                Event::TurnWanted(inode) => directives.push(Directive::YieldFile(inode)),
                 Event::RecordLocks => directives.push(Directive::RecordLocks(number)),
                 _ if !self.see(number) => {}
                 Event::GrantVolume => {

@@ -9,6 +9,7 @@ mod caching;
 mod closes;
 mod copies;
 mod delegations;
+mod direct_io;
 mod fake;
 mod fallocate;
 mod file_turns;

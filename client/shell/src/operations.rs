@@ -126,12 +126,12 @@ impl Client {
 
     /// [`Call::Read`], returning one contiguous buffer.
     pub async fn read(&self, handle: HandleId, offset: u64, length: u32) -> Result<Bytes, ClientError> {
-        expect!(self, Call::Read { handle, offset, length }, Reply::Data(data) => data.into_bytes())
+        expect!(self, Call::read(handle, offset, length), Reply::Data(data) => data.into_bytes())
     }
 
     /// [`Call::Write`]
     pub async fn write(&self, handle: HandleId, offset: u64, data: Bytes) -> Result<u32, ClientError> {
-        let call = Call::Write { handle, offset, data, clear_set_ids: false, from_cache: false };
+        let call = Call::write(handle, offset, data);
         expect!(self, call, Reply::Written { length, .. } => length)
     }
 

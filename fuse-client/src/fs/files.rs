@@ -86,7 +86,7 @@ impl Files {
     /// `tries`: how often the file has changed under this request.
     fn fetch(self: &Arc<Self>, reply: Reply, read: Read, reading: Option<Reading>, tries: u32) {
         let Read { inode, handle, offset, size, .. } = read;
-        let call = Call::Read { handle: HandleId(handle), offset, length: size };
+        let call = Call::Read { handle: HandleId(handle), offset, length: size, is_direct: reading.is_none() };
         let this = self.clone();
         let patience = if reading.is_some() { Patience::ForPages } else { Patience::Long };
         self.calls.ask_within(reply, call, patience, move |reply, answered| {

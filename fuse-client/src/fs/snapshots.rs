@@ -120,7 +120,7 @@ impl Snapshots {
             Operation::ListXattrs { size } => self.xattrs.list(reply, request.caller, inode, size),
 
             Operation::Open { flags } => self.open(reply, inode, flags),
-            Operation::Read { offset, size, .. } => self.read(reply, Call::Read { handle, offset, length: size }),
+            Operation::Read { offset, size, .. } => self.read(reply, Call::read(handle, offset, size)),
             Operation::Seek { offset, whence, .. } => match seek_call(handle, offset, whence) {
                 Some(call) => self.calls.ask(reply, call, answer_position),
                 None => reply.error(Errno::INVAL),

@@ -22,6 +22,8 @@ pub(super) struct Write {
     pub data: Bytes,
     /// The descriptor has `O_APPEND`.
     pub has_append_flag: bool,
+    /// The descriptor has `O_DIRECT`.
+    pub has_direct_flag: bool,
     /// What a sync after the write must make durable.
     pub sync: Durability,
     /// The kernel is writing back cached pages. No program waits for that.

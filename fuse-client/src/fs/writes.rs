@@ -153,6 +153,7 @@ impl Writes {
             length: data.len() as u32,
             data,
             has_append_flag: mode.append && !from_cache,
+            has_direct_flag: flags.cast_signed() & libc::O_DIRECT != 0,
             sync: Durability::Buffered,
             from_cache,
             clears_set_ids: kill_set_ids && !from_cache,
@@ -218,6 +219,7 @@ impl Writes {
             data: write.data.clone(),
             clear_set_ids: write.clears_set_ids,
             from_cache: write.from_cache,
+            is_direct: write.has_direct_flag && write.is_direct(),
         };
         let this = self.clone();
         self.calls.ask_all(reply, call, move |reply, result| match result {

@@ -174,7 +174,7 @@ impl Sim {
             };
             let words = (self.logs.end.max(LOG_START) - LOG_START) / WORD as u64;
             let offset = LOG_START + prng.below(words + 1) * WORD as u64;
-            return Some(Call::Read { handle, offset, length: prng.between(1, 8_000) as u32 * WORD as u32 });
+            return Some(Call::read(handle, offset, prng.between(1, 8_000) as u32 * WORD as u32));
         }
         let Some((handle, _)) = appender.writes else {
             return Some(Call::Open {
@@ -189,7 +189,7 @@ impl Sim {
         }
         self.logs.records += 1;
         let data = record(number + 1, draw_words(prng));
-        Some(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })
+        Some(Call::write(handle, 0, data))
     }
 
     /// The first step in creating a new log, unless a mount is already creating one.

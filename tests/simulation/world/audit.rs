@@ -27,19 +27,15 @@ impl Script {
         let length = (REGION * SLOT_BYTES) as u32;
         // These calls run in order, ahead of the rest of the queue.
         self.audit.push_front(Call::Release { handle });
-        self.audit.push_front(Call::Read { handle, offset: offset_of(REGION), length });
-        self.audit.push_front(Call::Read { handle, offset: 0, length });
+        self.audit.push_front(Call::read(handle, offset_of(REGION), length));
+        self.audit.push_front(Call::read(handle, 0, length));
     }
 
     /// Queues a read of each slot of a region that has a lost block.
     pub(super) fn read_slots(&mut self, handle: HandleId, offset: u64, length: u32) {
         if u64::from(length) == REGION * SLOT_BYTES {
             for slot in 0..REGION {
-                self.audit.push_front(Call::Read {
-                    handle,
-                    offset: offset + slot * SLOT_BYTES,
-                    length: SLOT_BYTES as u32,
-                });
+                self.audit.push_front(Call::read(handle, offset + slot * SLOT_BYTES, SLOT_BYTES as u32));
             }
         }
     }
@@ -50,7 +46,7 @@ impl Script {
         let parts = size.saturating_sub(LOG_START).div_ceil(u64::from(PART_BYTES)).max(1);
         for part in (0..parts).rev() {
             let offset = LOG_START + part * u64::from(PART_BYTES);
-            self.audit.push_front(Call::Read { handle, offset, length: PART_BYTES });
+            self.audit.push_front(Call::read(handle, offset, PART_BYTES));
         }
     }
 }

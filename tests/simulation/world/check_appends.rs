@@ -51,7 +51,7 @@ impl Sim {
                     let append = Append { record, data, acknowledged, may_move };
                     appends.entry(*log).or_default().insert(number as u64 + 1, append);
                 }
-                Call::Read { handle, offset, length } => {
+                Call::Read { handle, offset, length, .. } => {
                     if let (Some(log), Some((_, Ok(Reply::Data(data))))) = (log(*handle), result) {
                         let read = (record, *offset, u64::from(*length), data.clone().into_bytes());
                         reads.entry(*log).or_default().push(read);

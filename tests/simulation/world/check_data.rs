@@ -119,7 +119,7 @@ impl Sim {
                         touches.entry((*inode, slot)).or_default().push(self.touch(record, true, 0));
                     }
                 }
-                Call::Read { handle, offset, length } => {
+                Call::Read { handle, offset, length, .. } => {
                     let Some(inode) = inode(*handle) else { continue };
                     let Some(Ok(Reply::Data(data))) = record.returned.as_ref().map(|returned| &returned.result) else {
                         continue;

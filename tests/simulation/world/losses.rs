@@ -214,7 +214,7 @@ impl Sim {
     pub(super) fn may_meet_loss(&self, record: &CallRecord) -> bool {
         let inode_of = |handle| self.record.handles.get(&(record.mount, handle)).copied();
         let inode = match record.call {
-            Call::Read { handle, offset, length } => {
+            Call::Read { handle, offset, length, .. } => {
                 let wanted = offset..offset + u64::from(length);
                 let mut lost = self.losses.lost.iter();
                 return lost.any(|(of, start)| Some(*of) == inode_of(handle) && overlaps(&wanted, *start, BLOCK_BYTES));

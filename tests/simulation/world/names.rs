@@ -186,7 +186,7 @@ impl Inode {
             Guard::Program if is_running => None,
             Guard::Program => self.holder(asker, Intent::Execute),
             Guard::SharedMemory => self.holder(asker, Intent::Lock),
-            Guard::Pages(_) => None,
+            Guard::Pages(_) | Guard::Overwrites => None,
         };
         if let Some(holder) = holder.or(self.exclusive().filter(|holder| *holder != session)) {
             return Outcome::OpenElsewhere { inode: id, holder };
@@ -922,8 +922,11 @@ impl Names {
         terms: TurnTerms,
     ) -> Result<Outcome> {
         let session = by.0;
-        self.file(id)?;
-        if holds_volume || self.is_elsewhere(session, id) {
+        let file = self.file(id)?;
+        let is_overwritten = file.openers.iter().any(|(other, access)| {
+            *other != session && *access == Access::Write && file.guards.get(other) == Some(&Guard::Overwrites)
+        });
+        if holds_volume || is_overwritten || self.is_elsewhere(session, id) {
             return Ok(Outcome::Done);
         }
         let file = self.inodes.get_mut(&id).expect("just found");

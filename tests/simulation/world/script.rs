@@ -65,6 +65,7 @@ pub(super) struct Script {
     /// It reads the whole volume whenever it mounts.
     pub(super) auditor: bool,
     extends: bool,
+    uses_direct_io: bool,
     focus: Option<Focus>,
 }
 
@@ -104,6 +105,7 @@ impl Script {
             audit: VecDeque::new(),
             auditor: client == AUDITOR,
             extends: setup.extends,
+            uses_direct_io: setup.uses_direct_io,
             focus: setup.focus.as_ref().map(|focus| focus.of_client(client)),
         }
     }
@@ -313,7 +315,7 @@ impl Script {
         }
         self.filling = Some((handle, true));
         let data = Bytes::from(fill(number + 1, 0..self.prng.between(1, 4)));
-        Some(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })
+        Some(Call::write(handle, 0, data))
     }
 
     fn handle(&mut self) -> Option<HandleId> {
@@ -323,7 +325,12 @@ impl Script {
     fn draw_write(&mut self, number: u64) -> Option<Call> {
         let (handle, run) = (self.handle()?, self.run());
         let data = Bytes::from(fill(number + 1, run.clone()));
-        Some(Call::Write { handle, offset: offset_of(run.start), data, clear_set_ids: false, from_cache: false })
+        let (offset, is_direct) = (offset_of(run.start), self.draw_direct());
+        Some(Call::Write { handle, offset, data, clear_set_ids: false, from_cache: false, is_direct })
+    }
+
+    fn draw_direct(&mut self) -> bool {
+        self.uses_direct_io && self.prng.chance(7, 8)
     }
 
     fn draw_read(&mut self) -> Option<Call> {
@@ -342,7 +349,8 @@ impl Script {
             return Some(Call::Seek { handle, offset: offset_of(run.start), seek });
         }
         let length = (run.end - run.start) * super::blocks::SLOT_BYTES;
-        let read = Call::Read { handle, offset: offset_of(run.start), length: length as u32 };
+        let read =
+            Call::Read { handle, offset: offset_of(run.start), length: length as u32, is_direct: self.draw_direct() };
         self.read = reader.map(|_| read.clone());
         Some(read)
     }
@@ -517,7 +525,7 @@ impl Sim {
             (_, Err(ClientError::Damaged)) if !self.may_meet_loss(&self.record.calls[record]) => {
                 return self.fail(format!("client {at}: {:.200} met a block that is not lost", format!("{call:?}")));
             }
-            (&Call::Read { handle, offset, length }, Err(ClientError::Damaged)) if at == AUDITOR => {
+            (&Call::Read { handle, offset, length, .. }, Err(ClientError::Damaged)) if at == AUDITOR => {
                 self.clients[at].script.read_slots(handle, offset, length);
             }
             // A new worker knows of refused writes, but not why they were refused.

@@ -86,6 +86,8 @@ pub(super) struct Setup {
     pub(super) runs_programs: bool,
     /// Mounts use the files that they have open for writing only under a lease, as FUSE mounts do.
     pub(super) hands_over_files: bool,
+    /// Most of their reads and writes are direct.
+    pub(super) uses_direct_io: bool,
     /// Hosts have disk caches, unless the run is directed.
     pub(super) has_caches: bool,
     /// Clients write until the volume's size limit refuses them.
@@ -129,6 +131,7 @@ impl Setup {
             extends: is_among([1, 4, 7]),
             runs_programs: is_among([3, 6, 10]),
             hands_over_files: is_among([0, 4, 5]) || is_among([6, 8, 9]),
+            uses_direct_io: is_among([4, 5, 8]) && !seed.is_multiple_of(3),
             ..Self::of(seed, bug)
         }
     }
@@ -190,6 +193,7 @@ impl Setup {
             extends: false,
             runs_programs: false,
             hands_over_files: false,
+            uses_direct_io: false,
             // The period shares no factor with the others, and the regression seeds in `main.rs` have other residues.
             has_caches: bug.is_none() && [12, 15, 16, 18, 19, 22].contains(&(seed % 23)),
             fills_volume: false,

@@ -21,7 +21,7 @@ impl Sim {
                 {
                     format!("write {} to slots {:?}", number + 1, slots_of(*offset, data.len() as u64))
                 }
-                Call::Read { handle, offset, length }
+                Call::Read { handle, offset, length, .. }
                     if of(*handle) && slots_of(*offset, u64::from(*length)).contains(&slot) =>
                 {
                     format!("read slots {:?}", slots_of(*offset, u64::from(*length)))

@@ -26,6 +26,9 @@ struct Uses {
     /// The pages with unfinished stores. The next worker knows of no stores, and clears this guard.
     #[serde(skip)]
     pages: Vec<ByteRange>,
+    /// Direct overwrites go without a turn. The next worker clears this guard too.
+    #[serde(skip)]
+    overwrites: bool,
 }
 
 impl Uses {
@@ -34,7 +37,8 @@ impl Uses {
             // It excludes all that the other guard does.
             (true, _) => Some(Guard::SharedMemory),
             (false, false) => Some(Guard::Program),
-            (false, true) => (!self.pages.is_empty()).then(|| Guard::Pages(self.pages.clone())),
+            (false, true) if !self.pages.is_empty() => Some(Guard::Pages(self.pages.clone())),
+            (false, true) => self.overwrites.then_some(Guard::Overwrites),
         }
     }
 }
@@ -124,12 +128,19 @@ impl Guards {
         }
     }
 
+    pub fn set_overwrites(&mut self, inode: InodeId, overwrites: bool) {
+        if self.files.get(&inode).is_some_and(|entry| entry.uses.overwrites) != overwrites {
+            self.entry(inode).uses.overwrites = overwrites;
+        }
+    }
+
     /// Ends the uses whose handles are closed.
     pub fn drop_closed(&mut self, inode: InodeId, is_open: impl Fn(HandleId) -> bool, has_writers: bool) {
         let Some(Entry { uses, .. }) = self.files.get_mut(&inode) else { return };
         let before = (uses.programs.len(), uses.is_shared_memory);
         uses.programs.retain(|handle| is_open(*handle));
         uses.is_shared_memory &= has_writers;
+        uses.overwrites &= has_writers;
         if before != (uses.programs.len(), uses.is_shared_memory) {
             self.touched.insert(inode);
         }
@@ -175,6 +186,7 @@ impl Guards {
         for entry in self.files.values_mut() {
             entry.recorded = Recorded::Known(None);
             entry.uses.pages.clear();
+            entry.uses.overwrites = false;
         }
         self.touched.extend(self.files.keys());
     }

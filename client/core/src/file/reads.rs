@@ -77,7 +77,7 @@ pub(crate) struct Read {
 impl Read {
     pub fn call(&self) -> Call {
         let ReadCall { handle, offset, length } = self.request;
-        Call::Read { handle, offset, length }
+        Call::read(handle, offset, length)
     }
 
     /// Whether the service must confirm that no truncate has raced with it.

@@ -8,6 +8,7 @@
 //! | in a contested turn beside other writers | the hosts' calls overlap, so none of them depends on the order |
 //! | after a few writes in one turn, if no other host has the file open for writing | no reader has looked meanwhile |
 
+use super::overwrites::Overwrites;
 use holdfast_types::Instant;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::{FileUse, TurnTerms};
@@ -44,6 +45,8 @@ pub(crate) struct FileTurn {
     guarded: Vec<ByteRange>,
     /// A call has waited for some of them since.
     are_guards_doubted: bool,
+    /// Set while direct overwrites go without a turn.
+    pub overwrites: Option<Overwrites>,
 }
 
 impl FileTurn {
@@ -63,6 +66,11 @@ impl FileTurn {
 
     pub fn is_asking(&self) -> bool {
         self.is_asking
+    }
+
+    /// Whether other hosts had the file open for writing in the last turn, and no request for the next is in flight.
+    pub fn is_between_writers(&self) -> bool {
+        self.had_other_writers && !self.is_asking
     }
 
     pub fn on_answer(&mut self) {

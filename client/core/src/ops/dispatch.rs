@@ -137,7 +137,7 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         && let Some(call) = stage::admit(&mut mount.cx, &mount.data.files, &mount.writes.staging, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
         && let Some(call) =
-            file_turns::admit(&mut mount.cx.requester(), &mut mount.data.files, &mount.sharing.mappings, id, call)
+            file_turns::admit(&mut mount.cx.requester(), &mut mount.data.files, &mut mount.sharing, id, call)
         && let Some(call) = acquire::admit(&mut mount.cx.requester(), &mount.data.files, &mut mount.walk, id, call)
         && let Some(call) = order::admit(&mut mount.cx.requester(), &mut mount.data.files, id, call)
     {
@@ -259,7 +259,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         Call::Copy { .. } => copy::start(&mut cx.requester(), data, &writes.losses, id, call),
         Call::Fsync { inode, .. } => {
             mappings::on_sync(&mut data.files, &mut sharing.mappings, inode);
-            page_guards::on_sync(&mut data.files, sharing, inode);
+            page_guards::finish(&mut data.files, sharing, inode);
             sync::start(&mut cx.requester(), data, &mut writes.losses, id, call);
         }
         Call::SyncAll => sync::start(&mut cx.requester(), data, &mut writes.losses, id, call),

@@ -2,7 +2,7 @@
 
 use super::caching::{growth, prefetch, revalidate};
 use super::dispatch::{self, drain};
-use super::leases::{beside_readers, file_turns, guards, lease, lock, mappings, page_guards};
+use super::leases::{beside_readers, direct_io, file_turns, guards, lease, lock, mappings, page_guards};
 use super::names::{async_ops, open, remove};
 use super::ordering::{barriers, order, stage};
 use super::recovery::{recover, resume};
@@ -133,6 +133,7 @@ fn follow_file(mount: &mut Mount, inode: InodeId) {
     advance_file(mount, inode);
     let Mount { cx, data, sharing, .. } = mount;
     write_backs::advance(&mut cx.requester(), &mut data.files, &mut sharing.mappings, inode);
+    direct_io::advance(&mut cx.requester(), &mut data.files, &mut sharing.guards, inode);
     // A close that was just sent ends the guard, which then needs no request of its own.
     guards::advance(&mut cx.requester(), &mut data.files, &mut sharing.guards, inode);
 }

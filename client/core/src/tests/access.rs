@@ -128,7 +128,7 @@ fn reads_that_go_on_do_not_keep_another_host_waiting() {
     let mut reading = Vec::new();
     while world.service.stopped.is_none() {
         let (_, handle) = files.pop().expect("it stops before all were read");
-        reading.push(world.start(Call::Read { handle, offset: 0, length: 10 }));
+        reading.push(world.start(Call::read(handle, 0, 10)));
         for _ in 0..5 {
             world.happen();
         }

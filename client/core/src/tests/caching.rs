@@ -36,9 +36,7 @@ fn repeated_names_attributes_opens_and_closes_cost_no_message() {
         else {
             panic!("open");
         };
-        assert!(
-            matches!(world.at_once(Call::Read { handle, offset: 0, length: 10 }), Ok(Reply::Data(d)) if d.len() == 1)
-        );
+        assert!(matches!(world.at_once(Call::read(handle, 0, 10)), Ok(Reply::Data(d)) if d.len() == 1));
         world.at_once(Call::Release { handle }).expect("close");
         let list = Call::ReadDirectory { inode: InodeId::ROOT, after: 0, limit: 10, plus: true };
         assert!(matches!(world.at_once(list), Ok(Reply::Directory { entries, end: true, .. }) if entries.len() == 1));

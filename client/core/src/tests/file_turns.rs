@@ -77,7 +77,9 @@ fn a_new_worker_hands_its_predecessors_turn_over() {
     let number = await_hand_over(&mut world);
     // The kernel writes a mapped page back.
     let data = vec![2].into();
-    world.ask(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: true }).expect("written");
+    world
+        .ask(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: true, is_direct: false })
+        .expect("written");
     world.at_once(Call::HandedOver { inode, number, has_waiters: false }).expect("noted");
     world.run_for(Duration::from_millis(50));
     assert_eq!(world.service.content(inode), [2]);

@@ -213,7 +213,7 @@ fn writers_wait_when_the_buffer_is_full_and_memory_stays_bounded() {
         .map(|i| {
             let part = data.slice(i * 128 * KIB as usize..(i + 1) * 128 * KIB as usize);
             let offset = i as u64 * 128 * KIB;
-            let id = world.start(Call::Write { handle, offset, data: part, clear_set_ids: false, from_cache: false });
+            let id = world.start(Call::write(handle, offset, part));
             assert!(world.core.buffered_bytes() <= 4 * MIB + 64 * KIB);
             id
         })
@@ -309,9 +309,7 @@ fn random_operation(
             // Two overlapping writes at once: the later one wins, whatever the network does.
             let first = random_bytes(prng, length);
             let second = random_bytes(prng, length);
-            let ids = [first, second.clone()].map(|data| {
-                world.start(Call::Write { handle: *handle, offset, data, clear_set_ids: false, from_cache: false })
-            });
+            let ids = [first, second.clone()].map(|data| world.start(Call::write(*handle, offset, data)));
             let sync = world.start(Call::Fsync { inode, handle: None, data_only: false });
             for id in ids {
                 world.wait(id).expect("write");
@@ -335,7 +333,7 @@ fn a_stream_is_read_ahead_and_the_rest_comes_from_memory() {
     world.core.mount().data.files.uncache_all();
     let mut waited = 0;
     for i in 0..128 {
-        let id = world.start(Call::Read { handle, offset: i * 128 * KIB, length: 128 * 1024 });
+        let id = world.start(Call::read(handle, i * 128 * KIB, 128 * 1024));
         waited += u64::from(!world.completed.contains_key(&id));
         let at = (i * 128 * KIB) as usize;
         match world.wait(id) {
@@ -399,7 +397,7 @@ fn many_reads_of_lost_blocks_fail_as_soon_as_one() {
     world.core.mount().data.files.uncache_all();
     world.service.lost_at = Some(0);
     let begun = world.now;
-    let read = |handle| world.start(Call::Read { handle, offset: 0, length: 4096 });
+    let read = |handle| world.start(Call::read(handle, 0, 4096));
     let reads: Vec<_> = handles.into_iter().map(read).collect();
     for id in reads {
         assert_eq!(world.wait(id), Err(ClientError::Damaged));
@@ -530,7 +528,14 @@ fn set_id_bits_that_are_set_after_a_write_stay_when_it_is_published() {
     world.mount();
     let (inode, handle) = world.create("a");
     let set = |mode| SetAttributes { mode: Some(mode), ..SetAttributes::default() };
-    let write = || Call::Write { handle, offset: 0, data: b"abc"[..].into(), clear_set_ids: true, from_cache: false };
+    let write = || Call::Write {
+        handle,
+        offset: 0,
+        data: b"abc"[..].into(),
+        clear_set_ids: true,
+        from_cache: false,
+        is_direct: false,
+    };
     world.ask(Call::SetAttributes { inode, set: set(0o4755) }).expect("set");
     world.ask(write()).expect("buffered");
     assert_eq!(world.stat(inode).mode, 0o755, "an unprivileged write clears them");

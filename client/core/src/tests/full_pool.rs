@@ -86,7 +86,14 @@ fn the_removal_of_a_file_ends_the_wait_of_its_own_bytes() {
 fn stores_to_a_mapping_after_its_close_wait_for_space() {
     let mut world = mounted(1, false, (u64::MAX, 0));
     let (inode, handle) = world.create("f");
-    let store = Call::Write { handle, offset: 0, data: DATA.to_vec().into(), clear_set_ids: false, from_cache: true };
+    let store = Call::Write {
+        handle,
+        offset: 0,
+        data: DATA.to_vec().into(),
+        clear_set_ids: false,
+        from_cache: true,
+        is_direct: false,
+    };
     assert_eq!(world.ask(store.clone()), Err(ClientError::NoSpace), "`close` reports this");
     world.ask(Call::Flush { handle }).expect("closed");
     let written = world.start(store);

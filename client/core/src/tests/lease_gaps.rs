@@ -52,7 +52,7 @@ fn a_read_under_a_lapsed_lease_shows_a_buffered_write_only_once_that_is_stored()
 fn a_read_does_not_combine_a_buffered_write_with_what_follows_the_release() {
     let (mut world, inode, handle) = with_lapsed_delegation();
     world.hold_chunks = true;
-    let id = world.start(Call::Read { handle, offset: 0, length: 3 });
+    let id = world.start(Call::read(handle, 0, 3));
     world.run_until("the fetch", World::are_reads_held);
     world.hold_chunks = false;
     world.service.ignores_renewals = false;

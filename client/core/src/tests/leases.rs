@@ -156,7 +156,7 @@ fn a_read_that_has_met_another_hosts_write_begins_anew() {
     // Its beginning is kept; the rest is on its way when another host writes over all of it.
     assert_eq!(world.read(handle, 0, 4096).expect("read"), [1; 4096]);
     world.hold_reads = true;
-    let under_way = world.start(Call::Read { handle, offset: 0, length: 2_000_000 });
+    let under_way = world.start(Call::read(handle, 0, 2_000_000));
     world.run_for(Duration::from_millis(10));
     world.service.leases_data = false;
     world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Inode(inode) });

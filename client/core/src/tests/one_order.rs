@@ -321,7 +321,14 @@ fn a_write_never_shows_with_the_set_id_bits_that_it_clears() {
         let set = SetAttributes { mode: Some(0o4755), ..SetAttributes::default() };
         world.ask(Call::SetAttributes { inode, set }).expect("changed");
         let handle = open(&mut world, inode);
-        let write = Call::Write { handle, offset, data: "new".into(), clear_set_ids: true, from_cache: false };
+        let write = Call::Write {
+            handle,
+            offset,
+            data: "new".into(),
+            clear_set_ids: true,
+            from_cache: false,
+            is_direct: false,
+        };
         world.at_once(write).expect("written");
         close(&mut world, handle);
         assert_always(&mut world, |world| {

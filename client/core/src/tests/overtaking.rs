@@ -71,7 +71,7 @@ pub(super) fn overwrite(world: &mut World) {
 /// Starts a read. Storage has answered it on return, and the answer takes 400 ms.
 fn slow_read(world: &mut World, handle: HandleId) -> CallId {
     world.hold_chunks = true;
-    let id = world.start(Call::Read { handle, offset: 0, length: 3 });
+    let id = world.start(Call::read(handle, 0, 3));
     world.run_until("the fetch", World::are_reads_held);
     world.delay = Duration::from_millis(400);
     world.release_reads();
@@ -173,7 +173,7 @@ fn a_file_that_is_known_to_be_deleted_fails_each_call_without_a_message() {
     world.run_for(Duration::from_secs(3));
     world.service.inodes.remove(&inode);
     world.ask(set_lock(inode, LOCK.kind)).expect_err("it is gone");
-    for call in [Call::Read { handle, offset: 0, length: 1 }, write_at(handle, 0, "new")] {
+    for call in [Call::read(handle, 0, 1), write_at(handle, 0, "new")] {
         assert_eq!(world.at_once(call), Err(ClientError::Stale));
     }
 }
@@ -538,7 +538,8 @@ fn an_overwrite_waits_for_the_commit_that_clears_the_set_id_bits() {
     let handle = open(&mut world, inode, WRITE);
     world.run_for(Duration::from_secs(3));
     stall_next_mutation(&mut world);
-    let write = Call::Write { handle, offset: 0, data: "new".into(), clear_set_ids: true, from_cache: false };
+    let write =
+        Call::Write { handle, offset: 0, data: "new".into(), clear_set_ids: true, from_cache: false, is_direct: false };
     world.at_once(write).expect("buffered");
     world.run_for(Duration::from_secs(3));
     assert_eq!((world.service.content(inode), world.service.inodes[&inode].attributes.mode), (b"old".into(), 0o4755));

@@ -28,7 +28,9 @@ fn mapped(pages: u64, delegates: bool) -> (World, InodeId, HandleId) {
 fn write_back(world: &mut World, inode: InodeId, handle: HandleId, index: u64) {
     let (offset, data) = (index * PAGE, vec![2; PAGE as usize].into());
     world.at_once(Call::MappedStore { inode, offset, length: PAGE as u32, processes: Vec::new() }).expect("noted");
-    world.ask(Call::Write { handle, offset, data, clear_set_ids: false, from_cache: true }).expect("written");
+    world
+        .ask(Call::Write { handle, offset, data, clear_set_ids: false, from_cache: true, is_direct: false })
+        .expect("written");
 }
 
 fn hand_over(world: &mut World, inode: InodeId, number: u64) {
@@ -195,7 +197,14 @@ fn pages_are_stored_after_the_earlier_writes_to_other_shared_files() {
     // A write-back is the only write that the fake's turns buffer. This one needs a reservation and a size commit.
     let data = vec![3].into();
     world
-        .ask(Call::Write { handle: appender, offset: 0, data, clear_set_ids: false, from_cache: true })
+        .ask(Call::Write {
+            handle: appender,
+            offset: 0,
+            data,
+            clear_set_ids: false,
+            from_cache: true,
+            is_direct: false,
+        })
         .expect("written");
     write_back(&mut world, inode, handle, 0);
     let sync = world.start(Call::Fsync { inode, handle: None, data_only: true });

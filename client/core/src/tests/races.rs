@@ -54,7 +54,7 @@ impl Race {
 
     fn begin_read(&mut self) {
         let (offset, length) = self.range();
-        let id = self.world.start(Call::Read { handle: self.handle, offset, length: length as u32 });
+        let id = self.world.start(Call::read(self.handle, offset, length as u32));
         let expected = self.model[offset as usize..(offset + length) as usize].to_vec();
         self.reads.push(Begun { id, offset, changed: vec![false; expected.len()], expected });
     }
@@ -135,11 +135,11 @@ fn an_answer_from_before_a_write_fills_no_gap_of_a_read_from_after_it() {
     race.world.hold_reads = true;
     let handle = race.handle;
     let inode = race.inode;
-    let early = race.world.start(Call::Read { handle, offset: 0, length: 60_000 });
+    let early = race.world.start(Call::read(handle, 0, 60_000));
     race.world.run_for(Duration::from_millis(5));
     race.world.write(handle, 20_000, vec![9; 10_000]).expect("write");
     race.world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
-    let late = race.world.start(Call::Read { handle, offset: 0, length: 60_000 });
+    let late = race.world.start(Call::read(handle, 0, 60_000));
     race.world.release_reads();
     race.world.wait(early).expect("read");
     let Ok(Reply::Data(data)) = race.world.wait(late) else { panic!("read") };
@@ -154,7 +154,7 @@ fn bytes_that_were_cut_do_not_come_back_with_a_read_from_before() {
     race.world.hold_reads = true;
     let handle = race.handle;
     let inode = race.inode;
-    let early = race.world.start(Call::Read { handle, offset: 0, length: 60_000 });
+    let early = race.world.start(Call::read(handle, 0, 60_000));
     race.world.run_for(Duration::from_millis(5));
     for size in [10_000, 60_000] {
         let set = SetAttributes { size: Some(size), ..SetAttributes::default() };

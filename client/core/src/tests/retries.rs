@@ -66,7 +66,7 @@ fn a_read_that_the_local_member_does_not_serve_goes_to_the_primary_at_once() {
     let begun = world.now;
     let sent = world.sent_chunks;
     world.cut = true;
-    let read = world.start(Call::Read { handle, offset: 500 * 4096, length: 4096 });
+    let read = world.start(Call::read(handle, 500 * 4096, 4096));
     world.run_until("a second attempt", |world| world.sent_chunks == sent + 2);
     world.cut = false;
     world.wait(read).expect("read");

@@ -244,9 +244,7 @@ fn small_files_far_below_a_limit_wait_for_nothing_and_lose_nothing() {
         let mut write = |number: u8| {
             let (inode, handle) = world.create(&format!("f{number}"));
             let data = vec![number; 10_000].into();
-            world
-                .at_once(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })
-                .expect("buffered");
+            world.at_once(Call::write(handle, 0, data)).expect("buffered");
             world.run_for(Duration::from_millis(2));
             world.ask(Call::Release { handle }).expect("closed");
             inode

@@ -359,7 +359,7 @@ fn a_read_shows_nothing_that_was_written_above_a_cut_and_is_not_published() {
         let (inode, handle) = world.create("a");
         world.write(handle, 0, &b"hello"[..]).expect("write");
         world.stat(inode);
-        let read = world.start(Call::Read { handle, offset: 0, length });
+        let read = world.start(Call::read(handle, 0, length));
         // Before storage is asked another host cuts the file, and a third one's write beyond the new end is made and not yet committed.
         let cut = |world: &mut World| {
             world.service.index += 1;
@@ -421,7 +421,7 @@ fn what_is_written_before_it_is_known_what_others_left_goes_to_what_they_left() 
         world.service.holds_volume = true;
         world.service.events.push((1, Event::GrantVolume));
         world.run_until("caching", |w| w.notices.contains(&Notice::VolumeGranted));
-        let read = read_first.then(|| world.start(Call::Read { handle, offset: 0, length: 100 }));
+        let read = read_first.then(|| world.start(Call::read(handle, 0, 100)));
         let write = world.start(write_at(handle, 2, &b"XY"[..]));
         world.service.holds_volume = false;
         world.service.events.push((2, Event::RecallVolume));

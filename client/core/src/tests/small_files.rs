@@ -46,7 +46,7 @@ fn open(world: &mut World, inode: InodeId, mode: OpenMode) -> HandleId {
 /// Returns a file's content, and whether the read had to wait.
 fn read(world: &mut World, inode: InodeId) -> (Vec<u8>, bool) {
     let handle = open(world, inode, OpenMode::default());
-    let id = world.start(Call::Read { handle, offset: 0, length: 4096 });
+    let id = world.start(Call::read(handle, 0, 4096));
     let has_waited = !world.completed.contains_key(&id);
     let Ok(Reply::Data(data)) = world.wait(id) else { panic!("not read") };
     world.ask(Call::Release { handle }).expect("closed");
@@ -81,7 +81,7 @@ fn hold_fetches(world: &mut World, files: &[InodeId]) {
     waits(world, files[..2].iter().copied());
     let handle = open(world, files[2], OpenMode::default());
     world.hold_reads = true;
-    world.start(Call::Read { handle, offset: 0, length: 4096 });
+    world.start(Call::read(handle, 0, 4096));
     world.run_for(Duration::from_millis(1));
     world.hold_reads = false;
     assert_eq!(world.sent_chunks, 6);
@@ -245,7 +245,7 @@ fn a_prefetch_from_a_stuck_group_is_given_up_and_a_read_that_has_joined_it_goes_
     world.service.stuck = Some(groups[stuck]);
     hold_fetches(&mut world, &files);
     let handle = open(&mut world, files[stuck], OpenMode::default());
-    let id = world.start(Call::Read { handle, offset: 0, length: 4096 });
+    let id = world.start(Call::read(handle, 0, 4096));
     world.service.stuck = None;
     world.release_reads();
     let Ok(Reply::Data(data)) = world.wait(id) else { panic!("not read") };

@@ -127,7 +127,7 @@ fn only_a_read_that_keeps_starting_again_holds_back_the_writers_turns() {
         let fetches = world.sent_chunks;
         let read = world.start(match is_search {
             true => Call::Seek { handle, offset: 0, seek: Seek::Data },
-            false => Call::Read { handle, offset: 0, length: 4 },
+            false => Call::read(handle, 0, 4),
         });
         for cut in 1..=cuts {
             world.run_until("it fetches", |world| world.sent_chunks == fetches + cut);

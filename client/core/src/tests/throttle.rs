@@ -38,7 +38,7 @@ fn write(handle: HandleId, data: &'static str) -> Call {
 }
 
 fn write_back(handle: HandleId, data: &'static str) -> Call {
-    Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: true }
+    Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: true, is_direct: false }
 }
 
 fn start_held(world: &mut World, call: Call) -> CallId {

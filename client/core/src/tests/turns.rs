@@ -158,7 +158,7 @@ fn any_other_call_on_the_data_waits_for_the_end_of_the_turn() {
         let mut log = Log::in_turn(seed);
         let id = log.world.start(match call {
             "overwrite" => write(log.plain, 2, 5),
-            "read" => Call::Read { handle: log.plain, offset: 0, length: 5 },
+            "read" => Call::read(log.plain, 0, 5),
             "seek" => Call::Seek { handle: log.plain, offset: 0, seek: Seek::Hole },
             "truncate" => Call::SetAttributes { inode: log.inode, set: truncation.clone() },
             _ => unreachable!("{call}"),
@@ -178,7 +178,7 @@ fn a_turn_that_arrives_beside_a_read_is_returned_unused() {
     log.world.run_until("the turn ends", |world| world.service.turns.as_ref().is_some_and(Vec::is_empty));
     log.world.run_for(Duration::from_millis(1));
     log.world.hold_reads = true;
-    let read = log.world.start(Call::Read { handle: log.plain, offset: 0, length: 5 });
+    let read = log.world.start(Call::read(log.plain, 0, 5));
     let append = log.world.start(write(log.appends, 3, 10));
     log.world.run_until("it is granted", |world| world.service.turns.as_ref().is_some_and(|turns| !turns.is_empty()));
     log.world.wait(append).expect("appended");

@@ -32,9 +32,7 @@ fn an_fsync_waits_for_the_messages_of_its_file() {
     let (inode, handle) = make(&mut world, "file", NewNode::File, Some(WRITE));
     world.ask(Call::Fsync { inode, handle, data_only: false }).expect("the create is committed");
     let data = Bytes::from_static(b"bytes");
-    world
-        .ask(Call::Write { handle: handle.expect("open"), offset: 0, data, clear_set_ids: false, from_cache: false })
-        .expect("buffered");
+    world.ask(Call::write(handle.expect("open"), 0, data)).expect("buffered");
     assert!(waiters(&mut world, fsync(inode)).contains(&Some(CALL)));
 }
 

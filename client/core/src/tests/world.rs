@@ -119,7 +119,7 @@ pub fn config() -> Config {
 }
 
 pub fn write_at(handle: HandleId, offset: u64, data: impl Into<Bytes>) -> Call {
-    Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false }
+    Call::write(handle, offset, data.into())
 }
 
 pub fn name(text: &str) -> FileName {
@@ -532,7 +532,7 @@ impl World {
     }
 
     pub fn read(&mut self, handle: HandleId, offset: u64, length: u32) -> Result<Vec<u8>, ClientError> {
-        match self.ask(Call::Read { handle, offset, length })? {
+        match self.ask(Call::read(handle, offset, length))? {
             Reply::Data(data) => Ok(data.into_bytes().to_vec()),
             other => panic!("read: {other:?}"),
         }

@@ -846,9 +846,9 @@ impl Mutation {
     fn level_6_feature(&self) -> Option<Feature> {
         match self {
             Self::Create { node: NewNode::PlainFile, .. } => Some(Feature::HeldNames),
-            Self::TakeFile { .. } | Self::HonorPageGuards | Self::Guard { guard: Some(Guard::Pages(_)), .. } => {
-                Some(Feature::FileTurns)
-            }
+            Self::TakeFile { .. }
+            | Self::HonorPageGuards
+            | Self::Guard { guard: Some(Guard::Pages(_) | Guard::Overwrites), .. } => Some(Feature::FileTurns),
             Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_6_feature()),
             _ => None,
         }

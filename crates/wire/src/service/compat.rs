@@ -153,7 +153,7 @@ fn knows(caller: &Build, event: &Event) -> bool {
         Event::Limited(_) => caller.speaks(Level::V3),
         // The leader infers this mount's writes from its size commits.
         Event::Watched => caller.speaks(Level::V5),
-        Event::TokenWanted(_) => caller.speaks(Level::V6),
+        Event::TokenWanted(_) | Event::TurnWanted(_) => caller.speaks(Level::V6),
         Event::RecallVolume | Event::GrantVolume | Event::Ended { .. } | Event::RecordLocks => true,
     }
 }

@@ -578,6 +578,9 @@ pub enum Event {
     /// Another mount has tested for the token of this directory: release it, unless a program has the directory locked.
     /// It is sent once, because that mount goes on testing. Its number is 0.
     TokenWanted(InodeId),
+    /// Another mount waits for a turn at this file: finish the overwrites, and clear their guard. It is repeated while that
+    /// mount waits. Its number is 0.
+    TurnWanted(InodeId),
 }
 
 /// The result of a successful request.

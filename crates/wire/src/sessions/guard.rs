@@ -6,8 +6,9 @@
 //! | has it open for writing | running it | `TextBusy` |
 //! | uses it as shared memory, below level 6 | opening it for writing, truncating it, locking it | `Busy` |
 //! | has unfinished stores in some pages, from level 6 | giving those pages to their kernels, if they write the file | `Busy` |
+//! | overwrites it with `O_DIRECT` and without a turn, from level 6 | taking a turn at it | none: they wait until it yields |
 //!
-//! A mount of release 0.5.0 does not ask which pages are guarded. So the last guard has the effect of the one before it on a
+//! A mount of release 0.5.0 does not ask which pages are guarded. So that guard has the effect of shared memory on a
 //! session that has not sent [`HonorPageGuards`](crate::namespace::Mutation::HonorPageGuards).
 //!
 //! A guard is part of the session's open record, and ends with it. Processes of one session never exclude each other:
@@ -36,6 +37,8 @@ pub enum Guard {
     /// Processes have stored into these pages, and have not synced, unlocked or closed the file since. At most
     /// [`GUARDED_RANGES_MAX`]. Has no effect on a file whose own open policy is `shared`.
     Pages(Vec<ByteRange>),
+    /// Its direct overwrites go to storage without a turn. Any number of sessions may have this guard at once.
+    Overwrites,
 }
 
 /// What a session is about to do with a file.
@@ -56,6 +59,7 @@ impl Guard {
     /// Whether this guard of one session blocks another session. `honors_pages`: that one asks which pages are guarded.
     pub fn excludes(&self, intent: Intent, honors_pages: bool) -> bool {
         match (self, intent) {
+            (Self::Overwrites, _) => false,
             (Self::Pages(guarded), Intent::Pages(wanted)) => guarded.iter().any(|pages| pages.overlaps(wanted)),
             (Self::Pages(_), Intent::Open(Access::Write) | Intent::Lock) => !honors_pages,
             (_, Intent::Open(Access::Write)) | (Self::SharedMemory, Intent::Lock) => true,

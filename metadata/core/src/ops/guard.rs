@@ -43,7 +43,7 @@ impl Op<'_, '_> {
     fn in_the_way_of_guard(&self, inode: InodeId, guard: &Guard, is_running: bool) -> Applied<Option<SessionId>> {
         let intent = match guard {
             Guard::Program if is_running => None,
-            Guard::Pages(_) => None,
+            Guard::Pages(_) | Guard::Overwrites => None,
             Guard::Program => Some(Intent::Execute),
             // Exactly the other sessions' shared memory conflicts with both.
             Guard::SharedMemory => Some(Intent::Lock),

@@ -38,7 +38,7 @@ mod xattr;
 
 pub(crate) use keeping::is_kept;
 pub(crate) use length::{in_the_way, reserve_waits};
-pub(crate) use obstacles::{Obstacle, guard_wait, obstacles, policy, writers};
+pub(crate) use obstacles::{Obstacle, guard_wait, obstacles, overwriters, policy, writers};
 pub(crate) use query::answer as query;
 
 use crate::block_pages::BlockMap;

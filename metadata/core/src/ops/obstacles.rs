@@ -79,7 +79,7 @@ pub(crate) fn obstacles(
             (_, Some(Guard::Program)) => Obstacle::Program,
             (_, Some(Guard::SharedMemory)) if !is_opted_out(&row) => Obstacle::SharedMemory,
             (_, Some(Guard::Pages(_))) if !is_opted_out(&row) => Obstacle::Stores,
-            (_, Some(Guard::SharedMemory | Guard::Pages(_)) | None) => continue,
+            (_, Some(Guard::SharedMemory | Guard::Pages(_) | Guard::Overwrites) | None) => continue,
         };
         found.push((other, obstacle));
     }
@@ -126,6 +126,17 @@ pub(super) fn guarded_pages(
         }
     }
     Ok(guarded)
+}
+
+/// The sessions that overwrite a file without a turn.
+pub(crate) fn overwriters(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Vec<SessionId>> {
+    let mut found = Vec::new();
+    for writer in writers(txn, volume, inode)? {
+        if guard_of(txn, volume, inode, writer)? == Some(Guard::Overwrites) {
+            found.push(writer);
+        }
+    }
+    Ok(found)
 }
 
 /// The sessions that have recorded a file as open for writing.

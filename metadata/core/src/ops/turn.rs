@@ -5,13 +5,14 @@
 //! * Other sessions may keep a file open, also for writing. The holder therefore gets only [`Rights::APPEND`], and its
 //!   size reservation is the only one.
 //! * A turn at a whole file has the same rows. After a `TakeTurn`, other sessions have that file open only for reading.
-//!   After a `TakeFile`, they may have it open for writing, and their changes recall the turn first.
+//!   After a `TakeFile`, they may have it open for writing, and their changes recall the turn first. None of them has
+//!   the guard of overwrites.
 
 use super::obstacles::guarded_pages;
-use super::{InodeRow, Op, in_the_way, lease_rows, obstacles, writers};
+use super::{InodeRow, Op, in_the_way, lease_rows, obstacles, overwriters, writers};
 use crate::error::{Applied, Fail};
 use crate::tables::mark;
-use holdfast_types::{InodeId, LogIndex};
+use holdfast_types::{InodeId, LogIndex, check};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{FileLease, FileUse, Reservation, Rights, TurnTerms};
 use holdfast_wire::level::Feature;
@@ -58,7 +59,11 @@ impl Op<'_, '_> {
     /// Applies a `TakeFile` of the log entry `at`.
     pub(super) fn take_file(&mut self, inode: InodeId, terms: TurnTerms, at: LogIndex) -> Applied<Outcome> {
         let row = self.file(inode)?;
-        if self.rights.has(Rights::BUFFER_DATA) || self.leased_elsewhere(inode)?.is_some() {
+        let is_overwritten = overwriters(self.txn, self.volume, inode)?.iter().any(|other| *other != self.session);
+        if self.rights.has(Rights::BUFFER_DATA)
+            || self.leased_elsewhere(inode)?.is_some()
+            || check!("no turn beside parallel overwrites", is_overwritten)
+        {
             return Ok(Outcome::Done);
         }
         let has_lease = self.holds_lease(inode)?;

@@ -26,6 +26,8 @@ const PROGRAM: u8 = b'x';
 const SHARED_MEMORY: u8 = b'm';
 /// The byte for [`Guard::Pages`]. The start and the end of each range follow.
 const PAGES: u8 = b'p';
+/// The byte for [`Guard::Overwrites`].
+const OVERWRITES: u8 = b'o';
 /// Inodes without a name that are open.
 pub(crate) const ORPHAN: u8 = 0x08;
 /// The value of an orphan that never had a name and may be linked.
@@ -94,6 +96,7 @@ pub(crate) fn with_guard(value: &[u8], guard: Option<&Guard>) -> Bytes {
         None => Vec::new(),
         Some(Guard::Program) => vec![PROGRAM],
         Some(Guard::SharedMemory) => vec![SHARED_MEMORY],
+        Some(Guard::Overwrites) => vec![OVERWRITES],
         Some(Guard::Pages(ranges)) => {
             let offsets = ranges.iter().flat_map(|range| [range.start, range.end]);
             std::iter::once(PAGES).chain(offsets.flat_map(u64::to_be_bytes)).collect()
@@ -107,6 +110,7 @@ pub(crate) fn guard_in(value: &[u8]) -> Option<Guard> {
     match value.split_last_chunk::<8>()?.0 {
         [PROGRAM] => Some(Guard::Program),
         [SHARED_MEMORY] => Some(Guard::SharedMemory),
+        [OVERWRITES] => Some(Guard::Overwrites),
         [PAGES, offsets @ ..] => {
             let range =
                 |[start, end]: &[[u8; 8]; 2]| ByteRange::new(u64::from_be_bytes(*start), u64::from_be_bytes(*end));

@@ -41,6 +41,7 @@ mod moves;
 mod namespace;
 mod open_guards;
 mod opens;
+mod overwrites;
 mod partitions;
 mod pauses;
 mod pools;

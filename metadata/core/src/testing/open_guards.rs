@@ -71,6 +71,7 @@ fn a_guard_keeps_out_exactly_what_would_disturb_it() {
     let cases = [
         (Access::Read, Some(Guard::Program), [true, false, true, true]),
         (Access::Write, None, [true, true, false, true]),
+        (Access::Write, Some(Guard::Overwrites), [true, true, false, true]),
         (Access::Write, Some(Guard::SharedMemory), [true, false, false, false]),
         (Access::Write, Some(Guard::Pages(vec![PAGE])), [true, false, false, false]),
     ];
@@ -82,7 +83,7 @@ fn a_guard_keeps_out_exactly_what_would_disturb_it() {
         assert_eq!(intents.map(|intent| may(&mut world, second, inode, intent)), expected, "{held:?}");
         let cut = Mutation::SetAttributes { inode, set: SetAttributes { size: Some(0), ..Default::default() } };
         world.answering.insert(first);
-        assert_eq!(world.mutate(second, cut).is_ok(), held.is_none());
+        assert_eq!(world.mutate(second, cut).is_ok(), matches!(held, None | Some(Guard::Overwrites)));
         world.check();
         world.mutate(first, Mutation::Close { inode, keep_reading: false }).unwrap();
         world.mutate(first, Mutation::Open { inode, access: Access::Read }).unwrap();

@@ -48,7 +48,7 @@ use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::footprint::Footprint;
 use holdfast_wire::level::Feature;
-use holdfast_wire::metadata::{MetadataError, Response};
+use holdfast_wire::metadata::{self, MetadataError, Response};
 use holdfast_wire::namespace::{self, Query};
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::resume::Resume;
@@ -125,7 +125,7 @@ impl VolumesLead {
             vec![
                 (self.lock_waits.holders_wanted(cx), Wanted::Lock),
                 (self.open_waits.openers_wanted(cx), Wanted::Open),
-                (self.leasing.manager().takings().awaited().collect(), Wanted::Change),
+                (self.leasing.manager().holders_wanted(), Wanted::Change),
             ]
         };
         if self.waiting.end_if_replaced(cx, session, holds_wanted) {
@@ -622,7 +622,7 @@ impl VolumesLead {
             && let Response::Outcome(namespace::Outcome::Conflict(Some(held))) = response
             && lock.is_token()
         {
-            self.leasing.want_token(cx, held.session, *inode);
+            self.leasing.want(cx, held.session, metadata::Event::TokenWanted(*inode));
             if lock.is_demanded() {
                 self.lock_waits.refused(session, held.session, cx.ticks);
             }
@@ -776,7 +776,7 @@ impl VolumesLead {
                 (self.lock_waits.holders_wanted(cx), Wanted::Lock),
                 (self.open_waits.openers_wanted(cx), Wanted::Open),
                 (self.leasing.table().blocking_holders(&view(cx)), Wanted::WriteLease),
-                (self.leasing.manager().takings().awaited().collect(), Wanted::Change),
+                (self.leasing.manager().holders_wanted(), Wanted::Change),
             ]
         });
         self.cleaner.tick();

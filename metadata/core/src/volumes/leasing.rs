@@ -47,8 +47,8 @@ pub(super) struct Leasing {
     meters: Meters,
     /// The sessions that know that their volume has a subscriber.
     told_of_feed: BTreeSet<SessionId>,
-    /// The directories whose tokens other sessions want, until the holder's next renewal is answered.
-    wanted_tokens: BTreeMap<SessionId, BTreeSet<InodeId>>,
+    /// The events that ask a session to yield a token or a file, until its next renewal is answered.
+    wanted: BTreeMap<SessionId, Vec<Event>>,
 }
 
 impl Leasing {
@@ -112,9 +112,12 @@ impl Leasing {
         self.wake_renewals(cx, &changed);
     }
 
-    /// Tells a session that another wants its token of a directory.
-    pub(super) fn want_token(&mut self, cx: &mut VolumesContext<'_>, holder: SessionId, directory: InodeId) {
-        self.wanted_tokens.entry(holder).or_default().insert(directory);
+    /// Tells a session that another wants something that it holds.
+    pub(super) fn want(&mut self, cx: &mut VolumesContext<'_>, holder: SessionId, event: Event) {
+        let events = self.wanted.entry(holder).or_default();
+        if !events.contains(&event) {
+            events.push(event);
+        }
         self.wake_renewals(cx, &[holder]);
     }
 
@@ -179,6 +182,7 @@ impl Leasing {
                 cx.refuse(waiter.asker, error);
             }
             Decision::WakeRenewals(sessions) => self.wake_renewals(cx, &sessions),
+            Decision::WantTurn(holder, inode) => self.want(cx, holder, Event::TurnWanted(inode)),
             Decision::Report(report) => cx.out.push(Effect::Report(report)),
         }
     }
@@ -297,7 +301,7 @@ impl Leasing {
         let hold = wait
             && !self.table().has_recalls_to_send(&view(cx), session)
             && !self.inspections.has_unsent(session)
-            && !self.wanted_tokens.contains_key(&session)
+            && !self.wanted.contains_key(&session)
             && !self.meters.has_news(cx, session)
             && (cx.volumes.machine.watched_volume(session).is_none() || self.told_of_feed.contains(&session))
             && self.requests.get(&session).is_none_or(|event| event.is_sent);
@@ -330,8 +334,7 @@ impl Leasing {
             self.told_of_feed.remove(&session);
         }
         requests.extend(is_watched.then_some((0, Event::Watched)));
-        let wanted = self.wanted_tokens.remove(&session).into_iter().flatten();
-        requests.extend(wanted.map(|directory| (0, Event::TokenWanted(directory))));
+        requests.extend(self.wanted.remove(&session).into_iter().flatten().map(|event| (0, event)));
         let renewal = Renewal { grant, recalls, requests, now: cx.stamp() };
         cx.answer(asker, None, Ok(renewal.into_response(seen)));
     }
@@ -352,7 +355,7 @@ impl Leasing {
             |seen: &u64| row.is_none_or(|row| row.phase != Phase::Attached || has_unseen_event(row, *seen));
         if row.is_none() {
             self.told_of_feed.remove(&session);
-            self.wanted_tokens.remove(&session);
+            self.wanted.remove(&session);
         }
         for (waiter, seen) in self.renewing.take_if(session, has_result) {
             self.answer_renewal(cx, waiter, session, seen);

@@ -151,7 +151,7 @@ impl Sim {
     fn reread(&mut self, client: usize, inode: InodeId, slot: u64, times: u32) {
         let Some(handle) = self.live_handle(client, inode).filter(|_| times > 0) else { return };
         self.forget_what_was_read(client);
-        self.call(client, APART, Call::Read { handle, offset: offset_of(slot), length: SLOT_BYTES as u32 });
+        self.call(client, APART, Call::read(handle, offset_of(slot), SLOT_BYTES as u32));
         let next = Waylaid::Rereads { client, inode, slot, times: times - 1 };
         self.world.after(self.director, SOON, Local::Waylay(next));
     }
@@ -285,7 +285,7 @@ impl Sim {
     ) {
         let data = fill(self.record.calls.len() as u64 + 1, slots.clone()).into();
         let offset = offset_of(slots.start);
-        self.call(client, APART, Call::Write { handle, offset, data, clear_set_ids: false, from_cache: false });
+        self.call(client, APART, Call::write(handle, offset, data));
         self.call(client, APART, Call::Fsync { inode, handle: None, data_only: true });
     }
 

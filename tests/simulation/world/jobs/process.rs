@@ -353,13 +353,11 @@ impl Process {
 
     /// Writes at an offset, which a file that is open for appending ignores.
     pub(super) async fn write(&self, file: File, offset: u64, data: Bytes) -> Exit<()> {
-        self.call(Call::Write { handle: file.handle, offset, data, clear_set_ids: false, from_cache: false })
-            .await
-            .map(drop)
+        self.call(Call::write(file.handle, offset, data)).await.map(drop)
     }
 
     pub(super) async fn read(&self, file: File, offset: u64, length: u32) -> Exit<Bytes> {
-        match self.call(Call::Read { handle: file.handle, offset, length }).await? {
+        match self.call(Call::read(file.handle, offset, length)).await? {
             Reply::Data(data) => Ok(data.into_bytes()),
             other => unreachable!("a read returned {other:?}"),
         }

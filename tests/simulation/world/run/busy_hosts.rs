@@ -101,13 +101,7 @@ pub fn run_busy_hosts(seed: u64) -> Result<Outcome, Failure> {
                 inode,
                 set: SetAttributes { uid: Some(number as u32), ..SetAttributes::default() },
             },
-            false => Call::Write {
-                handle: handles[host],
-                offset: 0,
-                data: record(number + 1, 16),
-                clear_set_ids: false,
-                from_cache: false,
-            },
+            false => Call::write(handles[host], 0, record(number + 1, 16)),
         })?;
         let name = |number: u64| FileName::new(format!("f{number}").as_bytes()).expect("a valid name");
         let [Reply::Created { ref attributes, .. }] =

@@ -59,11 +59,7 @@ pub fn run_cached_reads(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, 
             let count = if round == 0 { BLOCKS } else { sim.prng.between(1, BLOCKS as u64) as usize };
             let data = draw_blocks(sim, count);
             content[..data.len()].copy_from_slice(&data);
-            ask(
-                sim,
-                WRITER,
-                Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: false },
-            )?;
+            ask(sim, WRITER, Call::write(handle, 0, data.into()))?;
             ask(sim, WRITER, Call::Fsync { inode, handle: None, data_only: true })?;
             expect(sim, inode, &content)?;
             expect(sim, inode, &content)?;

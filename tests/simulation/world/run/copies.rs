@@ -99,18 +99,14 @@ pub(super) fn make(sim: &mut Sim, host: usize, name: &str, length: u64) -> Resul
     let start = if length > 0 && sim.prng.chance(1, 2) { CHUNK_BYTES - sim.prng.between(1, 60 * KIB) } else { 0 };
     let mut bytes = vec![0; length as usize];
     sim.prng.fill(&mut bytes);
-    ask(
-        sim,
-        host,
-        Call::Write { handle, offset: start, data: bytes.clone().into(), clear_set_ids: false, from_cache: false },
-    )?;
+    ask(sim, host, Call::write(handle, start, bytes.clone().into()))?;
     Ok((Model { inode, name, start, bytes }, handle))
 }
 
 /// A file's bytes from `offset` to its end.
 pub(super) fn read(sim: &mut Sim, host: usize, inode: InodeId, offset: u64) -> Result<Vec<u8>, String> {
     let (_, handle, size) = open(sim, host, Call::Open { inode, mode: OpenMode::default() })?;
-    let read = ask(sim, host, Call::Read { handle, offset, length: size.saturating_sub(offset) as u32 + 1 })?;
+    let read = ask(sim, host, Call::read(handle, offset, size.saturating_sub(offset) as u32 + 1))?;
     ask(sim, host, Call::Release { handle })?;
     if let Reply::Data(data) = read { Ok(data.into_bytes().to_vec()) } else { Err(format!("read {read:?}")) }
 }

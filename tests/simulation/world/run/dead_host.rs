@@ -40,8 +40,7 @@ impl Sim {
         let range = offset as usize..offset as usize + data.len();
         content.resize(content.len().max(range.end), 0);
         content[range].copy_from_slice(&data);
-        self.must(ABSENT, Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false })
-            .map(drop)
+        self.must(ABSENT, Call::write(handle, offset, data.into())).map(drop)
     }
 
     /// Takes a snapshot that may fence, and reads it. The end of the run reads it again.
@@ -105,7 +104,7 @@ impl Sim {
             self.come_to_stay(OTHER)?;
         }
         let handle = self.open_file(OTHER, inode, false)?;
-        let read = self.must(OTHER, Call::Read { handle, offset: 0, length: (REGION * SLOT_BYTES) as u32 })?;
+        let read = self.must(OTHER, Call::read(handle, 0, (REGION * SLOT_BYTES) as u32))?;
         let Reply::Data(data) = read else { return Err(format!("no data: {read:?}")) };
         expect("the volume has every write", data.into_bytes() == content, true)
     }

@@ -88,7 +88,7 @@ fn write_in_group(sim: &mut Sim, writer: usize) -> Result<(HandleId, InodeId), S
 fn open_for_read(sim: &mut Sim, inode: InodeId) -> Result<Call, String> {
     let replies = call(sim, READER, Call::Open { inode, mode: OpenMode::default() })?;
     let [Reply::Opened { handle, .. }] = replies.as_slice() else { return Err(format!("no handle: {replies:?}")) };
-    Ok(Call::Read { handle: *handle, offset: 0, length: SLOT_BYTES as u32 })
+    Ok(Call::read(*handle, 0, SLOT_BYTES as u32))
 }
 
 /// Overwrites the first slot while a member is cut off, which evicts it.

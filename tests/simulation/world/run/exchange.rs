@@ -74,13 +74,7 @@ impl Sim {
         let (files, handles): (Vec<InodeId>, Vec<HandleId>) = made.unzip();
         self.each(hosts, |sim, host| {
             let value = sim.record.calls.len() as u64 + 1;
-            Call::Write {
-                handle: handles[host],
-                offset: 0,
-                data: fill(value, 0..1).into(),
-                clear_set_ids: false,
-                from_cache: false,
-            }
+            Call::write(handles[host], 0, fill(value, 0..1).into())
         })?;
         let first = self.record.calls.len();
         for host in 0..hosts {
@@ -102,7 +96,7 @@ impl Sim {
         let opened: Vec<HandleId> = opened.collect();
         if opened.len() == hosts {
             // The final checks verify the data.
-            self.each(hosts, |_, host| Call::Read { handle: opened[host], offset: 0, length: SLOT_BYTES as u32 })?;
+            self.each(hosts, |_, host| Call::read(opened[host], 0, SLOT_BYTES as u32))?;
             self.release_all(&opened)?;
         }
         self.release_all(&handles)

@@ -60,9 +60,7 @@ impl Job {
             let number = self.written.get() + 1;
             for (host, handle) in files.iter().copied() {
                 let data = number.to_le_bytes().to_vec().into();
-                hands
-                    .call_on(host, Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })
-                    .await?;
+                hands.call_on(host, Call::write(handle, 0, data)).await?;
                 // So that a pause can begin between the two writes.
                 hands.sleep(0, 3).await;
             }

@@ -98,17 +98,14 @@ fn create(sim: &mut Sim, parent: InodeId, text: &str, node: NewNode) -> Result<I
 fn write(sim: &mut Sim, handle: HandleId, slots: Range<u64>) -> Result<Vec<u8>, String> {
     let offset = offset_of(slots.start);
     let data = fill(sim.record.calls.len() as u64 + 1, slots);
-    sim.must(
-        FIRST,
-        Call::Write { handle, offset, data: data.clone().into(), clear_set_ids: false, from_cache: false },
-    )?;
+    sim.must(FIRST, Call::write(handle, offset, data.clone().into()))?;
     Ok(data)
 }
 
 /// Whether the next host finds the list with this content, and the new name.
 fn sees_all(sim: &mut Sim, store: InodeId, list: InodeId, content: &[u8]) -> Result<bool, String> {
     let handle = sim.open_file(NEXT, list, false)?;
-    let read = sim.must(NEXT, Call::Read { handle, offset: 0, length: 2 * SLOT_BYTES as u32 })?;
+    let read = sim.must(NEXT, Call::read(handle, 0, 2 * SLOT_BYTES as u32))?;
     sim.must(NEXT, Call::Release { handle })?;
     let Reply::Data(data) = read else { return Err(format!("no data: {read:?}")) };
     let has_blob = sim.attempt(NEXT, Call::Lookup { parent: store, name: name("blob") })?.is_ok();

@@ -100,10 +100,7 @@ impl Scenario<'_> {
             let range = offset as usize..offset as usize + data.len();
             content.resize(content.len().max(range.end), 0);
             content[range].copy_from_slice(&data);
-            self.ask(
-                WRITER,
-                Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false },
-            )?;
+            self.ask(WRITER, Call::write(handle, offset, data.into()))?;
             self.pause()?;
         }
         Ok(())
@@ -169,7 +166,7 @@ impl Scenario<'_> {
         for _ in 0..5 {
             self.write(handle, 0..1, &mut content)?;
         }
-        let reply = self.ask(READER, Call::Read { handle: reader, offset: 0, length: content.len() as u32 })?;
+        let reply = self.ask(READER, Call::read(reader, 0, content.len() as u32))?;
         if !matches!(reply, Reply::Data(data) if data.pieces.concat() == content) {
             return Err(format!("a reader of {inode} has missed a write"));
         }
@@ -230,7 +227,7 @@ impl Scenario<'_> {
             other => return Err(format!("a lookup returned {other:?}")),
         };
         let handle = self.open(READER, inode, OpenMode::default())?;
-        let reply = self.ask(READER, Call::Read { handle, offset: 0, length: (REGION * SLOT_BYTES) as u32 })?;
+        let reply = self.ask(READER, Call::read(handle, 0, (REGION * SLOT_BYTES) as u32))?;
         self.release(READER, handle)?;
         match reply {
             Reply::Data(data) => Ok(Some(data.into_bytes().to_vec())),

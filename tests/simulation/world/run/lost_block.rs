@@ -131,13 +131,7 @@ impl<'a> Story<'a> {
     }
 
     fn write(&mut self, member: &str, offset: u64, bytes: Vec<u8>) -> Result<Option<ClientError>, String> {
-        self.change(member, |handle| Call::Write {
-            handle,
-            offset,
-            data: bytes.clone().into(),
-            clear_set_ids: false,
-            from_cache: false,
-        })
+        self.change(member, |handle| Call::write(handle, offset, bytes.clone().into()))
     }
 
     fn fill(&mut self, member: &str, block: u64, byte: u8) -> Result<(), String> {
@@ -163,7 +157,7 @@ impl<'a> Story<'a> {
     fn expect(&mut self, member: &str, blocks: &Blocks) -> Result<(), String> {
         let handle = self.open(member, false)?;
         for (block, expected) in (0..).zip(blocks) {
-            let read = Call::Read { handle, offset: block * BLOCK_BYTES, length: BLOCK_BYTES as u32 };
+            let read = Call::read(handle, block * BLOCK_BYTES, BLOCK_BYTES as u32);
             match (self.sim.call_now(read)?, expected) {
                 (Err(ClientError::Damaged), None) => {}
                 (Ok(Reply::Data(data)), Some(byte))

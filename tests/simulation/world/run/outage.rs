@@ -52,7 +52,7 @@ pub(super) fn create(text: &str, node: NewNode) -> Call {
 }
 
 fn read(handle: HandleId) -> Call {
-    Call::Read { handle, offset: 0, length: 2 * SLOT_BYTES as u32 }
+    Call::read(handle, 0, 2 * SLOT_BYTES as u32)
 }
 
 pub(super) fn expect<T: PartialEq + std::fmt::Debug>(what: &str, found: T, wanted: T) -> Result<(), String> {
@@ -102,8 +102,7 @@ impl Sim {
 
     fn write_slot(&mut self, host: usize, handle: HandleId, slot: u64) -> Result<(), String> {
         let data = fill(self.record.calls.len() as u64 + 1, slot..slot + 1).into();
-        self.must(host, Call::Write { handle, offset: offset_of(slot), data, clear_set_ids: false, from_cache: false })
-            .map(drop)
+        self.must(host, Call::write(handle, offset_of(slot), data)).map(drop)
     }
 
     /// Writes a file's first slot durably, and closes it.

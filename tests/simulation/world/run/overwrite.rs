@@ -29,7 +29,7 @@ impl Sim {
     /// Starts a write of the first slot. Returns its record's index and its bytes.
     fn launch_write(&mut self, host: usize, handle: HandleId) -> (usize, Bytes) {
         let data: Bytes = fill(self.record.calls.len() as u64 + 1, 0..1).into();
-        let call = Call::Write { handle, offset: 0, data: data.clone(), clear_set_ids: false, from_cache: false };
+        let call = Call::write(handle, 0, data.clone());
         (self.launch(host, call), data)
     }
 
@@ -39,7 +39,7 @@ impl Sim {
     }
 
     fn holds(&mut self, handle: HandleId, wanted: &[u8]) -> Result<bool, String> {
-        match self.must(RIVAL, Call::Read { handle, offset: 0, length: SLOT_BYTES as u32 })? {
+        match self.must(RIVAL, Call::read(handle, 0, SLOT_BYTES as u32))? {
             Reply::Data(data) => Ok(data.into_bytes() == wanted),
             other => Err(format!("a read has returned {other:?}")),
         }

@@ -127,7 +127,7 @@ fn look_up(writer: usize) -> Call {
 }
 
 fn read(inode: InodeId, handle: HandleId) -> [Call; 3] {
-    [Call::GetAttributes { inode }, Call::Read { handle, offset: 0, length: 4096 }, Call::Release { handle }]
+    [Call::GetAttributes { inode }, Call::read(handle, 0, 4096), Call::Release { handle }]
 }
 
 /// Lets each program open its file some more times.

@@ -118,7 +118,7 @@ pub fn run_limited_hosts(seed: u64) -> Result<Outcome, Failure> {
         let handles = open_log(sim, HOSTS)?;
         let append = |host: usize, number: u64| {
             let data = record(number + 1, 16);
-            Call::Write { handle: handles[host], offset: 0, data, clear_set_ids: false, from_cache: false }
+            Call::write(handles[host], 0, data)
         };
         for per_second in [20, 60] {
             set_limit(sim, Resource::Requests, per_second)?;

@@ -75,7 +75,7 @@ impl Sim {
         slots: Range<u64>,
     ) -> Result<Option<Waiting>, String> {
         let (offset, data) = (offset_of(slots.start), fill(self.record.calls.len() as u64 + 1, slots));
-        let write = Call::Write { handle, offset, data: data.clone().into(), clear_set_ids: false, from_cache: false };
+        let write = Call::write(handle, offset, data.clone().into());
         let waiting = self.change(tree, &[text], write)?.err();
         if let Some(content) = tree.files.entry(name(text)).or_insert(Some(Vec::new())) {
             let range = offset as usize..offset as usize + data.len();
@@ -139,7 +139,7 @@ impl Sim {
         let mut found = BTreeMap::new();
         for entry in entries {
             let handle = self.open_file(READER, entry.inode, false)?;
-            let read = self.must(READER, Call::Read { handle, offset: 0, length: (REGION * SLOT_BYTES) as u32 })?;
+            let read = self.must(READER, Call::read(handle, 0, (REGION * SLOT_BYTES) as u32))?;
             let Reply::Data(data) = read else { return Err(format!("no data: {read:?}")) };
             found.insert(entry.name, data.into_bytes().to_vec());
             self.must(READER, Call::Release { handle })?;
@@ -244,7 +244,7 @@ impl Sim {
             }
         }
         expect("files that were removed", found.into_keys().collect(), Vec::new())?;
-        self.must(READER, Call::Read { handle: following, offset: 0, length: (REGION * SLOT_BYTES) as u32 }).map(drop)
+        self.must(READER, Call::read(following, 0, (REGION * SLOT_BYTES) as u32)).map(drop)
     }
 
     fn disturb(

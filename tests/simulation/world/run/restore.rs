@@ -194,7 +194,7 @@ impl History<'_> {
         let (handle, mut node, mut is_lost) = (self.open(file.inode, false)?, Node::new(Look::shown(file)), false);
         node.facts.size = file.size;
         for (data, window) in node.data.iter_mut().zip(windows(file.size)) {
-            let call = Call::Read { handle, offset: window.start, length: (window.end - window.start) as u32 };
+            let call = Call::read(handle, window.start, (window.end - window.start) as u32);
             match self.sim.call_now(call)? {
                 Ok(Reply::Data(read)) => *data = read.into_bytes().into(),
                 Err(ClientError::Damaged) => is_lost = true,

@@ -36,7 +36,7 @@ fn write_file(sim: &mut Sim, parent: InodeId, name: FileName) -> Result<InodeId,
         return Err("a create returned no handle".into());
     };
     let data = fill(sim.record.calls.len() as u64 + 1, 0..1).into();
-    ask(sim, WRITER, Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })?;
+    ask(sim, WRITER, Call::write(handle, 0, data))?;
     ask(sim, WRITER, Call::Release { handle })?;
     Ok(attributes.inode)
 }

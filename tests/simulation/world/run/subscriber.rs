@@ -79,7 +79,7 @@ impl History {
         let texts = [format!("new-{number}"), format!("saved-{number}")];
         let (inode, handle) = sim.opening(WRITER, create(&texts[0], NewNode::File))?;
         let data = fill(sim.record.calls.len() as u64 + 1, 0..1).into();
-        sim.must(WRITER, Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })?;
+        sim.must(WRITER, Call::write(handle, 0, data))?;
         sim.must(WRITER, Call::Flush { handle })?;
         sim.must(WRITER, Call::Release { handle })?;
         let [from, to] = texts.map(|text| Name { parent: InodeId::ROOT, name: name(&text) });

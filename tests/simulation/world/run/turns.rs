@@ -37,11 +37,7 @@ impl Turns {
         let (begun, slot) = (sim.world.now(), self.slots);
         let data = fill(sim.record.calls.len() as u64 + 1, slot..slot + 1).into();
         let handle = self.handles[host];
-        call(
-            sim,
-            host,
-            Call::Write { handle, offset: slot * SLOT_BYTES, data, clear_set_ids: false, from_cache: false },
-        )?;
+        call(sim, host, Call::write(handle, slot * SLOT_BYTES, data))?;
         self.slots += 1;
         Ok(sim.world.now().since(begun))
     }
@@ -87,11 +83,7 @@ fn append_at_once(sim: &mut Sim) -> Result<(), String> {
             if newest[host].is_none_or(|call| sim.record.calls[call].returned.is_some()) {
                 let number = sim.record.calls.len();
                 let data = record(number as u64 + 1, 16);
-                sim.call(
-                    host,
-                    0,
-                    Call::Write { handle: handles[host], offset: 0, data, clear_set_ids: false, from_cache: false },
-                );
+                sim.call(host, 0, Call::write(handles[host], 0, data));
                 newest[host] = Some(number);
             }
         }
@@ -183,7 +175,7 @@ pub fn run_reopening(seed: u64) -> Result<Outcome, Failure> {
             }
             call(sim, 0, Call::Release { handle })?;
             if round % WRITES_PER_READ == 0 {
-                call(sim, 1, Call::Read { handle: reader, offset: size - SLOT_BYTES, length: SLOT_BYTES as u32 })?;
+                call(sim, 1, Call::read(reader, size - SLOT_BYTES, SLOT_BYTES as u32))?;
             }
             sim.advance(Duration::from_millis(15))?;
         }

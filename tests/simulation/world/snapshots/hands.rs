@@ -414,7 +414,7 @@ impl Hands {
         while let Some(bytes) = left.pop() {
             let (offset, length) = (bytes.start, (bytes.end - bytes.start) as u32);
             let block_end = (offset / BLOCK_BYTES + 1) * BLOCK_BYTES;
-            match self.bytes(Call::Read { handle, offset, length }).await {
+            match self.bytes(Call::read(handle, offset, length)).await {
                 Ok(data) if data.len() == length as usize => node.write(offset, &data),
                 Ok(data) => return Err(Stop::Wrong(format!("{} bytes in {bytes:?} of {attributes:?}", data.len()))),
                 Err(Stop::BlockLost) if self.album().excuses.is_lost(inode) => lost.push(Lost::whole(inode)),
@@ -483,7 +483,7 @@ impl Hands {
             _ => {
                 let data = fill(number, run);
                 node.write(offset, &data);
-                Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false }
+                Call::write(handle, offset, data.into())
             }
         };
         self.call(call).await?;

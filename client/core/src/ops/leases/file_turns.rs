@@ -1,5 +1,6 @@
 //! From feature level 6, a mount that has a file open for writing reads and changes it only under a lease. If other hosts
-//! have the file open too, that lease is a turn. `docs/design/leases.md` gives the reasons.
+//! have the file open too, that lease is a turn. [Direct calls](super::direct_io) are the exception.
+//! `docs/design/leases.md` gives the reasons.
 //!
 //! ```text
 //! a call waits ──TakeFile──▶ held ──recalled, or idle: Notice::HandOver──▶ handed over ──all is committed──▶ released
@@ -9,13 +10,14 @@
 //!   the kernel needs them served. No call uses it afterwards.
 //! * A turn allows only the use that was asked for, because each use takes something else from the file's other holders.
 
+use super::direct_io::{self, Path};
 use super::hand_overs::is_configured;
 use super::{lease, mappings};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::error::ClientError;
 use crate::file::{Delay, File, Files, Mappings, Space};
 use crate::ops::caching::cache;
-use crate::ops::state::context::{Context, FileData};
+use crate::ops::state::context::{Context, FileData, Sharing};
 use crate::ops::state::purpose::Purpose;
 use crate::ops::state::requester::Requester;
 use crate::sink::{Sink, Timer, WaitFor};
@@ -46,10 +48,11 @@ fn need_of(files: &Files, call: &Call) -> Option<(InodeId, FileUse)> {
 pub(in crate::ops) fn admit(
     cx: &mut Requester<'_>,
     files: &mut Files,
-    mappings: &Mappings,
+    sharing: &mut Sharing,
     id: CallId,
     call: Call,
 ) -> Option<Call> {
+    let Sharing { mappings, guards, .. } = sharing;
     if !is_configured(cx.config) || !cx.session.is_live() || cx.leases.has(Scope::Volume, Rights::BUFFER_DATA) {
         return Some(call);
     }
@@ -62,7 +65,11 @@ pub(in crate::ops) fn admit(
         let may_use = mappings.delayed_recall(inode).is_some() && !mappings.is_handed_over(inode);
         (mappings.volume_progress_at.is_some() && !may_use).then_some(WaitFor::VolumeRelease)
     } else {
-        (!use_lease(cx, files, mappings, inode, usage, &call)).then_some(WaitFor::Turn(inode))
+        match direct_io::choose(cx, files, guards, inode, &call) {
+            Path::InTurn => (!use_lease(cx, files, mappings, inode, usage, &call)).then_some(WaitFor::Turn(inode)),
+            Path::AfterGuard => Some(WaitFor::Guard(inode)),
+            Path::Parallel => None,
+        }
     };
     let Some(awaited) = awaited.filter(|_| check!("a call waits for its file's turn")) else { return Some(call) };
     cx.sink.calls.park(awaited, id, call);

@@ -8,7 +8,7 @@
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{File, Files, Guards, Record};
+use crate::file::{Backlog, File, Files, Guards, Record};
 use crate::ops::caching::cache;
 use crate::ops::names::open_wait;
 use crate::ops::state::context::Sharing;
@@ -134,6 +134,7 @@ pub(in crate::ops) fn on_answer(
                 sharing.mappings.clear_stores(inode);
             }
             sharing.guards.set_pages(inode, &[]);
+            sharing.guards.set_overwrites(inode, false);
             sharing.guards.on_refused(inode);
             if let Some(ExecuteCall { id, handle }) = caller {
                 open_wait::begin(cx, id, Call::Execute { handle }, inode, Intent::Execute);
@@ -175,6 +176,10 @@ pub(in crate::ops) fn advance(cx: &mut Requester<'_>, files: &mut Files, guards:
         return;
     }
     let guard = guards.needed(inode);
+    let is_writing_through = |file: &File| file.mode().is_through() && file.backlog() <= Backlog::Changes;
+    if guard.is_none() && check!("a guard outlasts the overwrites under it", file.is_some_and(is_writing_through)) {
+        return;
+    }
     let awaits_open_record = file.is_some_and(File::is_unrecorded) && !cx.leases.covers(inode, Rights::OPEN);
     let is_covered = cx.leases.has(inode, Rights::OPEN) || (awaits_open_record && has_no_writers(cx, inode));
     if guard.is_none() || !is_covered {

@@ -8,6 +8,7 @@
 //! | [`turns`] | takes turns on a directory, or on the end of a file |
 //! | [`beside_readers`] | takes a turn at a file that other hosts have open for reading |
 //! | [`file_turns`] | takes a lease for each use of a file that is open for writing |
+//! | [`direct_io`] | lets direct reads and overwrites go without a turn |
 //! | [`hand_overs`] | has the shell take a file from the kernel before its lease ends |
 //! | [`guards`] | takes guards, and keeps the service's record of them in step |
 //! | [`page_guards`] | keeps pages with unfinished stores from other hosts |
@@ -16,6 +17,7 @@
 
 pub(super) mod acquire;
 pub(super) mod beside_readers;
+pub(super) mod direct_io;
 pub(super) mod file_turns;
 pub(super) mod guards;
 pub(super) mod hand_overs;

@@ -53,10 +53,6 @@ pub(in crate::ops) fn on_handed_over(now: Instant, sharing: &mut Sharing, inode:
     sharing.guards.set_pages(inode, sharing.stores.pages(inode));
 }
 
-pub(in crate::ops) fn on_sync(files: &mut Files, sharing: &mut Sharing, inode: InodeId) {
-    finish(files, sharing, inode);
-}
-
 /// A program closes a descriptor, or ends its last use of one. Another program that has the file locked may go on.
 pub(in crate::ops) fn on_close(files: &mut Files, sharing: &mut Sharing, handle: HandleId) {
     if let Some((inode, mode)) = files.handle(handle)
@@ -129,7 +125,8 @@ fn is_last_user(held: &[Lock], unlock: &Lock, length: u64) -> bool {
     held.iter().all(is_own) || held.iter().any(|lock| is_own(lock) && excludes_others(lock))
 }
 
-fn finish(files: &mut Files, sharing: &mut Sharing, inode: InodeId) {
+/// A sync, an unlock or a close has followed a file's stores.
+pub(in crate::ops) fn finish(files: &mut Files, sharing: &mut Sharing, inode: InodeId) {
     if sharing.stores.finish(inode) {
         sharing.guards.set_pages(inode, &[]);
         files.touch(inode);

@@ -42,7 +42,7 @@ pub(in crate::ops) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: Cal
     let Some((inode, call)) = admit(cx.sink, &mut data.files, id, call) else { return };
     let now = cx.now();
     let caches_all = cx.leases.may(inode, Rights::CACHE_ALL, now);
-    if let Call::Read { handle, offset, length } = call {
+    if let Call::Read { handle, offset, length, .. } = call {
         let lease = cache::data_lease(cx, &mut data.files, inode);
         if caches_all || lease.is_some() {
             return begin(cx, data, id, ReadCall { handle, offset, length }, lease, false);
@@ -72,7 +72,7 @@ pub(in crate::ops) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: Cal
 /// Continues a read or a search whose file has just been refreshed.
 pub(in crate::ops) fn on_size(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, call: Call) {
     match cx.sink.calls.is_pending(id).then(|| admit(cx.sink, &mut data.files, id, call)).flatten() {
-        Some((inode, Call::Read { handle, offset, length })) => {
+        Some((inode, Call::Read { handle, offset, length, .. })) => {
             let lease = cache::data_lease(cx, &mut data.files, inode);
             begin(cx, data, id, ReadCall { handle, offset, length }, lease, false);
         }

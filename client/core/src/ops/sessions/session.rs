@@ -9,7 +9,7 @@ use crate::file::Space;
 use crate::journal::{SESSION, SessionRecord};
 use crate::lease::{Phase, Session, TurnStage};
 use crate::lock::Locks;
-use crate::ops::leases::{lease, lock, recall};
+use crate::ops::leases::{direct_io, lease, lock, recall};
 use crate::ops::state::context::{Context, FileData, PendingWrites, Sharing};
 use crate::ops::state::purpose::{Purpose, SessionPurpose, Tagged};
 use crate::rpc::{MetadataRpc, backoff};
@@ -209,6 +209,7 @@ pub(in crate::ops) fn on_renewed(
             }
             Directive::RecordLocks(number) => lock::on_inspection(cx, data, sharing, number),
             Directive::YieldToken(directory) => cx.sink.notify(Notice::TokenWanted { directory }),
+            Directive::YieldFile(inode) => direct_io::on_wanted(&mut data.files, inode),
             Directive::End(reason) => return Err(End::Ended(reason)),
         }
     }

@@ -129,7 +129,7 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     let is_store_after_close = data.files.is_store_after_close(&call);
     let stamp = cx.stamp();
     let now = cx.now();
-    let Call::Write { handle, offset, data: bytes, clear_set_ids, from_cache } = call else { return };
+    let Call::Write { handle, offset, data: bytes, clear_set_ids, from_cache, .. } = call else { return };
     let Some((file, mode)) = data.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     let offset = if mode.append { file.length() } else { offset };

@@ -7,7 +7,7 @@ use crate::api::Counters;
 use crate::command::{Taking, VolumesCommand};
 use crate::replies::Waiter;
 use crate::report::Report;
-use holdfast_types::{LogIndex, SessionId, VolumeId};
+use holdfast_types::{InodeId, LogIndex, SessionId, VolumeId};
 use holdfast_wire::lease::Release;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
@@ -37,6 +37,8 @@ pub(crate) enum Decision {
     RefuseQuery(Waiter, MetadataError),
     /// Answer the pending renewals of these sessions, which delivers their recalls.
     WakeRenewals(Vec<SessionId>),
+    /// Ask a session to end its parallel overwrites of a file.
+    WantTurn(SessionId, InodeId),
     /// Report how long a recall took.
     Report(Report),
 }

@@ -18,6 +18,7 @@ use super::cooldowns::Cooldowns;
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
 use super::lapses::Lapses;
+use super::overwrites;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
 use super::searches::Searches;
 use super::table::{Lease, LeaseTable, RecallRequest};
@@ -31,7 +32,7 @@ use crate::ops::{find_inode, obstacles};
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::session::Phase;
-use holdfast_types::{FileName, InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId, check};
+use holdfast_types::{FileName, InjectedBug, InodeId, Instant, LogIndex, SessionId, Timestamp, VolumeId, check};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Grant, Leased, Recall, Release, Rights, Scope};
@@ -90,6 +91,14 @@ impl LeaseManager {
         &self.takings
     }
 
+    /// Each session that must be heard or yield before another may use a file, with that one and the start of its wait.
+    pub(crate) fn holders_wanted(&self) -> Vec<(SessionId, (SessionId, Instant))> {
+        let overwriters = self.queue.mutations().flat_map(|waiting| {
+            waiting.overwriters.keys().map(|holder| (*holder, (waiting.request.session, waiting.recalled_at)))
+        });
+        self.takings.awaited().chain(overwriters).collect()
+    }
+
     /// What takers are waiting to take from a holder, with what is held below the directories among that.
     pub(crate) fn wanted_from(&self, holder: SessionId) -> impl Iterator<Item = Taking> + '_ {
         self.takings.wanted_from(holder).flat_map(|(session, place, by)| {
@@ -131,6 +140,7 @@ impl LeaseManager {
             recalled_at: view.now,
             blocked_on: None,
             awaits_holder: false,
+            overwriters: BTreeMap::new(),
         };
         self.advance(view, new, is_withheld, out);
     }
@@ -139,7 +149,7 @@ impl LeaseManager {
     pub(crate) fn take_mutations(&mut self) -> Vec<WaitingMutation> {
         let mut all = self.queue.take_mutations(|_| true);
         // After a turn's grant, any other mutation would have to recall it.
-        all.sort_by_key(|waiting| waiting.request.turn_at().is_some());
+        all.sort_by_key(|waiting| waiting.request.queues_for_turn());
         all
     }
 
@@ -165,6 +175,8 @@ impl LeaseManager {
             self.drop_contended(view, &mut waiting.request, is_withheld);
             // It asks even if a lease is in the way, so that a fence for that lease records the taking.
             let takes = self.taking_arbiter(view).ask(&waiting.request, out);
+            let must_wait = overwrites::must_wait(view, &self.queue, &mut waiting, out);
+            let takes = takes.filter(|_| !must_wait);
             waiting.awaits_holder = takes.is_none();
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
             waiting.blocked_on = self
@@ -385,7 +397,7 @@ impl LeaseManager {
     /// Recalls the lease that a mutation waits for. A request for a turn lets the present turn have its time first.
     fn recall_for(&mut self, view: &View<'_>, request: &MutationRequest, place: Place, out: &mut Decisions<'_>) {
         let is_young = self.changes.is_granting_other(request.session, place) || self.turns.is_young(place, view.now);
-        if !(is_young && request.turn_at().is_some()) {
+        if !(is_young && request.queues_for_turn()) {
             self.recall_inode(view, place, Some(request.session), out);
         }
     }

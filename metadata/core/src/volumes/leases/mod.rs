@@ -24,6 +24,7 @@ mod grants;
 mod holds;
 mod lapses;
 mod manager;
+mod overwrites;
 mod queue;
 mod searches;
 mod table;

@@ -7,6 +7,7 @@ use crate::command::VolumesCommand;
 use crate::replies::Waiter;
 use holdfast_types::{InodeId, Instant, Sequence, SessionId};
 use holdfast_wire::admin::Holding;
+use holdfast_wire::guard::Guard;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::namespace::{Mutation, Query};
 use std::collections::BTreeMap;
@@ -81,6 +82,17 @@ impl MutationRequest {
         if let Mutation::TakeFile { inode, .. } = self.mutation()? { Some(*inode) } else { None }
     }
 
+    /// The file that it asks to overwrite without a turn.
+    pub(super) fn overwrites(&self) -> Option<InodeId> {
+        let Mutation::Guard { inode, guard: Some(Guard::Overwrites), .. } = self.mutation()? else { return None };
+        Some(*inode)
+    }
+
+    /// Whether it lets the present turn have its time, and goes behind the other requests for that inode.
+    pub(super) fn queues_for_turn(&self) -> bool {
+        self.turn_at().or(self.overwrites()).is_some()
+    }
+
     /// The files whose ends it reserves or sets. It waits while another session may be writing there.
     pub(crate) fn needs_ends_of(&self) -> Vec<InodeId> {
         match self.mutation() {
@@ -109,6 +121,8 @@ pub(crate) struct WaitingMutation {
     pub(super) blocked_on: Option<Place>,
     /// It waits to hear from a session that holds one of its files.
     pub(super) awaits_holder: bool,
+    /// The sessions whose overwrites must end before its turn, each with the tick at which it was last asked.
+    pub(super) overwriters: BTreeMap<SessionId, u64>,
 }
 
 impl WaitingMutation {

@@ -243,7 +243,7 @@ impl History<'_> {
         let file = self.file(volume, inode);
         file.has_holes |= offset > file.now().facts.size;
         file.change(|node| node.write(offset, &data));
-        self.call(Call::Write { handle, offset, data, clear_set_ids: false, from_cache: false }).map(drop)
+        self.call(Call::write(handle, offset, data)).map(drop)
     }
 
     pub(super) fn truncate(&mut self, (volume, inode): (VolumeId, InodeId), size: u64) -> Result<(), String> {

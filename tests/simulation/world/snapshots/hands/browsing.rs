@@ -56,7 +56,7 @@ impl Hands {
             let Some(Reply::Opened { handle, attributes, .. }) = opened else { return Ok(None) };
             let bytes = self.prng.pick(&windows(attributes.size)).clone();
             let (offset, length) = (bytes.start, bytes.end.saturating_sub(bytes.start));
-            let read = Call::Read { handle, offset, length: length as u32 };
+            let read = Call::read(handle, offset, length as u32);
             let Some(Reply::Data(data)) = self.on_browser(Want::Call(read)).await? else { return Ok(None) };
             if data.into_bytes() != node.bytes(offset, length) {
                 return Err(format!("a browser read other bytes in {bytes:?} of {inode} than its snapshot has"));

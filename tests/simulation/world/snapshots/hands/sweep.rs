@@ -31,8 +31,7 @@ impl Hands {
         for inode in files.into_values() {
             let (handle, data) = (self.open(inode, true).await?, fill(1, 0..1));
             image.node(inode).write(0, &data);
-            self.call(Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: false })
-                .await?;
+            self.call(Call::write(handle, 0, data.into())).await?;
             self.call(Call::Release { handle }).await?;
         }
         self.call(Call::SyncAll).await?;
