@@ -7,6 +7,7 @@ Each line of input names a check. The answer is `passed`, or the reason for a fa
 
 import contextlib
 import ctypes
+import fcntl
 import mmap
 import multiprocessing
 import os
@@ -59,10 +60,11 @@ def opened_on_both(hosts, name, content, flags):
             os.close(file)
 
 
-def a_mapped_page_erases_no_other_hosts_write(*hosts):
+def a_mapped_page_erases_no_other_hosts_write(*hosts, flags=0):
     records = [b"%7d\n" % number for number in range(40)]
     is_done = FORK.Event()
     with opened_on_both(hosts, "table", bytes(2 * PAGE), os.O_RDWR) as (mapper, writer):
+        fcntl.fcntl(writer, fcntl.F_SETFL, flags)
 
         def count():
             with mmap.mmap(mapper, 0) as pages:
@@ -84,6 +86,22 @@ def a_mapped_page_erases_no_other_hosts_write(*hosts):
         stores, _ = side_by_side(count, write)
         for file in mapper, writer:
             assert os.pread(file, 8 + 8 * len(records), 0) == stores.to_bytes(8) + b"".join(records)
+
+
+def a_mapped_page_erases_no_direct_write(*hosts):
+    a_mapped_page_erases_no_other_hosts_write(*hosts, flags=os.O_DIRECT)
+
+
+def direct_overwrites_of_both_hosts_are_read_at_once(*hosts):
+    with opened_on_both(hosts, "disk", bytes(2 * PAGE), os.O_RDWR | os.O_DIRECT) as files:
+
+        def overwrite(host):
+            for number in range(1, 200):
+                block = bytes([number]) * PAGE
+                os.pwrite(files[host], block, host * PAGE)
+                assert os.pread(files[1 - host], PAGE, host * PAGE) == block
+
+        side_by_side(lambda: overwrite(0), lambda: overwrite(1))
 
 
 def hosts_that_store_into_one_page_lose_nothing(*hosts):

@@ -5,8 +5,10 @@ use std::process::Command;
 use holdfast_tests::command::repository;
 use holdfast_tests::{Cluster, Options, Told, can_mount};
 
-const CHECKS: [&str; 11] = [
+const CHECKS: [&str; 13] = [
     "a_mapped_page_erases_no_other_hosts_write",
+    "a_mapped_page_erases_no_direct_write",
+    "direct_overwrites_of_both_hosts_are_read_at_once",
     "hosts_that_store_into_one_page_lose_nothing",
     "long_appends_stay_whole",
     "long_overwrites_stay_whole",

@@ -233,7 +233,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         }
         Call::Release { handle } => {
             page_guards::on_close(&mut data.files, sharing, handle);
-            cx.sink.complete(id, data.files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done))
+            close::release(cx, &mut data.files, writes, id, handle);
         }
         Call::Read { handle, offset: 0, .. } => {
             read::start(&mut cx.requester(), data, id, call);

@@ -65,6 +65,7 @@ fn advance_recovery(mount: &mut Mount) {
     // A resume may end by starting a recovery.
     resume::advance(cx, data, &mut writes.staging, &mut writes.losses, &mut sharing.locks);
     recover::advance(cx, data, &writes.staging, sharing);
+    close::finish_late_releases(cx, &mut data.files, writes);
 }
 
 /// Sends the requests that depend on all that the calls and files of a round have done.

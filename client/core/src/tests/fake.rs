@@ -108,6 +108,8 @@ pub struct Service {
     pub detached: bool,
     /// A resume is admitted, and told that no mutation from this sequence on was applied.
     pub resumes: Option<Sequence>,
+    /// That of the last resume.
+    pub claim: Claim,
     /// The answer to a request for the write leases of a replay. Without one, that is refused.
     pub regained: Option<Regained>,
     /// The write leases that a recovery finds.
@@ -242,6 +244,7 @@ impl Service {
             change_waits: 0,
             detached: false,
             resumes: None,
+            claim: Claim::default(),
             regained: None,
             regained_leases: Vec::new(),
             nonce: 0,
@@ -650,7 +653,10 @@ impl Service {
                 self.use_report = Some(report.clone());
                 Response::Done
             }
-            Request::Resume(resume) | Request::ResumeV2(resume, _) => return Some(self.resume(&resume.claim)),
+            Request::Resume(resume) | Request::ResumeV2(resume, _) => {
+                self.claim = resume.claim.clone();
+                return Some(self.resume(&resume.claim));
+            }
             Request::Detach => {
                 self.detached = true;
                 Response::Done

@@ -7,6 +7,7 @@ use holdfast_types::{InodeId, Sequence};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::NewNode;
+use holdfast_wire::open::Access;
 use std::time::Duration;
 
 pub(super) const DROPPED: Result<Reply, ClientError> = Err(ClientError::Dropped);
@@ -63,6 +64,23 @@ fn every_writer_and_the_next_syncs_hear_of_dropped_data() {
     let quarantined =
         |notice: &Notice| matches!(notice, Notice::Dropped { lost, .. } if lost[0].pieces[0].1 == b"new"[..]);
     assert!(world.notices.iter().any(quarantined), "{:?}", world.notices);
+}
+
+#[test]
+fn a_file_that_is_closed_after_the_time_to_live_is_claimed_and_then_closed() {
+    for (silence, is_claimed) in [(1, false), (11, true)] {
+        let mut world = early(1, false);
+        let (inode, _) = make(&mut world, "db", NewNode::File, None);
+        let handle = open(&mut world, inode);
+        world.ask(Call::SyncAll).expect("durable");
+        world.cut = true;
+        world.run_for(Duration::from_secs(silence));
+        assert_eq!(world.at_once(Call::Release { handle }), DONE);
+        end(&mut world, Sequence(u64::MAX));
+        assert_eq!(world.ask(fsync(ROOT, None)), DONE);
+        assert_eq!(world.service.claim.open.contains(&(inode, Access::Write)), is_claimed);
+        assert_eq!(world.read(handle, 0, 1), Err(ClientError::BadHandle));
+    }
 }
 
 #[test]

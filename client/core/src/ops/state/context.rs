@@ -17,6 +17,7 @@
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::call::CallId;
+use crate::call::HandleId;
 use crate::config::Config;
 use crate::feed::Feed;
 use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space, Stores};
@@ -119,6 +120,8 @@ pub(crate) struct PendingWrites {
     pub sizes: SizeBatch,
     pub pause: Pause,
     pub losses: MountLosses,
+    /// The writers' handles that programs have released while the session may have ended. No new one opens meanwhile.
+    pub late_releases: Vec<HandleId>,
 }
 
 impl PendingWrites {
@@ -130,6 +133,7 @@ impl PendingWrites {
             sizes: SizeBatch::default(),
             pause: Pause::default(),
             losses: MountLosses::default(),
+            late_releases: Vec::new(),
         }
     }
 }

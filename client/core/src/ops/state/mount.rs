@@ -39,6 +39,7 @@ impl Mount {
         std::mem::swap(&mut self.cx.sink, &mut old.cx.sink);
         std::mem::swap(&mut self.cx.notes, &mut old.cx.notes);
         std::mem::swap(&mut self.writes.losses, &mut old.writes.losses);
+        std::mem::swap(&mut self.writes.late_releases, &mut old.writes.late_releases);
         std::mem::swap(&mut self.sharing.guards, &mut old.sharing.guards);
         self.sharing.guards.on_session_ended();
         self.sharing.feed = old.sharing.feed.after_session();

@@ -16,10 +16,44 @@ use crate::ops::state::context::{Context, FileData, PendingWrites};
 use crate::ops::state::purpose::{FilePurpose, Purpose};
 use crate::ops::state::requester::Requester;
 use crate::sink::{Sink, WaitFor};
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, check};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, SizeCommit};
+
+/// Starts `Call::Release`. After a silence of the session's whole time to live, another host may have taken the file while it
+/// was still open. A writer's handle then stays, so that a resume claims it. Otherwise a zombie would get back in by closing
+/// its files, and could open them again.
+pub(in crate::ops) fn release(
+    cx: &mut Context,
+    files: &mut Files,
+    writes: &mut PendingWrites,
+    id: CallId,
+    handle: HandleId,
+) {
+    let is_writer = files.handle(handle).is_some_and(|(_, mode)| mode.write);
+    if check!("a late close leaves its file claimed", is_writer && may_be_fenced(cx)) {
+        writes.late_releases.push(handle);
+        return cx.sink.complete(id, Ok(Reply::Done));
+    }
+    cx.sink.complete(id, files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done));
+}
+
+fn may_be_fenced(cx: &Context) -> bool {
+    cx.session.is_live() && cx.leases.session_left(cx.now()).is_zero()
+}
+
+/// Removes those handles once the session has been renewed, or the mount has resumed.
+pub(in crate::ops) fn finish_late_releases(cx: &mut Context, files: &mut Files, writes: &mut PendingWrites) {
+    if !cx.session.is_attached() || cx.is_recovering() || may_be_fenced(cx) {
+        return;
+    }
+    for handle in std::mem::take(&mut writes.late_releases) {
+        writes.losses.dropped.release(handle, &mut cx.sink.journal);
+        // A resume restores no handle of a file that is gone.
+        _ = files.remove_handle(handle, cx.sink.now());
+    }
+}
 
 pub(in crate::ops) fn flush(
     cx: &mut Requester<'_>,
