@@ -276,6 +276,14 @@ impl<'a> File<'a> {
         if self.loss == Loss::Contents && self.is_open() && self.steps()[last..].iter().any(is_dropped) {
             return None;
         }
+        // So does a mount that has failed a write at a fence, because its outcome was unknown. On ext4, a failed write can
+        // also move the time.
+        let has_failed = |later: &Step| later.kind == Kind::Write && later.returned.is_none();
+        let has_advanced = step.mtime.is_some_and(|own| own < mtime);
+        if self.loss == Loss::Contents && self.is_open() && has_advanced && self.steps()[last..].iter().any(has_failed)
+        {
+            return None;
+        }
         if step.kind == Kind::SetTime {
             // An open file that is new or emptied may get its attributes first. Its bytes then move the time.
             let is_recent = |step: &&Step| !matches!(step.kind, Kind::Close | Kind::Fsync);
