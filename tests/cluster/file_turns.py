@@ -23,6 +23,8 @@ import ring
 
 PAGE = mmap.PAGESIZE
 FORK = multiprocessing.get_context("fork")
+# The unit of time for the checks that keep a processor busy.
+BUSY_SECONDS = 1
 
 
 def side_by_side(*jobs):
@@ -91,7 +93,7 @@ def hosts_that_store_into_one_page_lose_nothing(*hosts):
 
         def count(host):
             with mmap.mmap(files[host], 0) as pages:
-                slot, stores, end = ctypes.c_uint64.from_buffer(pages, 8 * host), 0, time.monotonic() + 1
+                slot, stores, end = ctypes.c_uint64.from_buffer(pages, 8 * host), 0, time.monotonic() + BUSY_SECONDS
                 while time.monotonic() < end:
                     slot.value += 1
                     stores += 1
@@ -165,7 +167,7 @@ def each_host_reads_what_the_other_wrote_last(*hosts):
 
 def a_copy_of_a_file_that_is_being_rewritten_has_no_zeros(first, second):
     Path(first, "report").touch()
-    end = time.monotonic() + 4
+    end = time.monotonic() + 4 * BUSY_SECONDS
 
     def rewrite():
         draw = random.Random(1)

@@ -1,5 +1,5 @@
-//! The checks of `permissions.py` and `two_hosts.py`, and some programs of `tests/oracle`, on Debian 12's Linux 6.1,
-//! which cannot map a file that is open for direct I/O, and on Debian 11's Linux 5.10.
+//! The checks of `permissions.py`, `two_hosts.py` and `old_kernel_turns.py`, and some programs of `tests/oracle`, on
+//! Debian 12's Linux 6.1, which cannot map a file that is open for direct I/O, and on Debian 11's Linux 5.10.
 
 use std::process::Command;
 use std::time::Duration;

@@ -9,11 +9,12 @@ here=$(dirname "$0")
 PATH=/usr/bin:/usr/sbin:/bin:/sbin
 python=$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
 
-mkdir -p "$root"/{bin,proc,sys,dev,scratch,tmp}
+mkdir -p "$root"/{bin,cluster,proc,sys,dev,scratch,tmp}
 cp "$holdfast" "$root/bin/holdfast"
 cp "$(command -v busybox)" "$root/bin"
 cp "$here/$script" "$root/guest.py"
-cp "$here"/{permissions,../cluster/two_hosts}.py "$root"
+cp "$here"/{permissions,old_kernel_turns,../cluster/two_hosts}.py "$root"
+cp "$here/../cluster/file_turns.py" "$root/cluster"
 cp -r "$here/../oracle" "$root"
 mapfile -t programs < <(command -v python3 mkfs.ext4 "$@")
 cp -L --parents "${programs[@]}" /etc/mke2fs.conf "$root"
@@ -35,6 +36,7 @@ export PATH=/usr/bin:/usr/sbin:/bin
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
+mkdir /dev/shm
 mount -t tmpfs -o size=4g scratch /scratch
 while read -r module; do insmod "$module"; done </modules
 ip link set lo up

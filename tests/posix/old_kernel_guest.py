@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 
+import old_kernel_turns
 import permissions
 import two_hosts
 
@@ -24,6 +25,7 @@ def main(top):
     failed = permissions.check_all(first)
     failed += two_hosts.check_all(first, second, lambda: start("mount", "--cluster", f"{data}/cluster.toml", "main", second))
     failed += permissions.check_all(first)
+    failed += old_kernel_turns.check_all(first, second)
     tester = [sys.executable, "/oracle", "--binary=/bin/holdfast", "--seed=1", "--programs=12", "--shrink-seconds=0"]
     # The guest has no modules for links, and a cut does not depend on the kernel.
     # Two more features need `O_TMPFILE` and `FALLOC_FL_ZERO_RANGE`.
