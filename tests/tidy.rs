@@ -43,6 +43,7 @@ const ARROWS: Arrows = &[
     ("journal", &["types", "buffers"]),
     ("store", &["types", "durable"]),
     ("sim", &["types"]),
+    ("checker", &[]),
     ("faults", &["journal", "config"]),
     ("rpc", &["wire", "buffers", "config", "durable"]),
     ("client-core", &["wire"]),
@@ -239,8 +240,8 @@ fn dependencies_follow_the_arrows() {
             if !ours.contains(&on) || on == *name {
                 continue;
             }
-            // Tests of a crate may use the simulator's parts as well.
-            let for_tests = dependency["kind"].as_str() == Some("dev") && on == "sim";
+            // Tests of a crate may use the simulator's parts and the model checker as well.
+            let for_tests = dependency["kind"].as_str() == Some("dev") && (on == "sim" || on == "checker");
             let binary = name == BINARY && !AROUND.contains(&on.as_str());
             // Only in test builds, behind the feature of that name.
             let faults = on == "faults" && dependency["optional"] == true;

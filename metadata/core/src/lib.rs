@@ -20,8 +20,6 @@ pub mod api;
 pub mod authority;
 mod block_pages;
 mod builds;
-#[cfg(test)]
-mod checker;
 mod clock;
 mod cluster;
 mod command;

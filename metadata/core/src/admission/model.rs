@@ -9,8 +9,8 @@
 
 use super::rule::{self, Witness};
 use super::witnesses::{Survivor, Witnesses};
-use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::replica::filter::LogEnd;
+use holdfast_checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId, Term};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{Trust, Watermark};

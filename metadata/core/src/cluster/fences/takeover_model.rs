@@ -12,11 +12,11 @@
 
 mod one_replica;
 
-use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::cluster::fences::acknowledgements_needed;
 use crate::cluster::groups::views::next_view;
 use crate::command::ViewStep;
 use crate::tables::cluster::GroupRow;
+use holdfast_checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use holdfast_types::{DiskId, Epoch, Incarnation, MapVersion, MemberId, NodeId};
 use holdfast_wire::map::View;
 

@@ -10,10 +10,10 @@
 
 use super::source::{Candidates, Presence, Verdict};
 use super::views::{lead_by_syncing, next_last_writable, next_view};
-use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::cluster::placement::Place;
 use crate::command::ViewStep;
 use crate::tables::cluster::{GroupRow, LastWritableRow};
+use holdfast_checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, OpCount, OpNumber};
 use holdfast_wire::evidence::{DiskEvidence, IncarnationRecord, Risk};
 use holdfast_wire::map::View;

@@ -6,8 +6,8 @@
 //! * Safety: the leader accepts the node exactly if its log has the node's point.
 
 use super::timeline_table::Timeline;
-use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::txn::{Hot, Txn};
+use holdfast_checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use holdfast_store::{Batch, MemoryTable};
 use holdfast_types::{LogIndex, Term, Timestamp};
 use holdfast_wire::history::TimelinePoint;

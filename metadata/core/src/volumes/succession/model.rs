@@ -10,11 +10,11 @@
 //! returns.
 
 use super::{Change, ClaimedInode, Facts, Involvement, decide};
-use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::command::Act;
 use crate::volumes::leases::Place;
 use crate::volumes::leases::takings::{Effect, Take, Takings, Verdict};
 use crate::volumes::sharers::Sharers;
+use holdfast_checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use holdfast_types::{InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::open::OpenRule;
 

@@ -11,11 +11,11 @@
 
 use super::{Map, member};
 use crate::api::ticks;
-use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::cluster::fences::{Silence, acknowledgements_needed};
 use crate::cluster::groups::views::next_view;
 use crate::command::ViewStep;
 use crate::tables::cluster::GroupRow;
+use holdfast_checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use holdfast_types::{Epoch, InjectedBug, InjectedBugs, Instant, MapVersion};
 use holdfast_wire::map::View;
 use holdfast_wire::quorum::{self, CONTACT_TTL, CONTACT_WAIT, Contact};

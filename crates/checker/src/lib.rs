@@ -8,36 +8,43 @@ use std::fmt::Debug;
 use std::hash::Hash;
 
 /// What happens, and to which server or node.
-pub(crate) type Label = (&'static str, usize);
+pub type Label = (&'static str, usize);
 
 /// A protocol at a small size.
-pub(crate) trait Protocol: Send + Sync + 'static {
+pub trait Protocol: Send + Sync + 'static {
+    /// All that the parties and the network hold at one moment.
     type State: Clone + Debug + Eq + Hash + Send + Sync;
 
+    /// The states in which a run may begin.
     fn starts(&self) -> Vec<Self::State>;
     /// The states after each step. One that equals `state` is ignored.
     fn steps(&self, state: &Self::State) -> Vec<(Label, Self::State)>;
+    /// The states after each fault.
     fn faults(&self, state: &Self::State) -> Vec<(Label, Self::State)>;
+    /// Must hold in every state.
     fn is_safe(&self, state: &Self::State) -> bool;
+    /// Must hold in every state without a step.
     fn is_finished(&self, state: &Self::State) -> bool;
 }
 
 /// The property that a run has violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Violated {
+pub enum Violated {
+    /// It has reached a state that is not safe.
     Safety,
+    /// It has stopped before it was finished.
     Progress,
 }
 
 /// A copy of a state with a change.
-pub(crate) fn changed<S: Clone>(state: &S, change: impl FnOnce(&mut S)) -> S {
+pub fn changed<S: Clone>(state: &S, change: impl FnOnce(&mut S)) -> S {
     let mut next = state.clone();
     change(&mut next);
     next
 }
 
 /// Panics with the shortest run that violates a property, or if there are fewer states than `states_min`.
-pub(crate) fn assert_holds(protocol: impl Protocol, states_min: usize) {
+pub fn assert_holds(protocol: impl Protocol, states_min: usize) {
     let checker = explore(protocol, vec![Violated::Safety, Violated::Progress]);
     if let Some((property, path)) = checker.discoveries().into_iter().next() {
         let last = path.last_state().clone();
@@ -50,7 +57,7 @@ pub(crate) fn assert_holds(protocol: impl Protocol, states_min: usize) {
 }
 
 /// Whether some run violates the property.
-pub(crate) fn violates(protocol: impl Protocol, property: Violated) -> bool {
+pub fn violates(protocol: impl Protocol, property: Violated) -> bool {
     !explore(protocol, vec![property]).discoveries().is_empty()
 }
 
