@@ -255,6 +255,28 @@ fn append_follows_the_writes_flag_and_mapped_pages_never_append() {
     });
 }
 
+/// An unlock can drop the page while the write waits for a turn or a rate limit.
+#[test]
+fn a_page_that_is_dropped_during_a_write_is_filled_with_its_data() {
+    let mut asker = Asker::new(Pace::AtOnce, Duration::ZERO);
+    let (inode, handle, _) = asker.create(b"f", libc::O_RDWR);
+    let write = |data: &'static [u8]| {
+        let data = bytes::Bytes::from_static(data);
+        Operation::Write { fills: true, handle, offset: 0, data, flags: 0, from_cache: false, kill_set_ids: false }
+    };
+    asker.ask(inode, write(b"old")).expect("writes");
+    asker.volume.set_pace(Pace::Held);
+    asker.begin(inode, 0, write(b"new"));
+    asker.volume.set_pace(Pace::AtOnce);
+    let read = asker.begin(inode, 0, Operation::Read { fills: true, handle, offset: 0, size: 3, flags: 0 });
+    asker.volume.release();
+    let answers = [asker.answer(), asker.answer()];
+    let Some((_, Ok(Answer::Data(pieces)))) = answers.iter().find(|(unique, _)| *unique == read) else {
+        panic!("{answers:?}")
+    };
+    assert_eq!(pieces.concat(), b"new");
+}
+
 #[test]
 fn chown_clears_set_id_bits_except_on_directories() {
     everywhere(|mut asker, _| {

@@ -7,12 +7,10 @@
 //! * `dispatch`: the step from a request's bytes to the [`Service`].
 //! * `arrivals`: the order of appends. `kernel`: system calls that need `unsafe`. `idmap`: the id mappings of mounts.
 //!
-//! We read the descriptor ourselves, because `fuser` lacks two things, also after 0.18.0 (at its commit c0420fc):
-//! * It answers `FUSE_INTERRUPT` with `ENOSYS`, so a process that waits for the cluster could not be killed.
+//! We read the descriptor ourselves, because `fuser` 0.23 cannot carry the mount:
 //! * Its `Session::from_fd` always waits for `INIT`, and reads into private buffers. So a new worker could not take over
 //!   a live mount, whose `INIT` is long past and whose unanswered requests are in the previous worker's buffers.
-//!
-//! Using it would take three additions there, or a fork: interrupts, resuming, and buffers that the caller owns.
+//! * It does not mount `fuseblk`, and its mounting code and its structures of the protocol are private.
 //!
 //! All operations of Linux 6.18 (FUSE 7.45) are served, except these (`abi::op::UNSERVED`), which get `ENOSYS`:
 //!

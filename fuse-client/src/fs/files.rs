@@ -79,8 +79,8 @@ impl Files {
         let pages = PageRead { inode, offset, request: reply.unique() };
         let reading = self.cache.files().read_pages(&*self.volume, pages, size.into());
         let this = self.clone();
-        self.hand_overs
-            .admit_read(inode, offset..offset + u64::from(size), move || this.fetch(reply, read, Some(reading), 0));
+        let (request, bytes) = (reply.unique(), offset..offset + u64::from(size));
+        self.hand_overs.admit_read(inode, request, bytes, move || this.fetch(reply, read, Some(reading), 0));
     }
 
     /// `tries`: how often the file has changed under this request.

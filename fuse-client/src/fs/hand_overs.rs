@@ -16,13 +16,21 @@
 //! Invariant: a hand-over that is stuck while it holds requests back serves them, and starts again. That breaks any cycle,
 //! such as a write whose buffer is a mapping of the same file.
 
+mod gate;
+#[cfg(test)]
+mod model;
+
+pub(super) use gate::without;
+
 use super::common::Common;
+use super::pending_writes::{PendingWrite, PendingWrites};
 use super::write_request::Write;
 use crate::cache::Cache;
 use crate::errand::{Errand, POLL, Progress};
 use crate::pool;
 use crate::volume::Volume;
 use foldhash::HashMap;
+use gate::{AtBarrier, BarrierWait, Step};
 use holdfast_client::Call;
 use holdfast_types::InodeId;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -47,16 +55,6 @@ const GUARDED_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The rest of a request.
 type Resume = Box<dyn FnOnce() + Send>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    /// The hand-over waits for a thread, or for its next attempt.
-    Open,
-    /// Step 1.
-    HoldsReads,
-    /// Steps 2 and 3, and while held requests are passed on in their order.
-    HoldsAll,
-}
-
 /// One request of a write call.
 struct Piece {
     /// The pages that it has put into the cache.
@@ -65,32 +63,7 @@ struct Piece {
     end: u64,
 }
 
-/// A file that is being handed over. All ranges are of whole pages.
-struct Gate {
-    /// The number of the client's newest notice.
-    number: u64,
-    stage: Stage,
-    /// The held reads, with the pages that they have locked.
-    reads: Vec<(Range<u64>, Resume)>,
-    /// The held writes.
-    writes: Vec<(Piece, Resume)>,
-    /// What the writes have filled that were served in this attempt.
-    filled: Vec<Range<u64>>,
-}
-
-impl Gate {
-    fn has_waiters(&self) -> bool {
-        !self.reads.is_empty() || !self.writes.is_empty()
-    }
-
-    fn note_filled(&mut self, pages: Range<u64>) {
-        match self.filled.last_mut() {
-            _ if pages.is_empty() => {}
-            Some(last) if last.end == pages.start => last.end = pages.end,
-            Some(_) | None => self.filled.push(pages),
-        }
-    }
-}
+type Gate = gate::Gate<Resume, (Piece, Resume)>;
 
 #[derive(Default)]
 struct Table {
@@ -121,6 +94,7 @@ struct Stuck;
 pub(super) struct HandOvers {
     volume: Arc<dyn Volume>,
     cache: Arc<Cache>,
+    pending_writes: Arc<PendingWrites>,
     table: Mutex<Table>,
     /// A request is held, or an errand is done.
     changed: Condvar,
@@ -129,14 +103,21 @@ pub(super) struct HandOvers {
 impl HandOvers {
     pub fn new(common: &Common) -> Arc<Self> {
         let (volume, cache) = (common.volume.clone(), common.cache.clone());
-        Arc::new(Self { volume, cache, table: Mutex::default(), changed: Condvar::new() })
+        Arc::new(Self {
+            volume,
+            cache,
+            pending_writes: Arc::default(),
+            table: Mutex::default(),
+            changed: Condvar::new(),
+        })
     }
 
     // ---- requests ----
 
     /// Calls `read` once a request may fill these bytes of the page cache. The cache must already know of the request.
-    pub fn admit_read(&self, inode: InodeId, bytes: Range<u64>, read: impl FnOnce() + Send + 'static) {
-        self.admit_read_under(self.table.lock(), inode, bytes, read);
+    pub fn admit_read(&self, inode: InodeId, request: u64, bytes: Range<u64>, read: impl FnOnce() + Send + 'static) {
+        let (writes, wanted) = (self.pending_writes.clone(), bytes.clone());
+        self.admit_read_under(self.table.lock(), inode, bytes, move || writes.after(inode, request, wanted, read));
     }
 
     /// Records that an admitted read of these pages waits for another host's guard, so that no hand-over waits for it.
@@ -160,7 +141,7 @@ impl HandOvers {
         bytes: Range<u64>,
         read: impl FnOnce() + Send + 'static,
     ) {
-        if let Some(gate) = table.gates.get_mut(&inode).filter(|gate| gate.stage != Stage::Open) {
+        if let Some(gate) = table.gates.get_mut(&inode).filter(|gate| gate.holds_reads()) {
             gate.reads.push((pages_around(&bytes), Box::new(read)));
             self.changed.notify_all();
             return;
@@ -169,12 +150,18 @@ impl HandOvers {
         read();
     }
 
+    /// Records that a program's write has arrived, with the bytes that it has put into the page cache. This comes before
+    /// [`Self::take_abandoned_call`], so that no call is abandoned in between.
+    pub fn begin_write(&self, inode: InodeId, request: u64, cached: Range<u64>) -> PendingWrite {
+        self.pending_writes.begin(inode, request, cached)
+    }
+
     /// Calls `resume` once a program's write may go on.
     pub fn admit_write(&self, write: Write, resume: impl FnOnce(Write) + Send + 'static) {
         let inode = write.inode;
         let mut table = self.table.lock();
         let filled = if write.is_direct() { 0..0 } else { pages_within(&(write.offset..write.end())) };
-        let is_held = table.gates.get(&inode).is_some_and(|gate| gate.stage == Stage::HoldsAll);
+        let is_held = table.gates.get(&inode).is_some_and(Gate::holds_writes);
         let piece = Piece { filled, handle: write.handle, end: write.end() };
         if is_held {
             gate(&mut table, inode).writes.push((piece, Box::new(move || resume(write))));
@@ -209,8 +196,7 @@ impl HandOvers {
             gate.number = number;
             return;
         }
-        let gate = Gate { number, stage: Stage::Open, reads: Vec::new(), writes: Vec::new(), filled: Vec::new() };
-        table.gates.insert(inode, gate);
+        table.gates.insert(inode, Gate::new(number));
         table.queue.push_back(inode);
         if table.threads < THREADS_MAX {
             table.threads += 1;
@@ -251,15 +237,15 @@ impl HandOvers {
     }
 
     fn attempt(self: &Arc<Self>, table: &mut Locked<'_>, inode: InodeId, patience: Duration) -> Result<(), Stuck> {
-        gate(table, inode).stage = Stage::HoldsReads;
-        gate(table, inode).filled.clear();
-        if self.cache.files().has_pages(inode) {
-            self.drop_pages(table, inode, std::slice::from_ref(&(0..u64::MAX)), patience)?;
+        while let Some(step) = gate(table, inode).next_step() {
+            match step {
+                Step::DropAll if !self.cache.files().has_pages(inode) => {}
+                Step::DropAll => self.drop_pages(table, inode, std::slice::from_ref(&(0..u64::MAX)), patience)?,
+                Step::AwaitCalls => self.await_calls(table, inode, patience)?,
+                Step::DropFilled(filled) => self.drop_pages(table, inode, &filled, patience)?,
+            }
         }
-        gate(table, inode).stage = Stage::HoldsAll;
-        self.await_calls(table, inode, patience)?;
-        let filled = std::mem::take(&mut gate(table, inode).filled);
-        self.drop_pages(table, inode, &filled, patience)
+        Ok(())
     }
 
     /// Has the kernel write back and drop some pages.
@@ -280,7 +266,7 @@ impl HandOvers {
             let cache = self.cache.clone();
             let errand = self.start(table, move || cache.files().drop_ranges(inode, &rest));
             while !errand.is_done() && self.locked_pages(table, inode) == locked {
-                if Instant::now() >= deadline && gate(table, inode).has_waiters() {
+                if gate(table, inode).is_stuck(Instant::now() >= deadline) {
                     return Err(Stuck);
                 }
                 self.changed.wait_for(table, patience);
@@ -293,8 +279,7 @@ impl HandOvers {
 
     /// The pages of the reads that wait for this hand-over, or for another host's guard.
     fn locked_pages(&self, table: &mut Table, inode: InodeId) -> Vec<Range<u64>> {
-        let held = gate(table, inode).reads.iter().map(|(pages, _)| pages.clone());
-        held.chain(self.cache.files().awaited_pages().of(inode)).collect()
+        gate(table, inode).locked_pages(self.cache.files().awaited_pages().of(inode))
     }
 
     /// Waits until the writes that arrive belong to a call of which none was served.
@@ -303,30 +288,39 @@ impl HandOvers {
         let barrier =
             self.start(table, move || cache.kernel().into_iter().for_each(|kernel| kernel.await_write_calls(inode)));
         let (mut heard_at, mut unblocked_at) = (Instant::now(), Instant::now());
-        while !barrier.is_done() {
-            if !gate(table, inode).writes.is_empty() {
-                if barrier.progress() == Progress::Blocked {
+        loop {
+            let wait = BarrierWait {
+                barrier: barrier.progress(),
+                is_serving: self.pending_writes.has(inode),
+                may_await_guard: self.may_await_guard(table, inode, heard_at),
+                may_await_other_turn: unblocked_at.elapsed() >= CALL_SILENCE_MAX,
+                is_late: heard_at.elapsed() >= patience,
+            };
+            match gate(table, inode).at_barrier(wait) {
+                AtBarrier::Passed => return Ok(()),
+                AtBarrier::ServeWrites => {
                     serve_writes(table, inode);
                     (heard_at, unblocked_at) = (Instant::now(), Instant::now());
-                } else {
-                    self.changed.wait_for(table, POLL);
                 }
-            } else if unblocked_at.elapsed() >= CALL_SILENCE_MAX || self.may_await_guard(table, inode, heard_at) {
-                if let Some(&(_, offset)) = table.open_ends.get(&inode) {
-                    table.abandoned.retain(|_, (barrier, _)| !barrier.is_done());
-                    table.abandoned.insert(inode, (barrier, offset));
+                AtBarrier::Poll => _ = self.changed.wait_for(table, POLL),
+                AtBarrier::Abandon => {
+                    if let Some(&(_, offset)) = table.open_ends.get(&inode) {
+                        table.abandoned.retain(|_, (barrier, _)| !barrier.is_done());
+                        table.abandoned.insert(inode, (barrier, offset));
+                    }
+                    return Ok(());
                 }
-                break;
-            } else if heard_at.elapsed() >= patience && gate(table, inode).has_waiters() {
-                return Err(Stuck);
-            } else if self.changed.wait_for(table, PATIENCE_MIN).timed_out() || heard_at.elapsed() >= PATIENCE_MIN {
-                let may_be_cycle = || self.volume.may_await_other_turn(inode) && !self.volume.has_outage();
-                if !MutexGuard::unlocked(table, may_be_cycle) {
-                    unblocked_at = Instant::now();
+                AtBarrier::StartAgain => return Err(Stuck),
+                AtBarrier::Wait => {
+                    if self.changed.wait_for(table, PATIENCE_MIN).timed_out() || heard_at.elapsed() >= PATIENCE_MIN {
+                        let may_be_cycle = || self.volume.may_await_other_turn(inode) && !self.volume.has_outage();
+                        if !MutexGuard::unlocked(table, may_be_cycle) {
+                            unblocked_at = Instant::now();
+                        }
+                    }
                 }
             }
         }
-        Ok(())
     }
 
     /// Whether the holder of the inode's lock seems to wait for a guarded page. Any call that makes the kernel drop the file's
@@ -360,14 +354,14 @@ fn serve_writes(table: &mut Locked<'_>, inode: InodeId) {
 
 /// Passes the held requests on. No later write overtakes them.
 fn reopen(table: &mut Locked<'_>, inode: InodeId) {
-    gate(table, inode).stage = Stage::HoldsAll;
+    gate(table, inode).begin_reopening();
     while gate(table, inode).has_waiters() {
         serve_writes(table, inode);
         for (_, read) in std::mem::take(&mut gate(table, inode).reads) {
             MutexGuard::unlocked(table, read);
         }
     }
-    gate(table, inode).stage = Stage::Open;
+    gate(table, inode).open();
 }
 
 /// The pages that these bytes touch.
@@ -380,16 +374,6 @@ fn pages_around(bytes: &Range<u64>) -> Range<u64> {
 pub(super) fn pages_within(bytes: &Range<u64>) -> Range<u64> {
     let page = rustix::param::page_size() as u64;
     bytes.start.next_multiple_of(page)..bytes.end - bytes.end % page
-}
-
-/// The parts of `ranges` that are in none of the `holes`.
-pub(super) fn without(ranges: &[Range<u64>], holes: &[Range<u64>]) -> Vec<Range<u64>> {
-    let mut rest = ranges.to_vec();
-    for hole in holes {
-        let sides = |range: Range<u64>| [range.start..range.end.min(hole.start), range.start.max(hole.end)..range.end];
-        rest = rest.into_iter().flat_map(sides).filter(|side| !side.is_empty()).collect();
-    }
-    rest
 }
 
 #[cfg(test)]

@@ -19,8 +19,8 @@ use rustix::io::Errno;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-/// How long an echo waits for attributes while it holds the file system and the file's lock. A leader that is slower
-/// at each attempt weakens the event.
+/// How long an echo waits for attributes while it holds the file system and the file's lock. If every attempt times
+/// out, the mount raises a less specific event instead.
 const ATTRIBUTES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The file system, without the means to change it.

@@ -13,7 +13,7 @@
 //! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
 //! | `locks`, `directory_locks`, `appends`, `write_back` | lock owners, `flock` on directories, appends in progress, the kernel's dirty pages |
 //! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index`, `short_reads` | what another host can change during a call |
-//! | `hand_overs` | taking a file from the kernel before its lease ends |
+//! | `hand_overs`, `pending_writes` | taking a file from the kernel before its lease ends, and the reads of a page that was dropped during a write |
 //! | `kernel_view` | what the echoes of the option `notify` may read |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
 //! | `calls`, `waiting`, `squash`, `retries` | calls to the volume, their cancellation, and `ESTALE` |
@@ -48,6 +48,7 @@ mod names;
 mod open_flags;
 mod opens;
 mod owners;
+mod pending_writes;
 mod privileges;
 mod races;
 mod remote_renames;

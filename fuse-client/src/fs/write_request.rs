@@ -1,5 +1,6 @@
 //! A write request, while the mount serves it.
 
+use super::pending_writes::PendingWrite;
 use super::split::{AppendGuard, Origin};
 use crate::cache::Busy;
 use crate::device::Caller;
@@ -30,6 +31,8 @@ pub(super) struct Write {
     pub clears_set_ids: bool,
     /// Set if the kernel has also copied the data into the page cache.
     pub fill: Option<Busy>,
+    /// Set for a program's write until the client has taken its data.
+    pub pending: Option<PendingWrite>,
     /// Set if later appends to the file wait for this one.
     pub append_guard: Option<AppendGuard>,
 }

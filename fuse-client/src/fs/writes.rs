@@ -16,6 +16,7 @@ use super::common::Common;
 use super::hand_overs::{HandOvers, pages_within};
 use super::mappings::Mappings;
 use super::open_flags::{open_mode, open_mode_on};
+use super::pending_writes::PendingWrite;
 use super::privileges::{DataChange, PrivilegeRemover};
 use super::view::MountView;
 use super::write_back::WriteBack;
@@ -24,6 +25,7 @@ use crate::cache::Cache;
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
 use crate::handles::{ForWrite, Handles};
+use crate::pool;
 use crate::volume::Volume;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Durability, HandleId, Reply as Answered};
@@ -143,6 +145,7 @@ impl Writes {
             self.mappings.report_stores(inode, offset, data.len());
         }
         let fill = fills.then(|| self.cache.files().fill(&*self.volume, inode, offset, data.len() as u64));
+        let cached = if fills { offset..offset.saturating_add(data.len() as u64) } else { 0..0 };
         let mode = open_mode_on(self.view.get(), self.cache.writes_back(), flags);
         let mut write = Write {
             unique,
@@ -157,6 +160,7 @@ impl Writes {
             from_cache,
             clears_set_ids: kill_set_ids && !from_cache,
             fill,
+            pending: (!from_cache).then(|| self.hand_overs.begin_write(inode, unique, cached)),
             append_guard: None,
         };
         write.sync = self.sync_after(flags, &write);
@@ -211,7 +215,7 @@ impl Writes {
         self.privileges.before_write(reply, inode, change, move |reply| this.store(reply, write, target, change));
     }
 
-    fn store(self: &Arc<Self>, reply: Reply, write: Write, target: Target, change: DataChange) {
+    fn store(self: &Arc<Self>, reply: Reply, mut write: Write, target: Target, change: DataChange) {
         let call = Call::Write {
             handle: target.handle,
             offset: write.offset,
@@ -222,8 +226,15 @@ impl Writes {
         let this = self.clone();
         self.calls.ask_all(reply, call, move |reply, result| match result {
             Ok(Answered::Written { offset, length }) => {
+                let overtaken = write.pending.take().map(PendingWrite::finish).unwrap_or_default();
                 let stored = Stored { write, target, at: offset, length: length.into() };
-                this.recheck_privileges(reply, stored, change);
+                if overtaken.is_empty() {
+                    return this.recheck_privileges(reply, stored, change);
+                }
+                pool::run(move || {
+                    this.cache.files().drop_ranges(stored.write.inode, &overtaken);
+                    this.recheck_privileges(reply, stored, change);
+                });
             }
             Ok(_) => unexpected(reply),
             Err(error) => this.refused(reply, write, &error),
@@ -279,7 +290,9 @@ impl Writes {
     }
 
     /// Acknowledges a piece of an append that may have landed elsewhere than the kernel has cached it. `end` is the file's.
-    fn drop_misplaced(self: &Arc<Self>, reply: Reply, write: Write, end: Option<u64>) {
+    fn drop_misplaced(self: &Arc<Self>, reply: Reply, mut write: Write, end: Option<u64>) {
+        // The drop would block on a page whose read waits for this write.
+        write.pending = None;
         if write.is_direct() {
             return self.acknowledge(reply, write);
         }
