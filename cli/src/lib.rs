@@ -63,7 +63,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
     match cli.command {
         Command::Up(up) => {
             holdfast_fuse_client::protection::from_reclaim();
-            runtime::start(Some("up"))?.block_on(up::run(up))
+            up::run(up)
         }
         Command::Host(HostArguments { directory, command: HostCommand::List { json } }) => {
             runtime::start(None)?.block_on(holdfast_admin::hosts::list(&directory, json))

@@ -39,7 +39,7 @@ pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Only `background` sets it.
     if std::env::var_os(holdfast_telemetry::NOTICES_VARIABLE).is_some() {
-        runtime.spawn(mount_log::keep_short());
+        runtime.spawn(mount_log::keep_short(std::io::stderr()));
     }
     let status =
         runtime.block_on(holdfast_fuse_client::supervise(arguments)).context("cannot start the mount's process")?;

@@ -1,4 +1,4 @@
-//! The log file of a background mount, which may run for years. Its supervisor keeps it from filling the disk.
+//! The log file of a background mount or of `up`, which may run for years. It is kept from filling the disk.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
@@ -26,12 +26,13 @@ pub fn open(path: &Path) -> io::Result<File> {
     Ok(log)
 }
 
-/// Keeps standard error short, for ever. It must come from [`open`].
-pub async fn keep_short() {
+/// Keeps a log short, for ever. It must come from [`open`].
+pub async fn keep_short(log: impl AsFd) {
     loop {
         tokio::time::sleep(PAUSE).await;
         // On a thread, because a disk that hangs must not keep the supervisor from replacing a worker.
-        let work = || cut(&io::stderr().as_fd().try_clone_to_owned()?.into(), BYTES_MAX);
+        let copy = log.as_fd().try_clone_to_owned();
+        let work = move || cut(&copy?.into(), BYTES_MAX);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(work).await {
             tracing::debug!(%error, "cannot shorten the log");
         }

@@ -15,6 +15,16 @@ pub fn set_fault_plan(plan: std::path::PathBuf) {
 /// Initializes logging and tracing for `role` and returns a multi-threaded runtime.
 pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     holdfast_telemetry::init(role)?;
+    build(role)
+}
+
+/// Like [`start`], but standard error gets only warnings and errors.
+pub fn start_quietly(role: &str) -> Result<tokio::runtime::Runtime> {
+    holdfast_telemetry::init_quietly()?;
+    build(Some(role))
+}
+
+fn build(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     // Only these roles take part in a mount's requests.
     if let Some(role @ ("up" | "mount" | "metadata" | "storage")) = role {
         holdfast_telemetry::trace::start(role);

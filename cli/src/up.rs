@@ -3,7 +3,7 @@
 //! The servers run the same code as standalone ones, with their own directories, logs and sockets, and talk over
 //! loopback. `up` therefore behaves like a real cluster, and its directory can also be started as separate processes.
 
-use crate::role;
+use crate::{mount_log, role, runtime};
 use anyhow::{Context, Result, anyhow, bail};
 use holdfast_args::terminal::signals;
 use holdfast_args::{ConsoleAddress, ConsoleChanges, Up};
@@ -12,7 +12,7 @@ use holdfast_console::Console;
 use holdfast_setup::{encryption, layout};
 use holdfast_types::InstanceGeneration;
 use std::fs::{File, TryLockError};
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,9 +24,17 @@ use tokio::task::JoinSet;
 const OUT_AFTER: holdfast_config::Span = holdfast_config::Span(holdfast_types::limits::OUT_AFTER);
 /// Groups of a cluster made by `up`: about 100 for each of its few disks.
 const GROUPS: u32 = 256;
+/// The file in the cluster's directory that has the log of a run on a terminal.
+const LOG_FILE: &str = "up.log";
 
-/// Runs everything until Ctrl-C or SIGTERM.
-pub async fn run(up: Up) -> Result<ExitCode> {
+/// Runs everything until Ctrl-C or SIGTERM. A terminal gets only the warnings of the log, unless the user has set a filter.
+pub fn run(up: Up) -> Result<ExitCode> {
+    let is_quiet = std::io::stderr().is_terminal() && std::env::var_os(holdfast_telemetry::FILTER_VARIABLE).is_none();
+    let runtime = if is_quiet { runtime::start_quietly("up")? } else { runtime::start(Some("up"))? };
+    runtime.block_on(run_cluster(up, is_quiet))
+}
+
+async fn run_cluster(up: Up, logs_to_file: bool) -> Result<ExitCode> {
     let settings = up.encryption.over(None)?;
     if !layout::exists(&up.data) {
         encryption::check_new(&up.data, settings.as_ref(), true)?;
@@ -41,8 +49,15 @@ pub async fn run(up: Up) -> Result<ExitCode> {
         places: layout::Places::Hosts(&[]),
         encryption: settings.as_ref(),
     };
-    if !layout::exists(&data) {
+    let is_new = !layout::exists(&data);
+    if is_new {
         layout::create(&data, &plan)?;
+    }
+    // Only now is the directory known to be a cluster's.
+    if logs_to_file {
+        keep_log(&data.join(LOG_FILE))?;
+    }
+    if is_new {
         tracing::info!(directory = %data.display(), "created a new cluster");
     }
     encryption::apply(layout::servers(&data, "metadata")?, layout::servers(&data, "storage")?, &up.encryption)?;
@@ -71,6 +86,13 @@ pub async fn run(up: Up) -> Result<ExitCode> {
     drop(stop);
     encryption::release_keys(&layout::servers(&data, "metadata")?, &layout::servers(&data, "storage")?);
     result
+}
+
+fn keep_log(path: &Path) -> Result<()> {
+    let log = mount_log::open(path).with_context(|| format!("cannot write {}", path.display()))?;
+    tokio::spawn(mount_log::keep_short(log.try_clone()?));
+    holdfast_telemetry::keep_log_in(log, "up");
+    Ok(())
 }
 
 /// Mounts and serves until told to stop. Unmounts before stopping the servers, which the final flush needs.

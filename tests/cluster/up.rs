@@ -70,6 +70,43 @@ fn a_minimal_cluster_works_and_reports_no_redundancy() {
     assert!(log.contains("not redundant"), "{log}");
 }
 
+/// Runs a command on a terminal until it has printed the console's line, stops it, and prints all that the terminal got.
+const ON_TERMINAL: &str = r#"
+import os, subprocess, sys
+screen, terminal = os.openpty()
+command = subprocess.Popen(sys.argv[1:], stdout=terminal, stderr=terminal)
+os.close(terminal)
+try:
+    for line in open(screen):
+        print(line, end="")
+        if line.startswith("console at"):
+            command.terminate()
+except OSError:
+    pass  # Linux reports the end of a terminal's output as EIO.
+sys.exit(command.wait())
+"#;
+
+#[test]
+fn a_terminal_gets_two_lines_and_the_warnings_and_a_file_the_whole_log() {
+    if !can_mount("a_terminal_gets_two_lines_and_the_warnings_and_a_file_the_whole_log", &["python3"]) {
+        return;
+    }
+    let janitor = Janitor::start().expect("bash starts");
+    let data = temporary_folder("up-terminal", None, &janitor).expect("a folder").join("data");
+    let mut script = Command::new("python3");
+    script.args(["-Ic", ON_TERMINAL]).arg(holdfast().expect("built")).env_remove("HOLDFAST_LOG");
+    script.args(["up", "--console", "127.0.0.1:0", "--data"]).arg(&data);
+    let shown = must(&mut script, LIMIT).expect("up starts and stops");
+    let log = std::fs::read_to_string(data.join("up.log")).expect("a log");
+    assert!(log.contains("created a new cluster"), "{log}");
+
+    let is_warning = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
+    let (warnings, rest): (Vec<&str>, Vec<&str>) = shown.lines().partition(is_warning);
+    let words: Vec<&str> = rest.iter().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(words, ["ready", "console"], "{shown}");
+    assert!(log.lines().filter(is_warning).all(|line| warnings.contains(&line)), "{shown}\n{log}");
+}
+
 /// Runs `up` as `nobody`, and prints the owners of its top directory and of a new file. In the script's own mount
 /// namespace, /dev/fuse has the mode that distributions give it, and /mnt is a path to the folder that any user can walk.
 const AS_NOBODY: &str = r#"

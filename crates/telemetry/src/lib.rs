@@ -14,9 +14,12 @@ pub mod metrics;
 pub mod slow;
 pub mod trace;
 
+use std::fs::File;
 use std::io::Write;
+use std::sync::OnceLock;
+use tracing::Level;
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::writer::MakeWriterExt;
+use tracing_subscriber::fmt::writer::{MakeWriterExt, OptionalWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -30,6 +33,9 @@ pub const NOTICES_VARIABLE: &str = "HOLDFAST_NOTICES_TO_STDOUT";
 /// The default filter: `info` for Holdfast, `warn` for its noisier dependencies.
 const FILTER_DEFAULT: &str =
     "info,quinn=warn,quinn_proto=warn,quinn_udp=warn,rustls=warn,raft=warn,fjall=warn,lsm_tree=warn,slog=warn";
+
+/// The file that also gets the log.
+static LOG_FILE: OnceLock<File> = OnceLock::new();
 
 /// An error in setting up logging.
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +98,30 @@ impl<W: Write> Write for OneLine<W> {
 /// # Errors
 /// [`TelemetryError`] if an environment variable is invalid, or on a second call.
 pub fn init(role: Option<&str>) -> Result<(), TelemetryError> {
+    subscribe(Level::TRACE)?;
+    if let Some(role) = role {
+        log_start(role);
+    }
+    Ok(())
+}
+
+/// Like [`init`], but standard error gets only warnings and errors. The rest is lost until [`keep_log_in`].
+///
+/// # Errors
+/// As [`init`].
+pub fn init_quietly() -> Result<(), TelemetryError> {
+    subscribe(Level::WARN)
+}
+
+/// Writes the whole log to a file too, from now on, and begins it with `role`. A second call changes nothing.
+pub fn keep_log_in(file: File, role: &str) {
+    if LOG_FILE.set(file).is_ok() {
+        log_start(role);
+    }
+}
+
+/// `shown`: the most detailed level that standard error gets.
+fn subscribe(shown: Level) -> Result<(), TelemetryError> {
     let variable = |name| std::env::var(name).ok();
     let settings = Settings::new(variable(FILTER_VARIABLE).as_deref(), variable(FORMAT_VARIABLE).as_deref())?;
     let registry = tracing_subscriber::registry().with(settings.filter);
@@ -100,22 +130,19 @@ pub fn init(role: Option<&str>) -> Result<(), TelemetryError> {
     let is_copied = move |event: &tracing::Metadata<'_>| copies_notices && event.fields().field("notice").is_some();
     if settings.json {
         let notices = std::io::stdout.with_filter(is_copied);
-        registry.with(lines.with_writer(std::io::stderr.and(notices)).json()).try_init()?;
+        let log = std::io::stderr.with_max_level(shown).and(|| OptionalWriter::from(LOG_FILE.get()));
+        registry.with(lines.with_writer(log.and(notices)).json()).try_init()?;
     } else {
-        let log = || OneLine(std::io::stderr());
+        let file = || OptionalWriter::from(LOG_FILE.get().map(OneLine));
+        let log = (|| OneLine(std::io::stderr())).with_max_level(shown).and(file);
         let notices = (|| OneLine(std::io::stdout())).with_filter(is_copied);
         registry.with(lines.with_writer(log.and(notices)).with_ansi(false)).try_init()?;
     }
-    if let Some(role) = role {
-        tracing::info!(
-            role,
-            version = build::VERSION,
-            commit = build::commit(),
-            process = std::process::id(),
-            "starting"
-        );
-    }
     Ok(())
+}
+
+fn log_start(role: &str) {
+    tracing::info!(role, version = build::VERSION, commit = build::commit(), process = std::process::id(), "starting");
 }
 
 #[cfg(test)]
