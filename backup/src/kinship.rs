@@ -80,8 +80,8 @@ pub struct Newer {
 /// What the backups of one volume record.
 #[derive(Default)]
 struct Member<'a> {
-    /// In the order of its history. It lacks those of a standby's points, which show another volume's work, and those
-    /// of snapshots on a branch that the volume had left.
+    /// Its backups, in the order of its history. Two kinds are left out: backups of a standby's points, whose data
+    /// another volume has written, and backups of snapshots on a branch that the volume had left.
     backups: Vec<&'a Backup>,
     /// The listed volumes that promotions lead here from.
     promoted_from: BTreeSet<String>,

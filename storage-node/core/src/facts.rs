@@ -15,7 +15,7 @@ pub type BadBlock = (u32, u32);
 /// The space that some blocks of a version have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cover {
-    /// One has none, or shares it with another version.
+    /// At least one block has no space, or shares its space with another version.
     Lacking,
     /// Each is written or reserved.
     Own,

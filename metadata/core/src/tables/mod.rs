@@ -65,6 +65,8 @@
 //! | 0x44 | 0 | volume, task | [`schedule::ProgressRow`] |
 //! | 0x45 | 0 | name | [`holdfast_wire::scheduler::Target`] |
 //! | 0x4d | 0 | volume | [`holdfast_wire::standby::Standby`] |
+//! | 0x4e | 0 | id | [`schedule::TargetTaskRow`] |
+//! | 0x4f | 0 | name of a target | [`schedule::RepositoryRow`] |
 //! | 0x5a | 0 | volume | [`ceiling::CeilingRow`] |
 //! | 0x5b | 0 | volume | [`moves::MoveRow`] |
 //! | 0x5c | 1 | volume, inode, layer | lost file: empty |
@@ -74,6 +76,8 @@
 //! | 0x68 | 1 | 0, volume and inode; 1 and session; or 2 and volume | the rows of [`kept`] (hot) |
 //! | 0x70 | 0 | | [`hosts::RosterRow`] |
 //! | 0x71 | 0 | host | [`holdfast_wire::hosts::Host`] |
+//! | 0x78 | 1 | volume, slot | [`taking::LogsRow`] or [`taking::RemovalRow`] |
+//! | 0x79 | 1 | 1 and volume; or 0, 2, 3 or 4 and session | the rows of [`taking`] about sessions and volumes |
 //! | 0x7a | 1 | session, inode | [`overwrites::DeclaredRow`] (hot) |
 //! | 0x7b | 1 | volume, inode, session | the same, of an ended session |
 //! | 0x84 | 0 | place | [`schedule::PlaceRow`] |
