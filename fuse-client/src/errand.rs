@@ -49,8 +49,13 @@ impl Errand {
     /// The system call that a thread of this process is making. It counts as done after [`Self::finish`].
     pub fn of_thread(thread: u32) -> Self {
         let errand = Self::new();
-        errand.0.stat.get_or_init(|| File::open(format!("/proc/self/task/{thread}/stat")).ok().map(Arc::new));
+        errand.follow(thread);
         errand
+    }
+
+    /// Makes a new errand stand for such a call.
+    pub fn follow(&self, thread: u32) {
+        self.0.stat.get_or_init(|| File::open(format!("/proc/self/task/{thread}/stat")).ok().map(Arc::new));
     }
 
     /// Does its job on this thread.

@@ -27,6 +27,9 @@ struct OpenFile {
     /// Reads through it use the page cache and set the access time. Not stored in the recovery journal.
     #[serde(skip)]
     reads_cached: bool,
+    /// It was opened to use the page cache. Not stored in the recovery journal.
+    #[serde(skip)]
+    is_cached: bool,
     /// The thread that has opened it for writing or has written last. 0 if unknown.
     #[serde(skip)]
     writer: u32,
@@ -46,6 +49,15 @@ pub enum ForWrite {
     Unknown,
 }
 
+/// The latest write that has failed through an open file.
+#[derive(Clone, Copy, Debug)]
+pub struct FailedWrite {
+    /// Its caller, or 0 if that is not visible.
+    pub thread: u32,
+    /// The end that the kernel has assumed.
+    pub end: u64,
+}
+
 /// The table of open files.
 #[derive(Debug, Default)]
 pub struct Handles(Mutex<Table>);
@@ -59,8 +71,8 @@ struct Table {
     open: HashMap<InodeId, usize>,
     /// Open files that have lost writes for lack of space since their last `fsync`.
     out_of_space: HashMap<u64, Errno>,
-    /// The open files through which a write has failed, with its thread and offset.
-    failed_writes: HashMap<u64, (u32, u64)>,
+    /// The open files through which a write has failed.
+    failed_writes: HashMap<u64, FailedWrite>,
     /// How many open files of an inode read through the page cache and set the access time.
     cached_readers: HashMap<InodeId, usize>,
     /// The recovery journal, if this mount has a supervisor.
@@ -123,7 +135,17 @@ impl Handles {
     /// reading and writing, as shared writable mappings require. With the write-back cache, writing is enough.
     pub fn opened(&self, handle: HandleId, inode: InodeId, mode: OpenMode, may_map: bool, request: u64) -> u64 {
         let mut table = self.0.lock();
-        let file = OpenFile { inode, mode, other: None, may_map, request, reads_cached: false, writer: 0, opener: 0 };
+        let file = OpenFile {
+            inode,
+            mode,
+            other: None,
+            may_map,
+            request,
+            reads_cached: false,
+            is_cached: false,
+            writer: 0,
+            opener: 0,
+        };
         table.count(&file);
         table.files.insert(handle.0, file);
         table.note(handle.0);
@@ -194,17 +216,32 @@ impl Handles {
         self.0.lock().files.values().filter(|file| file.mode.write).map(|file| file.inode).collect()
     }
 
+    /// Notes that an open file uses the page cache.
+    pub fn set_cached(&self, number: u64) {
+        self.0.lock().files.entry(number).and_modify(|file| file.is_cached = true);
+    }
+
+    /// Whether an open file may have been opened for direct I/O.
+    pub fn may_be_direct(&self, number: u64) -> bool {
+        self.0.lock().files.get(&number).is_some_and(|file| !file.is_cached)
+    }
+
     /// Records that a thread's write has failed.
-    pub fn set_failed_write(&self, number: u64, thread: u32, offset: u64) {
+    pub fn set_failed_write(&self, number: u64, thread: u32, end: u64) {
         let mut table = self.0.lock();
         if table.files.contains_key(&number) {
-            table.failed_writes.insert(number, (thread, offset));
+            table.failed_writes.insert(number, FailedWrite { thread, end });
         }
     }
 
-    /// The offset of this thread's write that has failed since the last call.
-    pub fn take_failed_write(&self, number: u64, thread: u32) -> Option<u64> {
-        self.0.lock().failed_writes.remove(&number).filter(|(writer, _)| *writer == thread).map(|(_, offset)| offset)
+    /// The latest write that has failed since [`Self::take_failed_write`].
+    pub fn failed_write(&self, number: u64) -> Option<FailedWrite> {
+        self.0.lock().failed_writes.get(&number).copied()
+    }
+
+    /// Returns that write, and forgets it.
+    pub fn take_failed_write(&self, number: u64) -> Option<FailedWrite> {
+        self.0.lock().failed_writes.remove(&number)
     }
 
     /// The mode that a file was opened with.

@@ -7,6 +7,7 @@ Each line of input names a check. The answer is `passed`, or the reason for a fa
 
 import contextlib
 import ctypes
+import errno
 import mmap
 import multiprocessing
 import os
@@ -22,6 +23,7 @@ sys.path.append(str(Path(__file__).parents[1] / "oracle"))
 import ring
 
 PAGE = mmap.PAGESIZE
+RWF_NOAPPEND = 0x20
 FORK = multiprocessing.get_context("fork")
 
 
@@ -125,6 +127,44 @@ def long_overwrites_stay_whole(*hosts):
         for _ in range(8):
             side_by_side(*(lambda host=host: os.pwrite(files[host], b"pq"[host : host + 1] * size, start) for host in (0, 1)))
             assert len({byte for file in files for byte in set(os.pread(file, size, start))}) == 1
+
+
+def a_flagged_append_follows_another_hosts_truncation(*hosts):
+    for flags in os.O_WRONLY, os.O_RDWR:
+        with opened_on_both(hosts, "rotated", b"old lines\n", flags) as (writer, rotator):
+            for line in b"first\n", b"second\n":
+                os.ftruncate(rotator, 0)
+                os.pwritev(writer, [line], 0, os.RWF_APPEND)
+                assert Path(hosts[1], "rotated").read_bytes() == line
+            # This write starts at the kernel's size too, and is no append.
+            os.ftruncate(rotator, 0)
+            os.pwrite(writer, b"third", 7)
+            assert Path(hosts[1], "rotated").read_bytes() == bytes(7) + b"third"
+
+
+def a_write_can_opt_out_of_its_descriptors_append_flag(*hosts):
+    for access in os.O_WRONLY, os.O_RDWR:
+        with opened_on_both(hosts, "headed", b"", access | os.O_APPEND) as (ours, theirs):
+            os.write(theirs, b"their body")
+            try:
+                os.pwritev(ours, [b"OUR  "], 0, RWF_NOAPPEND)
+            except OSError as error:
+                assert error.errno == errno.EOPNOTSUPP, "before Linux 6.9"
+                return
+            os.write(ours, b", ours")
+            os.pwritev(ours, [b"B"], 6, RWF_NOAPPEND)
+            os.pwritev(ours, [b"!"], 17, RWF_NOAPPEND)
+            assert Path(hosts[1], "headed").read_bytes() == b"OUR   Body, ours\0!"
+
+
+def a_truncation_after_a_failed_write_takes_effect(*hosts):
+    """The kernel sends the same request to undo that write. The mount's `EINTR` is the failure."""
+    with opened_on_both(hosts, "undone", b"0123456789", os.O_RDWR) as (ours, theirs):
+        os.ftruncate(theirs, 4)
+        assert ctypes.CDLL(None).pwrite(ours, b"x", ctypes.c_size_t(1), ctypes.c_long(10)) == -1
+        os.ftruncate(theirs, 2)
+        os.ftruncate(ours, 4)
+        assert os.pread(theirs, 99, 0) == b"01\0\0"
 
 
 def a_write_from_a_mapping_of_the_same_file_ends(*hosts):

@@ -5,11 +5,14 @@ use std::process::Command;
 use holdfast_tests::command::repository;
 use holdfast_tests::{Cluster, Options, Told, can_mount};
 
-const CHECKS: [&str; 11] = [
+const CHECKS: [&str; 14] = [
     "a_mapped_page_erases_no_other_hosts_write",
     "hosts_that_store_into_one_page_lose_nothing",
     "long_appends_stay_whole",
     "long_overwrites_stay_whole",
+    "a_flagged_append_follows_another_hosts_truncation",
+    "a_write_can_opt_out_of_its_descriptors_append_flag",
+    "a_truncation_after_a_failed_write_takes_effect",
     "a_write_from_a_mapping_of_the_same_file_ends",
     "each_host_reads_what_the_other_wrote_last",
     "a_copy_of_a_file_that_is_being_rewritten_has_no_zeros",

@@ -681,10 +681,13 @@ def advance(check):
     return []
 
 
-if __name__ == "__main__":
-    first, second, *only = sys.argv[1:]
-    checks = [check(first, second) for check in CHECKS if not only or check.__name__ in only]
+def run(checks):
     failed = [name for check in checks for name in advance(check)]
     input("alone\n")
     failed += [name for check in checks for name in advance(check)]
     print("failed:", failed, flush=True)
+
+
+if __name__ == "__main__":
+    first, second, *only = sys.argv[1:]
+    run([check(first, second) for check in CHECKS if not only or check.__name__ in only])

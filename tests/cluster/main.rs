@@ -97,6 +97,7 @@ mod turns;
 mod two_hosts;
 mod two_mounts;
 mod undelete;
+mod unfinalized;
 mod up;
 mod upgrade;
 mod volume_backup;

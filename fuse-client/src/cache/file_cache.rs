@@ -10,12 +10,12 @@ use super::delivery::{Delivery, POLL};
 use super::ends::{Ends, PageRead};
 use super::growth::{Cause, Growth, Raiser};
 use super::link::KernelLink;
+use super::lowering::Lowering;
 use super::padding::{Padding, Round};
 use super::pages::Pages;
 use super::readers::{Asked, Readers};
 use super::size::KernelSize;
-use crate::callers::{Callers, Capability};
-use crate::device::{Caller, KernelCache};
+use crate::device::KernelCache;
 use crate::errand::Errand;
 use crate::volume::Volume;
 use foldhash::HashSet;
@@ -25,7 +25,6 @@ use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -46,17 +45,11 @@ pub struct FileCache {
     ends: Ends,
     padding: Padding,
     awaited_pages: AwaitedPages,
-    /// The mount can lower the kernel's size of a file, as far as it knows.
-    lowers_sizes: AtomicBool,
+    lowering: Mutex<Lowering>,
     /// The file of the running echo, with a number for that echo.
     echoed: Mutex<(u64, Option<InodeId>)>,
     /// The calls of the running echo that set a size, for which short reads wait. `None` between echoes.
     echo_calls: Mutex<Option<Vec<(InodeId, Errand)>>>,
-}
-
-fn may_open_by_handle() -> bool {
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    Callers::host().credentials(Caller { uid, gid, pid: std::process::id() }).has(Capability::ReadAnyFile)
 }
 
 /// Guard for an in-flight request, which defers background drops of the file's pages.
@@ -161,7 +154,7 @@ impl FileCache {
             ends: Ends::default(),
             padding: Padding::default(),
             awaited_pages: AwaitedPages::default(),
-            lowers_sizes: AtomicBool::new(may_open_by_handle()),
+            lowering: Mutex::new(Lowering::at_start()),
             echoed: Mutex::default(),
             echo_calls: Mutex::default(),
         }
@@ -246,12 +239,17 @@ impl FileCache {
 
     /// Whether the mount can lower the kernel's size of a file, as far as it knows.
     pub fn lowers_sizes(&self) -> bool {
-        self.lowers_sizes.load(Ordering::Relaxed)
+        *self.lowering.lock() == Lowering::Works
     }
 
-    /// Records whether the last attempt at that was allowed.
-    pub fn set_lowers_sizes(&self, lowers_sizes: bool) {
-        self.lowers_sizes.store(lowers_sizes, Ordering::Relaxed);
+    /// Whether it has the privilege for that.
+    pub fn may_open_by_handle(&self) -> bool {
+        *self.lowering.lock() != Lowering::Forbidden
+    }
+
+    /// Records how the last attempt at that went.
+    pub fn set_lowering(&self, lowering: Lowering) {
+        *self.lowering.lock() = lowering;
     }
 
     /// Registers a request for attributes. Returns `None` if the inode is not open, and has never had cached pages.
@@ -417,18 +415,35 @@ impl FileCache {
         });
     }
 
-    /// Raises the kernel's size while a write holds the inode's lock, so that every later call starts from it. Then calls
-    /// `answer`. The kernel sets the size before it waits for the last page, which that write may have locked.
-    pub fn raise_during_write(self: &Arc<Self>, inode: InodeId, size: u64, answer: impl FnOnce() + Send + 'static) {
+    /// Raises the kernel's size while a call holds the inode's lock, so that every later call starts from it. Then calls
+    /// `answer`.
+    pub fn raise_during_call(self: &Arc<Self>, inode: InodeId, size: u64, answer: impl FnOnce() + Send + 'static) {
         let cache = self.clone();
         crate::pool::run(move || {
-            cache.writes(inode, size);
-            let link = cache.link.clone();
-            let raise = move || link.kernel().into_iter().for_each(|kernel| kernel.raise_size(inode, size));
-            Errand::start(raise, || ()).await_rest();
+            cache.raise_past_locked_page(inode, size);
             cache.attributes.known().written_to(inode, size);
             answer();
         });
+    }
+
+    /// The same for a call that may have released that lock.
+    pub fn raise_beside_calls(self: &Arc<Self>, inode: InodeId, size: u64, answer: impl FnOnce() + Send + 'static) {
+        let cache = self.clone();
+        crate::pool::run(move || {
+            let before = cache.attributes.known().kernel_size(inode);
+            cache.raise_past_locked_page(inode, size);
+            cache.confirm_size(GrownFile { inode, size }, before);
+            answer();
+        });
+    }
+
+    /// The kernel sets the size before it waits for the last page, which a write may have locked. Blocks until then.
+    fn raise_past_locked_page(&self, inode: InodeId, size: u64) {
+        self.writes(inode, size);
+        self.attributes.known().size_may_rise(inode, size);
+        let link = self.link.clone();
+        let raise = move || link.kernel().into_iter().for_each(|kernel| kernel.raise_size(inode, size));
+        Errand::start(raise, || ()).await_rest();
     }
 
     /// Calls `answer` once no cached page holds data that a direct write replaced: `length` bytes at `offset`, or
@@ -542,8 +557,11 @@ impl FileCache {
     /// Records that no write starts from a lower size any more, once the calls are over that may have read one. Blocks until
     /// then, unless such a call is in progress.
     fn confirm_size(self: &Arc<Self>, file: GrownFile, before: KernelSize) {
-        if !before.may_be_below(file.size) || !self.growth.is_written(file.inode) {
+        if !before.may_be_below(file.size) {
             return;
+        }
+        if !self.growth.is_written(file.inode) {
+            return self.attributes.known().confirm_size(file.inode, file.size, before);
         }
         let cache = self.clone();
         let confirm = move || {

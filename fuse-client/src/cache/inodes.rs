@@ -28,14 +28,6 @@ enum Acls {
     MaybeOutdated,
 }
 
-/// Where the latest write ended, if the mount does not know that its system call ended with it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OpenEnd {
-    None,
-    At(u64),
-    Unknown,
-}
-
 #[derive(Clone, Debug)]
 struct Inode {
     lookups: u64,
@@ -63,7 +55,6 @@ struct Inode {
     owner: Option<u32>,
     acls: Acls,
     size: KernelSize,
-    open_end: OpenEnd,
 }
 
 /// The state of an inode that the kernel learned of from a previous worker.
@@ -83,7 +74,6 @@ const UNKNOWN: Inode = Inode {
     owner: None,
     acls: Acls::MaybeOutdated,
     size: KernelSize::UNKNOWN,
-    open_end: OpenEnd::Unknown,
 };
 
 /// The inodes that the kernel knows.
@@ -123,7 +113,7 @@ impl Known {
         let mut inodes = self.inodes.lock();
         let size = KernelSize::exactly(attributes.size);
         let owner = Some(attributes.uid);
-        let new = Inode { owner, acls: Acls::NotCached, size, open_end: OpenEnd::None, ..UNKNOWN };
+        let new = Inode { owner, acls: Acls::NotCached, size, ..UNKNOWN };
         let known = inodes.entry(attributes.inode).or_insert_with(|| Inode { gained_at: Some(Instant::now()), ..new });
         if known.has_outdated_acls(attributes) {
             known.acls = Acls::MaybeOutdated;
@@ -344,22 +334,6 @@ impl Known {
     /// Records a size that the kernel has shown since its bounds were as `before`.
     pub fn found_size(&self, inode: InodeId, size: u64, before: KernelSize) {
         self.inodes.lock().entry(inode).and_modify(|known| known.size.found(size, before));
-    }
-
-    /// Records the end of a write whose system call may go on, or that no call does.
-    pub fn set_open_end(&self, inode: InodeId, end: Option<u64>) {
-        self.change(inode, |known| known.open_end = end.map_or(OpenEnd::None, OpenEnd::At));
-    }
-
-    /// Whether a call that may go on has written beyond `end`.
-    pub fn has_open_end_above(&self, inode: InodeId, end: u64) -> bool {
-        self.inodes.lock().get(&inode).is_some_and(|known| matches!(known.open_end, OpenEnd::At(open) if open > end))
-    }
-
-    /// Whether a write at `offset` may continue the system call of the latest write. Forgets that write.
-    pub fn take_open_end(&self, inode: InodeId, offset: u64) -> bool {
-        let open_end = self.change(inode, |known| std::mem::replace(&mut known.open_end, OpenEnd::None));
-        open_end == OpenEnd::Unknown || open_end == OpenEnd::At(offset)
     }
 
     // ---- modes, names and removals ----

@@ -17,7 +17,7 @@
 
 use super::delivery::{APPLY_TIME_MAX, Delivery};
 use super::pages::{Permissions, permissions};
-use crate::callers::Callers;
+use crate::callers::{Callers, SystemCall};
 use foldhash::HashMap;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
@@ -298,9 +298,7 @@ impl Readers {
             }
             let reads = self.0.lock().reads(asked);
             let mut step = self.with(inode, |file| file.plan(asked, reads, &attributes));
-            if step == Step::Cut
-                && Callers::host().system_call(asked.thread).is_ok_and(|call| call.number == libc::SYS_lseek)
-            {
+            if step == Step::Cut && Callers::host().is_in(asked.thread, SystemCall::Seek) == Ok(true) {
                 // It reads no page, and needs the reply.
                 step = Step::Nothing;
             }

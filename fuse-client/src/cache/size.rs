@@ -7,6 +7,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KernelSize {
     least: u64,
+    /// Like `least`, but raised only under the inode's lock. A reply to `SETATTR` can undo a notification.
+    floor: u64,
     /// It never falls, so that a notification in flight cannot exceed it.
     most: u64,
     /// The size in the last reply, or a larger one that it may have been raised to since.
@@ -19,10 +21,10 @@ pub struct KernelSize {
 
 impl KernelSize {
     /// The bounds for an inode that the kernel has from a previous worker.
-    pub(super) const UNKNOWN: Self = Self { least: 0, most: u64::MAX, latest: 0, is_vague: true, falls: 0 };
+    pub(super) const UNKNOWN: Self = Self { least: 0, floor: 0, most: u64::MAX, latest: 0, is_vague: true, falls: 0 };
 
     pub(super) fn exactly(size: u64) -> Self {
-        Self { least: size, most: size, latest: size, is_vague: false, falls: 0 }
+        Self { least: size, floor: size, most: size, latest: size, is_vague: false, falls: 0 }
     }
 
     /// The kernel may or may not take this size.
@@ -30,7 +32,7 @@ impl KernelSize {
         let least = self.least.min(size);
         let is_vague = self.is_vague || [self.least, self.latest].iter().any(|old| ![least, size].contains(old));
         let falls = self.falls.wrapping_add((size < self.latest).into());
-        *self = Self { least, most: self.most.max(size), latest: size, is_vague, falls };
+        *self = Self { least, floor: self.floor.min(size), most: self.most.max(size), latest: size, is_vague, falls };
     }
 
     /// The kernel may or may not raise its size to `end`.
@@ -42,11 +44,12 @@ impl KernelSize {
     /// The kernel takes this size.
     pub(super) fn set(&mut self, size: u64) {
         self.told(size);
-        (self.least, self.is_vague) = (size, false);
+        (self.least, self.floor, self.is_vague) = (size, size, false);
     }
 
     /// The kernel raises its size to at least `end`.
     pub(super) fn raised(&mut self, end: u64) {
+        self.floor = self.floor.max(end);
         self.is_vague &= end < self.most;
         (self.least, self.latest, self.most) = (self.least.max(end), self.latest.max(end), self.most.max(end));
     }
@@ -54,14 +57,18 @@ impl KernelSize {
     /// The kernel has had at least this size since the bounds were as `before`, unless it may have fallen meanwhile.
     pub(super) fn confirm(&mut self, size: u64, before: Self) {
         if self.falls == before.falls {
+            let floor = self.floor;
             self.raised(size);
+            self.floor = floor;
         }
     }
 
     /// The kernel has shown this size. That is still its size unless it has been told another since `before`.
     pub(super) fn found(&mut self, size: u64, before: Self) {
         if *self == before || self.latest == size {
+            let floor = self.floor.min(size);
             self.set(size);
+            self.floor = floor;
         }
     }
 
@@ -78,6 +85,16 @@ impl KernelSize {
     /// Whether the kernel may have chosen this offset for an append.
     pub fn may_be(self, offset: u64) -> bool {
         (self.least..=self.most).contains(&offset)
+    }
+
+    /// Whether no append starts at this offset, even if the kernel has missed a notification.
+    pub fn rules_out(self, offset: u64) -> bool {
+        !(self.floor..=self.most).contains(&offset)
+    }
+
+    /// The least size that the kernel may have.
+    pub fn least(self) -> u64 {
+        self.least
     }
 
     /// Whether the kernel's size may be less than this.
@@ -146,6 +163,16 @@ mod tests {
             bounds.confirm(200, before);
             assert_eq!(bounds.may_be(150), !is_confirmed);
         }
+    }
+
+    #[test]
+    fn only_a_call_under_the_inodes_lock_rules_a_lower_offset_out() {
+        let before = KernelSize::exactly(100);
+        let mut bounds = before;
+        bounds.confirm(200, before);
+        assert_eq!([99, 100, 200, 201].map(|offset| bounds.rules_out(offset)), [true, false, false, true]);
+        bounds.raised(200);
+        assert!(bounds.rules_out(100));
     }
 
     #[test]

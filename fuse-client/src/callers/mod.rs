@@ -7,6 +7,7 @@
 //! Add a question only where data or access is at risk. One about a system call or a stack may block while the caller
 //! is in `exec`.
 
+mod compat;
 mod credentials;
 #[cfg(test)]
 mod fake;
@@ -15,14 +16,14 @@ mod sight;
 mod source;
 mod stack;
 mod status;
-mod system_call;
 
+pub use compat::WriteCall;
 pub use credentials::{Capability, Credentials};
 #[cfg(test)]
 pub use fake::Fake;
 pub use processes::WorkingDirectory;
+pub use stack::SystemCall;
 pub use status::Pending;
-pub use system_call::{SystemCall, WriteCall};
 
 use crate::device::Caller;
 use holdfast_telemetry::metrics::{Counter, Family, Registry};
@@ -48,7 +49,6 @@ pub enum Question {
     State,
     Process,
     Write,
-    SystemCall,
     Stack,
     AllProcesses,
 }
@@ -101,8 +101,7 @@ impl Callers {
         }
         if !holdfast_mounts::sees_all_processes() {
             tracing::info!(
-                "the mount cannot see callers outside its PID namespace: it does not know their groups and signals, and \
-                 their write where a file ended before another host extended it can fail with EINTR"
+                "the mount cannot see callers outside its PID namespace: it does not know their groups and signals"
             );
         }
     }
@@ -111,7 +110,7 @@ impl Callers {
         *self.sight.get_or_init(|| Sight::probe(&*self.source))
     }
 
-    /// Whether the mount can read the stacks and the system calls of the callers in its PID namespace.
+    /// Whether the mount can read the stacks of the callers in its PID namespace.
     pub fn shows_stacks(&self) -> bool {
         self.sight() == Sight::Stacks
     }
@@ -197,12 +196,7 @@ impl Callers {
         self.ask(Question::Signals, thread, status::was_killed)
     }
 
-    // ---- its system call ----
-
-    /// The call of a thread that has sent a request, once it sleeps.
-    pub fn system_call(&self, thread: u32) -> Result<SystemCall, Unknown> {
-        self.ask(Question::SystemCall, thread, SystemCall::of)
-    }
+    // ---- its write, below feature level 6 ----
 
     /// The call in which a thread writes to `inode`.
     pub fn write_call(&self, thread: u32, inode: InodeId) -> Result<WriteCall<'_>, Unknown> {
@@ -211,7 +205,7 @@ impl Callers {
 
     /// How many write calls a thread has finished, which tells one call from the next.
     pub fn writes_finished(&self, thread: u32) -> Result<u64, Unknown> {
-        self.ask(Question::State, thread, system_call::writes_finished)
+        self.ask(Question::State, thread, compat::writes_finished)
     }
 
     // ---- its kernel stack ----
@@ -221,6 +215,13 @@ impl Callers {
     pub fn is_past_path_walk(&self, thread: u32) -> Result<bool, Unknown> {
         self.ask(Question::Stack, thread, |thread| {
             self.shows_stacks().then_some(thread).and_then(stack::is_past_path_walk)
+        })
+    }
+
+    /// Whether a thread that waits for a reply is in this system call. Blocks.
+    pub fn is_in(&self, thread: u32, call: SystemCall) -> Result<bool, Unknown> {
+        self.ask(Question::Stack, thread, |thread| {
+            self.shows_stacks().then_some(thread).and_then(|thread| stack::is_in(thread, call))
         })
     }
 
@@ -287,6 +288,12 @@ mod tests {
         assert!(!past('S', &["fuse_permission", "link_path_walk.part.0", "path_openat"]));
         assert!(!past('S', &["fuse_permission", "lookup_one_common"]));
         assert!(!past('R', &["fuse_permission"]) && !past('S', &[]));
+    }
+
+    #[test]
+    fn a_stack_shows_a_link_but_no_call_of_a_similar_name() {
+        let is_link = |function| Callers::new(in_kernel('S', &[function])).is_in(THREAD, SystemCall::Link);
+        assert_eq!(["may_linkat", "do_unlinkat", "do_symlinkat"].map(is_link), [Ok(true), Ok(false), Ok(false)]);
     }
 
     #[test]

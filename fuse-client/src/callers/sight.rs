@@ -45,7 +45,7 @@ impl Sight {
             (
                 Self::SystemCalls,
                 "cannot read every caller's system call, which takes CAP_SYS_PTRACE and a kernel.yama.ptrace_scope below \
-                 3: a write where a file ended before another host extended it can fail with EINTR",
+                 3: below feature level 6, another host's append can land inside a long one",
             ),
             (
                 Self::Stacks,

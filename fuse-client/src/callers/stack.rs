@@ -1,6 +1,7 @@
-//! The question that only a caller's kernel stack answers. FUSE sends the same request in either case.
+//! The questions that only a caller's kernel stack answers. FUSE sends the same request in either case.
 //!
-//! The names of kernel functions are no stable interface. So `sight` checks that this kernel has them.
+//! The names of kernel functions are no stable interface. So `sight` checks that this kernel has those of a path walk. The
+//! others only spare a caller an error or a retry, and a stack that lacks them spares nothing.
 
 use super::source::Thread;
 use super::status;
@@ -10,6 +11,38 @@ const PATH_WALK: &str = "link_path_walk";
 const SINGLE_LOOKUP: &str = "lookup_one";
 /// The functions without which a stack tells nothing.
 pub const FUNCTIONS: [&str; 1] = [PATH_WALK];
+
+/// A system call whose requests look like those of others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SystemCall {
+    Link,
+    /// Any that walks a path, or makes or removes a name. A rename looks its two names up by other means.
+    NoRename,
+    OpenByHandle,
+    Seek,
+    /// `ftruncate`
+    Truncate,
+}
+
+impl SystemCall {
+    /// Parts of the names of the functions that only this call runs. The compiler may have inlined some.
+    fn functions(self) -> &'static [&'static str] {
+        match self {
+            Self::Link => &["_linkat", "_sys_link"],
+            Self::NoRename => &[PATH_WALK, "path_lookupat", "path_openat", "filename_create", "_unlinkat", "_rmdir"],
+            Self::OpenByHandle => &["do_handle_open", "open_by_handle_at"],
+            Self::Seek => &["lseek"],
+            Self::Truncate => &["ftruncate"],
+        }
+    }
+}
+
+/// Whether a thread that has sent a request is in this call. Waits until it sleeps.
+pub fn is_in(thread: Thread<'_>, call: SystemCall) -> Option<bool> {
+    status::once_asleep(thread, "stat", |stat| !stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" R")))?;
+    let stack = thread.read("stack")?;
+    Some(call.functions().iter().any(|function| stack.contains(function)))
+}
 
 /// False also for a thread that is not asleep yet, because its stack may be incomplete.
 pub fn is_past_path_walk(thread: Thread<'_>) -> Option<bool> {

@@ -43,6 +43,33 @@ pub fn state(thread: Thread<'_>) -> Option<char> {
     stat_field(thread, 0).or_else(|| thread.source.has_exited(thread.id).then_some('X'))
 }
 
+/// Reads a file of a thread that has sent a request, until its text shows that the thread sleeps. Blocks.
+pub fn once_asleep(thread: Thread<'_>, file: &str, is_asleep: impl Fn(&str) -> bool) -> Option<String> {
+    /// How long to wait for a caller that was preempted before it went to sleep.
+    const PREEMPTION_MAX: Duration = Duration::from_secs(2);
+    /// A thread that has used this much processor time since its request has gone on without waiting for the reply. The
+    /// kernel accounts for that time up to a clock tick late.
+    const RUN_TIME_MAX: Duration = Duration::from_millis(30);
+    const POLL: Duration = Duration::from_micros(50);
+    let mut first_seen_running = None;
+    loop {
+        let text = thread.read(file)?;
+        if is_asleep(&text) {
+            return Some(text);
+        }
+        let run_time = run_time(thread).unwrap_or_default();
+        let (since, run_time_then) = *first_seen_running.get_or_insert((Instant::now(), run_time));
+        if run_time > run_time_then + RUN_TIME_MAX || since.elapsed() > PREEMPTION_MAX {
+            return None;
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+fn run_time(thread: Thread<'_>) -> Option<Duration> {
+    thread.read("schedstat")?.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
+}
+
 pub fn was_killed(thread: Thread<'_>) -> Option<bool> {
     const PF_SIGNALED: u32 = 0x400;
     stat_field(thread, 6).map(|flags: u32| flags & PF_SIGNALED != 0)

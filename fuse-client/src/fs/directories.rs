@@ -9,7 +9,7 @@ use super::common::Common;
 use super::directory_locks::DirectoryLocks;
 use super::replies::{Naming, Replies};
 use crate::cache::{Cache, Place};
-use crate::callers::Callers;
+use crate::callers::{Callers, SystemCall};
 use crate::device::{Answer, DirectoryBuffer, Listed, OpenHints, Reply};
 use crate::listings::{Listing, Listings};
 use crate::{errno, pool};
@@ -74,7 +74,7 @@ impl Directories {
         }
         let this = self.clone();
         pool::run(move || {
-            if Callers::host().system_call(reply.pid()).is_ok_and(|call| call.number == libc::SYS_open_by_handle_at) {
+            if Callers::host().is_in(reply.pid(), SystemCall::OpenByHandle) == Ok(true) {
                 reply.error(Errno::STALE)
             } else {
                 this.answer_opened(reply, inode, false)

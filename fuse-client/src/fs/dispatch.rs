@@ -9,6 +9,7 @@ use super::directories::{Directories, DirectoryRead};
 use super::directory_locks::DirectoryLocks;
 use super::exports::Exports;
 use super::files::{Files, Read};
+use super::former_ends::FormerEnds;
 use super::getattr::AttributeReads;
 use super::hand_overs::HandOvers;
 use super::locks::Locks;
@@ -64,6 +65,7 @@ impl Server {
         snapshots: Option<Arc<Snapshots>>,
     ) -> Self {
         let short_reads = ShortReads::new(common);
+        let former_ends = FormerEnds::new(common);
         Self {
             view: common.view.clone(),
             cache: common.cache.clone(),
@@ -73,11 +75,11 @@ impl Server {
             exports: Exports::new(common),
             directories: Directories::new(common, directory_locks),
             getattr: AttributeReads::new(common),
-            setattr: AttributeChanges::new(common, appends),
+            setattr: AttributeChanges::new(common, &former_ends),
             xattrs: Xattrs::new(common),
             opens: Opens::new(common),
-            files: Files::new(common, locks, appends, hand_overs, &short_reads),
-            writes: Writes::new(common, appends, hand_overs, write_back),
+            files: Files::new(common, locks, appends.joined(), hand_overs, &short_reads),
+            writes: Writes::new(common, appends, &former_ends, hand_overs, write_back),
             allocations: Allocations::new(common),
             copies: Copies::new(common),
             locks: locks.clone(),

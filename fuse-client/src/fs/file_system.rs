@@ -154,14 +154,14 @@ impl<V: Volume> FileSystem<V> {
         self.common.cache.expire(self.volume(), expired);
     }
 
-    /// Blocks until no system call is between two pieces of a write, before the volume lease is released.
+    /// Below feature level 6, blocks until no system call is between two pieces of a write, before the volume lease is released.
     pub fn await_all_write_calls(&self) {
-        self.appends.await_all_write_calls();
+        self.appends.joined().await_all_write_calls();
     }
 
     /// Answers `Notice::WriteBackMappings`, once the file's write calls have returned. Blocks.
     pub fn write_back_mappings(&self, inode: InodeId) {
-        self.appends.await_write_calls(inode);
+        self.appends.joined().await_write_calls(inode);
         self.mappings.write_back(inode);
     }
 
@@ -227,7 +227,7 @@ impl<V: Volume> FileSystem<V> {
         self.common.handles.remember(store.clone());
         self.locks.remember(store.clone());
         self.directory_locks.remember(store);
-        self.appends.remember(store);
+        self.appends.joined().remember(store);
         self.common.cache.names().remember(store);
     }
 
@@ -236,6 +236,7 @@ impl<V: Volume> FileSystem<V> {
         let memory = store.memory();
         let open = self.common.handles.restore(&memory);
         self.locks.restore(&memory);
+        self.appends.take_over(&memory);
         // A second client handle of an open file has no number in the kernel.
         let files = open.iter().filter(|open| self.common.handles.mode(open.handle.0).is_some());
         self.common.cache.take_over(files.map(|open| (open.handle.0, open.inode)));
@@ -246,7 +247,7 @@ impl<V: Volume> FileSystem<V> {
 
     /// Blocks until the replayed writes have made their calls, or for a second.
     pub fn await_inspections(&self) {
-        self.appends.await_inspections();
+        self.appends.joined().await_inspections();
     }
 
     /// When the previous worker's replies expire from the kernel's cache, or `None` if they already have.

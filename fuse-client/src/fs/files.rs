@@ -1,8 +1,8 @@
 //! Reads, seeks, syncs and closes of open files.
 
-use super::appends::Appends;
 use super::calls::{Calls, Outcome, unexpected};
 use super::common::Common;
+use super::compat::JoinedAppends;
 use super::guarded_reads::GuardedReads;
 use super::hand_overs::HandOvers;
 use super::locks::Locks;
@@ -43,7 +43,7 @@ pub(super) struct Files {
     calls: Arc<Calls>,
     mappings: Arc<Mappings>,
     locks: Arc<Locks>,
-    appends: Arc<Appends>,
+    joined_appends: Arc<JoinedAppends>,
     hand_overs: Arc<HandOvers>,
     short_reads: Arc<ShortReads>,
     guarded_reads: Arc<GuardedReads>,
@@ -53,7 +53,7 @@ impl Files {
     pub fn new(
         common: &Common,
         locks: &Arc<Locks>,
-        appends: &Arc<Appends>,
+        joined_appends: &Arc<JoinedAppends>,
         hand_overs: &Arc<HandOvers>,
         short_reads: &Arc<ShortReads>,
     ) -> Arc<Self> {
@@ -64,7 +64,7 @@ impl Files {
             calls: common.calls.clone(),
             mappings: Mappings::new(common),
             locks: locks.clone(),
-            appends: appends.clone(),
+            joined_appends: joined_appends.clone(),
             hand_overs: hand_overs.clone(),
             short_reads: short_reads.clone(),
             guarded_reads: GuardedReads::new(common, hand_overs),
@@ -159,7 +159,7 @@ impl Files {
     pub fn release(&self, reply: Reply, inode: InodeId, number: u64) {
         self.locks.unlock_released(inode, number);
         self.cache.files().closed(number);
-        self.appends.closed(inode, number);
+        self.joined_appends.end_call(inode, number);
         self.hand_overs.closed(inode, number);
         for handle in self.handles.closed(number) {
             self.volume.release_handle(handle);

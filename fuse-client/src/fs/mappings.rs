@@ -13,7 +13,6 @@ use super::common::Common;
 use super::hand_overs::without;
 use crate::cache::Cache;
 use crate::callers::{Callers, Pending};
-use crate::errand::{Errand, POLL};
 use crate::handles::Handles;
 use crate::pool;
 use crate::volume::Volume;
@@ -22,7 +21,7 @@ use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How often a caller that waits for a drop is checked for a fatal signal. By eye.
 const SIGNAL_POLL: Duration = Duration::from_millis(200);
@@ -91,12 +90,10 @@ impl Mappings {
             return then();
         }
         let cache = self.cache.clone();
-        let drop_pages = move || {
-            if let Some(kernel) = cache.kernel() {
-                kernel.forget_inode(inode);
-            }
-        };
-        self.after(drop_pages, Some(caller), then);
+        self.after(then, move || {
+            let drop_pages = move || cache.kernel().into_iter().for_each(|kernel| kernel.forget_inode(inode));
+            run_unless(drop_pages, Some(caller), || false);
+        });
     }
 
     fn after_dropping(&self, files: Vec<InodeId>, caller: Option<u32>, then: impl FnOnce() + Send + 'static) {
@@ -104,31 +101,17 @@ impl Mappings {
             return then();
         }
         let cache = self.cache.clone();
-        self.after(move || drop_around_guards(&cache, files), caller, then);
+        self.after(then, move || drop_around_guards(&cache, files, caller));
     }
 
-    /// Calls `then` once `drop_pages` has returned on another thread, or the caller is being killed.
-    fn after(
-        &self,
-        drop_pages: impl FnOnce() + Send + 'static,
-        caller: Option<u32>,
-        then: impl FnOnce() + Send + 'static,
-    ) {
+    /// Calls `then` once `drop_pages` has returned on another thread.
+    fn after(&self, then: impl FnOnce() + Send + 'static, drop_pages: impl FnOnce() + Send + 'static) {
         // Once the session is over, pages cannot be filled again, and programs would get SIGBUS.
         if self.volume.is_over() {
             return then();
         }
-        let (done, finished) = mpsc::channel::<()>();
         pool::run(move || {
             drop_pages();
-            drop(done);
-        });
-        pool::run(move || {
-            while finished.recv_timeout(SIGNAL_POLL) == Err(RecvTimeoutError::Timeout) {
-                if caller.is_some_and(|caller| Callers::host().pending_signals(caller) == Ok(Pending::Kill)) {
-                    break;
-                }
-            }
             then();
         });
     }
@@ -154,30 +137,58 @@ impl Mappings {
 }
 
 /// Drops the pages of files, and does not wait for the reads that wait for other hosts' guards. Blocks.
-fn drop_around_guards(cache: &Arc<Cache>, files: Vec<InodeId>) {
-    let (done, finished) = mpsc::channel::<()>();
-    let (dropper, all) = (cache.clone(), files.clone());
-    pool::run(move || {
-        dropper.files().drop_now(&all);
-        drop(done);
-    });
+fn drop_around_guards(cache: &Arc<Cache>, files: Vec<InodeId>, caller: Option<u32>) {
     let awaited = |inode: InodeId| cache.files().awaited_pages().of(inode);
-    while files.iter().all(|inode| awaited(*inode).is_empty()) {
-        if finished.recv_timeout(GUARD_POLL) != Err(RecvTimeoutError::Timeout) {
-            return;
-        }
+    let (dropper, all) = (cache.clone(), files.clone());
+    let is_any_awaited = || files.iter().any(|inode| !awaited(*inode).is_empty());
+    if run_unless(move || dropper.files().drop_now(&all), caller, is_any_awaited) != Waited::Blocked {
+        return;
     }
     for inode in files {
         loop {
             let locked = awaited(inode);
             let (dropper, rest) = (cache.clone(), without(std::slice::from_ref(&(0..u64::MAX)), &locked));
-            let errand = Errand::start(move || dropper.files().drop_ranges(inode, &rest), || ());
-            while !errand.is_done() && awaited(inode) == locked {
-                std::thread::sleep(POLL);
-            }
-            if errand.is_done() {
-                break;
+            match run_unless(move || dropper.files().drop_ranges(inode, &rest), caller, || awaited(inode) != locked) {
+                Waited::Done => break,
+                Waited::Killed => return,
+                Waited::Blocked => {}
             }
         }
     }
+}
+
+/// How the wait for a drop has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Waited {
+    Done,
+    /// The caller is being killed.
+    Killed,
+    /// The drop may have met a page that a waiting read has locked.
+    Blocked,
+}
+
+/// Runs a drop on another thread, and waits for it unless it `may_be_blocked`. Blocks.
+fn run_unless(
+    drop_pages: impl FnOnce() + Send + 'static,
+    caller: Option<u32>,
+    may_be_blocked: impl Fn() -> bool,
+) -> Waited {
+    let (done, finished) = mpsc::channel::<()>();
+    pool::run(move || {
+        drop_pages();
+        drop(done);
+    });
+    let mut checked_at = Instant::now();
+    while finished.recv_timeout(GUARD_POLL) == Err(RecvTimeoutError::Timeout) {
+        if may_be_blocked() {
+            return Waited::Blocked;
+        }
+        if checked_at.elapsed() >= SIGNAL_POLL {
+            checked_at = Instant::now();
+            if caller.is_some_and(|caller| Callers::host().pending_signals(caller) == Ok(Pending::Kill)) {
+                return Waited::Killed;
+            }
+        }
+    }
+    Waited::Done
 }

@@ -11,9 +11,10 @@
 //! | `exports` | the lookups that resolve file handles |
 //! | `snapshots` | the requests on `.snapshots` and all that is in it |
 //! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
-//! | `locks`, `directory_locks`, `appends`, `write_back` | lock owners, `flock` on directories, appends in progress, the kernel's dirty pages |
-//! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `wal_index`, `short_reads` | what another host can change during a call |
+//! | `locks`, `directory_locks`, `appends`, `write_back` | lock owners, `flock` on directories, where a write goes, the kernel's dirty pages |
+//! | `replaced`, `races`, `remote_renames`, `owners`, `mappings`, `former_ends`, `short_reads` | what another host can change during a call |
 //! | `hand_overs` | taking a file from the kernel before its lease ends |
+//! | `compat` | what takes the place of turns below feature level 6 |
 //! | `kernel_view` | what the echoes of the option `notify` may read |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
 //! | `calls`, `waiting`, `squash`, `retries` | calls to the volume, their cancellation, and `ESTALE` |
@@ -26,9 +27,11 @@
 
 mod access_time;
 mod allocations;
+mod append_queue;
 mod appends;
 mod calls;
 mod common;
+mod compat;
 mod copies;
 mod directories;
 mod directory_locks;
@@ -36,6 +39,7 @@ mod dispatch;
 mod exports;
 mod file_system;
 mod files;
+mod former_ends;
 mod getattr;
 mod guarded_reads;
 mod hand_overs;
@@ -57,11 +61,9 @@ mod retries;
 mod setattr;
 mod short_reads;
 mod snapshots;
-mod split;
 mod squash;
 mod view;
 mod waiting;
-mod wal_index;
 mod write_back;
 mod write_request;
 mod writes;

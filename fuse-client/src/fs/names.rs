@@ -2,13 +2,13 @@
 
 use super::calls::{Calls, Outcome, unexpected};
 use super::common::Common;
+use super::compat::is_wal_index;
 use super::owners::OwnerChecks;
 use super::races::RenameRaces;
 use super::remote_renames::RemoteRenames;
 use super::replaced::ReplacedNames;
 use super::replies::{Naming, Replies};
 use super::retries::Retries;
-use super::wal_index::is_wal_index;
 use crate::cache::{Asked, Cache, Changing, Place};
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;

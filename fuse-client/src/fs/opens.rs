@@ -8,13 +8,13 @@
 use super::access_time::AccessTimes;
 use super::calls::{Calls, Outcome, unexpected};
 use super::common::Common;
+use super::compat::{WalIndexes, is_wal_index};
 use super::names::{Creation, Names, permissions, place_of};
 use super::open_flags::{O_EXCL, access_mode, open_mode_on};
 use super::replaced::{OpenOrCreate, ReplacedNames};
 use super::replies::{Naming, Replies};
 use super::retries::Retries;
 use super::view::MountView;
-use super::wal_index::{WalIndexes, is_wal_index};
 use crate::cache::{Cache, Pass, Place};
 use crate::device::{Answer, OpenHints, Reply};
 use crate::errno;
@@ -138,6 +138,9 @@ impl Opens {
             self.handles.set_opener(number, reply.pid());
         }
         let hints = pass.open(number, file, flags, keep_cache, reply.pid());
+        if access != libc::O_RDONLY && !hints.direct && flags.cast_signed() & libc::O_DIRECT == 0 {
+            self.handles.set_cached(number);
+        }
         (number, self.access_times.watch_reads(number, file, flags, hints))
     }
 

@@ -12,7 +12,7 @@ use super::calls::Calls;
 use super::common::Common;
 use super::retries::Retries;
 use crate::cache::{Cache, Place, Source};
-use crate::callers::{Callers, Question};
+use crate::callers::{Callers, Question, SystemCall};
 use crate::device::Reply;
 use crate::pool;
 use crate::volume::Volume;
@@ -70,8 +70,8 @@ impl RenameRaces {
         }
     }
 
-    /// The kernel does not repeat `mkdir`, `link` and the like, which would give `ESTALE` instead of `EEXIST`. So a call
-    /// that is plainly no rename is spared. The safety of renames does not depend on that.
+    /// The kernel does not repeat `mkdir`, `link` and the like, which would give `ESTALE` instead of `EEXIST`. So a lookup
+    /// is spared if its caller's kernel stack shows another purpose. The safety of renames does not depend on that.
     fn restart_unless_needless(
         self: &Arc<Self>,
         reply: Reply,
@@ -79,19 +79,19 @@ impl RenameRaces {
         inode: InodeId,
         then: impl FnOnce(Reply, Place) + Send + 'static,
     ) {
-        if Callers::host().is_hidden(Question::SystemCall, reply.pid()) {
+        if Callers::host().is_hidden(Question::Stack, reply.pid()) {
             return self.restart(reply, &place, inode);
         }
         let this = self.clone();
-        pool::run(move || match Callers::host().system_call(reply.pid()) {
-            Ok(call) if !call.may_be_rename() => {
-                // A fresh lookup holds the directory's lock, so no rename to this name is in progress.
-                if !this.cache.aliases().has(&place) {
-                    this.cache.aliases().settle(inode);
-                }
-                then(reply, place);
+        pool::run(move || {
+            if Callers::host().is_in(reply.pid(), SystemCall::NoRename) != Ok(true) {
+                return this.restart(reply, &place, inode);
             }
-            _ => this.restart(reply, &place, inode),
+            // A fresh lookup holds the directory's lock, so no rename to this name is in progress.
+            if !this.cache.aliases().has(&place) {
+                this.cache.aliases().settle(inode);
+            }
+            then(reply, place);
         });
     }
 

@@ -14,7 +14,7 @@
 
 use super::common::Common;
 use super::retries::is_gone;
-use super::view::MountView;
+use super::view::{MountView, inode_on};
 use crate::browse::numbers::is_of_snapshot;
 use crate::cache::{Cache, Place};
 use crate::callers::{Callers, WorkingDirectory};
@@ -25,7 +25,7 @@ use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use rustix::fd::OwnedFd;
-use rustix::fs::{AtFlags, Dev, Mode, OFlags, StatxFlags};
+use rustix::fs::{Dev, Mode, OFlags};
 use rustix::io::Errno;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -304,11 +304,4 @@ fn open_path(point: &Path, device: Dev, names: &[&FileName]) -> Result<InodeId, 
         directory = rustix::fs::openat(&directory, name.as_bytes(), flags, Mode::empty())?;
     }
     inode_of(&directory)
-}
-
-/// The inode of a directory if it is on this device. Sends no request to any file system.
-pub(super) fn inode_on(device: Dev, directory: &OwnedFd) -> Option<InodeId> {
-    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH | AtFlags::NO_AUTOMOUNT;
-    let found = rustix::fs::statx(directory, "", flags, StatxFlags::INO).ok()?;
-    (rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))
 }

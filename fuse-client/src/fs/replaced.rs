@@ -138,7 +138,7 @@ impl ReplacedNames {
         }
         let retries = self.retries.clone();
         pool::run(move || {
-            if !Callers::host().system_call(reply.pid()).is_ok_and(SystemCall::is_link) {
+            if Callers::host().is_in(reply.pid(), SystemCall::Link) != Ok(true) {
                 return reply.error(Errno::STALE);
             }
             retries.end(reply.pid());

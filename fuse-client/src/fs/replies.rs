@@ -4,8 +4,8 @@
 
 use super::access_time::AccessTimes;
 use super::common::Common;
+use super::compat::is_wal_index;
 use super::view::MountView;
-use super::wal_index::is_wal_index;
 use crate::cache::{Asked, Cache, Carrier, Pass, Place, Recipient};
 use crate::device::{Answer, Entry, Reply};
 use crate::handles::Handles;

@@ -1,8 +1,8 @@
 //! Changes the attributes of inodes: `chmod`, `chown`, `utimensat` and `truncate`.
 
-use super::appends::Appends;
 use super::calls::{Calls, unexpected};
 use super::common::Common;
+use super::former_ends::FormerEnds;
 use super::getattr::AttributeReads;
 use super::mappings::Mappings;
 use super::names::permissions;
@@ -30,6 +30,8 @@ struct Change {
     inode: InodeId,
     caller: Caller,
     new: NewAttributes,
+    /// It truncates to the size that the file has just had, and so changes only the times and the privileges.
+    keeps_size: bool,
 }
 
 /// Serves SETATTR.
@@ -43,11 +45,11 @@ pub(super) struct AttributeChanges {
     owners: Arc<OwnerChecks>,
     privileges: Arc<PrivilegeRemover>,
     mappings: Arc<Mappings>,
-    appends: Arc<Appends>,
+    former_ends: Arc<FormerEnds>,
 }
 
 impl AttributeChanges {
-    pub fn new(common: &Common, appends: &Arc<Appends>) -> Arc<Self> {
+    pub fn new(common: &Common, former_ends: &Arc<FormerEnds>) -> Arc<Self> {
         Arc::new(Self {
             view: common.view.clone(),
             cache: common.cache.clone(),
@@ -58,18 +60,21 @@ impl AttributeChanges {
             owners: OwnerChecks::new(common),
             privileges: PrivilegeRemover::new(common),
             mappings: Mappings::new(common),
-            appends: appends.clone(),
+            former_ends: former_ends.clone(),
         })
     }
 
     pub fn set(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: NewAttributes) {
+        if is_empty(&new) && self.former_ends.is_lowering(reply.pid()) {
+            return self.ignore(reply, inode);
+        }
+        let change = Change { inode, caller, new, keeps_size: false };
+        let Some(truncation) = self.former_ends.possible_undo(inode, &new, reply.pid()) else {
+            return self.write_back_mappings(reply, change);
+        };
         let this = self.clone();
-        self.appends.detect_undo(inode, &new, reply.pid(), move |undoes_write| {
-            if undoes_write {
-                this.ignore(reply, inode);
-            } else {
-                this.write_back_mappings(reply, Change { inode, caller, new });
-            }
+        self.former_ends.judge_truncation(reply, truncation, move |reply, keeps_size| {
+            this.write_back_mappings(reply, Change { keeps_size, ..change });
         });
     }
 
@@ -97,7 +102,7 @@ impl AttributeChanges {
     }
 
     fn apply(self: &Arc<Self>, reply: Reply, change: Change) {
-        let Change { inode, caller, new } = change;
+        let Change { inode, caller, new, keeps_size } = change;
         let Some(reply) = self.take_times(reply, inode, &new) else { return };
         if is_empty(&new) {
             return self.change_no_owner(reply, caller, inode);
@@ -122,9 +127,9 @@ impl AttributeChanges {
             mode: new.mode.map(permissions),
             uid: new.uid,
             gid: new.gid,
-            size: new.size,
+            size: new.size.filter(|_| !keeps_size),
             atime: new.atime,
-            mtime: new.mtime,
+            mtime: new.mtime.or(keeps_size.then_some(SetTime::Now)),
             clear_set_ids: new.mode.is_none() && (clear_owner || (new.size.is_some() && new.kill_set_ids)),
         };
         let resizes = new.size.is_some();

@@ -12,10 +12,9 @@
 
 use super::calls::Calls;
 use super::common::Common;
-use super::remote_renames::inode_on;
 use super::replies::Replies;
 use super::view::MountView;
-use crate::cache::{Cache, Reading, ShortRead};
+use crate::cache::{Cache, Lowering, Reading, ShortRead};
 use crate::device::{Reply, kernel};
 use crate::errand::{POLL, Progress};
 use crate::pool;
@@ -24,8 +23,8 @@ use foldhash::HashMap;
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
-use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, StatxFlags};
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,7 +59,6 @@ pub(super) struct ShortReads {
     replies: Arc<Replies>,
     /// By the thread that makes the call.
     probes: Mutex<HashMap<u32, Arc<Probe>>>,
-    lacks_privilege: AtomicBool,
 }
 
 impl ShortReads {
@@ -72,7 +70,6 @@ impl ShortReads {
             calls: common.calls.clone(),
             replies: Replies::new(common),
             probes: Mutex::default(),
-            lacks_privilege: AtomicBool::new(false),
         })
     }
 
@@ -88,7 +85,7 @@ impl ShortReads {
         }
         let read = reading.find_end(length);
         let is_safe = read.changes.is_empty() && !self.cache.known().kernel_size(read.inode).may_exceed(read.end);
-        if is_safe || self.lacks_privilege.load(Ordering::Relaxed) {
+        if is_safe || !self.cache.files().may_open_by_handle() {
             read.answer();
             return then(reading, Verdict::Answer);
         }
@@ -109,19 +106,14 @@ impl ShortReads {
         let inode = read.inode;
         let before = self.cache.known().kernel_size(inode);
         let shown = kernel::without_descriptors(|| self.lower(&read)).unwrap_or(Err(Errno::AGAIN));
-        self.cache
-            .files()
-            .set_lowers_sizes(!matches!(shown, Err(Errno::PERM | Errno::NODEV | Errno::XDEV | Errno::NOENT)));
+        self.cache.files().set_lowering(Lowering::after(shown.err()));
         match shown {
             Ok(size) if size > read.end => {
                 read.give_up(size);
                 return Verdict::ReadAgain;
             }
             Ok(size) => self.cache.known().found_size(inode, size, before),
-            Err(errno) => {
-                tracing::debug!(%inode, %errno, "cannot check the kernel's size of a file");
-                self.lacks_privilege.store(errno == Errno::PERM, Ordering::Relaxed);
-            }
+            Err(errno) => tracing::debug!(%inode, %errno, "cannot check the kernel's size of a file"),
         }
         read.answer();
         Verdict::Answer
@@ -129,7 +121,7 @@ impl ShortReads {
 
     /// Tries to lower the kernel's size of a file to the end of a read, and returns that size. Blocks.
     fn lower(self: &Arc<Self>, read: &ShortRead) -> Result<u64, Errno> {
-        let file = Arc::new(self.open(read.inode)?);
+        let file = Arc::new(self.view.open_inode(read.inode)?);
         read.void_replies();
         let probe = Arc::new(Probe { end: read.end, is_outdated: AtomicBool::new(false) });
         let deadline = Instant::now() + LOWER_TIME_MAX;
@@ -147,13 +139,6 @@ impl ShortReads {
             }
             std::thread::sleep(POLL);
         }
-    }
-
-    fn open(&self, inode: InodeId) -> Result<OwnedFd, Errno> {
-        let (point, device) = self.view.point().zip(self.view.get().device).ok_or(Errno::NODEV)?;
-        let root = rustix::fs::open(point, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
-        inode_on(device, &root).ok_or(Errno::XDEV)?;
-        kernel::open_node(root.as_fd(), inode.0, self.view.generation_of(inode))
     }
 
     fn ask(&self, file: &OwnedFd, probe: Arc<Probe>) {

@@ -1,8 +1,11 @@
 //! How the volume is mounted. It is known only after the file system is built.
 
+use crate::device::kernel;
 use crate::generations::Generations;
 use holdfast_types::InodeId;
-use rustix::fs::Dev;
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{AtFlags, Dev, Mode, OFlags, StatxFlags};
+use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
@@ -72,4 +75,19 @@ impl MountView {
     pub fn generation_of(&self, node: InodeId) -> u32 {
         self.generations.get().map_or(0, |generations| generations.of(node))
     }
+
+    /// Opens an inode with `O_PATH` by its handle, which needs `CAP_DAC_READ_SEARCH` and the mount point. Blocks.
+    pub fn open_inode(&self, inode: InodeId) -> Result<OwnedFd, Errno> {
+        let (point, device) = self.point().zip(self.get().device).ok_or(Errno::NODEV)?;
+        let root = rustix::fs::open(point, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        inode_on(device, &root).ok_or(Errno::XDEV)?;
+        kernel::open_node(root.as_fd(), inode.0, self.generation_of(inode))
+    }
+}
+
+/// The inode of a directory if it is on this device. Sends no request to any file system.
+pub(super) fn inode_on(device: Dev, directory: &OwnedFd) -> Option<InodeId> {
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH | AtFlags::NO_AUTOMOUNT;
+    let found = rustix::fs::statx(directory, "", flags, StatxFlags::INO).ok()?;
+    (rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))
 }

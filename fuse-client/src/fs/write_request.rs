@@ -1,6 +1,6 @@
 //! A write request, while the mount serves it.
 
-use super::split::{AppendGuard, Origin};
+use super::append_queue::AppendGuard;
 use crate::cache::Busy;
 use crate::device::Caller;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ pub(super) struct Write {
     pub offset: u64,
     /// The bytes in the request.
     pub length: u32,
-    /// What to store. For a piece of an append that can be more or less than the request has (see `appends`).
+    /// What to store. Below feature level 6, that can be more or less than the request has (see `compat`).
     pub data: Bytes,
     /// The descriptor has `O_APPEND`.
     pub has_append_flag: bool,
@@ -40,12 +40,31 @@ impl Write {
         !self.from_cache && self.fill.is_none()
     }
 
-    pub fn origin(&self) -> Origin {
-        Origin { handle: self.handle, thread: self.caller.pid, offset: self.offset }
-    }
-
     /// The end that the kernel assumes.
     pub fn end(&self) -> u64 {
         self.offset.saturating_add(self.length.into())
+    }
+}
+
+/// Where the data of a write goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// To the offset in the request.
+    AtOffset,
+    /// To the end of the file.
+    AtEnd,
+    /// To the offset, unless `former_ends` refuses it. It has no `O_APPEND`, and may reach the kernel's size.
+    NearEnd,
+    /// Nowhere yet. It has `O_APPEND`, and is an append only if the kernel has missed the notification of this size.
+    BelowAnnouncedSize(u64),
+    /// Nowhere: the previous piece of this asynchronous append has failed.
+    AfterFailedPiece,
+    /// Nowhere: below feature level 6, an earlier piece has taken it along.
+    AlreadyWritten,
+}
+
+impl Placement {
+    pub fn by_flag(write: &Write) -> Self {
+        if write.has_append_flag { Self::AtEnd } else { Self::AtOffset }
     }
 }

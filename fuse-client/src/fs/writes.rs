@@ -10,16 +10,17 @@
 //! 7. The kernel drops the cached pages that a direct write has replaced, or that an append has filled at the wrong offset.
 //! 8. The mount replies.
 
-use super::appends::{Appends, Placement};
+use super::appends::Appends;
 use super::calls::{Calls, unexpected};
 use super::common::Common;
+use super::former_ends::{FormerEnds, WriteVerdict};
 use super::hand_overs::{HandOvers, pages_within};
 use super::mappings::Mappings;
 use super::open_flags::{open_mode, open_mode_on};
 use super::privileges::{DataChange, PrivilegeRemover};
 use super::view::MountView;
 use super::write_back::WriteBack;
-use super::write_request::Write;
+use super::write_request::{Placement, Write};
 use crate::cache::Cache;
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
@@ -72,6 +73,7 @@ pub(super) struct Writes {
     privileges: Arc<PrivilegeRemover>,
     mappings: Arc<Mappings>,
     appends: Arc<Appends>,
+    former_ends: Arc<FormerEnds>,
     hand_overs: Arc<HandOvers>,
     write_back: Arc<WriteBack>,
 }
@@ -80,6 +82,7 @@ impl Writes {
     pub fn new(
         common: &Common,
         appends: &Arc<Appends>,
+        former_ends: &Arc<FormerEnds>,
         hand_overs: &Arc<HandOvers>,
         write_back: &Arc<WriteBack>,
     ) -> Arc<Self> {
@@ -92,6 +95,7 @@ impl Writes {
             privileges: PrivilegeRemover::new(common),
             mappings: Mappings::new(common),
             appends: appends.clone(),
+            former_ends: former_ends.clone(),
             hand_overs: hand_overs.clone(),
             write_back: write_back.clone(),
         })
@@ -115,25 +119,29 @@ impl Writes {
         self.appends.place(write, move |write, placement| match placement {
             Placement::AtOffset => this.choose_handle(reply, write, false),
             Placement::AtEnd => this.choose_handle(reply, write, true),
+            Placement::NearEnd => this.judge_near_end(reply, write),
+            Placement::BelowAnnouncedSize(size) => {
+                let files = this.cache.files().clone();
+                files.raise_during_call(write.inode, size, move || this.refuse_as_ambiguous(reply, write));
+            }
+            Placement::AfterFailedPiece => this.fail(reply, write, Errno::IO),
             Placement::AlreadyWritten => this.drop_misplaced(reply, write, None),
-            Placement::Unknown => this.refuse_if_ambiguous(reply, write),
         });
     }
 
-    /// Fails a write that is an append or an overwrite, depending on a flag that the mount cannot see. The kernel first gets
-    /// the true size, so the repeated call is unambiguous.
-    fn refuse_if_ambiguous(self: &Arc<Self>, reply: Reply, write: Write) {
+    fn judge_near_end(self: &Arc<Self>, reply: Reply, write: Write) {
         let this = self.clone();
-        self.calls.ask_all(reply, Call::ForeignEnd { handle: HandleId(write.handle) }, move |reply, result| match result {
-            Ok(Answered::Position(Some(end))) if write.offset < end => {
-                tracing::debug!(inode = %write.inode, write.offset, end, "a write at a former end of its file gets EINTR");
-                let cache = this.cache.clone();
-                cache.files().raise_during_write(write.inode, end, move || this.fail(reply, write, Errno::INTR));
-            }
-            Ok(Answered::Position(_)) => this.choose_handle(reply, write, false),
-            Ok(_) => unexpected(reply),
-            Err(error) => this.refused(reply, write, &error),
+        self.former_ends.judge_write(reply, write, move |reply, write, verdict| match verdict {
+            WriteVerdict::AtOffset => this.choose_handle(reply, write, false),
+            WriteVerdict::Ambiguous => this.refuse_as_ambiguous(reply, write),
+            WriteVerdict::Failed(error) => this.refused(reply, write, &error),
         });
+    }
+
+    /// Fails a write that is an append or an overwrite, depending on a flag that its request lacks.
+    fn refuse_as_ambiguous(&self, reply: Reply, write: Write) {
+        tracing::debug!(inode = %write.inode, write.offset, "a write at a former end of its file gets EINTR");
+        self.fail(reply, write, Errno::INTR);
     }
 
     /// Records that a request has arrived.

@@ -6,10 +6,10 @@
 //! unless `shared` was set on that file. The metadata service then makes the second host wait, and refuses it with
 //! `EBUSY`, for reading too.
 
-use super::calls::Calls;
-use super::common::Common;
 use crate::device::Reply;
 use crate::errno;
+use crate::fs::calls::Calls;
+use crate::fs::common::Common;
 use crate::volume::Volume;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, HandleId, Reply as Answered};
@@ -20,7 +20,7 @@ use holdfast_wire::open::{OPEN_XATTR, OpenRule, WAL_INDEX_XATTR};
 use std::sync::Arc;
 
 /// Whether SQLite would use a file of this name as a WAL index.
-pub(super) fn is_wal_index(name: &FileName) -> bool {
+pub(in crate::fs) fn is_wal_index(name: &FileName) -> bool {
     name.as_bytes().ends_with(b"-shm")
 }
 
@@ -31,7 +31,7 @@ fn make_exclusive(volume: &dyn Volume, inode: InodeId, mode: XattrMode) -> Call 
 }
 
 /// Sets the open policy of WAL indexes.
-pub(super) struct WalIndexes {
+pub(in crate::fs) struct WalIndexes {
     volume: Arc<dyn Volume>,
     calls: Arc<Calls>,
 }

@@ -1,4 +1,4 @@
-//! The system call behind a request, as `/proc` shows it while the caller waits for the reply.
+//! Below feature level 6, the system call behind a write request, as the caller's registers and memory show it.
 //!
 //! FUSE passes on neither `RWF_APPEND` nor the length of a call that the kernel splits into several requests. Reading
 //! them takes the right to trace the caller. They stay unknown for a caller in another PID namespace, for a 32-bit
@@ -7,63 +7,28 @@
 //! Every function here may block, so only threads of [`crate::pool`] call them.
 
 use super::source::Thread;
+use super::status;
 use holdfast_mounts::proc_field;
 use holdfast_types::InodeId;
-use std::time::{Duration, Instant};
 
-/// How long to wait for a caller that has sent its request and was preempted before it went to sleep.
-const PREEMPTION_MAX: Duration = Duration::from_secs(2);
-/// A thread that has used this much processor time since its request has gone on without waiting for the reply. The
-/// kernel accounts for that time up to a clock tick late.
-const RUN_TIME_MAX: Duration = Duration::from_millis(30);
-const POLL: Duration = Duration::from_micros(50);
 /// `UIO_MAXIOV`
 const SEGMENTS_MAX: u64 = 1024;
 /// The size of a `struct iovec`.
 const SEGMENT_BYTES: usize = 2 * size_of::<usize>();
 
-/// A system call in which a thread sleeps.
+/// The number and the arguments of the system call in which a thread sleeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SystemCall {
-    /// Its number, one of `libc::SYS_*`.
-    pub number: libc::c_long,
+struct Registers {
+    /// One of `libc::SYS_*`.
+    number: libc::c_long,
     arguments: [u64; 6],
 }
 
-impl SystemCall {
+impl Registers {
     /// The call of a thread that has sent a request, once it sleeps.
-    pub(super) fn of(thread: Thread<'_>) -> Option<Self> {
-        let mut first_seen_running = None;
-        loop {
-            let line = thread.read("syscall")?;
-            if !line.starts_with("running") {
-                return Self::parse(&line);
-            }
-            let run_time = run_time(thread).unwrap_or_default();
-            let (since, run_time_then) = *first_seen_running.get_or_insert((Instant::now(), run_time));
-            if run_time > run_time_then + RUN_TIME_MAX || since.elapsed() > PREEMPTION_MAX {
-                return None;
-            }
-            std::thread::sleep(POLL);
-        }
-    }
-
-    /// Whether it is a `link(2)`.
-    pub fn is_link(self) -> bool {
-        match self.number {
-            #[cfg(target_arch = "x86_64")]
-            libc::SYS_link => true,
-            number => number == libc::SYS_linkat,
-        }
-    }
-
-    /// Whether its number is that of a `rename(2)`, also for a 32-bit program.
-    pub fn may_be_rename(self) -> bool {
-        #[cfg(target_arch = "x86_64")]
-        const NUMBERS: &[libc::c_long] = &[libc::SYS_rename, libc::SYS_renameat, libc::SYS_renameat2, 38, 302, 353];
-        #[cfg(not(target_arch = "x86_64"))]
-        const NUMBERS: &[libc::c_long] = &[libc::SYS_renameat2, 38, 329, 382];
-        NUMBERS.contains(&self.number)
+    fn of(thread: Thread<'_>) -> Option<Self> {
+        let line = status::once_asleep(thread, "syscall", |line| !line.starts_with("running"))?;
+        Self::parse(&line)
     }
 
     /// Parses the number, six arguments, the stack pointer and the program counter.
@@ -98,7 +63,7 @@ pub struct WriteCall<'a> {
 impl<'a> WriteCall<'a> {
     /// The call in which a thread writes to `inode`, if it is one and can be read.
     pub(super) fn of(thread: Thread<'a>, inode: InodeId) -> Option<Self> {
-        let SystemCall { number, arguments: [descriptor, address, count, _, _, flags] } = SystemCall::of(thread)?;
+        let Registers { number, arguments: [descriptor, address, count, _, _, flags] } = Registers::of(thread)?;
         let segments = match number {
             libc::SYS_write | libc::SYS_pwrite64 => vec![Segment { address, length: count }],
             libc::SYS_writev | libc::SYS_pwritev | libc::SYS_pwritev2 => segments(thread, address, count)?,
@@ -185,10 +150,6 @@ fn segments(thread: Thread<'_>, address: u64, count: u64) -> Option<Vec<Segment>
     Some(pairs.iter().map(|&[address, length]| Segment { address: word(address), length: word(length) }).collect())
 }
 
-fn run_time(thread: Thread<'_>) -> Option<Duration> {
-    thread.read("schedstat")?.split_whitespace().next()?.parse().ok().map(Duration::from_nanos)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::source::Proc;
@@ -196,10 +157,10 @@ mod tests {
 
     #[test]
     fn only_a_thread_of_the_program_shows_its_call() {
-        let call = SystemCall::parse("20 0x3 0x7f00 0x12c 0x0 0x0 0x10 0x7ffd 0x7f12\n");
-        assert_eq!(call, Some(SystemCall { number: 20, arguments: [3, 0x7f00, 300, 0, 0, 16] }));
-        assert_eq!(SystemCall::parse("1 0x3 0x7f00 0x12c 0x0 0x0 0x10 0x0 0x0\n"), None, "a worker of io_uring");
-        assert_eq!(SystemCall::parse("-1 0x7ffd 0x7f12\n"), None, "a page fault");
+        let call = Registers::parse("20 0x3 0x7f00 0x12c 0x0 0x0 0x10 0x7ffd 0x7f12\n");
+        assert_eq!(call, Some(Registers { number: 20, arguments: [3, 0x7f00, 300, 0, 0, 16] }));
+        assert_eq!(Registers::parse("1 0x3 0x7f00 0x12c 0x0 0x0 0x10 0x0 0x0\n"), None, "a worker of io_uring");
+        assert_eq!(Registers::parse("-1 0x7ffd 0x7f12\n"), None, "a page fault");
     }
 
     #[test]

@@ -1,27 +1,17 @@
 //! The appends that the kernel has split into pieces, while their system calls last (see `appends`).
 //!
-//! Invariants:
-//! * A piece is in the recovery journal before its bytes are written, so the next worker appends no byte twice.
-//! * The requests with `O_APPEND` for one file are written one at a time, in the order of their arrival.
+//! Invariant: a piece is in the recovery journal before its bytes are written, so the next worker appends no byte twice.
 
+use crate::fs::write_request::Write;
 use crate::journal::Store;
 use foldhash::HashMap;
 use holdfast_client::recovery_journal::{Key, Kind};
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
-use std::collections::hash_map::Entry;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-
-/// Who has sent a write request, and for which offset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Origin {
-    pub handle: u64,
-    pub thread: u32,
-    pub offset: u64,
-}
 
 /// An append of several pieces. All offsets are those that the kernel assumes, not those in the file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -39,8 +29,8 @@ pub(super) struct SplitCall {
 }
 
 impl SplitCall {
-    pub fn new(first: Origin, end: u64, writes_finished: Option<u64>, may_copy: bool) -> Self {
-        let Origin { handle, thread, offset: start } = first;
+    pub fn new(first: &Write, end: u64, writes_finished: Option<u64>, may_copy: bool) -> Self {
+        let (handle, thread, start) = (first.handle, first.caller.pid, first.offset);
         Self { handle, thread, writes_finished, start, end, written_to: start, may_copy }
     }
 }
@@ -54,14 +44,24 @@ pub(super) struct Piece {
     pub written_to: u64,
 }
 
-type Waiting = Box<dyn FnOnce(AppendGuard) + Send>;
+/// Where a file's latest write ended, if the mount does not know that its system call ended with it.
+#[derive(Clone, Copy)]
+enum OpenEnd {
+    At {
+        handle: u64,
+        end: u64,
+    },
+    /// The previous worker has served it.
+    Unknown,
+}
 
 #[derive(Default)]
 struct Table {
     /// The kernel holds a file's lock during an append, so a file has one such call at a time.
     calls: HashMap<InodeId, (SplitCall, Piece)>,
-    /// The files with an append in progress, and the appends that wait for it.
-    append_queues: HashMap<InodeId, VecDeque<Waiting>>,
+    open_ends: HashMap<InodeId, OpenEnd>,
+    /// The cluster gives turns. A new worker gets its first requests before it has learned that.
+    is_retired: bool,
     store: Option<Arc<Store>>,
 }
 
@@ -75,27 +75,11 @@ impl Table {
     }
 }
 
+/// The record of `Table::is_retired`. No inode has the number 0.
+const RETIRED: Key = Key::SPLIT_APPENDS;
+
 fn key(inode: InodeId) -> Key {
     Key(Kind::Mount, Key::SPLIT_APPENDS.1, inode.0)
-}
-
-/// The right to append to a file. Dropping it starts the next append.
-pub(super) struct AppendGuard {
-    table: Arc<Mutex<Table>>,
-    inode: InodeId,
-}
-
-impl Drop for AppendGuard {
-    fn drop(&mut self) {
-        let mut table = self.table.lock();
-        match table.append_queues.get_mut(&self.inode).and_then(VecDeque::pop_front) {
-            Some(next) => {
-                drop(table);
-                next(Self { table: self.table.clone(), inode: self.inode });
-            }
-            None => drop(table.append_queues.remove(&self.inode)),
-        }
-    }
 }
 
 /// Guard for a write that has not made its call yet.
@@ -114,39 +98,73 @@ pub(super) struct SplitCalls {
 }
 
 impl SplitCalls {
-    /// Records calls in the recovery journal from now on, and takes over those that are there. Returns their files.
-    pub fn remember(&self, store: &Arc<Store>) -> Vec<InodeId> {
+    /// Records calls in the recovery journal from now on, and takes over those that are there. `written` are the files that
+    /// the previous worker had open for writing.
+    pub fn remember(&self, store: &Arc<Store>, mut written: BTreeSet<InodeId>) {
         let mut table = self.table.lock();
         for (key, value) in store.memory().all_of(Kind::Mount, Key::SPLIT_APPENDS.1) {
-            table.calls.extend(value.read().ok().map(|call| (InodeId(key.2), call)));
+            if key.2 == RETIRED.2 {
+                table.is_retired = true;
+            } else {
+                table.calls.extend(value.read().ok().map(|call| (InodeId(key.2), call)));
+            }
         }
+        // A record tells whether the latest write's call goes on.
+        written.retain(|inode| !table.calls.contains_key(inode));
+        table.open_ends.extend(written.into_iter().map(|inode| (inode, OpenEnd::Unknown)));
         table.store = Some(store.clone());
-        table.calls.keys().copied().collect()
-    }
-
-    /// Runs an append once the earlier ones to its file are written.
-    pub fn one_at_a_time(&self, inode: InodeId, append: impl FnOnce(AppendGuard) + Send + 'static) {
-        match self.table.lock().append_queues.entry(inode) {
-            Entry::Occupied(mut waiting) => return waiting.get_mut().push_back(Box::new(append)),
-            Entry::Vacant(free) => _ = free.insert(VecDeque::new()),
-        }
-        append(AppendGuard { table: self.table.clone(), inode });
     }
 
     /// The call that a request may belong to, as it was before that request.
-    pub fn continued_by(&self, inode: InodeId, origin: Origin, request: u64) -> Option<SplitCall> {
-        let (call, piece) = *self.table.lock().calls.get(&inode)?;
-        if piece.request == request {
+    pub fn continued_by(&self, write: &Write) -> Option<SplitCall> {
+        let (call, piece) = *self.table.lock().calls.get(&write.inode)?;
+        if piece.request == write.unique {
             // The previous worker has not replied.
             return Some(call);
         }
-        let is_next = origin == Origin { handle: call.handle, thread: call.thread, offset: piece.end };
+        let is_next = (write.handle, write.caller.pid, write.offset) == (call.handle, call.thread, piece.end);
         (is_next && piece.end < call.end).then_some(SplitCall { written_to: piece.written_to, ..call })
     }
 
-    /// Whether a file's latest call has pieces left.
-    pub fn is_unfinished(&self, inode: InodeId) -> bool {
-        self.table.lock().calls.get(&inode).is_some_and(|(call, piece)| piece.end < call.end)
+    /// Whether a file's latest call has pieces left, or may have and has written beyond `offset`.
+    pub fn may_go_on_above(&self, inode: InodeId, offset: u64) -> bool {
+        let table = self.table.lock();
+        table.calls.get(&inode).is_some_and(|(call, piece)| piece.end < call.end)
+            || matches!(table.open_ends.get(&inode), Some(OpenEnd::At { end, .. }) if *end > offset)
+    }
+
+    /// Records the handle and the end of a write whose system call may go on, or that no call does.
+    pub fn set_open_end(&self, inode: InodeId, write: Option<(u64, u64)>) {
+        let mut table = self.table.lock();
+        match write {
+            Some((handle, end)) => table.open_ends.insert(inode, OpenEnd::At { handle, end }),
+            None => table.open_ends.remove(&inode),
+        };
+    }
+
+    /// Whether a write at `offset` may continue the system call of the latest write. Forgets that write.
+    pub fn take_open_end(&self, inode: InodeId, offset: u64) -> bool {
+        match self.table.lock().open_ends.remove(&inode) {
+            Some(OpenEnd::At { end, .. }) => end == offset,
+            Some(OpenEnd::Unknown) => true,
+            None => false,
+        }
+    }
+
+    /// Whether this mount has seen that the cluster gives turns.
+    pub fn is_retired(&self) -> bool {
+        self.table.lock().is_retired
+    }
+
+    /// Records that, and forgets a file's latest call, which a write in a turn has followed.
+    pub fn retire(&self, inode: InodeId) {
+        let mut table = self.table.lock();
+        if !std::mem::replace(&mut table.is_retired, true)
+            && let Some(store) = &table.store
+        {
+            store.put(RETIRED, &());
+        }
+        table.remove(inode);
     }
 
     /// Forgets a file's latest call. While it is recorded, the next worker knows that no other call is in progress.
@@ -168,6 +186,9 @@ impl SplitCalls {
         let mut table = self.table.lock();
         if table.calls.get(&inode).is_some_and(|(call, _)| call.handle == handle) {
             table.remove(inode);
+        }
+        if matches!(table.open_ends.get(&inode), Some(OpenEnd::At { handle: writer, .. }) if *writer == handle) {
+            table.open_ends.remove(&inode);
         }
     }
 
