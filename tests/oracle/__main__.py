@@ -73,6 +73,7 @@ def parse_arguments():
     add("--hosts", type=int, choices=(1, 2, 3), help="the number of hosts in every program")
     add("--options", help="the options of every mount")
     add("--steps", type=int, help="the length of every program")
+    add("--scale", type=int, metavar="BYTES", help="the usual bound of offsets and lengths in every program")
     add("--watches", action="store_true", help="compare the inotify events of the option notify instead")
     add("--verbose", action="store_true", help="print a line for each program")
     arguments = parser.parse_args()
@@ -115,7 +116,7 @@ def report(runner, name, steps, finding, directory, arguments):
 
 def search(runner, ext4, directory, arguments):
     """Returns whether every program passed."""
-    limits = Limits(arguments.hosts, arguments.options, arguments.steps, arguments.required, arguments.excluded)
+    limits = Limits(arguments.hosts, arguments.options, arguments.steps, arguments.required, arguments.excluded, arguments.scale)
     names_by_signature = defaultdict(list)
     seconds, count = 0, 0
     for seed in itertools.islice(itertools.count(arguments.seed), arguments.programs):

@@ -114,6 +114,7 @@ class Limits:
     steps: int | None = None
     required: tuple = ()
     excluded: tuple = ()
+    scale: int | None = None
 
 
 def generate(seed, ext4, limits):
@@ -154,7 +155,7 @@ class _Generator:
         style = Style(
             names=NAMES[: source.choice([1, 1, 2, 3, len(NAMES)])],
             directories=DIRECTORY_NAMES[: source.choice([2, 3])] if has_directories else [],
-            scale=source.choice([100, 100, 5000, 5000, 40_000, 40_000, 300_000, 2_500_000]),
+            scale=limits.scale or source.choice([100, 100, 5000, 5000, 40_000, 40_000, 300_000, 2_500_000]),
             unprivileged=source.choice([0.3, 0.6]) if has_users else 0,
             relative=0.5 if self._has("anchors") else 0.05,
             signalled=0.7 if self._has("signals") else 0,

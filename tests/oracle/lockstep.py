@@ -4,7 +4,6 @@ import os
 import time
 from collections import deque
 
-import linux
 import rules
 from agent import Agents
 from compare import Clocks, difference
@@ -23,7 +22,7 @@ class Lockstep:
         self.agents = Agents(volume.root_of, JobProcess, lambda host: volume.mounts[host].contained == "callers")
         self.reference = Reference(ext4)
         self.streams = Streams(self.reference)
-        self._mappings = Mappings()
+        self._mappings = Mappings(self.reference)
         self._clocks = Clocks()
         # The host of each of the latest calls, and the seconds that it took.
         self._durations = deque(maxlen=12)
@@ -66,11 +65,10 @@ class Lockstep:
         self.streams.end_host(host)
         self._mappings.end_host(host)
 
-    def publish_stores(self, except_host=None):
-        for step in self._mappings.publish(except_host):
+    def publish_stores(self, is_due=lambda _host, _inode: True):
+        for step in self._mappings.finish(is_due):
             self._expect_success(step)
             self.reference.call(step)
-            self._mappings.after(step, None, None)
 
     def sync(self):
         """Makes everything durable."""
@@ -89,10 +87,6 @@ class Lockstep:
         """Whether the caller is outside its mount's PID namespace."""
         return self.volume.mounts[step.host].contained == "mount"
 
-    def is_unread(self, step):
-        """Whether the mount cannot read the call's arguments in /proc."""
-        return self.is_unseen(step) or step.get("ring", False)
-
     def resolve(self, step):
         """The call as it applies now and its process's slots, or None if it is to be skipped."""
         if step.host not in self.volume.mounts or rules.an_empty_chown_needs_no_permission(step):
@@ -103,11 +97,10 @@ class Lockstep:
             if self._was_shared and rules.getcwd_follows_within_a_second(step):
                 return None
             step = rules.an_unseen_caller_has_only_its_primary_group(step)
-        if self._was_shared and rules.an_unread_call_loses_its_append_flag(step, self.is_unread(step)):
-            return None
         slots = self.reference.slots(step.process)
         _, flags = slots["fds"].get(step.get("fd"), (None, os.O_RDONLY))
-        step = rules.io_uring_does_not_move_the_position(step, self.volume.mounts[step.host].options, flags)
+        options = self.volume.mounts[step.host].options
+        step = rules.io_uring_does_not_move_the_position(step, options, flags, self.reference.history)
         step = self.reference.resolve(step, slots)
         if step is None:
             return None
@@ -122,7 +115,7 @@ class Lockstep:
                 return None
             if rules.a_removed_directory_has_no_token(step, file) or rules.old_ext4_ignores_a_punch_beyond_the_end(step, file):
                 return None
-            if rules.old_kernels_cache_a_write_to_a_set_group_id_file(step, file, self.volume.mounts[step.host].options):
+            if rules.old_kernels_cache_a_write_to_a_set_group_id_file(step, file, options):
                 return None
         return step, slots
 
@@ -164,19 +157,27 @@ class Lockstep:
 
     def _prepare(self, step, slots):
         """Does what a program must do where a rule says that a mount lags."""
-        is_last_chance = rules.a_page_with_unfinished_stores_stays_on_its_host(step, self.volume.mounts[step.host].options)
-        self.publish_stores(except_host=None if is_last_chance else step.host)
-        if not self._was_shared:
-            return
+        if self._mappings.has_unfinished_stores():
+            written = self.open_for_writing(step.host)
+            is_unasked = rules.cached_pages_show_stores_after_their_write_back(step)
+            self.publish_stores(
+                lambda host, inode: (
+                    host != step.host and (is_unasked or rules.a_page_with_unfinished_stores_stays_on_its_host(inode, written))
+                )
+            )
+        if self._was_shared and self._may_have_old_pages(step, slots):
+            self.stat_operands(step)
+
+    def _may_have_old_pages(self, step, slots):
         waits = [seconds for host, seconds in self._durations if host != step.host]
         if rules.a_slow_host_may_miss_an_announcement(step, waits):
-            self.stat_operands(step)
-        has_just_locked = self._mappings.has_just_locked(step, slots)
-        if step.name == "store" and rules.mappings_follow_within_a_second(step, has_just_locked):
-            # The kernel writes whole pages back, so a store into a stale one would undo another host's write.
-            start = step.get("offset") // linux.PAGE * linux.PAGE
-            end = -(-(step.get("offset") + step.get("size")) // linux.PAGE) * linux.PAGE
-            self.call(call(step.process, "load", view=step.get("view"), offset=start, size=end - start))
+            return True
+        file, _ = slots["views"].get(step.get("view")) or slots["fds"].get(step.get("fd"), (None, 0))
+        return (
+            rules.cached_pages_show_stores_after_their_write_back(step)
+            and file is not None
+            and file.inode in self._mappings.ended_unsynced_elsewhere(step.host) - self.open_for_writing(step.host)
+        )
 
     def _has_stale_position(self, step, slots, found, expected):
         if step.name != "write" or isinstance(found, Errno) or isinstance(expected, Errno):
@@ -208,7 +209,7 @@ class Lockstep:
         if rules.the_last_close_is_asynchronous(step, found, history):
             return True
         return self._was_shared and (
-            rules.mappings_follow_within_a_second(step, self._mappings.has_just_locked(step, slots))
+            (step.name == "load" and self._may_have_old_pages(step, slots))
             or rules.getcwd_follows_within_a_second(step)
             or rules.a_directorys_lock_may_be_refused_for_a_moment(step, found, slots)
             or rules.a_new_owner_may_be_refused_until_a_stat(step, found, history)

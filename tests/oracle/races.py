@@ -27,7 +27,6 @@ def resolve_lanes(lockstep, lanes):
 def race(lockstep, lanes, offsets_us=()):
     """Starts the lanes at once, or each after its offset."""
     lockstep.publish_stores()
-    lanes = [[step for step in lane if not rules.long_allocations_are_not_atomic(step)] for lane in lanes]
     lanes = resolve_lanes(lockstep, lanes)
     for step, _ in (entry for lane in lanes.values() for entry in lane):
         history = lockstep.reference.history

@@ -1,4 +1,4 @@
-"""An io_uring that runs one request at a time. A kernel thread makes the call, so the mount cannot read it in /proc."""
+"""An io_uring that runs one request at a time. A kernel thread makes the call."""
 
 import contextlib
 import ctypes
@@ -46,11 +46,10 @@ class Ring:
 
     def pwritev(self, fd, buffers, offset, flags=0):
         copies = list(map(bytearray, buffers))
-        try:
-            return self._transfer(_WRITEV, fd, copies, offset, flags)
-        except InterruptedError:
-            # The manual allows that once, at an end from which another host has extended the file (H24).
-            return self._transfer(_WRITEV, fd, copies, offset, flags)
+        # Python repeats its own calls too. The mount gives EINTR at a former end of the file (H24).
+        while True:
+            with contextlib.suppress(InterruptedError):
+                return self._transfer(_WRITEV, fd, copies, offset, flags)
 
     def fsync(self, fd):
         self._run(_FSYNC, fd, 0, 0, 0, 0)

@@ -11,7 +11,6 @@ import linux
 from program import Step
 from results import CLOCK_NS_MIN, Attributes
 
-_CHUNK_BYTES = 4 << 20
 # The leader fences after 10 s of silence. The rest is for a loaded machine, and for finding the leader again.
 _HARMLESS_SILENCE_SECONDS = 3
 # The leader waits 0.5 s for a host, which it counts in ticks.
@@ -69,20 +68,10 @@ def a_cached_inode_keeps_its_handle(step, mode, file):
     return file is None and not asks_mount
 
 
-def long_allocations_are_not_atomic(step):
-    """Applies in races, to a change of several chunks."""
-    start, size = step.get("offset"), step.get("size")
-    return step.name == "fallocate" and start // _CHUNK_BYTES != (start + size) // _CHUNK_BYTES
-
-
 def equal_renames_need_an_unused_retry(racing_calls):
     """The tester makes these calls on new threads, of which no mount has had a call repeated."""
     names = [os.path.basename(step.get("new").rstrip("/")) for step in racing_calls if step.name == "rename"]
     return len(set(names)) < len(names)
-
-
-def an_unread_call_loses_its_append_flag(step, is_unread):
-    return is_unread and step.name == "write" and "APPEND" in step.get("flags", "")
 
 
 def a_killed_pid_namespace_may_leave_calls_hanging(contained):
@@ -98,9 +87,10 @@ def an_unseen_caller_has_only_its_primary_group(step):
     return step.with_arguments(user=1) if step.get("user") else step
 
 
-def io_uring_does_not_move_the_position(step, mount_options, flags):
-    """Applies on a sole mount too, since the tester cannot tell when that has the volume lease."""
-    may_be_direct = flags & os.O_ACCMODE == os.O_WRONLY
+def io_uring_does_not_move_the_position(step, mount_options, flags, earlier_calls):
+    """Applies to a descriptor that may have been opened with `O_WRONLY` and `O_APPEND`, whatever `fcntl` has done since."""
+    opens = (set(str(earlier.get("flags")).split("|")) for earlier in earlier_calls if earlier.process == step.process)
+    may_be_direct = flags & os.O_ACCMODE == os.O_WRONLY and any({"WRONLY", "APPEND"} <= names for names in opens)
     if "exclusive" in mount_options or "writeback_cache" in mount_options or not may_be_direct:
         return step
     uses_position = step.name in ("read", "write") and step.get("offset") is None
@@ -168,20 +158,20 @@ def a_removed_directory_may_give_another_error(step, error, slots):
     return error in _REFUSALS and stays_within and stat.S_ISDIR(directory.mode) and directory.links == 0
 
 
-def a_page_with_unfinished_stores_stays_on_its_host(step, mount_options):
-    """The tester calls `msync` before a mapping with such stores ends, since it could not afterwards."""
-    return step.name in ("munmap", "exit") and "exclusive" not in mount_options and "writeback_cache" not in mount_options
+def a_page_with_unfinished_stores_stays_on_its_host(inode, open_for_writing):
+    """The tester finishes the stores into a file before each call of another host that has it open for writing."""
+    return inode in open_for_writing
 
 
 # ---- results that may be late; the tester repeats the call until it agrees ----
 
 
-def mappings_follow_within_a_second(step, has_just_locked):
-    """The tester also calls `msync` for a host before another host uses the file, unless the host has unlocked it.
+def cached_pages_show_stores_after_their_write_back(step):
+    """The tester finishes other hosts' stores before such a call.
 
-    Before a store, it waits until the pages are current.
+    If their mapping has ended without that, and this host only reads the file, it calls `fstat` first or repeats a load.
     """
-    return step.name in ("load", "store", "map_privately") and not has_just_locked
+    return _sends_no_request(step)
 
 
 def stores_set_the_time_at_write_back(step, file):
@@ -194,8 +184,7 @@ def a_slow_host_may_miss_an_announcement(step, recent_waits):
 
     A change waits for its announcement, so only one that has waited out the bound can have left this host behind.
     """
-    asks_no_size = step.name in ("send", "copy") or (step.name == "read" and step.get("ring", False))
-    return asks_no_size and any(seconds >= _ANNOUNCEMENT_SECONDS for seconds in recent_waits)
+    return _sends_no_request(step) and any(seconds >= _ANNOUNCEMENT_SECONDS for seconds in recent_waits)
 
 
 def getcwd_follows_within_a_second(step):
@@ -267,6 +256,11 @@ def a_remote_truncation_leaves_high_positions(step, flags, earlier_calls):
         if earlier.host != step.host and (earlier.name in ("truncate", "put") or "TRUNC" in str(earlier.get("flags"))):
             return _appends(step, flags)
     return False
+
+
+def _sends_no_request(step):
+    """Whether the kernel goes by its own size and pages."""
+    return step.name in ("send", "copy", "load", "map_privately") or (step.name == "read" and step.get("ring", False))
 
 
 def _appends(step, flags):

@@ -1,6 +1,6 @@
 //! Runs the oracle in `tests/oracle`, which compares random programs on real mounts with ext4.
 //!
-//! The default run has fixed seeds and takes about a minute in all. `--long` takes 44 minutes, on fresh seeds.
+//! The default run has fixed seeds and takes about a minute in all. `--long` takes 47 minutes, on fresh seeds.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -52,6 +52,15 @@ fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
 fn several_hosts_match_one_ext4() {
     let extent = Extent { programs: 3, first_seed: 1, minutes: 20 };
     compare("oracle::several_hosts_match_one_ext4", &extent, &[]);
+}
+
+/// Writes have up to three requests of 1 MiB, or 1,000 segments.
+#[test]
+fn mappings_rings_splices_and_large_writes_mix_on_mounts_that_see_no_caller() {
+    let features = "--with=mappings,rings,transfers,io,append,sizes,descriptors,races,sidecars";
+    let arguments = [features, "--without=calls,events,containers", "--hosts=3", "--scale=2500000"];
+    let extent = Extent { programs: 2, first_seed: 1, minutes: 3 };
+    compare("oracle::mappings_rings_splices_and_large_writes_mix_on_mounts_that_see_no_caller", &extent, &arguments);
 }
 
 #[test]
