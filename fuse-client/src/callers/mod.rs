@@ -292,7 +292,8 @@ mod tests {
 
     #[test]
     fn a_stack_shows_a_link_but_no_call_of_a_similar_name() {
-        let is_link = |function| Callers::new(in_kernel('S', &[function])).is_in(THREAD, SystemCall::Link);
+        let is_link =
+            |function| Callers::new(in_kernel('S', &["fuse_permission", function])).is_in(THREAD, SystemCall::Link);
         assert_eq!(["may_linkat", "do_unlinkat", "do_symlinkat"].map(is_link), [Ok(true), Ok(false), Ok(false)]);
     }
 

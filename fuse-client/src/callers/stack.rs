@@ -39,8 +39,8 @@ impl SystemCall {
 
 /// Whether a thread that has sent a request is in this call. Waits until it sleeps.
 pub fn is_in(thread: Thread<'_>, call: SystemCall) -> Option<bool> {
-    status::once_asleep(thread, "stat", |stat| !stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" R")))?;
-    let stack = thread.read("stack")?;
+    // A thread that is still on its processor shows no stack, even if its state says that it sleeps.
+    let stack = status::once_asleep(thread, "stack", |stack| stack.contains("fuse_"))?;
     Some(call.functions().iter().any(|function| stack.contains(function)))
 }
 
