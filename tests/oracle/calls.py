@@ -18,6 +18,7 @@ from typing import NamedTuple
 import audit
 import content
 import linux
+import signals
 from results import Attributes, Errno
 from ring import Ring
 
@@ -133,13 +134,14 @@ class Process:
 
     def write(self, fd, size, tag, offset=None, pieces=1, flags="", then_stat=False, ring=False):
         file, data = self.fds[fd], content.pattern(tag, size)
-        if ring or flags or (offset is not None and pieces > 1):
-            calls = self.ring if ring else os
-            count = calls.pwritev(file, split(data, pieces), -1 if offset is None else offset, _flags(flags, "RWF_"))
-        elif pieces > 1:
-            count = os.writev(file, split(data, pieces))
-        else:
-            count = os.write(file, data) if offset is None else os.pwrite(file, data, offset)
+        with signals.changing(file):
+            if ring or flags or (offset is not None and pieces > 1):
+                calls = self.ring if ring else os
+                count = calls.pwritev(file, split(data, pieces), -1 if offset is None else offset, _flags(flags, "RWF_"))
+            elif pieces > 1:
+                count = os.writev(file, split(data, pieces))
+            else:
+                count = os.write(file, data) if offset is None else os.pwrite(file, data, offset)
         result = {"count": count, "position": os.lseek(file, 0, os.SEEK_CUR)}
         return result | ({"written": Attributes.of(os.fstat(file))} if then_stat and count else {})
 
@@ -153,7 +155,8 @@ class Process:
         data = content.executable(tag) if runs else content.pattern(tag, size)
         file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NONBLOCK, mode, dir_fd=self._at(at))
         try:
-            count = sum(os.write(file, piece) for piece in split(data, pieces))
+            with signals.changing(file):
+                count = sum(os.write(file, piece) for piece in split(data, pieces))
             if sync:
                 os.fsync(file)
             return count
@@ -221,10 +224,12 @@ class Process:
     def receive(self, fd, offset, size, tag, how):
         """Writes with sendfile or splice."""
         os.pwrite(self._scratch, content.pattern(tag, size), 0)
-        return self._transfer(how, self._scratch, 0, self.fds[fd], offset, size)
+        with signals.changing(self.fds[fd]):
+            return self._transfer(how, self._scratch, 0, self.fds[fd], offset, size)
 
     def copy(self, fd, offset, to, to_offset, size, how):
-        return self._transfer(how, self.fds[fd], offset, self.fds[to], to_offset, size)
+        with signals.changing(self.fds[to]):
+            return self._transfer(how, self.fds[fd], offset, self.fds[to], to_offset, size)
 
     def _transfer(self, how, source, offset, target, target_offset, size):
         if how == "copy_file_range":
@@ -248,7 +253,8 @@ class Process:
             os.close(writer)
 
     def truncate(self, size, fd=None, path=None):
-        os.truncate(self._file(fd, path), size)
+        with signals.changing(None if fd is None else self.fds[fd]):
+            os.truncate(self._file(fd, path), size)
 
     def fallocate(self, fd, offset, size, mode=""):
         linux.fallocate(self.fds[fd], _bits(mode, linux.FALLOCATE), offset, size)

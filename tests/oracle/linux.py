@@ -17,7 +17,7 @@ HANDLE_BYTES = 8 + 128
 FALLOCATE = {"KEEP_SIZE": 1, "PUNCH_HOLE": 2, "COLLAPSE_RANGE": 8, "ZERO_RANGE": 16, "INSERT_RANGE": 32}
 RENAME = {"NOREPLACE": 1, "EXCHANGE": 2}
 
-_AT_EMPTY_PATH = 0x1000
+_AT_EMPTY_PATH, _AT_STATX_DONT_SYNC, _STATX_SIZE = 0x1000, 0x4000, 0x200
 _NAMESPACES = {"mnt": 0x20000, "pid": 0x20000000, "net": 0x40000000}
 _MS_BIND, _MS_SHARED = 1 << 12, 1 << 20
 _MS_REMOUNT, _MS_REC, _MS_PRIVATE, _MS_SYNC = 32, 1 << 14, 1 << 18, 4
@@ -47,6 +47,13 @@ def syscall(name, *arguments):
 
 def fallocate(fd, mode, offset, size):
     _invoke("fallocate", fd, mode, offset, size)
+
+
+def cached_size(fd):
+    """The kernel's size of a file. It sends no request."""
+    answer = ctypes.create_string_buffer(256)
+    _invoke("statx", fd, b"", _AT_EMPTY_PATH | _AT_STATX_DONT_SYNC, _STATX_SIZE, answer)
+    return struct.unpack_from("=Q", answer, 40)[0]
 
 
 def sync_file_range(fd):
