@@ -126,8 +126,12 @@ def hosts_that_store_into_one_page_lose_nothing(*hosts):
 
 
 def long_appends_stay_whole(*hosts):
-    for flags, call_flags in (os.O_WRONLY | os.O_APPEND, 0), (os.O_RDWR | os.O_APPEND, 0), (os.O_RDWR, os.RWF_APPEND):
-        with opened_on_both(hosts, "log", b"", flags) as files:
+    by_descriptor = [(access | os.O_APPEND, 0) for access in (os.O_WRONLY, os.O_RDWR)]
+    for flags, call_flags in *by_descriptor, (os.O_RDWR, os.RWF_APPEND), (os.O_RDWR | os.O_DIRECT, os.RWF_APPEND):
+        with opened_on_both(hosts, "log", b"", flags & ~os.O_DIRECT) as files:
+            # If O_DIRECT comes after the open, the kernel sends all pieces of a call at once.
+            for file in files:
+                fcntl.fcntl(file, fcntl.F_SETFL, flags)
 
             def append(host, files=files, call_flags=call_flags):
                 for _ in range(60):

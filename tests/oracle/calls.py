@@ -182,7 +182,8 @@ class Process:
             if tag is None:
                 return buffer[: os.preadv(file, [buffer], offset)]
             buffer.write(content.pattern(tag, size))
-            return os.pwritev(file, [buffer], offset)
+            with signals.changing(file):
+                return os.pwritev(file, [buffer], offset)
         finally:
             os.close(file)
 

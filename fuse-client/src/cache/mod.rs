@@ -55,6 +55,7 @@ pub use overtaken::Recipient;
 pub use pass::{Carrier, Pass};
 pub use places::{Place, Places};
 pub use readers::Asked;
+pub use size::KernelSize;
 
 use crate::device::KernelCache;
 use crate::journal::Store;

@@ -1,4 +1,4 @@
-//! Orders the requests with `O_APPEND`. The kernel sends all pieces of an asynchronous append at once.
+//! Orders the requests that may be appends. The kernel sends all pieces of an asynchronous append at once.
 //!
 //! Invariant: those for one file are written one at a time, in the order of their arrival.
 

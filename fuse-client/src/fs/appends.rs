@@ -10,7 +10,7 @@ use super::append_queue::AppendQueues;
 use super::common::Common;
 use super::compat::JoinedAppends;
 use super::write_request::{Placement, Write};
-use crate::cache::Cache;
+use crate::cache::{Cache, KernelSize};
 use crate::handles::Handles;
 use crate::volume::Volume;
 use foldhash::HashSet;
@@ -72,10 +72,22 @@ impl Appends {
     }
 
     /// Places a program's write on a volume that other hosts can join.
-    fn place_shared(&self, write: Write, then: impl FnOnce(Write, Placement) + Send + 'static) {
+    fn place_shared(self: &Arc<Self>, write: Write, then: impl FnOnce(Write, Placement) + Send + 'static) {
         if self.joined.is_needed_for(&write) {
             return self.joined.place(write, then);
         }
+        // The kernel sends all pieces of a direct `RWF_APPEND` at once, and they must fail if the first one does.
+        let may_be_piece = write.is_direct() && self.cache.known().kernel_size(write.inode).least() <= write.offset;
+        if may_be_piece && write.append_guard.is_none() {
+            let this = self.clone();
+            return self.queues.one_at_a_time(write.inode, move |append_guard| {
+                this.place_in_order(Write { append_guard: Some(append_guard), ..write }, then)
+            });
+        }
+        self.place_in_order(write, then);
+    }
+
+    fn place_in_order(&self, mut write: Write, then: impl FnOnce(Write, Placement) + Send + 'static) {
         let placement = if self.taken.get().is_some_and(|taken| taken.contains(&write.unique)) {
             Placement::by_flag(&write)
         } else if write.has_append_flag {
@@ -83,7 +95,16 @@ impl Appends {
         } else {
             self.place_without_flag(&write)
         };
+        // No later write depends on one that goes to its offset.
+        let ended = write.append_guard.take_if(|_| matches!(placement, Placement::AtOffset));
         then(write, placement);
+        drop(ended);
+    }
+
+    /// Whether a request continues a call whose previous piece has failed.
+    fn follows_failed_piece(&self, write: &Write, size: KernelSize) -> bool {
+        size.least() < write.offset
+            && self.handles.failed_write(write.handle).is_some_and(|failed| failed.end == write.offset)
     }
 
     /// Looks for `RWF_NOAPPEND`. Appends are far more common, so any offset that may be the kernel's size counts as one.
@@ -92,9 +113,7 @@ impl Appends {
         let size = self.cache.known().kernel_size(inode);
         if size.may_be_exactly(offset) {
             Placement::AtEnd
-        } else if size.least() < offset
-            && self.handles.failed_write(write.handle).is_some_and(|failed| failed.end == offset)
-        {
+        } else if self.follows_failed_piece(write, size) {
             Placement::AfterFailedPiece
         } else if size.rules_out(offset) || self.volume.buffered_length(inode).is_some_and(|length| length < offset) {
             Placement::AtOffset
@@ -109,8 +128,12 @@ impl Appends {
     fn place_without_flag(&self, write: &Write) -> Placement {
         let Write { inode, offset, .. } = *write;
         let size = self.cache.known().kernel_size(inode);
-        let reaches_size = !write.is_direct() && size.least() <= write.end();
-        if (size.may_be_exactly(offset) || reaches_size) && self.volume.buffered_length(inode) != Some(offset) {
+        // A direct write that ends at the size needs no turn, and the later pieces of one have it already.
+        let reaches_size =
+            if write.is_direct() { (offset..write.end()).contains(&size.least()) } else { size.least() <= write.end() };
+        if write.is_direct() && self.follows_failed_piece(write, size) {
+            Placement::AfterFailedPiece
+        } else if (size.may_be_exactly(offset) || reaches_size) && self.volume.buffered_length(inode) != Some(offset) {
             Placement::NearEnd
         } else {
             Placement::AtOffset

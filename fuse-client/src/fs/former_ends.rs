@@ -92,7 +92,8 @@ impl FormerEnds {
                 }
                 // The call's next piece would start at a former end, and its refusal would cut the call short.
                 Ok(Answered::Position(Some(end))) if written_to < end && size.may_be_below(end) => {
-                    this.raise(inode, end, is_direct, move || give(reply, WriteVerdict::AtOffset));
+                    let may_overwrite = is_direct && size.may_be_above(written_to - 1);
+                    this.raise(inode, end, may_overwrite, move || give(reply, WriteVerdict::AtOffset));
                 }
                 Ok(Answered::Position(end))
                     if may_append && end.map_or(size.may_be_below(offset), |end| end < offset) =>
@@ -107,8 +108,8 @@ impl FormerEnds {
     }
 
     /// An asynchronous direct overwrite has released the inode's lock, so another call may have read the old size.
-    fn raise(&self, inode: InodeId, end: u64, is_direct: bool, then: impl FnOnce() + Send + 'static) {
-        if is_direct {
+    fn raise(&self, inode: InodeId, end: u64, may_be_unlocked: bool, then: impl FnOnce() + Send + 'static) {
+        if may_be_unlocked {
             self.cache.files().raise_beside_calls(inode, end, then);
         } else {
             self.cache.files().raise_during_call(inode, end, then);
@@ -142,18 +143,20 @@ impl FormerEnds {
     fn begin_lowering(self: &Arc<Self>, inode: InodeId, size: u64) -> bool {
         let (begun, beginning) = mpsc::channel();
         let (this, call) = (self.clone(), Errand::new());
-        let ended = call.clone();
+        let (ended, (failed, failure)) = (call.clone(), mpsc::channel());
         pool::run(move || {
             let lowered = kernel::without_descriptors(|| this.lower(inode, size, &begun)).unwrap_or(Err(Errno::AGAIN));
             if let Err(errno) = lowered {
                 tracing::debug!(%inode, %errno, "cannot lower the kernel's size of a file");
+                _ = failed.send(());
             }
             ended.finish();
         });
         let Ok(thread) = beginning.recv() else { return false };
         call.follow(thread);
         call.await_rest();
-        true
+        // Otherwise each repetition of the write would fail too.
+        failure.try_recv().is_err()
     }
 
     /// The kernel ignores a reply to GETATTR that a write overlaps, as the repeated call would. A `chown` that names no owner
@@ -183,10 +186,12 @@ impl FormerEnds {
     pub fn possible_undo(&self, inode: InodeId, new: &NewAttributes, thread: u32) -> Option<Truncation> {
         let (size, handle) = new.size.zip(new.handle)?;
         let follows_failure = self.handles.take_failed_write(handle).is_some_and(|failed| failed.thread == thread);
-        // A write from unmapped memory fails without a request.
-        let may_undo = (follows_failure || self.handles.may_be_direct(handle))
+        // A write from unmapped memory fails without a request. After any other, the kernel may go back below a piece that
+        // the mount has acknowledged.
+        let may_follow_fault =
+            || self.handles.may_be_direct(handle) && self.cache.known().kernel_size(inode).may_be_exactly(size);
+        let may_undo = (follows_failure || may_follow_fault())
             && !self.volume.is_exclusive()
-            && self.cache.known().kernel_size(inode).may_be_exactly(size)
             && self.volume.buffered_length(inode) != Some(size);
         may_undo.then_some(Truncation { inode, handle, size, follows_failure })
     }

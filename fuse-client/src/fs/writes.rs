@@ -133,8 +133,12 @@ impl Writes {
 
     fn judge_near_end(self: &Arc<Self>, reply: Reply, write: Write) {
         let this = self.clone();
-        self.former_ends.judge_write(reply, write, move |reply, write, verdict| match verdict {
-            WriteVerdict::AtOffset => this.choose_handle(reply, write, false),
+        self.former_ends.judge_write(reply, write, move |reply, mut write, verdict| match verdict {
+            WriteVerdict::AtOffset => {
+                let ended = write.append_guard.take();
+                this.choose_handle(reply, write, false);
+                drop(ended);
+            }
             WriteVerdict::Ambiguous => this.refuse_as_ambiguous(reply, write),
             WriteVerdict::Failed(error) => this.refused(reply, write, &error),
         });
