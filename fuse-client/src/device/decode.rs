@@ -268,11 +268,12 @@ fn file_operation<'a>(
     })
 }
 
-/// Whether a request is a program's write through a descriptor that has `O_APPEND`.
-pub fn is_append(bytes: &[u8]) -> bool {
+/// Whether a request may be a piece of an append whose pieces come at once. A request does not show `RWF_APPEND`.
+pub fn may_be_append(bytes: &[u8]) -> bool {
+    const FLAGS: u32 = (libc::O_APPEND | libc::O_DIRECT).cast_unsigned();
     let body = bytes.get(abi::IN_HEADER_BYTES..).filter(|_| header(bytes).is_some_and(|head| head.opcode == op::WRITE));
     let operation = body.and_then(|body| write_operation(&mut Cursor(body), |_, _| Some(Bytes::new())));
-    matches!(operation, Some(Operation::Write { flags, from_cache: false, .. }) if flags.cast_signed() & libc::O_APPEND != 0)
+    matches!(operation, Some(Operation::Write { flags, from_cache: false, .. }) if flags & FLAGS != 0)
 }
 
 /// `data` returns the given number of bytes that the request writes.

@@ -366,7 +366,7 @@ impl<T: Transport> Serving<T> {
     fn serve_in_order(&self, request: Received<'_>) {
         match self.arrivals.as_ref().zip(decode::header(request.bytes)) {
             Some((arrivals, head)) => {
-                arrivals.in_order(head.unique, decode::is_append(request.bytes), || self.serve_one(request))
+                arrivals.in_order(head.unique, decode::may_be_append(request.bytes), || self.serve_one(request))
             }
             None => self.serve_one(request),
         }
