@@ -42,7 +42,8 @@ fn direct_overwrites_and_reads_take_no_turn_and_their_guard_ends_when_they_do() 
 
 #[test]
 fn any_other_call_takes_a_turn_which_ends_the_guard() {
-    let calls: [(fn(HandleId) -> Call, FileUse); 3] = [
+    type MakeCall = fn(HandleId) -> Call;
+    let calls: [(MakeCall, FileUse); 3] = [
         (|handle| direct_write(handle, 4, 7), FileUse::Change),
         (|handle| write_at(handle, 0, vec![7]), FileUse::Change),
         (|handle| Call::read(handle, 0, 4), FileUse::Read),
