@@ -184,8 +184,14 @@ def a_write_can_opt_out_of_its_descriptors_append_flag(*hosts):
 def a_truncation_after_a_failed_write_takes_effect(*hosts):
     """The kernel sends the same request to undo that write. The mount's `EINTR` is the failure."""
     with opened_on_both(hosts, "undone", b"0123456789", os.O_RDWR) as (ours, theirs):
-        os.ftruncate(theirs, 4)
-        assert ctypes.CDLL(None).pwrite(ours, b"x", ctypes.c_size_t(1), ctypes.c_long(10)) == -1
+
+        def is_refused():
+            os.ftruncate(ours, 10)
+            os.ftruncate(theirs, 4)
+            return ctypes.CDLL(None).pwrite(ours, b"x", ctypes.c_size_t(1), ctypes.c_long(10)) == -1
+
+        # The write succeeds if the echo of the truncation has come first, and has given the kernel the new size.
+        assert any(is_refused() for _ in range(100))
         os.ftruncate(theirs, 2)
         os.ftruncate(ours, 4)
         assert os.pread(theirs, 99, 0) == b"01\0\0"

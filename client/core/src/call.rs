@@ -258,7 +258,7 @@ pub enum Call {
         has_waiters: bool,
     },
     /// Waits for a lease under which the handle's file can be changed. Reply: `Position`, with the file's length if
-    /// another host may have extended it while it was in use here.
+    /// another host may have resized it while it was in use here.
     ForeignEnd {
         /// A handle that may write.
         handle: HandleId,

@@ -548,7 +548,9 @@ impl FileCache {
             let before: Vec<KernelSize> = files.iter().map(|file| raiser.known.kernel_size(file.inode)).collect();
             raiser.announce(&files);
             for (file, before) in files.into_iter().zip(before) {
-                cache.confirm_size(file, before);
+                if !cache.growth.is_being_resized(file.inode) {
+                    cache.confirm_size(file, before);
+                }
             }
         };
         self.with_raiser(learned, announce, then);

@@ -146,6 +146,11 @@ impl Growth {
         }
     }
 
+    /// Whether the kernel may have yet to apply the reply to a program's `SETATTR`, which would undo a notification.
+    pub fn is_being_resized(&self, inode: InodeId) -> bool {
+        self.0.lock().files.get(&inode).and_then(|file| file.resized).is_some_and(|at| at.elapsed() < APPLY_TIME_MAX)
+    }
+
     /// Records that the kernel may lower its size to this.
     pub fn may_fall(&self, inode: InodeId, size: u64) {
         self.0.lock().files.entry(inode).and_modify(|file| file.floor = file.floor.min(size));

@@ -336,6 +336,11 @@ impl Known {
         self.inodes.lock().entry(inode).and_modify(|known| known.size.found(size, before));
     }
 
+    /// Returns whether a file's size has fallen from this one, perhaps after the present call had read it.
+    pub fn take_fall(&self, inode: InodeId, size: u64) -> bool {
+        self.inodes.lock().get_mut(&inode).is_some_and(|known| known.size.take_fall(size))
+    }
+
     // ---- modes, names and removals ----
 
     /// Records that a write cleared the set-id bits. Returns true if the kernel may still cache them, since a WRITE

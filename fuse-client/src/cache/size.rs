@@ -17,22 +17,29 @@ pub struct KernelSize {
     is_vague: bool,
     /// Counts the times that it may have fallen.
     falls: u32,
+    /// The least and the most that it may have fallen from without the inode's lock. A call in progress may have read those.
+    fell_from: Option<(u64, u64)>,
 }
 
 impl KernelSize {
     /// The bounds for an inode that the kernel has from a previous worker.
-    pub(super) const UNKNOWN: Self = Self { least: 0, floor: 0, most: u64::MAX, latest: 0, is_vague: true, falls: 0 };
+    pub(super) const UNKNOWN: Self =
+        Self { least: 0, floor: 0, most: u64::MAX, latest: 0, is_vague: true, falls: 0, fell_from: None };
 
     pub(super) fn exactly(size: u64) -> Self {
-        Self { least: size, floor: size, most: size, latest: size, is_vague: false, falls: 0 }
+        Self { least: size, floor: size, most: size, latest: size, is_vague: false, falls: 0, fell_from: None }
     }
 
     /// The kernel may or may not take this size.
     pub(super) fn told(&mut self, size: u64) {
         let least = self.least.min(size);
         let is_vague = self.is_vague || [self.least, self.latest].iter().any(|old| ![least, size].contains(old));
-        let falls = self.falls.wrapping_add((size < self.latest).into());
-        *self = Self { least, floor: self.floor.min(size), most: self.most.max(size), latest: size, is_vague, falls };
+        if size < self.latest {
+            self.falls = self.falls.wrapping_add(1);
+            let (low, high) = self.fell_from.unwrap_or((self.latest, self.latest));
+            self.fell_from = Some((low.min(self.latest), high.max(self.latest)));
+        }
+        *self = Self { least, floor: self.floor.min(size), most: self.most.max(size), latest: size, is_vague, ..*self };
     }
 
     /// The kernel may or may not raise its size to `end`.
@@ -41,22 +48,24 @@ impl KernelSize {
         self.told(self.latest.max(end));
     }
 
-    /// The kernel takes this size.
+    /// The kernel takes this size, under the inode's lock.
     pub(super) fn set(&mut self, size: u64) {
         self.told(size);
-        (self.least, self.floor, self.is_vague) = (size, size, false);
+        (self.least, self.floor, self.is_vague, self.fell_from) = (size, size, false, None);
     }
 
     /// The kernel raises its size to at least `end`.
     pub(super) fn raised(&mut self, end: u64) {
         self.floor = self.floor.max(end);
+        self.fell_from = None;
         self.is_vague &= end < self.most;
         (self.least, self.latest, self.most) = (self.least.max(end), self.latest.max(end), self.most.max(end));
     }
 
-    /// The kernel has had at least this size since the bounds were as `before`, unless it may have fallen meanwhile.
+    /// The kernel has had at least this size since the bounds were as `before`, unless it was never sent that size or
+    /// may have fallen meanwhile.
     pub(super) fn confirm(&mut self, size: u64, before: Self) {
-        if self.falls == before.falls {
+        if self.falls == before.falls && size <= self.latest {
             let floor = self.floor;
             self.raised(size);
             self.floor = floor;
@@ -66,10 +75,19 @@ impl KernelSize {
     /// The kernel has shown this size. That is still its size unless it has been told another since `before`.
     pub(super) fn found(&mut self, size: u64, before: Self) {
         if *self == before || self.latest == size {
-            let floor = self.floor.min(size);
-            self.set(size);
-            self.floor = floor;
+            self.told(size);
+            (self.least, self.is_vague) = (size, false);
         }
+    }
+
+    /// Returns whether a call in progress may have read this size before it fell. The next call has not.
+    pub(super) fn take_fall(&mut self, size: u64) -> bool {
+        let has_fallen = self.has_fallen_from(size);
+        self.fell_from.take_if(|_| has_fallen).is_some()
+    }
+
+    fn has_fallen_from(self, size: u64) -> bool {
+        self.fell_from.is_some_and(|(low, high)| (low..=high).contains(&size))
     }
 
     /// Whether one of the sizes of [`Self::may_be_exactly`] is above this one.
@@ -79,7 +97,9 @@ impl KernelSize {
 
     /// Like [`Self::may_be`], but leaves out the offsets between the bounds if the kernel was given none of them.
     pub fn may_be_exactly(self, offset: u64) -> bool {
-        [self.least, self.latest].contains(&offset) || (self.is_vague && self.may_be(offset))
+        [self.least, self.latest].contains(&offset)
+            || self.has_fallen_from(offset)
+            || (self.is_vague && self.may_be(offset))
     }
 
     /// Whether the kernel may have chosen this offset for an append.
@@ -170,9 +190,24 @@ mod tests {
         let before = KernelSize::exactly(100);
         let mut bounds = before;
         bounds.confirm(200, before);
+        assert!(bounds.may_be_exactly(100), "the kernel has not been sent that size");
+        bounds.may_rise(200);
+        bounds.confirm(200, before);
         assert_eq!([99, 100, 200, 201].map(|offset| bounds.rules_out(offset)), [true, false, false, true]);
         bounds.raised(200);
         assert!(bounds.rules_out(100));
+    }
+
+    #[test]
+    fn a_size_that_has_fallen_beside_a_call_counts_for_one_write() {
+        let mut bounds = KernelSize::exactly(100);
+        bounds.told(0);
+        bounds.found(0, bounds);
+        assert!(bounds.may_be_exactly(100) && !bounds.take_fall(50));
+        assert!(bounds.take_fall(100) && !bounds.take_fall(100) && !bounds.may_be_exactly(100));
+        bounds.raised(100);
+        bounds.set(0);
+        assert!(!bounds.take_fall(100), "no call is in progress during a truncation");
     }
 
     #[test]

@@ -130,7 +130,8 @@ impl FormerEnds {
         let this = self.clone();
         self.calls.ask_all(reply, Call::GetAttributes { inode }, move |reply, result| match result {
             Ok(Answered::Attributes(file)) if file.size < offset => pool::run(move || {
-                let is_ambiguous = this.begin_lowering(inode, offset);
+                // A `stat` or an echo may have lowered the size after the call had read it.
+                let is_ambiguous = this.begin_lowering(inode, offset) || this.cache.known().take_fall(inode, offset);
                 give(reply, if is_ambiguous { WriteVerdict::Ambiguous } else { WriteVerdict::AtOffset });
             }),
             Ok(Answered::Attributes(_)) => give(reply, WriteVerdict::AtOffset),

@@ -309,8 +309,9 @@ impl File {
             *versions += 1;
             self.version = *versions;
         }
-        if self.mode.is_through() && !self.queue.is_changing_data() && attributes.size > self.length() {
-            self.turn.on_grown_elsewhere();
+        let is_resized = !(self.base.size..=self.length()).contains(&attributes.size);
+        if self.mode.is_through() && !self.queue.is_changing_data() && is_resized {
+            self.turn.on_resized_elsewhere();
         }
         let generation = self.base.generation;
         self.blocks.on_update(&self.base, attributes, self.data.dirty());

@@ -39,8 +39,8 @@ pub(crate) struct FileTurn {
     had_other_writers: bool,
     used_at: Instant,
     retry_at: Instant,
-    /// The file has grown while it was in use here, and this mount had no lease.
-    has_grown_elsewhere: bool,
+    /// The file has grown or shrunk while it was in use here, and this mount had no lease.
+    was_resized_elsewhere: bool,
     /// The pages that other hosts guarded at the last grant of the present turn.
     guarded: Vec<ByteRange>,
     /// A call has waited for some of them since.
@@ -163,13 +163,13 @@ impl FileTurn {
 
     // ---- other hosts' writes ----
 
-    pub fn on_grown_elsewhere(&mut self) {
-        self.has_grown_elsewhere = true;
+    pub fn on_resized_elsewhere(&mut self) {
+        self.was_resized_elsewhere = true;
     }
 
     /// Whether the kernel may have an end of the file that is no longer the end.
-    pub fn has_grown_elsewhere(&self) -> bool {
-        self.has_grown_elsewhere
+    pub fn was_resized_elsewhere(&self) -> bool {
+        self.was_resized_elsewhere
     }
 }
 

@@ -68,14 +68,17 @@ fn every_writer_and_the_next_syncs_hear_of_dropped_data() {
 
 #[test]
 fn a_file_that_is_closed_after_the_time_to_live_is_claimed_and_then_closed() {
-    for (silence, is_claimed) in [(1, false), (11, true)] {
-        let mut world = early(1, false);
+    for (silence, is_claimed, loses_worker) in [(1, false, false), (11, true, false), (11, true, true)] {
+        let mut world = early(1, true);
         let (inode, _) = make(&mut world, "db", NewNode::File, None);
         let handle = open(&mut world, inode);
         world.ask(Call::SyncAll).expect("durable");
         world.cut = true;
         world.run_for(Duration::from_secs(silence));
         assert_eq!(world.at_once(Call::Release { handle }), DONE);
+        if loses_worker {
+            world.kill();
+        }
         end(&mut world, Sequence(u64::MAX));
         assert_eq!(world.ask(fsync(ROOT, None)), DONE);
         assert_eq!(world.service.claim.open.contains(&(inode, Access::Write)), is_claimed);

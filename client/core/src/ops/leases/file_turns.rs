@@ -121,7 +121,7 @@ pub(in crate::ops) fn tell_foreign_end(sink: &mut Sink, files: &mut Files, id: C
             sink.calls.park(WaitFor::File(file.inode()), id, Call::ForeignEnd { handle });
         }
         Some((file, _)) => {
-            sink.complete(id, Ok(Reply::Position(file.turn.has_grown_elsewhere().then(|| file.length()))))
+            sink.complete(id, Ok(Reply::Position(file.turn.was_resized_elsewhere().then(|| file.length()))))
         }
     }
 }

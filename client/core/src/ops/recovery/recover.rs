@@ -11,7 +11,7 @@
 use crate::call::{Call, Caller, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
-use crate::file::{Guards, Mappings, MountLosses, Record, snapshot};
+use crate::file::{Guards, LateReleases, Mappings, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
 use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
@@ -48,13 +48,14 @@ pub(crate) fn load(
     writes: &mut PendingWrites,
     sharing: &mut Sharing,
     journaled: JournalRecords,
-    handles: Vec<Reopened>,
+    mut handles: Vec<Reopened>,
 ) -> Result<(), CodecError> {
     if let Some(numbers) = journaled.get(NUMBERS) {
         cx.sink.journal.restore_numbers(numbers.read()?);
     }
     cx.sink.calls = Calls::recover(&journaled)?;
     writes.losses = MountLosses::restore(&journaled)?;
+    writes.late_releases = LateReleases::restore(&journaled, &mut handles)?;
     writes.pause = Pause::restore(&journaled)?;
     sharing.guards = Guards::restore(&journaled)?;
     let lost = journaled.unquarantined();

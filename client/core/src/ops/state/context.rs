@@ -17,10 +17,9 @@
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::call::CallId;
-use crate::call::HandleId;
 use crate::config::Config;
 use crate::feed::Feed;
-use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space, Stores};
+use crate::file::{Buffer, Files, Guards, LateReleases, Mappings, MountLosses, Seeks, Space, Stores};
 use crate::lease::{LeaseDemand, Leases, Session, SuspendedPages, Turns};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
@@ -120,8 +119,7 @@ pub(crate) struct PendingWrites {
     pub sizes: SizeBatch,
     pub pause: Pause,
     pub losses: MountLosses,
-    /// The writers' handles that programs have released while the session may have ended. No new one opens meanwhile.
-    pub late_releases: Vec<HandleId>,
+    pub late_releases: LateReleases,
 }
 
 impl PendingWrites {
@@ -133,7 +131,7 @@ impl PendingWrites {
             sizes: SizeBatch::default(),
             pause: Pause::default(),
             losses: MountLosses::default(),
-            late_releases: Vec::new(),
+            late_releases: LateReleases::default(),
         }
     }
 }

@@ -4,7 +4,7 @@
 //! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one request to storage
 //! brings them all. That step then takes its place in [the order of the mount's changes](crate::order).
 
-use crate::call::{Call, CallId, HandleId, Reply};
+use crate::call::{Call, CallId, HandleId, Reopened, Reply};
 use crate::error::ClientError;
 use crate::file::{Backlog, Commit, CrashLeaves, File, Files, MountLosses, Record, Space, Then, patch};
 use crate::lease::{Leases, Session};
@@ -31,9 +31,10 @@ pub(in crate::ops) fn release(
     id: CallId,
     handle: HandleId,
 ) {
-    let is_writer = files.handle(handle).is_some_and(|(_, mode)| mode.write);
-    if check!("a late close leaves its file claimed", is_writer && may_be_fenced(cx)) {
-        writes.late_releases.push(handle);
+    if let Some((inode, mode)) = files.handle(handle)
+        && check!("a late close leaves its file claimed", mode.write && may_be_fenced(cx))
+    {
+        writes.late_releases.add(Reopened { handle, inode, mode }, &mut cx.sink.journal);
         return cx.sink.complete(id, Ok(Reply::Done));
     }
     cx.sink.complete(id, files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done));
@@ -48,7 +49,7 @@ pub(in crate::ops) fn finish_late_releases(cx: &mut Context, files: &mut Files, 
     if !cx.session.is_attached() || cx.is_recovering() || may_be_fenced(cx) {
         return;
     }
-    for handle in std::mem::take(&mut writes.late_releases) {
+    while let Some(handle) = writes.late_releases.take(&mut cx.sink.journal) {
         writes.losses.dropped.release(handle, &mut cx.sink.journal);
         // A resume restores no handle of a file that is gone.
         _ = files.remove_handle(handle, cx.sink.now());
